@@ -1,12 +1,12 @@
 //! The codec of all services: protobuf, with buffers for many quiet streams.
 //!
 //! tonic keeps two buffers of 8 KiB for each open stream. A steady heartbeat has a hundred bytes each way, so ten thousand
-//! quiet nodes would keep 160 MB for nothing. These begin small and grow with the message; a large one is not kept.
+//! quiet nodes would keep 160 MB for nothing. These begin small and grow with the message.
 
 use std::marker::PhantomData;
 
 use prost::Message;
-use prost::bytes::Buf as _;
+use prost::bytes::Buf;
 use tonic::Status;
 use tonic::codec::{BufferSettings, Codec, DecodeBuf, Decoder};
 use tonic_prost::ProstCodec;
@@ -48,7 +48,20 @@ where
     }
 }
 
-/// Decodes a message; a large request only where it is not too heavy.
+/// Decodes a message that is in one piece; a large request only where it is not too heavy.
+///
+/// # Errors
+/// As of [`weight::make_room`].
+pub fn decode<M: Message + Weighed + Default>(encoded: impl Buf) -> Result<M, Status> {
+    let mut message = M::default();
+    if M::IS_REQUEST && encoded.remaining() > weight::LIGHT {
+        weight::make_room(&mut message, encoded.chunk())?;
+    }
+    message.merge(encoded).map_err(|error| Status::internal(error.to_string()))?;
+    Ok(message)
+}
+
+/// [`decode`], for tonic.
 #[derive(Debug)]
 pub struct WeighingDecoder<U>(PhantomData<U>);
 
@@ -57,13 +70,7 @@ impl<U: Message + Weighed + Default> Decoder for WeighingDecoder<U> {
     type Error = Status;
 
     fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<U>, Status> {
-        let mut message = U::default();
-        if U::IS_REQUEST && buffer.remaining() > weight::LIGHT {
-            // All of the message, in one piece.
-            weight::make_room(&mut message, buffer.chunk())?;
-        }
-        message.merge(buffer).map_err(|error| Status::internal(error.to_string()))?;
-        Ok(Some(message))
+        decode(buffer).map(Some)
     }
 
     fn buffer_settings(&self) -> BufferSettings {

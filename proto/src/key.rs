@@ -1,12 +1,34 @@
 //! Where a key stands in its keyspace, and which region has it. Servers and clients have to agree on it, so it is a part of the wire.
 
 use std::borrow::Cow;
-use std::collections::{BTreeMap, HashMap};
-use std::ops::Bound;
+use std::collections::HashMap;
 
 use twox_hash::XxHash64;
 
-use crate::admin::KeyRange;
+use prost::Message as _;
+use tonic::metadata::MetadataValue;
+use tonic::{Code, Status};
+
+use crate::admin::{KeyRange, Route};
+use crate::bounds::{Bounds, Found, Starts};
+pub use crate::packed_range::PackedRange;
+
+/// Under this name a refusal carries the route of the region that has the key.
+const ROUTE: &str = "metasrv-route-bin";
+
+/// What a datanode answers that does not have a key but knows who has: `FAILED_PRECONDITION`, with that route. A route without an address is
+/// the datanode's own.
+pub fn refusal(words: String, has: &Route) -> Status {
+    let mut refused = Status::new(Code::FailedPrecondition, words);
+    refused.metadata_mut().insert_bin(ROUTE, MetadataValue::from_bytes(&has.encode_to_vec()));
+    refused
+}
+
+/// The route that a refusal names.
+pub fn route_in(refused: &Status) -> Option<Route> {
+    let bytes = refused.metadata().get_bin(ROUTE)?.to_bytes().ok()?;
+    Route::decode(bytes).ok()
+}
 
 /// What ranges compare: the key itself; in a hash keyspace its XXH64 with seed 0, in eight bytes, the highest first.
 pub fn place(key: &[u8], hashed: bool) -> Cow<'_, [u8]> {
@@ -17,6 +39,25 @@ pub fn place(key: &[u8], hashed: bool) -> Cow<'_, [u8]> {
 }
 
 impl KeyRange {
+    /// What this range compares of a key.
+    pub fn place<'a>(&self, key: &'a [u8]) -> Cow<'a, [u8]> {
+        place(key, self.hashed)
+    }
+
+    /// Where the hashes of a hash keyspace are halved. `None`: it is of keys, or has one hash only.
+    pub fn middle_of_hashes(&self) -> Option<Vec<u8>> {
+        let number = |bound: &[u8]| Some(u128::from(u64::from_be_bytes(bound.try_into().ok()?)));
+        let start = if self.start.is_empty() { 0 } else { number(&self.start)? };
+        let end = if self.end.is_empty() { u128::from(u64::MAX) + 1 } else { number(&self.end)? };
+        let middle = u64::try_from(u128::midpoint(start, end)).ok()?;
+        (self.hashed && u128::from(middle) > start).then(|| middle.to_be_bytes().to_vec())
+    }
+
+    /// Whether it has this key.
+    pub fn has_key(&self, key: &[u8]) -> bool {
+        self.has(&self.place(key))
+    }
+
     /// Whether a key that stands here is in this range.
     pub fn has(&self, place: &[u8]) -> bool {
         self.start.as_slice() <= place && (self.end.is_empty() || place < self.end.as_slice())
@@ -26,47 +67,83 @@ impl KeyRange {
 /// Which region has a key. Regions that belong to no keyspace take nothing here.
 #[derive(Default, Debug)]
 pub struct KeyIndex {
-    ranges: HashMap<u64, KeyRange>,
+    ranges: Ranges,
     /// Regions by the first key that they have, keyspace by keyspace.
-    by_start: HashMap<u64, BTreeMap<Vec<u8>, u64>>,
+    by_start: HashMap<u64, Bounds>,
+}
+
+/// Ranges by the ids of their regions. Neighbouring ids share a sorted row: a hash table of the ranges themselves would be half empty.
+#[derive(Default, Debug)]
+struct Ranges(HashMap<u64, Vec<(u64, PackedRange)>>);
+
+impl Ranges {
+    /// Ids of one row.
+    const ROW: u64 = 64;
+
+    fn get(&self, region: u64) -> Option<&PackedRange> {
+        let row = self.0.get(&(region / Ranges::ROW))?;
+        let at = row.binary_search_by_key(&region, |(id, _)| *id).ok()?;
+        row.get(at).map(|(_, range)| range)
+    }
+
+    fn set(&mut self, region: u64, range: Option<PackedRange>) {
+        let row = self.0.entry(region / Ranges::ROW).or_default();
+        row.retain(|(id, _)| *id != region);
+        match range {
+            Some(range) => row.insert(row.partition_point(|(id, _)| *id < region), (region, range)),
+            None if row.is_empty() => drop(self.0.remove(&(region / Ranges::ROW))),
+            None => {}
+        }
+    }
+}
+
+impl Starts for Ranges {
+    fn start(&self, region: u64) -> Option<&[u8]> {
+        self.get(region).map(PackedRange::start)
+    }
 }
 
 impl KeyIndex {
     /// A region has these keys from now on; `None`: it is gone, or belongs to no keyspace.
     pub fn hear(&mut self, region_id: u64, range: Option<&KeyRange>) {
-        if self.ranges.get(&region_id) == range {
+        let (before, range) = (self.ranges.get(region_id), range.map(PackedRange::from));
+        if before == range.as_ref() {
             return;
         }
-        if let Some(before) = self.ranges.remove(&region_id)
-            && let Some(of_keyspace) = self.by_start.get_mut(&before.keyspace_id)
-            && of_keyspace.get(&before.start) == Some(&region_id)
+        if let Some(before) = before
+            && let Some(of_keyspace) = self.by_start.get_mut(&before.keyspace_id())
         {
-            of_keyspace.remove(&before.start);
+            // Another region may begin there by now.
+            of_keyspace.remove(before.start(), region_id, &self.ranges);
             if of_keyspace.is_empty() {
-                self.by_start.remove(&before.keyspace_id);
+                self.by_start.remove(&before.keyspace_id());
             }
         }
-        if let Some(range) = range {
-            self.by_start.entry(range.keyspace_id).or_default().insert(range.start.clone(), region_id);
-            self.ranges.insert(region_id, range.clone());
+        if let Some(range) = &range {
+            self.by_start.entry(range.keyspace_id()).or_default().insert(
+                range.start(),
+                range.end(),
+                region_id,
+                &self.ranges,
+            );
         }
+        self.ranges.set(region_id, range);
     }
 
     /// Which keys a region has.
-    pub fn range(&self, region_id: u64) -> Option<&KeyRange> {
-        self.ranges.get(&region_id)
+    pub fn range(&self, region_id: u64) -> Option<&PackedRange> {
+        self.ranges.get(region_id)
     }
 
     /// The regions of a keyspace, in the order of their keys.
     pub fn regions(&self, keyspace_id: u64) -> impl Iterator<Item = u64> {
-        self.by_start.get(&keyspace_id).into_iter().flat_map(|of_keyspace| of_keyspace.values().copied())
+        self.by_start.get(&keyspace_id).into_iter().flat_map(Bounds::regions)
     }
 
     /// The region that has what stands here in a keyspace.
     pub fn find(&self, keyspace_id: u64, place: &[u8]) -> Option<u64> {
-        let up_to = (Bound::Unbounded, Bound::Included(place));
-        let (_, region) = self.by_start.get(&keyspace_id)?.range::<[u8], _>(up_to).next_back()?;
-        self.ranges.get(region)?.has(place).then_some(*region)
+        let Found { region, is_before_end } = self.by_start.get(&keyspace_id)?.find(place, &self.ranges)?;
+        (is_before_end || self.ranges.get(region)?.has(place)).then_some(region)
     }
 
     /// Whether no region has a key.
@@ -80,7 +157,7 @@ mod tests {
     use super::*;
 
     fn range(keyspace_id: u64, start: &str, end: &str) -> KeyRange {
-        KeyRange { keyspace_id, start: start.into(), end: end.into() }
+        KeyRange { keyspace_id, start: start.into(), end: end.into(), hashed: false }
     }
 
     /// Goal: a key is found in its keyspace alone, also while a region is missing. Method: two keyspaces side by side; regions come, change and go.
@@ -98,18 +175,39 @@ mod tests {
         assert_eq!((find(&index, 5, "f"), find(&index, 5, "g")), (None, Some(2)));
         index.hear(2, Some(&range(5, "c", "")));
         assert_eq!((find(&index, 5, "b"), find(&index, 5, "f")), (None, Some(2)));
-        assert_eq!(index.by_start.values().map(BTreeMap::len).sum::<usize>(), 2);
+        assert_eq!(index.by_start.values().flat_map(Bounds::regions).count(), 2);
     }
 
     /// Goal: clients in any language find the same region. Method: values that the reference implementation of XXH64 gives for seed 0.
     #[test]
     fn hashes_are_those_that_are_published() {
-        for (key, hash) in
-            [("", 0xef46_db37_51d8_e999_u64), ("a", 0xd24e_c4f1_a98c_6e5b), ("abc", 0x44bc_2cf5_ad77_0999)]
-        {
+        for (key, hash) in [
+            ("", 0xef46_db37_51d8_e999_u64),
+            ("a", 0xd24e_c4f1_a98c_6e5b),
+            ("abc", 0x44bc_2cf5_ad77_0999),
+            ("as", 0x1c33_0fb2_d66b_e179),
+            ("asd", 0x631c_37ce_72a9_7393),
+            ("asdf", 0x4158_72f5_99ce_a71e),
+            ("user-17", 0xfc1c_6a71_863c_e5e7),
+            ("message digest", 0x066e_d728_fcee_b3be),
+            ("abcdefghijklmnopqrstuvwxyz", 0xcfe1_f278_fa89_835c),
+            ("The quick brown fox jumps over the lazy dog", 0x0b24_2d36_1fda_71bc),
+        ] {
             assert_eq!(*place(key.as_bytes(), true), hash.to_be_bytes(), "{key:?}");
         }
         assert_eq!(*place(b"abc", false), *b"abc");
+    }
+
+    /// Goal: a refusal says who has the key, and nothing is made up where it does not. Method: both, and bytes that are no route.
+    #[test]
+    fn a_refusal_names_who_has_the_key() {
+        let route = Route { region_id: 7, epoch: 3, range: Some(range(1, "a", "")), ..Route::default() };
+        let refused = refusal("not here".to_owned(), &route);
+        assert_eq!((refused.code(), route_in(&refused)), (Code::FailedPrecondition, Some(route)));
+        let mut plain = Status::failed_precondition("not here");
+        assert_eq!(route_in(&plain), None);
+        plain.metadata_mut().insert_bin(ROUTE, MetadataValue::from_bytes(b"\xff"));
+        assert_eq!(route_in(&plain), None);
     }
 
     #[test]

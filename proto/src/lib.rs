@@ -2,8 +2,11 @@
 //! and [`metasrv`], which is ours alone. `proto/**/*.proto` is the source, and `src/generated/` what is made of it: `tests/generated.rs` compares
 //! them, and writes the code again where they differ.
 
+mod bounds;
 pub mod codec;
 pub mod key;
+pub mod lane;
+mod packed_range;
 pub mod weight;
 
 /// `greptime.v1.meta`: the heartbeat service, open to any client generated from the public schema.
@@ -51,3 +54,9 @@ pub mod code {
     /// In answers to probes: a part of this replica stands still, so it does not do its work.
     pub const STANDS_STILL: i32 = 103;
 }
+
+/// The metadata key under which a caller says who it is, for the history. An operator's certificate goes before it.
+pub const ACTOR_KEY: &str = "metasrv-actor";
+
+/// The metadata key under which a caller says by which way the actor came. The only value is `console`.
+pub const VIA_KEY: &str = "metasrv-via";

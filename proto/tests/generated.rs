@@ -9,7 +9,7 @@ use prost::Message as _;
 use prost_types::field_descriptor_proto::{Label, Type};
 use prost_types::{DescriptorProto, FieldDescriptorProto, FileDescriptorSet};
 
-const FILES: [&str; 13] = [
+const FILES: [&str; 15] = [
     "greptime/v1/meta/common.proto",
     "greptime/v1/meta/heartbeat.proto",
     "metasrv/v1/evidence.proto",
@@ -23,6 +23,8 @@ const FILES: [&str; 13] = [
     "metasrv/v1/operations.proto",
     "metasrv/v1/routes.proto",
     "metasrv/v1/keyspace.proto",
+    "metasrv/v1/verdict.proto",
+    "metasrv/v1/overview.proto",
 ];
 
 /// What a steady heartbeat has not. Each one is kept in place otherwise, also where it is absent: a request of 800 bytes, moved

@@ -288,6 +288,12 @@ pub struct HeartbeatResponse {
     /// The region_set of the request does not fit to what was said before: send a complete one now. Nothing was renewed.
     #[prost(bool, tag = "102")]
     pub list_regions: bool,
+    /// In the answer to the handshake.
+    #[prost(message, optional, tag = "103")]
+    pub lane: ::core::option::Option<super::super::super::metasrv::v1::LaneOffer>,
+    /// Pushed to a node whose datagrams have stopped: send a heartbeat on this stream now.
+    #[prost(bool, tag = "104")]
+    pub heartbeat_wanted: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct HeartbeatConfig {

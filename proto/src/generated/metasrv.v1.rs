@@ -477,187 +477,6 @@ pub mod supervisor_server {
         const NAME: &'static str = SERVICE_NAME;
     }
 }
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct Instruction {
-    /// Term of the leader that speaks; refused by a node that has seen a higher one.
-    #[prost(uint64, tag = "1")]
-    pub term: u64,
-    /// The process it is meant for: any other one refuses it, because it knows nothing of what was done before. 0: any.
-    #[prost(fixed64, tag = "2")]
-    pub incarnation_nonce: u64,
-    #[prost(oneof = "instruction::Action", tags = "10, 11, 12, 13, 14, 15")]
-    pub action: ::core::option::Option<instruction::Action>,
-}
-/// Nested message and enum types in `Instruction`.
-pub mod instruction {
-    #[derive(Clone, PartialEq, ::prost::Oneof)]
-    pub enum Action {
-        #[prost(message, tag = "10")]
-        OpenRegions(super::OpenRegions),
-        #[prost(message, tag = "11")]
-        CloseRegions(super::CloseRegions),
-        #[prost(message, tag = "12")]
-        FlushRegions(super::FlushRegions),
-        #[prost(message, tag = "13")]
-        DowngradeRegions(super::DowngradeRegions),
-        #[prost(message, tag = "14")]
-        CatchUpRegions(super::CatchUpRegions),
-        #[prost(message, tag = "15")]
-        UpgradeRegions(super::UpgradeRegions),
-    }
-}
-/// Open these regions, or raise their epoch where they are open already. Gives no right to write: a lease does.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct OpenRegions {
-    #[prost(message, repeated, tag = "1")]
-    pub regions: ::prost::alloc::vec::Vec<RegionTarget>,
-}
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct CloseRegions {
-    #[prost(message, repeated, tag = "1")]
-    pub regions: ::prost::alloc::vec::Vec<RegionTarget>,
-}
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct FlushRegions {
-    #[prost(message, repeated, tag = "1")]
-    pub regions: ::prost::alloc::vec::Vec<RegionTarget>,
-}
-/// Stop writing under this epoch. New writes are refused at once; the reply comes when the writes under way have ended, and
-/// says the last position. From then on every grant for this epoch, or an older one, is refused for good. Done as well
-/// where the region is not open: this process will never write to it under this epoch.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct DowngradeRegions {
-    #[prost(message, repeated, tag = "1")]
-    pub regions: ::prost::alloc::vec::Vec<RegionTarget>,
-}
-/// Read what was written up to a position. Only where the region is open as a candidate under this epoch.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct CatchUpRegions {
-    #[prost(message, repeated, tag = "1")]
-    pub regions: ::prost::alloc::vec::Vec<RegionTarget>,
-}
-/// Lead these regions under this epoch, which is committed and higher than the one they are held under: raise the storage's
-/// epoch, then read to the end. Gives no right to write: a lease does.
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct UpgradeRegions {
-    #[prost(message, repeated, tag = "1")]
-    pub regions: ::prost::alloc::vec::Vec<RegionTarget>,
-}
-#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct RegionTarget {
-    #[prost(uint64, tag = "1")]
-    pub region_id: u64,
-    /// Refused by a node that holds a higher one.
-    #[prost(uint64, tag = "2")]
-    pub epoch: u64,
-    /// OpenRegions: open it read-only beside the leader that has this epoch, to become its successor. Nothing is granted for it.
-    #[prost(bool, tag = "3")]
-    pub candidate: bool,
-    /// CatchUpRegions: the last position to read; 0: to the end.
-    #[prost(uint64, tag = "4")]
-    pub position: u64,
-    /// OpenRegions: an operator has accepted that what was written before this epoch is lost. Where the region's data is missing, it
-    /// begins anew; where it is there, nothing is deleted.
-    #[prost(bool, tag = "5")]
-    pub loss_accepted: bool,
-}
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct InstructionReply {
-    /// One per region of the instruction, in its order.
-    #[prost(message, repeated, tag = "1")]
-    pub outcomes: ::prost::alloc::vec::Vec<RegionOutcome>,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct RegionOutcome {
-    #[prost(uint64, tag = "1")]
-    pub region_id: u64,
-    /// Epoch the node holds after the instruction.
-    #[prost(uint64, tag = "2")]
-    pub epoch: u64,
-    /// Empty: done.
-    #[prost(string, tag = "3")]
-    pub error: ::prost::alloc::string::String,
-    /// DowngradeRegions: the last position that was written; CatchUpRegions: the one that was reached. 0: not known.
-    #[prost(uint64, tag = "4")]
-    pub position: u64,
-    /// The storage refused, because it has seen this epoch: whoever leads next needs a higher one. 0: it did not refuse.
-    #[prost(uint64, tag = "5")]
-    pub storage_epoch: u64,
-}
-/// All regions that a datanode holds, at the moment of the request.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct RegionSet {
-    /// Sum modulo 2^64 of all regions, each mixed with how it is held and under which epoch (metasrv-core, digest.rs).
-    #[prost(fixed64, tag = "1")]
-    pub digest: u64,
-    #[prost(uint64, tag = "2")]
-    pub count: u64,
-    /// Raised by the datanode with each change of the set; comes back in the answer.
-    #[prost(uint64, tag = "3")]
-    pub version: u64,
-    /// region_stats lists them all. Otherwise it lists those that were opened, or are held in another way, since the request
-    /// before this one on the same stream, and some whose figures have changed.
-    #[prost(bool, tag = "4")]
-    pub complete: bool,
-    /// Held at the request before this one, and not any more.
-    #[prost(uint64, repeated, tag = "5")]
-    pub closed_region_ids: ::prost::alloc::vec::Vec<u64>,
-    /// Of this period, over all regions.
-    #[prost(int64, tag = "6")]
-    pub rcus: i64,
-    #[prost(int64, tag = "7")]
-    pub wcus: i64,
-    #[prost(int64, tag = "8")]
-    pub approximate_bytes: i64,
-    /// Regions are written to until the storage refuses it, also without a lease.
-    #[prost(bool, tag = "9")]
-    pub until_refused: bool,
-}
-/// Every region is renewed that the request's set held to lead it, under the epoch that it was held under, but those named here.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct RenewedSet {
-    /// As they were in the request: what was opened or changed since is not renewed.
-    #[prost(fixed64, tag = "1")]
-    pub digest: u64,
-    #[prost(uint64, tag = "2")]
-    pub count: u64,
-    #[prost(uint64, tag = "3")]
-    pub version: u64,
-    /// Of the routes that the set was compared with: raised within a term by each change of them, and of what is about to be
-    /// taken away. An answer of a lower one than was seen before renews nothing.
-    #[prost(uint64, tag = "4")]
-    pub revision: u64,
-    #[prost(uint64, repeated, tag = "5")]
-    pub except_region_ids: ::prost::alloc::vec::Vec<u64>,
-}
-/// What a peer understands beyond lists. Said in the handshake, and again by whoever answers it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
-#[repr(i32)]
-pub enum Capability {
-    Unspecified = 0,
-    /// RegionSet in requests, RenewedSet in answers.
-    RegionSets = 1,
-}
-impl Capability {
-    /// String value of the enum field names used in the ProtoBuf definition.
-    ///
-    /// The values are not transformed in any way and thus are considered stable
-    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
-    pub fn as_str_name(&self) -> &'static str {
-        match self {
-            Self::Unspecified => "CAPABILITY_UNSPECIFIED",
-            Self::RegionSets => "CAPABILITY_REGION_SETS",
-        }
-    }
-    /// Creates an enum from field names used in the ProtoBuf definition.
-    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
-        match value {
-            "CAPABILITY_UNSPECIFIED" => Some(Self::Unspecified),
-            "CAPABILITY_REGION_SETS" => Some(Self::RegionSets),
-            _ => None,
-        }
-    }
-}
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct WatchRoutesRequest {
     #[prost(uint64, tag = "1")]
@@ -723,6 +542,22 @@ pub struct KeyRange {
     /// The first one that belongs to the next region. Empty: there is no limit above.
     #[prost(bytes = "vec", tag = "3")]
     pub end: ::prost::alloc::vec::Vec<u8>,
+    /// Hashes of keys are compared, and not the keys.
+    #[prost(bool, tag = "4")]
+    pub hashed: bool,
+}
+/// Pairs of a region that belong to another one, because it was split or merged.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RegionPart {
+    /// Whose they were.
+    #[prost(uint64, tag = "1")]
+    pub region_id: u64,
+    /// Nobody may write to that region under a lower epoch any more when they are read.
+    #[prost(uint64, tag = "2")]
+    pub epoch: u64,
+    /// Their keys.
+    #[prost(message, optional, tag = "3")]
+    pub range: ::core::option::Option<KeyRange>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RouteFollower {
@@ -1076,6 +911,1312 @@ pub mod routes_server {
         const NAME: &'static str = SERVICE_NAME;
     }
 }
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Instruction {
+    /// Term of the leader that speaks; refused by a node that has seen a higher one.
+    #[prost(uint64, tag = "1")]
+    pub term: u64,
+    /// The process it is meant for: any other one refuses it, because it knows nothing of what was done before. 0: any.
+    #[prost(fixed64, tag = "2")]
+    pub incarnation_nonce: u64,
+    #[prost(oneof = "instruction::Action", tags = "10, 11, 12, 13, 14, 15, 16, 17")]
+    pub action: ::core::option::Option<instruction::Action>,
+}
+/// Nested message and enum types in `Instruction`.
+pub mod instruction {
+    #[derive(Clone, PartialEq, ::prost::Oneof)]
+    pub enum Action {
+        #[prost(message, tag = "10")]
+        OpenRegions(super::OpenRegions),
+        #[prost(message, tag = "11")]
+        CloseRegions(super::CloseRegions),
+        #[prost(message, tag = "12")]
+        FlushRegions(super::FlushRegions),
+        #[prost(message, tag = "13")]
+        DowngradeRegions(super::DowngradeRegions),
+        #[prost(message, tag = "14")]
+        CatchUpRegions(super::CatchUpRegions),
+        #[prost(message, tag = "15")]
+        UpgradeRegions(super::UpgradeRegions),
+        #[prost(message, tag = "16")]
+        FindBound(super::FindBound),
+        #[prost(message, tag = "17")]
+        PauseRegions(super::PauseRegions),
+    }
+}
+/// Open these regions, or raise their epoch where they are open already. Gives no right to write: a lease does.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct OpenRegions {
+    #[prost(message, repeated, tag = "1")]
+    pub regions: ::prost::alloc::vec::Vec<RegionTarget>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct CloseRegions {
+    #[prost(message, repeated, tag = "1")]
+    pub regions: ::prost::alloc::vec::Vec<RegionTarget>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct FlushRegions {
+    #[prost(message, repeated, tag = "1")]
+    pub regions: ::prost::alloc::vec::Vec<RegionTarget>,
+}
+/// Stop writing under this epoch. New writes are refused at once; the reply comes when the writes under way have ended, and
+/// says the last position. From then on every grant for this epoch, or an older one, is refused for good. Done as well
+/// where the region is not open: this process will never write to it under this epoch.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct DowngradeRegions {
+    #[prost(message, repeated, tag = "1")]
+    pub regions: ::prost::alloc::vec::Vec<RegionTarget>,
+}
+/// Begin no write under this epoch for 200 ms; the reply comes when the writes under way have ended. Only where the storage refuses older
+/// writers: another node is about to raise the epoch there. If it does not, writes go on.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct PauseRegions {
+    #[prost(message, repeated, tag = "1")]
+    pub regions: ::prost::alloc::vec::Vec<RegionTarget>,
+}
+/// Read what was written up to a position. Only where the region is open as a candidate under this epoch.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct CatchUpRegions {
+    #[prost(message, repeated, tag = "1")]
+    pub regions: ::prost::alloc::vec::Vec<RegionTarget>,
+}
+/// Lead these regions under this epoch, which is committed and higher than the one they are held under: raise the storage's
+/// epoch, then read to the end. Gives no right to write: a lease does.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct UpgradeRegions {
+    #[prost(message, repeated, tag = "1")]
+    pub regions: ::prost::alloc::vec::Vec<RegionTarget>,
+}
+/// Say at which key this region should be split, so that both halves have as much to do.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FindBound {
+    #[prost(uint64, tag = "1")]
+    pub region_id: u64,
+    /// So that both halves have as many bytes, instead.
+    #[prost(bool, tag = "2")]
+    pub by_bytes: bool,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RegionTarget {
+    #[prost(uint64, tag = "1")]
+    pub region_id: u64,
+    /// Refused by a node that holds a higher one.
+    #[prost(uint64, tag = "2")]
+    pub epoch: u64,
+    /// OpenRegions: open it read-only beside the leader that has this epoch, to become its successor. Nothing is granted for it.
+    #[prost(bool, tag = "3")]
+    pub candidate: bool,
+    /// CatchUpRegions: the last position to read; 0: to the end.
+    #[prost(uint64, tag = "4")]
+    pub position: u64,
+    /// OpenRegions: an operator has accepted that what was written before this epoch is lost. Where the region's data is missing, it
+    /// begins anew; where it is there, nothing is deleted.
+    #[prost(bool, tag = "5")]
+    pub loss_accepted: bool,
+    /// The keys that it has under this epoch. Absent: it belongs to no keyspace.
+    #[prost(message, optional, tag = "6")]
+    pub range: ::core::option::Option<KeyRange>,
+    /// Before it is written to, it takes over these pairs of another region. Where it has done so before, nothing is to be done.
+    #[prost(message, optional, tag = "7")]
+    pub takes_over: ::core::option::Option<RegionPart>,
+    /// OpenRegions, UpgradeRegions: a node that writes until its storage refuses it need not wait for a first lease.
+    #[prost(bool, tag = "8")]
+    pub until_refused: bool,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct InstructionReply {
+    /// One per region of the instruction, in its order.
+    #[prost(message, repeated, tag = "1")]
+    pub outcomes: ::prost::alloc::vec::Vec<RegionOutcome>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RegionOutcome {
+    #[prost(uint64, tag = "1")]
+    pub region_id: u64,
+    /// Epoch the node holds after the instruction.
+    #[prost(uint64, tag = "2")]
+    pub epoch: u64,
+    /// Empty: done.
+    #[prost(string, tag = "3")]
+    pub error: ::prost::alloc::string::String,
+    /// DowngradeRegions: the last position that was written; CatchUpRegions: the one that was reached. 0: not known.
+    #[prost(uint64, tag = "4")]
+    pub position: u64,
+    /// The storage refused, because it has seen this epoch: whoever leads next needs a higher one. 0: it did not refuse.
+    #[prost(uint64, tag = "5")]
+    pub storage_epoch: u64,
+    /// FindBound: the key, which is the first one of the right half. Empty: none helps.
+    #[prost(bytes = "vec", tag = "6")]
+    pub bound: ::prost::alloc::vec::Vec<u8>,
+    /// FindBound: so much of what was written and read lately is left of it. Where no key helps, the share of the one key that has most.
+    #[prost(uint32, tag = "7")]
+    pub percent: u32,
+}
+/// Lets a datanode renew by UDP, at the address of this stream and for as long as it lasts. docs/api.md has the datagram.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LaneOffer {
+    #[prost(fixed64, tag = "1")]
+    pub session: u64,
+    /// The two halves of the SipHash key.
+    #[prost(fixed64, tag = "2")]
+    pub key0: u64,
+    #[prost(fixed64, tag = "3")]
+    pub key1: u64,
+    /// Time between two renewals.
+    #[prost(uint32, tag = "4")]
+    pub interval_ms: u32,
+}
+/// All regions that a datanode holds, at the moment of the request.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RegionSet {
+    /// Sum modulo 2^64 of all regions, each mixed with how it is held and under which epoch (metasrv-core, digest.rs).
+    #[prost(fixed64, tag = "1")]
+    pub digest: u64,
+    #[prost(uint64, tag = "2")]
+    pub count: u64,
+    /// Raised by the datanode with each change of the set; comes back in the answer.
+    #[prost(uint64, tag = "3")]
+    pub version: u64,
+    /// region_stats lists them all. Otherwise it lists those that were opened, or are held in another way, since the request
+    /// before this one on the same stream, and some whose figures have changed.
+    #[prost(bool, tag = "4")]
+    pub complete: bool,
+    /// Held at the request before this one, and not any more.
+    #[prost(uint64, repeated, tag = "5")]
+    pub closed_region_ids: ::prost::alloc::vec::Vec<u64>,
+    /// Of this period, over all regions.
+    #[prost(int64, tag = "6")]
+    pub rcus: i64,
+    #[prost(int64, tag = "7")]
+    pub wcus: i64,
+    #[prost(int64, tag = "8")]
+    pub approximate_bytes: i64,
+    /// Regions are written to until the storage refuses it, also without a lease.
+    #[prost(bool, tag = "9")]
+    pub until_refused: bool,
+}
+/// Every region is renewed that the request's set held to lead it, under the epoch that it was held under, but those named here.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RenewedSet {
+    /// As they were in the request: what was opened or changed since is not renewed.
+    #[prost(fixed64, tag = "1")]
+    pub digest: u64,
+    #[prost(uint64, tag = "2")]
+    pub count: u64,
+    #[prost(uint64, tag = "3")]
+    pub version: u64,
+    /// Of the routes that the set was compared with: raised within a term by each change of them, and of what is about to be
+    /// taken away. An answer of a lower one than was seen before renews nothing.
+    #[prost(uint64, tag = "4")]
+    pub revision: u64,
+    #[prost(uint64, repeated, tag = "5")]
+    pub except_region_ids: ::prost::alloc::vec::Vec<u64>,
+}
+/// What a peer understands beyond lists. Said in the handshake, and again by whoever answers it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum Capability {
+    Unspecified = 0,
+    /// RegionSet in requests, RenewedSet in answers.
+    RegionSets = 1,
+    /// A datanode: it refuses writes of keys that a region does not have, and takes over those of regions that are split and merged.
+    KeyRanges = 2,
+    /// A datanode: it can renew its leases by datagrams. The leader agrees by a LaneOffer.
+    RenewalLane = 3,
+}
+impl Capability {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "CAPABILITY_UNSPECIFIED",
+            Self::RegionSets => "CAPABILITY_REGION_SETS",
+            Self::KeyRanges => "CAPABILITY_KEY_RANGES",
+            Self::RenewalLane => "CAPABILITY_RENEWAL_LANE",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "CAPABILITY_UNSPECIFIED" => Some(Self::Unspecified),
+            "CAPABILITY_REGION_SETS" => Some(Self::RegionSets),
+            "CAPABILITY_KEY_RANGES" => Some(Self::KeyRanges),
+            "CAPABILITY_RENEWAL_LANE" => Some(Self::RenewalLane),
+            _ => None,
+        }
+    }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Keyspace {
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// Never given again.
+    #[prost(uint64, tag = "2")]
+    pub id: u64,
+    /// Regions have ranges of the keys' hashes (XXH64 with seed 0, big-endian), not of the keys.
+    #[prost(bool, tag = "3")]
+    pub hashed: bool,
+    #[prost(uint64, tag = "4")]
+    pub regions: u64,
+    /// It is not whole yet, or not any more.
+    #[prost(bool, tag = "5")]
+    pub incomplete: bool,
+    #[prost(uint64, tag = "6")]
+    pub created_at_ms: u64,
+    #[prost(string, tag = "7")]
+    pub reason: ::prost::alloc::string::String,
+    /// With the defaults filled in. Absent: the replica does not know of settings.
+    #[prost(message, optional, tag = "8")]
+    pub settings: ::core::option::Option<KeyspaceSettings>,
+}
+/// Where its regions may be, and how they are split, moved and merged by load.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct KeyspaceSettings {
+    #[prost(enumeration = "AutoSharding", tag = "1")]
+    pub auto: i32,
+    /// What a unit of its load counts. 0: 100, as is usual.
+    #[prost(uint32, tag = "2")]
+    pub weight: u32,
+    /// A region of more bytes is split. 0: none is.
+    #[prost(uint64, tag = "3")]
+    pub max_bytes: u64,
+    /// Its regions are given only to datanodes of these zones. Empty: of any.
+    #[prost(string, repeated, tag = "4")]
+    pub zones: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CreateKeyspaceRequest {
+    /// Begins with a letter; up to 63 letters (a to z), digits and hyphens.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(bool, tag = "2")]
+    pub hashed: bool,
+    /// How many regions a hash keyspace begins with. 0: sixteen for each datanode.
+    #[prost(uint32, tag = "3")]
+    pub regions: u32,
+    /// The first keys of all regions but the first, in their order; not of a hash keyspace.
+    #[prost(bytes = "vec", repeated, tag = "4")]
+    pub bounds: ::prost::alloc::vec::Vec<::prost::alloc::vec::Vec<u8>>,
+    #[prost(uint64, tag = "5")]
+    pub cluster_id: u64,
+    #[prost(string, tag = "6")]
+    pub reason: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "7")]
+    pub settings: ::core::option::Option<KeyspaceSettings>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CreateKeyspaceResponse {
+    #[prost(message, optional, tag = "1")]
+    pub keyspace: ::core::option::Option<Keyspace>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DropKeyspaceRequest {
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub reason: ::prost::alloc::string::String,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DropKeyspaceResponse {
+    /// Regions that were dropped.
+    #[prost(uint64, tag = "1")]
+    pub regions: u64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SplitRequest {
+    #[prost(string, tag = "1")]
+    pub keyspace: ::prost::alloc::string::String,
+    /// The first key of the new region. In a hash keyspace: eight bytes of a hash. Empty: the datanode of region_id chooses it.
+    #[prost(bytes = "vec", tag = "2")]
+    pub at: ::prost::alloc::vec::Vec<u8>,
+    #[prost(uint64, tag = "3")]
+    pub region_id: u64,
+    #[prost(string, tag = "4")]
+    pub reason: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SplitResponse {
+    /// As asked for, or as chosen.
+    #[prost(bytes = "vec", tag = "1")]
+    pub at: ::prost::alloc::vec::Vec<u8>,
+    /// It has the keys below.
+    #[prost(uint64, tag = "2")]
+    pub left_region_id: u64,
+    /// It is new, and has the keys from there on.
+    #[prost(uint64, tag = "3")]
+    pub right_region_id: u64,
+    /// Of both.
+    #[prost(uint64, tag = "4")]
+    pub epoch: u64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MergeRequest {
+    #[prost(string, tag = "1")]
+    pub keyspace: ::prost::alloc::string::String,
+    /// The first key of the region that ends: its left neighbour gets its keys.
+    #[prost(bytes = "vec", tag = "2")]
+    pub at: ::prost::alloc::vec::Vec<u8>,
+    #[prost(string, tag = "3")]
+    pub reason: ::prost::alloc::string::String,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MergeResponse {
+    /// It has the keys of both.
+    #[prost(uint64, tag = "1")]
+    pub region_id: u64,
+    #[prost(uint64, tag = "2")]
+    pub epoch: u64,
+    #[prost(uint64, tag = "3")]
+    pub merged_region_id: u64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ConfigureKeyspaceRequest {
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    /// Not set: it stays as it is. So with the others.
+    #[prost(enumeration = "AutoSharding", optional, tag = "2")]
+    pub auto: ::core::option::Option<i32>,
+    #[prost(uint32, optional, tag = "3")]
+    pub weight: ::core::option::Option<u32>,
+    #[prost(uint64, optional, tag = "4")]
+    pub max_bytes: ::core::option::Option<u64>,
+    #[prost(string, tag = "5")]
+    pub reason: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "6")]
+    pub zones: ::core::option::Option<Zones>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Zones {
+    /// Empty: any zone.
+    #[prost(string, repeated, tag = "1")]
+    pub names: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ConfigureKeyspaceResponse {
+    #[prost(message, optional, tag = "1")]
+    pub keyspace: ::core::option::Option<Keyspace>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct AdviseRequest {
+    /// Empty: all keyspaces.
+    #[prost(string, tag = "1")]
+    pub keyspace: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct AdviseResponse {
+    /// For each keyspace: why it stands still, the steps, then the hottest regions that are left alone.
+    #[prost(message, repeated, tag = "1")]
+    pub advice: ::prost::alloc::vec::Vec<Advice>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Advice {
+    #[prost(string, tag = "1")]
+    pub keyspace: ::prost::alloc::string::String,
+    /// stands_still, split, move, merge, left_alone.
+    #[prost(string, tag = "2")]
+    pub action: ::prost::alloc::string::String,
+    /// The region; of a merge the one that gets the keys of both. 0: none.
+    #[prost(uint64, tag = "3")]
+    pub region_id: u64,
+    /// merge: the region that ends. Else 0.
+    #[prost(uint64, tag = "4")]
+    pub merged_region_id: u64,
+    /// move: the datanode that gets the region. Else 0.
+    #[prost(uint64, tag = "5")]
+    pub to_node: u64,
+    /// Reads and writes a second, by the weight of the keyspace; of both regions of a merge together.
+    #[prost(uint64, tag = "6")]
+    pub load: u64,
+    /// With all figures, in words.
+    #[prost(string, tag = "7")]
+    pub why: ::prost::alloc::string::String,
+    /// The leader takes this step by itself. Not set: it only names it.
+    #[prost(bool, tag = "8")]
+    pub is_taken: bool,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListKeyspacesRequest {
+    /// Only this one, with the routes of its regions. Empty: all.
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListKeyspacesResponse {
+    /// The revision of the store that this is of.
+    #[prost(uint64, tag = "1")]
+    pub revision: u64,
+    #[prost(message, repeated, tag = "2")]
+    pub keyspaces: ::prost::alloc::vec::Vec<Keyspace>,
+    /// In the order of their keys.
+    #[prost(message, repeated, tag = "3")]
+    pub routes: ::prost::alloc::vec::Vec<Route>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct LocateRequest {
+    #[prost(string, tag = "1")]
+    pub keyspace: ::prost::alloc::string::String,
+    /// At most 1,000.
+    #[prost(bytes = "vec", repeated, tag = "2")]
+    pub keys: ::prost::alloc::vec::Vec<::prost::alloc::vec::Vec<u8>>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct LocateResponse {
+    #[prost(uint64, tag = "1")]
+    pub revision: u64,
+    /// One for each key, in their order.
+    #[prost(message, repeated, tag = "2")]
+    pub routes: ::prost::alloc::vec::Vec<Route>,
+}
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum AutoSharding {
+    /// As AUTO_SHARDING_ADVISE.
+    Unspecified = 0,
+    /// Steps are named, and not taken.
+    Advise = 1,
+    On = 2,
+    Off = 3,
+}
+impl AutoSharding {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "AUTO_SHARDING_UNSPECIFIED",
+            Self::Advise => "AUTO_SHARDING_ADVISE",
+            Self::On => "AUTO_SHARDING_ON",
+            Self::Off => "AUTO_SHARDING_OFF",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "AUTO_SHARDING_UNSPECIFIED" => Some(Self::Unspecified),
+            "AUTO_SHARDING_ADVISE" => Some(Self::Advise),
+            "AUTO_SHARDING_ON" => Some(Self::On),
+            "AUTO_SHARDING_OFF" => Some(Self::Off),
+            _ => None,
+        }
+    }
+}
+/// Generated client implementations.
+pub mod keyspaces_client {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    use tonic::codegen::http::Uri;
+    #[derive(Debug, Clone)]
+    pub struct KeyspacesClient<T> {
+        inner: tonic::client::Grpc<T>,
+    }
+    impl KeyspacesClient<tonic::transport::Channel> {
+        /// Attempt to create a new client by connecting to a given endpoint.
+        pub async fn connect<D>(dst: D) -> Result<Self, tonic::transport::Error>
+        where
+            D: TryInto<tonic::transport::Endpoint>,
+            D::Error: Into<StdError>,
+        {
+            let conn = tonic::transport::Endpoint::new(dst)?.connect().await?;
+            Ok(Self::new(conn))
+        }
+    }
+    impl<T> KeyspacesClient<T>
+    where
+        T: tonic::client::GrpcService<tonic::body::Body>,
+        T::Error: Into<StdError>,
+        T::ResponseBody: Body<Data = Bytes> + std::marker::Send + 'static,
+        <T::ResponseBody as Body>::Error: Into<StdError> + std::marker::Send,
+    {
+        pub fn new(inner: T) -> Self {
+            let inner = tonic::client::Grpc::new(inner);
+            Self { inner }
+        }
+        pub fn with_origin(inner: T, origin: Uri) -> Self {
+            let inner = tonic::client::Grpc::with_origin(inner, origin);
+            Self { inner }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> KeyspacesClient<InterceptedService<T, F>>
+        where
+            F: tonic::service::Interceptor,
+            T::ResponseBody: Default,
+            T: tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+                Response = http::Response<
+                    <T as tonic::client::GrpcService<tonic::body::Body>>::ResponseBody,
+                >,
+            >,
+            <T as tonic::codegen::Service<
+                http::Request<tonic::body::Body>,
+            >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
+        {
+            KeyspacesClient::new(InterceptedService::new(inner, interceptor))
+        }
+        /// Compress requests with the given encoding.
+        ///
+        /// This requires the server to support it otherwise it might respond with an
+        /// error.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.send_compressed(encoding);
+            self
+        }
+        /// Enable decompressing responses.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.inner = self.inner.accept_compressed(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_decoding_message_size(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.inner = self.inner.max_encoding_message_size(limit);
+            self
+        }
+        /// The leader. Done when all regions have routes; their datanodes are about to open them.
+        pub async fn create(
+            &mut self,
+            request: impl tonic::IntoRequest<super::CreateKeyspaceRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::CreateKeyspaceResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::QuietCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/metasrv.v1.Keyspaces/Create",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("metasrv.v1.Keyspaces", "Create"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// The leader. Its regions are dropped with it; what they stored stays in the storage.
+        pub async fn drop(
+            &mut self,
+            request: impl tonic::IntoRequest<super::DropKeyspaceRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::DropKeyspaceResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::QuietCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/metasrv.v1.Keyspaces/Drop",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("metasrv.v1.Keyspaces", "Drop"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// The leader. A region becomes two, each with a part of its keys, on the datanode that leads it. Done when routes say so.
+        pub async fn split(
+            &mut self,
+            request: impl tonic::IntoRequest<super::SplitRequest>,
+        ) -> std::result::Result<tonic::Response<super::SplitResponse>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::QuietCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/metasrv.v1.Keyspaces/Split",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("metasrv.v1.Keyspaces", "Split"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// The leader. Two neighbours become one. Where they are on two datanodes, one of them is moved before.
+        pub async fn merge(
+            &mut self,
+            request: impl tonic::IntoRequest<super::MergeRequest>,
+        ) -> std::result::Result<tonic::Response<super::MergeResponse>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::QuietCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/metasrv.v1.Keyspaces/Merge",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("metasrv.v1.Keyspaces", "Merge"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// The leader. Changes settings; what is not named stays as it is.
+        pub async fn configure(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ConfigureKeyspaceRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ConfigureKeyspaceResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::QuietCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/metasrv.v1.Keyspaces/Configure",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("metasrv.v1.Keyspaces", "Configure"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// The leader. What sharding by load does next, or would do, and why it does no more.
+        pub async fn advise(
+            &mut self,
+            request: impl tonic::IntoRequest<super::AdviseRequest>,
+        ) -> std::result::Result<tonic::Response<super::AdviseResponse>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::QuietCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/metasrv.v1.Keyspaces/Advise",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("metasrv.v1.Keyspaces", "Advise"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Any replica.
+        pub async fn list(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListKeyspacesRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListKeyspacesResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::QuietCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/metasrv.v1.Keyspaces/List",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("metasrv.v1.Keyspaces", "List"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Any replica: the region of each key. NOT_FOUND where there is no such keyspace.
+        pub async fn locate(
+            &mut self,
+            request: impl tonic::IntoRequest<super::LocateRequest>,
+        ) -> std::result::Result<tonic::Response<super::LocateResponse>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::QuietCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/metasrv.v1.Keyspaces/Locate",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("metasrv.v1.Keyspaces", "Locate"));
+            self.inner.unary(req, path, codec).await
+        }
+    }
+}
+/// Generated server implementations.
+pub mod keyspaces_server {
+    #![allow(
+        unused_variables,
+        dead_code,
+        missing_docs,
+        clippy::wildcard_imports,
+        clippy::let_unit_value,
+    )]
+    use tonic::codegen::*;
+    /// Generated trait containing gRPC methods that should be implemented for use with KeyspacesServer.
+    #[async_trait]
+    pub trait Keyspaces: std::marker::Send + std::marker::Sync + 'static {
+        /// The leader. Done when all regions have routes; their datanodes are about to open them.
+        async fn create(
+            &self,
+            request: tonic::Request<super::CreateKeyspaceRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::CreateKeyspaceResponse>,
+            tonic::Status,
+        >;
+        /// The leader. Its regions are dropped with it; what they stored stays in the storage.
+        async fn drop(
+            &self,
+            request: tonic::Request<super::DropKeyspaceRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::DropKeyspaceResponse>,
+            tonic::Status,
+        >;
+        /// The leader. A region becomes two, each with a part of its keys, on the datanode that leads it. Done when routes say so.
+        async fn split(
+            &self,
+            request: tonic::Request<super::SplitRequest>,
+        ) -> std::result::Result<tonic::Response<super::SplitResponse>, tonic::Status>;
+        /// The leader. Two neighbours become one. Where they are on two datanodes, one of them is moved before.
+        async fn merge(
+            &self,
+            request: tonic::Request<super::MergeRequest>,
+        ) -> std::result::Result<tonic::Response<super::MergeResponse>, tonic::Status>;
+        /// The leader. Changes settings; what is not named stays as it is.
+        async fn configure(
+            &self,
+            request: tonic::Request<super::ConfigureKeyspaceRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ConfigureKeyspaceResponse>,
+            tonic::Status,
+        >;
+        /// The leader. What sharding by load does next, or would do, and why it does no more.
+        async fn advise(
+            &self,
+            request: tonic::Request<super::AdviseRequest>,
+        ) -> std::result::Result<tonic::Response<super::AdviseResponse>, tonic::Status>;
+        /// Any replica.
+        async fn list(
+            &self,
+            request: tonic::Request<super::ListKeyspacesRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListKeyspacesResponse>,
+            tonic::Status,
+        >;
+        /// Any replica: the region of each key. NOT_FOUND where there is no such keyspace.
+        async fn locate(
+            &self,
+            request: tonic::Request<super::LocateRequest>,
+        ) -> std::result::Result<tonic::Response<super::LocateResponse>, tonic::Status>;
+    }
+    #[derive(Debug)]
+    pub struct KeyspacesServer<T> {
+        inner: Arc<T>,
+        accept_compression_encodings: EnabledCompressionEncodings,
+        send_compression_encodings: EnabledCompressionEncodings,
+        max_decoding_message_size: Option<usize>,
+        max_encoding_message_size: Option<usize>,
+    }
+    impl<T> KeyspacesServer<T> {
+        pub fn new(inner: T) -> Self {
+            Self::from_arc(Arc::new(inner))
+        }
+        pub fn from_arc(inner: Arc<T>) -> Self {
+            Self {
+                inner,
+                accept_compression_encodings: Default::default(),
+                send_compression_encodings: Default::default(),
+                max_decoding_message_size: None,
+                max_encoding_message_size: None,
+            }
+        }
+        pub fn with_interceptor<F>(
+            inner: T,
+            interceptor: F,
+        ) -> InterceptedService<Self, F>
+        where
+            F: tonic::service::Interceptor,
+        {
+            InterceptedService::new(Self::new(inner), interceptor)
+        }
+        /// Enable decompressing requests with the given encoding.
+        #[must_use]
+        pub fn accept_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.accept_compression_encodings.enable(encoding);
+            self
+        }
+        /// Compress responses with the given encoding, if the client supports it.
+        #[must_use]
+        pub fn send_compressed(mut self, encoding: CompressionEncoding) -> Self {
+            self.send_compression_encodings.enable(encoding);
+            self
+        }
+        /// Limits the maximum size of a decoded message.
+        ///
+        /// Default: `4MB`
+        #[must_use]
+        pub fn max_decoding_message_size(mut self, limit: usize) -> Self {
+            self.max_decoding_message_size = Some(limit);
+            self
+        }
+        /// Limits the maximum size of an encoded message.
+        ///
+        /// Default: `usize::MAX`
+        #[must_use]
+        pub fn max_encoding_message_size(mut self, limit: usize) -> Self {
+            self.max_encoding_message_size = Some(limit);
+            self
+        }
+    }
+    impl<T, B> tonic::codegen::Service<http::Request<B>> for KeyspacesServer<T>
+    where
+        T: Keyspaces,
+        B: Body + std::marker::Send + 'static,
+        B::Error: Into<StdError> + std::marker::Send + 'static,
+    {
+        type Response = http::Response<tonic::body::Body>;
+        type Error = std::convert::Infallible;
+        type Future = BoxFuture<Self::Response, Self::Error>;
+        fn poll_ready(
+            &mut self,
+            _cx: &mut Context<'_>,
+        ) -> Poll<std::result::Result<(), Self::Error>> {
+            Poll::Ready(Ok(()))
+        }
+        fn call(&mut self, req: http::Request<B>) -> Self::Future {
+            match req.uri().path() {
+                "/metasrv.v1.Keyspaces/Create" => {
+                    #[allow(non_camel_case_types)]
+                    struct CreateSvc<T: Keyspaces>(pub Arc<T>);
+                    impl<
+                        T: Keyspaces,
+                    > tonic::server::UnaryService<super::CreateKeyspaceRequest>
+                    for CreateSvc<T> {
+                        type Response = super::CreateKeyspaceResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::CreateKeyspaceRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Keyspaces>::create(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = CreateSvc(inner);
+                        let codec = crate::codec::QuietCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/metasrv.v1.Keyspaces/Drop" => {
+                    #[allow(non_camel_case_types)]
+                    struct DropSvc<T: Keyspaces>(pub Arc<T>);
+                    impl<
+                        T: Keyspaces,
+                    > tonic::server::UnaryService<super::DropKeyspaceRequest>
+                    for DropSvc<T> {
+                        type Response = super::DropKeyspaceResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::DropKeyspaceRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Keyspaces>::drop(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = DropSvc(inner);
+                        let codec = crate::codec::QuietCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/metasrv.v1.Keyspaces/Split" => {
+                    #[allow(non_camel_case_types)]
+                    struct SplitSvc<T: Keyspaces>(pub Arc<T>);
+                    impl<T: Keyspaces> tonic::server::UnaryService<super::SplitRequest>
+                    for SplitSvc<T> {
+                        type Response = super::SplitResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::SplitRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Keyspaces>::split(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = SplitSvc(inner);
+                        let codec = crate::codec::QuietCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/metasrv.v1.Keyspaces/Merge" => {
+                    #[allow(non_camel_case_types)]
+                    struct MergeSvc<T: Keyspaces>(pub Arc<T>);
+                    impl<T: Keyspaces> tonic::server::UnaryService<super::MergeRequest>
+                    for MergeSvc<T> {
+                        type Response = super::MergeResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::MergeRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Keyspaces>::merge(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = MergeSvc(inner);
+                        let codec = crate::codec::QuietCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/metasrv.v1.Keyspaces/Configure" => {
+                    #[allow(non_camel_case_types)]
+                    struct ConfigureSvc<T: Keyspaces>(pub Arc<T>);
+                    impl<
+                        T: Keyspaces,
+                    > tonic::server::UnaryService<super::ConfigureKeyspaceRequest>
+                    for ConfigureSvc<T> {
+                        type Response = super::ConfigureKeyspaceResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ConfigureKeyspaceRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Keyspaces>::configure(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ConfigureSvc(inner);
+                        let codec = crate::codec::QuietCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/metasrv.v1.Keyspaces/Advise" => {
+                    #[allow(non_camel_case_types)]
+                    struct AdviseSvc<T: Keyspaces>(pub Arc<T>);
+                    impl<T: Keyspaces> tonic::server::UnaryService<super::AdviseRequest>
+                    for AdviseSvc<T> {
+                        type Response = super::AdviseResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::AdviseRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Keyspaces>::advise(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = AdviseSvc(inner);
+                        let codec = crate::codec::QuietCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/metasrv.v1.Keyspaces/List" => {
+                    #[allow(non_camel_case_types)]
+                    struct ListSvc<T: Keyspaces>(pub Arc<T>);
+                    impl<
+                        T: Keyspaces,
+                    > tonic::server::UnaryService<super::ListKeyspacesRequest>
+                    for ListSvc<T> {
+                        type Response = super::ListKeyspacesResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ListKeyspacesRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Keyspaces>::list(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ListSvc(inner);
+                        let codec = crate::codec::QuietCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/metasrv.v1.Keyspaces/Locate" => {
+                    #[allow(non_camel_case_types)]
+                    struct LocateSvc<T: Keyspaces>(pub Arc<T>);
+                    impl<T: Keyspaces> tonic::server::UnaryService<super::LocateRequest>
+                    for LocateSvc<T> {
+                        type Response = super::LocateResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::LocateRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Keyspaces>::locate(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = LocateSvc(inner);
+                        let codec = crate::codec::QuietCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                _ => {
+                    Box::pin(async move {
+                        let mut response = http::Response::new(
+                            tonic::body::Body::default(),
+                        );
+                        let headers = response.headers_mut();
+                        headers
+                            .insert(
+                                tonic::Status::GRPC_STATUS,
+                                (tonic::Code::Unimplemented as i32).into(),
+                            );
+                        headers
+                            .insert(
+                                http::header::CONTENT_TYPE,
+                                tonic::metadata::GRPC_CONTENT_TYPE,
+                            );
+                        Ok(response)
+                    })
+                }
+            }
+        }
+    }
+    impl<T> Clone for KeyspacesServer<T> {
+        fn clone(&self) -> Self {
+            let inner = self.inner.clone();
+            Self {
+                inner,
+                accept_compression_encodings: self.accept_compression_encodings,
+                send_compression_encodings: self.send_compression_encodings,
+                max_decoding_message_size: self.max_decoding_message_size,
+                max_encoding_message_size: self.max_encoding_message_size,
+            }
+        }
+    }
+    /// Generated gRPC service name
+    pub const SERVICE_NAME: &str = "metasrv.v1.Keyspaces";
+    impl<T> tonic::server::NamedService for KeyspacesServer<T> {
+        const NAME: &'static str = SERVICE_NAME;
+    }
+}
 /// Value of an election key: what a candidate, and then the leader, publishes of itself.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CandidateRecord {
@@ -1147,7 +2288,7 @@ pub struct SpareRecord {
     #[prost(string, tag = "1")]
     pub key: ::prost::alloc::string::String,
 }
-/// Stands while a restore is at work: nobody begins or reserves a term before it is gone. docs/backup.md has the argument.
+/// Stands while a restore is at work: nobody begins or reserves a term before it is gone. metasrv/src/snapshot/restore.rs has the argument.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RestoreRecord {
     /// SHA-256 of the snapshot that is restored.
@@ -1299,6 +2440,12 @@ pub struct RouteRecord {
     /// Which keys of which keyspace it has. Absent: it belongs to none. A route with a range has format 2.
     #[prost(message, optional, tag = "10")]
     pub range: ::core::option::Option<KeyRange>,
+    /// Pairs of another region that it takes over before it is written to. It may stand here after that was done.
+    #[prost(message, optional, tag = "11")]
+    pub takes_over: ::core::option::Option<RegionPart>,
+    /// A person set the first key of its range: sharding by load does not merge it with the region before.
+    #[prost(bool, tag = "12")]
+    pub bound_is_kept: bool,
 }
 /// A named map from keys to regions, whose routes have the ranges.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1316,6 +2463,9 @@ pub struct KeyspaceRecord {
     pub reason: ::prost::alloc::string::String,
     #[prost(uint64, tag = "6")]
     pub term: u64,
+    /// Absent: the defaults.
+    #[prost(message, optional, tag = "7")]
+    pub settings: ::core::option::Option<KeyspaceSettings>,
 }
 /// What an operator wants of a node. Absent: nothing but what it does by itself.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1338,6 +2488,12 @@ pub struct NodeOrderRecord {
     /// What was left of restarting_until_ms when this was written: a leader whose wall clock differs goes by it.
     #[prost(uint64, tag = "7")]
     pub restarting_left_ms: u64,
+    /// The process whose restart is announced: a later one ends the announcement. 0: not known.
+    #[prost(uint64, tag = "8")]
+    pub restarting_node_epoch: u64,
+    /// Who ordered it.
+    #[prost(string, tag = "9")]
+    pub actor: ::prost::alloc::string::String,
 }
 /// metasrv relies on storages that refuse older writers: datanodes may write past their leases.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1375,6 +2531,9 @@ pub struct FailoverOrderRecord {
     pub paused_left_ms: u64,
     #[prost(uint64, tag = "8")]
     pub resumed_left_ms: u64,
+    /// Who ordered it.
+    #[prost(string, tag = "9")]
+    pub actor: ::prost::alloc::string::String,
 }
 /// A procedure at work: where it stands.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1488,6 +2647,18 @@ pub struct StoredEvent {
     /// In words.
     #[prost(string, tag = "8")]
     pub why: ::prost::alloc::string::String,
+    /// Id of the event that led to this one. 0: none.
+    #[prost(uint64, tag = "9")]
+    pub cause_id: u64,
+    /// Who asked for it; "metasrv": it decided by itself. Empty from older versions.
+    #[prost(string, tag = "10")]
+    pub actor: ::prost::alloc::string::String,
+    /// The name is from a certificate, or it is metasrv's own.
+    #[prost(bool, tag = "11")]
+    pub actor_verified: bool,
+    /// "console": the actor pressed a button of the web console. Empty: it came another way.
+    #[prost(string, tag = "12")]
+    pub via: ::prost::alloc::string::String,
 }
 /// A counter: the current term, the next region id.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1529,12 +2700,63 @@ impl KeyspaceState {
         }
     }
 }
+/// What one replica knows. The leader's counts; where none answers, the best verdict of the others does.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct Assessment {
+    /// healthy, settling, planned or unhealthy.
+    #[prost(string, tag = "1")]
+    pub verdict: ::prost::alloc::string::String,
+    /// Since when this replica says so (wall clock).
+    #[prost(uint64, tag = "2")]
+    pub since_ms: u64,
+    /// The same as a sentence.
+    #[prost(string, tag = "3")]
+    pub summary: ::prost::alloc::string::String,
+    /// Regions by their writer.
+    #[prost(uint64, tag = "4")]
+    pub regions_confirmed: u64,
+    #[prost(uint64, tag = "5")]
+    pub regions_unconfirmed: u64,
+    #[prost(uint64, tag = "6")]
+    pub regions_in_doubt: u64,
+    #[prost(uint64, tag = "7")]
+    pub regions_without_writer: u64,
+    /// The first cause first. Of many datanodes with a fault, five are named.
+    #[prost(message, repeated, tag = "8")]
+    pub causes: ::prost::alloc::vec::Vec<Cause>,
+}
+/// Why something is not as it should be. Zero and empty: it does not apply.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Cause {
+    /// Stable names: etcd_silent, node_lost, ...
+    #[prost(string, tag = "1")]
+    pub code: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub text: ::prost::alloc::string::String,
+    /// Wall clock.
+    #[prost(uint64, tag = "3")]
+    pub since_ms: u64,
+    /// When it is expected to end (wall clock).
+    #[prost(uint64, tag = "4")]
+    pub until_ms: u64,
+    #[prost(uint64, tag = "5")]
+    pub node_id: u64,
+    /// The replica that has it.
+    #[prost(string, tag = "6")]
+    pub member: ::prost::alloc::string::String,
+    /// Who ordered it.
+    #[prost(string, tag = "7")]
+    pub actor: ::prost::alloc::string::String,
+    /// What to type.
+    #[prost(string, tag = "8")]
+    pub command: ::prost::alloc::string::String,
+}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CreateRegionsRequest {
     /// 1 to 10,000.
     #[prost(uint32, tag = "1")]
     pub count: u32,
-    /// Absent: the node with the fewest regions, region by region.
+    /// Absent: placement goes by group, zone, host and weighted load.
     #[prost(uint64, optional, tag = "2")]
     pub node_id: ::core::option::Option<u64>,
     #[prost(uint64, tag = "3")]
@@ -1612,6 +2834,14 @@ pub struct Region {
     /// Why its node could not open it, or gave it up, when that was last tried. Empty: nothing failed.
     #[prost(string, tag = "12")]
     pub failure: ::prost::alloc::string::String,
+    /// Of a region of a keyspace, as its node said last: reads and writes a second, and its size. Absent: not known.
+    #[prost(uint64, optional, tag = "13")]
+    pub load: ::core::option::Option<u64>,
+    #[prost(uint64, optional, tag = "14")]
+    pub bytes: ::core::option::Option<u64>,
+    /// confirmed, unconfirmed, in_doubt, opening, moving or none: docs/health.md. Empty from followers and older versions.
+    #[prost(string, tag = "15")]
+    pub writer: ::prost::alloc::string::String,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListNodesRequest {
@@ -1691,6 +2921,13 @@ pub struct Node {
     /// Id of the storage that its regions are in. Empty: it does not say.
     #[prost(string, tag = "22")]
     pub storage: ::prost::alloc::string::String,
+    /// Read and write units a second, over about three seconds, and the size of its regions. Absent: it is not heard, or has not said so yet.
+    #[prost(uint64, optional, tag = "23")]
+    pub rcus_per_second: ::core::option::Option<u64>,
+    #[prost(uint64, optional, tag = "24")]
+    pub wcus_per_second: ::core::option::Option<u64>,
+    #[prost(uint64, optional, tag = "25")]
+    pub approximate_bytes: ::core::option::Option<u64>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListMembersRequest {}
@@ -1786,6 +3023,12 @@ pub struct GetStatusResponse {
     /// Where it says that others reach it. Empty from older versions.
     #[prost(string, tag = "19")]
     pub advertise_addr: ::prost::alloc::string::String,
+    /// Whether every region has a writer, and why not. Absent from older versions.
+    #[prost(message, optional, tag = "20")]
+    pub assessment: ::core::option::Option<Assessment>,
+    /// Datanodes that renew their leases by datagrams. Absent: this replica does not lead, or has no renewal lane.
+    #[prost(uint64, optional, tag = "21")]
+    pub nodes_on_lane: ::core::option::Option<u64>,
 }
 /// Something that is wrong, as a replica has found it.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2580,6 +3823,26 @@ pub struct SetLogFilterResponse {
     #[prost(message, optional, tag = "2")]
     pub log: ::core::option::Option<LogFilter>,
 }
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReadLogRequest {
+    /// `next` of the answer before. 0: from the oldest line that is kept.
+    #[prost(uint64, tag = "1")]
+    pub from: u64,
+    /// Only lines of this time (wall clock) or later.
+    #[prost(uint64, tag = "2")]
+    pub since_ms: u64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ReadLogResponse {
+    /// Whole lines.
+    #[prost(string, tag = "1")]
+    pub text: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "2")]
+    pub next: u64,
+    /// There are further lines already.
+    #[prost(bool, tag = "3")]
+    pub more: bool,
+}
 /// Generated client implementations.
 pub mod inspection_client {
     #![allow(
@@ -2721,6 +3984,31 @@ pub mod inspection_client {
                 .insert(GrpcMethod::new("metasrv.v1.Inspection", "SetLogFilter"));
             self.inner.unary(req, path, codec).await
         }
+        /// The last 5 MB of its log, about 1 MB with each call.
+        pub async fn read_log(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ReadLogRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ReadLogResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::QuietCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/metasrv.v1.Inspection/ReadLog",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("metasrv.v1.Inspection", "ReadLog"));
+            self.inner.unary(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -2752,6 +4040,11 @@ pub mod inspection_server {
             tonic::Response<super::SetLogFilterResponse>,
             tonic::Status,
         >;
+        /// The last 5 MB of its log, about 1 MB with each call.
+        async fn read_log(
+            &self,
+            request: tonic::Request<super::ReadLogRequest>,
+        ) -> std::result::Result<tonic::Response<super::ReadLogResponse>, tonic::Status>;
     }
     #[derive(Debug)]
     pub struct InspectionServer<T> {
@@ -2919,6 +4212,51 @@ pub mod inspection_server {
                     };
                     Box::pin(fut)
                 }
+                "/metasrv.v1.Inspection/ReadLog" => {
+                    #[allow(non_camel_case_types)]
+                    struct ReadLogSvc<T: Inspection>(pub Arc<T>);
+                    impl<
+                        T: Inspection,
+                    > tonic::server::UnaryService<super::ReadLogRequest>
+                    for ReadLogSvc<T> {
+                        type Response = super::ReadLogResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ReadLogRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Inspection>::read_log(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ReadLogSvc(inner);
+                        let codec = crate::codec::QuietCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
                 _ => {
                     Box::pin(async move {
                         let mut response = http::Response::new(
@@ -3027,6 +4365,9 @@ pub struct ScanResponse {
     pub pairs: ::prost::alloc::vec::Vec<KeyValuePair>,
     #[prost(bool, tag = "2")]
     pub more: bool,
+    /// The keys that the region had: whoever wants those that follow asks for the region that begins where they end. Absent: it belongs to no keyspace.
+    #[prost(message, optional, tag = "3")]
+    pub range: ::core::option::Option<KeyRange>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct KeyValuePair {
@@ -4030,6 +5371,12 @@ pub struct ExplainRegionResponse {
     /// The last events that name it, the latest first.
     #[prost(message, repeated, tag = "10")]
     pub events: ::prost::alloc::vec::Vec<Event>,
+    /// As in Region.
+    #[prost(string, tag = "11")]
+    pub writer: ::prost::alloc::string::String,
+    /// Why it has no writer, the first cause first.
+    #[prost(message, repeated, tag = "12")]
+    pub causes: ::prost::alloc::vec::Vec<Cause>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PlacementOpinion {
@@ -4161,6 +5508,9 @@ pub struct GetFailoverResponse {
     /// Regions of lost nodes that wait, and what for.
     #[prost(message, repeated, tag = "10")]
     pub waiting: ::prost::alloc::vec::Vec<StuckRegion>,
+    /// What regions wait for and what holds failovers, the first cause first.
+    #[prost(message, repeated, tag = "11")]
+    pub causes: ::prost::alloc::vec::Vec<Cause>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SetFailoverRequest {
@@ -4301,6 +5651,15 @@ pub struct Event {
     pub procedure_id: u64,
     #[prost(string, tag = "11")]
     pub why: ::prost::alloc::string::String,
+    /// As in StoredEvent.
+    #[prost(uint64, tag = "12")]
+    pub cause_id: u64,
+    #[prost(string, tag = "13")]
+    pub actor: ::prost::alloc::string::String,
+    #[prost(bool, tag = "14")]
+    pub actor_verified: bool,
+    #[prost(string, tag = "15")]
+    pub via: ::prost::alloc::string::String,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CheckStoreRequest {}
@@ -5880,97 +7239,142 @@ pub mod operations_server {
         const NAME: &'static str = SERVICE_NAME;
     }
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct Keyspace {
-    #[prost(string, tag = "1")]
-    pub name: ::prost::alloc::string::String,
-    /// Never given again.
-    #[prost(uint64, tag = "2")]
-    pub id: u64,
-    /// Regions have ranges of the keys' hashes (XXH64 with seed 0, big-endian), not of the keys.
-    #[prost(bool, tag = "3")]
-    pub hashed: bool,
-    #[prost(uint64, tag = "4")]
-    pub regions: u64,
-    /// It is not whole yet, or not any more.
-    #[prost(bool, tag = "5")]
-    pub incomplete: bool,
-    #[prost(uint64, tag = "6")]
-    pub created_at_ms: u64,
-    #[prost(string, tag = "7")]
-    pub reason: ::prost::alloc::string::String,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct CreateKeyspaceRequest {
-    /// Begins with a letter; up to 63 letters (a to z), digits and hyphens.
-    #[prost(string, tag = "1")]
-    pub name: ::prost::alloc::string::String,
-    #[prost(bool, tag = "2")]
-    pub hashed: bool,
-    /// How many regions a hash keyspace begins with. 0: sixteen for each datanode.
-    #[prost(uint32, tag = "3")]
-    pub regions: u32,
-    /// The first keys of all regions but the first, in their order; not of a hash keyspace.
-    #[prost(bytes = "vec", repeated, tag = "4")]
-    pub bounds: ::prost::alloc::vec::Vec<::prost::alloc::vec::Vec<u8>>,
-    #[prost(uint64, tag = "5")]
-    pub cluster_id: u64,
-    #[prost(string, tag = "6")]
-    pub reason: ::prost::alloc::string::String,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct CreateKeyspaceResponse {
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct WatchOverviewRequest {}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct WatchOverviewResponse {
     #[prost(message, optional, tag = "1")]
-    pub keyspace: ::core::option::Option<Keyspace>,
+    pub status: ::core::option::Option<GetStatusResponse>,
+    #[prost(message, repeated, tag = "2")]
+    pub members: ::prost::alloc::vec::Vec<Member>,
+    /// Absent: the store is embedded.
+    #[prost(message, optional, tag = "3")]
+    pub etcd: ::core::option::Option<EtcdState>,
+    /// Absent: this replica does not lead.
+    #[prost(message, optional, tag = "4")]
+    pub fleet: ::core::option::Option<FleetState>,
+}
+/// etcd as one replica sees it. 0: not known.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct EtcdState {
+    /// How long its last answer took.
+    #[prost(uint64, tag = "1")]
+    pub latency_us: u64,
+    #[prost(uint64, tag = "2")]
+    pub size_bytes: u64,
+    #[prost(uint64, tag = "3")]
+    pub quota_bytes: u64,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct FleetState {
+    /// Set: nodes has all nodes. Else it has those that have changed, each of which replaces the one at its position.
+    #[prost(bool, tag = "1")]
+    pub snapshot: bool,
+    #[prost(message, repeated, tag = "2")]
+    pub nodes: ::prost::alloc::vec::Vec<NodeState>,
+    /// One for each position; in a snapshot, and every five seconds. Empty: as before.
+    #[prost(message, repeated, tag = "3")]
+    pub loads: ::prost::alloc::vec::Vec<NodeLoad>,
+    /// Of cluster 0, without the regions that wait.
+    #[prost(message, optional, tag = "4")]
+    pub failovers: ::core::option::Option<GetFailoverResponse>,
+    /// At most 20, drains first; and how many there are.
+    #[prost(message, repeated, tag = "5")]
+    pub procedures: ::prost::alloc::vec::Vec<ProcedureView>,
+    #[prost(uint64, tag = "6")]
+    pub procedure_count: u64,
+    /// For how long this replica has led.
+    #[prost(uint64, tag = "7")]
+    pub led_ms: u64,
+    /// No event has this id or a higher one yet. While it stays the same, the history need not be read again.
+    #[prost(uint64, tag = "8")]
+    pub next_event_id: u64,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct NodeState {
+    /// In the last snapshot, from 0.
+    #[prost(uint64, tag = "1")]
+    pub position: u64,
+    /// Without what NodeLoad has, and without heartbeats and persisted_stats.
+    #[prost(message, optional, tag = "2")]
+    pub node: ::core::option::Option<Node>,
+    /// Of a datanode: alive, awaited (by a new leader), silent, lost, stopped (in order) or restarting (as announced).
+    #[prost(string, tag = "3")]
+    pub state: ::prost::alloc::string::String,
+    /// Wall clock of its last heartbeat. 0: it is alive.
+    #[prost(uint64, tag = "4")]
+    pub silent_since_ms: u64,
+    /// Why it does not write to one of its regions. Empty: nothing failed.
+    #[prost(string, tag = "5")]
+    pub failure: ::prost::alloc::string::String,
+    /// Only where there are at most 50 datanodes and 500 regions.
+    #[prost(message, repeated, tag = "6")]
+    pub writers: ::prost::alloc::vec::Vec<RegionWriter>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct DropKeyspaceRequest {
-    #[prost(string, tag = "1")]
-    pub name: ::prost::alloc::string::String,
+pub struct RegionWriter {
+    #[prost(uint64, tag = "1")]
+    pub region_id: u64,
+    /// As in Region.
     #[prost(string, tag = "2")]
-    pub reason: ::prost::alloc::string::String,
+    pub writer: ::prost::alloc::string::String,
+}
+/// The fields of Node that change with each heartbeat.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct NodeLoad {
+    #[prost(uint64, tag = "1")]
+    pub last_activity_ms: u64,
+    #[prost(uint64, optional, tag = "2")]
+    pub rcus_per_second: ::core::option::Option<u64>,
+    #[prost(uint64, optional, tag = "3")]
+    pub wcus_per_second: ::core::option::Option<u64>,
+    #[prost(uint64, optional, tag = "4")]
+    pub approximate_bytes: ::core::option::Option<u64>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FindRegionsRequest {
+    /// Only regions with a higher id.
+    #[prost(uint64, tag = "1")]
+    pub after: u64,
+    /// 1 to 2,000.
+    #[prost(uint32, tag = "2")]
+    pub limit: u32,
+    #[prost(uint64, optional, tag = "3")]
+    pub node_id: ::core::option::Option<u64>,
+    #[prost(uint64, optional, tag = "4")]
+    pub cluster_id: ::core::option::Option<u64>,
+    #[prost(string, optional, tag = "5")]
+    pub group: ::core::option::Option<::prost::alloc::string::String>,
+    /// As in Region. Empty: any.
+    #[prost(string, repeated, tag = "6")]
+    pub writers: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// At most 2,000. Empty: any.
+    #[prost(uint64, repeated, tag = "7")]
+    pub region_ids: ::prost::alloc::vec::Vec<u64>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct FindRegionsResponse {
+    #[prost(message, repeated, tag = "1")]
+    pub regions: ::prost::alloc::vec::Vec<Region>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct DropKeyspaceResponse {
-    /// Regions that were dropped.
+pub struct ListBusiestRegionsRequest {
     #[prost(uint64, tag = "1")]
-    pub regions: u64,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct ListKeyspacesRequest {
-    /// Only this one, with the routes of its regions. Empty: all.
-    #[prost(string, tag = "1")]
-    pub name: ::prost::alloc::string::String,
+    pub cluster_id: u64,
+    #[prost(uint64, tag = "2")]
+    pub node_id: u64,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
-pub struct ListKeyspacesResponse {
-    /// The revision of the store that this is of.
-    #[prost(uint64, tag = "1")]
-    pub revision: u64,
-    #[prost(message, repeated, tag = "2")]
-    pub keyspaces: ::prost::alloc::vec::Vec<Keyspace>,
-    /// In the order of their keys.
-    #[prost(message, repeated, tag = "3")]
-    pub routes: ::prost::alloc::vec::Vec<Route>,
-}
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct LocateRequest {
-    #[prost(string, tag = "1")]
-    pub keyspace: ::prost::alloc::string::String,
-    /// At most 1,000.
-    #[prost(bytes = "vec", repeated, tag = "2")]
-    pub keys: ::prost::alloc::vec::Vec<::prost::alloc::vec::Vec<u8>>,
-}
-#[derive(Clone, PartialEq, ::prost::Message)]
-pub struct LocateResponse {
-    #[prost(uint64, tag = "1")]
-    pub revision: u64,
-    /// One for each key, in their order.
-    #[prost(message, repeated, tag = "2")]
-    pub routes: ::prost::alloc::vec::Vec<Route>,
+pub struct ListBusiestRegionsResponse {
+    /// The busiest first. Units are those of one heartbeat.
+    #[prost(message, repeated, tag = "1")]
+    pub regions: ::prost::alloc::vec::Vec<StoredRegionStat>,
+    /// Wall clock of the last stored heartbeat. 0: none is stored.
+    #[prost(uint64, tag = "2")]
+    pub at_ms: u64,
 }
 /// Generated client implementations.
-pub mod keyspaces_client {
+pub mod overview_client {
     #![allow(
         unused_variables,
         dead_code,
@@ -5981,10 +7385,10 @@ pub mod keyspaces_client {
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
     #[derive(Debug, Clone)]
-    pub struct KeyspacesClient<T> {
+    pub struct OverviewClient<T> {
         inner: tonic::client::Grpc<T>,
     }
-    impl KeyspacesClient<tonic::transport::Channel> {
+    impl OverviewClient<tonic::transport::Channel> {
         /// Attempt to create a new client by connecting to a given endpoint.
         pub async fn connect<D>(dst: D) -> Result<Self, tonic::transport::Error>
         where
@@ -5995,7 +7399,7 @@ pub mod keyspaces_client {
             Ok(Self::new(conn))
         }
     }
-    impl<T> KeyspacesClient<T>
+    impl<T> OverviewClient<T>
     where
         T: tonic::client::GrpcService<tonic::body::Body>,
         T::Error: Into<StdError>,
@@ -6013,7 +7417,7 @@ pub mod keyspaces_client {
         pub fn with_interceptor<F>(
             inner: T,
             interceptor: F,
-        ) -> KeyspacesClient<InterceptedService<T, F>>
+        ) -> OverviewClient<InterceptedService<T, F>>
         where
             F: tonic::service::Interceptor,
             T::ResponseBody: Default,
@@ -6027,7 +7431,7 @@ pub mod keyspaces_client {
                 http::Request<tonic::body::Body>,
             >>::Error: Into<StdError> + std::marker::Send + std::marker::Sync,
         {
-            KeyspacesClient::new(InterceptedService::new(inner, interceptor))
+            OverviewClient::new(InterceptedService::new(inner, interceptor))
         }
         /// Compress requests with the given encoding.
         ///
@@ -6060,12 +7464,12 @@ pub mod keyspaces_client {
             self.inner = self.inner.max_encoding_message_size(limit);
             self
         }
-        /// The leader. Done when all regions have routes; their datanodes are about to open them.
-        pub async fn create(
+        /// Any replica: a snapshot, then what has changed, once a second. A slow reader skips states.
+        pub async fn watch(
             &mut self,
-            request: impl tonic::IntoRequest<super::CreateKeyspaceRequest>,
+            request: impl tonic::IntoRequest<super::WatchOverviewRequest>,
         ) -> std::result::Result<
-            tonic::Response<super::CreateKeyspaceResponse>,
+            tonic::Response<tonic::codec::Streaming<super::WatchOverviewResponse>>,
             tonic::Status,
         > {
             self.inner
@@ -6078,19 +7482,43 @@ pub mod keyspaces_client {
                 })?;
             let codec = crate::codec::QuietCodec::default();
             let path = http::uri::PathAndQuery::from_static(
-                "/metasrv.v1.Keyspaces/Create",
+                "/metasrv.v1.Overview/Watch",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut().insert(GrpcMethod::new("metasrv.v1.Overview", "Watch"));
+            self.inner.server_streaming(req, path, codec).await
+        }
+        /// Leader. One page of the regions that pass all filters, ordered by id.
+        pub async fn find_regions(
+            &mut self,
+            request: impl tonic::IntoRequest<super::FindRegionsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::FindRegionsResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::QuietCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/metasrv.v1.Overview/FindRegions",
             );
             let mut req = request.into_request();
             req.extensions_mut()
-                .insert(GrpcMethod::new("metasrv.v1.Keyspaces", "Create"));
+                .insert(GrpcMethod::new("metasrv.v1.Overview", "FindRegions"));
             self.inner.unary(req, path, codec).await
         }
-        /// The leader. Its regions are dropped with it; what they stored stays in the storage.
-        pub async fn drop(
+        /// Any replica. The ten busiest regions in the stored statistics of a datanode.
+        pub async fn list_busiest_regions(
             &mut self,
-            request: impl tonic::IntoRequest<super::DropKeyspaceRequest>,
+            request: impl tonic::IntoRequest<super::ListBusiestRegionsRequest>,
         ) -> std::result::Result<
-            tonic::Response<super::DropKeyspaceResponse>,
+            tonic::Response<super::ListBusiestRegionsResponse>,
             tonic::Status,
         > {
             self.inner
@@ -6103,62 +7531,17 @@ pub mod keyspaces_client {
                 })?;
             let codec = crate::codec::QuietCodec::default();
             let path = http::uri::PathAndQuery::from_static(
-                "/metasrv.v1.Keyspaces/Drop",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("metasrv.v1.Keyspaces", "Drop"));
-            self.inner.unary(req, path, codec).await
-        }
-        /// Any replica.
-        pub async fn list(
-            &mut self,
-            request: impl tonic::IntoRequest<super::ListKeyspacesRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ListKeyspacesResponse>,
-            tonic::Status,
-        > {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::QuietCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/metasrv.v1.Keyspaces/List",
-            );
-            let mut req = request.into_request();
-            req.extensions_mut().insert(GrpcMethod::new("metasrv.v1.Keyspaces", "List"));
-            self.inner.unary(req, path, codec).await
-        }
-        /// Any replica: the region of each key. NOT_FOUND where there is no such keyspace.
-        pub async fn locate(
-            &mut self,
-            request: impl tonic::IntoRequest<super::LocateRequest>,
-        ) -> std::result::Result<tonic::Response<super::LocateResponse>, tonic::Status> {
-            self.inner
-                .ready()
-                .await
-                .map_err(|e| {
-                    tonic::Status::unknown(
-                        format!("Service was not ready: {}", e.into()),
-                    )
-                })?;
-            let codec = crate::codec::QuietCodec::default();
-            let path = http::uri::PathAndQuery::from_static(
-                "/metasrv.v1.Keyspaces/Locate",
+                "/metasrv.v1.Overview/ListBusiestRegions",
             );
             let mut req = request.into_request();
             req.extensions_mut()
-                .insert(GrpcMethod::new("metasrv.v1.Keyspaces", "Locate"));
+                .insert(GrpcMethod::new("metasrv.v1.Overview", "ListBusiestRegions"));
             self.inner.unary(req, path, codec).await
         }
     }
 }
 /// Generated server implementations.
-pub mod keyspaces_server {
+pub mod overview_server {
     #![allow(
         unused_variables,
         dead_code,
@@ -6167,48 +7550,46 @@ pub mod keyspaces_server {
         clippy::let_unit_value,
     )]
     use tonic::codegen::*;
-    /// Generated trait containing gRPC methods that should be implemented for use with KeyspacesServer.
+    /// Generated trait containing gRPC methods that should be implemented for use with OverviewServer.
     #[async_trait]
-    pub trait Keyspaces: std::marker::Send + std::marker::Sync + 'static {
-        /// The leader. Done when all regions have routes; their datanodes are about to open them.
-        async fn create(
+    pub trait Overview: std::marker::Send + std::marker::Sync + 'static {
+        /// Server streaming response type for the Watch method.
+        type WatchStream: tonic::codegen::tokio_stream::Stream<
+                Item = std::result::Result<super::WatchOverviewResponse, tonic::Status>,
+            >
+            + std::marker::Send
+            + 'static;
+        /// Any replica: a snapshot, then what has changed, once a second. A slow reader skips states.
+        async fn watch(
             &self,
-            request: tonic::Request<super::CreateKeyspaceRequest>,
+            request: tonic::Request<super::WatchOverviewRequest>,
+        ) -> std::result::Result<tonic::Response<Self::WatchStream>, tonic::Status>;
+        /// Leader. One page of the regions that pass all filters, ordered by id.
+        async fn find_regions(
+            &self,
+            request: tonic::Request<super::FindRegionsRequest>,
         ) -> std::result::Result<
-            tonic::Response<super::CreateKeyspaceResponse>,
+            tonic::Response<super::FindRegionsResponse>,
             tonic::Status,
         >;
-        /// The leader. Its regions are dropped with it; what they stored stays in the storage.
-        async fn drop(
+        /// Any replica. The ten busiest regions in the stored statistics of a datanode.
+        async fn list_busiest_regions(
             &self,
-            request: tonic::Request<super::DropKeyspaceRequest>,
+            request: tonic::Request<super::ListBusiestRegionsRequest>,
         ) -> std::result::Result<
-            tonic::Response<super::DropKeyspaceResponse>,
+            tonic::Response<super::ListBusiestRegionsResponse>,
             tonic::Status,
         >;
-        /// Any replica.
-        async fn list(
-            &self,
-            request: tonic::Request<super::ListKeyspacesRequest>,
-        ) -> std::result::Result<
-            tonic::Response<super::ListKeyspacesResponse>,
-            tonic::Status,
-        >;
-        /// Any replica: the region of each key. NOT_FOUND where there is no such keyspace.
-        async fn locate(
-            &self,
-            request: tonic::Request<super::LocateRequest>,
-        ) -> std::result::Result<tonic::Response<super::LocateResponse>, tonic::Status>;
     }
     #[derive(Debug)]
-    pub struct KeyspacesServer<T> {
+    pub struct OverviewServer<T> {
         inner: Arc<T>,
         accept_compression_encodings: EnabledCompressionEncodings,
         send_compression_encodings: EnabledCompressionEncodings,
         max_decoding_message_size: Option<usize>,
         max_encoding_message_size: Option<usize>,
     }
-    impl<T> KeyspacesServer<T> {
+    impl<T> OverviewServer<T> {
         pub fn new(inner: T) -> Self {
             Self::from_arc(Arc::new(inner))
         }
@@ -6259,9 +7640,9 @@ pub mod keyspaces_server {
             self
         }
     }
-    impl<T, B> tonic::codegen::Service<http::Request<B>> for KeyspacesServer<T>
+    impl<T, B> tonic::codegen::Service<http::Request<B>> for OverviewServer<T>
     where
-        T: Keyspaces,
+        T: Overview,
         B: Body + std::marker::Send + 'static,
         B::Error: Into<StdError> + std::marker::Send + 'static,
     {
@@ -6276,25 +7657,26 @@ pub mod keyspaces_server {
         }
         fn call(&mut self, req: http::Request<B>) -> Self::Future {
             match req.uri().path() {
-                "/metasrv.v1.Keyspaces/Create" => {
+                "/metasrv.v1.Overview/Watch" => {
                     #[allow(non_camel_case_types)]
-                    struct CreateSvc<T: Keyspaces>(pub Arc<T>);
+                    struct WatchSvc<T: Overview>(pub Arc<T>);
                     impl<
-                        T: Keyspaces,
-                    > tonic::server::UnaryService<super::CreateKeyspaceRequest>
-                    for CreateSvc<T> {
-                        type Response = super::CreateKeyspaceResponse;
+                        T: Overview,
+                    > tonic::server::ServerStreamingService<super::WatchOverviewRequest>
+                    for WatchSvc<T> {
+                        type Response = super::WatchOverviewResponse;
+                        type ResponseStream = T::WatchStream;
                         type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
+                            tonic::Response<Self::ResponseStream>,
                             tonic::Status,
                         >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<super::CreateKeyspaceRequest>,
+                            request: tonic::Request<super::WatchOverviewRequest>,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
-                                <T as Keyspaces>::create(&inner, request).await
+                                <T as Overview>::watch(&inner, request).await
                             };
                             Box::pin(fut)
                         }
@@ -6305,7 +7687,52 @@ pub mod keyspaces_server {
                     let max_encoding_message_size = self.max_encoding_message_size;
                     let inner = self.inner.clone();
                     let fut = async move {
-                        let method = CreateSvc(inner);
+                        let method = WatchSvc(inner);
+                        let codec = crate::codec::QuietCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.server_streaming(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/metasrv.v1.Overview/FindRegions" => {
+                    #[allow(non_camel_case_types)]
+                    struct FindRegionsSvc<T: Overview>(pub Arc<T>);
+                    impl<
+                        T: Overview,
+                    > tonic::server::UnaryService<super::FindRegionsRequest>
+                    for FindRegionsSvc<T> {
+                        type Response = super::FindRegionsResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::FindRegionsRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Overview>::find_regions(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = FindRegionsSvc(inner);
                         let codec = crate::codec::QuietCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
@@ -6321,25 +7748,25 @@ pub mod keyspaces_server {
                     };
                     Box::pin(fut)
                 }
-                "/metasrv.v1.Keyspaces/Drop" => {
+                "/metasrv.v1.Overview/ListBusiestRegions" => {
                     #[allow(non_camel_case_types)]
-                    struct DropSvc<T: Keyspaces>(pub Arc<T>);
+                    struct ListBusiestRegionsSvc<T: Overview>(pub Arc<T>);
                     impl<
-                        T: Keyspaces,
-                    > tonic::server::UnaryService<super::DropKeyspaceRequest>
-                    for DropSvc<T> {
-                        type Response = super::DropKeyspaceResponse;
+                        T: Overview,
+                    > tonic::server::UnaryService<super::ListBusiestRegionsRequest>
+                    for ListBusiestRegionsSvc<T> {
+                        type Response = super::ListBusiestRegionsResponse;
                         type Future = BoxFuture<
                             tonic::Response<Self::Response>,
                             tonic::Status,
                         >;
                         fn call(
                             &mut self,
-                            request: tonic::Request<super::DropKeyspaceRequest>,
+                            request: tonic::Request<super::ListBusiestRegionsRequest>,
                         ) -> Self::Future {
                             let inner = Arc::clone(&self.0);
                             let fut = async move {
-                                <T as Keyspaces>::drop(&inner, request).await
+                                <T as Overview>::list_busiest_regions(&inner, request).await
                             };
                             Box::pin(fut)
                         }
@@ -6350,95 +7777,7 @@ pub mod keyspaces_server {
                     let max_encoding_message_size = self.max_encoding_message_size;
                     let inner = self.inner.clone();
                     let fut = async move {
-                        let method = DropSvc(inner);
-                        let codec = crate::codec::QuietCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
-                }
-                "/metasrv.v1.Keyspaces/List" => {
-                    #[allow(non_camel_case_types)]
-                    struct ListSvc<T: Keyspaces>(pub Arc<T>);
-                    impl<
-                        T: Keyspaces,
-                    > tonic::server::UnaryService<super::ListKeyspacesRequest>
-                    for ListSvc<T> {
-                        type Response = super::ListKeyspacesResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::ListKeyspacesRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Keyspaces>::list(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = ListSvc(inner);
-                        let codec = crate::codec::QuietCodec::default();
-                        let mut grpc = tonic::server::Grpc::new(codec)
-                            .apply_compression_config(
-                                accept_compression_encodings,
-                                send_compression_encodings,
-                            )
-                            .apply_max_message_size_config(
-                                max_decoding_message_size,
-                                max_encoding_message_size,
-                            );
-                        let res = grpc.unary(method, req).await;
-                        Ok(res)
-                    };
-                    Box::pin(fut)
-                }
-                "/metasrv.v1.Keyspaces/Locate" => {
-                    #[allow(non_camel_case_types)]
-                    struct LocateSvc<T: Keyspaces>(pub Arc<T>);
-                    impl<T: Keyspaces> tonic::server::UnaryService<super::LocateRequest>
-                    for LocateSvc<T> {
-                        type Response = super::LocateResponse;
-                        type Future = BoxFuture<
-                            tonic::Response<Self::Response>,
-                            tonic::Status,
-                        >;
-                        fn call(
-                            &mut self,
-                            request: tonic::Request<super::LocateRequest>,
-                        ) -> Self::Future {
-                            let inner = Arc::clone(&self.0);
-                            let fut = async move {
-                                <T as Keyspaces>::locate(&inner, request).await
-                            };
-                            Box::pin(fut)
-                        }
-                    }
-                    let accept_compression_encodings = self.accept_compression_encodings;
-                    let send_compression_encodings = self.send_compression_encodings;
-                    let max_decoding_message_size = self.max_decoding_message_size;
-                    let max_encoding_message_size = self.max_encoding_message_size;
-                    let inner = self.inner.clone();
-                    let fut = async move {
-                        let method = LocateSvc(inner);
+                        let method = ListBusiestRegionsSvc(inner);
                         let codec = crate::codec::QuietCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
@@ -6476,7 +7815,7 @@ pub mod keyspaces_server {
             }
         }
     }
-    impl<T> Clone for KeyspacesServer<T> {
+    impl<T> Clone for OverviewServer<T> {
         fn clone(&self) -> Self {
             let inner = self.inner.clone();
             Self {
@@ -6489,8 +7828,8 @@ pub mod keyspaces_server {
         }
     }
     /// Generated gRPC service name
-    pub const SERVICE_NAME: &str = "metasrv.v1.Keyspaces";
-    impl<T> tonic::server::NamedService for KeyspacesServer<T> {
+    pub const SERVICE_NAME: &str = "metasrv.v1.Overview";
+    impl<T> tonic::server::NamedService for OverviewServer<T> {
         const NAME: &'static str = SERVICE_NAME;
     }
 }
