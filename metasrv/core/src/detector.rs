@@ -10,6 +10,7 @@
 //! | as its rhythm lets expect | [`Health::Alive`] |
 //! | improbable (phi ≥ 8) | [`Health::Suspect`] |
 //! | improbable enough after its stream broke | [`Health::Suspect`] |
+//! | on the renewal lane, and after a question on the stream ([`crate::lane`]) | [`Health::Suspect`] |
 //! | one whole lease | [`Health::Lost`] |
 //!
 //! Whoever hears nothing may be deaf. Silence is counted by [`Listening`], a clock that stands still while our own loop
@@ -19,6 +20,7 @@
 use std::time::Duration;
 
 use crate::guard::{Rule, carried};
+use crate::lane::{Due, Watch};
 use crate::time::BootTime;
 
 /// A node of this phi or more is suspect: one wrong suspicion in 10^8 heartbeats that arrive as they did so far. With
@@ -102,6 +104,10 @@ pub struct Heartbeats {
     /// The same, in seconds squared.
     variance: f64,
     stream: Stream,
+    /// Its last datagram, by [`Listening::listened`].
+    renewed: Duration,
+    /// Present while further ones are expected.
+    lane: Option<Watch>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -140,6 +146,8 @@ impl Heartbeats {
             mean: interval.as_secs_f64(),
             variance: 0.0,
             stream: Stream::Open,
+            renewed: Duration::ZERO,
+            lane: None,
         }
     }
 
@@ -155,11 +163,27 @@ impl Heartbeats {
         self.last = self.last.max(Some(at));
         self.silent_since = self.silent_since.max(now);
         self.stream = Stream::Open;
+        // It lives, and its datagrams do not get through.
+        self.lane.take_if(|lane| lane.has_asked() || lane.due(at) == Due::Question);
+    }
+
+    /// A datagram arrived, and the next one is due within this time, if any is. The stream's rhythm is judged as before: a node that can be
+    /// told nothing stays suspect.
+    pub fn renewed(&mut self, next: Option<Duration>, listening: &Listening, now: BootTime) {
+        self.renewed = self.renewed.max(listening.listened(now));
+        self.silent_since = self.silent_since.max(now);
+        self.lane = next.map(|interval| Watch::new(interval, self.renewed));
+    }
+
+    /// The wait for its next datagram. `None`: the node does not use the lane.
+    pub fn lane(&mut self) -> Option<&mut Watch> {
+        self.lane.as_mut()
     }
 
     /// The node's stream ended: a hint, which the next heartbeat clears.
     pub fn stream_ended(&mut self) {
         self.stream = Stream::Ended;
+        self.lane = None;
     }
 
     /// Whether the node was heard in this term, and nobody has said since that its stream ended.
@@ -169,7 +193,9 @@ impl Heartbeats {
 
     /// Whether its next heartbeat should have come: reason enough to look after the node, and for nothing else.
     pub fn is_overdue(&self, listening: &Listening, now: BootTime) -> bool {
-        self.silence(listening, now) >= self.interval.saturating_add(self.interval / OVERDUE_PART)
+        self.lane.is_some_and(|lane| lane.has_asked())
+            || self.stream_silence(listening, now)
+                >= self.interval.saturating_add(self.interval / OVERDUE_PART)
     }
 
     /// How the node is.
@@ -178,12 +204,18 @@ impl Heartbeats {
             return Health::Lost { since: self.silent_since };
         }
         let phi = self.phi(listening, now);
+        let is_unanswered = self.lane.is_some_and(|lane| lane.due(listening.listened(now)) == Due::Suspicion);
+        let phi = if is_unanswered { phi.max(SUSPICIOUS) } else { phi };
         if phi >= SUSPICIOUS { Health::Suspect { phi } } else { Health::Alive }
     }
 
     /// For how long the node was not heard though it could have been: since its last heartbeat, or since the begin of the
     /// term, whichever is later.
     pub fn silence(&self, listening: &Listening, now: BootTime) -> Duration {
+        self.stream_silence(listening, now).min(listening.listened(now).saturating_sub(self.renewed))
+    }
+
+    fn stream_silence(&self, listening: &Listening, now: BootTime) -> Duration {
         listening.listened(now).saturating_sub(self.last.unwrap_or(Duration::ZERO))
     }
 
@@ -193,7 +225,7 @@ impl Heartbeats {
         let mean = self.mean.max(self.interval.as_secs_f64());
         let least = (self.interval.as_secs_f64() * LEAST_DEVIATION_SHARE).max(LEAST_DEVIATION);
         let deviation = self.variance.sqrt().max(least);
-        let late = (self.silence(listening, now).as_secs_f64() - mean) / deviation;
+        let late = (self.stream_silence(listening, now).as_secs_f64() - mean) / deviation;
         let hint = match self.stream {
             Stream::Open => 0.0,
             Stream::Ended => STREAM_ENDED,

@@ -277,7 +277,8 @@ impl fmt::Display for Described<'_> {
             PauseReason::TooManySilent { health, allowed, since } => write!(
                 f,
                 "{} of {} datanodes are suspect or lost at once, since {:.1} s ago: more likely the network or this \
-                 leader than they; failovers go on once at most {allowed} are, or by command",
+                 leader than they; failovers resume when at most {allowed} are silent, or with: \
+                 metactl failover resume --for 10m",
                 health.silent,
                 health.nodes,
                 self.now.since(*since).as_secs_f64(),

@@ -6,7 +6,7 @@
 //! and [`carried`] hand back what they are given and cost nothing.
 //!
 //! A name stands for a guard, not for a sentence: where two guards forbid the same thing, neither can be missed
-//! alone, and neither is named here ([docs/proof.md](../../../docs/proof.md) lists them).
+//! alone, and neither is named here ([proof/README.md](../../../proof/README.md) lists them).
 
 macro_rules! rules {
     ($($(#[$doc:meta])* $group:ident { $($name:ident = $says:literal,)* })*) => {
@@ -57,12 +57,20 @@ rules! {
         GapIsWithheld = "nothing is granted for a region from its source's order to stop on",
         SourceIsWaitedFor = "a migration goes on without its source's word only after all that it was granted is over",
         UndoRaisesEpoch = "a migration that is undone after its source's order to stop raises the epoch",
+        OnlyFencedCommitFirst = "a migration commits its route beside a writing source only if the storage refuses older writers",
+        FencedCommitFirst = "where the storage refuses older writers, no source is stopped before the route is committed",
+        SourceStaysOpen = "the source of a migration keeps the region open until the target leads",
         OlderEvidenceCounts = "leadership lasts by the older of a keep-alive and a read of the key",
         LateEvidenceRevivesNothing = "evidence that comes after the deadline brings no leadership back",
         RenewalIsEarned = "the election lease is renewed only while the leader's own work is proved",
         WithheldIsNotGranted = "a region that is being taken away is not renewed",
         OnlyStoragesFreeAtOnce = "a region that may be written to is free at once only if its storage refuses the old writer",
         StrayIsNotRenewed = "what a node holds otherwise than the routes say is not renewed with the rest",
+        SplitRaisesEpoch = "both parts of a region that is split get a higher epoch than it had",
+        MergeExceedsBothEpochs = "regions that are merged get a higher epoch than either had",
+        LaneStatesKnownSet = "a datagram renews only the set that the stream has reported",
+        LaneOnlyWhenSteady = "a datagram renews nothing while any region is an exception",
+        LaneGrantIsAccounted = "what a datagram renews is waited for like any grant",
     }
     /// What the simulation sees missed.
     SIMULATION {
@@ -75,6 +83,7 @@ rules! {
         ToldAfterCommit = "a node is told to open a region after its route is committed",
         DeadlineAtWrite = "a datanode compares the deadline with its clock at each write",
         StopIsForGood = "a process that was told to stop writing under an epoch refuses it for good",
+        LaneAnswerIsSigned = "a datanode takes no datagram with a wrong checksum",
     }
     /// What tests see missed.
     TESTS {
@@ -88,7 +97,13 @@ rules! {
         SetCoversWhatItKnew = "an answer renews what is held unchanged since its request",
         LeftOutStandsApart = "a region that an answer leaves out takes nothing from it",
         MovesWithItsData = "a region goes to no node that names another storage than its own",
+        KeyIsCheckedAtWrite = "a key is written to the region that has it, and to no other",
         LoopNeedsLease = "the control loop begins nothing where leadership is over",
+        BudgetHolds = "no more regions are split, moved and merged by load than the budget allows",
+        OlderVersionsDoNotLead = "a route with keys has a format that older versions refuse",
+        RefusedMeansNotWritten = "a router says that nothing was done only where that is certain",
+        LaneRefusesRepeats = "a repeated or overtaken datagram renews nothing",
+        LaneAsksFirst = "silence on the lane is a suspicion only after a question on the stream",
     }
 }
 

@@ -5,8 +5,14 @@
 
 use std::fmt;
 
+use crate::guard::{Rule, carried};
+use crate::id::Epoch;
+
 /// Bytes of a bound.
 pub const BOUND_BYTES: usize = 256;
+
+/// Bytes of a bound in a hash keyspace.
+pub const HASH_BYTES: usize = 8;
 
 /// Regions that a keyspace may begin with.
 pub const MOST_REGIONS: usize = 10_000;
@@ -86,6 +92,18 @@ pub fn check_bounds(bounds: &[Vec<u8>]) -> Result<(), Unfit> {
     Ok(())
 }
 
+/// Checks one bound.
+///
+/// # Errors
+/// [`Unfit::Length`].
+pub fn check_bound(bound: &[u8], hashed: bool) -> Result<(), Unfit> {
+    match bound.len() {
+        HASH_BYTES if hashed => Ok(()),
+        1..=BOUND_BYTES if !hashed => Ok(()),
+        bytes => Err(Unfit::Length { place: 1, bytes }),
+    }
+}
+
 /// The bounds that divide all hashes evenly among so many regions.
 ///
 /// # Errors
@@ -140,6 +158,16 @@ pub fn flaw<'a>(ranges: impl Iterator<Item = (&'a [u8], &'a [u8])>) -> Option<St
     }
 }
 
+/// The epoch of both parts of a region that is split. Whoever still writes to the whole of it does so under a lower one.
+pub fn split_epoch(parent: Epoch) -> Epoch {
+    carried(Rule::SplitRaisesEpoch, parent.next(), || parent)
+}
+
+/// The epoch of the region that two others become. Whoever still writes to either of them does so under a lower one.
+pub fn merged_epoch(left: Epoch, right: Epoch) -> Epoch {
+    carried(Rule::MergeExceedsBothEpochs, left.max(right).next(), || left.next())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -167,6 +195,14 @@ mod tests {
             }
             let twice = [&ranges[..1], &ranges].concat();
             prop_assert!(flaw_of(&twice).is_some());
+        }
+
+        /// Goal: a key's epoch rises with each change of its region. Method: any epochs.
+        #[test]
+        fn epochs_rise(left in 0..u64::MAX, right in 0..u64::MAX) {
+            let (left, right) = (Epoch(left), Epoch(right));
+            prop_assert!(split_epoch(left) > left);
+            prop_assert!(merged_epoch(left, right) > left && merged_epoch(left, right) > right);
         }
 
         #[test]

@@ -30,6 +30,7 @@
 //! | [`failover`] | when a region may be taken from a node, and which go where now |
 //! | [`keyspace`] | how the keys of a keyspace are divided among its regions |
 //! | [`procedure`] | what takes several steps over several nodes: [`procedure::migrate`], [`procedure::drain`] |
+//! | [`sharding`] | which regions of keyspaces are split, moved and merged, so that loads are even |
 //! | [`stats`] | the epoch cache in front of the persisted stats |
 //! | [`backlog`] | what waits to be written behind, coalesced and cut into batches |
 //! | [`region_map`] | a map from region ids that takes little more than its entries |
@@ -46,6 +47,7 @@ pub mod handover;
 pub mod id;
 pub mod incarnation;
 pub mod keyspace;
+pub mod lane;
 pub mod lease;
 pub mod node_regions;
 pub mod older_leases;
@@ -55,7 +57,9 @@ pub mod pacing;
 pub mod placement;
 pub mod procedure;
 pub mod region_map;
+pub mod sharding;
 pub mod stats;
 pub mod suspicion;
 pub mod time;
 pub mod timing;
+pub mod verdict;

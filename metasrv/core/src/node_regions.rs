@@ -37,7 +37,7 @@ use std::ops::Deref;
 
 use crate::digest::Digest;
 use crate::grant::{Decision, Reported, decide};
-use crate::guard::{Rule, carried};
+use crate::guard::{Rule, carried, holds};
 use crate::id::{Epoch, Incarnation, RegionId};
 use crate::procedure::instruction::{Held, HeldAs};
 use crate::region_map::RegionMap;
@@ -188,6 +188,11 @@ impl<R: Route> NodeRegions<R> {
         &self.withheld
     }
 
+    /// When the whole set was last renewed, and the regions that this did not cover.
+    pub fn granted_together(&self) -> Option<(BootTime, &BTreeSet<RegionId>)> {
+        Some((self.whole?, &self.individually_leased))
+    }
+
     /// When this region was last renewed under its present route.
     pub fn granted_at(&self, region: &RegionId) -> Option<BootTime> {
         let own = self.routes.get(region)?.own_grant();
@@ -329,6 +334,22 @@ impl<R: Route> NodeRegions<R> {
         });
         self.whole = Some(now);
         Some(decision)
+    }
+
+    /// Repeats the last [`NodeRegions::grant_set`] if that had no exception and nothing has changed since. Says whether it did. It is for
+    /// datagrams, which may overtake the stream or be overtaken: so it learns nothing from `stated`, and allocates nothing.
+    pub fn grant_steady(&mut self, process: Incarnation, stated: Digest, now: BootTime) -> bool {
+        let (Some(known), Some(before)) = (&self.known, self.whole) else { return false };
+        let is_steady = known.missing.is_empty()
+            && known.extra.is_empty()
+            && self.withheld.is_empty()
+            && self.individually_leased.is_empty();
+        let renews = holds(Rule::LaneStatesKnownSet, known.process == process && known.digest == stated)
+            && holds(Rule::LaneOnlyWhenSteady, is_steady);
+        if renews {
+            self.whole = Some(carried(Rule::LaneGrantIsAccounted, now.max(before), || before));
+        }
+        renews
     }
 
     /// From now on a region is covered by no grant of the whole set, but by those so far.

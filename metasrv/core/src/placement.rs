@@ -52,6 +52,25 @@ pub struct Candidate {
     pub fails_to_open: bool,
     /// Id of the storage that its regions are in. Empty: it does not say.
     pub storage: String,
+    /// It checks the key of each write, and so may have regions of keyspaces.
+    pub takes_ranges: bool,
+}
+
+/// What a region needs of its node.
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+pub struct Needs<'a> {
+    /// Id of the storage that its data is in. Empty: not known, or it has none yet.
+    pub storage: &'a str,
+    /// It belongs to a keyspace: each write is admitted by its key.
+    pub range: bool,
+    /// The zones that its keyspace allows. Empty: any.
+    pub zones: &'a [String],
+}
+
+impl<'a> From<&'a str> for Needs<'a> {
+    fn from(storage: &'a str) -> Needs<'a> {
+        Needs { storage, ..Needs::default() }
+    }
 }
 
 /// Whether a node can be heard.
@@ -107,6 +126,10 @@ pub enum Exclusion {
     NoCapacity,
     /// It does not have the region's data.
     OtherStorage,
+    /// It does not check the keys of writes.
+    TakesNoRanges,
+    /// The region's keyspace does not allow its zone.
+    OtherZone,
 }
 
 /// How good a node is for a region. The lower, the better; the order of the fields is the policy.
@@ -160,6 +183,7 @@ impl Candidate {
             is_restarting: false,
             fails_to_open: false,
             storage: String::new(),
+            takes_ranges: true,
         }
     }
 
@@ -188,6 +212,18 @@ impl Candidate {
         self.exclusion(except).or((!suits).then_some(Exclusion::OtherStorage))
     }
 
+    /// The same for a region that may belong to a keyspace.
+    pub fn exclusion_for(
+        &self,
+        except: Option<NodeId>,
+        suitable: Option<&str>,
+        needs: Needs<'_>,
+    ) -> Option<Exclusion> {
+        self.exclusion_from(except, suitable)
+            .or((needs.range && !self.takes_ranges).then_some(Exclusion::TakesNoRanges))
+            .or((!is_allowed(needs.zones, &self.zone)).then_some(Exclusion::OtherZone))
+    }
+
     /// What it holds once all moves that are under way are done.
     fn expected(&self) -> usize {
         self.regions.saturating_add(self.incoming).saturating_sub(self.outgoing)
@@ -204,6 +240,11 @@ impl Candidate {
             node: self.node,
         }
     }
+}
+
+/// Whether a keyspace with these zones allows this one.
+pub fn is_allowed(zones: &[String], zone: &str) -> bool {
+    zones.is_empty() || zones.iter().any(|allowed| allowed == zone)
 }
 
 /// The storage that a node has to name to get a region whose data is in this one: the same; or none, where no node that names it can
@@ -321,19 +362,20 @@ impl<'a> Placer<'a> {
         Some(node)
     }
 
-    /// Places one region of this group whose data is in this storage (empty: not known), on any node but `except`, and counts it in
-    /// the group. `None`: there is no node. Looks at every candidate.
-    pub fn place_in_group(
+    /// Places one region of this group on any node but `except` that has what it needs, and counts it in the group. `None`: there is no node.
+    /// Looks at every candidate.
+    pub fn place_in_group<'n>(
         &mut self,
         group: &mut Group,
         except: Option<NodeId>,
-        storage: &str,
+        needs: impl Into<Needs<'n>>,
     ) -> Option<NodeId> {
+        let needs @ Needs { storage, .. } = needs.into();
         let spread = Spread::of(group, self.candidates);
         let suitable = suitable(self.candidates, except, storage);
         let eligible = self.candidates.iter().zip(&self.placed).enumerate();
         let (score, index) = eligible
-            .filter(|(_, (candidate, _))| candidate.exclusion_from(except, suitable).is_none())
+            .filter(|(_, (candidate, _))| candidate.exclusion_for(except, suitable, needs).is_none())
             .map(|(index, (candidate, placed))| (candidate.score(*placed, &spread), index))
             .min()?;
         self.add(index);

@@ -89,11 +89,50 @@ pub struct Batch {
     pub stats: Vec<NodeStat>,
 }
 
+/// A stat in 40 bytes instead of 72, unless it has regions. Each datanode has up to nine at rest.
+#[derive(Clone, PartialEq, Eq, Debug)]
+enum Cached {
+    Sums { timestamp_ms: u64, rcus: i64, wcus: i64, approximate_bytes: i64, omitted: u32, is_partial: bool },
+    Whole(Box<NodeStat>),
+}
+
+impl From<NodeStat> for Cached {
+    fn from(stat: NodeStat) -> Cached {
+        let NodeStat { timestamp_ms, rcus, wcus, approximate_bytes, is_partial, .. } = stat;
+        match u32::try_from(stat.omitted) {
+            Ok(omitted) if stat.regions.is_empty() => {
+                Cached::Sums { timestamp_ms, rcus, wcus, approximate_bytes, omitted, is_partial }
+            }
+            _ => Cached::Whole(Box::new(stat)),
+        }
+    }
+}
+
+impl From<Cached> for NodeStat {
+    fn from(cached: Cached) -> NodeStat {
+        match cached {
+            Cached::Whole(stat) => *stat,
+            Cached::Sums { timestamp_ms, rcus, wcus, approximate_bytes, omitted, is_partial } => {
+                let omitted = usize::try_from(omitted).unwrap_or(usize::MAX);
+                NodeStat {
+                    timestamp_ms,
+                    rcus,
+                    wcus,
+                    approximate_bytes,
+                    omitted,
+                    is_partial,
+                    regions: Vec::new(),
+                }
+            }
+        }
+    }
+}
+
 /// The cache of one datanode.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct EpochCache {
     epoch: Option<u64>,
-    stats: Vec<NodeStat>,
+    stats: Vec<Cached>,
     /// So many heartbeats fewer has the batch that is being filled.
     ahead: usize,
 }
@@ -129,7 +168,8 @@ impl EpochCache {
         if !flush && !stat.is_partial {
             stat.omit_regions();
         }
-        self.stats.push(stat);
+        self.stats.reserve_exact((THRESHOLD - 1).saturating_sub(self.stats.len()));
+        self.stats.push(stat.into());
         self.shorten();
         if flush { Verdict::Flush } else { Verdict::Appended }
     }
@@ -138,7 +178,10 @@ impl EpochCache {
     pub fn drain(&mut self) -> Option<Batch> {
         let node_epoch = self.epoch.filter(|_| !self.stats.is_empty())?;
         self.ahead = 0;
-        Some(Batch { node_epoch, stats: std::mem::take(&mut self.stats) })
+        Some(Batch {
+            node_epoch,
+            stats: std::mem::take(&mut self.stats).into_iter().map(NodeStat::from).collect(),
+        })
     }
 
     /// Takes a batch back that could not be written, in front of what came since. A batch of an older process is
@@ -148,8 +191,7 @@ impl EpochCache {
             return;
         }
         batch.stats.iter_mut().for_each(NodeStat::omit_regions);
-        batch.stats.append(&mut self.stats);
-        self.stats = batch.stats;
+        self.stats.splice(..0, batch.stats.into_iter().map(Cached::from));
         self.shorten();
     }
 
@@ -254,16 +296,20 @@ mod tests {
             assert_eq!(cache.offer(5, large(time)), Verdict::Appended);
         }
         assert!(cache.keeps_regions(5) && cache.keeps_regions(6));
-        assert!(cache.stats.iter().all(|stat| stat.regions.capacity() == 0));
+        assert!(cache.stats.iter().all(|stat| matches!(stat, Cached::Sums { .. })));
         assert_eq!(cache.offer(5, large(10)), Verdict::Flush);
         let batch = cache.drain().unwrap();
         let regions: Vec<_> = batch.stats.iter().map(|stat| stat.regions.len()).collect();
         assert_eq!(regions, [[0; 9].as_slice(), &[10_000]].concat());
         assert!(batch.stats.iter().all(|stat| stat.region_count() == 10_000 && stat.rcus == 7));
         cache.restore(batch);
-        assert!(cache.stats.iter().all(|stat| stat.regions.is_empty() && stat.omitted == 10_000));
+        assert!(cache.stats.iter().all(|stat| matches!(stat, Cached::Sums { omitted: 10_000, .. })));
         cache.offer(5, NodeStat { is_partial: true, regions: vec![RegionStat::default(); 3], ..stat(11) });
-        assert_eq!(cache.stats.last().map(|stat| stat.regions.len()), Some(3), "what has changed is kept");
+        assert_eq!(
+            cache.stats.pop().map(|stat| NodeStat::from(stat).regions.len()),
+            Some(3),
+            "what has changed is kept"
+        );
     }
 
     #[test]

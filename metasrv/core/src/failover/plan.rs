@@ -23,7 +23,7 @@ use crate::detector::Health;
 use crate::failover_brake::{PauseReason, Verdict};
 use crate::guard::{Rule, carried};
 use crate::id::{Epoch, Incarnation, NodeId, RegionId};
-use crate::placement::{Candidate, Group, Placer, Reach};
+use crate::placement::{Candidate, Group, Needs, Placer, Reach};
 use crate::time::BootTime;
 
 /// A node that may have to lose its regions.
@@ -58,6 +58,10 @@ pub struct Held<'a> {
     pub fenced: Option<Tenure>,
     /// Id of the storage that its data is in. Empty: not known, or it has none yet.
     pub storage: &'a str,
+    /// It belongs to a keyspace.
+    pub range: bool,
+    /// The zones that its keyspace allows. Empty: any.
+    pub zones: &'a [String],
     /// Why its node cannot lead it though it lives. `None`: it can.
     pub unserved: Option<Unserved>,
 }
@@ -185,7 +189,7 @@ pub fn plan<'a>(situation: &Situation<'a>, now: BootTime) -> Plan<'a> {
                     Some(label) => {
                         let known = || situation.groups.get(label).cloned().unwrap_or_default();
                         let group = groups.entry(label).or_insert_with(known);
-                        place_in_group(&mut placer, group, gone.node, held.storage)
+                        place_in_group(&mut placer, group, gone.node, held)
                     }
                 };
                 to.map(|to| (to, by)).ok_or_else(|| nowhere(situation, gone.node, held.storage))
@@ -275,11 +279,20 @@ fn permission<'a>(
 }
 
 /// Places a region of a group, of which its old node does not count as holding it any more.
-fn place_in_group(placer: &mut Placer<'_>, group: &mut Group, from: NodeId, storage: &str) -> Option<NodeId> {
+fn place_in_group(
+    placer: &mut Placer<'_>,
+    group: &mut Group,
+    from: NodeId,
+    held: &Held<'_>,
+) -> Option<NodeId> {
     if let Some(held) = group.get_mut(&from) {
         *held = held.saturating_sub(1);
     }
-    placer.place_in_group(group, Some(from), storage)
+    placer.place_in_group(
+        group,
+        Some(from),
+        Needs { storage: held.storage, range: held.range, zones: held.zones },
+    )
 }
 
 #[cfg(test)]

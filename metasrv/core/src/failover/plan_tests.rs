@@ -15,6 +15,8 @@ fn held(region: u64) -> Held<'static> {
         last_grant: Some(at(3_000)),
         stopped: None,
         fenced: None,
+        range: false,
+        zones: &[],
         storage: "",
         unserved: None,
     }
@@ -272,6 +274,7 @@ proptest! {
             stopped: evidence.stopped,
             fenced: evidence.fenced,
             storage: "",
+            range: false, zones: &[],
             unserved: None,
         }).collect();
         let health = [Health::Alive, Health::Suspect { phi: 9.0 }, Health::Lost { since: at(0) }][health as usize];

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use super::{Candidate, Exclusion, Group, Score, Spread, suitable};
+use super::{Candidate, Exclusion, Group, Needs, Score, Spread, suitable};
 use crate::id::NodeId;
 
 /// What became of one candidate.
@@ -68,19 +68,20 @@ impl Score {
     }
 }
 
-/// Explains what one more region (of this group, with its data in this storage; empty: of none, not known) would meet, placed on any node but `except`: first
+/// Explains what one more region of this group, with these needs, would meet, placed on any node but `except`: first
 /// the one that is chosen, then the others from best to worst, then those that are excluded in the order of their ids.
-pub fn explain(
+pub fn explain<'n>(
     candidates: &[Candidate],
     group: &Group,
     except: Option<NodeId>,
-    storage: &str,
+    needs: impl Into<Needs<'n>>,
 ) -> Vec<Explanation> {
+    let needs @ Needs { storage, .. } = needs.into();
     let spread = Spread::of(group, candidates);
     let suitable = suitable(candidates, except, storage);
     let mut scores: Vec<Score> = candidates
         .iter()
-        .filter(|candidate| candidate.exclusion_from(except, suitable).is_none())
+        .filter(|candidate| candidate.exclusion_for(except, suitable, needs).is_none())
         .map(|candidate| candidate.score(0, &spread))
         .collect();
     scores.sort_unstable();
@@ -95,7 +96,7 @@ pub fn explain(
     let mut excluded: Vec<Explanation> = candidates
         .iter()
         .filter_map(|candidate| {
-            let by = candidate.exclusion_from(except, suitable)?;
+            let by = candidate.exclusion_for(except, suitable, needs)?;
             Some(Explanation { node: candidate.node, outcome: Outcome::Excluded { by } })
         })
         .collect();
@@ -115,6 +116,10 @@ impl fmt::Display for Exclusion {
             Exclusion::FailsToOpen => "it fails to open the regions that it was given",
             Exclusion::NoCapacity => "its weight is 0",
             Exclusion::OtherStorage => "it does not have the region's data",
+            Exclusion::OtherZone => "the keyspace does not allow its zone (metactl keyspace set --zones)",
+            Exclusion::TakesNoRanges => {
+                "it does not check the keys of writes, so it takes no regions of keyspaces"
+            }
         })
     }
 }

@@ -1,10 +1,15 @@
 //! What nodes are told about one region, and what they answer and report.
 //!
 //! An instruction may be lost, told twice, or arrive late: each is idempotent, names its epoch, and is refused by a node
-//! that has seen a newer term or a newer epoch of the region. None gives the right to write: only a lease does.
+//! that has seen a newer term or a newer epoch of the region. None gives a lease.
+
+use std::time::Duration;
 
 use crate::id::{Epoch, Incarnation, NodeId, RegionId};
 use crate::time::BootTime;
+
+/// How long a source that was told to pause begins no write. If its successor does not come, that is all that the region loses.
+pub const PAUSE: Duration = Duration::from_millis(200);
 
 /// One thing that a node is told to do with one region.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -28,6 +33,14 @@ pub enum Instruction {
     /// Answered by [`Answer::Stopped`], also by a process that does not hold the region; not by one that holds it under a
     /// newer epoch.
     Downgrade {
+        /// The region.
+        region: RegionId,
+        /// The epoch it is led under.
+        epoch: Epoch,
+    },
+    /// Let the writes under way end, and begin none for [`PAUSE`]; then go on. It promises nothing: it spares writes an unknown outcome when
+    /// the storage begins to refuse them. Answered by [`Answer::Paused`].
+    Pause {
         /// The region.
         region: RegionId,
         /// The epoch it is led under.
@@ -92,6 +105,8 @@ pub enum Answer {
         /// The last position it wrote, if it knows.
         position: Option<u64>,
     },
+    /// No write was under way for a moment.
+    Paused,
     /// It has read everything up to the position.
     CaughtUp,
     /// It does not have the region open as a candidate, or cannot read what was written.

@@ -10,6 +10,14 @@
 //! | Closing | no | `from`: close | it reports that it did; or it is lost | tidiness | Done |
 //! | Undoing | first | first, where Downgrading was reached, a raised epoch for `from`; then `to`: close | `to` reports that it did; or it is lost | `from` refuses its old epoch for ever, so it goes on only under a new one | Undone |
 //!
+//! Where the storage refuses older writers ([`Observed::storage_refuses`]), two other states take the place of Downgrading and CatchingUp.
+//! Then no region waits for the store, and none is left without a writer by a leader that goes away:
+//!
+//! | state | stored? | asked for | goes on when | why | next |
+//! | --- | --- | --- | --- | --- | --- |
+//! | Following | no | `to`: read to the end | it answered, and there is room for a gap | little is left to read | the commit, while `from` writes |
+//! | Pausing | with the route, as Upgrading | `from`: pause | it answered, is lost, or patience is over | writes under way end well | Upgrading |
+//!
 //! Stored is what changes who may be granted the region, and before it changes. What is not stored a later leader finds out
 //! again, by telling once more what changes nothing the second time: a copy is open, a stop is confirmed, a target leads. In
 //! the gap a region waits for the store once.
@@ -66,6 +74,8 @@ pub enum State {
         /// The last position that `from` wrote, if it is known.
         position: Option<u64>,
     },
+    Following,
+    Pausing,
     Upgrading,
     Closing,
     Undoing {
@@ -139,13 +149,15 @@ pub enum End {
 /// How long each part may take.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Patience {
-    /// From the begin to the end of Flushing; and each state of the gap when `from` is lost, since undoing would give no
+    /// From the begin to the end of Flushing, or of Following; and each state of the gap when `from` is lost, since undoing would give no
     /// writer back.
     pub overall: Duration,
     /// Flushing.
     pub flush: Duration,
     /// Downgrading and CatchingUp together: nobody writes meanwhile.
     pub gap: Duration,
+    /// Pausing. Shorter than the pause itself.
+    pub pause: Duration,
     /// Upgrading, Closing, and closing `to` in Undoing. After it the heartbeats go on with what is left.
     pub cleanup: Duration,
     /// Between two tellings of one instruction, outside the gap.
@@ -161,6 +173,7 @@ impl Default for Patience {
             overall: Duration::from_secs(120),
             flush: Duration::from_secs(10),
             gap: Duration::from_secs(2),
+            pause: Duration::from_millis(100),
             cleanup: Duration::from_secs(15),
             repeat: Duration::from_secs(2),
             repeat_in_gap: Duration::from_millis(250),
@@ -184,6 +197,8 @@ pub struct Observed {
     pub free_at: BootTime,
     /// One more region of these nodes may lose its writer ([`super::Running::next_gap`]).
     pub has_room_for_gap: bool,
+    /// The storage refuses `from` as soon as `to` leads, and that is relied on.
+    pub storage_refuses: bool,
 }
 
 /// What is to be done now.
@@ -238,8 +253,13 @@ impl Migration {
 
     /// Whether this node's copy of the region is in use, though the route does not name it: not to be closed as a stray.
     pub fn keeps_open(&self, node: NodeId) -> bool {
-        let undoing = matches!(self.state, State::Undoing { .. } | State::Closing);
-        node == self.to && !undoing
+        match self.state {
+            State::Undoing { .. } | State::Closing => false,
+            State::Pausing | State::Upgrading if node == self.from => {
+                carried(Rule::SourceStaysOpen, true, || false)
+            }
+            _ => node == self.to,
+        }
     }
 
     /// What others see of it.
@@ -250,7 +270,10 @@ impl Migration {
 
     /// Whether nobody writes to the region for its sake.
     pub fn is_in_gap(&self) -> bool {
-        matches!(self.state, State::Downgrading | State::CatchingUp { .. } | State::Upgrading)
+        matches!(
+            self.state,
+            State::Downgrading | State::CatchingUp { .. } | State::Pausing | State::Upgrading
+        )
     }
 
     /// What is to be stored to cancel it. If storing it conflicts, the commit was first: ask again.
@@ -259,7 +282,7 @@ impl Migration {
     /// [`CannotCancel`] once the route was committed, or when it is being undone.
     pub fn cancel(&self, reason: &str) -> Result<Migration, CannotCancel> {
         match self.state {
-            State::Upgrading | State::Closing => Err(CannotCancel::Committed),
+            State::Pausing | State::Upgrading | State::Closing => Err(CannotCancel::Committed),
             State::Undoing { .. } => Err(CannotCancel::Undoing),
             _ => Ok(self.undoing(Why::Cancelled(reason.to_owned()))),
         }
@@ -275,8 +298,15 @@ impl Migration {
     /// From the commit of Downgrading to the end of what undoes it. After that the epoch is not the route's any more.
     fn is_past_downgrade(&self) -> bool {
         match self.state {
-            State::Preparing | State::Flushing | State::Undoing { owes_epoch: false, .. } => false,
-            State::Downgrading | State::CatchingUp { .. } | State::Upgrading | State::Closing => true,
+            State::Preparing
+            | State::Flushing
+            | State::Following
+            | State::Undoing { owes_epoch: false, .. } => false,
+            State::Downgrading
+            | State::CatchingUp { .. }
+            | State::Pausing
+            | State::Upgrading
+            | State::Closing => true,
             State::Undoing { owes_epoch: true, .. } => true,
         }
     }

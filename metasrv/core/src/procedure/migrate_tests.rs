@@ -1,6 +1,7 @@
 //! Goal: each row of the table of [`super::migrate`], and each way out of it.
 //! Method: one migration in one state, what is observed, and what is to be done.
 
+mod fenced;
 mod telling;
 
 use std::time::Duration;
@@ -75,6 +76,7 @@ fn seen() -> Observed {
         replies: Vec::new(),
         free_at: BootTime::MAX,
         has_room_for_gap: true,
+        storage_refuses: false,
     }
 }
 
@@ -376,6 +378,8 @@ fn what_others_must_leave_alone_in_each_state() {
         (State::Flushing, route, None, true),
         (State::Downgrading, route, Some(BEFORE), true),
         (CATCHING_UP, route, Some(BEFORE), true),
+        (State::Following, route, None, true),
+        (State::Pausing, route, Some(BEFORE), true),
         (State::Upgrading, route, Some(BEFORE), true),
         (State::Closing, remains, Some(BEFORE), false),
         (undoing(Why::TargetLost, true), route, Some(BEFORE), false),
@@ -383,6 +387,7 @@ fn what_others_must_leave_alone_in_each_state() {
     ] {
         let stored = stored(state);
         assert_eq!((stored.in_flight().claim, stored.withholds()), (claim, withheld), "{stored:?}");
-        assert_eq!((stored.keeps_open(TO), stored.keeps_open(FROM)), (kept, false), "{stored:?}");
+        let hands_over = matches!(stored.state, State::Pausing | State::Upgrading);
+        assert_eq!((stored.keeps_open(TO), stored.keeps_open(FROM)), (kept, hands_over), "{stored:?}");
     }
 }

@@ -66,6 +66,8 @@ pub enum Kind {
     Migration,
     /// All regions leave a node.
     Drain,
+    /// A region gets other keys: it is split, or merged with another one.
+    Range,
 }
 
 impl Kind {
@@ -75,6 +77,7 @@ impl Kind {
             Kind::Failover => "failover",
             Kind::Migration => "migration",
             Kind::Drain => "drain",
+            Kind::Range => "range",
         }
     }
 }
@@ -229,7 +232,7 @@ impl Running {
             }
         }
         let at_most = match wanted.kind {
-            Kind::Failover => return Ok(()),
+            Kind::Failover | Kind::Range => return Ok(()),
             Kind::Migration => limits.migrations,
             Kind::Drain => limits.drains,
         };
@@ -243,6 +246,11 @@ impl Running {
             return Err(Refusal::NodeFull { node: *node, at_most: limits.migrations_per_node });
         }
         Ok(())
+    }
+
+    /// The regions that they are about.
+    pub fn regions(&self) -> impl Iterator<Item = RegionId> {
+        self.by_region.keys().copied()
     }
 
     /// It is at work, or its claim changed. Nothing is checked: one that was stored goes on whatever the limits say.

@@ -35,6 +35,7 @@ const CALL: Duration = Duration::from_millis(150);
 /// their patience, a failover.
 const BOUND: Duration = Duration::from_secs(25);
 const PATIENCE: Patience = Patience {
+    pause: Duration::ZERO,
     overall: Duration::from_millis(2_000),
     flush: Duration::from_millis(300),
     gap: Duration::from_millis(500),
@@ -340,6 +341,8 @@ pub fn name(state: &State) -> &'static str {
         State::Flushing => "Flushing",
         State::Downgrading => "Downgrading",
         State::CatchingUp { .. } => "CatchingUp",
+        State::Following => "Following",
+        State::Pausing => "Pausing",
         State::Upgrading => "Upgrading",
         State::Closing => "Closing",
         State::Undoing { .. } => "Undoing",

@@ -1,7 +1,7 @@
 //! What a migration does next: the table of [`super`], row by row.
 
 use super::{End, Migrating, Migration, Next, Observed, State, Why};
-use crate::guard::{Rule, carried};
+use crate::guard::{Rule, carried, holds};
 use crate::id::{Incarnation, NodeId};
 use crate::procedure::instruction::{Answer, Held, HeldAs, Instruction, Led, NodeView, Tell};
 use crate::time::BootTime;
@@ -14,6 +14,8 @@ impl Migrating {
             State::Flushing => self.flush(seen, now),
             State::Downgrading => self.downgrade(seen, now),
             State::CatchingUp { position } => self.catch_up(*position, seen, now),
+            State::Following => self.follow(seen, now),
+            State::Pausing => self.pause(seen, now),
             State::Upgrading => self.upgrade(seen, now),
             State::Closing => self.close(seen, now),
             State::Undoing { why, owes_epoch } => self.undo(why, *owes_epoch, seen, now),
@@ -73,7 +75,9 @@ impl Migrating {
         let flushed = |answer| (answer == Answer::Flushed).then_some(());
         let (until, overall) = (self.entered + self.patience.flush, self.begun + self.patience.overall);
         if now >= until || this.answer(seen, this.from, Some(this.leader), flushed).is_some() {
-            return if seen.has_room_for_gap {
+            return if commits_first(seen) {
+                Next::GoOn(this.at(State::Following))
+            } else if seen.has_room_for_gap {
                 Next::Persist(this.at(State::Downgrading))
             } else {
                 Next::Stay { tell: None, look_at: overall }
@@ -81,6 +85,50 @@ impl Migrating {
         }
         let flush = Instruction::Flush { region: this.region, epoch: this.epoch };
         self.stay(this.from, &seen.from, Some(this.leader), flush, until.min(overall), now)
+    }
+
+    fn follow(&self, seen: &Observed, now: BootTime) -> Next {
+        let this = &self.stored;
+        if seen.route == Some(this.after()) {
+            // The commit was done, though its answer was lost.
+            return Next::Persist(this.at(State::Upgrading));
+        }
+        if let Some(why) = self.broken(seen).or_else(|| self.source_gone(seen)) {
+            return Next::Persist(this.undoing(why));
+        }
+        if !commits_first(seen) {
+            return Next::GoOn(this.at(State::Flushing));
+        }
+        let said = |wanted| {
+            this.answer(seen, this.to, this.candidate, |answer| (answer == wanted).then_some(())).is_some()
+        };
+        let until = self.begun + self.patience.overall;
+        if said(Answer::CaughtUp) && seen.has_room_for_gap {
+            Next::CommitRoute { route: this.after(), then: this.at(State::Pausing) }
+        } else if said(Answer::CannotCatchUp) {
+            Next::Persist(this.undoing(Why::TargetFailed))
+        } else if now >= until {
+            Next::Persist(this.undoing(Why::TargetBehind))
+        } else if said(Answer::CaughtUp) {
+            Next::Stay { tell: None, look_at: until }
+        } else {
+            let catch_up = Instruction::CatchUp { region: this.region, epoch: this.epoch, position: None };
+            self.stay(this.to, &seen.to, this.candidate, catch_up, until, now)
+        }
+    }
+
+    fn pause(&self, seen: &Observed, now: BootTime) -> Next {
+        let this = &self.stored;
+        let until = self.entered + self.patience.pause;
+        let paused = |answer| (answer == Answer::Paused).then_some(());
+        if now >= until
+            || self.source_gone(seen).is_some()
+            || this.answer(seen, this.from, Some(this.leader), paused).is_some()
+        {
+            return Next::GoOn(this.at(State::Upgrading));
+        }
+        let pause = Instruction::Pause { region: this.region, epoch: this.epoch };
+        self.stay(this.from, &seen.from, Some(this.leader), pause, until, now)
     }
 
     fn downgrade(&self, seen: &Observed, now: BootTime) -> Next {
@@ -261,4 +309,9 @@ impl Migrating {
         let again = if now >= due { now + pace } else { due };
         Next::Stay { tell, look_at: again.min(until) }
     }
+}
+
+/// Whether the route is committed while the source writes.
+fn commits_first(seen: &Observed) -> bool {
+    holds(Rule::OnlyFencedCommitFirst, carried(Rule::FencedCommitFirst, seen.storage_refuses, || false))
 }

@@ -188,6 +188,7 @@ impl Leader {
             replies,
             free_at,
             // Now and then another region of these nodes has no writer.
+            storage_refuses: false,
             has_room_for_gap: !(world.now.since(BootTime::ZERO).as_millis() / 100).is_multiple_of(4),
         }
     }

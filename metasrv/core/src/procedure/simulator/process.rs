@@ -100,6 +100,7 @@ impl Process {
                 return None;
             }
             Instruction::Flush { epoch, .. } => (epoch, Answer::Flushed),
+            Instruction::Pause { epoch, .. } => (epoch, Answer::Paused),
             Instruction::Downgrade { epoch, .. } => {
                 if held_epoch.is_some_and(|held| held > epoch) {
                     return None;

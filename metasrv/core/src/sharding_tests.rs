@@ -1,0 +1,452 @@
+//! The rules of sharding one by one. What they are together good for is simulated in `proof/`.
+
+use super::*;
+use crate::id::{NodeId, RegionId};
+
+const MINUTE: Duration = Duration::from_secs(60);
+
+/// A leader of long ago, and what it sees.
+struct Leader {
+    sharding: Sharding,
+    datanodes: Vec<Datanode<'static>>,
+    keyspaces: Vec<Keyspace>,
+    now: BootTime,
+}
+
+fn datanode(node: u64) -> Datanode<'static> {
+    Datanode { node: NodeId(node), weight: 100, takes_regions: true, storage: "", zone: "", other_load: 0 }
+}
+
+/// A region of this load on this datanode.
+fn region(region: u64, node: u64, load: u64) -> Region {
+    let (region, node) = (RegionId(region), NodeId(node));
+    Region { region, node, load, bytes: 0, bound_is_kept: false, is_at_work: false }
+}
+
+fn keyspace(regions: impl IntoIterator<Item = Region>) -> Keyspace {
+    Keyspace {
+        id: 7,
+        auto: Auto::On,
+        weight: 100,
+        max_bytes: 0,
+        zones: Vec::new(),
+        regions: regions.into_iter().collect(),
+    }
+}
+
+impl Leader {
+    /// With this keyspace, which it has known for an hour.
+    fn new(datanodes: u64, keyspace: Keyspace) -> Leader {
+        let mut leader = Leader {
+            sharding: Sharding::new(BootTime::ZERO),
+            datanodes: (0..datanodes).map(datanode).collect(),
+            keyspaces: vec![keyspace],
+            now: BootTime::ZERO,
+        };
+        leader.look(Some(Still::Maintenance));
+        leader.now = leader.now + 60 * MINUTE;
+        leader.look(Some(Still::Maintenance));
+        leader
+    }
+
+    fn look(&mut self, still: Option<Still>) -> Advice {
+        let view = View { datanodes: &self.datanodes, keyspaces: &self.keyspaces, still };
+        self.sharding.round(&view, self.now)
+    }
+
+    /// The next round.
+    fn round(&mut self) -> Advice {
+        self.now = self.now + ROUND;
+        assert!(self.sharding.is_due(self.now));
+        self.look(None)
+    }
+
+    /// The steps of the next round, which nobody takes.
+    fn steps(&mut self) -> Vec<Step> {
+        self.round().steps.into_iter().map(|planned| planned.step).collect()
+    }
+
+    fn region(&mut self, region: u64) -> &mut Region {
+        let mut regions = self.keyspaces.iter_mut().flat_map(|keyspace| &mut keyspace.regions);
+        regions.find(|it| it.region == RegionId(region)).unwrap()
+    }
+
+    fn reason(&self, advice: &Advice, region: u64) -> Option<Reason> {
+        advice.left_alone.iter().find(|left| left.region == RegionId(region)).map(|left| left.reason)
+    }
+
+    /// Puts a region behind another one, as a split does.
+    fn split(&mut self, parent: u64, child: Region) {
+        let regions = &mut self.keyspaces[0].regions;
+        let at = regions.iter().position(|it| it.region == RegionId(parent)).unwrap();
+        regions.insert(at + 1, child);
+    }
+}
+
+fn split(region: u64) -> Step {
+    Step::Split { region: RegionId(region) }
+}
+
+fn to(region: u64, to: u64) -> Step {
+    Step::Move { region: RegionId(region), to: NodeId(to) }
+}
+
+fn merge(left: u64, right: u64) -> Step {
+    Step::Merge { left: RegionId(left), right: RegionId(right) }
+}
+
+/// Goal: however uneven loads are, no more is done than the budget allows. Method: eight hot regions; a hot spot that jumps to another datanode
+/// every ten minutes, for an hour in which every step is taken; and many idle regions.
+#[test]
+fn no_more_is_done_than_the_budget_allows() {
+    let mut leader = Leader::new(8, keyspace((0..8).map(|id| region(id, id, 1_000))));
+    assert_eq!(leader.steps(), [split(0), split(1), split(2), split(3)]);
+
+    let mut leader = Leader::new(4, keyspace((0..200).map(|id| region(id, id % 4, 10))));
+    let (mut moves, mut most_at_once) = (0, 0);
+    for round in 0..120 {
+        for region in &mut leader.keyspaces[0].regions {
+            region.load = if region.node == NodeId(round / 20 % 4) { 1_000 } else { 10 };
+        }
+        let steps = leader.steps();
+        most_at_once = most_at_once.max(steps.len());
+        for step in steps {
+            let Step::Move { region, to } = step else { panic!("{step:?}") };
+            leader.region(region.0).node = to;
+            moves += 1;
+        }
+    }
+    assert_eq!((most_at_once, moves), (8, 8 + 9), "2 for each datanode at once, and 2.5 an hour");
+
+    // Each datanode has its load on three regions, and is to keep 16.
+    let load = |id| if id % 20 < 3 { 340 } else { 1 };
+    let mut leader = Leader::new(2, keyspace((0..40).map(|id| region(id, id / 20, load(id)))));
+    assert_eq!(leader.steps(), [merge(3, 4), merge(5, 6)]);
+}
+
+#[test]
+fn a_move_that_is_not_made_costs_nothing() {
+    let mut leader = Leader::new(2, keyspace((0..8).map(|id| region(id, 0, 100))));
+    for _ in 0..20 {
+        assert_eq!(leader.steps().len(), 4);
+    }
+}
+
+#[test]
+fn the_hottest_datanode_gives_to_the_coolest_until_they_are_even() {
+    let mut leader = Leader::new(3, keyspace((0..12).map(|id| region(id, u64::from(id > 8), 100))));
+    let advice = leader.round();
+    let steps: Vec<Step> = advice.steps.iter().map(|planned| planned.step).collect();
+    assert_eq!(steps, [to(8, 2), to(7, 2), to(6, 2), to(5, 1), to(4, 2)]);
+    assert_eq!(
+        advice.steps[0].to_string(),
+        "move region 8 to datanode 2: datanode 0 has 225 % of the mean load and the other 0 %; with these 100 units a second \
+         there, neither has more than 200 %"
+    );
+}
+
+/// Goal: a region that would make another datanode as hot stays, and its neighbours leave. Method: one with half the load of its datanode, which
+/// would even both out best.
+#[test]
+fn a_region_above_the_mean_stays() {
+    let neighbours = (1..6).map(|id| region(id, 0, 300));
+    let mut leader = Leader::new(4, keyspace([region(0, 0, 1_500)].into_iter().chain(neighbours)));
+    leader.datanodes[1..].iter_mut().for_each(|other| other.other_load = 333);
+    leader.sharding.found_bound(RegionId(0), Found::OneKey { percent: 97 }, leader.now);
+    let steps = leader.steps();
+    assert_eq!(steps.len(), 5);
+    assert!(steps.iter().all(|step| matches!(step, Step::Move { region, .. } if region.0 > 0)), "{steps:?}");
+}
+
+/// Goal: what hardly helps is not done. Method: a datanode with 1.18 of the mean, and a region that would bring the other one to 1.16.
+#[test]
+fn a_move_gains_something() {
+    let reason = |load, other_load| {
+        let mut leader = Leader::new(2, keyspace([region(0, 0, load)]));
+        (leader.datanodes[0].other_load, leader.datanodes[1].other_load) = (1_180 - load, other_load);
+        let advice = leader.round();
+        (advice.steps.len(), leader.reason(&advice, 0))
+    };
+    assert_eq!(reason(340, 820), (0, Some(Reason::NoGain)));
+    assert_eq!(reason(300, 820), (1, None));
+    assert_eq!(reason(340, 1_180), (0, Some(Reason::Fits)));
+}
+
+/// Goal: a change is left to settle, whoever makes it. Method: a person splits a hot region, and moves others.
+#[test]
+fn what_others_did_counts_too() {
+    let mut leader = Leader::new(2, keyspace([region(0, 0, 1_000), region(1, 1, 1_000)]));
+    leader.region(1).is_at_work = true;
+    leader.split(0, region(2, 0, 10));
+    let advice = leader.round();
+    assert_eq!(advice.steps, []);
+    assert_eq!(leader.reason(&advice, 0), Some(Reason::Changed));
+    assert_eq!(leader.reason(&advice, 1), Some(Reason::AtWork));
+    assert_eq!(leader.steps(), [split(0)]);
+
+    let mut leader = Leader::new(2, keyspace((0..8).map(|id| region(id, u64::from(id > 1), 100))));
+    leader.keyspaces[0].regions.iter_mut().for_each(|region| region.node = NodeId(0));
+    let moved = leader.now + ROUND;
+    let advice = leader.round();
+    assert_eq!(advice.steps.iter().map(|planned| planned.step).collect::<Vec<_>>(), [to(1, 1), to(0, 1)]);
+    assert_eq!(leader.reason(&advice, 2), Some(Reason::Rests { until: moved + 5 * MINUTE }));
+}
+
+/// Goal: loads are evened out however small regions are. Method: a datanode with twice the mean, of which each region has a hundredth.
+#[test]
+fn small_regions_move_too() {
+    let load = |id| if id % 2 == 0 { 150 } else { 50 };
+    let mut leader = Leader::new(2, keyspace((0..200).map(|id| region(id, id % 2, load(id)))));
+    assert_eq!(leader.steps(), [to(198, 1), to(196, 1), to(194, 1), to(192, 1)]);
+}
+
+#[test]
+fn a_datanode_of_twice_the_weight_has_twice_the_load() {
+    let mut leader = Leader::new(2, keyspace((0..30).map(|id| region(id, 0, 100))));
+    leader.datanodes[1].weight = 200;
+    let mut moved = 0;
+    for _ in 0..720 {
+        for step in leader.steps() {
+            let Step::Move { region, to } = step else { panic!("{step:?}") };
+            leader.region(region.0).node = to;
+            moved += 1;
+        }
+    }
+    assert!((18..=20).contains(&moved), "{moved} of 30 regions moved");
+}
+
+/// Goal: regions go only where they may. Method: the coolest datanodes have another storage, or take none.
+#[test]
+fn regions_stay_with_their_storage() {
+    let mut leader = Leader::new(4, keyspace((0..8).map(|id| region(id, 0, 100))));
+    leader.datanodes[1].storage = "other";
+    leader.datanodes[2].takes_regions = false;
+    leader.datanodes[3].other_load = 100;
+    let steps = leader.steps();
+    assert!(!steps.is_empty());
+    assert!(steps.iter().all(|step| matches!(step, Step::Move { to: NodeId(3), .. })), "{steps:?}");
+    leader.datanodes.pop();
+    assert_eq!(leader.steps(), []);
+}
+
+/// Goal: one datanode that nothing helps does not keep the others from being helped. Method: one key has more than all other regions have.
+#[test]
+fn what_nothing_helps_does_not_keep_others_waiting() {
+    let others = (1..9).map(|id| region(id, 1, 100));
+    let mut leader = Leader::new(3, keyspace([region(0, 0, 900)].into_iter().chain(others)));
+    leader.sharding.found_bound(RegionId(0), Found::OneKey { percent: 97 }, leader.now);
+    let advice = leader.round();
+    let steps: Vec<Step> = advice.steps.iter().map(|planned| planned.step).collect();
+    assert_eq!(steps, [to(8, 2), to(7, 2)]);
+    let hottest = advice.left_alone[0];
+    assert_eq!(hottest.region, RegionId(0));
+    assert!(hottest.describe(leader.now).contains("one key has 97 % of its load, and no split helps"));
+    assert!(hottest.describe(leader.now).ends_with("it stays where it is, and its neighbours leave"));
+}
+
+#[test]
+fn a_region_that_moved_rests() {
+    let mut leader = Leader::new(4, keyspace((0..8).map(|id| region(id, 0, 100))));
+    // They have what is fair, and earn moves.
+    for other in &mut leader.datanodes[2..] {
+        (other.other_load, other.takes_regions) = (400, false);
+    }
+    assert_eq!(leader.steps(), [to(7, 1), to(6, 1), to(5, 1), to(4, 1)]);
+    // Now the other one is hot, but those that moved stay.
+    for id in 4..8 {
+        (leader.region(id).node, leader.region(id).load) = (NodeId(1), 150);
+    }
+    let begun = leader.now;
+    while leader.steps().is_empty() {}
+    assert_eq!(leader.now.since(begun), 5 * MINUTE);
+}
+
+/// Goal: a merge is never wrong. Method: two idle neighbours, and one reason after another not to merge them.
+#[test]
+fn only_idle_neighbours_on_one_datanode_are_merged() {
+    // Regions 1 and 2 are idle, and the only neighbours on one datanode.
+    let load = |id: u64| if id == 1 || id == 2 { 1 } else { 100 };
+    let regions = || keyspace((0..33).map(|id| region(id, if id < 2 { id } else { (id + 1) % 2 }, load(id))));
+    let merges = |change: fn(&mut Leader)| {
+        let mut leader = Leader::new(2, regions());
+        change(&mut leader);
+        leader.steps().contains(&merge(1, 2))
+    };
+    assert!(merges(|_| {}));
+    assert!(merges(|leader| leader.region(1).bound_is_kept = true));
+    assert!(!merges(|leader| leader.region(2).bound_is_kept = true));
+    assert!(!merges(|leader| leader.region(1).is_at_work = true));
+    assert!(!merges(|leader| leader.region(2).node = NodeId(0)));
+    assert!(!merges(|leader| leader.keyspaces[0].regions.truncate(32)));
+    assert!(!merges(|leader| leader.datanodes[0].other_load = 3_000));
+    // One round counts half of a new load: 11.6 % of the mean, and 12.8 %.
+    assert!(merges(|leader| leader.region(2).load = 380));
+    assert!(!merges(|leader| leader.region(2).load = 420));
+    let sized = |max_bytes| {
+        let mut leader = Leader::new(2, regions());
+        (leader.region(1).bytes, leader.region(2).bytes) = (30, 30);
+        leader.keyspaces[0].max_bytes = max_bytes;
+        leader.steps()
+    };
+    assert_eq!(sized(120), [merge(1, 2)]);
+    assert_eq!(sized(119), []);
+}
+
+/// Goal: a dip of load merges nothing, nor what was split lately. Method: how long it takes after each.
+#[test]
+fn merges_wait() {
+    let regions =
+        || keyspace((0..33).map(|id| region(id, id / 17, if id == 1 || id == 2 { 1 } else { 100 })));
+    let waits = |change: fn(&mut Leader)| {
+        let mut leader = Leader::new(2, regions());
+        change(&mut leader);
+        let begun = leader.now;
+        while !leader.steps().contains(&merge(1, 2)) {}
+        leader.now.since(begun)
+    };
+    assert_eq!(waits(|_| {}), ROUND);
+    let after_split = waits(|leader| {
+        let child = leader.keyspaces[0].regions.remove(2);
+        leader.round();
+        leader.split(1, child);
+    });
+    assert_eq!(after_split, 30 * MINUTE);
+    let after_load = waits(|leader| {
+        leader.region(3).bound_is_kept = true;
+        leader.region(1).load = 500;
+        (0..4).for_each(|_| drop(leader.steps()));
+        leader.region(1).load = 1;
+    });
+    assert!((15 * MINUTE..25 * MINUTE).contains(&after_load), "{after_load:?}");
+}
+
+/// Goal: a region above `max-bytes` is split, whatever its load. Method: a quiet cluster; then one with a key that has all the load.
+#[test]
+fn large_regions_are_split_by_their_bytes() {
+    let mut leader = Leader::new(2, keyspace([region(0, 0, 10), region(1, 1, 10)]));
+    leader.keyspaces[0].max_bytes = 1_000;
+    leader.region(1).bytes = 1_001;
+    leader.region(0).bytes = 1_000;
+    let advice = leader.round();
+    assert_eq!(advice.still, Some(Still::Quiet { mean: 10, least: 100 }));
+    assert_eq!(advice.steps[0].why, Why::Large { bytes: 1_001, max_bytes: 1_000 });
+    assert_eq!((advice.steps.len(), advice.steps[0].step), (1, split(1)));
+    leader.region(1).load = 1_000;
+    leader.sharding.found_bound(RegionId(1), Found::OneKey { percent: 100 }, leader.now);
+    assert_eq!(leader.steps(), [split(1)]);
+    leader.sharding.found_bound(RegionId(1), Found::Nothing, leader.now);
+    let advice = leader.round();
+    let nothing = Reason::NoBound { found: Found::Nothing, until: leader.now.before(ROUND) + 10 * MINUTE };
+    assert_eq!((advice.steps.len(), leader.reason(&advice, 1)), (0, Some(nothing)));
+}
+
+/// Goal: ascending keys are told from a hot range. Method: a region is split, and its halves have loads as found or not.
+#[test]
+fn keys_that_ascend_are_recognised_by_the_last_split() {
+    let after = |left_percent: u64, left: u64, right: u64| {
+        let others = (1..5).map(|id| region(id, id % 2, 100));
+        let mut leader = Leader::new(2, keyspace([region(0, 0, 1_000)].into_iter().chain(others)));
+        assert_eq!(leader.steps()[0], split(0));
+        leader.sharding.found_bound(RegionId(0), Found::Bound { left_percent }, leader.now);
+        leader.region(0).load = left;
+        leader.split(0, region(9, 0, right));
+        let advice = leader.round();
+        let half = if left > right { 0 } else { 9 };
+        let reason = leader.reason(&advice, half);
+        (advice.steps.iter().any(|planned| planned.step == split(half)), reason, leader)
+    };
+    let (is_split, reason, mut leader) = after(50, 50, 950);
+    let until = leader.now + 60 * MINUTE;
+    assert_eq!((is_split, reason), (false, Some(Reason::KeysAscend { percent: 95, until })));
+    while leader.now + ROUND < until {
+        assert!(!leader.steps().contains(&split(9)));
+    }
+    assert!(leader.steps().contains(&split(9)));
+    // Keys that descend are no better.
+    assert!(matches!(after(50, 950, 50).1, Some(Reason::KeysAscend { percent: 95, .. })));
+    // What comes later says nothing of the split.
+    let (_, _, mut leader) = after(50, 400, 600);
+    (0..10).for_each(|_| drop(leader.steps()));
+    leader.region(0).load = 1;
+    (0..10).for_each(|_| drop(leader.steps()));
+    assert!(leader.steps().contains(&split(9)));
+    // Both halves are hot; or it was known that one would be.
+    assert!(after(50, 400, 600).0);
+    assert!(after(5, 50, 950).0);
+}
+
+#[test]
+fn a_keyspace_on_advice_spends_nothing_and_comes_second() {
+    let mut leader = Leader::new(2, keyspace((0..4).map(|id| region(id, 0, 100))));
+    leader.keyspaces.push(Keyspace {
+        id: 8,
+        auto: Auto::Advise,
+        ..keyspace((10..14).map(|id| region(id, 0, 100)))
+    });
+    for _ in 0..10 {
+        let advice = leader.round();
+        assert_eq!(
+            advice.steps.iter().map(|it| it.step).collect::<Vec<_>>(),
+            [to(3, 1), to(2, 1), to(1, 1), to(0, 1)]
+        );
+        assert_eq!(advice.advised, []);
+    }
+    leader.keyspaces[0].auto = Auto::Advise;
+    let advice = leader.round();
+    assert_eq!((advice.steps.len(), advice.advised.len()), (0, 4));
+}
+
+#[test]
+fn a_keyspace_has_no_more_than_64_regions_for_each_datanode() {
+    let with = |regions: u64| {
+        let load = |id| if id == 0 { 10_000 } else { 10 };
+        let mut leader = Leader::new(2, keyspace((0..regions).map(|id| region(id, id % 2, load(id)))));
+        let advice = leader.round();
+        (advice.steps.iter().any(|planned| planned.step == split(0)), leader.reason(&advice, 0))
+    };
+    assert_eq!(with(127), (true, None));
+    assert_eq!(with(128), (false, Some(Reason::Full { regions: 128 })));
+    // Three are hot, and there is room for one more.
+    let load = |id| if id < 3 { 10_000 } else { 10 };
+    let mut leader = Leader::new(4, keyspace((0..255).map(|id| region(id, id % 4, load(id)))));
+    assert_eq!(leader.steps().iter().filter(|step| matches!(step, Step::Split { .. })).count(), 1);
+}
+
+#[test]
+fn a_new_leader_looks_on_for_two_minutes() {
+    let mut leader = Leader::new(2, keyspace((0..4).map(|id| region(id, 0, 100))));
+    leader.sharding = Sharding::new(leader.now);
+    let until = leader.now + 2 * MINUTE;
+    while leader.now + ROUND < until {
+        assert_eq!(leader.round().still, Some(Still::NewLeader { until }));
+    }
+    assert_eq!(leader.steps().len(), 2);
+}
+
+#[test]
+fn a_bound_halves_what_was_sampled() {
+    let found = |keys: &str| {
+        let keys: Vec<char> = keys.chars().collect();
+        let (at, found) = halve(&'a', &keys);
+        (at.map(|at| keys[at]), found)
+    };
+    assert_eq!(found("abcd"), (Some('c'), Found::Bound { left_percent: 50 }));
+    assert_eq!(found("bccccccccd"), (Some('c'), Found::Bound { left_percent: 10 }));
+    assert_eq!(found("aaaaaaab"), (Some('b'), Found::Bound { left_percent: 87 }));
+    assert_eq!(found("aaaaaaaaab"), (Some('b'), Found::Bound { left_percent: 90 }));
+    assert_eq!(found("aaaaaaaaaab"), (Some('b'), Found::Bound { left_percent: 90 }));
+    assert_eq!(found("bbbbbbbbbbbc"), (None, Found::OneKey { percent: 91 }));
+    assert_eq!(found(""), (None, Found::Nothing));
+}
+
+#[test]
+fn a_region_moves_within_the_zones_of_its_keyspace() {
+    let mut leader = Leader::new(3, keyspace((0..6).map(|id| region(id, 0, 100))));
+    for (datanode, zone) in leader.datanodes.iter_mut().zip(["a", "b", "a"]) {
+        datanode.zone = zone;
+    }
+    leader.keyspaces[0].zones = vec!["a".to_owned()];
+    let steps = leader.steps();
+    assert_eq!(steps.len(), 3, "{steps:?}");
+    assert!(steps.iter().all(|step| matches!(step, Step::Move { to: NodeId(2), .. })), "{steps:?}");
+}
