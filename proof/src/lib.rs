@@ -13,7 +13,9 @@
 //! | `sets/` | the lease of all regions of a node at once: two regions, and answers in any order |
 //! | `fencing/` | what a storage and its datanodes have to do so that writers need no lease, and what they may show |
 //! | `requests.rs` | the same where writes land late, and which nodes may lead |
+//! | `ranges/` | regions that are split and merged under their writers, and what the next one has to take over |
 //! | `slip.rs` | mistakes that a shell could make, to show that the searches would find them |
+//! | `sharding/` | no search: a simulation of what splits, moves and merges make of uneven loads |
 //! | `search.rs` | one search: runs it, and says what it found |
 //! | `mutation.rs` | which search must miss which rule, and in how many states |
 
@@ -22,8 +24,10 @@ pub mod election;
 pub mod fencing;
 pub mod migration;
 pub mod mutation;
+pub mod ranges;
 pub mod region;
 pub mod requests;
 pub mod search;
 pub mod sets;
+pub mod sharding;
 pub mod slip;

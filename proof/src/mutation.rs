@@ -1,13 +1,14 @@
 //! The searches, and which of them must miss which rule.
 //!
 //! Each rule that the core carries, and each mistake that a shell could make, is tried in the scope that is to find it, in
-//! one thread: the number of states and steps is the same each time, and docs/proof.md states it.
+//! one thread: the number of states and steps is the same each time, and proof/README.md states it.
 
 use metasrv_core_proof::guard::Rule;
 
 use crate::election::{self, Elections};
 use crate::fencing::{self, Fencing, Reads};
 use crate::migration::{self, Migrations};
+use crate::ranges::{self, Ranges};
 use crate::region::{self, Happens, Region};
 use crate::requests::{self, Requests};
 use crate::search::{Effort, Outcome, search};
@@ -43,6 +44,8 @@ pub enum Within {
     Fencing(fencing::Bounds),
     /// Writes that land late, without leases too.
     Requests(requests::Bounds),
+    /// Splits and merges.
+    Ranges(ranges::Bounds),
 }
 
 const NOTHING: Happens = Happens { deaths: false, stops: false, resigns: false, late_requests: false };
@@ -111,14 +114,28 @@ pub const RIVALS: Scope = Scope {
 pub const MIGRATES: Scope = Scope {
     name: "migrates",
     most: None,
-    within: Within::Migration(migration::Bounds { terms: 1, migrations: 1 }),
+    within: Within::Migration(migration::Bounds { terms: 1, migrations: 1, fences: false }),
+};
+
+/// The same where the storage refuses older writers.
+pub const HANDED: Scope = Scope {
+    name: "handed",
+    most: None,
+    within: Within::Migration(migration::Bounds { terms: 1, migrations: 1, fences: true }),
 };
 
 /// Two regions of a node, one of which goes away, comes back, and changes.
 pub const SETS: Scope = Scope {
     name: "sets",
     most: None,
-    within: Within::Sets(sets::Bounds { epochs: 2, versions: 3, revisions: 4 }),
+    within: Within::Sets(sets::Bounds { epochs: 2, versions: 3, revisions: 4, lane: false }),
+};
+
+/// The renewal lane.
+pub const LANE: Scope = Scope {
+    name: "lane",
+    most: Some(4_000_000),
+    within: Within::Sets(sets::Bounds { epochs: 2, versions: 3, revisions: 3, lane: true }),
 };
 
 const fn of_fencing(name: &'static str, processes: u8, puts: u8, reads: Reads) -> Scope {
@@ -140,10 +157,29 @@ pub const SETTLED: Scope = of_requests("settled", false);
 /// They go on, and the storage compares versions.
 pub const COMPARED: Scope = of_requests("compared", true);
 
+const fn of_ranges(name: &'static str, bounds: ranges::Bounds) -> Scope {
+    Scope { name, most: None, within: Within::Ranges(bounds) }
+}
+
+const SPLIT: ranges::Bounds =
+    ranges::Bounds { fences: true, begins_with: 1, regions: 2, processes: 3, moves: 2, puts: [0, 2] };
+const MERGED: ranges::Bounds =
+    ranges::Bounds { fences: true, begins_with: 2, regions: 3, processes: 2, moves: 1, puts: [1, 2] };
+
+/// A region is split, and its parts become one again.
+pub const SPLITS: Scope = of_ranges("splits", SPLIT);
+/// Two regions become one, which is split, and its parts become one again.
+pub const MERGES: Scope = of_ranges("merges", MERGED);
+/// As `splits`, where the storage refuses nobody.
+pub const PARTED: Scope = of_ranges("parted", ranges::Bounds { fences: false, processes: 2, ..SPLIT });
+/// As `merges`, where the storage refuses nobody.
+pub const JOINED: Scope = of_ranges("joined", ranges::Bounds { fences: false, puts: [0, 2], ..MERGED });
+
 /// The searches that `make model` exhausts.
-pub const SCOPES: [Scope; 20] = [
+pub const SCOPES: [Scope; 26] = [
     TERMS, MOVES, RESIGNS, RESTARTS, DEATHS, HEIRS, STOPS, LATE, DEPOSED, OVERTAKEN, LEAVES, UNPROVED,
-    RIVALS, MIGRATES, SETS, FENCING, FOLLOWED, LEASED, SETTLED, COMPARED,
+    RIVALS, MIGRATES, HANDED, SETS, LANE, FENCING, FOLLOWED, LEASED, SETTLED, COMPARED, SPLITS, MERGES,
+    PARTED, JOINED,
 ];
 
 /// What is wrong in a search.
@@ -196,7 +232,14 @@ impl Mutation {
                 Rule::StoppedUnderThisEpoch => UNDOES,
                 Rule::OlderEvidenceCounts | Rule::LateEvidenceRevivesNothing => DEPOSED,
                 Rule::RenewalIsEarned => UNPROVED,
-                Rule::GapIsWithheld | Rule::SourceIsWaitedFor | Rule::UndoRaisesEpoch => MIGRATES,
+                Rule::GapIsWithheld
+                | Rule::SourceIsWaitedFor
+                | Rule::UndoRaisesEpoch
+                | Rule::OnlyFencedCommitFirst => MIGRATES,
+                Rule::FencedCommitFirst | Rule::SourceStaysOpen => HANDED,
+                Rule::SplitRaisesEpoch => SPLITS,
+                Rule::MergeExceedsBothEpochs => MERGES,
+                Rule::LaneStatesKnownSet | Rule::LaneOnlyWhenSteady | Rule::LaneGrantIsAccounted => LANE,
                 // The others are not the model's.
                 _ => SETS,
             },
@@ -212,6 +255,7 @@ impl Mutation {
                 Slip::GrantsWhileRecording | Slip::SuccessorKeepsEpoch => RESTARTS,
                 Slip::StopForgotten => STOPS,
                 Slip::UpgradedBeforeCommit => MIGRATES,
+                Slip::PauseIsForGood => HANDED,
                 Slip::EvidenceFromAnswer | Slip::TermUnfenced => DEPOSED,
                 Slip::AnswerCoversWhatIsNew | Slip::LeftOutTakesTheRest => SETS,
                 Slip::ReadsBeforeClaim
@@ -231,6 +275,22 @@ impl Mutation {
                 | Slip::SendsRefusedAgain
                 | Slip::LeavesItsStorage
                 | Slip::LeadsByLeaseOnly => SETTLED,
+                Slip::SplitsInPieces
+                | Slip::ChangesPending
+                | Slip::TakeOverForgotten
+                | Slip::ReadsBeforeRaise
+                | Slip::TakesOverUnmarked
+                | Slip::TakesOverInPieces
+                | Slip::LooksForMarkFirst
+                | Slip::ForgetsGivenAway
+                | Slip::WritesBeforeTakeOver
+                | Slip::KeyUnchecked
+                | Slip::RangeOfOtherEpoch => SPLITS,
+                Slip::MergeComparesOne | Slip::TakesOverMore => MERGES,
+                Slip::ChildForgetsParent
+                | Slip::WordOfChildCounts
+                | Slip::OwnWritesGoOn
+                | Slip::ReadsOnByLease => PARTED,
             },
         }
     }
@@ -244,7 +304,7 @@ impl Mutation {
         search_in(self.scope(), without, slip, Effort { threads: 1, most: Some(BUDGET) })
     }
 
-    /// Its line in docs/proof.md.
+    /// Its line in proof/README.md.
     pub fn row(self, outcome: &Outcome) -> String {
         let (found, steps) = match (&outcome.broken, outcome.never()) {
             (Some(broken), _) => (broken.invariant.to_owned(), broken.steps.len().to_string()),
@@ -269,5 +329,6 @@ fn search_in(scope: Scope, without: Option<Rule>, slip: Option<Slip>, effort: Ef
         Within::Sets(bounds) => search(Sets { bounds, slip }, without, effort),
         Within::Fencing(bounds) => search(Fencing { bounds, slip }, without, effort),
         Within::Requests(bounds) => search(Requests { bounds, slip }, without, effort),
+        Within::Ranges(bounds) => search(Ranges { bounds, slip }, without, effort),
     }
 }

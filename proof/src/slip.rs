@@ -2,7 +2,7 @@
 //! whoever calls it. The models make one at a time, and the searches must find what comes of it.
 //!
 //! This shows that the shell's part is needed, and that the searches are able to see it. That metasrv and the datanode
-//! do their part is shown by their own tests (docs/proof.md has the list).
+//! do their part is shown by their own tests (proof/README.md has the list).
 
 macro_rules! slips {
     ($($name:ident = $says:literal,)*) => {
@@ -47,6 +47,7 @@ slips! {
     LateAnswerGoesBack = "the answer to a change of a route overwrites what is known of a later one",
     ToldBeforeCommit = "a node is told to open a region before its route is committed",
     UpgradedBeforeCommit = "the target of a migration leads before its route is committed",
+    PauseIsForGood = "a source that was told to pause does not go on by itself",
     EvidenceFromAnswer = "a keep-alive and a read count from their answers",
     TermUnfenced = "the first transaction of a term does not compare the key",
     AnswerCoversWhatIsNew = "an answer about all regions renews what was opened since its request",
@@ -70,4 +71,21 @@ slips! {
     SendsRefusedAgain = "a process that was refused sends its writes again under its next epoch",
     LeavesItsStorage = "a region moves to a datanode on another storage",
     LeadsByLeaseOnly = "a datanode leads that does not tell the storage its epoch",
+    SplitsInPieces = "a split changes one route, and makes the other in a later transaction",
+    MergeComparesOne = "a merge does not compare the revision of the region that goes",
+    ChangesPending = "a region is split or merged before it has taken over what its route says",
+    TakeOverForgotten = "a region that moves before it was granted forgets what it has to take over",
+    ReadsBeforeRaise = "a region is taken over from before the epoch is raised there",
+    TakesOverUnmarked = "a take-over is not marked as done, and is repeated",
+    LooksForMarkFirst = "a take-over looks for its mark before the step that writes",
+    TakesOverInPieces = "a take-over is marked as done before all of it is written",
+    TakesOverMore = "a take-over replaces pairs outside of its range",
+    ForgetsGivenAway = "a region that was split deletes what it gave away as soon as it is opened",
+    WritesBeforeTakeOver = "a region is written to before its take-over is done",
+    KeyUnchecked = "a key is not compared with the keys of its region",
+    RangeOfOtherEpoch = "a key is compared with the keys of another epoch than the one under which it is written",
+    ChildForgetsParent = "a region that was never granted does not wait for what its process was granted before",
+    WordOfChildCounts = "a process's word that it stopped frees a region which it did not take over yet",
+    OwnWritesGoOn = "a take-over does not wait for writes that its own process has under way",
+    ReadsOnByLease = "a lease proves reads of a region that its process may not write to any more",
 }

@@ -1,5 +1,5 @@
 //! The model in a few seconds: small searches without a flaw, mutations that must be found, and that
-//! docs/proof.md says of all mutations what they are. `make model` is the whole of it.
+//! proof/README.md says of all mutations what they are. `make model` is the whole of it.
 
 // A test fails by panicking.
 #![allow(clippy::unwrap_used, clippy::panic)]
@@ -7,7 +7,8 @@
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use metasrv_core_proof::guard::Rule;
-use metasrv_proof::mutation::{COMPARED, LEASED, Mutation, SETTLED, STOPS, exhaust};
+use metasrv_proof::mutation::{COMPARED, HANDED, LEASED, Mutation, SETTLED, STOPS, exhaust};
+use metasrv_proof::ranges::{self, Ranges};
 use metasrv_proof::region::{Bounds, Happens, Region};
 use metasrv_proof::search::{Effort, search};
 use metasrv_proof::slip::Slip;
@@ -20,7 +21,7 @@ fn alone() -> MutexGuard<'static, ()> {
 }
 
 /// Goal: nothing that can happen within small bounds gives a region two writers, and what the bounds are for happens.
-/// Method: every state of a model with one term in which a holder is asked to stop, of one in which a process restarts, and of three without
+/// Method: every state of a model with one term in which a holder is asked to stop, of one in which a process restarts, and of four without
 /// leases for writers.
 #[test]
 fn small_searches_find_nothing_broken() {
@@ -36,9 +37,25 @@ fn small_searches_find_nothing_broken() {
         exhaust(LEASED, 2),
         exhaust(SETTLED, 2),
         exhaust(COMPARED, 2),
+        exhaust(HANDED, 2),
         search(Region { bounds: restarts, slip: None }, None, Effort { threads: 2, most: None }),
     ];
     for outcome in outcomes {
+        assert_eq!(outcome.broken, None);
+        assert_eq!(outcome.unseen, Vec::<&str>::new());
+        assert!(outcome.states > 5_000, "{} states prove little", outcome.states);
+    }
+}
+
+/// Goal: no key has two writers, and no acknowledged put of it is lost, while its region is split and merged. Method: every state with one split, one merge,
+/// one move and one put, of both kinds of storages.
+#[test]
+fn small_searches_find_no_key_with_two_writers() {
+    let _alone = alone();
+    let split =
+        ranges::Bounds { fences: true, begins_with: 1, regions: 2, processes: 2, moves: 1, puts: [0, 1] };
+    for bounds in [split, ranges::Bounds { fences: false, begins_with: 2, ..split }] {
+        let outcome = search(Ranges { bounds, slip: None }, None, Effort { threads: 2, most: None });
         assert_eq!(outcome.broken, None);
         assert_eq!(outcome.unseen, Vec::<&str>::new());
         assert!(outcome.states > 5_000, "{} states prove little", outcome.states);
@@ -55,20 +72,23 @@ fn removed_rules_are_missed() {
         Mutation::With(Slip::LeaseFromAnswer),
         Mutation::With(Slip::FollowsUnconfirmed),
         Mutation::With(Slip::GoesOnUnsettled),
+        Mutation::Without(Rule::FencedCommitFirst),
+        Mutation::Without(Rule::SplitRaisesEpoch),
+        Mutation::With(Slip::WordOfChildCounts),
     ] {
         let broken = mutation.search().broken;
         assert!(broken.is_some(), "{} breaks nothing", mutation.name());
     }
 }
 
-/// Goal: the table of docs/proof.md names every mutation, what it says, and the search that finds it, and nothing else.
+/// Goal: the table of proof/README.md names every mutation, what it says, and the search that finds it, and nothing else.
 /// Method: the rows of the table, without the columns that only a search knows.
 #[test]
 fn the_book_lists_every_mutation() {
-    let book = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/proof.md")).unwrap();
+    let book = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../proof/README.md")).unwrap();
     let cells =
         |line: &str| line.split('|').skip(1).take(3).map(|it| it.trim().to_owned()).collect::<Vec<_>>();
-    let (_, table) = book.split_once("| mutation |").expect("docs/proof.md has the table");
+    let (_, table) = book.split_once("| mutation |").expect("proof/README.md has the table");
     let rows = table.lines().skip(2).take_while(|line| line.starts_with("| `")).map(cells);
     let expected = Mutation::all().map(|mutation| {
         vec![format!("`{}`", mutation.name()), mutation.says().to_owned(), mutation.scope().name.to_owned()]

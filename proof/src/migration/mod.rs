@@ -34,6 +34,8 @@ pub struct Bounds {
     pub terms: u8,
     /// Migrations that may begin.
     pub migrations: u8,
+    /// The storage refuses older writers, and nodes write until it does.
+    pub fences: bool,
 }
 
 /// The model, within bounds.

@@ -36,6 +36,7 @@ pub enum Told {
     OpenCandidate(u8),
     Flush(u8),
     Downgrade(u8),
+    Pause(u8),
     CatchUp(u8),
     Lead(u8),
     Close(u8),
@@ -47,6 +48,7 @@ pub enum Told {
 pub enum Said {
     Flushed(u8),
     Stopped(u8),
+    Paused(u8),
     CaughtUp(u8),
     CannotCatchUp(u8),
 }
@@ -59,6 +61,7 @@ impl Told {
             Instruction::OpenCandidate { epoch, .. } => Told::OpenCandidate(small(epoch)),
             Instruction::Flush { epoch, .. } => Told::Flush(small(epoch)),
             Instruction::Downgrade { epoch, .. } => Told::Downgrade(small(epoch)),
+            Instruction::Pause { epoch, .. } => Told::Pause(small(epoch)),
             Instruction::CatchUp { epoch, .. } => Told::CatchUp(small(epoch)),
             Instruction::Upgrade { epoch, .. } => Told::Lead(small(epoch)),
             Instruction::Close { epoch, .. } => Told::Close(small(epoch)),
@@ -71,6 +74,7 @@ impl Said {
     pub fn answer(self) -> (Epoch, Answer) {
         let (epoch, answer) = match self {
             Said::Flushed(epoch) => (epoch, Answer::Flushed),
+            Said::Paused(epoch) => (epoch, Answer::Paused),
             Said::Stopped(epoch) => (epoch, Answer::Stopped { position: None }),
             Said::CaughtUp(epoch) => (epoch, Answer::CaughtUp),
             Said::CannotCatchUp(epoch) => (epoch, Answer::CannotCatchUp),
@@ -97,9 +101,12 @@ impl Node {
 
     /// The epoch that it may write under now.
     pub fn writes(&self) -> Option<u8> {
-        self.open
-            .filter(|(leads, epoch)| *leads && *epoch > self.stopped && self.until > 0)
-            .map(|(_, epoch)| epoch)
+        self.writes_on().filter(|_| self.until > 0)
+    }
+
+    /// The epoch that it writes under until the storage refuses it, if it never hears of a leader again.
+    pub fn writes_on(&self) -> Option<u8> {
+        self.open.filter(|(leads, epoch)| *leads && *epoch > self.stopped).map(|(_, epoch)| epoch)
     }
 
     /// How it says that it holds the region.
@@ -130,6 +137,7 @@ impl Node {
         let (Told::OpenCandidate(epoch)
         | Told::Flush(epoch)
         | Told::Downgrade(epoch)
+        | Told::Pause(epoch)
         | Told::CatchUp(epoch)
         | Told::Lead(epoch)
         | Told::Close(epoch)) = told;
@@ -138,6 +146,8 @@ impl Node {
             Told::OpenCandidate(epoch) if self.open.is_none() => self.hold(false, epoch),
             Told::OpenCandidate(_) => return None,
             Told::Flush(epoch) => self.reply = Some(Said::Flushed(epoch)),
+            // The pause ends by itself, so it takes no right away.
+            Told::Pause(epoch) => self.reply = Some(Said::Paused(epoch)),
             Told::Downgrade(epoch) => {
                 self.stopped = self.stopped.max(epoch);
                 self.reply = Some(Said::Stopped(epoch));

@@ -1,4 +1,4 @@
-//! What must always be so, and what must be seen to happen. The numbers are those of docs/proof.md.
+//! What must always be so, and what must be seen to happen. The numbers are those of proof/README.md.
 
 use stateright::Property;
 
@@ -9,9 +9,9 @@ use super::world::{Broken, World};
 /// All that apply within the bounds of this model.
 pub fn all(model: &Migrations) -> Vec<Property<Migrations>> {
     let mut all = vec![
-        Property::always("I1 one writer", |_, world: &World| writers(world).count() <= 1),
-        Property::always("I2 a writer's epoch was given to its node", |_, world: &World| {
-            writers(world).all(|(node, epoch)| {
+        Property::always("I1 one writer", |model, world: &World| writers(model, world).count() <= 1),
+        Property::always("I2 a writer's epoch was given to its node", |model, world: &World| {
+            writers(model, world).all(|(node, epoch)| {
                 let given = usize::from(epoch).checked_sub(1).and_then(|at| world.store.given.get(at));
                 given == Some(&Some(node))
             })
@@ -34,21 +34,30 @@ pub fn all(model: &Migrations) -> Vec<Property<Migrations>> {
             let undone = |stage: super::stage::Stage| matches!(stage.at, At::Undoing { .. });
             world.store.record.0.is_none_or(|stage| !undone(stage) || world.store.route.node == stage.from)
         }),
-        Property::sometimes("a migration is done, and the region written", |_, world: &World| {
-            world.store.ended == Some(true) && writers(world).any(|(node, _)| node == world.store.route.node)
-        }),
-        Property::sometimes("one is undone, and written under a raised epoch", |_, world: &World| {
-            world.store.ended == Some(false) && writers(world).any(|(node, epoch)| node == 0 && epoch > 1)
-        }),
-        Property::sometimes("a source is silent, and its right runs out", |_, world: &World| {
-            let in_gap = |stage: super::stage::Stage| stage.at == At::Upgrading;
-            world.store.record.0.is_some_and(in_gap)
-                && world
-                    .nodes
-                    .iter()
-                    .all(|node| node.reply.is_none_or(|said| !matches!(said, super::node::Said::Stopped(_))))
+        Property::sometimes("a migration is done, and the region written", |model, world: &World| {
+            world.store.ended == Some(true)
+                && writers(model, world).any(|(node, _)| node == world.store.route.node)
         }),
     ];
+    if model.bounds.fences {
+        all.push(Property::always("an outage leaves the region a writer", |model, world: &World| {
+            world.target_failed || writers(model, world).count() > 0
+        }));
+    } else {
+        all.extend([
+            Property::sometimes("one is undone, and written under a raised epoch", |model, world: &World| {
+                world.store.ended == Some(false)
+                    && writers(model, world).any(|(node, epoch)| node == 0 && epoch > 1)
+            }),
+            Property::sometimes("a source is silent, and its right runs out", |_, world: &World| {
+                let in_gap = |stage: super::stage::Stage| stage.at == At::Upgrading;
+                world.store.record.0.is_some_and(in_gap)
+                    && world.nodes.iter().all(|node| {
+                        node.reply.is_none_or(|said| !matches!(said, super::node::Said::Stopped(_)))
+                    })
+            }),
+        ]);
+    }
     if model.bounds.terms > 1 {
         all.push(Property::sometimes("a later leader ends what another has begun", |_, world: &World| {
             world.store.term > 1 && world.store.begun == 1 && world.store.ended == Some(true)
@@ -58,6 +67,9 @@ pub fn all(model: &Migrations) -> Vec<Property<Migrations>> {
 }
 
 /// The nodes that may write now, with their epochs.
-fn writers(world: &World) -> impl Iterator<Item = (u8, u8)> {
-    (0..).zip(&world.nodes).filter_map(|(node, of)| Some((node, of.writes()?)))
+fn writers(model: &Migrations, world: &World) -> impl Iterator<Item = (u8, u8)> {
+    (0..).zip(&world.nodes).filter_map(|(node, of)| {
+        let accepted = of.writes_on().filter(|epoch| *epoch >= world.raised);
+        Some((node, if model.bounds.fences { accepted? } else { of.writes()? }))
+    })
 }

@@ -28,6 +28,8 @@ pub enum At {
     Flushing,
     Downgrading,
     CatchingUp,
+    Following,
+    Pausing,
     Upgrading,
     Closing,
     Undoing { owes_epoch: bool },
@@ -50,6 +52,11 @@ impl Stage {
         Stage { from, epoch, candidate: false, at: At::Preparing }
     }
 
+    /// As its record has it.
+    pub fn recorded(self) -> Stage {
+        if self.at == At::Pausing { Stage { at: At::Upgrading, ..self } } else { self }
+    }
+
     /// The other node.
     pub fn to(&self) -> u8 {
         1_u8.saturating_sub(self.from)
@@ -70,6 +77,8 @@ impl Stage {
                 At::Flushing => State::Flushing,
                 At::Downgrading => State::Downgrading,
                 At::CatchingUp => State::CatchingUp { position: None },
+                At::Following => State::Following,
+                At::Pausing => State::Pausing,
                 At::Upgrading => State::Upgrading,
                 At::Closing => State::Closing,
                 At::Undoing { owes_epoch } => State::Undoing { why: Why::SourceSilent, owes_epoch },
@@ -85,6 +94,8 @@ impl Stage {
             State::Flushing => At::Flushing,
             State::Downgrading => At::Downgrading,
             State::CatchingUp { .. } => At::CatchingUp,
+            State::Following => At::Following,
+            State::Pausing => At::Pausing,
             State::Upgrading => At::Upgrading,
             State::Closing => At::Closing,
             State::Undoing { owes_epoch, .. } => At::Undoing { owes_epoch },

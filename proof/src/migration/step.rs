@@ -9,7 +9,7 @@ use metasrv_core_proof::procedure::migrate::{Migrating, Migration, Next, Observe
 
 use super::Migrations;
 use super::node::{Node, Told};
-use super::stage::{Stage, node_id, process};
+use super::stage::{At, Stage, node_id, process};
 use super::world::{Broken, Flight, Leader, Route, World};
 use crate::clock::{NOW, units};
 use crate::slip::Slip;
@@ -127,11 +127,20 @@ pub fn take(model: &Migrations, world: &mut World, step: Step) -> Option<()> {
             }
         }
         // A heartbeat of a node is answered.
-        Step::IsHeard { node, by } => hear(world, node, by)?,
+        Step::IsHeard { node, by } => hear(model, world, node, by)?,
         // The answer arrives.
         Step::Receives(node) => node_mut(world, node)?.receive()?,
         // The node does what it was told.
-        Step::Obeys(node) => node_mut(world, node)?.obey()?,
+        Step::Obeys(node) => {
+            let node = node_mut(world, node)?;
+            if let (Some(Slip::PauseIsForGood), Some(Told::Pause(epoch))) = (model.slip, node.told) {
+                node.told = Some(Told::Downgrade(epoch));
+            }
+            node.obey()?;
+            if let Some((true, epoch)) = node.open.filter(|_| model.bounds.fences) {
+                world.raised = world.raised.max(epoch);
+            }
+        }
         // Its reply arrives.
         Step::Replies { node, to } => {
             let said = node_mut(world, node)?.reply?;
@@ -181,12 +190,21 @@ fn look(model: &Migrations, world: &mut World, replica: u8, impatient: bool, los
         from: view(stage.from),
         to: view(stage.to()),
         replies: replies.collect(),
-        free_at: leader.free_at(stage.from),
+        // Where leases are left out, the source may have one at any time.
+        free_at: if model.bounds.fences && !impatient { NOW + units(1) } else { leader.free_at(stage.from) },
         has_room_for_gap: true,
+        storage_refuses: model.bounds.fences,
     };
     let long = if impatient { Duration::ZERO } else { Duration::from_secs(100) };
-    let patience =
-        Patience { overall: long, flush: long, gap: long, cleanup: long, repeat: long, repeat_in_gap: long };
+    let patience = Patience {
+        overall: long,
+        flush: long,
+        gap: long,
+        pause: long,
+        cleanup: long,
+        repeat: long,
+        repeat_in_gap: long,
+    };
     let migrating = Migrating::on_leader_change(stage.migration(), patience, NOW);
     match migrating.step(&seen, NOW) {
         Next::Stay { tell, .. } => {
@@ -194,7 +212,11 @@ fn look(model: &Migrations, world: &mut World, replica: u8, impatient: bool, los
             let node = u8::try_from(tell.node.0).ok()?;
             node_mut(world, node)?.told = Some(Told::by(tell.instruction));
         }
-        Next::GoOn(then) => leader.enters(Some(stage.of(&then))),
+        Next::GoOn(then) => {
+            leader.enters(Some(stage.of(&then)));
+            world.target_failed |=
+                model.bounds.fences && stage.at == At::Upgrading && (impatient || lost == Some(stage.to()));
+        }
         Next::Persist(then) => send(leader, None, Some(stage.of(&then))),
         Next::CommitRoute { route, then } => {
             let (node, epoch) = (u8::try_from(route.node.0).ok()?, u8::try_from(route.epoch.0).ok()?);
@@ -229,7 +251,7 @@ fn land(world: &mut World, replica: u8) -> Option<()> {
     Some(())
 }
 
-fn hear(world: &mut World, node: u8, by: u8) -> Option<()> {
+fn hear(model: &Migrations, world: &mut World, node: u8, by: u8) -> Option<()> {
     let of = world.nodes.get(usize::from(node))?;
     let (held, open) = (of.held(), of.open);
     let leader = leader_mut(world, by).filter(|leader| leader.leads())?;
@@ -252,7 +274,8 @@ fn hear(world: &mut World, node: u8, by: u8) -> Option<()> {
     } else if !withholds(&stage) && !withholds(&sent) {
         let renews = held == Some(Held { role: HeldAs::Leader, epoch: Epoch(epoch.into()) });
         // A region in a gap that has a new leader is told to it by the migration, or here.
-        if renews {
+        // Leases decide nothing where the storage does: they are left out there.
+        if renews && !model.bounds.fences {
             *leader.granted.get_mut(usize::from(node))? = Some(0);
             node_mut(world, node)?.grant = Some((0, epoch));
         } else if held.is_none_or(|held| held.epoch < Epoch(epoch.into())) {

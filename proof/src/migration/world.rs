@@ -24,6 +24,10 @@ pub struct World {
     pub replicas: [Replica; 2],
     /// Each a process.
     pub nodes: [Node; 2],
+    /// The highest epoch that the region was opened under, where the storage refuses older writers.
+    pub raised: u8,
+    /// There, a leader has stopped waiting for a target that had the route: a failover follows, which is another model's.
+    pub target_failed: bool,
     /// What was done that must never be done.
     pub broken: Option<Broken>,
 }
@@ -126,7 +130,14 @@ impl World {
         }
         let store = Store { key: None, term: 0, route, given, record: (None, 0), begun: 0, ended: None };
         let replicas = rates.map(|rate| Replica { rate, leader: None });
-        World { store, replicas, nodes: [Node::new(Some(1)), Node::new(None)], broken: None }
+        World {
+            store,
+            replicas,
+            nodes: [Node::new(Some(1)), Node::new(None)],
+            raised: 1,
+            target_failed: false,
+            broken: None,
+        }
     }
 
     /// A tick of true time passes.
@@ -166,7 +177,7 @@ impl Store {
             return false;
         }
         let (before, _) = self.record;
-        self.record = (flight.stage, record.saturating_add(1));
+        self.record = (flight.stage.map(Stage::recorded), record.saturating_add(1));
         match (before, flight.stage) {
             (None, Some(_)) => self.begun = self.begun.saturating_add(1),
             (Some(stage), None) => self.ended = Some(stage.at == At::Upgrading),

@@ -201,6 +201,8 @@ impl Leader {
             last_grant: self.granted.map(ago).or(entry.holder.last_grant()),
             stopped: entry.stopped.map(|(process, epoch)| tenure(process, epoch)),
             fenced: None,
+            range: false,
+            zones: &[],
             storage: "",
             unserved: None,
         }];

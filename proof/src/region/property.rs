@@ -1,6 +1,6 @@
 //! What must always be so, and what must be seen to happen: bounds in which nobody ever leads prove nothing.
 //!
-//! The numbers are those of docs/proof.md.
+//! The numbers are those of proof/README.md.
 
 use stateright::Property;
 

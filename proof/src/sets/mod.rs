@@ -33,6 +33,8 @@ pub struct Bounds {
     pub versions: u8,
     /// A region may be withheld, and released again, so that its account's revision rises so far.
     pub revisions: u8,
+    /// The node also renews by datagrams.
+    pub lane: bool,
 }
 
 /// The model, within bounds.

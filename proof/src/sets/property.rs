@@ -1,4 +1,4 @@
-//! What must always be so, and what must be seen to happen. The numbers are those of docs/proof.md.
+//! What must always be so, and what must be seen to happen. The numbers are those of proof/README.md.
 
 use stateright::Property;
 

@@ -20,6 +20,8 @@ pub enum Step {
     Beats,
     IsLost,
     IsHeard,
+    SendsDatagram,
+    DatagramIsHeard,
     Receives(usize),
     Withholds(usize),
     Releases(usize),
@@ -33,8 +35,11 @@ pub enum Step {
 }
 
 /// The steps that may be taken. Some of them change nothing.
-pub fn possible(_: &Sets, world: &World, steps: &mut Vec<Step>) {
+pub fn possible(model: &Sets, world: &World, steps: &mut Vec<Step>) {
     steps.extend([Step::Tick, Step::Beats]);
+    if model.bounds.lane {
+        steps.extend([Step::SendsDatagram, Step::DatagramIsHeard]);
+    }
     if world.request.is_some() {
         steps.extend([Step::IsLost, Step::IsHeard]);
     }
@@ -73,6 +78,19 @@ pub fn take(model: &Sets, world: &mut World, step: Step) -> Option<()> {
             let answer = hear(&mut world.leader, &request)?;
             let [latest, older] = &mut world.answers;
             (*older, *latest) = (*latest, Some(answer));
+        }
+        // The node states its set in a datagram; the one before it is lost.
+        Step::SendsDatagram => {
+            world.datagram =
+                Some(Request { complete: false, says: [None; REGIONS], ..world.node.clone().beat() })
+        }
+        // It is answered, if it renews.
+        Step::DatagramIsHeard => {
+            let (Request { age, version, digest, .. }, leader) = (world.datagram?, &mut world.leader);
+            leader.holdings.grant_steady(PROCESS, digest, NOW).then(|| leader.granted = Some(NOW))?;
+            let revision = u8::try_from(leader.holdings.revision()).ok()?;
+            let answer = Answer { age, version, revision, except: [false; REGIONS], lists: false };
+            world.answers = [Some(answer), world.answers[0]];
         }
         // An answer comes; it may come again.
         Step::Receives(at) => {

@@ -27,6 +27,8 @@ pub struct World {
     pub node: Node,
     /// A heartbeat on its way.
     pub request: Option<Request>,
+    /// A datagram on its way, which may come at any time, and again. Its number is left out: no safety rests on it.
+    pub datagram: Option<Request>,
     /// Answers on their way, which may come in any order, and again.
     pub answers: [Option<Answer>; 2],
     /// What was done that must never be done.
@@ -133,7 +135,7 @@ impl World {
             told: [0; REGIONS],
             stopped: [0; REGIONS],
         };
-        World { leader, node: Node::new(), request: None, answers: [None; 2], broken: None }
+        World { leader, node: Node::new(), request: None, datagram: None, answers: [None; 2], broken: None }
     }
 
     /// A tick of true time passes.
@@ -142,13 +144,14 @@ impl World {
         let passed = units(RATE.tick());
         self.leader.holdings.aged(passed, ago(OLDEST));
         self.leader.granted = self.leader.granted.map(|at| at.before(passed).max(ago(OLDEST)));
-        let sent = self.request.iter_mut().map(|request| &mut request.age);
+        let sent = self.request.iter_mut().chain(&mut self.datagram).map(|request| &mut request.age);
         let answered = self.answers.iter_mut().flatten().map(|answer| &mut answer.age);
         sent.chain(answered).for_each(|age| *age = age.saturating_add(Rate::Slow.tick()));
         // Nothing can come of these any more, but a list that is asked for.
         for slot in &mut self.answers {
             slot.take_if(|answer| answer.age >= STALE && !answer.lists);
         }
+        self.datagram.take_if(|datagram| datagram.age >= STALE);
         if let Some(request) = &mut self.request {
             request.age = request.age.min(STALE);
         }

@@ -1,0 +1,68 @@
+//! What came of a run, in a few figures.
+
+use metasrv_core_proof::sharding::{Found, Step};
+use metasrv_core_proof::time::BootTime;
+
+use super::Instant;
+
+/// The first half hour is not counted: every run begins with regions at random places, and a new leader.
+const BEGIN: BootTime = BootTime::from_millis(30 * 60 * 1000);
+
+/// The figures of a run, or the mean of those of several. Loads are of the hottest datanode, by the mean.
+#[derive(Clone, Copy, PartialEq, Default, Debug)]
+pub struct Report {
+    /// Over time.
+    pub average: f64,
+    /// 95 % of the time it was no more.
+    pub p95: f64,
+    /// The worst.
+    pub worst: f64,
+    /// Moves an hour.
+    pub moves: f64,
+    /// Splits an hour.
+    pub splits: f64,
+    /// Merges an hour.
+    pub merges: f64,
+    /// Regions at the end.
+    pub regions: f64,
+}
+
+impl Report {
+    /// Of one run that is longer than half an hour.
+    pub fn of(run: &[Instant]) -> Report {
+        let counted: Vec<&Instant> = run.iter().filter(|instant| instant.at >= BEGIN).collect();
+        let mut loads: Vec<f64> = counted.iter().map(|instant| instant.hottest).collect();
+        loads.sort_by(f64::total_cmp);
+        let hours = counted.len() as f64 / 360.0;
+        let steps = || counted.iter().filter_map(|it| it.advice.as_ref()).flat_map(|advice| &advice.steps);
+        let an_hour = |is_one: fn(&Step) -> bool| {
+            steps().filter(|planned| is_one(&planned.step)).count() as f64 / hours
+        };
+        let found = counted.iter().flat_map(|instant| &instant.found);
+        let splits = found.filter(|found| matches!(found, Found::Bound { .. })).count();
+        Report {
+            average: loads.iter().sum::<f64>() / loads.len() as f64,
+            p95: loads.get(loads.len() * 95 / 100).copied().unwrap_or_default(),
+            worst: loads.last().copied().unwrap_or_default(),
+            moves: an_hour(|step| matches!(step, Step::Move { .. })),
+            splits: splits as f64 / hours,
+            merges: an_hour(|step| matches!(step, Step::Merge { .. })),
+            regions: run.last().map_or(0.0, |instant| instant.regions as f64),
+        }
+    }
+
+    /// The mean of several.
+    pub fn mean(reports: &[Report]) -> Report {
+        let mean =
+            |figure: fn(&Report) -> f64| reports.iter().map(figure).sum::<f64>() / reports.len() as f64;
+        Report {
+            average: mean(|it| it.average),
+            p95: mean(|it| it.p95),
+            worst: mean(|it| it.worst),
+            moves: mean(|it| it.moves),
+            splits: mean(|it| it.splits),
+            merges: mean(|it| it.merges),
+            regions: mean(|it| it.regions),
+        }
+    }
+}
