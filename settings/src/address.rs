@@ -1,6 +1,6 @@
 //! Addresses to listen on and to connect to. What is refused comes back with what was probably meant.
 
-use std::net::{IpAddr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use crate::source::without_secrets;
 use crate::text::clean;
@@ -49,6 +49,38 @@ pub fn to_connect_to(text: &str, usual: u16) -> Result<String, String> {
     }
 }
 
+/// One's own address for others: as of [`to_connect_to`], or `NAME@IP:PORT`, which they dial by its IP address and whose certificate has the name.
+///
+/// # Errors
+/// It is neither.
+pub fn to_advertise(text: &str, usual: u16) -> Result<String, String> {
+    let text = plain_ipv4(clean(text));
+    match text.split_once('@') {
+        Some((name, at)) if is_name(name) && ip_of(name).is_none() && at.parse::<SocketAddr>().is_ok() => {
+            Ok(format!("{name}@{}", to_connect_to(at, usual)?))
+        }
+        _ => to_connect_to(&text, usual),
+    }
+}
+
+/// What the certificate of whoever advertises this address has to name.
+pub fn certified_host(advertised: &str) -> Option<&str> {
+    advertised.split_once('@').map(|(name, _)| name).or_else(|| Some(host_and_port(advertised)?.0))
+}
+
+/// Takes the brackets off an IPv4 address. A manifest does not know the family of `[$(POD_IP)]:3002`.
+fn plain_ipv4(text: &str) -> String {
+    match text.split(['[', ']']).nth(1).and_then(|within| within.parse::<Ipv4Addr>().ok()) {
+        Some(ip) => text.replacen(&format!("[{ip}]"), &ip.to_string(), 1),
+        None => text.to_owned(),
+    }
+}
+
+/// Whether this is a host name, without scheme or port.
+pub fn is_name(host: &str) -> bool {
+    !host.is_empty() && host.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | '_'))
+}
+
 /// A list of such addresses, each looked at by `parse`, which may know more forms; the error has what is wrong with each.
 ///
 /// # Errors
@@ -59,7 +91,7 @@ pub fn each_to_connect_to(
     parse: impl Fn(&str) -> Result<String, String>,
 ) -> Result<Vec<String>, String> {
     let parsed = |address: &&str| {
-        parse(address).map_err(|why| {
+        parse(&plain_ipv4(address)).map_err(|why| {
             let meant = meant(address, usual).filter(|meant| parse(meant).is_ok());
             with_hint(format!("{:?} {why}", without_secrets(address)), meant)
         })
@@ -80,10 +112,7 @@ pub fn host_and_port(text: &str) -> Option<(&str, u16)> {
     let port = port.parse::<u16>().ok().filter(|port| *port != 0)?;
     let sound = match host.strip_prefix('[') {
         Some(bracketed) => bracketed.strip_suffix(']')?.parse::<Ipv6Addr>().is_ok(),
-        None => {
-            !host.is_empty()
-                && host.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | '_'))
-        }
+        None => is_name(host),
     };
     sound.then_some((host, port))
 }
@@ -139,6 +168,30 @@ fn with_hint(rule: String, meant: Option<String>) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_pod_advertises_its_address_with_or_without_a_name() {
+        for (written, meant, certified) in [
+            ("[10.0.0.1]:1", "10.0.0.1:1", "10.0.0.1"),
+            ("[fd00::1]:1", "[fd00::1]:1", "[fd00::1]"),
+            ("m-0.peers@[10.0.0.1]:1", "m-0.peers@10.0.0.1:1", "m-0.peers"),
+            ("m@[fd00::1]:1", "m@[fd00::1]:1", "m"),
+        ] {
+            assert_eq!(to_advertise(written, 1).as_deref(), Ok(meant));
+            assert_eq!(certified_host(meant), Some(certified));
+        }
+        for wrong in [
+            "[]:1",
+            "m@host:1",
+            "@10.0.0.1:1",
+            "u:p@10.0.0.1:1",
+            "m@0.0.0.0:1",
+            "m@10.0.0.1:0",
+            "10.0.0.2@10.0.0.1:1",
+        ] {
+            to_advertise(wrong, 1).expect_err(wrong);
+        }
+    }
 
     #[test]
     fn an_address_that_others_use_comes_back_with_what_was_meant() {

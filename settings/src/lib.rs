@@ -23,7 +23,7 @@ mod text;
 pub mod value;
 
 pub use environment::Environment;
-pub use log_filter::log_filter;
+pub use log_filter::{log_filter, without_libraries};
 pub use program::{Program, Setting, setting};
 pub use source::{Problem, Settings, Source, Value, without_secrets};
 pub use text::{clean, decode};

@@ -33,6 +33,19 @@ pub fn log_filter(text: &str) -> Result<String, String> {
     Ok(filter)
 }
 
+/// The filter as it is applied: a bare `debug` or `trace` holds for the crates of metasrv and the datanode. Libraries, which log each frame of
+/// HTTP/2 at these levels, stay at `info` unless a rule names them.
+pub fn without_libraries(filter: &str) -> String {
+    let (bare, rules): (Vec<&str>, Vec<&str>) = filter.split(',').partition(|part| LEVELS.contains(part));
+    match bare.last() {
+        Some(level @ (&"debug" | &"trace")) => {
+            let own = format!("info,metasrv={level},datanode={level}");
+            rules.iter().fold(own, |all, rule| format!("{all},{rule}"))
+        }
+        _ => filter.to_owned(),
+    }
+}
+
 fn directive(part: &str) -> Result<String, String> {
     let (module, level) = part.rsplit_once('=').map_or((None, part), |(module, level)| (Some(module), level));
     let written = clean(level).to_lowercase();

@@ -57,6 +57,16 @@ pub fn boolean(text: &str) -> Result<bool, String> {
     }
 }
 
+/// Whether something is used where it works: `auto` or `off`, or any [`boolean`].
+///
+/// # Errors
+/// It is none of these.
+pub fn auto_or_off(text: &str) -> Result<bool, String> {
+    word(text, &["auto"])
+        .map_or_else(|| boolean(text), |_| Ok(true))
+        .map_err(|_| "must be auto or off".to_owned())
+}
+
 /// One of these words, in capitals or not.
 pub fn word(text: &str, words: &[&'static str]) -> Option<&'static str> {
     words.iter().find(|word| word.eq_ignore_ascii_case(clean(text))).copied()

@@ -19,6 +19,7 @@ use tokio_rustls::rustls::pki_types::ServerName;
 use tokio_rustls::rustls::version::{TLS12, TLS13};
 use tokio_rustls::rustls::{ClientConfig, SupportedProtocolVersion};
 
+use crate::dial::dialed;
 use crate::files::{Material, TlsError, TlsFiles, in_full};
 use crate::reload::Reloading;
 
@@ -89,7 +90,7 @@ impl ClientTls {
         self.reloading.current().1
     }
 
-    /// Shakes hands on a connection to this host, without a port.
+    /// Shakes hands on a connection to this host, without a port. Of `NAME@IP`, the name is checked.
     ///
     /// # Errors
     /// The other side is not who it has to be, or the connection fails. That the other side refuses *our* certificate is
@@ -99,7 +100,8 @@ impl ClientTls {
         host: &str,
         io: IO,
     ) -> io::Result<TlsStream<IO>> {
-        let name = self.name.as_deref().unwrap_or(host).trim_matches(['[', ']']).to_owned();
+        let name = self.name.as_deref().unwrap_or(host);
+        let name = name.split_once('@').map_or(name, |(name, _)| name).trim_matches(['[', ']']).to_owned();
         let name = ServerName::try_from(name.clone()).map_err(|_| {
             io::Error::new(io::ErrorKind::InvalidInput, format!("{name:?} is no name of a host"))
         })?;
@@ -112,7 +114,7 @@ impl ClientTls {
     /// # Errors
     /// As those of [`ClientTls::connect`], and those of TCP.
     pub async fn open(&self, host: &str, port: u16) -> io::Result<TlsStream<TcpStream>> {
-        let stream = TcpStream::connect((host.trim_matches(['[', ']']), port)).await?;
+        let stream = TcpStream::connect((dialed(host).trim_matches(['[', ']']), port)).await?;
         stream.set_nodelay(true)?;
         self.connect(host, stream).await
     }
@@ -154,8 +156,9 @@ impl tower_service::Service<Uri> for Connector {
         let tls = self.0.clone();
         Box::pin(async move {
             let missing = |what| io::Error::new(io::ErrorKind::InvalidInput, format!("{uri} has no {what}"));
-            let host = uri.host().ok_or_else(|| missing("host"))?;
             let port = uri.port_u16().ok_or_else(|| missing("port"))?;
+            let split = uri.authority().and_then(|authority| authority.as_str().rsplit_once(':'));
+            let (host, _) = split.ok_or_else(|| missing("host"))?;
             Ok(TokioIo::new(tls.open(host, port).await?))
         })
     }

@@ -3,9 +3,11 @@
 //! Everything that a replica opens (to etcd, to other replicas, to its own listener) and everything that a client opens is
 //! opened here, so that a simulated network sees all of it.
 
+use std::borrow::Cow;
 use std::fmt;
 use std::future::Future;
 use std::io;
+use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -14,7 +16,8 @@ use async_trait::async_trait;
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::TcpStream;
+use tokio::net::{TcpStream, UdpSocket, lookup_host};
+use tokio_rustls::rustls::pki_types::DnsName;
 use tonic::codegen::Service;
 use tonic::transport::{Channel, Endpoint, Error, Uri};
 
@@ -37,6 +40,35 @@ pub trait Network: Send + Sync + 'static {
     /// # Errors
     /// As TCP has them: [`io::ErrorKind::ConnectionRefused`] where nobody listens. What is swallowed has no answer.
     async fn connect(&self, addr: &str) -> io::Result<Connection>;
+
+    /// What stands in for UDP to `host:port`.
+    ///
+    /// # Errors
+    /// By default there is nothing.
+    async fn datagrams(&self, _addr: &str) -> io::Result<Box<dyn Datagrams>> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
+}
+
+/// Datagrams to and from one peer. Errors are those of a connected UDP socket.
+#[async_trait]
+pub trait Datagrams: Send {
+    /// Sends one.
+    async fn send(&mut self, datagram: &[u8]) -> io::Result<usize>;
+
+    /// Receives one, and returns its length. Dropping the future loses none.
+    async fn receive(&mut self, buffer: &mut [u8]) -> io::Result<usize>;
+}
+
+#[async_trait]
+impl Datagrams for UdpSocket {
+    async fn send(&mut self, datagram: &[u8]) -> io::Result<usize> {
+        UdpSocket::send(self, datagram).await
+    }
+
+    async fn receive(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        self.recv(buffer).await
+    }
 }
 
 /// Opens connections. Clones open them in the same way; the default is TCP without certificates.
@@ -69,6 +101,7 @@ impl Dialer {
 
     /// A channel that connects when it is used. `rest`: when the ends of its connections are told.
     pub fn channel(&self, endpoint: &Endpoint, rest: &DeferredClose) -> Channel {
+        let endpoint = &addressed(endpoint);
         match (&self.network, &self.tls) {
             (None, None) => endpoint.connect_with_connector_lazy(rest.above(tcp(endpoint))),
             (None, Some(tls)) => endpoint.connect_with_connector_lazy(rest.above(TlsConnector(tls.clone()))),
@@ -83,6 +116,7 @@ impl Dialer {
     /// # Errors
     /// As the transport has them.
     pub async fn connected(&self, endpoint: &Endpoint, rest: &DeferredClose) -> Result<Channel, Error> {
+        let endpoint = &addressed(endpoint);
         match (&self.network, &self.tls) {
             (None, None) => endpoint.connect_with_connector(rest.above(tcp(endpoint))).await,
             (None, Some(tls)) => endpoint.connect_with_connector(rest.above(TlsConnector(tls.clone()))).await,
@@ -92,13 +126,28 @@ impl Dialer {
         }
     }
 
+    /// A socket for datagrams to `host:port`. If the host has several addresses, each attempt takes the next.
+    ///
+    /// # Errors
+    /// The name has no address, or there is no socket.
+    pub async fn datagrams(&self, addr: &str, attempt: usize) -> io::Result<Box<dyn Datagrams>> {
+        if let Some(network) = &self.network {
+            return network.datagrams(addr).await;
+        }
+        let found: Vec<_> = lookup_host(dialed(addr)).await?.collect();
+        let peer = found.get(attempt % found.len().max(1)).ok_or(io::ErrorKind::NotFound)?;
+        let socket = UdpSocket::bind(if peer.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" }).await?;
+        socket.connect(peer).await?;
+        Ok(Box::new(socket))
+    }
+
     /// A connection on which nothing is said yet.
     ///
     /// # Errors
     /// As TCP has them.
     pub async fn connect(&self, addr: &str) -> io::Result<Connection> {
         match &self.network {
-            None => Ok(Box::new(TcpStream::connect(addr).await?)),
+            None => Ok(Box::new(TcpStream::connect(dialed(addr)).await?)),
             Some(network) => network.connect(addr).await,
         }
     }
@@ -108,6 +157,25 @@ impl fmt::Debug for Dialer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(if self.network.is_some() { "Dialer(another network)" } else { "Dialer(TCP)" })
     }
+}
+
+/// Where a connection to an address goes. `NAME@IP:PORT` is dialed at `IP:PORT`, and its certificate must have `NAME`: a new pod is reached at
+/// once by its IP address, which no certificate names, while DNS caches still lead to the old one. Every other address is returned as it is.
+pub fn dialed(addr: &str) -> &str {
+    let is_name = |name: &str| DnsName::try_from(name).is_ok();
+    let is_ip =
+        |at: &str| at.parse::<SocketAddr>().is_ok() || at.trim_matches(['[', ']']).parse::<IpAddr>().is_ok();
+    addr.split_once('@').filter(|(name, at)| is_name(name) && is_ip(at)).map_or(addr, |(_, at)| at)
+}
+
+/// HTTP/2 allows no `@` in the authority of a request.
+fn addressed(endpoint: &Endpoint) -> Cow<'_, Endpoint> {
+    let origin = |uri: &Uri| {
+        let (_, at) = uri.authority()?.as_str().split_once('@')?;
+        format!("{}://{at}", uri.scheme()?).parse().ok()
+    };
+    origin(endpoint.uri())
+        .map_or(Cow::Borrowed(endpoint), |origin| Cow::Owned(endpoint.clone().origin(origin)))
 }
 
 /// Name resolution, and one address after the other, are the library's.

@@ -3,6 +3,8 @@
 //! | URI | who |
 //! | --- | --- |
 //! | `spiffe://DOMAIN/metasrv/admin` | an operator |
+//! | `spiffe://DOMAIN/metasrv/operator/NAME` | an operator whom the history names |
+//! | `spiffe://DOMAIN/metasrv/viewer` | somebody who may read the web console |
 //! | `spiffe://DOMAIN/metasrv/replica` | a replica of metasrv |
 //! | `spiffe://DOMAIN/metasrv/frontend` | a frontend |
 //! | `spiffe://DOMAIN/metasrv/datanode/CLUSTER/ID` | this datanode; likewise `flownode` |
@@ -45,7 +47,17 @@ impl Identity {
 
     /// An operator.
     pub fn is_admin(&self) -> bool {
-        self.has("admin")
+        self.has("admin") || self.operator().is_some()
+    }
+
+    /// The name of an operator who has one.
+    pub fn operator(&self) -> Option<&str> {
+        self.names.iter().find_map(|own| own.strip_prefix("operator/").filter(|name| !name.is_empty()))
+    }
+
+    /// Somebody who may read the web console.
+    pub fn is_viewer(&self) -> bool {
+        self.has("viewer")
     }
 
     /// A replica of metasrv.
