@@ -4,6 +4,7 @@
 //! repeated: it may have been done, and creating regions twice is no retry. The caller is told so by
 //! [`ClientError::Unknown`].
 
+use std::collections::BTreeSet;
 use std::future::Future;
 use std::time::Duration;
 
@@ -15,6 +16,7 @@ use metasrv_proto::admin::{
     ListNodesRequest, ListNodesResponse, ListRegionsRequest, ListRegionsResponse, Member, Node, Region,
     TransferLeadershipRequest,
 };
+use tokio::time::Instant;
 use tonic::transport::Channel;
 use tonic::{Response, Status, Streaming};
 
@@ -72,6 +74,42 @@ impl AdminClient {
             async move { Ok(stub.create_regions(request).await?.into_inner().regions) }
         };
         self.caller.on_leader("create regions", Repeat::Never, call).await
+    }
+
+    /// Creates regions, and returns them once all are writable. `limit` counts for both steps.
+    ///
+    /// # Errors
+    /// As of [`AdminClient::create_regions`]; [`ClientError::Failed`] if they exist and are not writable in time.
+    pub async fn create_regions_and_wait(
+        &self,
+        request: CreateRegionsRequest,
+        limit: Duration,
+    ) -> Result<Vec<Region>, ClientError> {
+        let ends = Instant::now() + limit;
+        let created = self.clone().with_deadline(limit).create_regions(request).await?;
+        let ids: BTreeSet<u64> = created.iter().map(|region| region.region_id).collect();
+        let mut waited_for = ids.first().copied().unwrap_or_default();
+        let mut waits = self.caller.client.config().back_off.start();
+        let writable = async {
+            loop {
+                if let Ok(RegionList { mut regions, .. }) = self.list_regions(None).await {
+                    regions.retain(|region| region.writable && ids.contains(&region.region_id));
+                    match ids.iter().find(|id| regions.binary_search_by_key(*id, |it| it.region_id).is_err())
+                    {
+                        Some(id) => waited_for = *id,
+                        None => return regions,
+                    }
+                }
+                tokio::time::sleep(waits.next_wait()).await;
+            }
+        };
+        let writable = tokio::time::timeout_at(ends, writable).await;
+        writable.map_err(|_| {
+            ClientError::Failed(format!(
+                "the regions were created, but region {waited_for} is not writable after {limit:?}; \
+                 do not create them again, and see `metactl why region {waited_for}`"
+            ))
+        })
     }
 
     /// All regions, or those that the routes give to one node.

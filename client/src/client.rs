@@ -56,6 +56,25 @@ struct Known {
 }
 
 impl MetaClient {
+    /// The client of the datanode with this id, with default settings. `peers` are replicas of metasrv, each `host:port`.
+    ///
+    /// # Errors
+    /// An address is malformed, or the id is 0.
+    pub fn datanode(
+        peers: impl IntoIterator<Item = impl Into<String>>,
+        id: u64,
+    ) -> Result<MetaClient, ConfigError> {
+        MetaClient::try_new(MetaClientConfig::new(peers, meta::Role::Datanode, id))
+    }
+
+    /// The client of a program that hosts no regions, with default settings.
+    ///
+    /// # Errors
+    /// An address is malformed.
+    pub fn frontend(peers: impl IntoIterator<Item = impl Into<String>>) -> Result<MetaClient, ConfigError> {
+        MetaClient::try_new(MetaClientConfig::new(peers, meta::Role::Frontend, 0))
+    }
+
     /// Checks the configuration. Nothing is connected before the first call.
     pub fn try_new(config: MetaClientConfig) -> Result<MetaClient, ConfigError> {
         let peers = config.validate()?;

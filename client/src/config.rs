@@ -81,7 +81,10 @@ impl MetaClientConfig {
             }
         }
         if self.role != Role::Frontend && self.member_id == 0 {
-            violations.push(Violation { field: "member_id", rule: "0 is no id of a node".to_owned() });
+            violations.push(Violation {
+                field: "member_id",
+                rule: "0 is no id of a node: number them from 1".to_owned(),
+            });
         }
         let durations = [
             ("timeouts.connect", self.timeouts.connect),
@@ -185,7 +188,7 @@ fn list(violations: &[Violation]) -> String {
 }
 
 /// The `host:port` of an address, which may be written with `http://` in front. The error says what is wrong with it
-/// and reads on after the address.
+/// and reads on after the address. `NAME@IP:PORT` is an address too: see [`metasrv_tls::dial::dialed`].
 pub fn parse_address(address: &str) -> Result<String, String> {
     let bare = address.trim().strip_prefix("http://").unwrap_or(address.trim());
     if bare.contains("://") {
@@ -198,7 +201,7 @@ pub fn parse_address(address: &str) -> Result<String, String> {
         .map_err(|error| format!("is not host:port: {error}"))?;
     let authority = uri.authority().ok_or("is not host:port: there is no host")?;
     if authority.host().is_empty()
-        || authority.as_str().contains('@')
+        || metasrv_tls::dial::dialed(authority.as_str()).contains('@')
         || uri.path() != "/"
         || uri.query().is_some()
     {
@@ -220,6 +223,7 @@ mod tests {
         for (written, meant) in [
             ("127.0.0.1:3002", "127.0.0.1:3002"),
             ("http://meta-0.meta:3002/", "meta-0.meta:3002"),
+            ("meta-0.meta@[::1]:3002", "meta-0.meta@[::1]:3002"),
             (" [::1]:3002 ", "[::1]:3002"),
         ] {
             assert_eq!(parse_address(written).as_deref(), Ok(meant));
@@ -235,6 +239,8 @@ mod tests {
             "https://a:1",
             "a:1/x",
             "u@a:1",
+            "u:secret@10.0.0.1:1",
+            "@10.0.0.1:1",
             "a b:1",
         ] {
             let why = parse_address(bad).expect_err(bad);

@@ -141,6 +141,30 @@ pub enum ClientError {
 }
 
 impl ClientError {
+    /// What to do about it, as a sentence for people.
+    pub fn advice(&self) -> &'static str {
+        use ClientError::*;
+        match self {
+            Config(_) => "Correct the named fields of MetaClientConfig.",
+            NobodyReachable { .. } | Transport { .. } => {
+                "Check that metasrv runs, and that addresses and TLS settings are those of its gRPC port."
+            }
+            NoLeader { .. } | TimedOut { .. } | Failed(_) => "Run `metactl status`: it names the cause.",
+            NotLeader { .. } | LeaderChanged { .. } | LowerTerm { .. } | Ended { .. } => {
+                "Try again: the client follows the leader."
+            }
+            StaleIncarnation { .. } | Superseded { .. } => {
+                "End this process, and give each datanode its own id."
+            }
+            OtherInstallation { .. } => "Check the addresses. If etcd was emptied, restore a snapshot.",
+            NotFound(_) => {
+                "Check the name, or create it: `metactl keyspace create`, `metactl region create`."
+            }
+            InvalidArgument(_) | Refused(_) => "Nothing was changed. Remove the named cause, then try again.",
+            Unknown { .. } => "Look at `metactl events` before you repeat it.",
+        }
+    }
+
     /// Whether another attempt may end differently without anybody changing a configuration.
     pub fn is_retryable(&self) -> bool {
         match self {

@@ -28,6 +28,13 @@ pub struct FrontendOptions {
     pub info: NodeInfo,
 }
 
+impl FrontendOptions {
+    /// For a frontend at this `host:port`, with a heartbeat every second.
+    pub fn new(addr: impl Into<String>) -> FrontendOptions {
+        FrontendOptions { addr: addr.into(), interval: Duration::from_secs(1), info: NodeInfo::default() }
+    }
+}
+
 /// A frontend that stays registered until it is stopped or dropped.
 pub struct FrontendTask {
     registered: watch::Receiver<Option<u64>>,

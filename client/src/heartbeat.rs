@@ -6,7 +6,7 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use metasrv_proto::admin::Capability;
+use metasrv_proto::admin::{Capability, LaneOffer};
 use metasrv_proto::meta::heartbeat_client::HeartbeatClient;
 use metasrv_proto::meta::{HeartbeatRequest, HeartbeatResponse};
 use tokio::sync::mpsc;
@@ -214,6 +214,13 @@ impl HeartbeatStream {
     /// The leader at the other end.
     pub fn leader(&self) -> &Leader {
         &self.leader
+    }
+
+    /// The renewal lane that the first response offers, with the leader's term. Ask before that response is taken.
+    #[doc(hidden)]
+    pub fn lane(&self) -> Option<(LaneOffer, u64)> {
+        let first = self.first.as_ref()?;
+        Some((first.lane?, first.header.as_ref()?.term))
     }
 
     /// Whether the handshake named this capability, and the leader at the other end has it.

@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use metasrv_proto::admin::inspection_client::InspectionClient as Stub;
 use metasrv_proto::admin::{
-    InspectReplicaRequest, InspectReplicaResponse, SetLogFilterRequest, SetLogFilterResponse,
+    InspectReplicaRequest, InspectReplicaResponse, ReadLogRequest, ReadLogResponse, SetLogFilterRequest,
+    SetLogFilterResponse,
 };
 
 use crate::call::Caller;
@@ -37,14 +38,26 @@ impl InspectionClient {
         self.caller.on_replica("inspect a replica", addr, call).await
     }
 
+    /// A part of what the replica at `addr` has logged lately.
+    pub async fn read_log(
+        &self,
+        addr: &str,
+        request: ReadLogRequest,
+    ) -> Result<ReadLogResponse, ClientError> {
+        let call = |channel| async move { Ok(Stub::new(channel).read_log(request).await?.into_inner()) };
+        self.caller.on_replica("read the log", addr, call).await
+    }
+
     /// Changes what the replica at `addr` logs, for a while. Twice is the same as once.
     pub async fn set_log_filter(
         &self,
         addr: &str,
         request: SetLogFilterRequest,
     ) -> Result<SetLogFilterResponse, ClientError> {
-        let call =
-            |channel| async move { Ok(Stub::new(channel).set_log_filter(request).await?.into_inner()) };
+        let call = |channel| async move {
+            let channel = self.caller.client.config().trace.carried(channel);
+            Ok(Stub::new(channel).set_log_filter(request).await?.into_inner())
+        };
         self.caller.on_replica("set the log filter", addr, call).await
     }
 }

@@ -11,7 +11,7 @@
 //! A cache that heard nothing for thirty seconds begins anew as well: in that time the store may have been set back to a
 //! backup, and have come to the same revisions by other changes.
 
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use metasrv_proto::admin::routes_client::RoutesClient;
@@ -25,7 +25,7 @@ use crate::channels::Lent;
 use crate::client::MetaClient;
 use crate::error::ClientError;
 use crate::route_table::Refusal;
-use crate::routes::{Known, Shared};
+use crate::routes::Shared;
 
 /// A replica that says nothing for so long is left. It says something every second.
 const SILENCE: Duration = Duration::from_secs(3);
@@ -69,7 +69,7 @@ impl Follower {
             let Some(peer) = round.pop() else { return };
             let began = Instant::now();
             let end = self.listen(&peer, going_on).await;
-            self.update(|known| {
+            self.shared.update(|known| {
                 known.replica = None;
                 known.last_end = end.to_string();
             });
@@ -129,12 +129,12 @@ impl Follower {
                 return End::Failed(error);
             }
             if std::mem::take(&mut first) {
-                self.update(|known| {
+                self.shared.update(|known| {
                     known.streams = known.streams.saturating_add(1);
                     known.replica = Some(peer.to_owned());
                 });
             }
-            if let Err(refusal) = self.take(message) {
+            if let Err(refusal) = self.shared.take(message) {
                 warn!(peer, %refusal, "a message of routes was refused");
                 return End::Refused(refusal);
             }
@@ -144,7 +144,7 @@ impl Follower {
     /// Begins a stream; returns the revision to go on from.
     fn begin(&self, going_on: GoingOn) -> u64 {
         let mut after = 0;
-        self.update(|known| {
+        self.shared.update(|known| {
             let goes_on = match going_on {
                 GoingOn::Always => true,
                 GoingOn::IfFresh => known.current_at.is_some_and(|at| at.elapsed() < RESUMABLE),
@@ -156,32 +156,6 @@ impl Follower {
             known.table.begin(after);
         });
         after
-    }
-
-    fn take(&self, message: WatchRoutesResponse) -> Result<(), Refusal> {
-        let complete = message.complete;
-        let mut taken = Ok(());
-        self.update(|known| match known.table.take(message) {
-            Ok(changes) => {
-                for change in changes {
-                    // Nobody may be watching.
-                    let _ = self.shared.changes.send(change);
-                }
-                if complete {
-                    known.current_at = Some(Instant::now());
-                }
-            }
-            Err(refusal) => {
-                known.refused = known.refused.saturating_add(1);
-                taken = Err(refusal);
-            }
-        });
-        taken
-    }
-
-    fn update(&self, change: impl FnOnce(&mut Known)) {
-        change(&mut self.shared.known.write().unwrap_or_else(PoisonError::into_inner));
-        self.shared.moved.send_replace(());
     }
 }
 

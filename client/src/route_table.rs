@@ -11,8 +11,9 @@
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
+use metasrv_core::id::{Epoch, RegionId};
 use metasrv_proto::admin::{self, WatchRoutesResponse};
-use metasrv_proto::key::KeyIndex;
+use metasrv_proto::key::{KeyIndex, PackedRange};
 
 /// A snapshot that differs in more routes than this is told as a whole.
 const TOLD_ONE_BY_ONE: usize = 1_024;
@@ -39,6 +40,18 @@ pub struct Route {
     pub state: RouteState,
     /// Datanodes that have it open, or are opening it, without the right to write: the one that it is being moved to.
     pub followers: Vec<RouteFollower>,
+}
+
+impl Route {
+    /// The region, in the type that a datanode takes.
+    pub fn region(&self) -> RegionId {
+        RegionId(self.region_id)
+    }
+
+    /// The epoch, in the type that a datanode takes.
+    pub fn epoch(&self) -> Epoch {
+        Epoch(self.epoch)
+    }
 }
 
 /// How a region stands, as far as is stored. Only its datanode knows whether it may write.
@@ -116,6 +129,12 @@ impl RouteTable {
     /// Who leads the region that has what stands here in a keyspace.
     pub(crate) fn find(&self, keyspace: u64, place: &[u8]) -> Option<&Route> {
         self.get(self.by_key.find(keyspace, place)?)
+    }
+
+    /// The same, with all keys of that region.
+    pub(crate) fn range_at(&self, keyspace: u64, place: &[u8]) -> Option<(&Route, &PackedRange)> {
+        let region_id = self.by_key.find(keyspace, place)?;
+        Some((self.get(region_id)?, self.by_key.range(region_id)?))
     }
 
     pub(crate) fn routes(&self) -> impl Iterator<Item = &Route> {
@@ -285,15 +304,14 @@ struct Staged {
 
 #[cfg(test)]
 mod tests {
-    use metasrv_proto::admin::KeyRange;
-
     use super::*;
 
     /// Goal: a key is found as soon as its region is known, and never where that was. Method: regions that come by a snapshot, change, and go.
     #[test]
     fn a_key_is_found_where_its_region_is() {
         let ranged = |region_id, epoch, start: &str, end: &str| {
-            let range = KeyRange { keyspace_id: 9, start: start.into(), end: end.into() };
+            let range =
+                admin::KeyRange { keyspace_id: 9, start: start.into(), end: end.into(), hashed: false };
             admin::Route { range: Some(range), ..route(region_id, 1, epoch) }
         };
         let mut table = RouteTable::default();

@@ -2,47 +2,40 @@
 //!
 //! What the router knows is a hint, kept current by a watch of routes. The datanode has the last word: it refuses what it does not lead.
 //!
-//! | the datanode's answer | [`Router::call`] | [`Router::call_idempotent`] |
+//! | the datanode's answer | [`Router::call`], [`Router::call_many`] | [`Router::call_idempotent`], [`Router::call_many_idempotent`], [`Router::scan`] |
 //! | --- | --- | --- |
-//! | `FAILED_PRECONDITION`: it does not lead the region, nothing was done | tries again where the region is led then | the same |
-//! | `UNAVAILABLE`, `UNKNOWN`, a broken connection: it may have been done | returns it | tries again |
-//! | anything else | returns it | returns it |
+//! | `FAILED_PRECONDITION`: it does not lead the region, or the region does not have the key; nothing was done | sent again, where the key is by then | the same |
+//! | `UNAVAILABLE`, `UNKNOWN`, a broken connection: it may have been done | returned | sent again |
+//! | anything else | returned | returned |
 //!
-//! It tries again as soon as the route changes, and else after pauses of 5 to 100 ms. At most [`WAITING`] calls wait for one region; one more is told
-//! so at once, and calls to other regions do not wait for it.
+//! A datanode that refuses a key may name the region of its own that has it: then the request goes there at once, and so does every later one, also while
+//! the watch does not know of that region. Of two routes of a key the one with the higher epoch counts, whoever told it. Without a better route a request
+//! is sent again as soon as the watch has one, and else after pauses of 5 to 100 ms. At most 256 requests wait for one region; one more is told so at once,
+//! and those for other regions do not wait for it.
 
-use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
-use metasrv_proto::key::place;
-use rand::Rng as _;
+use metasrv_core::id::RegionId;
+use metasrv_proto::key::{place, route_in};
 use tokio::time::Instant;
-use tonic::{Code, Status};
+use tonic::Status;
 
+use crate::attempts::{Again, Attempts, Target, WAITING};
 use crate::client::MetaClient;
 use crate::error::ClientError;
+use crate::hints::Hints;
 use crate::route_table::Route;
 use crate::routes::RouteCache;
-
-/// Calls that wait for one region.
-const WAITING: usize = 256;
-
-/// The first pause before a call is tried again where no other route is known.
-const FIRST: Duration = Duration::from_millis(5);
-
-/// The longest one.
-const LONGEST: Duration = Duration::from_millis(100);
 
 /// Finds the region of each key of one keyspace. Clones are cheap and share what is known.
 #[derive(Clone)]
 pub struct Router {
     name: Arc<str>,
-    id: u64,
-    hashed: bool,
-    routes: RouteCache,
-    /// Calls that wait, by their regions.
-    waiting: Arc<Mutex<HashMap<u64, usize>>>,
+    pub(crate) id: u64,
+    pub(crate) hashed: bool,
+    pub(crate) routes: RouteCache,
+    hints: Arc<Hints>,
 }
 
 /// Why a call did not succeed.
@@ -60,18 +53,74 @@ pub enum CallError {
         why: String,
     },
     /// Too many calls wait for this region already. Nothing was done.
-    #[error("{WAITING} calls wait for region {region_id} already")]
+    #[error(
+        "{WAITING} calls wait for region {region_id} already; back off, and see `metactl why region {region_id}`"
+    )]
     Busy {
         /// The region.
         region_id: u64,
     },
 }
 
+impl From<CallError> for Status {
+    /// For a frontend that passes the outcome on: the datanode's own status, or `ABORTED` or `RESOURCE_EXHAUSTED` if nothing was done.
+    fn from(error: CallError) -> Status {
+        match error {
+            CallError::Failed(status) => status,
+            CallError::TimedOut { .. } => Status::aborted(error.to_string()),
+            CallError::Busy { .. } => Status::resource_exhausted(error.to_string()),
+        }
+    }
+}
+
+impl RouteCache {
+    /// [`Router::call`] for a region that is named by its id: waits out refusals and moves, for `limit` at most.
+    ///
+    /// # Errors
+    /// [`CallError`]. Only [`CallError::Failed`] leaves open whether something was done.
+    pub async fn ask<T, A: Future<Output = Result<T, Status>>>(
+        &self,
+        region: impl Into<RegionId>,
+        limit: Duration,
+        call: impl FnMut(Route) -> A,
+    ) -> Result<T, CallError> {
+        self.ask_until(region.into(), Attempts::new(limit, Again::IfNothingWasDone), call).await
+    }
+
+    /// [`Router::call_idempotent`] for a region that is named by its id.
+    ///
+    /// # Errors
+    /// As of [`RouteCache::ask`].
+    pub async fn ask_idempotent<T, A: Future<Output = Result<T, Status>>>(
+        &self,
+        region: impl Into<RegionId>,
+        limit: Duration,
+        call: impl FnMut(Route) -> A,
+    ) -> Result<T, CallError> {
+        self.ask_until(region.into(), Attempts::new(limit, Again::IfPassing), call).await
+    }
+
+    async fn ask_until<T, A: Future<Output = Result<T, Status>>>(
+        &self,
+        RegionId(id): RegionId,
+        mut attempts: Attempts,
+        mut call: impl FnMut(Route) -> A,
+    ) -> Result<T, CallError> {
+        loop {
+            let route = self.get(id);
+            let answer = route.clone().map(&mut call);
+            if let Some(done) = attempts.ask(Target::Region(self, id), route.as_ref(), answer).await? {
+                return Ok(done);
+            }
+        }
+    }
+}
+
 impl MetaClient {
     /// A router of this keyspace, with a watch of its own. Ready when all routes are known.
     ///
     /// # Errors
-    /// [`ClientError::NotFound`] where there is no such keyspace; [`ClientError::TimedOut`].
+    /// [`ClientError::NotFound`] where there is no such keyspace; otherwise the last failure within `limit`.
     pub async fn keyspace(&self, name: &str, limit: Duration) -> Result<Router, ClientError> {
         let routes = self.route_cache(self.config().cluster_id);
         self.keyspace_on(name, &routes, limit).await
@@ -87,22 +136,42 @@ impl MetaClient {
         routes: &RouteCache,
         limit: Duration,
     ) -> Result<Router, ClientError> {
-        let found = self.keyspaces().with_deadline(limit).show(name).await?;
-        let Some(keyspace) = found.keyspaces.into_iter().next() else {
-            return Err(ClientError::NotFound(format!("there is no keyspace {name}")));
+        let ends = Instant::now() + limit;
+        let left = || ends.saturating_duration_since(Instant::now());
+        let mut waits = self.config().back_off.start();
+        let located = loop {
+            let wait = waits.next_wait();
+            // Any route names its keyspace. All of them would be a large message, and come by the watch anyway.
+            match self.keyspaces().with_deadline(left()).locate(name, vec![Vec::new()]).await {
+                // Replicas may be starting.
+                Err(ClientError::NobodyReachable { .. } | ClientError::Failed(_)) if wait * 2 < left() => {
+                    tokio::time::sleep(wait).await;
+                }
+                located => break located?,
+            }
         };
-        routes.wait_for_revision(found.revision, limit).await?;
-        Ok(Router {
-            name: Arc::from(name),
-            id: keyspace.id,
-            hashed: keyspace.hashed,
-            routes: routes.clone(),
-            waiting: Arc::default(),
-        })
+        let range = located.routes.into_iter().next().and_then(|route| route.range);
+        let (revision, id, hashed) = match range {
+            Some(range) => (located.revision, range.keyspace_id, range.hashed),
+            // It is being created, or dropped.
+            None => {
+                let found = self.keyspaces().with_deadline(left()).show(name).await?;
+                let Some(keyspace) = found.keyspaces.into_iter().next() else {
+                    return Err(ClientError::NotFound(format!("there is no keyspace {name}")));
+                };
+                (found.revision, keyspace.id, keyspace.hashed)
+            }
+        };
+        routes.wait_for_revision(revision, left()).await?;
+        Ok(Router::new(name, id, hashed, routes))
     }
 }
 
 impl Router {
+    pub(crate) fn new(name: &str, id: u64, hashed: bool, routes: &RouteCache) -> Router {
+        Router { name: Arc::from(name), id, hashed, routes: routes.clone(), hints: Arc::default() }
+    }
+
     /// The keyspace's name.
     pub fn name(&self) -> &str {
         &self.name
@@ -110,129 +179,77 @@ impl Router {
 
     /// Who leads the region of a key, as far as is known; `None`: nobody is, or the keyspace was dropped.
     pub fn locate(&self, key: &[u8]) -> Option<Route> {
-        self.routes.find(self.id, &place(key, self.hashed))
+        self.find(&place(key, self.hashed))
     }
 
     /// Lets `call` send a request to the datanode of a key, again where that was refused because another one leads by then.
     ///
+    /// `call` returns a future each time. An `async` closure does, as long as it changes nothing that it captures.
+    ///
     /// # Errors
     /// [`CallError`]. Only [`CallError::Failed`] leaves open whether something was done.
-    pub async fn call<T>(
+    pub async fn call<T, A: Future<Output = Result<T, Status>>>(
         &self,
         key: &[u8],
         limit: Duration,
-        call: impl AsyncFnMut(Route) -> Result<T, Status>,
+        call: impl FnMut(Route) -> A,
     ) -> Result<T, CallError> {
-        self.try_until(key, limit, |code| code == Code::FailedPrecondition, call).await
+        self.ask_until(&place(key, self.hashed), Attempts::new(limit, Again::IfNothingWasDone), call).await
     }
 
     /// The same for what may be done twice: also tried again where it is not known whether it was done.
     ///
     /// # Errors
-    /// [`CallError`].
-    pub async fn call_idempotent<T>(
+    /// [`CallError`]. Only [`CallError::Failed`] leaves open whether something was done.
+    pub async fn call_idempotent<T, A: Future<Output = Result<T, Status>>>(
         &self,
         key: &[u8],
         limit: Duration,
-        call: impl AsyncFnMut(Route) -> Result<T, Status>,
+        call: impl FnMut(Route) -> A,
     ) -> Result<T, CallError> {
-        let is_passing = |code| matches!(code, Code::FailedPrecondition | Code::Unavailable | Code::Unknown);
-        self.try_until(key, limit, is_passing, call).await
+        self.ask_until(&place(key, self.hashed), Attempts::new(limit, Again::IfPassing), call).await
     }
 
-    async fn try_until<T>(
+    /// Sends a request to the region that has what stands here, until something has come of it.
+    pub(crate) async fn ask_until<T, A: Future<Output = Result<T, Status>>>(
         &self,
-        key: &[u8],
-        limit: Duration,
-        is_passing: impl Fn(Code) -> bool,
-        mut call: impl AsyncFnMut(Route) -> Result<T, Status>,
+        place: &[u8],
+        mut attempts: Attempts,
+        mut call: impl FnMut(Route) -> A,
     ) -> Result<T, CallError> {
-        let (ends, place) = (Instant::now() + limit, place(key, self.hashed));
-        let mut why = format!("no region of keyspace {} has this key, as far as is known", self.name);
-        let mut pause = FIRST;
-        let mut waits: Option<Waits> = None;
         loop {
-            let route = self.routes.find(self.id, &place);
-            let tried = route.as_ref().map(|route| (route.region_id, route.epoch));
-            if let Some(route) = route {
-                let region_id = route.region_id;
-                let left = ends.saturating_duration_since(Instant::now());
-                match tokio::time::timeout(left, call(route)).await {
-                    Ok(Ok(done)) => return Ok(done),
-                    Ok(Err(status)) if is_passing(status.code()) => status.message().clone_into(&mut why),
-                    Ok(Err(status)) => return Err(CallError::Failed(status)),
-                    Err(_) => {
-                        let why =
-                            format!("the datanode of region {region_id} did not answer within {limit:?}");
-                        return Err(CallError::Failed(Status::deadline_exceeded(why)));
-                    }
-                }
-                if waits.is_none() {
-                    waits = Some(Waits::begin(&self.waiting, region_id)?);
-                }
-            }
-            if Instant::now() + pause >= ends {
-                return Err(CallError::TimedOut { limit, why });
-            }
-            // Whatever comes of the wait, it is tried again.
-            let is_other = || {
-                let found = self.routes.find(self.id, &place);
-                found.map(|route| (route.region_id, route.epoch)) != tried
-            };
-            self.routes.until(pause.mul_f64(rand::rng().random_range(0.5..1.0)), is_other).await;
-            pause = (pause * 2).min(LONGEST);
-        }
-    }
-}
-
-/// A call that waits for a region.
-struct Waits {
-    all: Arc<Mutex<HashMap<u64, usize>>>,
-    region_id: u64,
-}
-
-impl Waits {
-    fn begin(all: &Arc<Mutex<HashMap<u64, usize>>>, region_id: u64) -> Result<Waits, CallError> {
-        let mut counts = locked(all);
-        let count = counts.entry(region_id).or_default();
-        if *count >= WAITING {
-            return Err(CallError::Busy { region_id });
-        }
-        *count += 1;
-        Ok(Waits { all: Arc::clone(all), region_id })
-    }
-}
-
-impl Drop for Waits {
-    fn drop(&mut self) {
-        let mut counts = locked(&self.all);
-        if let Some(count) = counts.get_mut(&self.region_id) {
-            *count = count.saturating_sub(1);
-            if *count == 0 {
-                counts.remove(&self.region_id);
+            let route = self.find(place);
+            let answer = route.clone().map(&mut call);
+            if let Some(done) = attempts.ask(Target::Keys(self, &[place]), route.as_ref(), answer).await? {
+                return Ok(done);
             }
         }
     }
-}
 
-fn locked(counts: &Mutex<HashMap<u64, usize>>) -> MutexGuard<'_, HashMap<u64, usize>> {
-    counts.lock().unwrap_or_else(PoisonError::into_inner)
-}
+    /// Who leads the region that has what stands here: [`place`].
+    pub(crate) fn find(&self, place: &[u8]) -> Option<Route> {
+        self.routes.look(|table| {
+            let told = table.find(self.id, place)?;
+            Some(self.hints.newer(place, told, table).unwrap_or_else(|| told.clone()))
+        })
+    }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
+    /// Whether what stands here is at this route, as far as is known.
+    pub(crate) fn is_at(&self, place: &[u8], route: Option<&Route>) -> bool {
+        let epoch = |route: &Route| (route.region_id, route.epoch);
+        self.find(place).as_ref().map(epoch) == route.map(epoch)
+    }
 
-    /// Goal: a region that hangs holds so many calls and no more, and none of another region. Method: places are taken until one is refused.
-    #[test]
-    fn a_region_has_places_for_so_many_calls() {
-        let all = Arc::default();
-        let mut waiting: Vec<Waits> = (0..WAITING).map(|_| Waits::begin(&all, 7).unwrap()).collect();
-        assert!(matches!(Waits::begin(&all, 7), Err(CallError::Busy { region_id: 7 })));
-        assert!(Waits::begin(&all, 8).is_ok());
-        waiting.pop();
-        waiting.push(Waits::begin(&all, 7).unwrap());
-        drop(waiting);
-        assert!(locked(&all).is_empty());
+    /// The datanode of this route refused a key. It may have said which region has it.
+    pub(crate) fn hear(&self, asked: &Route, refused: &Status) {
+        let Some(named) = route_in(refused).filter(|named| named.epoch > asked.epoch) else { return };
+        let Some(range) = named.range.filter(|range| range.keyspace_id == self.id) else { return };
+        let mut route =
+            Route { region_id: named.region_id, epoch: named.epoch, followers: Vec::new(), ..asked.clone() };
+        if !named.node_addr.is_empty() {
+            (route.node_id, route.node_addr) = (named.node_id, Arc::from(named.node_addr));
+        }
+        self.routes.look(|table| self.hints.hear(&range, &route, table));
+        self.routes.wake();
     }
 }

@@ -3,19 +3,21 @@
 //! One stream is open to one replica, whether that leads or not. Where it ends, or is silent, the next one goes to another
 //! replica and continues at the revision that was reached. So a change of leader is nothing to the cache, unless the
 //! leader was the replica that it listened to. What it knows is a hint: a datanode refuses what it does not lead, and then
-//! the cache is about to learn, or [`RouteCache::wait_for`] waits until it has.
+//! [`RouteCache::ask`] sends the request again.
 
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
 use std::time::Duration;
 
+use metasrv_proto::admin::WatchRoutesResponse;
 use tokio::sync::{broadcast, watch};
 use tokio::task::AbortHandle;
 use tokio::time::Instant;
 
+use crate::attempts::Waiting;
 use crate::client::MetaClient;
 use crate::error::ClientError;
 use crate::route_follower::Follower;
-use crate::route_table::{Route, RouteChange, RouteTable};
+use crate::route_table::{Refusal, Route, RouteChange, RouteTable};
 
 /// Changes that wait for a reader of [`RouteCache::watch`]: one that is slower is told [`RouteChange::Replaced`].
 const WAITING: usize = 4_096;
@@ -24,6 +26,7 @@ const WAITING: usize = 4_096;
 #[derive(Clone)]
 pub struct RouteCache {
     shared: Arc<Shared>,
+    pub(crate) waiting: Waiting,
     _task: Arc<Task>,
 }
 
@@ -71,6 +74,43 @@ pub(crate) struct Shared {
     pub(crate) moved: watch::Sender<()>,
 }
 
+impl Shared {
+    fn new() -> Arc<Shared> {
+        Arc::new(Shared {
+            known: RwLock::default(),
+            changes: broadcast::channel(WAITING).0,
+            moved: watch::channel(()).0,
+        })
+    }
+
+    /// Takes a message of a replica; readers see all of it at once.
+    pub(crate) fn take(&self, message: WatchRoutesResponse) -> Result<(), Refusal> {
+        let complete = message.complete;
+        let mut taken = Ok(());
+        self.update(|known| match known.table.take(message) {
+            Ok(changes) => {
+                for change in changes {
+                    // Nobody may be watching.
+                    let _ = self.changes.send(change);
+                }
+                if complete {
+                    known.current_at = Some(Instant::now());
+                }
+            }
+            Err(refusal) => {
+                known.refused = known.refused.saturating_add(1);
+                taken = Err(refusal);
+            }
+        });
+        taken
+    }
+
+    pub(crate) fn update(&self, change: impl FnOnce(&mut Known)) {
+        change(&mut self.known.write().unwrap_or_else(PoisonError::into_inner));
+        self.moved.send_replace(());
+    }
+}
+
 /// What is known, and from whom.
 #[derive(Default)]
 pub(crate) struct Known {
@@ -88,26 +128,35 @@ pub(crate) struct Known {
 impl MetaClient {
     /// Begins to watch the routes of a cluster. Needs a Tokio runtime.
     pub fn route_cache(&self, cluster_id: u64) -> RouteCache {
-        let shared = Arc::new(Shared {
-            known: RwLock::default(),
-            changes: broadcast::channel(WAITING).0,
-            moved: watch::channel(()).0,
-        });
+        let shared = Shared::new();
         let follower = Follower::new(self.clone(), cluster_id, Arc::clone(&shared));
         let task = tokio::spawn(follower.run()).abort_handle();
-        RouteCache { shared, _task: Arc::new(Task(task)) }
+        RouteCache { shared, waiting: Waiting::default(), _task: Arc::new(Task(task)) }
     }
 }
 
 impl RouteCache {
+    /// One that nobody tells anything, but the test that has it.
+    #[cfg(test)]
+    pub(crate) fn of_a_test() -> (RouteCache, Arc<Shared>) {
+        let shared = Shared::new();
+        let task = Arc::new(Task(tokio::spawn(async {}).abort_handle()));
+        (RouteCache { shared: Arc::clone(&shared), waiting: Waiting::default(), _task: task }, shared)
+    }
+
     /// Who leads a region; nothing where it is not known, or there is no such region.
     pub fn get(&self, region_id: u64) -> Option<Route> {
         self.known().table.get(region_id).cloned()
     }
 
-    /// Who leads the region that has what stands here in a keyspace: [`metasrv_proto::key::place`].
-    pub(crate) fn find(&self, keyspace: u64, place: &[u8]) -> Option<Route> {
-        self.known().table.find(keyspace, place).cloned()
+    /// Looks at what is known, as it is at one moment.
+    pub(crate) fn look<T>(&self, look: impl FnOnce(&RouteTable) -> T) -> T {
+        look(&self.known().table)
+    }
+
+    /// Those who wait for something look again.
+    pub(crate) fn wake(&self) {
+        self.shared.moved.send_replace(());
     }
 
     /// All routes, in the order of their regions.
@@ -175,8 +224,8 @@ impl RouteCache {
         self.wait(limit, |table| (table.revision() >= revision).then_some(())).await
     }
 
-    /// Waits until a region's route is as wanted, and returns it. Whoever was refused by a datanode waits for a route of a
-    /// higher epoch, say.
+    /// Waits until a region's route is as wanted, and returns it. To retry a refused request use [`RouteCache::ask`]: a new
+    /// leader refuses for a moment although its route is already the last one.
     ///
     /// # Errors
     /// [`ClientError::TimedOut`].
@@ -227,7 +276,7 @@ impl RouteCache {
     }
 
     /// Where it stands, in words.
-    fn standing(&self) -> String {
+    pub(crate) fn standing(&self) -> String {
         let known = self.known();
         let revision = known.table.revision();
         match &known.replica {

@@ -140,7 +140,7 @@ impl Unanswered {
     pub(crate) fn answer(&self, response: &HeartbeatResponse) {
         let number = match response.sequence {
             // A peer that does not number its answers gives one for each request; pushed messages are none.
-            0 if response.mailbox_message.is_none() => u64::MAX,
+            0 if response.mailbox_message.is_none() && !response.heartbeat_wanted => u64::MAX,
             number => number,
         };
         self.0.send_if_modified(|tally| {

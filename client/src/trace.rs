@@ -18,12 +18,19 @@ type Ask = dyn Fn() -> Option<Context> + Send + Sync;
 
 /// Says for which trace something is asked. The default: for none.
 #[derive(Clone, Default)]
-pub struct TraceSource(Option<Arc<Ask>>);
+pub struct TraceSource(Option<Arc<Ask>>, Option<MetadataValue<Ascii>>);
 
 impl TraceSource {
     /// Whatever this returns at that moment.
     pub fn of(ask: impl Fn() -> Option<Context> + Send + Sync + 'static) -> TraceSource {
-        TraceSource(Some(Arc::new(ask)))
+        TraceSource(Some(Arc::new(ask)), None)
+    }
+
+    /// The same, and each call says who makes it: the history has that as `actor`, unverified. What is not printable ASCII is sent as `?`.
+    #[must_use]
+    pub fn with_actor(self, name: &str) -> TraceSource {
+        let name = name.replace(|c: char| !c.is_ascii_graphic() && c != ' ', "?");
+        TraceSource(self.0, MetadataValue::try_from(name.trim()).ok())
     }
 
     fn now(&self) -> Option<Context> {
@@ -38,7 +45,7 @@ impl TraceSource {
     /// A channel that carries it as metadata.
     pub(crate) fn carried(&self, channel: Channel) -> Carried {
         let value = self.now().and_then(|context| MetadataValue::try_from(context.to_string()).ok());
-        InterceptedService::new(channel, Carry(value))
+        InterceptedService::new(channel, Carry([(KEY, value), (metasrv_proto::ACTOR_KEY, self.1.clone())]))
     }
 }
 
@@ -51,14 +58,16 @@ impl fmt::Debug for TraceSource {
 /// A channel of calls that belong to a trace, or to none.
 pub(crate) type Carried = InterceptedService<Channel, Carry>;
 
-/// Puts the context into each call's metadata.
+/// Puts the context and the actor into each call's metadata.
 #[derive(Clone)]
-pub(crate) struct Carry(Option<MetadataValue<Ascii>>);
+pub(crate) struct Carry([(&'static str, Option<MetadataValue<Ascii>>); 2]);
 
 impl Interceptor for Carry {
     fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
-        if let Some(value) = &self.0 {
-            request.metadata_mut().insert(KEY, value.clone());
+        for (key, value) in &self.0 {
+            if let Some(value) = value {
+                request.metadata_mut().insert(*key, value.clone());
+            }
         }
         Ok(request)
     }

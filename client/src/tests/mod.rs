@@ -1,12 +1,16 @@
 //! The client against small replicas that say what each test needs.
 
 mod admin;
+mod call_many;
+mod fake_regions;
 mod find_leader;
 mod frontend;
 mod heartbeat;
 mod operations;
 mod process_end;
+mod router;
 mod routes;
+mod scan;
 mod silent_leader;
 mod standby;
 

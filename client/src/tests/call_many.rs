@@ -1,0 +1,83 @@
+//! Many keys at once, beside regions that are split and merged. Time is virtual, and datanodes are in memory.
+
+use std::collections::BTreeMap;
+
+use metasrv_proto::key::place;
+use rand::rngs::StdRng;
+use rand::{Rng as _, SeedableRng as _};
+use tonic::{Code, Status};
+
+use super::fake_regions::{ANSWER, LIMIT, Regions, bounds, key};
+use crate::{CallError, Part, Route, Router};
+
+/// What became of each key; panics where a key is in no part, or in two.
+fn by_key<T: Clone>(parts: &[Part<Vec<u8>, T>]) -> BTreeMap<Vec<u8>, Result<T, String>> {
+    let mut all = BTreeMap::new();
+    for part in parts {
+        for key in &part.keys {
+            let outcome = part.result.as_ref().map(T::clone).map_err(ToString::to_string);
+            assert!(all.insert(key.clone(), outcome).is_none(), "{key:?} is in two parts");
+        }
+    }
+    all
+}
+
+/// Goal: many keys take one request for each region, also beside splits and merges, and each is put once. Method: the same 1,000 keys, put again and again;
+/// regions change while the requests are on their way, and the watch tells it sooner or later. In a task of its own, as servers call it.
+#[tokio::test(start_paused = true)]
+async fn many_keys_take_a_request_for_each_region() {
+    for hashed in [false, true] {
+        let (regions, router) = Regions::new(hashed, &bounds(hashed));
+        let keys: Vec<Vec<u8>> = (0..1_000).map(|number| key(number * 100)).collect();
+        let put_all = async |router: Router, regions: Regions, keys: Vec<Vec<u8>>| {
+            let put = async |route, keys| regions.put(route, keys).await;
+            router.call_many(&keys, LIMIT, put).await
+        };
+        let parts = put_all(router.clone(), regions.clone(), keys.clone()).await;
+        assert_eq!((parts.len(), regions.state().requests), (4, 4));
+        assert_eq!(by_key(&parts).len(), 1_000);
+        let mut random = StdRng::seed_from_u64(7);
+        for round in 2..50 {
+            let (router, to, keys) = (router.clone(), regions.clone(), keys.clone());
+            let putting = tokio::spawn(async move {
+                router.call_many(&keys, LIMIT, async |route, keys| to.put(route, keys).await).await
+            });
+            for _ in 0..random.random_range(0..4) {
+                tokio::time::sleep(ANSWER / 3).await;
+                let at = place(&key(random.random_range(0..100_000)), hashed).into_owned();
+                if random.random_bool(0.5) { regions.split(&at) } else { regions.merge(&at) }
+            }
+            tokio::time::sleep(ANSWER * random.random_range(0..20)).await;
+            regions.tell();
+            let parts = putting.await.unwrap();
+            let outcomes = by_key(&parts);
+            assert!(outcomes.len() == 1_000 && outcomes.values().all(Result::is_ok), "{outcomes:?}");
+            let state = regions.state();
+            assert!(state.puts.values().all(|(_, times)| *times == round), "round {round}");
+        }
+    }
+}
+
+/// Goal: each part fails alone, and says why. Method: of four regions one has a full disk, one has no writer, and one does not answer.
+#[tokio::test(start_paused = true)]
+async fn each_part_fails_alone() {
+    let (regions, router) = Regions::new(false, &bounds(false));
+    let keys: Vec<Vec<u8>> = [1, 30_000, 60_000, 90_000, 2].map(key).to_vec();
+    let put = async |route: Route, keys| match route.region_id {
+        2 => Err(Status::resource_exhausted("the disk is full")),
+        3 => Err(Status::failed_precondition("no writer")),
+        4 => std::future::pending().await,
+        _ => regions.put(route, keys).await,
+    };
+    let parts = router.call_many(&keys, LIMIT, put).await;
+    let [one, two, three, four] = &parts[..] else { panic!("{parts:?}") };
+    assert!(one.keys == [key(1), key(2)] && matches!(one.result, Ok(1)), "{one:?}");
+    assert!(
+        matches!(&two.result, Err(CallError::Failed(status)) if status.code() == Code::ResourceExhausted)
+    );
+    assert!(matches!(&three.result, Err(CallError::TimedOut { why, .. }) if why == "no writer"));
+    assert!(
+        matches!(&four.result, Err(CallError::Failed(status)) if status.code() == Code::DeadlineExceeded)
+    );
+    assert!(router.call_many(&[] as &[&str], LIMIT, async |_, _| Ok(())).await.is_empty());
+}
