@@ -37,7 +37,7 @@ impl Lanes {
 }
 
 /// What is done with a region.
-#[derive(Clone, Copy, PartialEq, Debug)]
+#[derive(Clone, PartialEq, Debug)]
 pub(crate) enum What {
     /// What an instruction of this term says. Another leader's is not the same: the first one may be refused for its term.
     Obey(u64, Action, RegionTarget),
@@ -52,6 +52,7 @@ pub(crate) enum Action {
     Close,
     Flush,
     Downgrade,
+    Pause,
     CatchUp,
     Upgrade,
 }
@@ -59,7 +60,7 @@ pub(crate) enum Action {
 impl Action {
     /// Whether a region without a writer waits for it.
     pub(crate) fn is_in_gap(self) -> bool {
-        matches!(self, Action::Downgrade | Action::CatchUp | Action::Upgrade)
+        matches!(self, Action::Downgrade | Action::Pause | Action::CatchUp | Action::Upgrade)
     }
 
     /// What is said of a region with which it takes so long already.
@@ -68,7 +69,7 @@ impl Action {
             Action::Open => "opening",
             Action::Close => "closing",
             Action::Flush => "flushing",
-            Action::Downgrade => "ending its writes",
+            Action::Downgrade | Action::Pause => "ending its writes",
             Action::CatchUp => "catching up",
             Action::Upgrade => "taking over",
         };
@@ -83,8 +84,11 @@ pub(crate) fn of(instruction: &Instruction) -> Option<(Action, Vec<RegionTarget>
         instruction::Action::CloseRegions(close) => (Action::Close, &close.regions),
         instruction::Action::FlushRegions(flush) => (Action::Flush, &flush.regions),
         instruction::Action::DowngradeRegions(down) => (Action::Downgrade, &down.regions),
+        instruction::Action::PauseRegions(pause) => (Action::Pause, &pause.regions),
         instruction::Action::CatchUpRegions(catch_up) => (Action::CatchUp, &catch_up.regions),
         instruction::Action::UpgradeRegions(up) => (Action::Upgrade, &up.regions),
+        // Answered at once, without work on the region.
+        instruction::Action::FindBound(_) => return None,
     };
     Some((action, distinct(targets).into_values().collect()))
 }
@@ -93,9 +97,9 @@ pub(crate) fn of(instruction: &Instruction) -> Option<(Action, Vec<RegionTarget>
 fn distinct(targets: &[RegionTarget]) -> BTreeMap<u64, RegionTarget> {
     let mut regions: BTreeMap<u64, RegionTarget> = BTreeMap::new();
     for target in targets.iter().take(MOST_TARGETS) {
-        let newest = regions.entry(target.region_id).or_insert(*target);
+        let newest = regions.entry(target.region_id).or_insert_with(|| target.clone());
         if target.epoch > newest.epoch {
-            *newest = *target;
+            newest.clone_from(target);
         }
     }
     regions

@@ -17,6 +17,7 @@ use futures_util::FutureExt as _;
 use metasrv_core::guard::{Rule, carried};
 use metasrv_core::id::{Epoch, RegionId};
 use metasrv_core::time::{BootTime, Clock};
+use metasrv_proto::admin::KeyRange;
 use metasrv_proto::meta;
 use tokio::sync::Notify;
 
@@ -136,11 +137,21 @@ impl RegionAliveKeeper {
             region,
             epoch,
             taken_at: self.clock.now(),
-            leased_until: if self.storage_fences { BootTime::ZERO } else { leased_until },
+            // Once it has stopped, another process may lead it before this lease is over.
+            leased_until: if self.storage_fences || open.is_stopped() {
+                BootTime::ZERO
+            } else {
+                leased_until
+            },
             confirmations: Arc::clone(open.confirmations()),
             server: Arc::clone(&self.server),
             clock: Arc::clone(&self.clock),
         })
+    }
+
+    /// Whether the storage refuses older writers.
+    pub(crate) fn is_fenced(&self) -> bool {
+        self.storage_fences
     }
 
     /// How many regions can be written to at this moment.
@@ -224,6 +235,15 @@ impl RegionAliveKeeper {
         (duration_ms, (stats, set))
     }
 
+    /// What a datagram of this moment says of the regions. Changes are still the next heartbeat's to report.
+    pub(crate) fn state(&self) -> Sent {
+        let _in_order_of_time = self.reports.lock().unwrap_or_else(PoisonError::into_inner);
+        let (duration_ms, open) = (self.duration_since_epoch_ms(), self.open());
+        let sent = Sent { duration_ms, version: open.version(), digest: open.digest() };
+        self.set_grants().send(sent);
+        sent
+    }
+
     /// The leader does not know any more what is open here.
     fn list_is_wanted(&self) {
         self.list_wanted.store(true, Ordering::Release);
@@ -300,12 +320,27 @@ impl RegionAliveKeeper {
         stopped.get(&region).copied().unwrap_or_default()
     }
 
+    /// A region that is led under this epoch needs no first lease, for as long as this process writes until its storage refuses it.
+    pub(crate) fn write_until_refused(&self, region: RegionId, epoch: Epoch) {
+        if let Some(open) = self.region(region) {
+            open.waive_lease(epoch);
+            self.tell(region);
+        }
+    }
+
     /// Takes note of an opening or a closing.
     pub(crate) fn take(&self, event: RegionServerEvent) {
+        self.take_with(event, None);
+    }
+
+    /// The same of a region that has these keys, where it belongs to a keyspace.
+    pub(crate) fn take_with(&self, event: RegionServerEvent, range: Option<KeyRange>) {
         let changed = match event {
-            RegionServerEvent::Registered(region, epoch) => self.register(region, OpenOptions::leader(epoch)),
+            RegionServerEvent::Registered(region, epoch) => {
+                self.register(region, OpenOptions::leader(epoch), range)
+            }
             RegionServerEvent::RegisteredCandidate(region, epoch) => {
-                self.register(region, OpenOptions::candidate(epoch))
+                self.register(region, OpenOptions::candidate(epoch), range)
             }
             RegionServerEvent::Deregistered(region) => self.deregister(region),
         };
@@ -314,13 +349,14 @@ impl RegionAliveKeeper {
         }
     }
 
-    fn register(&self, region: RegionId, options: OpenOptions) -> bool {
+    fn register(&self, region: RegionId, options: OpenOptions, range: Option<KeyRange>) -> bool {
+        let range = range.map(Arc::new);
         let OpenOptions { epoch, kind } = options;
         let mut regions = self.regions.write().unwrap_or_else(PoisonError::into_inner);
         match regions.get(region) {
             Some(open) if epoch > open.epoch() => {
                 tracing::info!(%region, from = %open.epoch(), %epoch, ?kind, "region held under a higher epoch");
-                regions.change(region, |open, version| open.raise(options, version));
+                regions.change(region, |open, version| open.raise(options, range, version));
                 self.tell(region);
             }
             Some(_) => return false,
@@ -329,7 +365,7 @@ impl RegionAliveKeeper {
                 let (all, clock) = (Arc::clone(&self.all), Arc::clone(&self.clock));
                 // Read under the lock above: a stop is seen here, or it finds the region.
                 let (stopped, writes) = (self.stopped(region), self.count_writes(region, regions.len()));
-                let opening = Opening { options, version: regions.next_version(), stopped, writes };
+                let opening = Opening { options, range, version: regions.next_version(), stopped, writes };
                 regions.insert(region, RegionLeaseHandle::new(region, opening, all, clock));
             }
         }
@@ -365,7 +401,8 @@ impl RegionAliveKeeper {
         true
     }
 
-    fn grant(&self, lease: &meta::RegionLease, term: u64) -> Result<(), String> {
+    /// Takes a lease. Only the stream switches writes past leases on and off, because only its answers come in order.
+    pub(crate) fn grant(&self, lease: &meta::RegionLease, term: u64, by_stream: bool) -> Result<(), String> {
         let Some(sent_at) = self.sent_at(lease.duration_since_epoch) else {
             return Err(format!(
                 "answers a request of {} ms, which was not sent yet",
@@ -379,7 +416,7 @@ impl RegionAliveKeeper {
         };
         let regions = self.open();
         let mut revived = BTreeSet::new();
-        if self.all.set_until_refused(self.may_write_on && lease.until_refused) {
+        if by_stream && self.all.set_until_refused(self.may_write_on && lease.until_refused) {
             tracing::info!(
                 until_refused = self.all.is_until_refused(),
                 "whether regions are written to past their leases has changed"
@@ -417,7 +454,7 @@ impl HeartbeatResponseHandler for RegionAliveKeeper {
         }
         let Some(lease) = &context.response.region_lease else { return Ok(HandleControl::Continue) };
         context.sent_at = self.sent_at(lease.duration_since_epoch);
-        match self.grant(lease, context.term()) {
+        match self.grant(lease, context.term(), true) {
             Ok(()) => Ok(HandleControl::Continue),
             Err(why) => Err(HandlerError { handler: self.name(), why }),
         }

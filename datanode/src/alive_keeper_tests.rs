@@ -20,7 +20,7 @@ impl Clock for TokioClock {
 
 /// Keeps what it is told.
 #[derive(Default)]
-struct Told(Mutex<Vec<(u64, u64, RegionRole)>>);
+struct Told(Mutex<Vec<(u64, u64, RegionRole)>>, Mutex<Vec<RegionStat>>);
 
 #[async_trait]
 impl RegionServer for Told {
@@ -42,6 +42,10 @@ impl RegionServer for Told {
 
     fn stats(&self) -> Vec<RegionStat> {
         let engine = "test".to_owned();
+        let stats = self.1.lock().unwrap();
+        if !stats.is_empty() {
+            return stats.clone();
+        }
         vec![RegionStat { region: RegionId(2), rcus: 3, wcus: 4, approximate_bytes: 5, engine }]
     }
 }
@@ -204,6 +208,26 @@ async fn reports_join_what_the_keeper_and_the_embedder_know() {
     );
 }
 
+/// Goal: the largest changes of load are said first, in whatever order the embedder names its regions. Method: two hundred regions that have the more to
+/// do the higher their ids are, named from the first to the last.
+#[tokio::test(start_paused = true)]
+async fn the_largest_changes_are_said_first() {
+    let bench = bench((1..=200).map(|region| (region, 1)));
+    bench.keeper.report(true, true);
+    let busy = |region: u64| RegionStat {
+        region: RegionId(region),
+        wcus: i64::try_from(region * 100).unwrap(),
+        ..RegionStat::default()
+    };
+    *bench.told.1.lock().unwrap() = (1..=200).map(busy).collect();
+    let listed = || -> Vec<u64> {
+        let (_, (report, _)) = bench.keeper.report(false, true);
+        report.iter().map(|stat| stat.region_id).collect()
+    };
+    assert_eq!(listed(), (151..=200).collect::<Vec<_>>());
+    assert_eq!(listed(), (101..=150).collect::<Vec<_>>(), "the others follow");
+}
+
 #[tokio::test(start_paused = true)]
 async fn ten_thousand_regions_need_one_task_and_one_timer() {
     const MANY: u64 = 10_000;
@@ -247,4 +271,52 @@ async fn a_node_is_awaited_while_one_of_its_regions_has_no_writer_or_is_about_to
     assert!(keeper.is_awaited(), "another node waits for what it wrote last");
     keeper.take(RegionServerEvent::Deregistered(RegionId(2)));
     assert!(!keeper.is_awaited());
+}
+
+/// Goal: a key is written only to the region that has it under the epoch of the right, and a put waits while its region is split. Method: a region that
+/// loses half of its keys to another one, with a lease that comes later.
+#[tokio::test(start_paused = true)]
+async fn a_key_is_admitted_where_it_is_and_waits_for_a_split() {
+    let bench = bench([]);
+    let keeper = &bench.keeper;
+    let range = |start: &str, end: &str| {
+        Some(KeyRange { keyspace_id: 1, start: start.into(), end: end.into(), hashed: false })
+    };
+    keeper.take_with(RegionServerEvent::Registered(RegionId(1), Epoch(1)), range("", ""));
+    bench.grant([(1, 1)]).unwrap();
+    let wait = Duration::from_millis(500);
+    let admit = async |region, key: &str| keeper.admit(RegionId(region), key.as_bytes(), wait).await;
+    assert_eq!(admit(1, "z").await.unwrap().epoch(), Epoch(1));
+    keeper.stop(RegionId(1), Epoch(1));
+    let waits = async {
+        let (low, high) = tokio::join!(admit(1, "a"), admit(1, "z"));
+        (low.unwrap().epoch(), high.unwrap_err())
+    };
+    let split = async {
+        bench.pass(20).await;
+        keeper.take_with(RegionServerEvent::Registered(RegionId(1), Epoch(2)), range("", "m"));
+        keeper.take_with(RegionServerEvent::Registered(RegionId(2), Epoch(2)), range("m", ""));
+        bench.pass(20).await;
+        bench.grant([(1, 2), (2, 2)]).unwrap();
+    };
+    let ((epoch, refused), ()) = tokio::join!(waits, split);
+    assert_eq!(epoch, Epoch(2));
+    let status = tonic::Status::from(refused);
+    let named = metasrv_proto::key::route_in(&status).unwrap();
+    assert_eq!((status.code(), named.region_id, named.epoch), (tonic::Code::FailedPrecondition, 2, 2));
+    assert!(keeper.covers(RegionId(1), b"a").is_ok() && keeper.covers(RegionId(1), b"m").is_err());
+    assert_eq!(admit(2, "m").await.unwrap().epoch(), Epoch(2));
+    assert!(admit(3, "m").await.is_err(), "it is not open");
+}
+
+/// Goal: a process that has stopped writing to a region proves no read by what is left of its lease: another one may write already. Method: the storage
+/// cannot tell its newest epoch.
+#[tokio::test(start_paused = true)]
+async fn a_stopped_region_proves_no_read_by_its_lease() {
+    let bench = bench([(1, 1)]);
+    bench.grant([(1, 1)]).unwrap();
+    let before = bench.keeper.read_guard(RegionId(1)).unwrap();
+    bench.keeper.stop(RegionId(1), Epoch(1));
+    before.confirm().await.expect("what it read was true when that began");
+    assert!(bench.keeper.read_guard(RegionId(1)).unwrap().confirm().await.is_err());
 }

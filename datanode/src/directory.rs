@@ -41,7 +41,8 @@ impl DataDirectory {
     ///
     /// # Errors
     /// It cannot be used, or another process uses it.
-    pub fn open(path: &Path) -> Result<DataDirectory> {
+    pub fn open(path: impl AsRef<Path>) -> Result<DataDirectory> {
+        let path = path.as_ref();
         let named = |error: Error| Error::new(error.kind(), format!("{}: {error}", path.display()));
         std::fs::create_dir_all(path).map_err(named)?;
         // Never unlinked: a lock on a file that somebody replaced excludes nobody.
@@ -52,7 +53,10 @@ impl DataDirectory {
             .open(path.join(LOCK))
             .map_err(named)?;
         flock(&lock, FlockOperation::NonBlockingLockExclusive).map_err(|_| {
-            named(Error::new(ErrorKind::ResourceBusy, "another datanode uses this directory"))
+            named(Error::new(
+                ErrorKind::ResourceBusy,
+                "another datanode uses this directory: stop it, or give each its own",
+            ))
         })?;
         let mut directory = DataDirectory { path: path.to_owned(), lock, identity: 0 };
         directory.identity = match number(path, "identity")? {

@@ -11,14 +11,14 @@
 //!                                                                   Instruction, HeartbeatConfig
 //! ```
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use metasrv_client::{MetaClient, NodeSession, Violation, parse_address, wall_clock_ms};
 use metasrv_core::id::Incarnation;
 use metasrv_core::time::Clock;
-use metasrv_proto::admin::{DirectoryLock, RegionStorage};
+use metasrv_proto::admin::{Capability, DirectoryLock, RegionStorage};
 use metasrv_proto::meta::{NodeInfo, Role};
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::task::JoinSet;
@@ -51,7 +51,7 @@ pub struct HeartbeatTaskOptions {
     pub events: (RegionEventSender, RegionEventReceiver),
     /// Woken after each response was handled: leases may have been renewed.
     pub leases_notifier: Option<Arc<Notify>>,
-    /// Version and host, for people.
+    /// Its version; and `zone`, `host` and `weight`, by which regions are placed.
     pub info: NodeInfo,
     /// Handlers of the embedder's, which run after ours.
     pub handlers: Vec<Arc<dyn HeartbeatResponseHandler>>,
@@ -125,9 +125,12 @@ pub(crate) struct Shared {
     pub(crate) nonce: u64,
     pub(crate) directory_lock: Option<DirectoryLock>,
     pub(crate) storage: Option<RegionStorage>,
+    /// What a leader is told of this program when a stream begins.
+    pub(crate) capabilities: Vec<i32>,
     pub(crate) leases_notifier: Option<Arc<Notify>>,
     pub(crate) executor: HandlerGroupExecutor,
     pub(crate) streams: AtomicU64,
+    pub(crate) wants_lane: AtomicBool,
 }
 
 /// What the loop owns.
@@ -173,6 +176,7 @@ impl HeartbeatTask {
             directory_lock,
         } = options;
         let incarnation = incarnation.unwrap_or_else(new_incarnation);
+        let ranges = region_server.takes_ranges().then_some(Capability::KeyRanges);
         let keeper =
             Arc::new(RegionAliveKeeper::new(Arc::clone(&region_server), clock, full_report_interval));
         let (event_sender, events) = events;
@@ -205,13 +209,21 @@ impl HeartbeatTask {
             nonce: incarnation.nonce,
             directory_lock,
             storage: storage.map(|Storage { id, fences }| RegionStorage { id, fences }),
+            capabilities: [Capability::RegionSets].into_iter().chain(ranges).map(i32::from).collect(),
             leases_notifier,
             executor: HandlerGroupExecutor::new(chain),
             streams: AtomicU64::new(0),
+            wants_lane: AtomicBool::new(true),
         });
         let parts = Parts { interval, replies, events, orders, instructions };
         let (stop, end) = (watch::channel(false).0, watch::channel(None).0);
         Ok(HeartbeatTask { shared, parts: Mutex::new(Some(parts)), events: event_sender, stop, end })
+    }
+
+    /// Whether leases are also renewed by UDP, ten times a second, if the leader offers that. It is on by default, so that a hung process
+    /// is noticed within 0.7 s. Call it before [`HeartbeatTask::start`].
+    pub fn set_renewal_lane(&self, on: bool) {
+        self.shared.wants_lane.store(on, Ordering::Relaxed);
     }
 
     /// Starts, within a tokio runtime. Starting twice changes nothing but the log.
@@ -318,7 +330,7 @@ pub fn new_incarnation() -> Incarnation {
 fn check(options: &HeartbeatTaskOptions, storage: Option<&Storage>) -> Result<(), InvalidOptions> {
     let mut violations = Vec::new();
     if options.client.config().role != Role::Datanode {
-        let rule = "the client of a datanode has the role DATANODE".to_owned();
+        let rule = "the client of a datanode has the role DATANODE: use MetaClient::datanode".to_owned();
         violations.push(Violation { field: "client.role", rule });
     }
     if let Err(why) = parse_address(&options.addr) {

@@ -2,16 +2,17 @@
 //!
 //! | instruction | done when | the keeper then |
 //! | --- | --- | --- |
-//! | open | the embedder has opened it | holds it under the epoch, without a lease |
+//! | open | the embedder has opened it, and it has taken over what it was given of another region | holds it under the epoch, without a lease |
 //! | open as a candidate | the same | holds it, and takes no lease for it |
 //! | flush | what was written is durable | |
 //! | downgrade | no write is under way and the embedder has made all of them durable | refuses the epoch for good, from the arrival of the instruction on |
+//! | pause | no write is under way | gives no guard for 200 ms, and then again |
 //! | catch up | the embedder has read up to the position | |
 //! | upgrade | the embedder has raised the storage's epoch and read to the end | holds it under the epoch, without a lease |
 //! | close | the embedder has closed it | forgets it, but not the epochs that it refuses |
 //!
 //! What an instruction changed is reported with a heartbeat at once, after its reply: for a region that moves, that
-//! heartbeat's answer is the lease.
+//! heartbeat's answer is the lease. Where the storage refuses older writers and the instruction says so, a region is written to before that.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -21,8 +22,9 @@ use futures_util::FutureExt as _;
 use futures_util::future::join_all;
 use metasrv_client::MetaClient;
 use metasrv_core::id::{Epoch, RegionId};
+use metasrv_core::procedure::instruction::PAUSE;
 use metasrv_core::time::BootTime;
-use metasrv_proto::admin::{InstructionReply, RegionOutcome, RegionTarget};
+use metasrv_proto::admin::{self, InstructionReply, RegionOutcome, RegionTarget, instruction};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -32,9 +34,11 @@ use tracing::field::Empty;
 use crate::action::{self, Action, Lanes, What};
 use crate::alive_keeper::RegionAliveKeeper;
 use crate::instruction_queue::{Order, OrderReceiver};
+use crate::key_admission::Bound;
 use crate::mailbox::{HeartbeatMailbox, IncomingMessage};
 use crate::region_server::{
-    OpenAs, OpenOptions, Position, RegionError, RegionEventSender, RegionServer, RegionServerEvent,
+    OpenAs, OpenOptions, Position, RegionError, RegionEventSender, RegionPart, RegionServer,
+    RegionServerEvent,
 };
 use crate::region_work::{Asked, Done, Works};
 
@@ -124,6 +128,10 @@ impl InstructionExecutor {
     }
 
     async fn carry_out(self: &Arc<Self>, message: &IncomingMessage) -> InstructionReply {
+        if let Some(instruction::Action::FindBound(asked)) = &message.instruction.action {
+            let outcome = self.find_bound(RegionId(asked.region_id), asked.by_bytes).await;
+            return InstructionReply { outcomes: vec![outcome] };
+        }
         let Some((action, targets)) = action::of(&message.instruction) else {
             tracing::warn!(
                 id = message.meta.id,
@@ -137,7 +145,10 @@ impl InstructionExecutor {
         // All are in line before any of them is waited for.
         let asked: Vec<_> = targets
             .into_iter()
-            .map(|target| (target, meant.clone().and_then(|()| self.ask(action, term, target))))
+            .map(|target| {
+                let asked = meant.clone().and_then(|()| self.ask(action, term, &target));
+                (target, asked)
+            })
             .collect();
         let outcomes = asked.into_iter().map(|(target, asked)| async move {
             let done = match asked {
@@ -167,7 +178,14 @@ impl InstructionExecutor {
             tracing::warn!(term, %region, %epoch, ?action, error, "an instruction was not carried out");
         }
         let storage_epoch = storage_epoch.unwrap_or_default().0;
-        RegionOutcome { region_id: region.0, epoch: epoch.0, error, position, storage_epoch }
+        RegionOutcome {
+            region_id: region.0,
+            epoch: epoch.0,
+            error,
+            position,
+            storage_epoch,
+            ..RegionOutcome::default()
+        }
     }
 
     fn is_meant(&self, term: u64, nonce: u64) -> Result<(), RegionError> {
@@ -184,16 +202,16 @@ impl InstructionExecutor {
     }
 
     /// Has it done, behind what is done with the region at present.
-    fn ask(self: &Arc<Self>, action: Action, term: u64, target: RegionTarget) -> Result<Asked, RegionError> {
+    fn ask(self: &Arc<Self>, action: Action, term: u64, target: &RegionTarget) -> Result<Asked, RegionError> {
         let (region, epoch) = (RegionId(target.region_id), Epoch(target.epoch));
         self.not_older(region, epoch)?;
         if let Action::Downgrade = action {
             // At once, and before its turn: what is begun from here on would have to be waited for.
             self.keeper.stop(region, epoch);
         }
-        let this = Arc::clone(self);
-        let work = || async move { this.on_region(action, term, target).await };
-        self.works.ask(region, What::Obey(term, action, target), self.lanes.of(action), work)
+        let (this, wanted) = (Arc::clone(self), target.clone());
+        let work = || async move { this.on_region(action, term, wanted).await };
+        self.works.ask(region, What::Obey(term, action, target.clone()), self.lanes.of(action), work)
     }
 
     /// Does it; returns the position, where there is one.
@@ -213,18 +231,19 @@ impl InstructionExecutor {
                     tracing::warn!(%region, %epoch, "an operator has accepted that data of this region is lost");
                     self.server.accept_loss(region, epoch).await?;
                 }
-                self.open(region, held, OpenOptions { epoch, kind }).await.map(|()| 0)
+                self.open(region, held, OpenOptions { epoch, kind }, &target).await.map(|()| 0)
             }
             Action::Close => self.close(region).await.map(|()| 0),
             Action::Flush => self.server.flush(region).await.map(|()| 0),
             Action::Downgrade => self.downgrade(region, epoch).await,
+            Action::Pause => self.pause(region).await.map(|()| 0),
             Action::CatchUp if held == Some(OpenOptions::candidate(epoch)) => {
                 self.catch_up(region, target.position).await
             }
             Action::CatchUp => Err(RegionError::new(format!(
                 "it is not open as a candidate beside the leader of epoch {epoch}"
             ))),
-            Action::Upgrade => self.upgrade(region, held, epoch).await.map(|()| 0),
+            Action::Upgrade => self.upgrade(region, held, epoch, &target).await.map(|()| 0),
         }
     }
 
@@ -245,6 +264,7 @@ impl InstructionExecutor {
         region: RegionId,
         held: Option<OpenOptions>,
         options: OpenOptions,
+        target: &RegionTarget,
     ) -> Result<(), RegionError> {
         let OpenOptions { epoch, kind } = options;
         let event = match kind {
@@ -261,9 +281,89 @@ impl InstructionExecutor {
             }
             _ => {}
         }
+        let is_split = kind == OpenAs::Leader && target.range.is_some();
+        if is_split && held.is_some() {
+            // What is under way ends well: the storage would refuse it from the next line on.
+            self.end_writes_below(region, epoch).await?;
+        }
         self.server.open(region, options).await?;
-        self.keeper.take(event);
+        if is_split {
+            self.take_range(region, epoch, target).await?;
+        }
+        self.hold(event, target);
         Ok(())
+    }
+
+    /// The region is open as the instruction wanted it.
+    fn hold(&self, event: RegionServerEvent, target: &RegionTarget) {
+        self.keeper.take_with(event, target.range.clone());
+        if target.until_refused && !target.candidate {
+            self.keeper.write_until_refused(RegionId(target.region_id), Epoch(target.epoch));
+        }
+    }
+
+    /// A region that belongs to a keyspace is open as a leader: it takes over what it has to, and learns its keys.
+    async fn take_range(
+        &self,
+        region: RegionId,
+        epoch: Epoch,
+        target: &RegionTarget,
+    ) -> Result<(), RegionError> {
+        let Some(range) = &target.range else { return Ok(()) };
+        if let Some(admin::RegionPart { region_id, epoch: above, range: Some(keys) }) = &target.takes_over {
+            let part = RegionPart { from: RegionId(*region_id), epoch: Epoch(*above), range: keys.clone() };
+            self.end_writes_below(part.from, part.epoch).await?;
+            self.server.take_over(region, epoch, &part).await?;
+        }
+        self.server.set_range(region, epoch, range).await;
+        Ok(())
+    }
+
+    /// Writes nothing to this region under lower epochs any more, and waits for what is under way.
+    async fn end_writes_below(&self, region: RegionId, epoch: Epoch) -> Result<(), RegionError> {
+        let is_above = || self.keeper.region(region).is_some_and(|open| open.epoch() >= epoch);
+        if is_above() {
+            return Ok(());
+        }
+        self.keeper.stop(region, Epoch(epoch.0.saturating_sub(1)));
+        if let Some(writes) = self.keeper.writes(region)
+            && tokio::time::timeout(WRITES_END, writes.ended()).await.is_err()
+            // Those that are under way may be of the next epoch already.
+            && !is_above()
+            && !self.keeper.is_fenced()
+        {
+            return Err(RegionError::new(format!(
+                "writes to region {region} have not ended within {WRITES_END:?}"
+            )));
+        }
+        Ok(())
+    }
+
+    /// Where a region should be split.
+    async fn find_bound(&self, region: RegionId, by_bytes: bool) -> RegionOutcome {
+        let outcome = RegionOutcome { region_id: region.0, ..RegionOutcome::default() };
+        let Some((open, range)) =
+            self.keeper.region(region).and_then(|open| Some((open.clone(), open.range()?)))
+        else {
+            return RegionOutcome { error: format!("region {region} is not open here with keys"), ..outcome };
+        };
+        // What was asked for lately says nothing of where the bytes are.
+        let sampled = if by_bytes { Bound::Unknown } else { open.samples().bound(&range) };
+        let bound = match sampled {
+            Bound::Unknown => match self.server.middle(region).await.filter(|middle| range.has(middle)) {
+                Some(middle) => Bound::At(middle, 50),
+                None => range.middle_of_hashes().map_or(Bound::Unknown, |middle| Bound::At(middle, 50)),
+            },
+            bound => bound,
+        };
+        match bound {
+            Bound::At(bound, percent) if bound != range.start => RegionOutcome { bound, percent, ..outcome },
+            Bound::OneKey(percent) => RegionOutcome { percent, ..outcome },
+            Bound::At(..) | Bound::Unknown => RegionOutcome {
+                error: format!("too little was written to region {region} to tell where it should be split"),
+                ..outcome
+            },
+        }
     }
 
     fn not_stopped(&self, region: RegionId, epoch: Epoch) -> Result<(), RegionError> {
@@ -291,6 +391,15 @@ impl InstructionExecutor {
         }
     }
 
+    async fn pause(&self, region: RegionId) -> Result<(), RegionError> {
+        let Some((open, writes)) = self.keeper.region(region).zip(self.keeper.writes(region)) else {
+            return Ok(());
+        };
+        open.pause(PAUSE);
+        let ended = tokio::time::timeout(PAUSE, writes.ended()).await;
+        ended.map_err(|_| RegionError::new(format!("writes under way have not ended within {PAUSE:?}")))
+    }
+
     async fn catch_up(&self, region: RegionId, position: u64) -> Result<u64, RegionError> {
         let reached = self.server.read_up_to(region, Position::new(position)).await?.map_or(0, Position::get);
         if reached < position {
@@ -304,16 +413,18 @@ impl InstructionExecutor {
         region: RegionId,
         held: Option<OpenOptions>,
         epoch: Epoch,
+        target: &RegionTarget,
     ) -> Result<(), RegionError> {
         match held {
             Some(held) if held.epoch < epoch => {
                 self.not_stopped(region, epoch)?;
                 self.server.upgrade(region, epoch).await?;
-                self.keeper.take(RegionServerEvent::Registered(region, epoch));
+                self.take_range(region, epoch, target).await?;
+                self.hold(RegionServerEvent::Registered(region, epoch), target);
                 Ok(())
             }
             // Where it was closed meanwhile, opening it does the same, and more slowly.
-            held => self.open(region, held, OpenOptions::leader(epoch)).await,
+            held => self.open(region, held, OpenOptions::leader(epoch), target).await,
         }
     }
 

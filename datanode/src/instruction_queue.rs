@@ -69,7 +69,12 @@ impl HeartbeatResponseHandler for InstructionHandler {
         };
         let in_gap = matches!(
             &incoming.instruction.action,
-            Some(Action::DowngradeRegions(_) | Action::CatchUpRegions(_) | Action::UpgradeRegions(_))
+            Some(
+                Action::DowngradeRegions(_)
+                    | Action::PauseRegions(_)
+                    | Action::CatchUpRegions(_)
+                    | Action::UpgradeRegions(_)
+            )
         );
         let queue = if in_gap { &self.orders.in_gap } else { &self.orders.usual };
         let taken = queue.try_send(Order::Instruction(incoming)).is_ok();

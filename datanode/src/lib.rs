@@ -1,14 +1,14 @@
 //! The datanode SDK: what turns a process that hosts regions into a member of the cluster.
 //!
+//! This is the only crate to depend on: `cargo add datanode --git URL`. The guide is `docs/embedding.md`.
+//!
 //! Implement [`RegionServer`] (open, close, set role, flush, stats), start a [`HeartbeatTask`], and ask for a
 //! [`WriteGuard`] before each batch of writes:
 //!
 //! ```no_run
 //! use std::sync::Arc;
 //!
-//! use async_trait::async_trait;
-//! use datanode::{Epoch, HeartbeatTask, HeartbeatTaskOptions, MetaClient, MetaClientConfig, OpenOptions};
-//! use datanode::{RegionError, RegionId, RegionRole, RegionServer, RegionStat, Role};
+//! use datanode::prelude::*;
 //!
 //! struct Queues;
 //!
@@ -36,7 +36,7 @@
 //!
 //! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
 //! let peers = ["10.0.0.1:3002", "10.0.0.2:3002", "10.0.0.3:3002"];
-//! let client = MetaClient::try_new(MetaClientConfig::new(peers, Role::Datanode, 1))?;
+//! let client = MetaClient::datanode(peers, 1)?;
 //! let task = HeartbeatTask::try_new(HeartbeatTaskOptions::new(client, "10.0.1.1:4001", Arc::new(Queues)))?;
 //! task.start();
 //!
@@ -58,28 +58,7 @@
 //! that cannot be written to any more, because its disk failed, say, is given up by [`RegionAliveKeeper::give_up`], and goes to another
 //! datanode.
 //!
-//! | file | what |
-//! | --- | --- |
-//! | `heartbeat_task.rs` | [`HeartbeatTask`]: its parts, its start and its end |
-//! | `session.rs` | what is said on each of its streams, and when |
-//! | `response.rs` | [`HeartbeatResponseHandler`] and the chain that runs them |
-//! | `alive_keeper.rs` | [`RegionAliveKeeper`]: grants move deadlines, passed deadlines make regions read-only |
-//! | `alive_keeper/given_up.rs` | regions that this process cannot lead any more |
-//! | `region_lease.rs` | one region's deadline |
-//! | `common_lease.rs` | the deadline of all regions at once, and which answers move it |
-//! | `open_regions.rs` | the open regions, their digest, and what metasrv was not told of yet |
-//! | `region_report.rs` | what a heartbeat says of the regions |
-//! | `write_guard.rs` | the [`WriteGuard`] that compares it with the clock, and the count of writes under way |
-//! | `read_guard.rs` | the [`ReadGuard`] that proves that a read is up to date |
-//! | `mailbox.rs` | instructions in, replies out |
-//! | `instruction_queue.rs` | the queues of what has to be done beside the stream |
-//! | `action.rs`, `instruction.rs` | what instructions ask for, and carrying it out |
-//! | `region_work.rs` | what is done with regions: for each one after another, and none waits for one that hangs |
-//! | `orderly_stop.rs` | regions move away before this process ends |
-//! | `region_server.rs` | [`RegionServer`], which an embedder implements |
-//! | `fencing.rs` | the contract of storages that refuse older writers, and a test of it: [`fencing::test`] |
-//! | `directory.rs` | [`DataDirectory`]: one process at a time, and one installation for ever |
-//! | `supervisor.rs` | [`supervise`]: a parent that certifies the end of its worker, so that nobody waits for its lease |
+//! [`fencing::test()`] tests a storage. With the feature `testing`, the module `testing` has a metasrv for unit tests.
 
 mod action;
 mod alive_keeper;
@@ -90,6 +69,8 @@ pub mod fencing;
 mod heartbeat_task;
 mod instruction;
 mod instruction_queue;
+mod key_admission;
+mod lane;
 mod mailbox;
 mod open_regions;
 mod orderly_stop;
@@ -101,6 +82,8 @@ mod region_work;
 mod response;
 mod session;
 mod supervisor;
+#[cfg(feature = "testing")]
+pub mod testing;
 mod write_guard;
 
 #[cfg(test)]
@@ -110,20 +93,37 @@ pub use alive_keeper::RegionAliveKeeper;
 pub use clock::SystemClock;
 pub use directory::{DataDirectory, is_local};
 pub use heartbeat_task::{HeartbeatTask, HeartbeatTaskOptions, InvalidOptions, TaskEnd, new_incarnation};
-pub use metasrv_client::{ClientTls, MetaClient, MetaClientConfig, NodeInfo, Role};
+pub use key_admission::NotAdmitted;
+pub use metasrv_client::{
+    self as client, CallError, ClientError, ClientTls, MetaClient, MetaClientConfig, NodeInfo, Role, Route,
+    RouteCache, Router, proto, tls,
+};
 pub use metasrv_core::id::{Epoch, Incarnation, RegionId};
 pub use metasrv_core::time::{BootTime, Clock};
-pub use metasrv_proto::admin::DirectoryLock;
+pub use metasrv_proto::admin::{DirectoryLock, KeyRange};
 pub use orderly_stop::NotMoved;
 pub use read_guard::{NotConfirmed, ReadGuard};
 pub use region_lease::RegionLeaseHandle;
 pub use region_server::{
-    OpenAs, OpenOptions, Position, RegionError, RegionEventReceiver, RegionEventSender, RegionRole,
-    RegionServer, RegionServerEvent, RegionStat, Storage, region_events,
+    OpenAs, OpenOptions, Position, RegionError, RegionEventReceiver, RegionEventSender, RegionPart,
+    RegionRole, RegionServer, RegionServerEvent, RegionStat, Storage, region_events,
 };
 pub use response::{HandleControl, HandlerError, HeartbeatResponseHandler, ResponseContext};
 pub use supervisor::{Supervisor, end_with_parent, supervise};
 pub use write_guard::{NotWritable, WriteGuard};
+
+/// The names that most services need: `use datanode::prelude::*`.
+pub mod prelude {
+    pub use async_trait::async_trait;
+    pub use tonic::{Code, Status};
+
+    pub use crate::{
+        CallError, ClientError, DataDirectory, Epoch, HeartbeatTask, HeartbeatTaskOptions, KeyRange,
+        MetaClient, MetaClientConfig, NotWritable, OpenAs, OpenOptions, Position, RegionAliveKeeper,
+        RegionError, RegionId, RegionPart, RegionRole, RegionServer, RegionStat, Role, Route, RouteCache,
+        Router, Storage, TaskEnd, WriteGuard,
+    };
+}
 
 // Parts of the above. Programs written against earlier versions may use them, some by their earlier names.
 #[doc(hidden)]

@@ -6,7 +6,7 @@
 //! | the storage | a read is proved by |
 //! | --- | --- |
 //! | refuses older writers ([`Storage::fences`](crate::Storage::fences)) | its newest epoch, asked for after the read. No lease proves it: the next leader waits for none |
-//! | does not | the lease, while it lasts; then the storage's newest epoch, if it can tell |
+//! | does not | the lease, while it lasts and the region is not being moved, split or merged; else the storage's newest epoch, if it can tell |
 //!
 //! One question serves all reads that had ended before it was asked.
 
@@ -126,6 +126,13 @@ pub enum NotConfirmed {
         /// What the storage said.
         error: RegionError,
     },
+}
+
+impl From<NotConfirmed> for tonic::Status {
+    /// `FAILED_PRECONDITION`: a read changes nothing, so a router may send it again.
+    fn from(error: NotConfirmed) -> tonic::Status {
+        tonic::Status::failed_precondition(error.to_string())
+    }
 }
 
 #[cfg(test)]

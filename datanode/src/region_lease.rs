@@ -9,8 +9,10 @@ use metasrv_core::id::{Epoch, RegionId};
 use metasrv_core::lease::RegionLease;
 use metasrv_core::procedure::instruction::{Held, HeldAs};
 use metasrv_core::time::{BootTime, Clock};
+use metasrv_proto::admin::KeyRange;
 
 use crate::common_lease::CommonLease;
+use crate::key_admission::{KeySamples, is_admitted};
 use crate::read_guard::Confirmations;
 use crate::region_server::{OpenAs, OpenOptions, RegionRole};
 use crate::write_guard::{NotWritable, WriteGuard, Writes};
@@ -22,8 +24,14 @@ pub struct RegionLeaseState {
     lease: RegionLease,
     /// What it is open for.
     kind: OpenAs,
+    /// The keys that it has under its epoch. `None`: it belongs to no keyspace.
+    range: Option<Arc<KeyRange>>,
     /// Nothing is written any more under this epoch or an older one, whatever is granted.
     stopped: Epoch,
+    /// No write begins before this instant.
+    paused_until: BootTime,
+    /// The epoch under which it needs no first lease, where the storage refuses older writers.
+    lease_waived: Option<Epoch>,
     /// When it was opened, or its epoch raised: an answer to an older request does not speak of it.
     held_since: BootTime,
     /// The same as the version of all that is open: an answer about an older set does not speak of it.
@@ -44,6 +52,7 @@ pub struct RegionLeaseHandle {
     task: Arc<Mutex<RegionLeaseState>>,
     writes: Arc<Writes>,
     confirmations: Arc<Confirmations>,
+    samples: Arc<KeySamples>,
     /// The lease of all regions at once.
     all: Arc<CommonLease>,
     clock: Arc<dyn Clock>,
@@ -52,6 +61,7 @@ pub struct RegionLeaseHandle {
 /// How a region is opened, and what is known of it from before.
 pub(crate) struct Opening {
     pub(crate) options: OpenOptions,
+    pub(crate) range: Option<Arc<KeyRange>>,
     /// The version of all that is open with which it is.
     pub(crate) version: u64,
     /// The highest epoch under which this process was told to stop writing to it.
@@ -79,11 +89,14 @@ impl RegionLeaseHandle {
         all: Arc<CommonLease>,
         clock: Arc<dyn Clock>,
     ) -> RegionLeaseHandle {
-        let Opening { options, version, stopped, writes } = opening;
+        let Opening { options, range, version, stopped, writes } = opening;
         let task = RegionLeaseState {
             lease: RegionLease::opened(options.epoch),
             kind: options.kind,
+            range,
             stopped,
+            paused_until: BootTime::ZERO,
+            lease_waived: None,
             held_since: clock.now(),
             since_version: version,
             leased_individually: false,
@@ -96,6 +109,7 @@ impl RegionLeaseHandle {
             task: Arc::new(Mutex::new(task)),
             writes,
             confirmations: Arc::default(),
+            samples: Arc::default(),
             all,
             clock,
         }
@@ -147,17 +161,44 @@ impl RegionLeaseHandle {
     /// # Errors
     /// [`NotWritable`].
     pub fn write_guard(&self) -> Result<WriteGuard, NotWritable> {
+        self.guard(&self.locked())
+    }
+
+    /// The same for one key. `None`: under its present epoch, the region does not have it.
+    pub(crate) fn admit(&self, key: &[u8]) -> Result<Option<WriteGuard>, NotWritable> {
+        // Under one lock: the keys are those of the guard's epoch.
         let task = self.locked();
+        if !is_admitted(task.range.as_deref(), key) {
+            return Ok(None);
+        }
+        let guard = self.guard(&task)?;
+        if let Some(range) = &task.range {
+            self.samples.admitted(range, key);
+        }
+        Ok(Some(guard))
+    }
+
+    /// The keys that it has under its present epoch. `None`: it belongs to no keyspace.
+    pub(crate) fn range(&self) -> Option<Arc<KeyRange>> {
+        self.locked().range.clone()
+    }
+
+    /// Which keys were written lately.
+    pub(crate) fn samples(&self) -> &KeySamples {
+        &self.samples
+    }
+
+    fn guard(&self, task: &RegionLeaseState) -> Result<WriteGuard, NotWritable> {
         if task.closed {
             return Err(NotWritable::NotOpen(self.region));
         }
         if task.kind == OpenAs::Candidate {
             return Err(NotWritable::Candidate(self.region));
         }
-        if task.is_stopped() {
+        let now = self.clock.now();
+        if task.is_stopped() || now < task.paused_until {
             return Err(NotWritable::Downgraded(self.region));
         }
-        let now = self.clock.now();
         let (epoch, until) = (task.lease.epoch(), task.until(&self.all));
         if !holds(Rule::DeadlineAtWrite, now < until) {
             return Err(NotWritable::expired(self.region, until, now));
@@ -178,6 +219,11 @@ impl RegionLeaseHandle {
             OpenAs::Candidate => Err(NotWritable::Candidate(self.region)),
             OpenAs::Leader => Ok((task.lease.epoch(), task.granted_until(&self.all))),
         }
+    }
+
+    /// Whether this process has stopped writing to it under its present epoch.
+    pub(crate) fn is_stopped(&self) -> bool {
+        self.locked().is_stopped()
     }
 
     /// Whether it is written to though its lease is over.
@@ -238,11 +284,13 @@ impl RegionLeaseHandle {
     }
 
     /// Holds the region under a higher epoch, without the right to write, in this version of all that is open.
-    pub(crate) fn raise(&self, options: OpenOptions, version: u64) {
+    pub(crate) fn raise(&self, options: OpenOptions, range: Option<Arc<KeyRange>>, version: u64) {
         let mut task = self.locked();
         if options.epoch > task.lease.epoch() {
+            task.range = range;
             task.lease.raise(options.epoch);
             task.kind = options.kind;
+            task.paused_until = BootTime::ZERO;
             task.held_since = self.clock.now();
             (task.since_version, task.leased_individually) = (version, false);
         }
@@ -253,6 +301,16 @@ impl RegionLeaseHandle {
     pub(crate) fn stop(&self, epoch: Epoch) {
         let mut task = self.locked();
         task.stopped = task.stopped.max(epoch);
+    }
+
+    /// Gives no guard for so long. Writes whose guards were given before may be under way.
+    pub(crate) fn pause(&self, length: Duration) {
+        self.locked().paused_until = self.clock.now() + length;
+    }
+
+    /// Under this epoch it counts as granted once.
+    pub(crate) fn waive_lease(&self, epoch: Epoch) {
+        self.locked().lease_waived = Some(epoch);
     }
 
     /// Whether it was opened, or its epoch raised, after this instant.
@@ -305,7 +363,7 @@ impl RegionLeaseState {
     /// When its right to write ends. Where the storage refuses older writers, what was granted once lasts until it does.
     fn until(&self, all: &CommonLease) -> BootTime {
         match self.granted_until(all) {
-            BootTime::ZERO => BootTime::ZERO,
+            BootTime::ZERO if self.lease_waived != Some(self.lease.epoch()) => BootTime::ZERO,
             _ if all.is_until_refused() => BootTime::MAX,
             until => until,
         }

@@ -14,7 +14,7 @@ fn countdown() -> (Arc<ManualClock>, RegionLeaseHandle) {
 }
 
 fn opened(options: OpenOptions, clock: &Arc<ManualClock>) -> RegionLeaseHandle {
-    let opening = Opening { options, version: 1, stopped: Epoch(0), writes: Arc::default() };
+    let opening = Opening { options, range: None, version: 1, stopped: Epoch(0), writes: Arc::default() };
     RegionLeaseHandle::new(REGION, opening, Arc::default(), clock.clone())
 }
 
@@ -64,7 +64,7 @@ fn an_answer_from_before_the_opening_says_nothing_about_it() {
     assert!(handle.is_newer_than(at(4_999)) && !handle.is_newer_than(at(5_000)));
     handle.grant(Epoch(2), at(5_000), L);
     clock.set(5_100);
-    handle.raise(OpenOptions::leader(Epoch(3)), 2);
+    handle.raise(OpenOptions::leader(Epoch(3)), None, 2);
     assert!(handle.write_guard().is_err(), "a raised epoch takes the right away");
     assert_eq!(handle.grant(Epoch(3), at(5_050), L), Granted::Ignored);
     assert_eq!(handle.grant(Epoch(3), at(5_100), L), Granted::Revived);
@@ -99,7 +99,7 @@ async fn a_stopped_region_refuses_its_epoch_for_good_and_waits_for_its_writes() 
     assert!(waits.is_err(), "a write is under way");
     drop(guard);
     tokio::time::timeout(Duration::from_secs(20), handle.writes.ended()).await.expect("none is left");
-    handle.raise(OpenOptions::leader(Epoch(3)), 2);
+    handle.raise(OpenOptions::leader(Epoch(3)), None, 2);
     assert_eq!(handle.role(), RegionRole::Follower);
     assert_eq!(handle.grant(Epoch(3), at(5_000), L), Granted::Revived);
     assert!(handle.write_guard().is_ok());
@@ -111,8 +111,36 @@ fn a_candidate_is_granted_nothing_until_it_leads_under_a_higher_epoch() {
     let handle = opened(OpenOptions::candidate(Epoch(2)), &clock);
     assert_eq!(handle.grant(Epoch(2), at(0), L), Granted::Ignored);
     assert_eq!(handle.write_guard().unwrap_err(), NotWritable::Candidate(REGION));
-    handle.raise(OpenOptions::leader(Epoch(2)), 2);
+    handle.raise(OpenOptions::leader(Epoch(2)), None, 2);
     assert_eq!(handle.options(), OpenOptions::candidate(Epoch(2)), "the same epoch has another leader");
-    handle.raise(OpenOptions::leader(Epoch(3)), 2);
+    handle.raise(OpenOptions::leader(Epoch(3)), None, 2);
     assert_eq!(handle.grant(Epoch(3), at(0), L), Granted::Revived);
+}
+
+#[test]
+fn a_pause_ends_by_itself() {
+    let (clock, handle) = countdown();
+    handle.grant(Epoch(2), at(5_000), L);
+    let under_way = handle.write_guard().unwrap();
+    handle.pause(Duration::from_millis(200));
+    clock.set(5_199);
+    assert_eq!(handle.write_guard().unwrap_err(), NotWritable::Downgraded(REGION));
+    assert_eq!(under_way.check(), Ok(()));
+    clock.set(5_200);
+    assert!(handle.write_guard().is_ok());
+}
+
+#[test]
+fn a_lease_is_waived_for_one_epoch_and_only_while_the_storage_is_relied_on() {
+    let (_, handle) = countdown();
+    let not_leased = || handle.write_guard().err() == Some(NotWritable::NotLeased(REGION));
+    handle.all.set_until_refused(true);
+    assert!(not_leased());
+    handle.waive_lease(Epoch(2));
+    assert_eq!(handle.write_guard().unwrap().until(), BootTime::MAX);
+    handle.all.set_until_refused(false);
+    assert!(not_leased());
+    handle.all.set_until_refused(true);
+    handle.raise(OpenOptions::leader(Epoch(3)), None, 2);
+    assert!(not_leased());
 }

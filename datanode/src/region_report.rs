@@ -3,11 +3,13 @@
 //! A heartbeat that lists no more than it has to lists a region where
 //!
 //! - metasrv does not know yet how it is held: it was opened, closed, stopped, or its epoch was raised;
-//! - its figures differ from the last ones that were listed by more than a threshold, as far as a heartbeat has room;
+//! - its figures differ from the last ones that were listed by more than a threshold: where a heartbeat has no room for all, those with the
+//!   largest differences, since metasrv evens out loads by them;
 //! - its turn has come: within the full report interval each region is listed once, a few with each heartbeat.
 //!
 //! The sums over all regions are in each heartbeat, so that nothing of them is lost.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
 
@@ -21,7 +23,7 @@ use crate::open_regions::OpenRegions;
 use crate::region_lease::RegionLeaseHandle;
 use crate::region_server::{RegionRole, RegionStat};
 
-/// Regions that one heartbeat lists because their figures have changed; the others follow with the next ones.
+/// Regions that one heartbeat lists because their figures have changed most; the others follow with the next ones.
 const MOST_CHANGED: usize = 50;
 
 /// A figure has changed if it differs by more than an eighth of what was listed last, and by more than this.
@@ -62,14 +64,18 @@ impl Figures {
         }
     }
 
-    fn differ(self, listed: Figures) -> bool {
-        let differ = |now: i64, then: i64, least: i64| {
+    /// By how much they differ, as a multiple of the least that counts. `None`: by too little.
+    fn difference(self, listed: Figures) -> Option<i64> {
+        let difference = |now: i64, then: i64, least: i64| {
             let difference = now.saturating_sub(then).saturating_abs();
-            difference > least && difference > then / 8
+            (difference > least && difference > then / 8).then_some(difference / least)
         };
-        differ(self.rcus, listed.rcus, LEAST_UNITS)
-            || differ(self.wcus, listed.wcus, LEAST_UNITS)
-            || differ(self.bytes, listed.bytes, LEAST_BYTES)
+        let units = difference(self.rcus, listed.rcus, LEAST_UNITS).max(difference(
+            self.wcus,
+            listed.wcus,
+            LEAST_UNITS,
+        ));
+        units.max(difference(self.bytes, listed.bytes, LEAST_BYTES))
     }
 }
 
@@ -110,23 +116,31 @@ impl RegionReport {
         }
         let mut to_list: BTreeSet<RegionId> = unsaid;
         self.take_turns(open, now_ms, &mut to_list);
-        let mut room = MOST_CHANGED;
         let mut sums = Figures::default();
         let mut known: HashMap<RegionId, RegionStat> = HashMap::new();
+        let mut changed: Vec<(Reverse<i64>, RegionStat)> = Vec::new();
         for stat in stats {
             if open.get(stat.region).is_none() {
                 continue;
             }
             let figures = Figures::of(&stat);
             sums = sums.plus(figures);
-            let is_due = to_list.contains(&stat.region);
             let listed = self.listed.get(&stat.region).copied().unwrap_or_default();
-            if is_due || (room > 0 && figures.differ(listed)) {
-                room = room.saturating_sub(usize::from(!is_due));
-                to_list.insert(stat.region);
+            if to_list.contains(&stat.region) {
                 self.listed.insert(stat.region, figures);
                 known.insert(stat.region, stat);
+            } else if let Some(difference) = figures.difference(listed) {
+                changed.push((Reverse(difference), stat));
             }
+        }
+        if changed.len() > MOST_CHANGED {
+            changed.select_nth_unstable_by_key(MOST_CHANGED, |(difference, stat)| (*difference, stat.region));
+            changed.truncate(MOST_CHANGED);
+        }
+        for (_, stat) in changed {
+            to_list.insert(stat.region);
+            self.listed.insert(stat.region, Figures::of(&stat));
+            known.insert(stat.region, stat);
         }
         let unknown = RegionStat::default();
         let describe = |region: &RegionId| {

@@ -2,6 +2,7 @@
 
 use async_trait::async_trait;
 use metasrv_core::id::{Epoch, RegionId};
+use metasrv_proto::admin::KeyRange;
 use tokio::sync::mpsc;
 
 /// Openings and closings that the keeper has not taken note of yet. It takes them at once; a burst is one instruction
@@ -95,6 +96,31 @@ impl RegionError {
     pub fn new(message: impl Into<String>) -> RegionError {
         RegionError { message: message.into(), storage_epoch: None }
     }
+
+    /// The storage refused to open the region, because another process has opened it under `newest`.
+    pub fn fenced(newest: Epoch) -> RegionError {
+        RegionError {
+            message: format!("another process has opened it under epoch {newest}"),
+            storage_epoch: Some(newest),
+        }
+    }
+}
+
+impl From<std::io::Error> for RegionError {
+    fn from(error: std::io::Error) -> RegionError {
+        RegionError::new(error.to_string())
+    }
+}
+
+/// Pairs of one region that belong to another one from now on.
+#[derive(Clone, PartialEq, Debug)]
+pub struct RegionPart {
+    /// Whose they were.
+    pub from: RegionId,
+    /// Nobody may write to that region under a lower epoch any more when they are read.
+    pub epoch: Epoch,
+    /// Their keys.
+    pub range: KeyRange,
 }
 
 /// The storage that a datanode's regions are in.
@@ -188,6 +214,53 @@ pub trait RegionServer: Send + Sync + 'static {
     /// The storage that the regions are in. Asked once, when the [`HeartbeatTask`](crate::HeartbeatTask) is made. `None`: nobody
     /// can tell, and metasrv has to trust that all datanodes see the same data.
     fn storage(&self) -> Option<Storage> {
+        None
+    }
+
+    /// Whether this datanode may have regions of keyspaces. Say `true` if each key is written with the right that
+    /// [`RegionAliveKeeper::admit`](crate::RegionAliveKeeper::admit) gives, and `take_over` is right for the storage. Asked once.
+    fn takes_ranges(&self) -> bool {
+        false
+    }
+
+    /// The keys that a region has from now on, as its leader. Called when it was opened or its epoch raised, before it can be written to. Pairs outside of
+    /// them count for nothing here, but may still have to be taken over by another region.
+    async fn set_range(&self, _region: RegionId, _epoch: Epoch, _range: &KeyRange) {}
+
+    /// A region was split, or merged with this one, which is open as a leader under this epoch and can be written to when this returns. Then its
+    /// storage must have, durably, exactly those pairs in `part.range` that the region `part.from` has, and still have its own outside of it.
+    ///
+    /// In this order: refuse writers of `part.from` under epochs lower than `part.epoch`, where the storage refuses any; read it to the end; write all of it
+    /// or nothing, together with a mark that names `part.from`. Where the mark is there already, change nothing: the region may have been written to since.
+    /// The step that writes has to look for the mark itself, so that an attempt that timed out and lands late changes nothing either.
+    ///
+    /// The region `from` may be open here, on another datanode, or nowhere. Never delete what a region has outside of its range, nor what a merged region
+    /// had, before it was taken over.
+    ///
+    /// Leave it as it is where one storage has the pairs of all regions, under keys that do not name their region: then there is nothing to move, and only
+    /// `from` is opened under `part.epoch`, if the storage fences, so that its older writers are refused.
+    ///
+    /// # Errors
+    /// The region cannot be written to; metasrv repeats the instruction.
+    async fn take_over(
+        &self,
+        _region: RegionId,
+        _epoch: Epoch,
+        part: &RegionPart,
+    ) -> Result<(), RegionError> {
+        if !self.storage().is_some_and(|storage| storage.fences) {
+            return Ok(());
+        }
+        match self.open(part.from, OpenOptions::leader(part.epoch)).await {
+            // Somebody leads it under this epoch, or a higher one.
+            Err(RegionError { storage_epoch: Some(stored), .. }) if stored >= part.epoch => Ok(()),
+            opened => opened,
+        }
+    }
+
+    /// A key that halves the bytes of a region, as its range compares keys. Asked where too little was written lately to tell what halves the load.
+    /// `None`: there is none.
+    async fn middle(&self, _region: RegionId) -> Option<Vec<u8>> {
         None
     }
 

@@ -42,6 +42,13 @@ pub struct HandlerError {
     pub why: String,
 }
 
+impl HandlerError {
+    /// A failure of the handler with this name.
+    pub fn new(handler: &'static str, why: impl Into<String>) -> HandlerError {
+        HandlerError { handler, why: why.into() }
+    }
+}
+
 /// One step of what is done with a response. It does not wait: the next response, which may renew every lease of this
 /// node, stands behind it.
 pub trait HeartbeatResponseHandler: Send + Sync {

@@ -13,9 +13,11 @@ use metasrv_client::{
 use metasrv_proto::admin::Capability;
 use metasrv_proto::meta::{HeartbeatRequest, HeartbeatResponse, Peer};
 use tokio::sync::{mpsc, watch};
+use tokio::task::JoinSet;
 use tokio::time::Instant;
 
 use crate::heartbeat_task::Shared;
+use crate::lane::Lane;
 use crate::mailbox::OutgoingMessage;
 use crate::response::{HandleControl, HandlerError, HeartbeatResponseHandler, ResponseContext};
 
@@ -34,7 +36,7 @@ impl HeartbeatResponseHandler for HeartbeatConfigHandler {
     }
 
     fn handle(&self, context: &mut ResponseContext<'_>) -> Result<HandleControl, HandlerError> {
-        let failed = |error: BadInterval| HandlerError { handler: self.name(), why: error.to_string() };
+        let failed = |error: BadInterval| HandlerError::new(self.name(), error.to_string());
         take_dictated_interval(context.response, &self.interval).map_err(failed)?;
         Ok(HandleControl::Continue)
     }
@@ -53,11 +55,21 @@ pub(crate) struct Datanode {
     knows_sets: bool,
     /// The last kind of failure that was logged while there was no stream.
     logged: Option<Discriminant<ClientError>>,
+    /// Renews by datagrams for as long as the stream lasts.
+    lane: JoinSet<()>,
 }
 
 impl Datanode {
     pub(crate) fn new(shared: Arc<Shared>, replies: mpsc::Receiver<OutgoingMessage>) -> Datanode {
-        Datanode { shared, replies, gathered: None, had_stream: false, knows_sets: false, logged: None }
+        Datanode {
+            shared,
+            replies,
+            gathered: None,
+            had_stream: false,
+            knows_sets: false,
+            logged: None,
+            lane: JoinSet::new(),
+        }
     }
 
     /// A heartbeat of this moment: the stats of all open regions, or their digest and what has changed.
@@ -68,7 +80,7 @@ impl Datanode {
             duration_since_epoch,
             region_stats,
             region_set: Some(region_set).filter(|_| handshake || self.knows_sets),
-            capabilities: if handshake { vec![Capability::RegionSets.into()] } else { Vec::new() },
+            capabilities: if handshake { self.shared.capabilities.clone() } else { Vec::new() },
             info: handshake.then(|| Box::new(self.shared.info.clone())),
             directory_lock: self.shared.directory_lock.clone().filter(|_| handshake).map(Box::new),
             given_up_regions: self.shared.keeper.given_up(),
@@ -96,7 +108,10 @@ impl SessionNode for Datanode {
     type End = String;
 
     fn handshake(&mut self) -> HeartbeatRequest {
-        self.report(true)
+        let mut handshake = self.report(true);
+        let wants_lane = self.shared.wants_lane.load(Ordering::Relaxed);
+        handshake.capabilities.extend(wants_lane.then_some(i32::from(Capability::RenewalLane)));
+        handshake
     }
 
     fn heartbeat(&mut self) -> HeartbeatRequest {
@@ -140,9 +155,15 @@ impl SessionNode for Datanode {
         self.shared.streams.fetch_add(1, Ordering::Relaxed);
         let leader = stream.leader();
         tracing::info!(leader = leader.addr, term = leader.term, "heartbeat stream opened");
+        if let Some((offer, term)) = stream.lane() {
+            self.lane.spawn(Lane::new(Arc::clone(&self.shared), &offer, term).run(leader.addr.clone()));
+        }
         let shared = Arc::clone(&self.shared);
         move |response| {
             tracing::trace!(sequence = response.sequence, "response");
+            if response.heartbeat_wanted {
+                return shared.keeper.report_now();
+            }
             shared.executor.handle(&response);
             if let Some(notifier) = &shared.leases_notifier {
                 notifier.notify_one();
@@ -151,6 +172,7 @@ impl SessionNode for Datanode {
     }
 
     fn lost(&mut self, error: &ClientError, next_after: Option<Duration>) -> ControlFlow<String> {
+        self.lane = JoinSet::new();
         // Attempts go on several times a second: a line for each new kind of failure is enough.
         let kind = Some(std::mem::discriminant(error));
         if next_after.is_some() {

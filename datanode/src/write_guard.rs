@@ -122,28 +122,41 @@ impl Drop for UnderWay {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum NotWritable {
     /// It is not open in this process.
-    #[error("region {0} is not open on this node")]
+    #[error("region {0} is not open on this node; look up its route again")]
     NotOpen(RegionId),
     /// It is open, and no lease was granted for the epoch it is held under.
-    #[error("region {0} is read-only: it was not granted a lease yet")]
+    #[error("region {0} is read-only: it was not granted a lease yet; try again in a moment")]
     NotLeased(RegionId),
     /// Its lease ran out.
-    #[error("region {region} is read-only: its lease ended {ago:?} ago and was not renewed")]
+    #[error(
+        "region {region} is read-only: its lease ended {ago:?} ago and was not renewed; see `metactl why region {region}`"
+    )]
     Expired {
         /// The region.
         region: RegionId,
         /// How long ago.
         ago: Duration,
     },
-    /// It was told to stop writing under the epoch it is held under.
-    #[error("region {0} is read-only: it is being moved to another node")]
+    /// It was told to stop writing, or to pause, under the epoch it is held under.
+    #[error("region {0} is read-only: it is being moved to another node; look up its route again")]
     Downgraded(RegionId),
     /// It is open beside its leader.
-    #[error("region {0} is read-only here: this node is a candidate to lead it")]
+    #[error("region {0} is read-only here: this node is a candidate to lead it; try again in a moment")]
     Candidate(RegionId),
 }
 
+// No `From` for `Status`: `guard.check()?` after a write would then claim that nothing was written.
 impl NotWritable {
+    /// The answer to a request that was refused **before** anything was written: a router sends it again.
+    pub fn refusal(self) -> tonic::Status {
+        tonic::Status::failed_precondition(self.to_string())
+    }
+
+    /// The answer when [`WriteGuard::check`] fails **after** a write, which may be stored: only idempotent calls are sent again.
+    pub fn outcome_unknown(self) -> tonic::Status {
+        tonic::Status::unknown(self.to_string())
+    }
+
     pub(crate) fn expired(region: RegionId, until: BootTime, now: BootTime) -> NotWritable {
         match until {
             BootTime::ZERO => NotWritable::NotLeased(region),

@@ -1,24 +1,35 @@
 //! What a region holds: its pairs, in memory and in the order of keys.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use super::record::Put;
+use datanode::{KeyRange, RegionId};
+
+use super::record::{Put, Taking};
 
 /// Pairs of one scan, and their bytes.
 const SCAN: (usize, usize) = (1_000, 1 << 20);
+
+/// Keys with their values, in the order of keys.
+pub type Pairs = Vec<(Vec<u8>, Vec<u8>)>;
 
 /// See the module.
 #[derive(Default, Debug)]
 pub struct Content {
     pairs: BTreeMap<Vec<u8>, Vec<u8>>,
+    /// The region's keys. Pairs outside of them belong to another region, and may still have to be given to it.
+    range: Option<KeyRange>,
+    /// Of the pairs within.
     bytes: u64,
+    /// What is being taken over, and how many pairs of it are still to come.
+    taking: Option<(RegionId, u64)>,
+    taken: BTreeSet<RegionId>,
 }
 
 /// A part of a region, in the order of keys.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Scanned {
     /// The pairs.
-    pub pairs: Vec<(Vec<u8>, Vec<u8>)>,
+    pub pairs: Pairs,
     /// There are more after them.
     pub more: bool,
 }
@@ -26,10 +37,68 @@ pub struct Scanned {
 impl Content {
     /// Takes a pair that was put.
     pub fn apply(&mut self, put: Put) {
+        if let Some(Taking { from, pairs, hashed }) = put.taking {
+            let range = KeyRange { keyspace_id: 0, start: put.key, end: put.value, hashed };
+            self.pairs.retain(|key, _| !range.has_key(key));
+            self.count();
+            self.takes(from, pairs);
+            return;
+        }
+        if let Some((from, left)) = self.taking {
+            self.takes(from, left.saturating_sub(1));
+        }
+        let counts = self.has(&put.key);
         let added = put.key.len() + put.value.len();
         let key_bytes = put.key.len();
         let removed = self.pairs.insert(put.key, put.value).map_or(0, |old| old.len() + key_bytes);
-        self.bytes = self.bytes.saturating_add(added as u64).saturating_sub(removed as u64);
+        if counts {
+            self.bytes = self.bytes.saturating_add(added as u64).saturating_sub(removed as u64);
+        }
+    }
+
+    fn takes(&mut self, from: RegionId, left: u64) {
+        self.taking = (left > 0).then_some((from, left));
+        if left == 0 {
+            self.taken.insert(from);
+        }
+    }
+
+    /// Whether all that was to be taken over of this region is here.
+    pub fn has_taken(&self, from: RegionId) -> bool {
+        self.taken.contains(&from)
+    }
+
+    /// The region has these keys from now on.
+    pub fn set_range(&mut self, range: &KeyRange) {
+        self.range = Some(range.clone());
+        self.count();
+    }
+
+    /// All pairs in this range, whether they are the region's or not.
+    pub fn part(&self, range: &KeyRange) -> Pairs {
+        let within = self.pairs.iter().filter(|(key, _)| range.has_key(key));
+        within.map(|(key, value)| (key.clone(), value.clone())).collect()
+    }
+
+    /// A key that has half of the bytes before it.
+    pub fn middle(&self) -> Option<Vec<u8>> {
+        let mut before = 0_u64;
+        let own = self.pairs.iter().filter(|(key, _)| self.has(key));
+        let middle = own.into_iter().find(|(key, value)| {
+            let is_half = before > 0 && before >= self.bytes / 2;
+            before = before.saturating_add((key.len() + value.len()) as u64);
+            is_half
+        });
+        middle.map(|(key, _)| key.clone())
+    }
+
+    fn has(&self, key: &[u8]) -> bool {
+        self.range.as_ref().is_none_or(|range| range.has_key(key))
+    }
+
+    fn count(&mut self) {
+        let own = self.pairs.iter().filter(|(key, _)| self.has(key));
+        self.bytes = own.map(|(key, value)| (key.len() + value.len()) as u64).sum();
     }
 
     /// One value.
@@ -37,13 +106,19 @@ impl Content {
         self.pairs.get(key).cloned()
     }
 
-    /// Pairs from `start` on, up to `limit` (0: as many as are allowed).
-    pub fn scan(&self, start: &[u8], limit: usize) -> Scanned {
+    /// Pairs in this range (`None`: in any) from `start` on, up to `limit` (0: as many as are allowed).
+    pub fn scan(&self, start: &[u8], limit: usize, range: Option<&KeyRange>) -> Scanned {
         let (most_pairs, most_bytes) = SCAN;
         let limit = if limit == 0 { most_pairs } else { limit.min(most_pairs) };
         let mut scanned = Scanned { pairs: Vec::new(), more: false };
         let mut bytes = 0_usize;
-        for (key, value) in self.pairs.range(start.to_vec()..) {
+        let first = range.filter(|range| !range.hashed).map_or(start, |range| start.max(&range.start));
+        for (key, value) in self.pairs.range(first.to_vec()..) {
+            match range {
+                Some(range) if !range.hashed && !range.has(key) => break,
+                Some(range) if !range.has_key(key) => continue,
+                _ => {}
+            }
             if scanned.pairs.len() >= limit || bytes >= most_bytes {
                 scanned.more = true;
                 break;

@@ -55,6 +55,12 @@ const SETTINGS: &[Setting] = &[
         "Who may connect to this node's own port, where it has a certificate: who has one too; everybody who speaks TLS; everybody, \
          without TLS [possible values: required, none, off]",
     ),
+    setting(
+        "renewal-lane",
+        "auto|off",
+        Some("auto"),
+        "Whether leases are also renewed by UDP, on the number of metasrv's gRPC port",
+    ),
     setting("cluster-id", "N", Some("0"), "Namespace of node ids"),
     setting(
         "heartbeat-interval",

@@ -108,6 +108,11 @@ enum Command {
     Inspect(InspectOptions),
     /// Ask the datanode on this machine whether it serves: exit code 0 or 1
     Health(HealthOptions),
+    /// Print a script that completes commands and flags in a shell
+    Completions {
+        /// Which shell
+        shell: clap_complete::Shell,
+    },
     /// What `run --supervised` starts
     #[command(name = worker::WORKER, hide = true)]
     Worker(Box<WorkerOptions>),
@@ -125,8 +130,22 @@ impl From<String> for Failure {
     }
 }
 
+/// Linux doubles the table of file descriptors when it is full. In a process with threads, every `open` then waits for tens of milliseconds:
+/// just when regions arrive. So it is grown once, at the start.
+fn make_room_for_files() {
+    let allowed = rustix::process::getrlimit(rustix::process::Resource::Nofile).current.unwrap_or(u64::MAX);
+    // If this fails, the table grows later.
+    let _ = rustix::io::fcntl_dupfd_cloexec(
+        std::io::stderr(),
+        i32::from(u16::try_from(allowed).unwrap_or(u16::MAX)) - 1,
+    );
+}
+
 /// Runs the command that the process was started with.
 pub fn main() -> ExitCode {
+    // The allocator asks for pages of 2 MiB. Clearing one stalls a thread for milliseconds in a virtual machine, and many are needed just when
+    // regions arrive. A kernel without such pages refuses.
+    let _ = rustix::thread::disable_transparent_huge_pages(true);
     let cli = match Cli::try_parse() {
         Ok(cli) => cli,
         Err(error) => {
@@ -136,6 +155,16 @@ pub fn main() -> ExitCode {
         }
     };
     let (options, incarnation) = match cli.command {
+        Command::Completions { shell } => {
+            let mut script = Vec::new();
+            clap_complete::generate(
+                shell,
+                &mut <Cli as clap::CommandFactory>::command(),
+                "datanode",
+                &mut script,
+            );
+            return std::io::stdout().write_all(&script).map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS);
+        }
         Command::Inspect(options) => {
             return match inspect::inspect(&options, &mut std::io::stdout().lock()) {
                 Ok(()) => ExitCode::SUCCESS,
@@ -171,6 +200,7 @@ pub fn main() -> ExitCode {
             return ExitCode::from(USAGE);
         }
     };
+    make_room_for_files();
     let result = match settings.supervised && incarnation.is_none() {
         true => begin_supervisor(settings),
         false => begin(settings, incarnation).map(|()| 0),
@@ -253,6 +283,7 @@ async fn run(settings: Settings, incarnation: Option<Incarnation>) -> Result<(),
     options.directory_lock = directory.evidence();
     options.incarnation = incarnation;
     let task = Arc::new(HeartbeatTask::try_new(options).map_err(|error| error.to_string())?);
+    task.set_renewal_lane(settings.renewal_lane);
     task.start();
 
     let (close, closed) = watch::channel(false);

@@ -12,7 +12,8 @@ use tracing_subscriber::{EnvFilter, Layer as _};
 /// # Errors
 /// The filter does not parse, or the collector's address is none.
 pub fn start(level: &str, otlp: Option<&Export>) -> Result<Option<Exporting>, String> {
-    let filter = EnvFilter::try_new(level).map_err(|error| format!("--log-level: {error}"))?;
+    let filter = EnvFilter::try_new(metasrv_settings::without_libraries(level))
+        .map_err(|error| format!("--log-level: {error}"))?;
     let plain = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
     let lines = tracing_subscriber::fmt::layer()
         .with_writer(std::io::stderr)

@@ -35,7 +35,7 @@ fn led() -> tempfile::TempDir {
 }
 
 fn keys(store: &RegionStore) -> Vec<String> {
-    store.scan(b"", 0).pairs.into_iter().map(|(key, _)| String::from_utf8(key).unwrap()).collect()
+    store.scan(b"", 0, None).pairs.into_iter().map(|(key, _)| String::from_utf8(key).unwrap()).collect()
 }
 
 /// Goal: whatever is missing of a region that was led, it is opened neither as a leader nor as a candidate, nothing is made, and the error
@@ -116,7 +116,7 @@ fn a_put_into_a_removed_segment_is_not_acknowledged() {
 async fn a_storage_that_was_exchanged_is_not_used() {
     let place = tempfile::tempdir().unwrap();
     let shared = place.path().join("shared");
-    let data = DataDirectory::open(&place.path().join("data")).unwrap();
+    let data = DataDirectory::open(place.path().join("data")).unwrap();
     let regions = || {
         let storage = StorageDirectory::open(&shared, &data).unwrap();
         Regions::new(storage, Owner { node: 1, directory: 1 }, Box::new(|| 0), None, false)

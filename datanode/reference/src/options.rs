@@ -58,6 +58,8 @@ pub struct Settings {
     pub write_without_right: bool,
     /// Under a parent.
     pub supervised: bool,
+    /// Whether leases are also renewed by UDP.
+    pub renewal_lane: bool,
     /// From the signal to end to the end.
     pub shutdown_timeout: Duration,
     /// Time between two heartbeats at first.
@@ -124,8 +126,8 @@ impl Options {
         let shutdown_timeout = reader.get("shutdown-timeout", value::duration).unwrap_or_default();
         let advertise_addr = match (reader.text("advertise-addr"), grpc_addr) {
             (Some(_), _) => reader.get("advertise-addr", |text| match parse_address(text) {
-                Ok(plain) => address::to_connect_to(&plain, OWN),
-                Err(_) => address::to_connect_to(text, OWN),
+                Ok(plain) => address::to_advertise(&plain, OWN),
+                Err(_) => address::to_advertise(text, OWN),
             }),
             (None, Some(own)) if own.ip().is_unspecified() => {
                 let rule = format!(
@@ -139,6 +141,7 @@ impl Options {
         let data = reader.must("data", path);
         let (zone, host) = (reader.get("zone", label), reader.get("host", label));
         let supervised = reader.get("supervised", value::boolean).unwrap_or(false);
+        let renewal_lane = reader.get("renewal-lane", value::auto_or_off).unwrap_or(true);
         let cluster_id = reader.get("cluster-id", value::number);
         let log_level = reader.get("log-level", log_filter);
         let holder = Holder { cluster_id, node_id, host: advertise_addr.as_deref() };
@@ -189,6 +192,7 @@ impl Options {
             write_intervals: reader.text("write-intervals").map(PathBuf::from),
             write_without_right: self.write_without_right,
             supervised,
+            renewal_lane,
             shutdown_timeout,
             heartbeat_interval,
             log_level,

@@ -5,7 +5,11 @@
 //! payload:  1 | region u64 | epoch u64 | node u64 | directory u64             the header, first in a file
 //!           2 | previous epoch u64 | counted bytes u64 | position u64         the seal, second
 //!           3 | epoch u64 | node u64 | position u64 | key length u32 | key | value
+//!           4 | the same, where key and value are the bounds of a range | region u64 | pairs u64 | hashed u8
 //! ```
+//!
+//! The fourth kind says that the region takes over a range of another one: its own pairs in that range are gone, and so many puts follow that take
+//! their place. Where fewer follow, nothing was taken over, and it begins anew. Only regions of keyspaces have such frames.
 //!
 //! A frame that was torn by the end of its process, or of the machine, fails its length or its checksum; what follows it
 //! is not looked at. Every put names its epoch and its node, so that a reader of the bare files can tell who wrote what.
@@ -49,6 +53,17 @@ pub struct Seal {
     pub position: u64,
 }
 
+/// A region takes over pairs of another one.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Taking {
+    /// Whose they were.
+    pub from: RegionId,
+    /// So many puts that follow are they.
+    pub pairs: u64,
+    /// The range is of hashes.
+    pub hashed: bool,
+}
+
 /// A pair that was put.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Put {
@@ -62,6 +77,8 @@ pub struct Put {
     pub key: Vec<u8>,
     /// The value.
     pub value: Vec<u8>,
+    /// It is no pair, but the range, from `key` to `value`, of those that follow.
+    pub taking: Option<Taking>,
 }
 
 /// A payload.
@@ -91,10 +108,16 @@ impl Record {
                 numbers(2, &[previous.0, *counted, *position])
             }
             Record::Put(put) => {
-                numbers(3, &[put.epoch.0, put.node, put.position]);
+                let kind = if put.taking.is_some() { 4 } else { 3 };
+                numbers(kind, &[put.epoch.0, put.node, put.position]);
                 payload.extend(u32::try_from(put.key.len()).unwrap_or(u32::MAX).to_le_bytes());
                 payload.extend(&put.key);
                 payload.extend(&put.value);
+                if let Some(Taking { from, pairs, hashed }) = put.taking {
+                    payload.extend(from.0.to_le_bytes());
+                    payload.extend(pairs.to_le_bytes());
+                    payload.push(hashed.into());
+                }
             }
         }
         let mut frame = Vec::with_capacity(HEAD + payload.len());
@@ -117,12 +140,13 @@ impl Record {
                 counted: rest.number()?,
                 position: rest.number()?,
             }),
-            3 => {
+            kind @ (3 | 4) => {
                 let (epoch, node, position) = (Epoch(rest.number()?), rest.number()?, rest.number()?);
                 let length = u32::from_le_bytes(rest.bytes(4)?.try_into().ok()?);
                 let key = rest.bytes(usize::try_from(length).ok()?)?.to_vec();
+                let taking = if kind == 4 { Some(Taking::decode(&mut rest)?) } else { None };
                 let value = std::mem::take(&mut rest.0).to_vec();
-                Record::Put(Put { epoch, node, position, key, value })
+                Record::Put(Put { epoch, node, position, key, value, taking })
             }
             _ => return None,
         };
@@ -142,6 +166,18 @@ pub fn next(bytes: &mut &[u8]) -> Option<(Record, u64)> {
     let record = Record::decode(payload).filter(|_| checksum(payload) == expected)?;
     *bytes = rest.0;
     Some((record, u64::try_from(HEAD + length).ok()?))
+}
+
+impl Taking {
+    const BYTES: usize = 17;
+
+    /// From the end of what is left.
+    fn decode(rest: &mut Rest<'_>) -> Option<Taking> {
+        let (value, own) = rest.0.split_at_checked(rest.0.len().checked_sub(Taking::BYTES)?)?;
+        rest.0 = value;
+        let mut own = Rest(own);
+        Some(Taking { from: RegionId(own.number()?), pairs: own.number()?, hashed: own.bytes(1)? != [0] })
+    }
 }
 
 /// What is still to be decoded.
@@ -187,7 +223,14 @@ mod tests {
     use super::*;
 
     fn put(key: &[u8], value: &[u8]) -> Record {
-        Record::Put(Put { epoch: Epoch(3), node: 7, position: 9, key: key.to_vec(), value: value.to_vec() })
+        Record::Put(Put {
+            epoch: Epoch(3),
+            node: 7,
+            position: 9,
+            key: key.to_vec(),
+            value: value.to_vec(),
+            taking: None,
+        })
     }
 
     #[test]
@@ -205,6 +248,14 @@ mod tests {
             Record::Seal(Seal { previous: Epoch(2), counted: 99, position: 8 }),
             put(b"key", b"value"),
             put(b"", b""),
+            Record::Put(Put {
+                epoch: Epoch(3),
+                node: 7,
+                position: 10,
+                key: b"a".to_vec(),
+                value: b"m".to_vec(),
+                taking: Some(Taking { from: RegionId(5), pairs: 2, hashed: true }),
+            }),
         ];
         let bytes: Vec<u8> = records.iter().flat_map(Record::frame).collect();
         let mut rest = &bytes[..];

@@ -26,12 +26,14 @@ use std::sync::{Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
 use std::time::Duration;
 
 use datanode::fencing::{Pauses, Point};
-use datanode::{BootTime, Clock as _, Epoch, NotWritable, RegionId, SystemClock, WriteGuard};
+use datanode::{
+    BootTime, Clock as _, Epoch, KeyRange, NotWritable, RegionId, RegionPart, SystemClock, WriteGuard,
+};
 
-use super::content::{Content, Scanned};
+use super::content::{Content, Pairs, Scanned};
 use super::error::{KeyValueError, is_full, storage};
 use super::marker::Marker;
-use super::record::{Header, Owner, Put, Record, Seal};
+use super::record::{Header, Owner, Put, Record, Seal, Taking};
 use super::segment::Segments;
 
 mod reading;
@@ -51,6 +53,19 @@ pub struct RegionStore {
     content: RwLock<Content>,
     /// Where the contract test of storages that fence holds its requests.
     pauses: Pauses,
+}
+
+/// What is to be written.
+struct Pair {
+    key: Vec<u8>,
+    value: Vec<u8>,
+    taking: Option<Taking>,
+}
+
+impl Pair {
+    fn new(key: &[u8], value: &[u8]) -> Pair {
+        Pair { key: key.to_vec(), value: value.to_vec(), taking: None }
+    }
 }
 
 /// How far the segments were read, and the one that is written.
@@ -229,7 +244,7 @@ impl RegionStore {
     /// # Errors
     /// [`KeyValueError`].
     pub fn put_without_right(&self, key: &[u8], value: &[u8]) -> Result<BootTime, KeyValueError> {
-        self.write(&mut self.log(), key, value).map(|_| SystemClock.now())
+        self.write(&mut self.log(), vec![Pair::new(key, value)]).map(|_| SystemClock.now())
     }
 
     /// What a put does, whoever has the right.
@@ -253,11 +268,11 @@ impl RegionStore {
         #[cfg(feature = "failpoints")]
         fail::fail_point!("put");
         self.pauses.reach_blocking(Point::BeforeLand);
-        let put = self.write(&mut log, key, value)?;
+        let puts = self.write(&mut log, vec![Pair::new(key, value)])?;
         self.pauses.reach_blocking(Point::BeforeConfirm);
         let confirmed = SystemClock.now();
         self.confirm(&mut log, epoch)?;
-        self.content.write().unwrap_or_else(PoisonError::into_inner).apply(put);
+        self.apply(puts);
         right().map_err(|_| KeyValueError::Unknown)?;
         Ok(confirmed)
     }
@@ -273,21 +288,25 @@ impl RegionStore {
         }
     }
 
-    /// (2): appends it, durably.
-    fn write(&self, log: &mut Log, key: &[u8], value: &[u8]) -> Result<Put, KeyValueError> {
+    fn apply(&self, puts: Vec<Put>) {
+        let mut content = self.content.write().unwrap_or_else(PoisonError::into_inner);
+        puts.into_iter().for_each(|put| content.apply(put));
+    }
+
+    /// (2): appends them, durably, all or nothing.
+    fn write(&self, log: &mut Log, pairs: Vec<Pair>) -> Result<Vec<Put>, KeyValueError> {
         let Some(mut writer) = log.writer.take() else {
             return Err(KeyValueError::NotWritable(NotWritable::NotLeased(self.region)));
         };
-        let position = log.position + 1;
-        let put = Put {
-            epoch: writer.epoch,
-            node: self.owner.node,
-            position,
-            key: key.to_vec(),
-            value: value.to_vec(),
-        };
-        let frame = Record::Put(put.clone()).frame();
-        if let Err(error) = writer.segment.write_all(&frame) {
+        let (mut position, mut frames) = (log.position, Vec::new());
+        let mut puts = Vec::with_capacity(pairs.len());
+        for Pair { key, value, taking } in pairs {
+            position += 1;
+            let put = Put { epoch: writer.epoch, node: self.owner.node, position, key, value, taking };
+            frames.extend(Record::Put(put.clone()).frame());
+            puts.push(put);
+        }
+        if let Err(error) = writer.segment.write_all(&frames) {
             // A part of a frame is not whole, so it counts nowhere; but nothing may follow it.
             match self.segments.writable(writer.epoch, writer.end) {
                 Ok(segment) if is_full(&error) => {
@@ -304,13 +323,70 @@ impl RegionStore {
             return Err(storage(error));
         }
         log.full_since = None;
-        writer.end += u64::try_from(frame.len()).unwrap_or(u64::MAX);
+        writer.end += u64::try_from(frames.len()).unwrap_or(u64::MAX);
         if let Some((_, end)) = log.read.last_mut() {
             *end = writer.end;
         }
         log.position = position;
         log.writer = Some(writer);
-        Ok(put)
+        Ok(puts)
+    }
+
+    /// Takes over what another region has in a range, and has its own no more there. Changes nothing where that was done before. It must lead under
+    /// this epoch, and be written to by nobody yet.
+    ///
+    /// # Errors
+    /// [`KeyValueError`]: it is to be done again.
+    pub fn take_over(
+        &self,
+        epoch: Epoch,
+        from: &RegionStore,
+        part: &RegionPart,
+    ) -> Result<(), KeyValueError> {
+        if self.content().has_taken(part.from) {
+            return Ok(());
+        }
+        let RegionPart { range, .. } = part;
+        let pairs = from.part(part)?;
+        let count = u64::try_from(pairs.len()).unwrap_or(u64::MAX);
+        let taking = Some(Taking { from: part.from, pairs: count, hashed: range.hashed });
+        let mut all = vec![Pair { key: range.start.clone(), value: range.end.clone(), taking }];
+        all.extend(pairs.into_iter().map(|(key, value)| Pair { key, value, taking: None }));
+        let mut log = self.log();
+        self.admit(&log, epoch)?;
+        // An earlier attempt may have ended meanwhile.
+        if self.content().has_taken(part.from) {
+            return Ok(());
+        }
+        let puts = self.write(&mut log, all)?;
+        self.confirm(&mut log, epoch)?;
+        self.apply(puts);
+        Ok(())
+    }
+
+    /// What it has in a range, once no writer of a lower epoch than the part's is accepted any more.
+    fn part(&self, part: &RegionPart) -> Result<Pairs, KeyValueError> {
+        match self.lead(part.epoch) {
+            Ok(()) => {}
+            // Somebody leads it under this epoch or a higher one: older writers are refused already.
+            Err(KeyValueError::Fenced { .. }) => {
+                if !self.refresh()?.1 {
+                    return Err(KeyValueError::BetweenLeaders);
+                }
+            }
+            Err(error) => return Err(error),
+        }
+        Ok(self.content().part(&part.range))
+    }
+
+    /// It has these keys from now on.
+    pub fn set_range(&self, range: &KeyRange) {
+        self.content.write().unwrap_or_else(PoisonError::into_inner).set_range(range);
+    }
+
+    /// A key that halves its bytes.
+    pub fn middle(&self) -> Option<Vec<u8>> {
+        self.content().middle()
     }
 
     /// (3). Its own epoch is still the newest: a segment that somebody removed is found by nobody.
@@ -349,9 +425,9 @@ impl RegionStore {
         self.content().get(key)
     }
 
-    /// Reads pairs from `start` on, up to `limit` (0: as many as are allowed).
-    pub fn scan(&self, start: &[u8], limit: usize) -> Scanned {
-        self.content().scan(start, limit)
+    /// Reads pairs in this range (`None`: in any) from `start` on, up to `limit` (0: as many as are allowed).
+    pub fn scan(&self, start: &[u8], limit: usize, range: Option<&KeyRange>) -> Scanned {
+        self.content().scan(start, limit, range)
     }
 
     /// Bytes of keys and values.
@@ -384,3 +460,7 @@ mod tests;
 #[cfg(test)]
 #[path = "region_contract_tests.rs"]
 mod contract_tests;
+
+#[cfg(test)]
+#[path = "region_parts_tests.rs"]
+mod parts_tests;

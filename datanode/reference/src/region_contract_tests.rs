@@ -44,7 +44,7 @@ impl Node {
 fn records(store: &RegionStore) -> Vec<Record> {
     let (mut records, mut start) = (Vec::new(), Vec::new());
     loop {
-        let scanned = store.scan(&start, 0);
+        let scanned = store.scan(&start, 0, None);
         let number = |bytes: &[u8]| u64::from_be_bytes(bytes.try_into().unwrap());
         records.extend(
             scanned.pairs.iter().map(|(key, value)| Record { key: number(key), value: number(value) }),

@@ -22,7 +22,7 @@ fn put(store: &RegionStore, epoch: u64, key: &str) -> Result<(), KeyValueError> 
 fn found(place: &Path, epoch: u64) -> BTreeSet<String> {
     let reader = store(place, 9);
     reader.lead(Epoch(epoch)).unwrap();
-    let pairs = reader.scan(b"", 0).pairs;
+    let pairs = reader.scan(b"", 0, None).pairs;
     pairs.into_iter().map(|(key, _)| String::from_utf8(key).unwrap()).collect()
 }
 
@@ -48,15 +48,15 @@ fn a_scan_is_ordered_and_says_whether_there_is_more() {
     let region = store(place.path(), 1);
     assert!(put(&region, 1, "a").is_err(), "nobody leads");
     region.lead(Epoch(1)).unwrap();
-    assert_eq!(region.scan(b"", 0), Scanned { pairs: vec![], more: false });
+    assert_eq!(region.scan(b"", 0, None), Scanned { pairs: vec![], more: false });
     for key in ["c", "a", "b", "a"] {
         put(&region, 1, key).unwrap();
     }
     assert_eq!(region.bytes(), 6);
     let keys = |scanned: &Scanned| scanned.pairs.iter().map(|(key, _)| key[0]).collect::<Vec<_>>();
-    let all = region.scan(b"", 0);
+    let all = region.scan(b"", 0, None);
     assert_eq!((keys(&all), all.more), (b"abc".to_vec(), false));
-    let some = region.scan(b"b", 1);
+    let some = region.scan(b"b", 1, None);
     assert_eq!((keys(&some), some.more), (b"b".to_vec(), true));
     assert_eq!(region.get(b"c").unwrap(), b"v");
     assert_eq!(region.get(b"d"), None);
@@ -124,7 +124,7 @@ fn a_candidate_follows_and_takes_over() {
     let third = store(place.path(), 3);
     third.claim(Epoch(3)).unwrap();
     third.read_before(&mut third.log(), Epoch(3)).unwrap();
-    candidate.write(&mut candidate.log(), b"uncounted", b"v").unwrap();
+    candidate.write(&mut candidate.log(), vec![Pair::new(b"uncounted", b"v")]).unwrap();
     assert_eq!(leader.refresh().unwrap(), (3, false));
     assert_eq!(leader.get(b"uncounted"), None);
     third.begin(&mut third.log(), Epoch(3)).unwrap();
@@ -132,7 +132,7 @@ fn a_candidate_follows_and_takes_over() {
     assert_eq!(leader.follow().unwrap(), 4);
     assert_eq!((leader.get(b"uncounted"), leader.get(b"d")), (None, Some(b"v".to_vec())));
     leader.lead(Epoch(4)).unwrap();
-    assert_eq!(leader.scan(b"", 0).pairs.len(), 4);
+    assert_eq!(leader.scan(b"", 0, None).pairs.len(), 4);
 }
 
 /// Goal: a late order neither ends the newest writer nor makes one of an overtaken node. Method: orders of lower epochs, and of the one that it has.
@@ -211,7 +211,7 @@ impl Run<'_> {
             Step::Read => store.read_before(&mut log, epoch),
             Step::Begin => store.begin(&mut log, epoch),
             Step::Admit => store.admit(&log, epoch),
-            Step::Write => store.write(&mut log, self.key.as_bytes(), b"v").map(drop),
+            Step::Write => store.write(&mut log, vec![Pair::new(self.key.as_bytes(), b"v")]).map(drop),
             Step::Confirm => store.confirm(&mut log, epoch).map(|()| self.acknowledged = true),
         };
         self.failed = done.is_err();

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use datanode::{
-    BootTime, Clock as _, Epoch, NotWritable, OpenAs, OpenOptions, Position, RegionError, RegionId,
-    RegionRole, RegionServer, RegionStat, Storage, SystemClock, WriteGuard,
+    BootTime, Clock as _, Epoch, KeyRange, NotWritable, OpenAs, OpenOptions, Position, RegionError, RegionId,
+    RegionPart, RegionRole, RegionServer, RegionStat, Storage, SystemClock, WriteGuard,
 };
 use tokio::sync::{Mutex as AsyncMutex, Semaphore};
 
@@ -25,6 +25,12 @@ pub const AT_WORK: usize = 16;
 
 /// The same for regions that are opened. Files that hang keep their threads, and none of those that puts need.
 pub const OPENING: usize = 16;
+
+/// Another datanode that is about to lead a region has so long to open it, before whoever takes pairs of it over gives up.
+const BETWEEN_LEADERS: Duration = Duration::from_secs(1);
+
+/// Between two looks whether it has.
+const AGAIN: Duration = Duration::from_millis(5);
 
 /// Name of the engine, as the heartbeat reports it.
 const ENGINE: &str = "kv";
@@ -323,6 +329,42 @@ impl RegionServer for Regions {
         self.on_store(&region, RegionStore::follow).await.map(Position::new).map_err(refused)
     }
 
+    fn takes_ranges(&self) -> bool {
+        true
+    }
+
+    async fn set_range(&self, region: RegionId, _: Epoch, range: &KeyRange) {
+        let range = range.clone();
+        let Ok(region) = self.region(region) else { return };
+        // Pairs are counted anew, which takes a while where there are many. It fails only where the process ends.
+        let counted = self.on_store(&region, move |store| {
+            store.set_range(&range);
+            Ok(())
+        });
+        let _ = counted.await;
+    }
+
+    async fn take_over(&self, region: RegionId, epoch: Epoch, part: &RegionPart) -> Result<(), RegionError> {
+        let (into, from, part) =
+            (self.region(region).map_err(refused)?, self.files.store(part.from), part.clone());
+        let ends = tokio::time::Instant::now() + BETWEEN_LEADERS;
+        loop {
+            let (from, part) = (Arc::clone(&from), part.clone());
+            match self.on_store(&into, move |store| store.take_over(epoch, &from, &part)).await {
+                // After a failover both regions are opened at the same time, perhaps by two datanodes.
+                Err(KeyValueError::BetweenLeaders) if tokio::time::Instant::now() < ends => {
+                    tokio::time::sleep(AGAIN).await;
+                }
+                done => return done.map_err(refused),
+            }
+        }
+    }
+
+    async fn middle(&self, region: RegionId) -> Option<Vec<u8>> {
+        let region = self.region(region).ok()?;
+        self.on_store(&region, |store| Ok(store.middle())).await.ok()?
+    }
+
     fn stats(&self) -> Vec<RegionStat> {
         let open = self.open.read().unwrap_or_else(PoisonError::into_inner);
         open.iter()
@@ -356,7 +398,7 @@ mod tests {
     use datanode::DataDirectory;
 
     fn regions(place: &std::path::Path, node: u64) -> Regions {
-        let data = DataDirectory::open(&place.join(format!("data-{node}"))).unwrap();
+        let data = DataDirectory::open(place.join(format!("data-{node}"))).unwrap();
         let storage = StorageDirectory::open(&place.join("shared"), &data).unwrap();
         Regions::new(storage, Owner { node, directory: node }, Box::new(|| 0), None, false)
     }

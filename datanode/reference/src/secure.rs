@@ -69,10 +69,7 @@ impl Secure {
             (&secure.client, holder)
         {
             let name = format!("datanode/{cluster}/{node}");
-            let host = host
-                .and_then(address::host_and_port)
-                .map(|(host, _)| host)
-                .filter(|_| secure.server.is_some());
+            let host = host.and_then(address::certified_host).filter(|_| secure.server.is_some());
             let used = Use { host, is_client: true, name: Some(&name) };
             for fault in files.faults(&used, SystemTime::now()).unwrap_or_default() {
                 reader.doubtful("tls-certificate", &fault.why);

@@ -22,6 +22,9 @@ const KEY_BYTES: usize = 4 << 10;
 /// Bytes of a value.
 const VALUE_BYTES: usize = 1 << 20;
 
+/// A put waits so long while its region is split, merged, or given to this datanode.
+const GAP: Duration = Duration::from_secs(1);
+
 /// Regions that an answer names.
 const MOST_NAMED: usize = 1_000;
 
@@ -43,11 +46,11 @@ impl KeyValueService {
     /// Reads, and proves that what was acknowledged `max_age_ms` before is in it.
     async fn read<T>(
         &self,
-        region_id: u64,
+        region: RegionId,
         max_age_ms: Option<u64>,
         look: impl FnOnce(&RegionStore) -> T,
     ) -> Result<T, Status> {
-        let (region, age) = (region(region_id)?, max_age_ms.map(Duration::from_millis));
+        let age = max_age_ms.map(Duration::from_millis);
         match self.keeper.read_guard(region) {
             Ok(guard) => {
                 let found = self.regions.read(region, look).map_err(status)?;
@@ -116,9 +119,8 @@ impl KeyValue for KeyValueService {
         limited("key", &key, KEY_BYTES)?;
         limited("value", &value, VALUE_BYTES)?;
         let region = region(region_id)?;
-        let guard = self.keeper.write_guard(region);
-        let guard = guard.or_else(|error| self.regions.kept_right(region).ok_or(error));
-        let guard = guard.map_err(|error| status(error.into()))?;
+        let guard = self.keeper.admit(region, &key, GAP).await;
+        let guard = guard.or_else(|error| self.regions.kept_right(region).ok_or(error))?;
         let epoch = guard.epoch().0;
         let keeper = Arc::clone(&self.keeper);
         let give_up = move |why| keeper.give_up(region, Epoch(epoch), why);
@@ -129,7 +131,11 @@ impl KeyValue for KeyValueService {
     async fn get(&self, request: Request<GetRequest>) -> Result<Response<GetResponse>, Status> {
         let GetRequest { region_id, key, max_age_ms } = request.into_inner();
         limited("key", &key, KEY_BYTES)?;
-        let value = self.read(region_id, max_age_ms, |store| store.get(&key)).await?;
+        let region = region(region_id)?;
+        self.keeper.covers(region, &key)?;
+        let value = self.read(region, max_age_ms, |store| store.get(&key)).await?;
+        // It may have been another region's when it was read.
+        self.keeper.covers(region, &key)?;
         Ok(Response::new(GetResponse { value }))
     }
 
@@ -137,9 +143,15 @@ impl KeyValue for KeyValueService {
         let ScanRequest { region_id, start, limit, max_age_ms } = request.into_inner();
         limited("start", &start, KEY_BYTES)?;
         let limit = usize::try_from(limit).unwrap_or(usize::MAX);
-        let scanned = self.read(region_id, max_age_ms, |store| store.scan(&start, limit)).await?;
+        let region = region(region_id)?;
+        let range = self.keeper.range(region);
+        let scanned =
+            self.read(region, max_age_ms, |store| store.scan(&start, limit, range.as_ref())).await?;
+        if self.keeper.range(region) != range {
+            return Err(Status::failed_precondition(format!("region {region} has got other keys meanwhile")));
+        }
         let pairs = scanned.pairs.into_iter().map(|(key, value)| KeyValuePair { key, value }).collect();
-        Ok(Response::new(ScanResponse { pairs, more: scanned.more }))
+        Ok(Response::new(ScanResponse { pairs, more: scanned.more, range }))
     }
 
     async fn status(

@@ -284,7 +284,7 @@ mod tests {
     #[test]
     fn a_storage_has_one_identity_for_ever() {
         let place = tempfile::tempdir().unwrap();
-        let data = DataDirectory::open(&place.path().join("data")).unwrap();
+        let data = DataDirectory::open(place.path().join("data")).unwrap();
         let open = |name: &str| StorageDirectory::open(&place.path().join(name), &data);
         let first = open("a").unwrap().describe();
         assert_eq!(open("a").unwrap().describe(), first);
@@ -304,7 +304,7 @@ mod tests {
     #[test]
     fn a_storage_belongs_to_one_installation() {
         let place = tempfile::tempdir().unwrap();
-        let data = DataDirectory::open(&place.path().join("data")).unwrap();
+        let data = DataDirectory::open(place.path().join("data")).unwrap();
         let storage = StorageDirectory::open(&place.path().join("a"), &data).unwrap();
         storage.belong_to(0xfeed).unwrap();
         storage.belong_to(0xfeed).unwrap();
@@ -336,7 +336,7 @@ mod tests {
     #[test]
     fn a_mount_point_that_is_not_mounted_is_no_new_storage() {
         let place = tempfile::tempdir().unwrap();
-        let data = DataDirectory::open(&place.path().join("data")).unwrap();
+        let data = DataDirectory::open(place.path().join("data")).unwrap();
         let mount = place.path().join("mount");
         std::fs::create_dir(&mount).unwrap();
         let shared = mount.join("regions");

@@ -56,7 +56,7 @@ async fn an_accepted_loss_is_told_before_the_region_is_opened() {
     let (node, mut stream, _) = leader().await;
     let accepted = RegionTarget { region_id: 7, epoch: 2, loss_accepted: true, ..RegionTarget::default() };
     for id in [2, 3] {
-        let action = Action::OpenRegions(OpenRegions { regions: vec![accepted] });
+        let action = Action::OpenRegions(OpenRegions { regions: vec![accepted.clone()] });
         push(&stream, 1, id, 1, action).await;
         done(&mut stream, id).await;
     }

@@ -1,0 +1,254 @@
+//! [`TestMetasrv`]: a metasrv inside your unit test, without etcd, sockets or waiting. Needs the feature `testing`.
+//!
+//! Your [`RegionServer`] runs under the real SDK, which speaks gRPC through memory. Leases, placement, failure detection, failover and
+//! migration are decided by `metasrv-core`, as in the server, with its default timing. Time is Tokio's paused clock: it moves only
+//! while the test waits, and then at once.
+//!
+//! ```
+//! # use std::{sync::Arc, time::Duration};
+//! use datanode::prelude::*;
+//! use datanode::testing::TestMetasrv;
+//! # struct MyRegions;
+//! # #[async_trait]
+//! # impl RegionServer for MyRegions {
+//! #     async fn open(&self, _: RegionId, _: OpenOptions) -> Result<(), RegionError> { Ok(()) }
+//! #     async fn close(&self, _: RegionId) -> Result<(), RegionError> { Ok(()) }
+//! #     async fn set_role(&self, _: RegionId, _: Epoch, _: RegionRole) {}
+//! #     async fn flush(&self, _: RegionId) -> Result<(), RegionError> { Ok(()) }
+//! #     fn stats(&self) -> Vec<RegionStat> { Vec::new() }
+//! # }
+//!
+//! # #[tokio::main(flavor = "current_thread", start_paused = true)]
+//! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+//! // In a #[tokio::test(start_paused = true)]:
+//! let metasrv = TestMetasrv::start();
+//! let first = metasrv.datanode(1, Arc::new(MyRegions)).await?;
+//! let region = metasrv.create_regions(1).await?[0];
+//! let second = metasrv.datanode(2, Arc::new(MyRegions)).await?;
+//!
+//! metasrv.disconnect(1);
+//! metasrv.advance(Duration::from_secs(7)).await;
+//! assert!(first.keeper().write_guard(region).is_err());
+//! assert!(second.keeper().write_guard(region).is_ok());
+//! # Ok(())
+//! # }
+//! ```
+//!
+//! It has one leader that never changes, and one cluster id. It has no renewal lane, no failover brake, no automatic sharding and no operator calls, and a
+//! directory lock proves nothing to it. Calls that it does not serve fail with `UNIMPLEMENTED`.
+
+mod heartbeat;
+mod leader;
+mod migration;
+mod services;
+#[cfg(test)]
+mod tests;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use metasrv_client::tls::Dialer;
+use metasrv_client::{ConfigError, MetaClient, MetaClientConfig, Role};
+use metasrv_core::id::{Epoch, NodeId, RegionId};
+use metasrv_core::procedure::migrate::End;
+use metasrv_proto::admin::CreateKeyspaceRequest;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep};
+
+use crate::{HeartbeatTask, HeartbeatTaskOptions, RegionServer};
+use leader::{Leader, TICK};
+use services::{ADDR, Shared};
+
+/// Virtual time after which a step has failed: longer than a migration takes to give up.
+const PATIENCE: Duration = Duration::from_secs(180);
+
+/// Why a step of a test did not succeed. It quotes the last error of your [`RegionServer`], if there was one.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct TestError(String);
+
+/// See the [module](self). Ends when it is dropped.
+pub struct TestMetasrv {
+    shared: Shared,
+    dialer: Dialer,
+    _tasks: JoinSet<()>,
+}
+
+impl TestMetasrv {
+    /// Starts without nodes or regions. Call it in a `#[tokio::test(start_paused = true)]`; otherwise it runs in real time.
+    pub fn start() -> TestMetasrv {
+        let (shared, mut tasks) = (Shared::new(), JoinSet::new());
+        let dialer = services::serve(&shared, &mut tasks);
+        TestMetasrv { shared, dialer, _tasks: tasks }
+    }
+
+    /// Settings for a client that reaches this metasrv.
+    pub fn config(&self, role: Role, id: u64) -> MetaClientConfig {
+        MetaClientConfig { dialer: self.dialer.clone(), ..MetaClientConfig::new([ADDR], role, id) }
+    }
+
+    /// A frontend's client, for routers and route caches.
+    ///
+    /// # Errors
+    /// As of [`MetaClient::try_new`].
+    pub fn frontend(&self) -> Result<MetaClient, ConfigError> {
+        MetaClient::try_new(self.config(Role::Frontend, 0))
+    }
+
+    /// Starts a datanode with the address `datanode-ID:1`. Drop the task to crash it; use the id again to restart it.
+    ///
+    /// # Errors
+    /// The id is 0, or the node is [disconnected](TestMetasrv::disconnect).
+    pub async fn datanode(&self, id: u64, server: Arc<dyn RegionServer>) -> Result<HeartbeatTask, TestError> {
+        let client = MetaClient::try_new(self.config(Role::Datanode, id)).map_err(failed)?;
+        self.datanode_with(HeartbeatTaskOptions::new(client, format!("datanode-{id}:1"), server)).await
+    }
+
+    /// The same with your own options, whose client is made of [`TestMetasrv::config`].
+    ///
+    /// # Errors
+    /// The options are invalid, or the node does not connect.
+    pub async fn datanode_with(&self, options: HeartbeatTaskOptions) -> Result<HeartbeatTask, TestError> {
+        let task = HeartbeatTask::with_clock(options, Arc::new(self.shared.clock)).map_err(failed)?;
+        task.start();
+        self.until("the datanode to connect", |_| (task.streams() > 0).then_some(())).await?;
+        Ok(task)
+    }
+
+    /// Creates regions on the datanodes with the fewest, and waits until they are writable.
+    ///
+    /// # Errors
+    /// There is no datanode, or a region does not open.
+    pub async fn create_regions(&self, count: u32) -> Result<Vec<RegionId>, TestError> {
+        self.change(|leader| leader.create_regions(count, None)).await
+    }
+
+    /// Creates a keyspace of key ranges that meet at `bounds`, and returns its writable regions in key order.
+    ///
+    /// # Errors
+    /// Name or bounds are invalid, no datanode [takes ranges](RegionServer::takes_ranges), or a region does not open.
+    pub async fn create_keyspace(&self, name: &str, bounds: &[&[u8]]) -> Result<Vec<RegionId>, TestError> {
+        let bounds = bounds.iter().map(|bound| bound.to_vec()).collect();
+        let request = CreateKeyspaceRequest { name: name.to_owned(), bounds, ..Default::default() };
+        self.change(|leader| leader.create_keyspace(request)).await
+    }
+
+    /// The same for a hash keyspace of so many regions.
+    ///
+    /// # Errors
+    /// As of [`TestMetasrv::create_keyspace`].
+    pub async fn create_hash_keyspace(&self, name: &str, regions: u32) -> Result<Vec<RegionId>, TestError> {
+        let request =
+            CreateKeyspaceRequest { name: name.to_owned(), hashed: true, regions, ..Default::default() };
+        self.change(|leader| leader.create_keyspace(request)).await
+    }
+
+    /// Splits a region of a keyspace, and returns the new one, which begins with the key `at`.
+    ///
+    /// # Errors
+    /// The region is not writable, `at` is not inside it, or a part does not open.
+    pub async fn split(&self, region: RegionId, at: &[u8]) -> Result<RegionId, TestError> {
+        let right = self.shared.with(|leader| leader.split(region, at)).map_err(TestError)?;
+        self.writable(&[region, right]).await.map(|()| right)
+    }
+
+    /// Gives the keys of `right` to its neighbour `left`.
+    ///
+    /// # Errors
+    /// They are not writable neighbours on one datanode, or the merged region does not open.
+    pub async fn merge(&self, left: RegionId, right: RegionId) -> Result<(), TestError> {
+        self.shared.with(|leader| leader.merge(left, right)).map_err(TestError)?;
+        self.writable(&[left]).await
+    }
+
+    /// Migrates a region, and waits until datanode `to` can write to it.
+    ///
+    /// # Errors
+    /// The migration cannot begin, or was undone.
+    pub async fn move_region(&self, region: RegionId, to: u64) -> Result<(), TestError> {
+        self.shared.with(|leader| leader.migrate(region, NodeId(to))).map_err(TestError)?;
+        match self.until("the migration", |leader| leader.migrated.remove(&region)).await? {
+            End::Done => self.writable(&[region]).await,
+            End::Undone(why) => Err(self.failure(format!("region {region} did not move: {why}"))),
+        }
+    }
+
+    /// Lets time pass. Heartbeats, failovers and your own timers run meanwhile.
+    pub async fn advance(&self, time: Duration) {
+        sleep(time).await;
+    }
+
+    /// Drops all heartbeats and instructions between metasrv and a datanode. After 5 s its leases end, and its regions fail over.
+    pub fn disconnect(&self, node: u64) {
+        self.shared.with(|leader| leader.link(NodeId(node)).is_cut = true);
+    }
+
+    /// Undoes [`disconnect`](TestMetasrv::disconnect), and loses no more messages of this datanode.
+    pub fn reconnect(&self, node: u64) {
+        self.shared.with(|leader| *leader.link(NodeId(node)) = Default::default());
+    }
+
+    /// Loses the next answers to a datanode's heartbeats. metasrv still hears the node, so its leases end and nothing moves.
+    pub fn lose_answers(&self, node: u64, count: u32) {
+        self.shared.with(|leader| leader.link(NodeId(node)).answers_to_lose = count);
+    }
+
+    /// Loses a datanode's next replies to instructions. metasrv repeats those whose reply it needs.
+    pub fn lose_replies(&self, node: u64, count: u32) {
+        self.shared.with(|leader| leader.link(NodeId(node)).replies_to_lose = count);
+    }
+
+    /// As `metactl fencing on`: datanodes whose storage fences write until it refuses them.
+    pub fn enable_fencing(&self) {
+        self.shared.with(|leader| leader.fencing = true);
+    }
+
+    /// The datanode that a region is routed to, and its epoch. `None`: there is no such region.
+    pub fn route(&self, region: RegionId) -> Option<(u64, Epoch)> {
+        self.shared.with(|leader| leader.regions.get(&region).map(|it| (it.led.node.0, it.led.epoch)))
+    }
+
+    /// Waits until metasrv has leased these regions under their present routes.
+    ///
+    /// # Errors
+    /// That does not happen within three virtual minutes.
+    pub async fn writable(&self, regions: &[RegionId]) -> Result<(), TestError> {
+        for region in regions {
+            let what = format!("region {region} to become writable");
+            self.until(&what, |leader| leader.is_writable(*region).then_some(())).await?;
+        }
+        // The last lease may be on its way.
+        sleep(TICK).await;
+        Ok(())
+    }
+
+    async fn change(
+        &self,
+        change: impl FnOnce(&mut Leader) -> Result<Vec<RegionId>, String>,
+    ) -> Result<Vec<RegionId>, TestError> {
+        let regions = self.shared.with(change).map_err(TestError)?;
+        self.writable(&regions).await.map(|()| regions)
+    }
+
+    async fn until<T>(&self, what: &str, look: impl Fn(&mut Leader) -> Option<T>) -> Result<T, TestError> {
+        let began = Instant::now();
+        while began.elapsed() < PATIENCE {
+            if let Some(found) = self.shared.with(&look) {
+                return Ok(found);
+            }
+            sleep(TICK).await;
+        }
+        Err(self.failure(format!("waited {PATIENCE:?} for {what}")))
+    }
+
+    fn failure(&self, what: String) -> TestError {
+        match self.shared.with(|leader| leader.last_error.take()) {
+            Some(error) => TestError(format!("{what}; {error}")),
+            None => TestError(what),
+        }
+    }
+}
+
+fn failed(error: impl std::error::Error) -> TestError {
+    TestError(error.to_string())
+}
