@@ -5,6 +5,7 @@
 //! | cordon, announced restart, decommission, drain, rebalance, drop a region, pause and resume failovers | this file |
 //! | give up what is lost | `commands/loss.rs` |
 //! | where a region is, and why | `explain.rs` |
+//! | what sharding by load does next | `sharding.rs` |
 //! | migrate, list, cancel | `procedures/` |
 //!
 //! A command is checked against what the loop knows, and refused with the reason where a safety check fails. What is to be
@@ -21,11 +22,11 @@ use std::time::Duration;
 
 use metasrv_core::failover_brake::Verdict;
 use metasrv_core::id::{ClusterId, Epoch, NodeId, NodeKey, RegionId, Role};
-use metasrv_core::placement::{Group, Limits, Move, rebalance as even_out, suitable};
+use metasrv_core::placement::{Candidate, Group, Limits, Move, rebalance as even_out, suitable};
 use metasrv_core::time::BootTime;
 use metasrv_proto::admin::set_failover_request::Order;
 use metasrv_proto::admin::{
-    AnnounceRestartRequest, AnnounceRestartResponse, CordonNodeRequest, CordonNodeResponse,
+    AnnounceRestartRequest, AnnounceRestartResponse, AutoSharding, CordonNodeRequest, CordonNodeResponse,
     DecommissionNodeRequest, DecommissionNodeResponse, DrainNodeRequest, DrainNodeResponse,
     DropRegionRequest, DropRegionResponse, GetFailoverResponse, LeaveRequest, ListProceduresResponse,
     PlannedMove, RebalanceRequest, RebalanceResponse, SetFailoverRequest, SetMaintenanceRequest, StuckRegion,
@@ -34,10 +35,15 @@ use metasrv_proto::admin::{
 use super::explain::leave;
 use super::operator_settings::{Answer, Given, LONGEST_PAUSE, Subject, Told};
 use super::procedures::{CompanionWrite, Wanted, begin_migration};
-use super::{Control, Done, explain, failover, fencing, operator_settings, procedures};
+use super::{
+    Control, Done, assessment, causes, dropped, explain, failover, fencing, operator_settings, procedures,
+    sharding,
+};
+use crate::actor;
 use crate::clock::wall_clock_ms;
 use crate::leader::{Command, ControlError, RelocateError, Reply, no_candidate_reason};
 use crate::schema::event;
+use crate::schema::region::Region;
 
 /// Carries it out.
 pub(super) fn handle(control: &mut Control, command: Command) {
@@ -65,12 +71,24 @@ pub(super) fn handle(control: &mut Control, command: Command) {
         Command::SetMaintenance(request, reply) => maintain(control, &request, reply, now),
         Command::Fencing(request, reply) => fencing::handle(control, &request, reply),
         Command::Rebalance(request, reply) => answer(reply, rebalance(control, &request, now)),
+        Command::Advise(request, reply) => answer(reply, sharding::advise(control, &request, now)),
+        Command::Split(request, reply) => procedures::split(control, request, reply, now),
+        Command::Merge(request, reply) => procedures::merge(control, request, reply, now),
         Command::ListProcedures(_, reply) => {
             let procedures = control.procedures.list();
             answer(reply, Ok(ListProceduresResponse { procedures, term: control.leader.term().0 }));
         }
-        Command::CancelProcedure(request, reply) => procedures::cancel(control, &request, reply),
+        Command::CancelProcedure(request, reply) => {
+            if control.procedures.list().iter().any(|at_work| at_work.id == request.id) {
+                control.leader.writer().queue_event(event::cancel_requested(request.id, &request.reason));
+            }
+            procedures::cancel(control, &request, reply);
+        }
         Command::ListScheduling(reply) => answer(reply, Ok(control.scheduling_of_all(now))),
+        Command::FenceDropped(regions, reply) => dropped::fence(control, regions, reply),
+        Command::GetFailoverVerdict(reply) => answer(reply, Ok(failover_verdict(control))),
+        Command::Assess(reply) => answer(reply, Ok(assessment::assess(control, now))),
+        Command::By(actor, command) => actor.does(|| handle(control, *command)),
     }
 }
 
@@ -87,13 +105,20 @@ fn subject(command: &Command) -> Option<Subject> {
         | Command::DropRegion(..)
         | Command::AcceptLoss(..)
         | Command::Leave(..)
+        | Command::FenceDropped(..)
         | Command::ExplainRegion(..)
         | Command::GetFailover(..)
         | Command::Fencing(..)
         | Command::Rebalance(..)
+        | Command::Advise(..)
+        | Command::Split(..)
+        | Command::Merge(..)
         | Command::ListProcedures(..)
         | Command::CancelProcedure(..)
+        | Command::GetFailoverVerdict(..)
+        | Command::Assess(..)
         | Command::ListScheduling(..) => None,
+        Command::By(_, command) => subject(command),
     }
 }
 
@@ -106,16 +131,22 @@ fn refuse(command: Command, why: ControlError) {
         Command::ExplainRegion(_, reply) => answer(reply, Err(why)),
         Command::CordonNode(_, reply) => answer(reply, Err(why)),
         Command::DrainNode(_, reply) => answer(reply, Err(why)),
-        Command::Leave(_, reply) => answer(reply, Err(why)),
+        Command::Leave(_, reply) | Command::FenceDropped(_, reply) => answer(reply, Err(why)),
         Command::DecommissionNode(_, reply) => answer(reply, Err(why)),
         Command::AnnounceRestart(_, reply) => answer(reply, Err(why)),
         Command::GetFailover(_, reply) => answer(reply, Err(why)),
         Command::SetFailover(_, reply) | Command::SetMaintenance(_, reply) => answer(reply, Err(why)),
         Command::Fencing(_, reply) => answer(reply, Err(why)),
         Command::Rebalance(_, reply) => answer(reply, Err(why)),
+        Command::Advise(_, reply) => answer(reply, Err(why)),
+        Command::Split(_, reply) => answer(reply, Err(why)),
+        Command::Merge(_, reply) => answer(reply, Err(why)),
         Command::ListProcedures(_, reply) => answer(reply, Err(why)),
         Command::CancelProcedure(_, reply) => answer(reply, Err(why)),
         Command::ListScheduling(reply) => answer(reply, Err(why)),
+        Command::GetFailoverVerdict(reply) => answer(reply, Err(why)),
+        Command::Assess(reply) => answer(reply, Err(why)),
+        Command::By(_, command) => refuse(*command, why),
     }
 }
 
@@ -169,7 +200,7 @@ pub fn rebalance(
     let cluster = ClusterId(request.cluster_id);
     let candidates = failover::candidates(control, cluster, now);
     let moves = even_out(&candidates, &Limits::default());
-    let mut planned = choose(control, cluster, &moves);
+    let mut planned = choose(control, cluster, &moves, &candidates);
     let mut refusal = None;
     if !request.dry_run {
         planned.retain(|planned| {
@@ -187,7 +218,12 @@ pub fn rebalance(
 }
 
 /// A region for each move; a move for which there is none is left out.
-fn choose(control: &Control, cluster: ClusterId, moves: &[Move]) -> Vec<PlannedMove> {
+fn choose(
+    control: &Control,
+    cluster: ClusterId,
+    moves: &[Move],
+    candidates: &[Candidate],
+) -> Vec<PlannedMove> {
     let mut movable: BTreeMap<NodeId, Vec<(RegionId, Option<String>)>> = BTreeMap::new();
     for from in moves.iter().map(|planned| planned.from).collect::<BTreeSet<_>>() {
         movable.insert(from, free_regions(control, NodeKey::datanode(cluster, from)));
@@ -198,7 +234,12 @@ fn choose(control: &Control, cluster: ClusterId, moves: &[Move]) -> Vec<PlannedM
     let mut planned = Vec::with_capacity(moves.len());
     for Move { from, to } in moves {
         let Some(regions) = movable.get_mut(from) else { continue };
-        let Some(index) = cheapest(regions, &groups, *to) else { continue };
+        let Some(target) = candidates.iter().find(|candidate| candidate.node == *to) else { continue };
+        let fits = |region| {
+            let copied = failover::Copied::on(&control.leader, &NodeKey::datanode(cluster, *from), region);
+            target.exclusion_for(None, None, copied.needs()).is_none()
+        };
+        let Some(index) = cheapest(regions, &groups, *to, fits) else { continue };
         let (region, group) = regions.swap_remove(index);
         if let Some(group) = group.and_then(|label| groups.get_mut(&label)) {
             leave(group, *from);
@@ -215,22 +256,32 @@ fn cheapest(
     regions: &[(RegionId, Option<String>)],
     groups: &BTreeMap<String, Group>,
     to: NodeId,
+    fits: impl Fn(RegionId) -> bool,
 ) -> Option<usize> {
     let held = |label: &String| groups.get(label).and_then(|group| group.get(&to)).copied();
-    let costs = regions.iter().enumerate().map(|(index, (region, label))| {
-        let cost = label.as_ref().and_then(held).unwrap_or_default();
-        (cost, *region, index)
-    });
+    // Only regions of keyspaces can be unfit, and each of them has a group.
+    let costs =
+        regions.iter().enumerate().filter(|(_, (region, label))| label.is_none() || fits(*region)).map(
+            |(index, (region, label))| {
+                let cost = label.as_ref().and_then(held).unwrap_or_default();
+                (cost, *region, index)
+            },
+        );
     costs.min().map(|(.., index)| index)
 }
 
-/// Regions of a node that nothing is at work on.
+/// Regions of a node that nothing is at work on, and that sharding by load does not move.
 fn free_regions(control: &Control, node: NodeKey) -> Vec<(RegionId, Option<String>)> {
+    let keyspaces = control.leader.whole_keyspaces();
+    let moves_by_load = |region: &Region| {
+        let keyspace = region.range().and_then(|range| keyspaces.get(&range.keyspace_id()));
+        keyspace.is_some_and(|keyspace| keyspace.settings.auto() == AutoSharding::On)
+    };
     let Some(entry) = control.leader.nodes().get(&node) else { return Vec::new() };
     let is_free = |region: &RegionId| {
         control.procedures.busy(*region).is_none() && !control.failover.is_in_flight(*region)
     };
-    let free = entry.regions.iter().filter(|(id, _)| is_free(id));
+    let free = entry.regions.iter().filter(|(id, region)| is_free(id) && !moves_by_load(region));
     free.map(|(id, region)| (*id, region.group().map(|group| (**group).to_owned()))).collect()
 }
 
@@ -273,7 +324,7 @@ fn can_be_emptied(control: &Control, node: NodeKey, now: BootTime) -> Result<(),
     let takes =
         candidates.iter().any(|candidate| candidate.exclusion_from(Some(node.id), suitable).is_none());
     if !takes && !is_empty {
-        let reason = no_candidate_reason(&candidates, node.cluster, Some(node.id), &storage);
+        let reason = no_candidate_reason(&candidates, node.cluster, Some(node.id), storage.as_str());
         return Err(ControlError::Refused(format!("{node} cannot be drained: {reason}")));
     }
     Ok(())
@@ -376,8 +427,24 @@ pub fn maintain(
 }
 
 /// How failovers stand, with the regions of a cluster (of all, where none is named) that wait.
-pub fn failover_state(control: &Control, cluster: Option<ClusterId>) -> GetFailoverResponse {
+pub fn failover_state(control: &mut Control, cluster: Option<ClusterId>) -> GetFailoverResponse {
+    let in_cluster = |region: RegionId| {
+        cluster.is_none_or(|cluster| {
+            control.leader.nodes().route_of(region).is_some_and(|(node, _)| node.cluster == cluster)
+        })
+    };
+    let waiting = control.failover.waiting.iter().filter(|(region, _)| in_cluster(*region));
+    let waiting =
+        waiting.map(|(region, why)| StuckRegion { region_id: region.0, why: why.clone() }).collect();
+    GetFailoverResponse { waiting, ..failover_verdict(control) }
+}
+
+/// The same without the regions, each of which costs a search.
+fn failover_verdict(control: &mut Control) -> GetFailoverResponse {
     let now = control.leader.clock().now();
+    let mut causes = assessment::assess(control, now).causes;
+    let hold = causes::hold(control, false, now).filter(|hold| causes.iter().all(|it| it.code != hold.code));
+    causes.extend(hold);
     let order = control.orders.failovers(now);
     let (verdict, why) = if order.maintenance {
         ("hold", format!("maintenance is on, nothing moves by itself: {}", order.reason))
@@ -391,12 +458,6 @@ pub fn failover_state(control: &Control, cluster: Option<ClusterId>) -> GetFailo
             Verdict::Paused { why } => ("hold", why.describe(now).to_string()),
         }
     };
-    let in_cluster = |region: RegionId| {
-        cluster.is_none_or(|cluster| {
-            control.leader.nodes().route_of(region).is_some_and(|(node, _)| node.cluster == cluster)
-        })
-    };
-    let waiting = control.failover.waiting.iter().filter(|(region, _)| in_cluster(*region));
     GetFailoverResponse {
         verdict: verdict.to_owned(),
         why,
@@ -407,7 +468,8 @@ pub fn failover_state(control: &Control, cluster: Option<ClusterId>) -> GetFailo
         maintenance: order.maintenance,
         reason: order.reason,
         term: control.leader.term().0,
-        waiting: waiting.map(|(region, why)| StuckRegion { region_id: region.0, why: why.clone() }).collect(),
+        waiting: Vec::new(),
+        causes,
     }
 }
 
@@ -463,7 +525,9 @@ pub fn announce_restart(
         let until_ms = given.wall_ms.saturating_add(request.for_ms);
         (event::restart_announced(&node, lasts, &request.reason), until_ms)
     };
-    match control.orders.announce_restart(control.leader.keys(), node, lasts, given) {
+    let process = control.leader.nodes().get(&node).and_then(|entry| entry.holder.current());
+    let of = (node, process.map_or(0, |process| process.epoch));
+    match control.orders.announce_restart(control.leader.keys(), of, lasts, given) {
         None => answer(reply, Ok(AnnounceRestartResponse { until_ms })),
         Some(change) => {
             let told = Told::History(event);
@@ -527,15 +591,15 @@ pub fn drop_region(control: &mut Control, request: &DropRegionRequest, reply: Re
         return answer(reply, Err(ControlError::Refused(why)));
     }
     let (leader, reason) = (Arc::clone(&control.leader), request.reason.clone());
-    control.work.spawn(async move {
+    control.work.spawn(actor::inherit(async move {
         let dropped = leader.drop_regions(&[(node, region, epoch)], &reason).await;
         answer(reply, dropped.map(|()| DropRegionResponse { epoch: epoch.0 }).map_err(not_done));
         Done::Nothing
-    });
+    }));
 }
 
 /// Where a region is that nothing is at work on.
-fn free_route(control: &Control, region: RegionId) -> Result<(NodeKey, Epoch), ControlError> {
+pub(super) fn free_route(control: &Control, region: RegionId) -> Result<(NodeKey, Epoch), ControlError> {
     let Some(route) = control.leader.nodes().route_of(region) else {
         return Err(ControlError::NotFound(format!("there is no region {region}")));
     };

@@ -15,11 +15,11 @@ use std::collections::BTreeMap;
 use metasrv_core::detector::Health;
 use metasrv_core::failover::{Gone, Situation, plan};
 use metasrv_core::id::{NodeId, NodeKey, RegionId};
-use metasrv_core::placement::{self, Candidate, Explanation, Group, Outcome};
+use metasrv_core::placement::{self, Candidate, Explanation, Group, Needs, Outcome};
 use metasrv_core::time::BootTime;
 use metasrv_proto::admin::{ExplainRegionRequest, ExplainRegionResponse, PlacementOpinion, ProcedureView};
 
-use super::{Control, failover};
+use super::{Control, causes, failover};
 use crate::leader::ControlError;
 use crate::leader::Node;
 use crate::schema::region::Region;
@@ -42,11 +42,14 @@ pub(super) fn region(
         ControlError::NotFound(format!("there is no region {region}{why}"))
     };
     let (node, epoch) = control.leader.nodes().route_of(region).ok_or_else(not_found)?;
-    let (group, storage, health) = {
+    let (group, writer, health) = {
         let entry = control.leader.nodes().get(&node).ok_or_else(not_found)?;
         let group = entry.regions.get(&region).and_then(|known| known.group().cloned());
-        let storage = entry.storage_of(region).to_owned();
-        (group, storage, control.leader.nodes().health(&entry, &control.leader.nodes().listening(), now))
+        (
+            group,
+            control.leader.writer_of(&entry, region, now),
+            control.leader.nodes().health(&entry, &control.leader.nodes().listening(), now),
+        )
     };
     let procedure = control.procedures.busy(region);
     let label = group.as_deref().unwrap_or_default();
@@ -61,8 +64,15 @@ pub(super) fn region(
         node_health: health_name(&health).to_owned(),
         verdict: verdict(control, region, &node, &candidates, &groups, now),
         procedure_id: procedure.map_or(0, |id| id.0),
-        placement: opinions(&candidates, groups.get(label), &node, &storage),
+        placement: opinions(
+            &candidates,
+            groups.get(label),
+            &node,
+            failover::Copied::on(&control.leader, &node, region).needs(),
+        ),
         events: Vec::new(),
+        writer: writer.name().to_owned(),
+        causes: causes::of(control, writer.is_missing().then_some((node, region)), now),
     })
 }
 
@@ -132,7 +142,7 @@ fn waits(
         ));
     }
     let entry = control.leader.nodes().get(node)?;
-    let copied = failover::Copied::of(&entry, region, entry.regions.get(&region)?);
+    let copied = failover::Copied::of(&control.leader, &entry, region, entry.regions.get(&region)?);
     let held = [copied.held()];
     let gone = [Gone {
         node: node.id,
@@ -215,11 +225,11 @@ fn opinions(
     candidates: &[Candidate],
     group: Option<&Group>,
     holder: &NodeKey,
-    storage: &str,
+    needs: Needs<'_>,
 ) -> Vec<PlacementOpinion> {
     let mut group = group.cloned().unwrap_or_default();
     leave(&mut group, holder.id);
-    let explained = placement::explain(candidates, &group, Some(holder.id), storage);
+    let explained = placement::explain(candidates, &group, Some(holder.id), needs);
     let second = explained.get(1).map(|second| second.outcome);
     let opinion = |Explanation { node, outcome }: &Explanation| {
         let (name, why) = match outcome {

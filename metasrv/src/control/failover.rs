@@ -16,8 +16,9 @@ use metasrv_core::failover_brake::Verdict;
 use metasrv_core::grant::Reported;
 use metasrv_core::guard::{Rule, carried};
 use metasrv_core::id::{ClusterId, Epoch, Incarnation, NodeKey, RegionId};
-use metasrv_core::placement::{Candidate, Group};
+use metasrv_core::placement::{Candidate, Group, Needs};
 use metasrv_core::time::BootTime;
+use metasrv_proto::admin::StoredEvent;
 
 use super::procedures::Pause;
 use super::{Control, ports, procedures};
@@ -29,6 +30,7 @@ use crate::schema::event::{Data, RouteChange};
 use crate::schema::region::Region;
 use crate::store::MAX_CHANGES;
 use crate::store::fenced::CommitError;
+use crate::words::{counted, listed};
 
 /// Regions of one transaction; one change is the history's.
 const BATCH: usize = MAX_CHANGES - 1;
@@ -61,6 +63,8 @@ pub struct Failover {
     /// Regions whose route was not what it should be, each committed by itself: they must not keep others from moving.
     apart: BTreeMap<RegionId, Pause>,
     report_at: BootTime,
+    /// Storages that were reported as missing, until no region waits any more.
+    missing: BTreeSet<String>,
     /// Why regions of lost nodes wait; not all of them where there are many.
     pub(super) waiting: Vec<(RegionId, String)>,
 }
@@ -71,6 +75,11 @@ impl Failover {
         self.in_flight.len()
     }
 
+    /// They themselves.
+    pub fn regions(&self) -> impl Iterator<Item = RegionId> {
+        self.in_flight.iter().copied()
+    }
+
     /// Whether this one is.
     pub fn is_in_flight(&self, region: RegionId) -> bool {
         self.in_flight.contains(&region)
@@ -79,6 +88,12 @@ impl Failover {
     /// Regions on their way to this node.
     pub fn incoming(&self, node: &NodeKey) -> usize {
         self.incoming.get(node).copied().unwrap_or_default()
+    }
+
+    /// An operator has changed what regions wait for.
+    pub fn plan_anew(&mut self) {
+        self.waiting.clear();
+        self.begun_with = None;
     }
 
     fn forget(&mut self, change: &RouteChange) {
@@ -115,6 +130,9 @@ pub(super) fn turn(control: &mut Control, now: BootTime) {
         control.failover.waiting.clear();
         (control.failover.begun_with, control.failover.looked_at) = (None, None);
         control.failover.apart.clear();
+        for storage in std::mem::take(&mut control.failover.missing) {
+            control.leader.metrics().found.clear(Kind::StorageMissing, &storage);
+        }
         return;
     }
     if now < control.failover.pause.until() {
@@ -209,7 +227,9 @@ fn in_cluster(control: &mut Control, cluster: ClusterId, lost: &[Lost], verdict:
             let (node, region) = (NodeKey::datanode(cluster, stay.node), stay.region);
             let what =
                 format!("region {region} of {node}, and perhaps others, wait for a datanode that has it");
-            control.leader.found(Kind::StorageMissing, &format!("storage {storage}"), &what, now);
+            let storage = format!("storage {storage}");
+            control.leader.found(Kind::StorageMissing, &storage, &what, now);
+            control.failover.missing.insert(storage);
         }
     }
     let begun: Vec<(RouteChange, String)> =
@@ -251,7 +271,7 @@ fn withhold(
     let at = lost.regions.binary_search_by_key(&takeover.region, |copied| copied.region).ok()?;
     let planned = lost.regions.get(at)?;
     let mut entry = leader.nodes().get_mut(&lost.key)?;
-    let present = Copied::of(&entry, takeover.region, entry.regions.get(&takeover.region)?);
+    let present = Copied::of(leader, &entry, takeover.region, entry.regions.get(&takeover.region)?);
     if present != *planned || entry.holder.current() != lost.holder {
         return None;
     }
@@ -276,14 +296,26 @@ fn begin(control: &mut Control, batch: &[(RouteChange, String)]) {
     for (change, _) in batch {
         let nodes = control.leader.nodes();
         let by_silence = nodes.get(&change.from).is_some_and(|from| matches!(from.port, Port::Silent(_)));
-        if by_silence && let Some(mut to) = nodes.get_mut(&change.to) {
-            to.trusted_until = trusted_until;
+        if let Some(mut to) = nodes.get_mut(&change.to) {
+            to.taken_over.insert(change.region, change.from);
+            if by_silence {
+                to.trusted_until = trusted_until;
+            }
         }
         control.failover.in_flight.insert(change.region);
         let incoming = control.failover.incoming.entry(change.to).or_default();
         *incoming = incoming.saturating_add(1);
     }
-    let events = batch.iter().map(|(change, why)| event::region_failed_over(change, why)).collect();
+    let told = |(change, why): &(RouteChange, String)| StoredEvent {
+        cause_id: control
+            .leader
+            .nodes()
+            .get(&change.from)
+            .and_then(|from| from.lost_event)
+            .unwrap_or_default(),
+        ..event::region_failed_over(change, why)
+    };
+    let events = batch.iter().map(told).collect();
     let batch: Vec<RouteChange> = batch.iter().map(|(change, _)| *change).collect();
     let (leader, mailbox) = (Arc::clone(&control.leader), Arc::clone(&control.mailbox));
     control.work.spawn(async move {
@@ -325,6 +357,10 @@ pub(super) fn done(control: &mut Control, done: Done) {
                 control.failover.apart.remove(&change.region);
             }
             control.leader.count_failovers(batch.len());
+            let from = listed(batch.iter().map(|change| change.from.id).collect::<BTreeSet<_>>());
+            let to = listed(batch.iter().map(|change| change.to.id).collect::<BTreeSet<_>>());
+            let regions = counted(batch.len(), "region");
+            tracing::info!(term = %control.leader.term(), "{regions} of datanode {from} moved to datanode {to}");
             procedures::routes_changed(control, &batch);
         }
         Err(error) => {
@@ -365,12 +401,14 @@ struct Lost {
 ///
 /// What a plan of failovers has to know: the regions in question, copied out of what the leader knows, and the nodes that could have
 /// them.
-#[derive(PartialEq)]
+#[derive(PartialEq, Default)]
 pub struct Copied {
     region: RegionId,
     epoch: Epoch,
     group: Option<Arc<str>>,
     storage: Arc<str>,
+    range: bool,
+    zones: Vec<String>,
     last_grant: Option<BootTime>,
     stopped: Option<Tenure>,
     unserved: Option<Unserved>,
@@ -378,16 +416,31 @@ pub struct Copied {
 
 impl Copied {
     /// What the plan has to know of a region.
-    pub fn of(node: &Node, id: RegionId, region: &Region) -> Copied {
+    pub fn of(leader: &Leader, node: &Node, id: RegionId, region: &Region) -> Copied {
         Copied {
             region: id,
             epoch: region.epoch,
             group: region.group().cloned(),
             storage: node.storage_of(id).into(),
+            range: region.range().is_some(),
+            zones: leader.zones_of(region),
             last_grant: last_grant(node, id),
             stopped: node.given_up(id),
             unserved: node.unserved(id),
         }
+    }
+
+    /// The same of a region of this node. One that is not there needs nothing.
+    pub fn on(leader: &Leader, node: &NodeKey, id: RegionId) -> Copied {
+        let entry = leader.nodes().get(node);
+        entry
+            .and_then(|entry| Some(Copied::of(leader, &entry, id, entry.regions.get(&id)?)))
+            .unwrap_or_default()
+    }
+
+    /// What it needs of its next node.
+    pub fn needs(&self) -> Needs<'_> {
+        Needs { storage: &self.storage, range: self.range, zones: &self.zones }
     }
 
     /// As [`plan`] takes it.
@@ -400,6 +453,8 @@ impl Copied {
             stopped: self.stopped,
             fenced: None,
             storage: &self.storage,
+            range: self.range,
+            zones: &self.zones,
             unserved: self.unserved,
         }
     }
@@ -424,7 +479,7 @@ fn copy(
             && !control.procedures.claims_route(*region)
             && control.failover.is_due(*region, now)
     };
-    let copied = |id: &RegionId| Some(Copied::of(&entry, *id, entry.regions.get(id)?));
+    let copied = |id: &RegionId| Some(Copied::of(&control.leader, &entry, *id, entry.regions.get(id)?));
     let regions: Vec<Copied> = if is_gone {
         let behind = entry.regions.iter_after(after).map(|(id, _)| id);
         behind.filter(|id| is_free(id)).take(most).filter_map(copied).collect()
@@ -446,12 +501,6 @@ pub fn candidates(control: &Control, cluster: ClusterId, now: BootTime) -> Vec<C
         candidate.is_restarting = known.restarting_until.is_some();
     }
     candidates
-}
-
-/// Id of the storage that a region's data is in. Empty: not known, or it has none yet.
-pub fn storage_of(control: &Control, node: &NodeKey, region: RegionId) -> String {
-    let entry = control.leader.nodes().get(node);
-    entry.map(|entry| entry.storage_of(region).to_owned()).unwrap_or_default()
 }
 
 /// Where the regions of these groups are.

@@ -15,7 +15,7 @@ use metasrv_core::id::{NodeKey, Role};
 use metasrv_core::incarnation::Holds;
 use metasrv_core::time::BootTime;
 
-use super::{Control, TURN};
+use super::{Control, TURN, presence};
 use crate::leader::{Node, Nodes};
 use crate::schema::event;
 
@@ -50,8 +50,12 @@ fn count(control: &mut Control, now: BootTime) {
     let mut measured = Nodes::default();
     let mut gone = BTreeSet::new();
     let mut heard = 0_usize;
+    let mut changed = Vec::new();
     for entry in control.leader.nodes().iter().filter(|entry| entry.key().role == Role::Datanode) {
         let health = control.leader.nodes().health(&entry, &listening, now);
+        if presence::has_changed(control, entry.key(), &entry, &health, now) {
+            changed.push(*entry.key());
+        }
         let holds = if entry.regions.is_empty() { Holds::Nothing } else { Holds::Regions };
         if matches!(health, Health::Alive) || !is_expected(control, entry.key(), &entry, now) {
             counted.count(&health, holds);
@@ -70,6 +74,9 @@ fn count(control: &mut Control, now: BootTime) {
                 measured.past_lease += entry.regions.len();
             }
         }
+    }
+    for node in &changed {
+        presence::tell(control, node, now);
     }
     control.leader.measure_nodes(measured);
     control.leader.pace(heard);

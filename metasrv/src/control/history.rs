@@ -49,10 +49,10 @@ pub(super) fn turn(control: &mut Control, now: BootTime) {
         return;
     }
     let leader = Arc::clone(&control.leader);
-    let pending_events = leader.writer().take_pending_events();
+    let (id, pending_events) = leader.writer().take_pending_events();
     if !pending_events.is_empty() {
         control.timeline.busy = true;
-        control.work.spawn(write(leader, pending_events));
+        control.work.spawn(write(leader, id, pending_events));
     } else if now >= control.timeline.trim_at {
         control.timeline.busy = true;
         control.timeline.trim_at = now + INTERVAL;
@@ -65,9 +65,9 @@ pub(super) fn done(control: &mut Control) {
     control.timeline.busy = false;
 }
 
-async fn write(leader: Arc<Leader>, events: Vec<StoredEvent>) -> super::Done {
+async fn write(leader: Arc<Leader>, id: u64, events: Vec<StoredEvent>) -> super::Done {
     let count = events.len();
-    if let Err(error) = leader.writer().write_events(events).await {
+    if let Err(error) = leader.writer().write_events(id, events).await {
         tracing::warn!(term = %leader.term(), %error, count, "observations are missing in the history");
     }
     super::Done::Timeline

@@ -7,25 +7,36 @@
 //! | `failover.rs` | regions of lost nodes go elsewhere |
 //! | `operator_settings.rs` | what operators want of nodes and of failovers |
 //! | `procedures/` | migrations and drains |
+//! | `sharding.rs`, `sharding/` | regions of keyspaces are split, moved and merged by load |
 //! | `commands.rs`, `commands/` | what an operator asks for, carried out |
 //! | `history.rs` | how long what was told of decisions is kept |
 //! | `explain.rs` | where a region is, and why |
+//! | `assessment.rs`, `causes.rs` | whether every region has a writer, and why not |
+//! | `presence.rs` | what the history and the log say of datanodes that are lost, and return |
 //! | `fencing.rs` | whether writes go on past leases |
+//! | `dropped.rs` | the storage refuses the last writer of a region that was dropped |
+//! | `lane.rs` | datanodes whose datagrams have stopped are asked on their streams |
 //! | `ports.rs` | whose process has ended or hangs, by its port |
 //!
 //! Whatever takes time (a transaction, an instruction and its reply) runs on a task beside the loop and ends with a value that
 //! the loop takes up. So a slow store makes nobody silent, and nothing is decided from what is half known: what is under way
 //! is marked before it begins, and is nobody else's until it ends.
 
+mod assessment;
+mod causes;
 pub mod commands;
+mod dropped;
 mod explain;
 pub mod failover;
 mod fencing;
 mod fleet_health;
 pub mod history;
+mod lane;
 pub mod operator_settings;
 mod ports;
+mod presence;
 pub mod procedures;
+mod sharding;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -49,6 +60,7 @@ use fleet_health::FleetHealth;
 use history::Timeline;
 use operator_settings::OperatorSettings;
 use procedures::Procedures;
+use sharding::Sharding;
 
 /// Time between two turns of the loop when nothing happens. Whoever knows of something wakes it; only silence is found by looking.
 const TURN: Duration = Duration::from_millis(100);
@@ -64,6 +76,8 @@ pub enum Done {
     Order(operator_settings::Done),
     /// The port of a datanode was asked.
     Port(ports::Done),
+    /// Loads were looked at.
+    Sharding(Box<sharding::Done>),
     /// Work on the history.
     Timeline,
     /// Nothing has to be taken up.
@@ -80,7 +94,10 @@ pub struct Control {
     pub(super) failover: Failover,
     pub(super) fleet: FleetHealth,
     pub(super) timeline: Timeline,
+    pub(super) sharding: Sharding,
     pub(super) ports: ports::Asked,
+    pub(super) lane: lane::Watched,
+    pub(super) assessed: assessment::Last,
     pub(super) peers: Peers,
     /// What runs beside the loop.
     pub(super) work: JoinSet<Done>,
@@ -88,8 +105,10 @@ pub struct Control {
 
 /// Begins to lead, and to look after regions. The tasks belong to the caller; they end with the leader.
 pub fn lead(prepared: Prepared, read_back: BootTime) -> (Arc<Leader>, JoinSet<()>) {
-    let Started { leader, mut tasks, mailbox, peers, agenda, commands } = prepared.lead(read_back);
-    tasks.spawn(run(Arc::clone(&leader), (mailbox, peers), agenda, commands));
+    let Started { leader, mut tasks, mailbox, peers, agenda, commands, sharding_round } =
+        prepared.lead(read_back);
+    let sharding = Sharding::new(sharding_round, leader.clock().now());
+    tasks.spawn(run(Arc::clone(&leader), (mailbox, peers), (agenda, sharding), commands));
     (leader, tasks)
 }
 
@@ -97,7 +116,7 @@ pub fn lead(prepared: Prepared, read_back: BootTime) -> (Arc<Leader>, JoinSet<()
 async fn run(
     leader: Arc<Leader>,
     ways: (Arc<HeartbeatMailbox>, Peers),
-    agenda: PendingWork,
+    begin: (PendingWork, Sharding),
     mut commands: mpsc::Receiver<Command>,
 ) {
     let handle = leader.control().clone();
@@ -105,7 +124,7 @@ async fn run(
     tokio::pin!(ended);
     let now = leader.clock().now();
     let _unmeasured = Unmeasured(Arc::clone(&leader));
-    let mut control = Control::new(leader, ways, agenda, now);
+    let mut control = Control::new(leader, ways, begin, now);
     let mut look_at = now;
     loop {
         let wait = look_at.since(control.leader.clock().now()).min(TURN);
@@ -135,6 +154,7 @@ struct Unmeasured(Arc<Leader>);
 impl Drop for Unmeasured {
     fn drop(&mut self) {
         self.0.measure_nothing();
+        self.0.metrics().lane_nodes.set(0);
     }
 }
 
@@ -142,7 +162,7 @@ impl Control {
     fn new(
         leader: Arc<Leader>,
         (mailbox, peers): (Arc<HeartbeatMailbox>, Peers),
-        agenda: PendingWork,
+        (agenda, sharding): (PendingWork, Sharding),
         now: BootTime,
     ) -> Control {
         let orders = OperatorSettings::load(
@@ -161,7 +181,10 @@ impl Control {
             failover: Failover::default(),
             fleet: FleetHealth::default(),
             timeline: Timeline::new(now),
+            sharding,
             ports: ports::Asked::default(),
+            lane: lane::Watched::default(),
+            assessed: assessment::Last::default(),
             peers,
             work: JoinSet::new(),
         }
@@ -180,12 +203,14 @@ impl Control {
         }
         operator_settings::turn(self, now);
         fencing::turn(self);
+        let lane_due = lane::turn(self, now);
         ports::turn(self, now);
         fleet_health::turn(self, now);
         failover::turn(self, now);
         let look_at = procedures::turn(self, now);
+        sharding::turn(self, now);
         history::turn(self, now);
-        look_at.min(now + TURN)
+        look_at.min(lane_due)
     }
 
     /// What the loop knows of a node that others list, and that placement counts.
@@ -214,6 +239,7 @@ impl Control {
             Done::Procedure(done) => procedures::done(self, done),
             Done::Order(done) => operator_settings::done(self, done),
             Done::Port(done) => ports::done(self, done),
+            Done::Sharding(done) => sharding::done(self, *done),
             Done::Timeline => history::done(self),
             Done::Nothing => {}
         }

@@ -3,7 +3,7 @@
 //! | order | record | it ends |
 //! | --- | --- | --- |
 //! | a node is cordoned | `order/node/…` | when it is uncordoned, or the node decommissioned |
-//! | a node's restart is announced | `order/node/…` | at its time, or when it is taken back |
+//! | a node's restart is announced | `order/node/…` | at its time, when a new process of the node is admitted, or when it is taken back |
 //! | a node was decommissioned | `order/node/…` | when it is uncordoned, or after a thousand others |
 //! | failovers are paused | `order/failover` | at its time, or by a resumption |
 //! | failovers go on whatever the brake sees | `order/failover` | at its time, or by another order |
@@ -44,6 +44,7 @@ use departed::Departed;
 use record::{FailoverOrder, NodeOrder, failover_order, held, node_order, put, until};
 pub use record::{Given, LONGEST_PAUSE, LONGEST_RESTART};
 
+use crate::actor::Actor;
 use crate::leader::Command;
 use crate::schema::keys::Keys;
 use crate::schema::record::Versioned;
@@ -126,6 +127,21 @@ impl OperatorSettings {
         self.nodes.get(node).map(|order| order.restarting_until).filter(|until| now < *until)
     }
 
+    /// What is wanted of a node, as it is stored.
+    pub fn of_node(&self, node: &NodeKey) -> Option<&NodeOrderRecord> {
+        self.nodes.get(node).map(|order| &order.record)
+    }
+
+    /// Ends the announced restarts of nodes whose recorded process is a later one by now. Nothing has to be written first: the next leader sees the same.
+    fn end_restarts(&mut self, epoch_of: impl Fn(&NodeKey) -> Option<u64>, now: BootTime) {
+        for (node, order) in self.nodes.iter_mut().filter(|(_, order)| now < order.restarting_until) {
+            let announced = order.record.restarting_node_epoch;
+            if announced != 0 && epoch_of(node) > Some(announced) {
+                order.restarting_until = now;
+            }
+        }
+    }
+
     /// Nodes whose regions wait for them, and until when.
     pub fn restarting(&self, cluster: ClusterId, now: BootTime) -> BTreeMap<NodeId, BootTime> {
         let of_cluster = self.nodes.iter().filter(|(node, _)| node.cluster == cluster);
@@ -180,11 +196,11 @@ impl OperatorSettings {
         Some(self.change_node(keys, node, NodeOrder { record, ..order }, given))
     }
 
-    /// Announces that a node restarts, or with [`Duration::ZERO`] takes that back. `None`: nothing was announced.
+    /// Announces that the process of a node with this epoch restarts, or with [`Duration::ZERO`] takes that back. `None`: nothing was announced.
     pub fn announce_restart(
         &mut self,
         keys: &Keys,
-        node: NodeKey,
+        (node, restarting_node_epoch): (NodeKey, u64),
         lasts: Duration,
         given: Given<'_>,
     ) -> Option<(Write, Change)> {
@@ -193,7 +209,8 @@ impl OperatorSettings {
             return None;
         }
         let restarting_until = until(lasts, given.now);
-        Some(self.change_node(keys, node, NodeOrder { restarting_until, ..order }, given))
+        let record = NodeOrderRecord { restarting_node_epoch, ..order.record.clone() };
+        Some(self.change_node(keys, node, NodeOrder { record, restarting_until, ..order }, given))
     }
 
     /// Forgets what is wanted of a node. `None`: nothing is.
@@ -331,6 +348,7 @@ impl OperatorSettings {
         }
         let record = NodeOrderRecord {
             reason: given.reason.to_owned(),
+            actor: Actor::current().name.to_string(),
             at_ms: given.wall_ms,
             term: given.term.0,
             ..order.at(given.now, given.wall_ms)
@@ -343,6 +361,7 @@ impl OperatorSettings {
     fn change_failover(&mut self, keys: &Keys, order: FailoverOrder, given: Given<'_>) -> (Write, Change) {
         let record = FailoverOrderRecord {
             reason: given.reason.to_owned(),
+            actor: Actor::current().name.to_string(),
             at_ms: given.wall_ms,
             term: given.term.0,
             ..order.at(given.now, given.wall_ms)

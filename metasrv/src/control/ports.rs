@@ -94,18 +94,25 @@ pub(super) fn turn(control: &mut Control, now: BootTime) {
     control.ports.again_at.retain(|_, (at, _)| *at > now);
     let listening = control.leader.nodes().listening();
     let datanodes = control.leader.nodes().iter().filter(|entry| entry.key().role == Role::Datanode);
-    let wanted: Vec<(NodeKey, Option<Incarnation>, String)> = datanodes
+    let wanted: Vec<(NodeKey, Option<Incarnation>, String, bool)> = datanodes
         .filter(|entry| is_worth_asking(entry, &listening, now))
         .filter(|entry| control.ports.is_due(entry, entry.key(), &listening, now))
         .take(MOST.saturating_sub(control.ports.under_way))
-        .map(|entry| (*entry.key(), entry.holder.current(), entry.addr.clone()))
+        .map(|entry| {
+            (*entry.key(), entry.holder.current(), entry.addr.clone(), entry.heard && !has_stream(&entry))
+        })
         .collect();
-    for (node, process, addr) in wanted {
+    for (node, process, addr, has_left) in wanted {
         control.ports.under_way = control.ports.under_way.saturating_add(1);
         control.ports.again_at.insert(node, (BootTime::MAX, false));
         let peers = control.peers.clone();
         control.work.spawn(async move {
             let mut outcome = ask(&peers, &addr).await;
+            // The kernel closes the sockets of a killed process one after another: its port may outlive its stream by a moment.
+            if has_left && matches!(outcome, Outcome::Accepts | Outcome::Speaks) {
+                tokio::time::sleep(BETWEEN).await;
+                outcome = ask(&peers, &addr).await;
+            }
             if outcome == Outcome::Refuses {
                 tokio::time::sleep(BETWEEN).await;
                 outcome = ask(&peers, &addr).await;
@@ -149,6 +156,7 @@ async fn ask(peers: &Peers, addr: &str) -> Outcome {
         let connection = match peers.open(addr).await {
             Ok(connection) => connection,
             Err(error) if error.kind() == ErrorKind::ConnectionRefused => return Outcome::Refuses,
+            Err(error) if error.kind() == ErrorKind::ConnectionReset => return Outcome::Accepts,
             Err(_) => return Outcome::Nothing,
         };
         outcome = Outcome::Accepts;
@@ -210,7 +218,7 @@ pub(super) fn done(control: &mut Control, Done { node, process, outcome }: Done)
             return;
         }
     };
-    tracing::warn!(term = %control.leader.term(), %node, addr, why, "a datanode counts as lost");
+    tracing::debug!(term = %control.leader.term(), %node, addr, why, "a datanode counts as lost");
     control.leader.control().wake();
 }
 

@@ -5,20 +5,22 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use metasrv_core::id::NodeKey;
+use metasrv_core::id::{Epoch, NodeKey, RegionId};
 use metasrv_core::placement::SchedulingState;
 use metasrv_core::time::BootTime;
 use metasrv_proto::admin::{
-    AcceptLossRequest, AcceptLossResponse, AnnounceRestartRequest, AnnounceRestartResponse,
-    CancelProcedureRequest, CancelProcedureResponse, CordonNodeRequest, CordonNodeResponse,
-    DecommissionNodeRequest, DecommissionNodeResponse, DrainNodeRequest, DrainNodeResponse,
-    DropRegionRequest, DropRegionResponse, ExplainRegionRequest, ExplainRegionResponse, FencingRequest,
-    FencingResponse, GetFailoverRequest, GetFailoverResponse, LeaveRequest, ListProceduresRequest,
-    ListProceduresResponse, MigrateRegionRequest, MigrateRegionResponse, RebalanceRequest, RebalanceResponse,
-    SetFailoverRequest, SetMaintenanceRequest,
+    AcceptLossRequest, AcceptLossResponse, AdviseRequest, AdviseResponse, AnnounceRestartRequest,
+    AnnounceRestartResponse, Assessment, CancelProcedureRequest, CancelProcedureResponse, CordonNodeRequest,
+    CordonNodeResponse, DecommissionNodeRequest, DecommissionNodeResponse, DrainNodeRequest,
+    DrainNodeResponse, DropRegionRequest, DropRegionResponse, ExplainRegionRequest, ExplainRegionResponse,
+    FencingRequest, FencingResponse, GetFailoverRequest, GetFailoverResponse, LeaveRequest,
+    ListProceduresRequest, ListProceduresResponse, MergeRequest, MergeResponse, MigrateRegionRequest,
+    MigrateRegionResponse, RebalanceRequest, RebalanceResponse, SetFailoverRequest, SetMaintenanceRequest,
+    SplitRequest, SplitResponse,
 };
 use tokio::sync::{Notify, mpsc, oneshot};
 
+use crate::actor::Actor;
 use crate::store::fenced::CommitError;
 
 /// Commands that wait for the loop, which waits for nothing.
@@ -50,10 +52,17 @@ pub enum Command {
     SetFailover(SetFailoverRequest, Reply<GetFailoverResponse>),
     SetMaintenance(SetMaintenanceRequest, Reply<GetFailoverResponse>),
     Fencing(FencingRequest, Reply<FencingResponse>),
+    Split(SplitRequest, Reply<SplitResponse>),
+    Merge(MergeRequest, Reply<MergeResponse>),
     Rebalance(RebalanceRequest, Reply<RebalanceResponse>),
+    Advise(AdviseRequest, Reply<AdviseResponse>),
     ListProcedures(ListProceduresRequest, Reply<ListProceduresResponse>),
     CancelProcedure(CancelProcedureRequest, Reply<CancelProcedureResponse>),
     ListScheduling(Reply<BTreeMap<NodeKey, NodeScheduling>>),
+    FenceDropped(Vec<(NodeKey, RegionId, Epoch)>, Reply<()>),
+    GetFailoverVerdict(Reply<GetFailoverResponse>),
+    Assess(Reply<Assessment>),
+    By(Actor, Box<Command>),
 }
 
 /// What the loop knows of a node that others list.
@@ -170,7 +179,8 @@ impl ControlHandle {
     /// [`ControlError`].
     pub async fn ask<T>(&self, command: impl FnOnce(Reply<T>) -> Command) -> Result<T, ControlError> {
         let (reply, answer) = oneshot::channel();
-        self.commands.try_send(command(reply)).map_err(|refused| match refused {
+        let command = Command::By(Actor::current(), Box::new(command(reply)));
+        self.commands.try_send(command).map_err(|refused| match refused {
             mpsc::error::TrySendError::Full(_) => ControlError::Busy,
             mpsc::error::TrySendError::Closed(_) => ControlError::NotLeading,
         })?;

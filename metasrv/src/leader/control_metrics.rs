@@ -26,6 +26,11 @@ pub struct Nodes {
 }
 
 impl Leader {
+    /// Where everything is counted.
+    pub fn metrics(&self) -> &crate::metrics::Metrics {
+        &self.metrics
+    }
+
     /// So many regions were failed over.
     pub fn count_failovers(&self, regions: usize) {
         self.metrics.failovers.inc_by(u64::try_from(regions).unwrap_or(0));
@@ -41,6 +46,11 @@ impl Leader {
     /// A migration ended.
     pub fn count_migration(&self, outcome: &str) {
         self.metrics.migrations.with_label_values(&[outcome]).inc();
+    }
+
+    /// A step of sharding by load was begun or done, or could not be, or was only named.
+    pub fn count_sharding(&self, step: &str, outcome: &str) {
+        self.metrics.sharding_steps.with_label_values(&[step, outcome]).inc();
     }
 
     /// A region had no writer for so long, as far as a leader can see.

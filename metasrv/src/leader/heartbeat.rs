@@ -5,16 +5,17 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use metasrv_core::detector::Heartbeats;
+use metasrv_core::detector::{Heartbeats, Listening};
 use metasrv_core::digest::Digest;
 use metasrv_core::failover::{Certificate, Proof};
 use metasrv_core::grant::Reported;
-use metasrv_core::id::{Incarnation, NodeKey, RegionId, Role, Term};
+use metasrv_core::id::{ClusterId, Incarnation, NodeId, NodeKey, RegionId, Role, Term};
 use metasrv_core::incarnation::{Directory, Holds, Standing};
 use metasrv_core::node_regions::NodeRegions;
 use metasrv_core::procedure::instruction::{Held, Report};
 use metasrv_core::time::BootTime;
 use metasrv_proto::admin::{DirectoryLock, RegionSet};
+use metasrv_proto::lane::{Datagram, Kind};
 use metasrv_proto::meta::{NodeInfo, RegionStat};
 use tokio::sync::oneshot;
 
@@ -45,6 +46,8 @@ pub struct Handshake<'a> {
     pub storage: &'a str,
     /// That storage refuses older writers.
     pub fences: bool,
+    /// It checks the key of each write.
+    pub takes_ranges: bool,
 }
 
 /// The end of a process could not be recorded now.
@@ -100,7 +103,7 @@ impl Leader {
                 now,
             ) {
                 Standing::Current => {
-                    entry.fences = said.fences;
+                    (entry.fences, entry.takes_ranges) = (said.fences, said.takes_ranges);
                     return Identity::Current;
                 }
                 Standing::Stale(known) => return Identity::Stale(known),
@@ -130,7 +133,7 @@ impl Leader {
         match tokio::time::timeout(patience, recorded).await {
             Ok(Ok(())) => {
                 if let Some(mut entry) = self.nodes.get_mut(node) {
-                    entry.fences = said.fences;
+                    (entry.fences, entry.takes_ranges) = (said.fences, said.takes_ranges);
                 }
                 Identity::Current
             }
@@ -193,10 +196,9 @@ impl Leader {
     /// A node's stream has ended. A frontend that comes back brings its id, or gets another: nothing is lost with what
     /// is known of it, and kept for ever it would be one more record for each time that a frontend was started.
     pub fn left(&self, node: &NodeKey) {
-        if let Some(heartbeats) =
-            self.nodes.get_mut(node).as_mut().and_then(|entry| entry.heartbeats.as_mut())
-        {
-            heartbeats.stream_ended();
+        if let Some(mut entry) = self.nodes.get_mut(node) {
+            entry.lane = None;
+            entry.heartbeats.iter_mut().for_each(Heartbeats::stream_ended);
         }
         if self.leadership.fencing.is_relied_on() {
             // Its port is asked at once.
@@ -370,6 +372,33 @@ impl Leader {
         })
     }
 
+    /// The same for a datagram with the right checksum. Returns its answer; `None`: it is a repetition.
+    ///
+    /// It takes the node's lock, as every grant does. That is what lets whoever withholds a region find all grants in the accounts.
+    pub fn grant_datagram(&self, request: &Datagram, listening: &Listening) -> Option<Datagram> {
+        let declined = Datagram { kind: Kind::Answer, lease_ms: 0, ..*request };
+        let node = NodeKey::datanode(ClusterId(request.cluster), NodeId(request.node));
+        let Some(mut entry) = self.nodes.get_mut(&node) else { return Some(declined) };
+        let Some(lane) = entry.lane.as_mut().filter(|lane| lane.id == request.session) else {
+            return Some(declined);
+        };
+        let lane = lane.accepts(request.sequence).then_some(*lane)?;
+        let granted_at = self.may_grant(&entry, lane.process);
+        let now = granted_at.unwrap_or_else(|| self.clock.now());
+        if let Some(heartbeats) = &mut entry.heartbeats {
+            heartbeats.renewed((request.kind == Kind::Renewal).then_some(lane.interval), listening, now);
+        }
+        let stated = Digest { sum: request.digest, count: request.count };
+        if granted_at.is_none() || !entry.regions.grant_steady(lane.process, stated, now) {
+            return Some(declined);
+        }
+        if stated.count > 0 {
+            entry.holder.granted(now);
+        }
+        let lease_ms = u64::try_from(self.leadership.timing.region_lease.as_millis()).unwrap_or(0);
+        Some(Datagram { revision: entry.regions.revision(), lease_ms, ..declined })
+    }
+
     /// The instant of a grant. Leadership is compared with the clock here, at that moment, and not before.
     fn may_grant(&self, entry: &Node, process: Incarnation) -> Option<BootTime> {
         let now = self.clock.now();
@@ -382,11 +411,12 @@ impl Leader {
         &self,
         node: &NodeKey,
         entry: &mut Node,
-        open: Vec<Reported>,
+        mut open: Vec<Reported>,
         ahead: Vec<Reported>,
         now: BootTime,
     ) -> Vec<Reported> {
         let patience = self.nodes.heartbeat_interval().saturating_mul(3);
+        open.retain(|wanted| !entry.deferred.contains(&wanted.region));
         let to_open = entry.openings.next(open, patience, now);
         if !ahead.is_empty() && !entry.recording {
             self.ask_to_raise(node, entry, ahead);

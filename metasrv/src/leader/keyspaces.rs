@@ -9,12 +9,17 @@
 //! One keyspace is created or dropped at a time.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 
 use metasrv_core::grant::Reported;
 use metasrv_core::id::{ClusterId, Epoch, NodeKey, RegionId, Role};
 use metasrv_core::keyspace::{even_bounds, ranges};
-use metasrv_proto::admin::{KeyRange, Keyspace, KeyspaceRecord, KeyspaceState, StoredEvent};
+use metasrv_proto::admin::{
+    ConfigureKeyspaceRequest, KeyRange, Keyspace, KeyspaceRecord, KeyspaceSettings, KeyspaceState,
+    StoredEvent,
+};
 use tokio::sync::Mutex;
 
 use super::regions::{CreateError, Wanted};
@@ -22,13 +27,17 @@ use super::{Leader, MOST_FORGOTTEN, RelocateError};
 use crate::clock::wall_clock_ms;
 use crate::mailbox::Pushers;
 use crate::schema::event;
-use crate::schema::keyspace::on_wire;
+use crate::schema::keyspace::{on_wire, settings};
 use crate::schema::record::{self, Versioned};
+use crate::schema::region::Region;
 use crate::store::Change;
 use crate::store::fenced::{CommitError, Write};
 
 /// Keyspaces of one installation.
 const MOST: usize = 1_000;
+
+/// Regions of all keyspaces together: so many were measured.
+const MOST_RANGES: usize = 1_000_000;
 
 /// Regions of a hash keyspace for each datanode, where nobody says how many: enough that few of them even out loads.
 const FOR_EACH_NODE: usize = 16;
@@ -39,15 +48,52 @@ const AGAIN: Duration = Duration::from_secs(1);
 /// Times that regions are looked for again, because something else has changed their routes.
 const TRIES: usize = 100;
 
-type Known = BTreeMap<String, Versioned<KeyspaceRecord>>;
+type Records = BTreeMap<String, Versioned<KeyspaceRecord>>;
 
 /// The keyspaces, as their records say.
-pub struct Keyspaces(Mutex<Known>);
+pub struct Keyspaces {
+    /// Held as long as one is created, changed or dropped.
+    records: Mutex<Records>,
+    /// Those that are whole, by their ids, for whoever does not wait.
+    whole: RwLock<Arc<BTreeMap<u64, Known>>>,
+    are_there: AtomicBool,
+}
+
+/// A keyspace that is whole.
+#[derive(Clone, PartialEq, Debug)]
+pub struct Known {
+    /// Its name.
+    pub name: String,
+    /// With the defaults filled in.
+    pub settings: KeyspaceSettings,
+}
 
 impl Keyspaces {
     /// As earlier terms left them.
-    pub fn inherited(known: Known) -> Keyspaces {
-        Keyspaces(Mutex::new(known))
+    pub fn inherited(records: Records) -> Keyspaces {
+        let keyspaces = Keyspaces {
+            records: Mutex::default(),
+            whole: RwLock::default(),
+            are_there: AtomicBool::default(),
+        };
+        keyspaces.changed(&records);
+        Keyspaces { records: Mutex::new(records), ..keyspaces }
+    }
+
+    /// Whether there is any, whole or not.
+    pub fn are_there(&self) -> bool {
+        self.are_there.load(Ordering::Relaxed)
+    }
+
+    fn changed(&self, records: &Records) {
+        let whole = records.iter().filter(|(_, held)| held.value.state() == KeyspaceState::Ready);
+        let known = |(name, held): (&String, &Versioned<KeyspaceRecord>)| {
+            let settings = settings(held.value.settings.as_ref());
+            (held.value.id, Known { name: name.clone(), settings })
+        };
+        let whole = Arc::new(whole.map(known).collect());
+        *self.whole.write().unwrap_or_else(PoisonError::into_inner) = whole;
+        self.are_there.store(!records.is_empty(), Ordering::Relaxed);
     }
 }
 
@@ -62,6 +108,8 @@ pub struct NewKeyspace {
     pub bounds: Vec<Vec<u8>>,
     /// Where its datanodes are.
     pub cluster: ClusterId,
+    /// How its regions are split, moved and merged by load.
+    pub settings: Option<KeyspaceSettings>,
     /// Why, for people.
     pub reason: String,
 }
@@ -78,6 +126,11 @@ pub enum KeyspaceError {
     /// No more are allowed.
     #[error("there are {MOST} keyspaces, and no more are allowed")]
     TooMany,
+    /// Nor more regions.
+    #[error(
+        "keyspaces may have {MOST_RANGES} regions together, and have {0}: merge some, or drop a keyspace"
+    )]
+    TooManyRegions(usize),
     /// Its regions were not created.
     #[error(transparent)]
     Regions(#[from] CreateError),
@@ -100,8 +153,8 @@ impl Leader {
         pushers: &Pushers,
         new: NewKeyspace,
     ) -> Result<(Keyspace, BTreeMap<NodeKey, Vec<Reported>>), KeyspaceError> {
-        let NewKeyspace { name, hashed, bounds, cluster, reason } = new;
-        let mut known = self.keyspaces.0.lock().await;
+        let NewKeyspace { name, hashed, bounds, cluster, settings, reason } = new;
+        let mut known = self.keyspaces.records.lock().await;
         if known.contains_key(&name) {
             return Err(KeyspaceError::Taken(name));
         }
@@ -114,10 +167,19 @@ impl Leader {
                 .unwrap_or_default(),
         };
         let id = self.writer.new_id();
-        let range = |(start, end)| KeyRange { keyspace_id: id, start, end };
+        let range = |(start, end)| KeyRange { keyspace_id: id, start, end, hashed: hashed.is_some() };
         let ranges: Vec<KeyRange> = ranges(&bounds).into_iter().map(range).collect();
-        let wanted =
-            Wanted { cluster, on: None, count: ranges.len(), group: &name, reason: &reason, ranges: &ranges };
+        self.has_room_for(ranges.len())?;
+        let zones = settings.as_ref().map(|settings| settings.zones.clone()).unwrap_or_default();
+        let wanted = Wanted {
+            cluster,
+            on: None,
+            count: ranges.len(),
+            group: &name,
+            reason: &reason,
+            ranges: &ranges,
+            zones: &zones,
+        };
         // Where no datanode can have them, nothing is written.
         self.expect_nodes(pushers, &wanted).await;
         self.place(pushers, &wanted).await?;
@@ -128,6 +190,7 @@ impl Leader {
             created_at_ms: wall_clock_ms(),
             reason: reason.clone(),
             term: self.term().0,
+            settings,
         };
         self.keep_keyspace(&mut known, &name, &record, None).await?;
         let created = match self.create_regions(pushers, &wanted).await {
@@ -150,13 +213,66 @@ impl Leader {
         }
     }
 
+    /// The keyspaces that are whole, by their ids.
+    pub fn whole_keyspaces(&self) -> Arc<BTreeMap<u64, Known>> {
+        Arc::clone(&self.keyspaces.whole.read().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    /// The zones that the keyspace of a region allows. Empty: any.
+    pub fn zones_of(&self, region: &Region) -> Vec<String> {
+        let zones = |id| Some(self.whole_keyspaces().get(&id)?.settings.zones.clone());
+        region.range().and_then(|range| zones(range.keyspace_id())).unwrap_or_default()
+    }
+
+    /// Whether keyspaces may have so many more regions.
+    ///
+    /// # Errors
+    /// [`KeyspaceError::TooManyRegions`].
+    pub fn has_room_for(&self, more: usize) -> Result<(), KeyspaceError> {
+        let room = MOST_RANGES.saturating_sub(more);
+        if self.nodes.iter().map(|entry| entry.regions.len()).sum::<usize>() <= room {
+            return Ok(());
+        }
+        let ranges =
+            self.nodes.iter().map(|entry| entry.regions.values().filter_map(Region::range).count()).sum();
+        if ranges <= room { Ok(()) } else { Err(KeyspaceError::TooManyRegions(ranges)) }
+    }
+
+    /// Changes settings of a keyspace; those that are not named stay.
+    ///
+    /// # Errors
+    /// [`KeyspaceError`].
+    pub async fn configure_keyspace(
+        &self,
+        change: &ConfigureKeyspaceRequest,
+    ) -> Result<Keyspace, KeyspaceError> {
+        let name = &change.name;
+        let mut known = self.keyspaces.records.lock().await;
+        let held = known.get(name).filter(|held| held.value.state() == KeyspaceState::Ready);
+        let mut record = held.map(|held| held.value.clone()).ok_or(KeyspaceError::Missing(name.clone()))?;
+        let before = settings(record.settings.as_ref());
+        let after = settings(Some(&KeyspaceSettings {
+            auto: change.auto.unwrap_or(before.auto),
+            weight: change.weight.unwrap_or(before.weight),
+            max_bytes: change.max_bytes.unwrap_or(before.max_bytes),
+            zones: change.zones.as_ref().map_or(&before.zones, |zones| &zones.names).clone(),
+        }));
+        if after != before {
+            record.settings = Some(after.clone());
+            record.term = self.term().0;
+            let told = event::keyspace_changed(name, &after, &change.reason);
+            self.keep_keyspace(&mut known, name, &record, Some(told)).await?;
+        }
+        Ok(on_wire(name, &record, self.regions_of(record.id).len()))
+    }
+
     /// Drops a keyspace and its regions; says how many those were. Where that ends half way, the rest goes with the next call, or with the next
     /// leader.
     ///
     /// # Errors
     /// [`KeyspaceError`].
     pub async fn drop_keyspace(&self, name: &str, reason: &str) -> Result<usize, KeyspaceError> {
-        let mut known = self.keyspaces.0.lock().await;
+        let mut known = self.keyspaces.records.lock().await;
         let mut record =
             known.get(name).map(|held| held.value.clone()).ok_or(KeyspaceError::Missing(name.to_owned()))?;
         record.set_state(KeyspaceState::Dropping);
@@ -167,7 +283,7 @@ impl Leader {
     /// Takes away what earlier terms have not finished.
     pub(super) async fn finish_keyspaces(&self) {
         loop {
-            let mut known = self.keyspaces.0.lock().await;
+            let mut known = self.keyspaces.records.lock().await;
             let is_left = |held: &Versioned<KeyspaceRecord>| held.value.state() != KeyspaceState::Ready;
             let left: Vec<String> =
                 known.iter().filter(|(_, held)| is_left(held)).map(|(name, _)| name.clone()).collect();
@@ -199,7 +315,7 @@ impl Leader {
 
     async fn keep_keyspace(
         &self,
-        known: &mut Known,
+        known: &mut Records,
         name: &str,
         record: &KeyspaceRecord,
         told: Option<StoredEvent>,
@@ -211,11 +327,12 @@ impl Leader {
         writes.extend(self.writer.timeline_entry(told.into_iter().collect()));
         let revision = self.writer.commit(writes).await?;
         known.insert(name.to_owned(), Versioned { value: record.clone(), revision });
+        self.keyspaces.changed(known);
         Ok(())
     }
 
     /// Drops all regions of a keyspace, then its record.
-    async fn take_keyspace_away(&self, known: &mut Known, name: &str) -> Result<usize, KeyspaceError> {
+    async fn take_keyspace_away(&self, known: &mut Records, name: &str) -> Result<usize, KeyspaceError> {
         let Some(Versioned { value: record, revision }) = known.get(name).cloned() else { return Ok(0) };
         let mut dropped = 0_usize;
         for _ in 0..TRIES {
@@ -224,6 +341,7 @@ impl Leader {
                 let change = Change::Delete { key: self.writer.keys.keyspace(name) };
                 self.writer.commit(vec![Write { change, expected_mod_revision: revision }]).await?;
                 known.remove(name);
+                self.keyspaces.changed(known);
                 return Ok(dropped);
             }
             for chunk in regions.chunks(MOST_FORGOTTEN) {
@@ -247,7 +365,7 @@ impl Leader {
             let of_it = entry
                 .regions
                 .iter()
-                .filter(|(_, region)| region.range().is_some_and(|range| range.keyspace_id == keyspace));
+                .filter(|(_, region)| region.range().is_some_and(|range| range.keyspace_id() == keyspace));
             found.extend(of_it.map(|(id, region)| (*entry.key(), *id, region.epoch)));
         }
         found

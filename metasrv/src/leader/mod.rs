@@ -11,7 +11,11 @@
 //! | `registrar.rs` | the task that records processes and raises epochs |
 //! | `regions.rs` | regions are created and placed, routes change |
 //! | `keyspaces.rs` | keyspaces are created and dropped, with their regions |
+//! | `ranges.rs` | regions of keyspaces are split and merged |
+//! | `loads.rs` | how much they have to do |
+//! | `throughput.rs` | the load of a whole datanode, for people |
 //! | `unserved.rs` | regions that a living node cannot lead: their data is elsewhere, or they fail to open |
+//! | `writers.rs` | who writes to each region, as far as one can tell |
 //! | `unreadable_records.rs` | records that cannot be decoded, and what is left out because of them |
 //! | `duplicate_node.rs` | two processes with one node id |
 //! | `external_changes.rs` | what somebody else changed that only a leader writes |
@@ -26,17 +30,21 @@ mod fencing;
 mod heartbeat;
 mod keyspaces;
 mod leadership;
+mod loads;
 mod node;
 mod node_table;
 mod old_leases;
+mod ranges;
 mod regions;
 mod registrar;
 mod resign;
 mod takeover;
 mod term;
 mod term_writer;
+mod throughput;
 mod unreadable_records;
 mod unserved;
+mod writers;
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -51,10 +59,11 @@ pub use control_handle::{BOUND, Command, ControlError, ControlHandle, NodeSchedu
 pub use control_metrics::Nodes;
 pub use fencing::{Fencing, Reliance};
 pub use heartbeat::{Granted, GrantedSet, Handshake, Identity, NotStored, SetRenewal};
-pub use keyspaces::{KeyspaceError, NewKeyspace};
+pub use keyspaces::{KeyspaceError, Known as KnownKeyspace, NewKeyspace};
 pub use leadership::Leadership;
 pub use node::{MOST_FORGOTTEN, Node, Port, last_grant};
 pub use node_table::NodeTable;
+pub use ranges::{Piece, SetBy};
 pub use regions::{CreateError, RelocateError, Wanted, no_candidate_reason};
 pub use resign::{NextTerm, NoSuccession, Resignation, hand_over, resign};
 pub use takeover::{
@@ -200,6 +209,9 @@ impl Leader {
     /// Appends a stat to the epoch cache of its node and hands a full batch to the write-behind.
     pub fn persist_stat(&self, node: &NodeKey, process: Incarnation, stat: NodeStat) {
         let mut entry = self.nodes.entry(*node).or_default();
+        if entry.holder.current() == Some(process) {
+            entry.throughput.hear(&stat);
+        }
         match entry.stats.offer(process.epoch, stat) {
             Verdict::Appended => {}
             Verdict::Stale { known } => tracing::warn!(

@@ -12,6 +12,7 @@ use metasrv_core::detector::{Health, Heartbeats};
 use metasrv_core::failover::{Certificate, Evidence, Release, release};
 use metasrv_core::id::{Epoch, Incarnation, NodeKey, RegionId, Term};
 use metasrv_core::incarnation::Holder;
+use metasrv_core::lane;
 use metasrv_core::node_regions::NodeRegions;
 use metasrv_core::opening::Openings;
 use metasrv_core::placement::USUAL_WEIGHT;
@@ -22,8 +23,10 @@ use metasrv_proto::admin::{DirectoryLock, NodeLeaseRecord, StoredEvent};
 use metasrv_proto::meta::{RegionRole, RegionStat};
 
 use super::heartbeat::note;
+use super::loads::Loads;
+use super::throughput::Throughput;
 use super::unserved::Failure;
-use super::{Leader, RelocateError};
+use super::{Command, Leader, RelocateError};
 use crate::schema::event;
 use crate::schema::region::Region;
 use crate::store::fenced::{CommitError, Write};
@@ -52,6 +55,8 @@ pub struct Node {
     pub heard_count: u64,
     /// Its heartbeats in this term. Absent: it is no datanode, or it was only just heard of.
     pub heartbeats: Option<Heartbeats>,
+    /// The renewal lane of its stream.
+    pub lane: Option<lane::Session>,
     /// Proof that a process of it has ended.
     pub certificate: Option<Certificate>,
     /// What its recorded process holds in the kernel, while it lives.
@@ -76,16 +81,24 @@ pub struct Node {
     pub regions: NodeRegions<Region>,
     /// Regions that it has open though no route gives them to it: a procedure needs them.
     pub kept_open: BTreeSet<RegionId>,
+    /// Regions that it is not told to lead yet: their source is about to pause.
+    pub deferred: BTreeSet<RegionId>,
     /// Regions that a procedure wants to hear of, with the last report.
     pub watched: BTreeMap<RegionId, Option<Report>>,
     /// What it was told to open.
     pub openings: Openings,
     /// Stats on their way to the store.
     pub stats: EpochCache,
+    /// What its regions have to do, as sharding goes by it.
+    pub loads: Loads,
+    /// What all of them read and write, for people.
+    pub throughput: Throughput,
     /// Id of the storage that its recorded process has its regions in. Empty: it does not say.
     pub storage: Arc<str>,
     /// That storage refuses older writers, as its process says.
     pub fences: bool,
+    /// It checks the key of each write, as its process says.
+    pub takes_ranges: bool,
     /// Its process writes past its leases.
     pub writes_on: bool,
     /// What its port said when it was asked.
@@ -98,6 +111,16 @@ pub struct Node {
     pub unwritten: BTreeSet<RegionId>,
     /// What it said of regions that it cannot open or lead.
     pub failures: BTreeMap<RegionId, Failure>,
+    /// Why it could not do what it was told about regions that are watched.
+    pub move_errors: BTreeMap<RegionId, String>,
+    /// Regions that it gets by failover and has not opened yet, with the node that had them.
+    pub taken_over: BTreeMap<RegionId, NodeKey>,
+    /// One of its regions that opens or moves, and since when that was seen. It stands for all of them: a time for each would cost memory.
+    pub under_way_since: Option<(RegionId, BootTime)>,
+    /// Its recorded process has said that it is about to end.
+    pub is_leaving: bool,
+    /// Id of the event that calls it lost, until it returns.
+    pub lost_event: Option<u64>,
 }
 
 /// What the port of a datanode said when a leader asked it.
@@ -136,6 +159,11 @@ impl Node {
     /// It is proved that its recorded process has ended.
     pub fn is_dead(&self) -> bool {
         self.certificate.is_some_and(|certificate| Some(certificate.ended) == self.holder.current())
+    }
+
+    /// Its process was told to end, and has handed its regions over or ended its writes.
+    pub fn has_left(&self) -> bool {
+        self.is_leaving && (self.regions.is_empty() || self.is_dead())
     }
 
     /// Its capacity as placement counts it.
@@ -203,6 +231,15 @@ impl Leader {
         }
     }
 
+    /// Whether a region may get another node while this one writes: both have the storage that its data is in, and that is relied on.
+    pub fn moves_by_fencing(&self, from: &NodeKey, to: &NodeKey, region: RegionId) -> bool {
+        if !self.leadership.fencing.lets_write_on() {
+            return false;
+        }
+        let storage = self.nodes.get(to).map(|entry| Arc::clone(&entry.storage)).unwrap_or_default();
+        !storage.is_empty() && self.nodes.get(from).is_some_and(|entry| *entry.storage_of(region) == *storage)
+    }
+
     /// Whether the storage of a node refuses its process as soon as another one opens a region.
     pub(super) fn storage_refuses(&self, node: &Node) -> bool {
         self.leadership.fencing.is_relied_on() && !node.storage.is_empty()
@@ -239,7 +276,7 @@ pub const MOST_FORGOTTEN: usize = MAX_CHANGES - 1;
 
 impl Leader {
     /// Takes the routes of regions away, [`MOST_FORGOTTEN`] at most, all or none. Their nodes learn by their next heartbeats that they are to
-    /// close them. `why` is for people.
+    /// close them; where storages are relied on, those refuse them before this returns. `why` is for people.
     ///
     /// # Errors
     /// [`RelocateError::Moved`] where a node does not lead its region under this epoch any more; nothing was written then.
@@ -248,7 +285,7 @@ impl Leader {
         regions: &[(NodeKey, RegionId, Epoch)],
         why: &str,
     ) -> Result<(), RelocateError> {
-        let _serial = self.writer.metadata.lock().await;
+        let serial = self.writer.metadata.lock().await;
         let mut writes = Vec::with_capacity(regions.len().saturating_add(1));
         for (node, region, at) in regions {
             let found = self.nodes.get(node).and_then(|entry| {
@@ -277,13 +314,23 @@ impl Leader {
                 return Err(error.into());
             }
         }
+        let mut written_on = Vec::new();
         for (node, region, epoch) in regions {
             if let Some(mut entry) = self.nodes.get_mut(node) {
+                if self.storage_refuses(&entry) && *entry.storage_of(*region) == *entry.storage {
+                    written_on.push((*node, *region, *epoch));
+                }
                 entry.regions.remove(region);
                 entry.unwritten.remove(region);
             }
             self.metrics.regions.dec();
             tracing::info!(term = %self.leadership.term, %region, %node, %epoch, why, "region dropped");
+        }
+        drop(serial);
+        if !written_on.is_empty()
+            && let Err(error) = self.control.ask(|reply| Command::FenceDropped(written_on, reply)).await
+        {
+            tracing::warn!(%error, "storages may not refuse the last writers of dropped regions");
         }
         Ok(())
     }
@@ -334,7 +381,7 @@ impl Leader {
                 && !node.recording
                 && matches!(self.nodes.health(node, &listening, now), Health::Lost { .. })
         };
-        let taken: Vec<(NodeKey, Node)> =
+        let taken: Vec<(NodeKey, Box<Node>)> =
             departed.iter().filter_map(|key| self.nodes.remove_if(key, |_, node| is_gone(node))).collect();
         let recorded = || taken.iter().filter(|(_, node)| node.record_revision != 0);
         let mut writes: Vec<Write> = recorded()

@@ -17,7 +17,8 @@ use super::node::{Node, Port};
 
 /// Every node that the leader knows, connected or not. Reads like the map of them.
 pub struct NodeTable {
-    pub(super) nodes: DashMap<NodeKey, Node>,
+    /// Boxed, because up to half of a table's places are empty.
+    pub(super) nodes: DashMap<NodeKey, Box<Node>>,
     /// The clock by which the silence of nodes is counted; turned by the control loop.
     pub(super) listening: Mutex<Listening>,
     /// What the nodes are told, in milliseconds.
@@ -27,9 +28,9 @@ pub struct NodeTable {
 }
 
 impl Deref for NodeTable {
-    type Target = DashMap<NodeKey, Node>;
+    type Target = DashMap<NodeKey, Box<Node>>;
 
-    fn deref(&self) -> &DashMap<NodeKey, Node> {
+    fn deref(&self) -> &DashMap<NodeKey, Box<Node>> {
         &self.nodes
     }
 }
@@ -98,15 +99,34 @@ impl NodeTable {
         }
     }
 
+    /// Heartbeats do not tell the node to lead this region, or do so again.
+    pub fn defer_opening(&self, node: &NodeKey, region: RegionId, deferred: bool) {
+        let Some(mut entry) = self.nodes.get_mut(node) else { return };
+        if deferred {
+            entry.deferred.insert(region);
+        } else {
+            entry.deferred.remove(&region);
+        }
+    }
+
     /// From now on what the node reports of this region is remembered.
     pub fn watch_region(&self, node: &NodeKey, region: RegionId) {
         self.nodes.entry(*node).or_default().watched.entry(region).or_default();
+    }
+
+    /// The node could not do what it was told about a region that is watched. The first error is kept: later ones follow from it.
+    pub fn note_move_error(&self, node: &NodeKey, region: RegionId, error: &str) {
+        if let Some(mut entry) = self.nodes.get_mut(node).filter(|entry| entry.watched.contains_key(&region))
+        {
+            entry.move_errors.entry(region).or_insert_with(|| error.chars().take(512).collect());
+        }
     }
 
     /// Nobody wants to hear of it any more.
     pub fn unwatch_region(&self, node: &NodeKey, region: RegionId) {
         if let Some(mut entry) = self.nodes.get_mut(node) {
             entry.watched.remove(&region);
+            entry.move_errors.remove(&region);
         }
     }
 
@@ -141,6 +161,7 @@ impl NodeTable {
             .map(|entry| Candidate {
                 fails_to_open: entry.fails_to_open(),
                 storage: entry.storage.to_string(),
+                takes_ranges: entry.takes_ranges,
                 weight: entry.capacity(),
                 zone: entry.zone.clone(),
                 host: entry.host.clone(),

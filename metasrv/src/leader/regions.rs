@@ -18,7 +18,7 @@ use std::time::Duration;
 use metasrv_core::detector::Health;
 use metasrv_core::grant::Reported;
 use metasrv_core::id::{ClusterId, Epoch, NodeId, NodeKey, RegionId, Role};
-use metasrv_core::placement::{Candidate, Exclusion, Placer, SchedulingState, suitable};
+use metasrv_core::placement::{Candidate, Exclusion, Needs, Placer, SchedulingState, suitable};
 use metasrv_proto::admin::{CounterRecord, KeyRange, StoredEvent};
 use metasrv_proto::meta::mailbox_message;
 
@@ -27,7 +27,7 @@ use crate::clock::wall_clock_ms;
 use crate::mailbox::{HeartbeatMailbox, OPEN_REGIONS, Pushers};
 use crate::schema::event::{self, Data, RouteChange};
 use crate::schema::record;
-use crate::schema::region::{About, Region};
+use crate::schema::region::{About, Common, Region};
 use crate::store::fenced::{CommitError, Write};
 use crate::store::{Change, MAX_CHANGES, Record};
 use crate::wire;
@@ -133,7 +133,9 @@ impl Leader {
             last = last.saturating_add(1);
             let about = match ranges.next() {
                 Some(range) => {
-                    Arc::new(About { range: Some(Arc::new(range.clone())), ..About::clone(about) })
+                    // Hashes are divided evenly: nobody chose these bounds.
+                    let bound_is_kept = !range.hashed && !range.start.is_empty();
+                    about.but(|common| Common { bound_is_kept, ..common }).with_keys(range)
                 }
                 None => Arc::clone(about),
             };
@@ -205,7 +207,7 @@ impl Leader {
     }
 
     /// Somebody else changed the counter that only a leader writes, or made a region: go on from what is there, never back.
-    fn relearn_sequence(&self, sequence: &mut Sequence, found: &[Option<Record>]) {
+    pub(super) fn relearn_sequence(&self, sequence: &mut Sequence, found: &[Option<Record>]) {
         let counter = found.last().and_then(Option::as_ref);
         let revision = counter.map_or(0, |counter| counter.mod_revision);
         let counted = counter.and_then(|counter| record::decode::<CounterRecord>(counter).ok());
@@ -245,6 +247,14 @@ pub struct Wanted<'a> {
     pub reason: &'a str,
     /// Which keys each of them has. Empty: they belong to no keyspace.
     pub ranges: &'a [KeyRange],
+    /// The zones that their keyspace allows. Empty: any.
+    pub zones: &'a [String],
+}
+
+impl Wanted<'_> {
+    fn needs(&self) -> Needs<'_> {
+        Needs { storage: "", range: !self.ranges.is_empty(), zones: self.zones }
+    }
 }
 
 impl Leader {
@@ -321,7 +331,9 @@ impl Leader {
         }
         self.choose(&candidates, wanted)
             .map(|chosen| chosen.into_iter().map(|id| NodeKey::datanode(cluster, id)).collect())
-            .ok_or_else(|| CreateError::Excluded(no_candidate_reason(&candidates, cluster, None, "")))
+            .ok_or_else(|| {
+                CreateError::Excluded(no_candidate_reason(&candidates, cluster, None, wanted.needs()))
+            })
     }
 
     fn choose(&self, candidates: &[Candidate], wanted: &Wanted<'_>) -> Option<Vec<NodeId>> {
@@ -330,7 +342,7 @@ impl Leader {
             return (0..wanted.count).map(|_| placer.place(None, "")).collect();
         }
         let mut group = self.nodes.group(wanted.cluster, wanted.group);
-        (0..wanted.count).map(|_| placer.place_in_group(&mut group, None, "")).collect()
+        (0..wanted.count).map(|_| placer.place_in_group(&mut group, None, wanted.needs())).collect()
     }
 }
 
@@ -402,9 +414,11 @@ impl Leader {
         }
         let about = match change.data {
             Data::Stays => self.about_on(&entry, (change.region, change.epoch), &storage),
-            Data::IsGivenUp => {
-                Arc::new(About { storage: None, loss_accepted: change.epoch, ..About::clone(&region.about) })
-            }
+            Data::IsGivenUp => Arc::new(region.about.but(|common| Common {
+                storage: None,
+                loss_accepted: change.epoch,
+                ..common
+            })),
         };
         let region = region.with(about);
         let route = self.route_record(&change.to, change.epoch, &region);
@@ -444,21 +458,21 @@ impl Leader {
             entry.unwritten.remove(&id);
             entry.forget_failure(id);
         }
-        tracing::info!(term = %self.leadership.term, region = %id, %from, %to, %epoch, "route changed");
+        tracing::debug!(term = %self.leadership.term, region = %id, %from, %to, %epoch, "route changed");
     }
 }
 
 /// Candidates that are named. An operator who reads more than these reads a list of nodes.
 const MOST_NAMED: usize = 8;
 
-/// The candidates with what excludes each of them, as a sentence; `except` is the node that the region is to leave, `storage` the one
-/// that its data is in (empty: not known).
-pub fn no_candidate_reason(
+/// The candidates with what excludes each of them, as a sentence; `except` is the node that the region is to leave.
+pub fn no_candidate_reason<'n>(
     candidates: &[Candidate],
     cluster: ClusterId,
     except: Option<NodeId>,
-    storage: &str,
+    needs: impl Into<Needs<'n>>,
 ) -> String {
+    let needs @ Needs { storage, .. } = needs.into();
     let suitable = suitable(candidates, except, storage);
     let others: Vec<&Candidate> =
         candidates.iter().filter(|candidate| except != Some(candidate.node)).collect();
@@ -471,7 +485,7 @@ pub fn no_candidate_reason(
         let separator = if place == 0 { ':' } else { ';' };
         let node = NodeKey::datanode(cluster, candidate.node);
         // Writing to a string does not fail.
-        let _ = match candidate.exclusion_from(except, suitable) {
+        let _ = match candidate.exclusion_for(except, suitable, needs) {
             Some(by) => write!(why, "{separator} {node}: {by}"),
             None => write!(why, "{separator} {node}: nothing is against it now"),
         };

@@ -280,6 +280,14 @@ impl Leader {
         };
         for Recording { node, process, addr, lock, storage, done } in records {
             let mut entry = self.nodes.entry(node).or_default();
+            let cause_id = entry.lost_event.take().unwrap_or_default();
+            self.writer.queue_event(match entry.holder.current() {
+                None => event::node_joined(&node, &addr),
+                Some(_) => {
+                    StoredEvent { cause_id, ..event::node_returned(&node, "a new process has started") }
+                }
+            });
+            (entry.is_leaving, entry.under_way_since) = (false, None);
             entry.holder.record(process);
             entry.record_revision = revision;
             entry.process = Some(process);
@@ -364,7 +372,9 @@ impl Leader {
             group: region.group().map(|group| (**group).to_owned()).unwrap_or_default(),
             storage: region.about.storage.as_deref().unwrap_or_default().to_owned(),
             loss_accepted_epoch: region.about.loss_accepted.0,
-            range: region.range().cloned(),
+            range: region.range().map(|range| range.unpack()),
+            takes_over: region.about.takes_over.as_deref().cloned(),
+            bound_is_kept: region.about.bound_is_kept,
         }
     }
 }

@@ -66,6 +66,8 @@ pub struct Candidate {
     pub metrics: Arc<Metrics>,
     /// The durations to lead by.
     pub timing: Timing,
+    /// Time between two looks at the loads of regions.
+    pub sharding_round: Duration,
     /// What it holds of the state already; none in embedded mode.
     pub mirror: Option<Mirror>,
     /// The way to the nodes.
@@ -91,6 +93,7 @@ impl Candidate {
             clock,
             metrics,
             timing: Timing::default(),
+            sharding_round: metasrv_core::sharding::ROUND,
             mirror: None,
             mailbox: Arc::new(HeartbeatMailbox::new(Arc::default())),
             peers: Peers::default(),
@@ -182,6 +185,8 @@ pub struct Started {
     pub agenda: PendingWork,
     /// What operators ask for.
     pub commands: mpsc::Receiver<Command>,
+    /// Time between two looks at the loads of regions.
+    pub sharding_round: Duration,
 }
 
 impl Prepared {
@@ -276,14 +281,22 @@ impl Prepared {
         tasks.spawn(async move { finishing.finish_keyspaces().await });
         tasks.spawn(async move { settling.settle(read_back).await });
         tasks.spawn(async move { publishing.publish(candidate.record).await });
-        Started { leader, tasks, mailbox: candidate.mailbox, peers: candidate.peers, agenda, commands }
+        Started {
+            leader,
+            tasks,
+            mailbox: candidate.mailbox,
+            peers: candidate.peers,
+            agenda,
+            commands,
+            sharding_round: candidate.sharding_round,
+        }
     }
 }
 
 /// Before the first grant of a term: what earlier terms were about to take away is not renewed, and what they had
 /// opened ahead is not closed. What nodes report is remembered from now on: those that are in a hurry come before the loop
 /// turns, and report once in an interval.
-fn hold_back(inherited: &[Versioned<ProcedureRecord>], nodes: &DashMap<NodeKey, Node>) {
+fn hold_back(inherited: &[Versioned<ProcedureRecord>], nodes: &DashMap<NodeKey, Box<Node>>) {
     for held in inherited {
         let Ok(Stored::Migration(stored)) = Stored::from_record(&held.value) else { continue };
         let migration = &stored.migration;
@@ -297,8 +310,8 @@ fn hold_back(inherited: &[Versioned<ProcedureRecord>], nodes: &DashMap<NodeKey, 
         {
             entry.regions.withhold(migration.region);
         }
-        if migration.keeps_open(migration.to) {
-            nodes.entry(key(migration.to)).or_default().kept_open.insert(migration.region);
+        for node in [migration.from, migration.to].into_iter().filter(|node| migration.keeps_open(*node)) {
+            nodes.entry(key(node)).or_default().kept_open.insert(migration.region);
         }
     }
 }
@@ -312,7 +325,7 @@ pub struct LoadedState {
     /// The last region id.
     pub sequence: Sequence,
     /// The nodes with their regions.
-    pub nodes: DashMap<NodeKey, Node>,
+    pub nodes: DashMap<NodeKey, Box<Node>>,
     /// Mod revisions of the nodes' leases.
     pub lease_revisions: Vec<(NodeKey, i64)>,
     /// What is at work, and what operators want.
@@ -417,7 +430,7 @@ async fn list(candidate: &Candidate) -> Result<State, TakeoverError> {
 pub fn inherit(keys: &Keys, state: State) -> Result<LoadedState, TakeoverError> {
     let left_out = LeftOut::of(keys, &state)?;
     let sequence = unreadable_records::sequence(keys, &state, &left_out);
-    let known: DashMap<NodeKey, Node> = DashMap::with_capacity(state.leases.len());
+    let known: DashMap<NodeKey, Box<Node>> = DashMap::with_capacity(state.leases.len());
     for (key, held) in state.processes {
         let process = Incarnation { epoch: held.value.node_epoch, nonce: held.value.incarnation_nonce };
         let mut node = known.entry(key).or_default();

@@ -1,10 +1,12 @@
 //! Everything that a term writes: fenced transactions, what is written behind, and the history.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use metasrv_core::id::{NodeKey, Term};
+use metasrv_core::time::BootTime;
 use metasrv_proto::admin::{EventsRecord, StoredEvent, TermRecord};
 use tokio::sync::mpsc;
 
@@ -24,6 +26,22 @@ const MOST_PENDING_EVENTS: usize = 1_024;
 
 /// Entries that are held at the same time while the history is measured.
 const AT_ONCE: usize = 256;
+
+/// What a datanode can repeat at will is told once in this time.
+const SELDOM: Duration = Duration::from_secs(600);
+
+/// And so many such events of one kind.
+const MOST_SELDOM: usize = 64;
+
+/// Observations on their way into the history.
+#[derive(Default)]
+pub(super) struct Pending {
+    /// The id that they will have.
+    id: u64,
+    events: Vec<StoredEvent>,
+    /// When repeatable ones were told: by kind, then by node and region.
+    told: BTreeMap<String, BTreeMap<(u64, u64), BootTime>>,
+}
 
 /// How much an entry of the history takes.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -51,7 +69,7 @@ pub struct TermWriter {
     /// Numbers of this term.
     pub(super) serials: AtomicU32,
     /// Observations that wait for the control loop to write them.
-    pub(super) pending_events: Mutex<Vec<StoredEvent>>,
+    pub(super) pending_events: Mutex<Pending>,
     pub(super) metrics: Arc<Metrics>,
 }
 
@@ -65,6 +83,11 @@ impl TermWriter {
     pub fn new_id(&self) -> u64 {
         let serial = self.serials.fetch_add(1, Ordering::Relaxed);
         (self.term.0 << u32::BITS) | u64::from(serial)
+    }
+
+    /// The id that is given next.
+    pub fn next_id(&self) -> u64 {
+        (self.term.0 << u32::BITS) | u64::from(self.serials.load(Ordering::Relaxed))
     }
 
     /// Resolves once a write was refused because the fence is gone: leadership has ended, and its owner should know.
@@ -109,17 +132,23 @@ impl TermWriter {
         if events.is_empty() {
             return None;
         }
+        // A procedure's first event has the procedure's id, so that any leader can name it as the cause of later ones.
+        let begun = events.iter().find(|event| event.kind.ends_with("_begun"));
+        let id = begun.map_or_else(|| self.new_id(), |begun| begun.procedure_id);
+        Some(self.entry(id, events))
+    }
+
+    fn entry(&self, id: u64, events: Vec<StoredEvent>) -> Write {
         let value = record::encode(&EventsRecord { term: self.term.0, at_ms: wall_clock_ms(), events });
-        let key = self.keys.timeline_entry(self.new_id());
-        Some(Write { change: Change::Put { key, value }, expected_mod_revision: 0 })
+        Write { change: Change::Put { key: self.keys.timeline_entry(id), value }, expected_mod_revision: 0 }
     }
 
     /// Writes observations, in a transaction that changes nothing else.
     ///
     /// # Errors
     /// [`CommitError`].
-    pub async fn write_events(&self, events: Vec<StoredEvent>) -> Result<(), CommitError> {
-        self.commit(self.timeline_entry(events).into_iter().collect()).await.map(drop)
+    pub async fn write_events(&self, id: u64, events: Vec<StoredEvent>) -> Result<(), CommitError> {
+        self.commit(vec![self.entry(id, events)]).await.map(drop)
     }
 
     /// Every entry of the history, the oldest first. They may take many times the memory of all regions, and are read a part
@@ -155,17 +184,35 @@ impl TermWriter {
         Ok(())
     }
 
-    /// Keeps an event until somebody writes it; one too many is dropped.
-    pub(super) fn queue_event(&self, event: StoredEvent) {
+    /// Keeps an event until the control loop writes it; one too many is dropped. Returns the id that it will have.
+    pub fn queue_event(&self, event: StoredEvent) -> u64 {
         let mut pending = self.pending_events.lock().unwrap_or_else(PoisonError::into_inner);
-        if pending.len() < MOST_PENDING_EVENTS {
-            pending.push(event);
+        if pending.events.is_empty() {
+            pending.id = self.new_id();
+        }
+        if pending.events.len() < MOST_PENDING_EVENTS {
+            pending.events.push(event);
+        }
+        pending.id
+    }
+
+    /// The same for what comes again with each attempt of a datanode, and would push all else out of the history.
+    pub fn queue_seldom(&self, event: StoredEvent, now: BootTime) {
+        let mut pending = self.pending_events.lock().unwrap_or_else(PoisonError::into_inner);
+        let told = pending.told.entry(event.kind.clone()).or_default();
+        told.retain(|_, at| now.since(*at) < SELDOM);
+        let about = (event.node_id, event.region_id);
+        if told.len() < MOST_SELDOM && !told.contains_key(&about) {
+            told.insert(about, now);
+            drop(pending);
+            self.queue_event(event);
         }
     }
 
-    /// Takes the observations that wait.
-    pub fn take_pending_events(&self) -> Vec<StoredEvent> {
-        std::mem::take(&mut self.pending_events.lock().unwrap_or_else(PoisonError::into_inner))
+    /// Takes the observations that wait, with their id.
+    pub fn take_pending_events(&self) -> (u64, Vec<StoredEvent>) {
+        let mut pending = self.pending_events.lock().unwrap_or_else(PoisonError::into_inner);
+        (pending.id, std::mem::take(&mut pending.events))
     }
 
     pub(super) fn put_own(&self, record: &TermRecord, expected_mod_revision: i64) -> Write {

@@ -15,7 +15,6 @@ use metasrv_core::grant::Reported;
 use metasrv_core::id::{ClusterId, Epoch, Fence, RegionId, Role};
 use metasrv_core::lease::LeadershipLease;
 use metasrv_proto::admin::{CandidateRecord, NodeLeaseRecord, NodeRecord, RouteRecord, TermRecord};
-use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
 use super::*;
@@ -287,10 +286,17 @@ async fn an_id_is_given_once_also_where_the_counter_was_meddled_with() {
     let pushers = crate::mailbox::Pushers::default();
     let (leader, _tasks) = lead(&store).await;
     assert_eq!(identify(&leader, 1, 7).await, Identity::Current);
-    let (sender, _responses) = mpsc::channel(1);
+    let (sender, _responses) = flume::bounded(1);
     let _registered = pushers.register(node(1), process(7), sender);
-    let wanted =
-        Wanted { cluster: ClusterId(0), on: None, count: 3, group: "", reason: "for a test", ranges: &[] };
+    let wanted = Wanted {
+        cluster: ClusterId(0),
+        on: None,
+        count: 3,
+        group: "",
+        reason: "for a test",
+        ranges: &[],
+        zones: &[],
+    };
     let create = async || leader.create_regions(&pushers, &wanted).await;
     let ids = |created: std::collections::BTreeMap<NodeKey, Vec<Reported>>| {
         created.into_values().flatten().map(|region| region.region.0).collect::<Vec<_>>()

@@ -22,7 +22,8 @@ use metasrv_proto::admin::{GivenUpRegion, RegionOutcome, RegionTarget};
 use super::Leader;
 use super::node::Node;
 use crate::conditions::Kind;
-use crate::schema::region::{About, Region};
+use crate::schema::event;
+use crate::schema::region::{About, Common, Region};
 
 /// Regions of one node of which it is remembered why they fail. More are told by the same words.
 const MOST_FAILING: usize = 1_000;
@@ -93,9 +94,16 @@ impl Node {
         (failure.epoch == epoch && self.regions.granted_at(&region) <= Some(failure.since)).then_some(failure)
     }
 
+    /// Whether a region may not have taken over yet what it has to. Until then its keys may be written to as another region's, whatever the node says of
+    /// this one.
+    pub fn owes_take_over(&self, region: RegionId) -> bool {
+        let owes = self.regions.get(&region).is_some_and(|region| region.about.takes_over.is_some());
+        owes && self.regions.granted_at(&region).is_none()
+    }
+
     /// Its word that it stopped writing to a region that it gave up.
     pub fn given_up(&self, region: RegionId) -> Option<Tenure> {
-        let failure = self.failure(region)?;
+        let failure = self.failure(region).filter(|_| !self.owes_take_over(region))?;
         failure.given_up_by.map(|incarnation| Tenure { incarnation, region, epoch: failure.epoch })
     }
 
@@ -161,10 +169,16 @@ impl Leader {
         // It still begins anew: nobody has led it since.
         let loss = region.begins_anew() && node.regions.granted_at(&id).is_none();
         let loss_accepted = if loss { epoch } else { Epoch(0) };
-        if region.about.storage.as_deref() == explicit && region.about.loss_accepted == loss_accepted {
+        // Who was granted it has taken over what it had to.
+        let takes_over = region.about.takes_over.clone().filter(|_| node.regions.granted_at(&id).is_none());
+        if region.about.storage.as_deref() == explicit
+            && region.about.loss_accepted == loss_accepted
+            && region.about.takes_over == takes_over
+        {
             return Arc::clone(&region.about);
         }
-        let about = About { storage: explicit.map(Arc::from), loss_accepted, ..About::clone(&region.about) };
+        let storage = explicit.map(Arc::from);
+        let about = region.about.but(|common| Common { storage, loss_accepted, takes_over, ..common });
         self.abouts.lock().unwrap_or_else(PoisonError::into_inner).share(about)
     }
 
@@ -179,7 +193,7 @@ impl Leader {
             return;
         }
         for outcome in outcomes.iter().filter(|outcome| !outcome.error.is_empty()) {
-            self.fails(&mut entry, RegionId(outcome.region_id), &outcome.error, None, now);
+            self.fails((node, &mut entry), RegionId(outcome.region_id), &outcome.error, None, now);
         }
         drop(entry);
         self.note_unserved(node);
@@ -197,7 +211,7 @@ impl Leader {
             if entry.regions.get(&region).is_some_and(|known| known.epoch == Epoch(*epoch)) {
                 // From here on nothing is granted for it, so that its word stays true.
                 entry.regions.withhold(region);
-                self.fails(&mut entry, region, why, Some(process), now);
+                self.fails((node, &mut entry), region, why, Some(process), now);
             }
         }
         drop(entry);
@@ -207,19 +221,36 @@ impl Leader {
     /// What a node is told to open.
     pub fn opening_targets(&self, node: &NodeKey, regions: &[Reported]) -> Vec<RegionTarget> {
         let entry = self.nodes.get(node);
-        let begins_anew = |region: &RegionId| {
-            entry.as_ref().and_then(|entry| entry.regions.get(region)).is_some_and(Region::begins_anew)
-        };
-        let target = |wanted: &Reported| RegionTarget {
-            region_id: wanted.region.0,
-            epoch: wanted.epoch.0,
-            loss_accepted: begins_anew(&wanted.region),
-            ..RegionTarget::default()
+        let target = |wanted: &Reported| {
+            let known = entry.as_ref().and_then(|entry| entry.regions.get(&wanted.region));
+            // Its keys are those of its present epoch.
+            let about = known.filter(|region| region.epoch == wanted.epoch).map(|region| &region.about);
+            // That a region has no data yet is known by its never having been granted: such a one waits for its lease.
+            let has_data = known.is_some_and(|region| !region.begins_anew())
+                && entry.as_ref().is_some_and(|entry| {
+                    !entry.storage.is_empty() && *entry.storage_of(wanted.region) == *entry.storage
+                });
+            RegionTarget {
+                until_refused: has_data && about.is_some() && self.leadership.fencing.lets_write_on(),
+                region_id: wanted.region.0,
+                epoch: wanted.epoch.0,
+                loss_accepted: known.is_some_and(Region::begins_anew),
+                range: about.and_then(|about| Some(about.range.as_ref()?.unpack())),
+                takes_over: about.and_then(|about| about.takes_over.as_deref().cloned()),
+                ..RegionTarget::default()
+            }
         };
         regions.iter().map(target).collect()
     }
 
-    fn fails(&self, node: &mut Node, region: RegionId, why: &str, by: Option<Incarnation>, now: BootTime) {
+    fn fails(
+        &self,
+        (key, node): (&NodeKey, &mut Node),
+        region: RegionId,
+        why: &str,
+        by: Option<Incarnation>,
+        now: BootTime,
+    ) {
         let Some(epoch) = node.regions.get(&region).map(|known| known.epoch) else { return };
         let cut = why.char_indices().map(|(at, _)| at).find(|at| *at >= WHY_BYTES);
         let why = cut.and_then(|at| why.get(..at)).unwrap_or(why).to_owned();
@@ -230,6 +261,7 @@ impl Leader {
             if node.failures.len() >= MOST_FAILING {
                 return;
             }
+            self.writer.queue_seldom(event::region_open_failed(key, region, &why), now);
             let failure = Failure { why, epoch, since: now, last: now, count: 1, given_up_by: by };
             node.failures.insert(region, failure);
         } else if let Some(failure) = node.failures.get_mut(&region) {

@@ -1,6 +1,6 @@
 //! Where datanodes are reached, whether their processes have ended, and datanodes as numbers: a route keeps four bytes.
 //!
-//! Each has its regions here, eight bytes each: what becomes of a datanode is a change of all of them, and where every datanode comes
+//! Each has its regions here, as a compressed bitmap: what becomes of a datanode is a change of all of them, and where every datanode comes
 //! back with another address after a power failure, nobody may look through all routes for each.
 //!
 //! Two records have the address of a datanode: that of its process, which is written before its first grant, and its
@@ -11,11 +11,11 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use metasrv_core::id::{NodeKey, RegionId};
-use metasrv_core::region_map::RegionMap;
+use roaring::RoaringTreemap;
 
 /// The number of a datanode.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct NodeNumber(u32);
+pub struct NodeNumber(pub(super) u32);
 
 struct Known {
     node: NodeKey,
@@ -26,7 +26,7 @@ struct Known {
     /// The process that may be granted leases has ended.
     ended: bool,
     /// The regions that are under it.
-    regions: RegionMap<()>,
+    regions: RoaringTreemap,
 }
 
 /// See the module. Datanodes are never forgotten, and neither are their records.
@@ -42,7 +42,7 @@ impl Addresses {
         let next = u32::try_from(self.known.len()).unwrap_or(u32::MAX);
         let number = *self.numbers.entry(node).or_insert(next);
         if number == next {
-            let regions = RegionMap::new();
+            let regions = RoaringTreemap::new();
             self.known.push(Known { node, addr: Arc::from(""), at: 0, ended: false, regions });
         }
         NodeNumber(number)
@@ -73,20 +73,22 @@ impl Addresses {
     /// A region is under this datanode from now on.
     pub fn host(&mut self, number: NodeNumber, region: RegionId) {
         if let Some(known) = self.known.get_mut(index(number)) {
-            known.regions.insert(region, ());
+            known.regions.insert(region.0);
         }
     }
 
     /// A region is not under this datanode any more.
     pub fn leave(&mut self, number: NodeNumber, region: RegionId) {
         if let Some(known) = self.known.get_mut(index(number)) {
-            known.regions.remove(&region);
+            known.regions.remove(region.0);
         }
     }
 
     /// The regions that are under this datanode, in the order of ids.
     pub fn regions(&self, number: NodeNumber) -> Vec<RegionId> {
-        self.known.get(index(number)).map_or_else(Vec::new, |known| known.regions.keys().copied().collect())
+        self.known
+            .get(index(number))
+            .map_or_else(Vec::new, |known| known.regions.iter().map(RegionId).collect())
     }
 
     /// Whether its process has ended.

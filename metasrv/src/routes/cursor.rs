@@ -17,8 +17,9 @@ use std::collections::BTreeSet;
 use metasrv_core::id::{ClusterId, RegionId};
 use metasrv_proto::admin::{Route, WatchRoutesResponse};
 
+use super::entries::Entry;
 use super::ring::Change;
-use super::table::{Entry, Table, unsigned};
+use super::table::{Table, unsigned};
 
 /// Routes in one message: some 60 KB.
 pub const CHUNK: usize = 1_000;
@@ -126,14 +127,14 @@ impl Table {
     fn snapshot(&self, cursor: &mut Cursor, after: Option<u64>, since: u64) -> WatchRoutesResponse {
         let mut changed = Vec::new();
         let mut last = None;
-        for (region, entry) in self.routes.iter_after(after.map(RegionId)) {
-            let Some(route) = self.on_wire(cursor.cluster, region.0, entry) else { continue };
+        for (region, entry) in self.routes.after(after) {
+            let Some(route) = self.on_wire(cursor.cluster, region, &entry) else { continue };
             if changed.len() == CHUNK {
                 // There is one more.
                 cursor.stage = Stage::Snapshot { after: last, since };
                 return self.part_of_snapshot(changed, Vec::new());
             }
-            last = Some(region.0);
+            last = Some(region);
             changed.push(route);
         }
         cursor.stage = Stage::Rest { next: since };
@@ -155,8 +156,8 @@ impl Table {
         for region in regions {
             match self
                 .routes
-                .get(&RegionId(region))
-                .and_then(|entry| self.on_wire(cursor.cluster, region, entry))
+                .get(RegionId(region))
+                .and_then(|entry| self.on_wire(cursor.cluster, region, &entry))
             {
                 Some(route) => changed.push(route),
                 None => dropped.push(region),

@@ -126,3 +126,17 @@ async fn readers_are_woken_for_routes_and_nothing_else() {
     assert_eq!(board.shared.metrics.route_changes.get(), 1);
     assert_eq!(board.shared.metrics.route_board_revision.get(), 6);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_lookup_waits_for_the_first_reading_of_the_store() {
+    let board = board();
+    let look = async |board: RouteTable| {
+        board.first_read().await;
+        board.locate("orders", &[])
+    };
+    assert_eq!(look(board.clone()).await, Err(NotReady::Disconnected));
+    let waiting = tokio::spawn(look(board.clone()));
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    board.install(events().page(), BootTime::ZERO);
+    assert_eq!(waiting.await.unwrap(), Ok(None));
+}

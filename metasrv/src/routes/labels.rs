@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 /// The number of a label.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Label(u32);
+pub struct Label(pub(super) u32);
 
 impl Label {
     /// No label.

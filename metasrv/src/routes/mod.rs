@@ -5,6 +5,7 @@
 //! | --- | --- |
 //! | `mod.rs` | the board as it is shared: the loop that keeps it writes, the streams of readers read |
 //! | `table.rs` | what is on it, and how a change in the store alters it |
+//! | `entries.rs` | the routes in memory |
 //! | `ring.rs` | the last changes, in order |
 //! | `cursor.rs` | how far a reader was told, and what comes next for it |
 //! | `addresses.rs`, `labels.rs` | datanodes and labels as numbers |
@@ -26,6 +27,7 @@
 pub mod addresses;
 pub mod cursor;
 pub mod embedded;
+pub mod entries;
 pub mod labels;
 pub mod ring;
 pub mod table;
@@ -203,6 +205,15 @@ impl RouteTable {
         Ok(Some(LocateResponse { revision: unsigned(board.revision), routes: routes.collect() }))
     }
 
+    /// Waits a moment for the first reading of the store: a replica may lead before it has read its routes.
+    pub async fn first_read(&self) {
+        let mut progress = self.shared.progress.subscribe();
+        let is_read = || self.read().installation != 0;
+        let read = async { while !is_read() && progress.changed().await.is_ok() {} };
+        // If it does not come, the lookup that follows says so.
+        let _ = tokio::time::timeout(PATIENCE, read).await;
+    }
+
     /// What is on the board, where somebody keeps it current.
     fn current(&self) -> Result<RwLockReadGuard<'_, Table>, NotReady> {
         let board = self.read();
@@ -273,7 +284,7 @@ impl ReflectorTarget for RouteTable {
         let (set_back, regions) = {
             let mut board = self.shared.board.write().unwrap_or_else(PoisonError::into_inner);
             let set_back = board.install(&self.shared.keys, &page);
-            (set_back, board.routes.len())
+            (set_back, board.routes.count())
         };
         if set_back {
             tracing::warn!(

@@ -14,43 +14,28 @@
 //! comes to it by itself, sooner or later. `held` is where the watch goes on, which after a list is the store's own
 //! revision and may be higher: what `held` covers is known, though no other board need ever come to that number.
 //!
-//! A route takes 24 bytes and its key 8, and the key 8 again with its datanode; rows of them are nearly full: 41 to 50 bytes a region.
-//! Those of a keyspace take more: their ranges are kept beside that.
+//! A route takes 17 bytes, and 2 to 8 again with its datanode.
+//! Those of a keyspace take 80 more: their ranges are kept beside that.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use metasrv_core::id::{ClusterId, NodeId, NodeKey, RegionId, Role};
-use metasrv_core::region_map::RegionMap;
 use metasrv_proto::admin::procedure_record::Kind;
 use metasrv_proto::admin::{
     InstallationRecord, KeyspaceRecord, NodeLeaseRecord, NodeRecord, ProcedureRecord, Route, RouteFollower,
     RouteRecord, RouteState,
 };
-use metasrv_proto::key::KeyIndex;
+use metasrv_proto::key::{KeyIndex, PackedRange};
 use prost::Message;
 
 use super::addresses::{Addresses, NodeNumber};
-use super::labels::{Label, Labels};
+use super::entries::{Entries, Entry};
+use super::labels::Labels;
 use super::ring::{Change, KEPT, Ring};
 use crate::schema::keys::Keys;
 use crate::schema::record::{self, RecordError};
 use crate::store::reflector::{Event, OutOfOrder};
 use crate::store::{Page, Record};
-
-/// One route.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Entry {
-    /// The region's epoch.
-    pub epoch: u64,
-    /// The revision of the change that made it so.
-    pub revision: i64,
-    /// Its datanode.
-    pub node: NodeNumber,
-    /// Its label.
-    pub label: Label,
-}
-
-const _: () = assert!(size_of::<Entry>() <= 24, "docs/routes.md says what a region takes");
 
 /// See the module.
 pub struct Table {
@@ -59,7 +44,7 @@ pub struct Table {
     pub(super) installation: u64,
     /// Raised whenever nothing of what was told before counts any more.
     pub(super) era: u64,
-    pub(super) routes: RegionMap<Entry>,
+    pub(super) routes: Entries,
     pub(super) ring: Ring,
     /// Revisions below this one have come twice, since the store was set back: nobody goes on from one.
     ambiguous: i64,
@@ -84,7 +69,7 @@ impl Table {
             revision: 0,
             installation: 0,
             era: 0,
-            routes: RegionMap::new(),
+            routes: Entries::default(),
             ring: Ring::new(changes),
             ambiguous: 0,
             addresses: Addresses::default(),
@@ -133,7 +118,7 @@ impl Table {
         let set_back = page.revision < self.held
             || (self.installation != 0 && listed.installation != self.installation)
             || listed.routes.iter().any(|(region, (route, _))| {
-                self.routes.get(&RegionId(*region)).is_some_and(|entry| route.epoch < entry.epoch)
+                self.routes.get(RegionId(*region)).is_some_and(|entry| route.epoch < entry.epoch)
             });
         if set_back {
             self.ambiguous = self.ambiguous.max(self.held.saturating_add(1));
@@ -164,16 +149,15 @@ impl Table {
         }
         self.moves = self.listed_moves(listed);
         self.by_key = KeyIndex::default();
-        for (region, (route, _)) in &listed.routes {
+        self.routes = Entries::default();
+        for (region, (route, revision)) in &listed.routes {
             self.by_key.hear(*region, route.range.as_ref());
-        }
-        let entries = listed.routes.iter().map(|(region, (route, revision))| {
             let node = self.addresses.number(node_of(route));
             let label = self.labels.take(&route.group, 0);
             self.addresses.host(node, RegionId(*region));
-            (RegionId(*region), Entry { epoch: route.epoch, revision: *revision, node, label })
-        });
-        self.routes = entries.collect();
+            self.routes
+                .insert(RegionId(*region), Entry { epoch: route.epoch, revision: *revision, node, label });
+        }
     }
 
     fn difference(&mut self, listed: &Listed) {
@@ -184,7 +168,7 @@ impl Table {
         let is_there =
             |region: &u64| listed.routes.contains_key(region) || listed.unreadable.contains(region);
         let gone: Vec<u64> =
-            self.routes.keys().map(|region| region.0).filter(|region| !is_there(region)).collect();
+            self.routes.after(None).map(|(region, _)| region).filter(|region| !is_there(region)).collect();
         for region in gone {
             self.drop_route(region, at);
         }
@@ -248,11 +232,12 @@ impl Table {
 
     /// A region's state is another one from this revision on.
     fn touch(&mut self, region: Option<u64>, at: i64) {
-        if let Some((region, entry)) =
-            region.and_then(|region| Some((region, self.routes.get_mut(&RegionId(region))?)))
+        if let Some((region, mut entry)) =
+            region.and_then(|region| Some((region, self.routes.get(RegionId(region))?)))
         {
             entry.revision = at;
-            self.ring.push(changed(region, entry));
+            self.routes.insert(RegionId(region), entry);
+            self.ring.push(changed(region, &entry));
         }
     }
 
@@ -260,7 +245,7 @@ impl Table {
         // It never changes under an epoch.
         self.by_key.hear(region, route.range.as_ref());
         let node = self.addresses.number(node_of(route));
-        let before = self.routes.get(&RegionId(region)).copied();
+        let before = self.routes.get(RegionId(region));
         if before.is_some_and(|before| {
             before.node == node
                 && before.epoch == route.epoch
@@ -283,7 +268,7 @@ impl Table {
     }
 
     fn drop_route(&mut self, region: u64, at: i64) {
-        let Some(entry) = self.routes.remove(&RegionId(region)) else { return };
+        let Some(entry) = self.routes.remove(RegionId(region)) else { return };
         self.by_key.hear(region, None);
         self.addresses.leave(entry.node, RegionId(region));
         self.ring.push(Change { dropped: true, ..changed(region, &Entry { revision: at, ..entry }) });
@@ -292,7 +277,7 @@ impl Table {
 
     /// Who leads a region, of whatever cluster.
     pub(super) fn route_of(&self, region: RegionId) -> Option<Route> {
-        let entry = self.routes.get(&region)?;
+        let entry = &self.routes.get(region)?;
         self.on_wire(self.addresses.node(entry.node)?.cluster, region.0, entry)
     }
 
@@ -319,7 +304,7 @@ impl Table {
             revision: unsigned(entry.revision),
             state: state.into(),
             followers: follower.into_iter().collect(),
-            range: self.by_key.range(region).cloned(),
+            range: self.by_key.range(region).map(PackedRange::unpack),
         })
     }
 

@@ -1,10 +1,13 @@
 //! What is told of a decision: a constructor for each kind that `docs/events.md` lists, but for those of procedures, which are in
-//! `control/procedures/told.rs`.
+//! `control/procedures/procedure_events.rs`.
 
 use std::time::Duration;
 
 use metasrv_core::id::{ClusterId, Epoch, NodeKey, RegionId};
-use metasrv_proto::admin::StoredEvent;
+use metasrv_proto::admin::{KeyspaceSettings, StoredEvent};
+
+use super::keyspace::auto_name;
+use crate::actor::Actor;
 
 /// One route that changes: the region goes to another node, or its node leads it under a higher epoch.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -78,19 +81,63 @@ pub fn region_loss_accepted(change: &RouteChange, storage: &str, why: &str) -> S
     }
 }
 
+/// A region was split at this key: the second one is new, and has the keys from there on.
+pub fn region_split(
+    node: &NodeKey,
+    (region, child): (RegionId, RegionId),
+    epoch: Epoch,
+    at: &[u8],
+    why: &str,
+) -> StoredEvent {
+    let why = format!("at {}; region {child} has the keys from there on{}", at.escape_ascii(), because(why));
+    StoredEvent { region_id: region.0, epoch: epoch.0, ..of_node("region_split", node, &why) }
+}
+
+/// A region has the keys of the second one as well, which began at this key and is gone.
+pub fn region_merged(
+    node: &NodeKey,
+    (region, merged): (RegionId, RegionId),
+    epoch: Epoch,
+    at: &[u8],
+    why: &str,
+) -> StoredEvent {
+    let why = format!("with region {merged}, which began at {}{}", at.escape_ascii(), because(why));
+    StoredEvent { region_id: region.0, epoch: epoch.0, ..of_node("region_merged", node, &why) }
+}
+
+/// A region is not split, because one key has so many percent of its load.
+pub fn region_hot_key(node: &NodeKey, region: RegionId, percent: u32) -> StoredEvent {
+    let why = format!(
+        "one key has {percent} % of its writes, so no split helps: spread that key in the application"
+    );
+    StoredEvent { region_id: region.0, ..of_node("region_hot_key", node, &why) }
+}
+
+fn because(why: &str) -> String {
+    if why.is_empty() { String::new() } else { format!(": {why}") }
+}
+
 /// A keyspace was created, with so many regions.
 pub fn keyspace_created(cluster: ClusterId, name: &str, regions: usize, why: &str) -> StoredEvent {
-    let why = if why.is_empty() { String::new() } else { format!(": {why}") };
     StoredEvent {
         cluster_id: cluster.0,
-        ..told("keyspace_created", &format!("{name}, {regions} regions{why}"))
+        ..told("keyspace_created", &format!("{name}, {regions} regions{}", because(why)))
     }
+}
+
+/// A keyspace has other settings.
+pub fn keyspace_changed(name: &str, settings: &KeyspaceSettings, why: &str) -> StoredEvent {
+    let KeyspaceSettings { weight, max_bytes, .. } = settings;
+    let auto = auto_name(settings.auto());
+    let zones = if settings.zones.is_empty() { "any".to_owned() } else { settings.zones.join(",") };
+    let settings =
+        format!("{name}: auto {auto}, weight {weight}, max-bytes {max_bytes}, zones {zones}{}", because(why));
+    told("keyspace_changed", &settings)
 }
 
 /// A keyspace is dropped, with all of its regions.
 pub fn keyspace_dropped(name: &str, why: &str) -> StoredEvent {
-    let why = if why.is_empty() { String::new() } else { format!(": {why}") };
-    told("keyspace_dropped", &format!("{name}{why}"))
+    told("keyspace_dropped", &format!("{name}{}", because(why)))
 }
 
 /// A node gets no more regions.
@@ -115,7 +162,7 @@ pub fn restart_withdrawn(node: &NodeKey, why: &str) -> StoredEvent {
 
 /// The same, because the time is over. It goes to the log, and not to the history.
 pub fn restart_over(node: &NodeKey) -> StoredEvent {
-    of_node("restart_over", node, "its time is over")
+    of_node("restart_over", node, "the node is back, or its time is over")
 }
 
 /// A node is forgotten.
@@ -123,10 +170,44 @@ pub fn node_decommissioned(node: &NodeKey, why: &str) -> StoredEvent {
     of_node("node_decommissioned", node, why)
 }
 
-/// A node that was decommissioned is there again.
-pub fn node_returned(node: &NodeKey) -> StoredEvent {
-    let why = "it was decommissioned: it gets no regions until `metactl node uncordon`";
+/// A replica has begun to lead.
+pub fn leader_changed(name: &str, why: &str) -> StoredEvent {
+    told("leader_changed", &format!("{name} leads: {why}"))
+}
+
+/// An operator wants the leader to hand over.
+pub fn transfer_requested(why: &str) -> StoredEvent {
+    told("transfer_requested", why)
+}
+
+/// An operator wants a procedure to end.
+pub fn cancel_requested(procedure_id: u64, why: &str) -> StoredEvent {
+    StoredEvent { procedure_id, ..told("cancel_requested", why) }
+}
+
+/// The first process of a datanode was admitted.
+pub fn node_joined(node: &NodeKey, addr: &str) -> StoredEvent {
+    of_node("node_joined", node, &format!("started at {addr}"))
+}
+
+/// A datanode has ended or is silent, and nobody said that it would.
+pub fn node_lost(node: &NodeKey, why: &str) -> StoredEvent {
+    of_node("node_lost", node, why)
+}
+
+/// A datanode is there again.
+pub fn node_returned(node: &NodeKey, why: &str) -> StoredEvent {
     of_node("node_returned", node, why)
+}
+
+/// A datanode was not admitted.
+pub fn node_refused(node: &NodeKey, why: &str) -> StoredEvent {
+    of_node("node_refused", node, &why.chars().take(512).collect::<String>())
+}
+
+/// A datanode says why it cannot open a region, or lead it any longer.
+pub fn region_open_failed(node: &NodeKey, region: RegionId, why: &str) -> StoredEvent {
+    StoredEvent { region_id: region.0, ..of_node("region_open_failed", node, why) }
 }
 
 /// The leader has forgotten a node by itself.
@@ -188,8 +269,12 @@ fn of_node(kind: &str, node: &NodeKey, why: &str) -> StoredEvent {
     StoredEvent { cluster_id: node.cluster.0, node_id: node.id.0, ..told(kind, why) }
 }
 
-fn told(kind: &str, why: &str) -> StoredEvent {
-    StoredEvent { kind: kind.to_owned(), why: why.to_owned(), ..StoredEvent::default() }
+/// Any event, by the actor for whom this task works.
+pub fn told(kind: &str, why: &str) -> StoredEvent {
+    let Actor { name, verified: actor_verified, via } = Actor::current();
+    let (kind, why, actor) = (kind.to_owned(), why.to_owned(), name.to_string());
+    let via = via.unwrap_or_default().to_owned();
+    StoredEvent { kind, why, actor, actor_verified, via, ..StoredEvent::default() }
 }
 
 fn lasting(time: Duration, why: &str) -> String {

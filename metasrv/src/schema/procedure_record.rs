@@ -133,7 +133,13 @@ impl StoredMigration {
                     record.why_words.clone_from(words);
                 }
             }
-            State::Preparing | State::Flushing | State::Downgrading | State::Upgrading | State::Closing => {}
+            State::Preparing
+            | State::Flushing
+            | State::Following
+            | State::Pausing
+            | State::Downgrading
+            | State::Upgrading
+            | State::Closing => {}
         }
         ProcedureRecord {
             id: of.id.0,
@@ -176,14 +182,15 @@ pub fn understand(keys: &Keys, held: &Versioned<ProcedureRecord>) -> Result<Stor
     })
 }
 
-/// The name of a migration's state, in records and for people.
+/// The name of a migration's state, in records and for people. Following and Pausing have those of the states in which a later leader goes on,
+/// which every version knows.
 pub fn state_name(state: &State) -> &'static str {
     match state {
         State::Preparing => "preparing",
-        State::Flushing => "flushing",
+        State::Flushing | State::Following => "flushing",
         State::Downgrading => "downgrading",
         State::CatchingUp { .. } => "catching_up",
-        State::Upgrading => "upgrading",
+        State::Pausing | State::Upgrading => "upgrading",
         State::Closing => "closing",
         State::Undoing { .. } => "undoing",
     }

@@ -7,6 +7,7 @@
 
 use std::ops::RangeInclusive;
 
+use metasrv_core::guard::{Rule, carried};
 use metasrv_core::id::Term;
 use metasrv_core::stats::Batch;
 use metasrv_proto::admin::{NodeStat, RouteRecord, StatsRecord, StoredRegionStat};
@@ -58,7 +59,9 @@ pub fn encode<M: Message>(message: &M) -> Vec<u8> {
 /// The stored bytes of a route.
 pub fn encode_route(route: &RouteRecord) -> Vec<u8> {
     let mut bytes = encode(route);
-    if let Some(format) = bytes.first_mut().filter(|_| route.range.is_some()) {
+    if let Some(format) =
+        bytes.first_mut().filter(|_| carried(Rule::OlderVersionsDoNotLead, route.range.is_some(), || false))
+    {
         *format = FORMAT_OF_RANGES;
     }
     bytes
@@ -171,7 +174,7 @@ mod tests {
     fn a_route_with_a_range_is_of_a_newer_format() {
         let plain = RouteRecord { node_id: 2, epoch: 3, ..RouteRecord::default() };
         assert_eq!(encode_route(&plain), encode(&plain));
-        let range = KeyRange { keyspace_id: 7, start: b"a".to_vec(), end: Vec::new() };
+        let range = KeyRange { keyspace_id: 7, start: b"a".to_vec(), end: Vec::new(), hashed: false };
         let ranged = RouteRecord { range: Some(range), ..plain };
         let bytes = stored(encode_route(&ranged));
         assert_eq!(decode_route(&bytes), Ok(ranged));
@@ -198,6 +201,15 @@ mod tests {
         assert_eq!(record.stats[0].regions_omitted, 3_000);
         assert_eq!(record.stats[0].rcus, 7, "the sums stay");
         assert_eq!(record.stats[2].regions.len(), 3_000, "the newest keeps its regions");
+    }
+
+    #[test]
+    fn a_route_with_keys_is_too_new_for_who_knows_the_first_format() {
+        let ranged = RouteRecord { range: Some(Default::default()), ..RouteRecord::default() };
+        let record = stored(encode_route(&ranged));
+        assert!(decode::<RouteRecord>(&record).unwrap_err().is_newer);
+        assert_eq!(decode_route(&record).unwrap(), ranged);
+        assert!(decode::<RouteRecord>(&stored(encode_route(&RouteRecord::default()))).is_ok());
     }
 
     proptest! {

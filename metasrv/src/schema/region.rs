@@ -4,12 +4,15 @@
 //! and stands once. The term of the route's last change is in the store; nothing here is decided by it.
 
 use std::collections::HashSet;
+use std::hash::Hash;
+use std::ops::Deref;
 use std::sync::Arc;
 
 use metasrv_core::id::{Epoch, RegionId};
 use metasrv_core::node_regions::Route;
 use metasrv_core::time::BootTime;
-use metasrv_proto::admin::{KeyRange, RouteRecord};
+use metasrv_proto::admin::{RegionPart, RouteRecord};
+use metasrv_proto::key::PackedRange;
 
 /// A region's route, and what was granted under it.
 #[derive(Clone, PartialEq, Debug)]
@@ -27,11 +30,28 @@ pub struct Region {
     granted: BootTime,
 }
 
-const _: () = assert!(size_of::<(RegionId, Region)>() <= 48, "README.md says what a region takes");
+const _: () = assert!(size_of::<(RegionId, Region)>() <= 48, "docs/sizing.md counts on this size");
+
+/// What a route says beside node and epoch. Regions without keys share all of it, the others all but their keys.
+#[derive(Clone, PartialEq, Eq, Hash, Default, Debug)]
+pub struct About {
+    /// What it has in common with others.
+    pub common: Arc<Common>,
+    /// Which keys of which keyspace it has.
+    pub range: Option<PackedRange>,
+}
+
+impl Deref for About {
+    type Target = Common;
+
+    fn deref(&self) -> &Common {
+        &self.common
+    }
+}
 
 /// What regions have in common that were created together.
 #[derive(Clone, PartialEq, Eq, Hash, Default, Debug)]
-pub struct About {
+pub struct Common {
     /// Why the route is as it is.
     pub reason: String,
     /// Label of the group that it belongs to.
@@ -40,25 +60,47 @@ pub struct About {
     pub storage: Option<Arc<str>>,
     /// The epoch under which the region begins anew, because an operator has accepted that what was written before is lost. 0: none.
     pub loss_accepted: Epoch,
-    /// Which keys of which keyspace it has.
-    pub range: Option<Arc<KeyRange>>,
+    /// What it takes over of another region before it is written to. It may stand here after that was done.
+    pub takes_over: Option<Arc<RegionPart>>,
+    /// A person set the first key of its range.
+    pub bound_is_kept: bool,
+}
+
+impl Common {
+    fn new(reason: &str, group: &str) -> Common {
+        let group = (!group.is_empty()).then(|| Arc::from(group));
+        Common { reason: reason.to_owned(), group, ..Common::default() }
+    }
 }
 
 impl About {
     /// Of these texts; an empty group is none.
     pub fn new(reason: &str, group: &str) -> About {
-        let group = (!group.is_empty()).then(|| Arc::from(group));
-        About { reason: reason.to_owned(), group, ..About::default() }
+        About { common: Arc::new(Common::new(reason, group)), range: None }
     }
 
     /// As a route has it.
     pub fn of_route(route: &RouteRecord) -> About {
-        About {
+        let common = Common {
             storage: (!route.storage.is_empty()).then(|| Arc::from(route.storage.as_str())),
             loss_accepted: Epoch(route.loss_accepted_epoch),
-            range: route.range.clone().map(Arc::new),
-            ..About::new(&route.reason, &route.group)
-        }
+            takes_over: route.takes_over.clone().map(Arc::new),
+            bound_is_kept: route.bound_is_kept,
+            ..Common::new(&route.reason, &route.group)
+        };
+        About { common: Arc::new(common), range: route.range.as_ref().map(PackedRange::from) }
+    }
+
+    /// The same with this changed.
+    pub fn but(&self, change: impl FnOnce(Common) -> Common) -> About {
+        let changed = change(Common::clone(self));
+        let common = if changed == *self.common { Arc::clone(&self.common) } else { Arc::new(changed) };
+        About { common, range: self.range.clone() }
+    }
+
+    /// The same with these keys.
+    pub fn with_keys(self, range: impl Into<PackedRange>) -> Arc<About> {
+        Arc::new(About { range: Some(range.into()), ..self })
     }
 }
 
@@ -84,8 +126,8 @@ impl Region {
     }
 
     /// Which keys of which keyspace it has.
-    pub fn range(&self) -> Option<&KeyRange> {
-        self.about.range.as_deref()
+    pub fn range(&self) -> Option<&PackedRange> {
+        self.about.range.as_ref()
     }
 
     /// Label of the group that it belongs to.
@@ -111,7 +153,13 @@ impl Route for Region {
 /// What is said of regions, each once.
 #[derive(Clone, Default, Debug)]
 pub struct Abouts {
-    known: HashSet<Arc<About>>,
+    without_keys: Interned<About>,
+    beside_keys: Interned<Common>,
+}
+
+#[derive(Clone, Default, Debug)]
+struct Interned<T> {
+    known: HashSet<Arc<T>>,
     /// What nobody needs any more is dropped when so many are known.
     sweep_at: usize,
 }
@@ -122,6 +170,17 @@ const FEW: usize = 64;
 impl Abouts {
     /// These texts, shared with whoever has the same.
     pub fn share(&mut self, about: About) -> Arc<About> {
+        match about.range {
+            None => self.without_keys.share(about),
+            range => {
+                Arc::new(About { common: self.beside_keys.share(Arc::unwrap_or_clone(about.common)), range })
+            }
+        }
+    }
+}
+
+impl<T: Eq + Hash> Interned<T> {
+    fn share(&mut self, about: T) -> Arc<T> {
         if let Some(known) = self.known.get(&about) {
             return Arc::clone(known);
         }
@@ -157,7 +216,11 @@ mod tests {
         for number in 0..10_000 {
             abouts.share(About::new(&format!("reason {number}"), ""));
         }
-        assert!(abouts.known.len() <= FEW + 1, "{} are known, though one is used", abouts.known.len());
+        assert!(
+            abouts.without_keys.known.len() <= FEW + 1,
+            "{} are known, though one is used",
+            abouts.without_keys.known.len()
+        );
         assert!(Arc::ptr_eq(&first, &abouts.share(About::new("why", "g"))), "what is used stays");
     }
 

@@ -395,7 +395,7 @@ fn known(reference: &ReferenceData, key: &str, cluster: ClusterId, node: NodeId,
 
 fn fits(key: &str, cluster: ClusterId, of: &Migration, route: &Route, findings: &mut Findings) {
     let (epoch, node) = match of.state {
-        State::Upgrading | State::Closing => (of.epoch.next(), of.to),
+        State::Pausing | State::Upgrading | State::Closing => (of.epoch.next(), of.to),
         _ => (of.epoch, of.from),
     };
     let node = NodeKey::datanode(cluster, node);

@@ -18,6 +18,7 @@ use metasrv_core::time::BootTime;
 use metasrv_proto::admin::{AcceptLossRequest, AcceptLossResponse, RegionLoss, StoredEvent};
 
 use super::{answer, free_route, not_done};
+use crate::actor;
 use crate::control::{Control, Done, failover};
 use crate::leader::{Reply, no_candidate_reason};
 use crate::schema::event;
@@ -63,7 +64,7 @@ pub fn accept(
         return answer(reply, Ok(response));
     }
     let (leader, mailbox) = (Arc::clone(&control.leader), Arc::clone(&control.mailbox));
-    control.work.spawn(async move {
+    control.work.spawn(actor::inherit(async move {
         for batch in changes.chunks(MAX_CHANGES - 1) {
             let (routes, events): (Vec<RouteChange>, Vec<StoredEvent>) = batch.iter().cloned().unzip();
             for change in &routes {
@@ -80,7 +81,7 @@ pub fn accept(
         }
         answer(reply, Ok(response));
         Done::Nothing
-    });
+    }));
 }
 
 fn describe(control: &Control, region: RegionId, node: &NodeKey, epoch: Epoch) -> RegionLoss {

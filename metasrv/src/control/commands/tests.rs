@@ -6,6 +6,7 @@ mod failovers;
 mod nodes;
 mod regions;
 mod restarts;
+mod sharding;
 mod storage;
 mod unreadable;
 
@@ -45,7 +46,7 @@ struct World {
     store: Arc<MemoryStore>,
     pushers: Arc<Pushers>,
     /// Streams of the nodes that are connected, which nobody reads.
-    streams: Vec<(tokio::sync::mpsc::Receiver<PushedResponse>, Replaced)>,
+    streams: Vec<(flume::Receiver<PushedResponse>, Replaced)>,
     clock: Arc<dyn Clock>,
     /// What each node says of the storage that its regions are in; the others say nothing.
     storages: BTreeMap<u64, &'static str>,
@@ -168,7 +169,7 @@ impl World {
     }
 
     fn connect(&mut self, id: u64) -> crate::mailbox::PusherId {
-        let (sender, responses): (ResponseSender, _) = tokio::sync::mpsc::channel(8);
+        let (sender, responses): (ResponseSender, _) = flume::bounded(8);
         let (registered, replaced) = self.pushers.register(node(id), self.process(id), sender);
         self.streams.push((responses, replaced));
         registered
@@ -180,6 +181,7 @@ impl World {
             let said = Handshake {
                 storage: self.storages.get(&id).copied().unwrap_or_default(),
                 fences: self.storages.get(&id).is_some_and(|storage| !storage.is_empty()),
+                takes_ranges: true,
                 ..Default::default()
             };
             let process = self.process(id);
@@ -275,6 +277,7 @@ fn wanted(count: usize) -> Wanted<'static> {
         group: "",
         reason: "a test",
         ranges: &[],
+        zones: &[],
     }
 }
 

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use metasrv_core::id::NodeKey;
 use metasrv_core::time::BootTime;
+use metasrv_core::verdict::Contact;
 use metasrv_proto::admin::{
     AnnounceRestartResponse, CordonNodeResponse, DecommissionNodeResponse, GetFailoverResponse, StoredEvent,
 };
@@ -113,6 +114,7 @@ pub fn done(control: &mut Control, done: Done) {
                 tracing::info!(%term, event = kind, cluster_id, node_id, reason = why, "an order is committed");
             }
             control.orders.committed(change, revision);
+            control.assessed = Default::default();
             Ok(())
         }
         Err(error) => {
@@ -133,7 +135,7 @@ pub fn done(control: &mut Control, done: Done) {
 }
 
 /// Tells the operator what became of it.
-fn conclude(control: &Control, waiting: Answer, result: Result<(), ControlError>) {
+fn conclude(control: &mut Control, waiting: Answer, result: Result<(), ControlError>) {
     match waiting {
         Answer::Nobody => {}
         Answer::Cordon(reply) => answer(reply, result.map(|()| CordonNodeResponse {})),
@@ -142,6 +144,7 @@ fn conclude(control: &Control, waiting: Answer, result: Result<(), ControlError>
             answer(reply, result.map(|()| AnnounceRestartResponse { until_ms }));
         }
         Answer::Failover(reply) => {
+            control.failover.plan_anew();
             answer(reply, result.map(|()| failover_state(control, None)));
         }
     }
@@ -153,6 +156,11 @@ pub fn turn(control: &mut Control, now: BootTime) {
     for command in control.orders.ready() {
         commands::handle(control, command);
     }
+    let leader = &control.leader;
+    // A process is recorded a moment before it is heard: that moment is a part of its restart.
+    let back =
+        |node: &NodeKey| leader.nodes().get(node).filter(|it| leader.contact(it, now) != Contact::Silent);
+    control.orders.end_restarts(|node| Some(back(node)?.holder.current()?.epoch), now);
     control.orders.apply_to(&mut control.brake, now);
     if let Some((node, write)) = control.orders.outlived(control.leader.keys(), now) {
         begin(control, write, Told::Log(event::restart_over(&node)), Answer::Nobody);

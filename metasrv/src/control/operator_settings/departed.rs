@@ -118,7 +118,15 @@ fn welcome(control: &mut Control, now: BootTime) {
             term = %control.leader.term(), %node,
             "a decommissioned node is back: it gets no regions until `metactl node uncordon`"
         );
-        begin(control, change, Told::History(event::node_returned(&node)), Answer::Nobody);
+        begin(
+            control,
+            change,
+            Told::History(event::node_returned(
+                &node,
+                "it was decommissioned: it gets no regions until `metactl node uncordon`",
+            )),
+            Answer::Nobody,
+        );
     }
 }
 

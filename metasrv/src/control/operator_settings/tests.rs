@@ -76,7 +76,7 @@ fn a_cordon_is_in_force_when_it_is_committed_and_asking_twice_writes_once() {
 #[test]
 fn seed_101_a_record_that_cannot_be_removed_is_not_tried_again_at_once() {
     let mut orders = OperatorSettings::default();
-    let asked = orders.announce_restart(&keys(), node(1), seconds(60), given(10, "kernel")).unwrap();
+    let asked = orders.announce_restart(&keys(), (node(1), 0), seconds(60), given(10, "kernel")).unwrap();
     commit(&mut orders, asked, 5);
     let (_, (_, change)) = orders.outlived(&keys(), at(70)).unwrap();
     orders.failed(change, at(70));
@@ -88,7 +88,8 @@ fn seed_101_a_record_that_cannot_be_removed_is_not_tried_again_at_once() {
 fn an_announced_restart_ends_at_its_time_and_its_record_goes_but_a_cordon_stays() {
     let mut orders = OperatorSettings::default();
     for id in [1, 2] {
-        let asked = orders.announce_restart(&keys(), node(id), seconds(60), given(10, "kernel")).unwrap();
+        let asked =
+            orders.announce_restart(&keys(), (node(id), 0), seconds(60), given(10, "kernel")).unwrap();
         let write = commit(&mut orders, asked, 5);
         let record: NodeOrderRecord = stored(&write).unwrap();
         assert_eq!(record.restarting_until_ms, WALL + 70_000);
@@ -114,10 +115,10 @@ fn an_announced_restart_ends_at_its_time_and_its_record_goes_but_a_cordon_stays(
 #[test]
 fn an_announcement_that_is_taken_back_is_over_at_once() {
     let mut orders = OperatorSettings::default();
-    assert!(orders.announce_restart(&keys(), node(1), Duration::ZERO, given(1, "")).is_none());
-    let asked = orders.announce_restart(&keys(), node(1), seconds(60), given(1, "")).unwrap();
+    assert!(orders.announce_restart(&keys(), (node(1), 0), Duration::ZERO, given(1, "")).is_none());
+    let asked = orders.announce_restart(&keys(), (node(1), 0), seconds(60), given(1, "")).unwrap();
     commit(&mut orders, asked, 5);
-    let asked = orders.announce_restart(&keys(), node(1), Duration::ZERO, given(2, "")).unwrap();
+    let asked = orders.announce_restart(&keys(), (node(1), 0), Duration::ZERO, given(2, "")).unwrap();
     commit(&mut orders, asked, 6);
     assert_eq!(orders.restarts_until(&node(1), at(2)), None);
 }
@@ -238,7 +239,7 @@ fn a_decommissioned_node_stays_cordoned_until_somebody_says_otherwise() {
     assert!(orders.retire(&keys(), node(1), given(1, "")).is_none(), "it is not cordoned");
     let asked = orders.cordon(&keys(), node(1), true, given(1, "")).unwrap();
     commit(&mut orders, asked, 5);
-    let asked = orders.announce_restart(&keys(), node(1), seconds(60), given(1, "")).unwrap();
+    let asked = orders.announce_restart(&keys(), (node(1), 0), seconds(60), given(1, "")).unwrap();
     commit(&mut orders, asked, 6);
     let asked = orders.retire(&keys(), node(1), given(2, "gone")).unwrap();
     let write = commit(&mut orders, asked, 7);
@@ -278,7 +279,7 @@ fn of_too_many_decommissioned_nodes_the_oldest_are_forgotten() {
 #[test]
 fn a_next_leader_with_another_wall_clock_goes_by_what_was_left() {
     let mut orders = OperatorSettings::default();
-    let asked = orders.announce_restart(&keys(), node(1), seconds(60), given(10, "kernel")).unwrap();
+    let asked = orders.announce_restart(&keys(), (node(1), 0), seconds(60), given(10, "kernel")).unwrap();
     let node_order: NodeOrderRecord = stored(&commit(&mut orders, asked, 5)).unwrap();
     let asked = orders.pause(&keys(), seconds(120), given(10, "switches"));
     let failover_order: FailoverOrderRecord = stored(&commit(&mut orders, asked, 6)).unwrap();
@@ -323,7 +324,7 @@ fn leaders_that_fall_one_after_another_do_not_prolong_an_order_for_ever() {
 #[test]
 fn what_is_left_is_written_while_an_order_lasts_and_a_failure_waits_for_its_turn() {
     let mut orders = OperatorSettings::default();
-    let asked = orders.announce_restart(&keys(), node(1), seconds(60), given(10, "kernel")).unwrap();
+    let asked = orders.announce_restart(&keys(), (node(1), 0), seconds(60), given(10, "kernel")).unwrap();
     commit(&mut orders, asked, 5);
     assert!(orders.renewal(&keys(), at(19), WALL).is_none());
     let (write, change) = orders.renewal(&keys(), at(20), WALL + 20_000).unwrap();

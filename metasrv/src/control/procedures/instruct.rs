@@ -5,6 +5,7 @@
 //! | open as a candidate | as long as it is not repeated | nothing: the node's report does | nothing |
 //! | flush | as long as flushing may take | flushed | nothing: it is repeated |
 //! | downgrade | as long as the gap may last | stopped, and at which position | nothing: it is repeated |
+//! | pause | as long as it is worth it | paused | nothing |
 //! | catch up | as long as the gap may last | caught up | it cannot catch up |
 //! | upgrade, close | as long as it is not repeated | nothing: the node's report does | nothing |
 //!
@@ -14,13 +15,14 @@
 
 use std::time::Duration;
 
+use metasrv_core::grant::Reported;
 use metasrv_core::id::{Epoch, NodeKey, RegionId};
 use metasrv_core::procedure::ProcedureId;
 use metasrv_core::procedure::instruction::{Answer, Instruction, Reply, Tell};
 use metasrv_core::procedure::migrate::Patience;
 use metasrv_proto::admin::{
     self, CatchUpRegions, CloseRegions, DowngradeRegions, FlushRegions, InstructionReply, OpenRegions,
-    RegionTarget, UpgradeRegions, instruction,
+    PauseRegions, RegionTarget, UpgradeRegions, instruction,
 };
 use metasrv_proto::meta::MailboxHeader;
 use metasrv_proto::meta::mailbox_message::Payload;
@@ -61,7 +63,8 @@ async fn deliver(
     trace: Option<Context>,
 ) -> Option<Reply> {
     let subject = name(&tell.instruction);
-    let mut message = mailbox.message(node, subject, Payload::Instruction(on_wire(leader.term().0, tell)));
+    let instruction = on_wire(leader.term().0, tell, routed(leader, &tell.instruction));
+    let mut message = mailbox.message(node, subject, Payload::Instruction(instruction));
     message.header = trace.map(|trace| MailboxHeader { tracing_context: trace.to_map() });
     let header = wire::response_header(node, leader.term(), leader.installation());
     let sent = mailbox.send(node, header, message, wait(&tell.instruction, patience)).await;
@@ -73,7 +76,12 @@ async fn deliver(
     leader.count_instruction(subject, outcome);
     tracing::debug!(outcome, "told");
     match sent.map(|message| message.payload) {
-        Ok(Some(Payload::InstructionReply(reply))) => understand(tell, &reply),
+        Ok(Some(Payload::InstructionReply(reply))) => {
+            for outcome in reply.outcomes.iter().filter(|outcome| !outcome.error.is_empty()) {
+                leader.nodes().note_move_error(node, RegionId(outcome.region_id), &outcome.error);
+            }
+            understand(tell, &reply)
+        }
         Ok(_) => {
             tracing::warn!(%node, instruction = subject, "the reply says nothing that is known here");
             None
@@ -89,6 +97,7 @@ async fn deliver(
 fn wait(instruction: &Instruction, patience: &Patience) -> Duration {
     match instruction {
         Instruction::Flush { .. } => patience.flush,
+        Instruction::Pause { .. } => patience.pause,
         Instruction::Downgrade { .. } | Instruction::CatchUp { .. } => patience.gap,
         Instruction::OpenCandidate { .. } | Instruction::Upgrade { .. } | Instruction::Close { .. } => {
             patience.repeat
@@ -102,16 +111,29 @@ fn name(instruction: &Instruction) -> &'static str {
         Instruction::OpenCandidate { .. } => "open_candidate",
         Instruction::Flush { .. } => "flush",
         Instruction::Downgrade { .. } => "downgrade",
+        Instruction::Pause { .. } => "pause",
         Instruction::CatchUp { .. } => "catch_up",
         Instruction::Upgrade { .. } => "upgrade",
         Instruction::Close { .. } => "close",
     }
 }
 
-fn on_wire(term: u64, tell: &Tell) -> admin::Instruction {
+/// What whoever opens the region has to know of it beside its epoch: the keys that it has, and what it takes over.
+fn routed(leader: &Leader, instruction: &Instruction) -> RegionTarget {
+    let (region, epoch) = named(instruction);
+    let leads = leader.nodes().route_of(region).filter(|(_, routed)| *routed == epoch);
+    let target =
+        leads.and_then(|(node, _)| leader.opening_targets(&node, &[Reported { region, epoch }]).pop());
+    target.unwrap_or_default()
+}
+
+fn on_wire(term: u64, tell: &Tell, routed: RegionTarget) -> admin::Instruction {
     let target = |region: RegionId, epoch: Epoch| RegionTarget {
         region_id: region.0,
         epoch: epoch.0,
+        range: routed.range.clone(),
+        takes_over: routed.takes_over.clone(),
+        until_refused: routed.until_refused,
         ..RegionTarget::default()
     };
     let action = match tell.instruction {
@@ -123,6 +145,9 @@ fn on_wire(term: u64, tell: &Tell) -> admin::Instruction {
         }
         Instruction::Downgrade { region, epoch } => {
             instruction::Action::DowngradeRegions(DowngradeRegions { regions: vec![target(region, epoch)] })
+        }
+        Instruction::Pause { region, epoch } => {
+            instruction::Action::PauseRegions(PauseRegions { regions: vec![target(region, epoch)] })
         }
         Instruction::CatchUp { region, epoch, position } => {
             // 0 stands for "to the end".
@@ -153,6 +178,7 @@ fn understand(tell: &Tell, reply: &InstructionReply) -> Option<Reply> {
     }
     let answer = match (tell.instruction, is_done) {
         (Instruction::Flush { .. }, true) => Answer::Flushed,
+        (Instruction::Pause { .. }, true) => Answer::Paused,
         (Instruction::Downgrade { .. }, true) => {
             Answer::Stopped { position: (outcome.position != 0).then_some(outcome.position) }
         }
@@ -168,6 +194,7 @@ fn named(instruction: &Instruction) -> (RegionId, Epoch) {
         Instruction::OpenCandidate { region, epoch }
         | Instruction::Flush { region, epoch }
         | Instruction::Downgrade { region, epoch }
+        | Instruction::Pause { region, epoch }
         | Instruction::CatchUp { region, epoch, .. }
         | Instruction::Upgrade { region, epoch }
         | Instruction::Close { region, epoch } => (region, epoch),
@@ -217,11 +244,15 @@ mod tests {
     #[test]
     fn an_instruction_names_the_process_it_is_meant_for() {
         let (region, epoch) = (REGION, EPOCH);
-        let sent = on_wire(4, &tell(Instruction::CatchUp { region, epoch, position: None }));
+        let sent = on_wire(
+            4,
+            &tell(Instruction::CatchUp { region, epoch, position: None }),
+            RegionTarget::default(),
+        );
         assert_eq!((sent.term, sent.incarnation_nonce), (4, 6));
         let Some(instruction::Action::CatchUpRegions(action)) = sent.action else { panic!("{sent:?}") };
         assert_eq!(action.regions, [RegionTarget { region_id: 7, epoch: 3, ..RegionTarget::default() }]);
-        let sent = on_wire(4, &tell(Instruction::OpenCandidate { region, epoch }));
+        let sent = on_wire(4, &tell(Instruction::OpenCandidate { region, epoch }), RegionTarget::default());
         let Some(instruction::Action::OpenRegions(action)) = sent.action else { panic!("{sent:?}") };
         assert!(action.regions[0].candidate, "opened to lead, it would get a lease");
     }

@@ -13,6 +13,8 @@
 //! | --- | --- | --- |
 //! | grants to the source | the transaction that lets it stop is *sent*; after its commit would be too late, because nobody waits for such a grant | it certainly did not happen, or the route is another one |
 //! | the closing of the target's copy as a stray | the first record is sent | the migration is undone, or the route names the target |
+//! | the closing of the source's copy | the route is sent | the target leads |
+//! | a heartbeat's order that the target lead | the route is sent beside a writing source | the source has paused |
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -173,7 +175,7 @@ fn persisted(control: &mut Control, id: ProcedureId, then: Migration, revision: 
     let Control { leader, procedures, .. } = control;
     let Some(moving) = procedures.migrations.get_mut(&id) else { return };
     match (&then.state, moving.stopped) {
-        (State::Downgrading, _) => moving.stopped = Some(now),
+        (State::Downgrading | State::Pausing, _) => moving.stopped = Some(now),
         (State::Upgrading, Some(stopped)) => leader.measure_stopped(now.since(stopped)),
         _ => {}
     }
@@ -275,7 +277,9 @@ pub(super) struct Moving {
     pub(super) asked: Option<Reply<MigrateRegionResponse>>,
     /// What heartbeats are kept from doing.
     withheld: bool,
-    kept_open: bool,
+    /// Of the source, and of the target.
+    kept_open: [bool; 2],
+    deferred: bool,
     /// When this leader took it up.
     pub(super) began: BootTime,
     /// When this leader had it stored that the source stops.
@@ -314,7 +318,8 @@ impl Moving {
             cancel: None,
             asked: None,
             withheld: false,
-            kept_open: false,
+            kept_open: [false; 2],
+            deferred: false,
             began: now,
             stopped: None,
         }
@@ -332,7 +337,7 @@ impl Moving {
 
     /// What others see of it: a source that is about to be told to stop counts as stopped.
     pub(super) fn in_flight(&self) -> InFlight {
-        let stops = |then: &Migration| then.state == State::Downgrading;
+        let stops = |then: &Migration| matches!(then.state, State::Downgrading | State::Pausing);
         match self.commit.as_ref().and_then(Step::then).filter(|then| stops(then)) {
             Some(then) => then.in_flight(),
             None => self.stored().in_flight(),
@@ -341,7 +346,10 @@ impl Moving {
 
     /// Whether the region still counts as the source's.
     pub(super) fn is_on_its_way(&self) -> bool {
-        !matches!(self.stored().state, State::Upgrading | State::Closing | State::Undoing { .. })
+        !matches!(
+            self.stored().state,
+            State::Pausing | State::Upgrading | State::Closing | State::Undoing { .. }
+        )
     }
 
     pub(super) fn from(&self) -> NodeKey {
@@ -408,6 +416,7 @@ impl Moving {
             replies: self.replies.clone(),
             free_at,
             has_room_for_gap,
+            storage_refuses: leader.moves_by_fencing(&from, &to, this.region),
         }
     }
 
@@ -417,21 +426,31 @@ impl Moving {
         let then = self.commit.as_ref().and_then(Step::then);
         let both = || std::iter::once(self.stored()).chain(then);
         let withheld = route.is_some() && both().any(|migration| migration.withholds() == route);
-        let kept_open = both().any(|migration| migration.keeps_open(migration.to));
         let (from, to, region) = (self.from(), self.to(), self.region());
+        let kept_open = [from, to].map(|node| both().any(|migration| migration.keeps_open(node.id)));
+        let deferred = both().any(|migration| migration.state == State::Pausing);
         if withheld != self.withheld {
             leader.nodes().withhold(&from, region, withheld);
             self.withheld = withheld;
         }
-        if kept_open != self.kept_open {
-            leader.nodes().keep_open(&to, region, kept_open);
-            self.kept_open = kept_open;
+        self.keep(leader, kept_open, deferred);
+    }
+
+    fn keep(&mut self, leader: &Leader, kept_open: [bool; 2], deferred: bool) {
+        let before = std::mem::replace(&mut self.kept_open, kept_open);
+        for ((node, kept), before) in [self.from(), self.to()].iter().zip(kept_open).zip(before) {
+            if kept != before {
+                leader.nodes().keep_open(node, self.region(), kept);
+            }
+        }
+        if std::mem::replace(&mut self.deferred, deferred) != deferred {
+            leader.nodes().defer_opening(&self.to(), self.region(), deferred);
         }
     }
 
     /// What `hold_back` in `leader/takeover.rs` marked may have lost its ground since: the next [`Moving::hold`] lifts it then.
     pub(super) fn held_back(&mut self) {
-        (self.withheld, self.kept_open) = (true, true);
+        (self.withheld, self.kept_open) = (true, [true, true]);
     }
 
     /// Wants to hear how both nodes hold the region.
@@ -447,9 +466,7 @@ impl Moving {
         if std::mem::take(&mut self.withheld) {
             leader.nodes().withhold(&from, region, false);
         }
-        if std::mem::take(&mut self.kept_open) {
-            leader.nodes().keep_open(&to, region, false);
-        }
+        self.keep(leader, [false; 2], false);
     }
 
     /// What the operator's cancel makes of it. `None`: nobody wants that, or it is too late, and they are told.
@@ -490,7 +507,17 @@ impl Moving {
                 Transaction { events: route.iter().map(tell).collect(), route, ..put(then) }
             }
             Step::Finish(end) => {
-                let event = procedure_events::migration_ended(&self.with(self.stored().clone()), end);
+                let said = |node: &NodeKey| {
+                    let entry = leader.nodes().get(node)?;
+                    Some(format!(
+                        "; datanode {} says: {:?}",
+                        node.id,
+                        entry.move_errors.get(&self.stored().region)?
+                    ))
+                };
+                let errors: String = [self.to(), self.from()].iter().filter_map(said).collect();
+                let event =
+                    procedure_events::migration_ended(&self.with(self.stored().clone()), end, &errors);
                 Transaction { events: vec![event], ..Transaction::delete(leader, id, self.revision) }
             }
         }
@@ -531,18 +558,19 @@ impl<'a> Targets<'a> {
     /// Why there is none, for people.
     pub(super) fn choose(&mut self, region: RegionId) -> Result<NodeId, String> {
         let from = self.from;
-        let storage = failover::storage_of(self.control, &from, region);
+        let copied = failover::Copied::on(&self.control.leader, &from, region);
+        let needs = copied.needs();
         let chosen = match label(self.control, &from, region) {
-            None => self.placer.place(Some(from.id), &storage),
+            None => self.placer.place(Some(from.id), needs.storage),
             Some(label) => {
                 let control = self.control;
                 let group =
                     self.groups.entry(label).or_insert_with_key(|label| spread(control, &from, label));
                 move_out(group, from.id);
-                self.placer.place_in_group(group, Some(from.id), &storage)
+                self.placer.place_in_group(group, Some(from.id), needs)
             }
         };
-        chosen.ok_or_else(|| no_candidate_reason(self.candidates, from.cluster, Some(from.id), &storage))
+        chosen.ok_or_else(|| no_candidate_reason(self.candidates, from.cluster, Some(from.id), needs))
     }
 }
 

@@ -6,6 +6,7 @@
 //! | `migration.rs` | one migration as this leader has it, its steps, and where its region goes |
 //! | `drain.rs` | one drain: which migrations begin now |
 //! | `commit.rs` | one fenced transaction, beside the loop |
+//! | `ranges.rs` | regions of keyspaces are split and merged |
 //! | `instruct.rs` | one instruction to a node, and what its reply says |
 //! | `procedure_events.rs` | what the history says of procedures |
 //!
@@ -18,6 +19,7 @@ mod drain;
 mod instruct;
 mod migration;
 mod procedure_events;
+mod ranges;
 #[cfg(test)]
 mod tests;
 
@@ -32,6 +34,7 @@ use metasrv_core::procedure::drain::{Drain, Plan};
 use metasrv_core::procedure::instruction::Reply as Said;
 use metasrv_core::procedure::migrate::{Migration, Patience, State};
 use metasrv_core::procedure::{Claim, Limits, ProcedureId, Running};
+use metasrv_core::sharding::Found;
 use metasrv_core::time::BootTime;
 use metasrv_proto::admin::{
     CancelProcedureRequest, CancelProcedureResponse, DrainNodeRequest, DrainNodeResponse,
@@ -48,6 +51,7 @@ use crate::schema::record::Versioned;
 
 pub(in crate::control) use commit::Pause;
 pub use drain::CompanionWrite;
+pub use ranges::{At, Cut, merge, merge_pieces, split, split_piece};
 
 /// Those at work.
 #[derive(Default)]
@@ -69,6 +73,8 @@ pub struct Done(Event);
 enum Event {
     /// A transaction.
     Committed { id: ProcedureId, outcome: Result<i64, Failure> },
+    /// Regions were split or merged, or could not be: others may change them again. `found`: what the datanode of one said of its halves.
+    Ranged { cluster: ClusterId, claims: Vec<ProcedureId>, found: Option<(RegionId, Found)> },
     /// An instruction. `None`: no reply that says anything.
     Replied { id: ProcedureId, said: Option<Said> },
 }
@@ -128,6 +134,16 @@ impl Procedures {
         self.migrations.values().filter(|moving| moving.is_on_its_way() && moving.from() == *node).count()
     }
 
+    /// The regions that any of them is about.
+    pub fn regions(&self) -> impl Iterator<Item = RegionId> {
+        self.running.values().flat_map(Running::regions)
+    }
+
+    /// Whether a node of this cluster is being drained.
+    pub fn drains_any(&self, cluster: ClusterId) -> bool {
+        self.drains.values().any(|emptying| emptying.node().cluster == cluster)
+    }
+
     /// Whether this node is being drained.
     pub fn drains(&self, node: &NodeKey) -> bool {
         self.drains.values().any(|emptying| emptying.node() == *node)
@@ -164,6 +180,12 @@ pub(super) fn done(control: &mut Control, done: Done) {
             drain::committed(control, id, outcome, now);
         }
         Event::Committed { id, outcome } => migration::committed(control, id, outcome, now),
+        Event::Ranged { cluster, claims, found } => {
+            ranges::ended(control, cluster, &claims);
+            if let Some((region, found)) = found {
+                control.sharding.found_bound(cluster, region, found, now);
+            }
+        }
         Event::Replied { id, said } => {
             if let (Some(moving), Some(said)) = (control.procedures.migrations.get_mut(&id), said) {
                 moving.replied(said);
@@ -288,6 +310,7 @@ pub struct Wanted<'a> {
 /// | condition | refused, because |
 /// | --- | --- |
 /// | the region has no route | there is nothing to move |
+/// | it was split or merged, and is not written to yet | its node's word that it stopped would say nothing of the region that had its keys before |
 /// | it is being failed over, or a procedure is at work on it | each would decide from what the other is about to change |
 /// | its node is lost, or cannot lead it | failover moves it |
 /// | a node does not understand instructions | it could not be told to stop |
@@ -311,6 +334,11 @@ pub fn begin_migration(
     if let Some(why) = leader.nodes().get(&from).and_then(|entry| entry.unserved(region)) {
         return Err(refused(format!(
             "region {region} cannot be moved from {from}, which does not lead it: {why}"
+        )));
+    }
+    if leader.nodes().get(&from).is_some_and(|entry| entry.owes_take_over(region)) {
+        return Err(refused(format!(
+            "region {region} was split or merged just now, and is not written to yet"
         )));
     }
     if epoch.next() <= epoch {
@@ -409,10 +437,11 @@ fn target(
     }
     let candidate = candidates.iter().find(|candidate| candidate.node == to);
     let candidate = candidate.ok_or_else(|| ControlError::NotFound(format!("node {to} is not known")))?;
-    let storage = failover::storage_of(control, from, region);
+    let copied = failover::Copied::on(&control.leader, from, region);
+    let needs = copied.needs();
     // Whoever names a node vouches for one that names no storage, as those of older versions do: also where others name the region's.
-    let named = if candidate.storage.is_empty() { "" } else { &storage };
-    match candidate.exclusion_from(None, suitable(&candidates, Some(from.id), named)) {
+    let named = if candidate.storage.is_empty() { "" } else { needs.storage };
+    match candidate.exclusion_for(None, suitable(&candidates, Some(from.id), named), needs) {
         Some(why) => Err(refused(format!("node {to} may not take it: {why}"))),
         None => Ok(to),
     }

@@ -15,13 +15,14 @@ use metasrv_core::procedure::drain;
 use metasrv_core::procedure::migrate::{End, State};
 use metasrv_proto::admin::StoredEvent;
 
-use crate::schema::event::RouteChange;
+use crate::schema::event::{RouteChange, told};
 use crate::schema::procedure_record::{StoredDrain, StoredMigration};
 
 /// A migration begins.
 pub(super) fn migration_begun(of: &StoredMigration) -> StoredEvent {
     let epoch = of.migration.epoch;
-    of_migration("migration_begun", of, epoch, of.migration.reason.clone())
+    let cause_id = of.drain.map_or(0, |drain| drain.0);
+    StoredEvent { cause_id, ..of_migration("migration_begun", of, epoch, of.migration.reason.clone()) }
 }
 
 /// The route changes: the region has moved, or its node keeps it under a raised epoch.
@@ -36,17 +37,17 @@ pub(super) fn route_changed(of: &StoredMigration, change: &RouteChange) -> Store
     StoredEvent { node_id: change.to.id.0, ..of_migration("region_epoch_raised", of, change.epoch, why) }
 }
 
-/// A migration ends.
-pub(super) fn migration_ended(of: &StoredMigration, end: &End) -> StoredEvent {
+/// A migration ends. `errors` are what its datanodes said of their instructions.
+pub(super) fn migration_ended(of: &StoredMigration, end: &End, errors: &str) -> StoredEvent {
     match end {
         End::Done => of_migration("migration_done", of, of.migration.epoch.next(), String::new()),
-        End::Undone(why) => of_migration("migration_undone", of, Epoch::default(), why.to_string()),
+        End::Undone(why) => of_migration("migration_undone", of, Epoch::default(), format!("{why}{errors}")),
     }
 }
 
 /// A drain begins.
 pub(super) fn drain_begun(of: &StoredDrain) -> StoredEvent {
-    of_drain("drain_begun", of, &of.drain.reason)
+    StoredEvent { cause_id: 0, ..of_drain("drain_begun", of, &of.drain.reason) }
 }
 
 /// A drain ends; `why` is the operator's word where it is cancelled.
@@ -60,24 +61,24 @@ pub(super) fn drain_ended(of: &StoredDrain, end: drain::End, why: &str) -> Store
 
 fn of_migration(kind: &str, of: &StoredMigration, epoch: Epoch, why: String) -> StoredEvent {
     StoredEvent {
-        kind: kind.to_owned(),
         cluster_id: of.cluster.0,
         region_id: of.migration.region.0,
         node_id: of.migration.to.0,
         from_node_id: of.migration.from.0,
         epoch: epoch.0,
         procedure_id: of.migration.id.0,
+        cause_id: of.migration.id.0,
         why,
+        ..told(kind, "")
     }
 }
 
 fn of_drain(kind: &str, of: &StoredDrain, why: &str) -> StoredEvent {
     StoredEvent {
-        kind: kind.to_owned(),
         cluster_id: of.cluster.0,
         node_id: of.drain.node.0,
         procedure_id: of.drain.id.0,
-        why: why.to_owned(),
-        ..StoredEvent::default()
+        cause_id: of.drain.id.0,
+        ..told(kind, why)
     }
 }

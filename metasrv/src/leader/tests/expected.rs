@@ -4,13 +4,19 @@
 
 use std::time::Duration;
 
-use tokio::sync::mpsc;
-
 use super::*;
 use crate::mailbox::Pushers;
 
 fn wanted(on: Option<u64>) -> Wanted<'static> {
-    Wanted { cluster: ClusterId(0), on: on.map(NodeId), count: 1, group: "", reason: "a test", ranges: &[] }
+    Wanted {
+        cluster: ClusterId(0),
+        on: on.map(NodeId),
+        count: 1,
+        group: "",
+        reason: "a test",
+        ranges: &[],
+        zones: &[],
+    }
 }
 
 fn hear(leader: &Leader, id: u64) {
@@ -35,7 +41,7 @@ async fn nodes_that_the_leader_before_knew_are_waited_for() {
     let began = second.clock().now();
     let comes = async {
         tokio::time::sleep(Duration::from_millis(500)).await;
-        let (sender, pushed) = mpsc::channel(1);
+        let (sender, pushed) = flume::bounded(1);
         let _registered = pushers.register(node(1), process(7), sender);
         hear(&second, 1);
         pushed

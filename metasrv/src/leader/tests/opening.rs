@@ -5,7 +5,6 @@
 use super::*;
 use crate::mailbox::{HeartbeatMailbox, Pushers};
 use metasrv_proto::meta::mailbox_message::Payload;
-use tokio::sync::mpsc;
 
 #[tokio::test(start_paused = true)]
 async fn only_the_recorded_process_is_told_to_open_regions() {
@@ -18,7 +17,7 @@ async fn only_the_recorded_process_is_told_to_open_regions() {
         assert_eq!(identify(&leader, 1, epoch).await, standing);
         // What is granted has to be over before the next one is recorded.
         leader.grant(&node(1), process(epoch), reported(1..2, 3));
-        let (sender, mut pushed) = mpsc::channel(4);
+        let (sender, pushed) = flume::bounded(4);
         let _registered = pushers.register(node(1), process(epoch), sender);
         leader.tell_to_open(&mailbox, &node(1), &reported(1..2, 3));
         let payload = pushed.try_recv().ok().and_then(|pushed| pushed.mailbox_message?.payload);

@@ -65,7 +65,11 @@ async fn a_decommissioned_node_that_comes_back_is_told_of_and_gets_no_regions() 
         }
         let mut kinds = world.kinds().await;
         kinds.retain(|kind| kind != "region_created");
-        assert_eq!(kinds, ["node_cordoned", "node_decommissioned", "node_returned"], "told once");
+        assert_eq!(
+            kinds,
+            ["node_cordoned", "node_decommissioned", "node_joined", "node_returned"],
+            "told once"
+        );
         world.cordon(1, false).await.unwrap();
         assert!(world.create(wanted(4)).await.unwrap().contains(&node(1)));
         assert_eq!(world.store.get(&keys().node_order(&node(1))).await.unwrap(), None, "remembered for ever");
@@ -137,7 +141,7 @@ async fn an_announced_restart_keeps_the_regions_and_its_record_goes_at_its_time(
     world.pass(35, [2]).await;
     assert_eq!(world.leader.nodes().route_of(RegionId(101)).unwrap().0, node(2), "it waits for ever");
     assert_eq!(world.store.get(&keys().node_order(&node(1))).await.unwrap(), None);
-    assert_eq!(world.kinds().await, ["restart_announced", "region_failed_over"]);
+    assert_eq!(world.kinds().await, ["restart_announced", "node_lost", "region_failed_over"]);
 }
 
 /// Goal: a node that is about to restart gets no region, neither a new one nor one that moves, and who asks is told why. Method: an

@@ -140,6 +140,7 @@ async fn what_is_not_whole_goes_with_the_next_leader() {
         hashed: Some(regions),
         bounds: Vec::new(),
         cluster: metasrv_core::id::ClusterId(0),
+        settings: None,
         reason: String::new(),
     };
     let (made, regions) = world.leader.create_keyspace(&world.pushers, new("whole", 4)).await.unwrap();
@@ -151,7 +152,7 @@ async fn what_is_not_whole_goes_with_the_next_leader() {
     let record =
         KeyspaceRecord { id: 77, state: KeyspaceState::Creating.into(), ..KeyspaceRecord::default() };
     world.store.put(keys().keyspace("half"), encode(&record)).await;
-    let range = KeyRange { keyspace_id: 77, start: Vec::new(), end: vec![1] };
+    let range = KeyRange { keyspace_id: 77, start: Vec::new(), end: vec![1], hashed: false };
     let route = RouteRecord { node_id: 1, epoch: 1, term: 1, range: Some(range), ..RouteRecord::default() };
     world.store.put(keys().region(RegionId(900)), encode_route(&route)).await;
     world.change_leader().await;

@@ -8,6 +8,7 @@ use metasrv_proto::admin::NodeOrderRecord;
 
 use super::*;
 use crate::control::Control;
+use crate::control::sharding::Sharding;
 use crate::store::{Page, Place, Record, StoreError};
 
 /// A commit to an etcd of three members on usual disks.
@@ -88,8 +89,9 @@ async fn a_loop_without_a_lease_begins_nothing() {
     store.put(keys().node_order(&node(1)), encode(&over)).await;
     for ends in [false, true] {
         let prepared = win(&store, store.clone(), &pushers, &clock).await;
-        let Started { leader, mailbox, peers, agenda, .. } = prepared.lead(clock.now());
-        let mut control = Control::new(Arc::clone(&leader), (mailbox, peers), agenda, clock.now());
+        let Started { leader, mailbox, peers, agenda, sharding_round, .. } = prepared.lead(clock.now());
+        let begin = (agenda, Sharding::new(sharding_round, clock.now()));
+        let mut control = Control::new(Arc::clone(&leader), (mailbox, peers), begin, clock.now());
         if ends {
             leader.end();
         }

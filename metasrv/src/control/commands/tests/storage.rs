@@ -70,6 +70,13 @@ async fn a_lost_nodes_regions_go_to_who_has_their_storage_and_else_they_wait() {
     assert_eq!(world.home(3), 3);
     let verdict = world.verdict(3).await;
     assert!(verdict.contains("storage t") && verdict.contains("accept-loss"), "{verdict}");
+    let is_reported = || {
+        format!("{:?}", world.leader.metrics().found.current(world.leader.clock().now()))
+            .contains("storage t")
+    };
+    assert!(is_reported());
+    world.pass(2, [2, 3]).await;
+    assert!(!is_reported(), "the storage is back");
 }
 
 #[tokio::test(start_paused = true)]

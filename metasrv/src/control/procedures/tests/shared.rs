@@ -14,7 +14,6 @@ use metasrv_proto::admin::procedure_record::Kind;
 use metasrv_proto::admin::{MigrationRecord, ProcedureRecord, RouteRecord};
 use metasrv_proto::meta::mailbox_message::Payload;
 use metasrv_proto::meta::{HeartbeatResponse, MailboxMessage, RegionStat};
-use tokio::sync::mpsc;
 
 use super::datanode::Datanode;
 use super::store::Faulty;
@@ -162,12 +161,12 @@ impl Shared {
 }
 
 /// One datanode's stream and its heartbeats.
-pub(super) async fn live(shared: Arc<Shared>, id: u64, mut responses: mpsc::Receiver<PushedResponse>) {
+pub(super) async fn live(shared: Arc<Shared>, id: u64, responses: flume::Receiver<PushedResponse>) {
     let mut due = tokio::time::interval(HEARTBEAT);
     loop {
         tokio::select! {
             biased;
-            Some(response) = responses.recv() => if shared.obey(id, *response) {
+            Ok(response) = responses.recv_async() => if shared.obey(id, *response) {
                 shared.heartbeat(id).await;
             },
             _ = due.tick() => shared.heartbeat(id).await,

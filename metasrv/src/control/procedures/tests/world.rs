@@ -10,7 +10,6 @@ use metasrv_proto::admin::{
     CancelProcedureRequest, CandidateRecord, EventsRecord, ListProceduresRequest, MigrateRegionRequest,
     NodeRecord, ProcedureRecord, ProcedureView, RouteRecord, StoredEvent,
 };
-use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
 use super::datanode::Datanode;
@@ -98,7 +97,7 @@ impl World {
         });
         let (mut node_tasks, mut replaced) = (JoinSet::new(), Vec::new());
         for id in 1..=nodes {
-            let (sender, responses) = mpsc::channel(64);
+            let (sender, responses) = flume::bounded(64);
             replaced.push(pushers.register(node(id), process(id), sender).1);
             node_tasks.spawn(live(Arc::clone(&shared), id, responses));
         }
@@ -123,7 +122,7 @@ impl World {
     /// Another process takes the place of a datanode's, and has nothing open.
     pub(super) fn restart(&mut self, id: u64) {
         let process = Incarnation { epoch: 8, nonce: 100 + id };
-        let (sender, responses) = mpsc::channel(64);
+        let (sender, responses) = flume::bounded(64);
         self._replaced.push(self.pushers.register(node(id), process, sender).1);
         self.datanode(id, |node| *node = Datanode::leading(std::iter::empty(), process));
         self.node_tasks.spawn(live(Arc::clone(&self.shared), id, responses));
@@ -211,14 +210,14 @@ impl World {
 
     /// The stream of a datanode ends; it is heard all the same.
     pub(super) fn disconnect(&self, id: u64) {
-        let (sender, _) = mpsc::channel(1);
+        let (sender, _) = flume::bounded(1);
         let (pusher, _) = self.pushers.register(node(id), process(id), sender);
         assert!(self.pushers.unregister(&node(id), pusher));
     }
 
     /// A datanode has a stream again.
     pub(super) fn connect(&mut self, id: u64) {
-        let (sender, responses) = mpsc::channel(64);
+        let (sender, responses) = flume::bounded(64);
         self._replaced.push(self.pushers.register(node(id), process(id), sender).1);
         self.node_tasks.spawn(live(Arc::clone(&self.shared), id, responses));
         self.leader().connected(&node(id));

@@ -1,0 +1,265 @@
+//! Regions of keyspaces are split, moved and merged by load. What the rules themselves decide, `metasrv_core::sharding` tests.
+
+use super::*;
+use crate::leader::NewKeyspace;
+use metasrv_core::grant::Reported;
+use metasrv_core::id::Epoch;
+use metasrv_proto::admin::{
+    Advice, AdviseRequest, AutoSharding, ConfigureKeyspaceRequest, KeyspaceSettings, MergeRequest,
+    SplitRequest,
+};
+use metasrv_proto::meta::RegionStat;
+
+/// A new leader has looked on for long enough.
+const LEARNT: u64 = 125;
+
+impl World {
+    /// With a keyspace of so many regions, or of these first keys.
+    async fn keyspace(&self, hashed: Option<usize>, bounds: &[&str], auto: AutoSharding) {
+        let new = NewKeyspace {
+            name: "orders".to_owned(),
+            hashed,
+            bounds: bounds.iter().map(|bound| bound.as_bytes().to_vec()).collect(),
+            cluster: metasrv_core::id::ClusterId(0),
+            settings: Some(KeyspaceSettings { auto: auto.into(), ..KeyspaceSettings::default() }),
+            reason: String::new(),
+        };
+        self.leader.create_keyspace(&self.pushers, new).await.unwrap();
+    }
+
+    fn regions_of(&self, id: u64) -> Vec<(RegionId, Epoch)> {
+        let entry = self.leader.nodes().get(&node(id)).unwrap();
+        entry.regions.iter().map(|(region, route)| (*region, route.epoch)).collect()
+    }
+
+    /// Each of these regions of a node has so much to do from now on.
+    fn load(&self, id: u64, regions: &[(RegionId, Epoch)], units: i64) {
+        let stat = |(region, _): &(RegionId, Epoch)| RegionStat {
+            region_id: region.0,
+            rcus: units / 2,
+            wcus: units - units / 2,
+            ..RegionStat::default()
+        };
+        let stats: Vec<RegionStat> = regions.iter().map(stat).collect();
+        let all = units * i64::try_from(stats.len()).unwrap();
+        self.leader.hear_loads(&node(id), self.process(id), all, &stats, self.clock.now());
+    }
+
+    /// Lets time pass in which these nodes are heard and may write to what they have.
+    async fn serve(&self, seconds: u64, ids: impl IntoIterator<Item = u64> + Clone) {
+        for _ in 0..seconds {
+            self.pass(1, ids.clone()).await;
+            for id in ids.clone() {
+                let held = self.regions_of(id).into_iter().map(|(region, epoch)| Reported { region, epoch });
+                self.leader.grant(&node(id), self.process(id), held.collect());
+            }
+        }
+    }
+
+    async fn advice(&self) -> Vec<Advice> {
+        let request = AdviseRequest { keyspace: "orders".to_owned() };
+        self.leader.control().ask(|reply| Command::Advise(request, reply)).await.unwrap().advice
+    }
+
+    async fn stands_still(&self, because: &str) {
+        let advice = self.advice().await;
+        let first = advice.first().unwrap_or_else(|| panic!("nothing is said of {because}"));
+        assert_eq!(first.action, "stands_still", "{first:?}");
+        assert!(first.why.contains(because), "{because:?} is not in {:?}", first.why);
+    }
+}
+
+/// Goal: with `advise` a leader says what it would do by the loads that it hears, and does nothing; with `on` it does it, and says why. Method: two
+/// datanodes, one of which has all the load.
+#[tokio::test(start_paused = true)]
+async fn regions_leave_the_busier_datanode_where_that_is_wanted() {
+    let world = World::new(2, 0).await;
+    world.keyspace(Some(8), &[], AutoSharding::Advise).await;
+    let busy = world.regions_of(1);
+    assert_eq!(busy.len(), 4);
+    world.load(1, &busy, 100);
+    world.serve(LEARNT, [1, 2]).await;
+    let before = world.store.list(&keys().regions()).await.unwrap().records;
+    world.serve(60, [1, 2]).await;
+    let advice = world.advice().await;
+    let moves: Vec<&Advice> = advice.iter().filter(|advice| advice.action == "move").collect();
+    assert_eq!(moves.len(), 2, "{advice:?}");
+    for advised in moves {
+        assert!(busy.iter().any(|(region, _)| region.0 == advised.region_id), "{advised:?}");
+        assert!(
+            advised.to_node == 2 && !advised.is_taken && (95..=100).contains(&advised.load),
+            "{advised:?}"
+        );
+    }
+    assert_eq!(world.store.list(&keys().regions()).await.unwrap().records, before, "nothing was done");
+    let on = ConfigureKeyspaceRequest {
+        name: "orders".to_owned(),
+        auto: Some(AutoSharding::On.into()),
+        ..ConfigureKeyspaceRequest::default()
+    };
+    let changed = world.leader.configure_keyspace(&on).await.unwrap();
+    assert_eq!(changed.settings.map(|it| (it.auto(), it.weight)), Some((AutoSharding::On, 100)));
+    world.serve(31, [1, 2]).await;
+    let history = world.history().await;
+    let begun: Vec<&StoredEvent> = history.iter().filter(|event| event.kind == "migration_begun").collect();
+    assert_eq!(begun.len(), 2, "{history:?}");
+    assert!(begun[0].why.starts_with("by load: datanode 1 has 200 %"), "{}", begun[0].why);
+    assert!(history.iter().any(|event| event.kind == "keyspace_changed" && event.why.contains("auto on")));
+    let request = RebalanceRequest { dry_run: true, ..Default::default() };
+    world.create(Wanted { on: Some(NodeId(1)), ..wanted(20) }).await.unwrap();
+    let planned = world.leader.control().ask(|reply| Command::Rebalance(request, reply)).await.unwrap();
+    assert!(!planned.moves.is_empty());
+    for moved in &planned.moves {
+        assert!(busy.iter().all(|(region, _)| region.0 != moved.region_id), "{moved:?} moves by load alone");
+    }
+}
+
+/// Goal: idle neighbours are merged, but not over a bound that a person set. Method: one datanode with a few busy regions among many idle ones, whose
+/// bounds nobody chose, and then the same with bounds that were given.
+#[tokio::test(start_paused = true)]
+async fn a_bound_that_a_person_set_stays() {
+    let merged = async |hashed: Option<usize>, bounds: &[&str]| {
+        let world = World::new(1, 0).await;
+        world.keyspace(hashed, bounds, AutoSharding::On).await;
+        let regions = world.regions_of(1);
+        assert_eq!(regions.len(), 20);
+        world.load(1, &regions[..4], 40);
+        world.serve(31 * 60, [1]).await;
+        let history = world.history().await;
+        history.into_iter().filter(|event| event.kind == "region_merged").map(|event| event.why).collect()
+    };
+    let by_load: Vec<String> = merged(Some(20), &[]).await;
+    assert!(by_load.len() >= 2 && by_load[0].contains(": by load: together they had"), "{by_load:?}");
+    let letters = "bcdefghijklmnopqrst".split("").filter(|letter| !letter.is_empty()).collect::<Vec<_>>();
+    assert_eq!(merged(None, &letters).await, Vec::<String>::new());
+}
+
+/// Goal: whose wish a bound was is known through later changes of the route, and to the next leader. Method: a split by command, another leader, and a
+/// split and a merge beside it.
+#[tokio::test(start_paused = true)]
+async fn whose_wish_a_bound_was_is_stored() {
+    let mut world = World::new(1, 0).await;
+    world.keyspace(Some(1), &[], AutoSharding::Off).await;
+    let split = async |world: &World, first: u8| {
+        world.serve(2, [1]).await;
+        let at = [vec![first], vec![0; 7]].concat();
+        let request = SplitRequest { keyspace: "orders".to_owned(), at, ..SplitRequest::default() };
+        world.leader.control().ask(|reply| Command::Split(request, reply)).await.unwrap()
+    };
+    let kept = |world: &World| -> Vec<bool> {
+        let entry = world.leader.nodes().get(&node(1)).unwrap();
+        entry.regions.values().map(|region| region.about.bound_is_kept).collect()
+    };
+    split(&world, 0x80).await;
+    assert_eq!(kept(&world), [false, true]);
+    world.change_leader().await;
+    world.pass(12, [1]).await;
+    assert_eq!(kept(&world), [false, true]);
+    split(&world, 0xc0).await;
+    assert_eq!(kept(&world), [false, true, true]);
+    world.serve(2, [1]).await;
+    let at = [vec![0xc0], vec![0; 7]].concat();
+    let request = MergeRequest { keyspace: "orders".to_owned(), at, ..MergeRequest::default() };
+    world.leader.control().ask(|reply| Command::Merge(request, reply)).await.unwrap();
+    assert_eq!(kept(&world), [false, true]);
+}
+
+/// Goal: nothing is done while something else is going on, and the reason is said. Method: each reason in turn, under a load that would be evened out.
+#[tokio::test(start_paused = true)]
+async fn sharding_stands_still_beside_everything_else() {
+    let world = World::new(3, 0).await;
+    world.keyspace(Some(6), &[], AutoSharding::On).await;
+    world.serve(31, 1..=3).await;
+    world.load(1, &world.regions_of(1), 300);
+    world.stands_still("the leader is new").await;
+    world.serve(30, 1..=3).await;
+    world.stands_still("the leader is new").await;
+    let maintain = async |on| {
+        let request = SetMaintenanceRequest { on, reason: "a test".to_owned() };
+        world.leader.control().ask(|reply| Command::SetMaintenance(request, reply)).await.unwrap();
+    };
+    maintain(true).await;
+    world.serve(LEARNT, 1..=3).await;
+    world.stands_still("maintenance is on").await;
+    maintain(false).await;
+    world.set_failover(Some(Order::PauseMs(31_000))).await.unwrap();
+    world.serve(31, 1..=3).await;
+    world.stands_still("failovers are held back").await;
+    let drain = DrainNodeRequest { node_id: 3, ..Default::default() };
+    world.leader.control().ask(|reply| Command::DrainNode(drain, reply)).await.unwrap();
+    world.serve(31, 1..=3).await;
+    world.stands_still("a datanode is being drained").await;
+    let begun = world.history().await.into_iter().filter(|event| event.why.starts_with("by load")).count();
+    assert_eq!(begun, 0);
+}
+
+/// The same where a datanode is lost whose regions nobody can have, and where there is next to no load.
+#[tokio::test(start_paused = true)]
+async fn sharding_waits_for_failovers_and_for_load() {
+    let world = World::new(2, 0).await;
+    world.keyspace(Some(4), &[], AutoSharding::On).await;
+    world.serve(LEARNT + 30, [1, 2]).await;
+    world.stands_still("loads are left alone").await;
+    world.cordon(1, true).await.unwrap();
+    world.set_failover(Some(Order::ResumeMs(600_000))).await.unwrap();
+    world.serve(45, [1]).await;
+    world.stands_still("regions are being failed over").await;
+    let off = ConfigureKeyspaceRequest {
+        name: "orders".to_owned(),
+        auto: Some(AutoSharding::Off.into()),
+        ..ConfigureKeyspaceRequest::default()
+    };
+    world.leader.configure_keyspace(&off).await.unwrap();
+    world.stands_still("auto is off").await;
+    let missing = AdviseRequest { keyspace: "others".to_owned() };
+    let missing = world.leader.control().ask(|reply| Command::Advise(missing, reply)).await;
+    assert!(matches!(missing, Err(ControlError::NotFound(_))), "{missing:?}");
+}
+
+/// Goal: a region of a keyspace goes to no datanode of another zone, nor to one that does not check keys, whoever moves it. Method: one datanode
+/// of each kind beside two that fit; a migration, a rebalance and a failover.
+#[tokio::test(start_paused = true)]
+async fn regions_of_a_keyspace_go_only_where_they_may_be() {
+    let world = World::new(4, 0).await;
+    for id in 1..=4 {
+        world.leader.nodes().get_mut(&node(id)).unwrap().zone = if id <= 2 { "a" } else { "b" }.to_owned();
+    }
+    let new = NewKeyspace {
+        name: "orders".to_owned(),
+        hashed: Some(20),
+        bounds: Vec::new(),
+        cluster: metasrv_core::id::ClusterId(0),
+        settings: Some(KeyspaceSettings { zones: vec!["a".to_owned()], ..KeyspaceSettings::default() }),
+        reason: String::new(),
+    };
+    world.leader.create_keyspace(&world.pushers, new).await.unwrap();
+    let spread = || [1, 2, 3, 4].map(|id| world.regions_of(id).len());
+    assert_eq!(spread(), [10, 10, 0, 0]);
+    let region = world.regions_of(1)[0].0.0;
+    refused(world.migrate(region, Some(3)).await, "does not allow its zone");
+    world.leader.nodes().get_mut(&node(4)).unwrap().takes_ranges = false;
+    refused(world.migrate(region, Some(4)).await, "does not check the keys");
+    let request = RebalanceRequest { dry_run: true, ..Default::default() };
+    assert_eq!(
+        world.leader.control().ask(|reply| Command::Rebalance(request, reply)).await.unwrap().moves,
+        []
+    );
+    world.pass(20, [2, 3, 4]).await;
+    assert_eq!(spread(), [0, 20, 0, 0]);
+    let anywhere = ConfigureKeyspaceRequest {
+        name: "orders".to_owned(),
+        zones: Some(Default::default()),
+        ..Default::default()
+    };
+    world.leader.configure_keyspace(&anywhere).await.unwrap();
+    assert_eq!(world.migrate(region, Some(3)).await, Ok(3));
+}
+
+/// Goal: the limit counts regions of keyspaces, and no others. Method: a few of both, and room for so many more.
+#[tokio::test(start_paused = true)]
+async fn keyspaces_have_a_million_regions_at_most() {
+    let world = World::new(1, 5).await;
+    world.keyspace(Some(3), &[], AutoSharding::Off).await;
+    assert!(world.leader.has_room_for(999_997).is_ok());
+    assert!(world.leader.has_room_for(999_998).unwrap_err().to_string().contains("and have 3"));
+}
