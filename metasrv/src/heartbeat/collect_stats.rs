@@ -81,6 +81,10 @@ impl HeartbeatHandler for CollectStatsHandler {
                 role: u32::try_from(region.role).unwrap_or(0),
             });
         }
+        if let (Some(leader), Some(process)) = (context.leader, context.process) {
+            let units = stat.rcus.saturating_add(stat.wcus);
+            leader.hear_loads(&context.node, process, units, &request.region_stats, context.now);
+        }
         accumulator.stat = Some(stat);
         Ok(HandleControl::Continue)
     }

@@ -1,19 +1,27 @@
 //! The `Heartbeat` service: who leads, and a stream for each node.
 
+use std::convert::Infallible;
 use std::sync::Arc;
+use std::task::{Context, Poll};
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use metasrv_core::id::Term;
 use metasrv_core::time::Clock;
-use metasrv_proto::meta::heartbeat_server::Heartbeat;
+use metasrv_proto::codec::QuietCodec;
+use metasrv_proto::lane::Key;
+use metasrv_proto::meta::heartbeat_server::SERVICE_NAME;
 use metasrv_proto::meta::{AskLeaderRequest, AskLeaderResponse, HeartbeatRequest, RequestHeader, Role};
 use metasrv_proto::{PROTOCOL_VERSION, meta};
 use tokio::sync::watch;
-use tonic::{Request, Response, Status, Streaming};
+use tonic::body::Body;
+use tonic::server::{Grpc, NamedService};
+use tonic::{Request, Response, Status};
 use tracing::Instrument as _;
 
+use super::framing::{self, Requests};
 use super::handlers::{HeartbeatHandlerGroup, Others};
-use super::slow_consumer::{Responses, SlowConsumers};
+use super::slow_consumer::SlowConsumers;
 use super::stream;
 use crate::authorization::{Admission, peer};
 use crate::election::ElectionHandle;
@@ -66,6 +74,8 @@ pub struct Shared {
     pub installations: Arc<Installations>,
     /// Whether others reach it where it says that they do.
     pub advertised: Arc<Advertised>,
+    /// What the keys of the renewal lane are derived from. `None`: this replica has no lane.
+    pub lane_secret: Option<Key>,
 }
 
 impl Shared {
@@ -153,7 +163,8 @@ impl Others for Shared {
     }
 }
 
-/// The service.
+/// The service. It takes the place of the generated server, for the sake of [`framing`].
+#[derive(Clone)]
 pub struct HeartbeatService {
     shared: Arc<Shared>,
 }
@@ -165,28 +176,50 @@ impl HeartbeatService {
     }
 }
 
-#[tonic::async_trait]
-impl Heartbeat for HeartbeatService {
-    type HeartbeatStream = Responses;
+impl NamedService for HeartbeatService {
+    const NAME: &str = SERVICE_NAME;
+}
 
-    async fn heartbeat(
-        &self,
-        request: Request<Streaming<HeartbeatRequest>>,
-    ) -> Result<Response<Responses>, Status> {
-        let who = peer(&request);
-        Ok(Response::new(stream::open(Arc::clone(&self.shared), who, request.into_inner())))
+impl tower::Service<hyper::Request<Body>> for HeartbeatService {
+    type Response = hyper::Response<Body>;
+    type Error = Infallible;
+    type Future = BoxFuture<'static, Result<Self::Response, Infallible>>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        Poll::Ready(Ok(()))
     }
 
-    async fn ask_leader(
-        &self,
-        request: Request<AskLeaderRequest>,
-    ) -> Result<Response<AskLeaderResponse>, Status> {
-        let span = wire::ask_leader_span(request.get_ref().header.as_ref());
-        self.leader_for(request).instrument(span).await
+    fn call(&mut self, request: hyper::Request<Body>) -> Self::Future {
+        let service = self.clone();
+        Box::pin(async move {
+            Ok(match request.uri().path().splitn(3, '/').last() {
+                Some("Heartbeat") => service.heartbeat(Request::from_http(request)),
+                Some("AskLeader") => service.ask_leader(request).await,
+                _ => Status::unimplemented("").into_http(),
+            })
+        })
     }
 }
 
 impl HeartbeatService {
+    fn heartbeat(self, request: Request<Body>) -> hyper::Response<Body> {
+        if request.metadata().get("grpc-encoding").is_some_and(|encoding| encoding != "identity") {
+            return Status::unimplemented("grpc-encoding: send heartbeats without compression").into_http();
+        }
+        framing::respond(stream::open(self.shared, peer(&request), Requests::new(request.into_inner())))
+    }
+
+    async fn ask_leader(self, request: hyper::Request<Body>) -> hyper::Response<Body> {
+        let answer = tower::service_fn(|request: Request<AskLeaderRequest>| {
+            let span = wire::ask_leader_span(request.get_ref().header.as_ref());
+            self.leader_for(request).instrument(span)
+        });
+        Grpc::new(QuietCodec::default())
+            .max_decoding_message_size(limits::MESSAGE_BYTES)
+            .unary(answer, request)
+            .await
+    }
+
     async fn leader_for(
         &self,
         request: Request<AskLeaderRequest>,

@@ -41,6 +41,8 @@ pub struct Session {
     pub storage: Box<str>,
     /// That storage refuses older writers.
     pub fences: bool,
+    /// It checks the key of each write.
+    pub takes_ranges: bool,
     /// Its registration, and what tells that another stream took its place.
     pub pusher: Option<(PusherId, Replaced)>,
     /// The term is over. Not to be polled again after that.
@@ -70,6 +72,7 @@ impl Session {
             lock: None,
             storage: Box::default(),
             fences: false,
+            takes_ranges: false,
             pusher: None,
             answered,
         }
@@ -80,7 +83,7 @@ impl Session {
         if self.was_current {
             return Ok(());
         }
-        let way = self.leader.make_way(&self.node, process, addr, self.lock.as_deref()).await;
+        let way = Box::pin(self.leader.make_way(&self.node, process, addr, self.lock.as_deref())).await;
         way.map_err(|in_use| End::Refused(Status::aborted(in_use.to_string())))
     }
 

@@ -8,19 +8,21 @@ use std::time::Duration;
 
 use futures_util::stream::unfold;
 use metasrv_core::id::{Incarnation, NodeKey, Role, Term};
+use metasrv_proto::admin::Capability;
 use metasrv_proto::code;
 use metasrv_proto::meta::{HeartbeatConfig, HeartbeatRequest, HeartbeatResponse};
-use tokio::sync::{mpsc, watch};
-use tonic::{Status, Streaming};
+use tokio::sync::watch;
+use tonic::Status;
 use tracing::Instrument as _;
 
+use super::framing::Requests;
 use super::handlers::Context;
 use super::service::Shared;
 use super::session::{Session, assign, understood};
 use super::slow_consumer::Responses;
 use super::stream_close::{self, End};
 use crate::authorization::Peer;
-use crate::clock::wall_clock_ms;
+use crate::clock::{millis, wall_clock_ms};
 use crate::election::observer::View;
 use crate::leader::{Handshake, Identity, Leader};
 use crate::mailbox::{PushedResponse, ResponseSender};
@@ -43,8 +45,8 @@ const NOT_FENCING: &str = "this cluster relies on storages that refuse older wri
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Begins to serve a stream; returns its responses.
-pub fn open(shared: Arc<Shared>, who: Peer, requests: Streaming<HeartbeatRequest>) -> Responses {
-    let (sender, pushed) = mpsc::channel(PUSHED);
+pub fn open(shared: Arc<Shared>, who: Peer, requests: Requests) -> Responses {
+    let (sender, pushed) = flume::bounded(PUSHED);
     let (queue, readers) = (shared.view.clone(), Arc::clone(&shared.readers));
     let stream = Stream {
         shared,
@@ -67,10 +69,10 @@ struct Stream {
     shared: Arc<Shared>,
     /// Whom the certificate of its connection names.
     who: Peer,
-    requests: Streaming<HeartbeatRequest>,
+    requests: Requests,
     /// What is pushed to the node comes in here.
     sender: ResponseSender,
-    pushed: mpsc::Receiver<PushedResponse>,
+    pushed: flume::Receiver<PushedResponse>,
     /// An answer, and how much was pushed before it was made: that is sent first.
     ahead: Option<(usize, Box<HeartbeatResponse>)>,
     session: Option<Session>,
@@ -82,12 +84,19 @@ struct Stream {
     queue: watch::Receiver<View>,
 }
 
+/// The history tells of a datanode that is refused.
+fn note_refusal(leader: &Leader, node: &NodeKey, why: &str) {
+    if node.role == Role::Datanode {
+        leader.writer().queue_seldom(crate::schema::event::node_refused(node, why), leader.clock().now());
+    }
+}
+
 /// What a stream has to do next.
 enum Next {
     /// To answer this.
-    Answer(HeartbeatRequest),
+    Answer(Box<HeartbeatRequest>),
     /// To pass this on.
-    Push(HeartbeatResponse),
+    Push(PushedResponse),
 }
 
 /// Also where nobody takes responses any more, at whatever it was.
@@ -111,6 +120,11 @@ impl Stream {
         };
         self.over = true;
         let node = self.session.as_ref().map(|session| session.node.to_string());
+        if let (End::Refused(status), Some(session)) = (&end, &self.session)
+            && status.code() != tonic::Code::Aborted
+        {
+            note_refusal(&session.leader, &session.node, status.message());
+        }
         // Before the last word is on its way: nothing is pushed to it any more.
         self.unregister();
         match end {
@@ -139,15 +153,19 @@ impl Stream {
     /// The next response, whatever it answers.
     async fn serve(&mut self) -> Result<HeartbeatResponse, End> {
         if let Some((pushed, answer)) = self.ahead.take() {
-            return self.in_turn(pushed, answer).await;
+            return self.in_turn(pushed, answer);
         }
-        let request = match self.next().await? {
-            Next::Answer(request) => request,
-            Next::Push(response) => return Ok(response),
-        };
+        match self.next().await? {
+            // Boxed, like all that a quiet stream does not wait for: otherwise it takes room in each of them.
+            Next::Answer(request) => Box::pin(self.respond(&request)).await,
+            Next::Push(response) => Ok(*response),
+        }
+    }
+
+    async fn respond(&mut self, request: &HeartbeatRequest) -> Result<HeartbeatResponse, End> {
         self.shared.faults.hold_here(self.shared.clock.as_ref()).await;
         if request.probe {
-            return self.probe(&request);
+            return self.probe(request);
         }
         if !self.counted {
             self.counted = true;
@@ -157,11 +175,11 @@ impl Stream {
         if let Some(session) = &mut self.session {
             session.heard_at = started;
             if session.leader.leadership().hands_over() {
-                return Err(stream_close::term_ended(session, self.shared.view.clone()).await);
+                return Err(Box::pin(stream_close::term_ended(session, self.shared.view.clone())).await);
             }
         }
         let span = wire::heartbeat_span(request.header.as_ref(), request.sequence);
-        let response = self.answer(&request).instrument(span).await?;
+        let response = self.answer(request).instrument(span).await?;
         let ends = response.header.as_ref().is_some_and(|header| header.error.is_some());
         match &self.session {
             Some(session) if ends => {
@@ -180,33 +198,29 @@ impl Stream {
             return Err(match &self.session {
                 // It has stopped granting since: who leads next is known in a moment.
                 Some(session) if session.leader.leadership().hands_over() => {
-                    stream_close::term_ended(session, self.shared.view.clone()).await
+                    Box::pin(stream_close::term_ended(session, self.shared.view.clone())).await
                 }
                 _ => End::Told(Box::new(response)),
             });
         }
         match self.pushed.len() {
             0 => Ok(response),
-            pushed => self.in_turn(pushed, Box::new(response)).await,
+            pushed => self.in_turn(pushed, Box::new(response)),
         }
     }
 
     /// What was pushed before an answer was made may be what it builds upon: that is sent first.
-    async fn in_turn(
-        &mut self,
-        pushed: usize,
-        answer: Box<HeartbeatResponse>,
-    ) -> Result<HeartbeatResponse, End> {
+    fn in_turn(&mut self, pushed: usize, answer: Box<HeartbeatResponse>) -> Result<HeartbeatResponse, End> {
         let Some(left) = pushed.checked_sub(1) else { return Ok(*answer) };
         self.ahead = Some((left, answer));
-        self.pushed.recv().await.map(|response| *response).ok_or(End::Closed)
+        self.pushed.try_recv().map(|response| *response).map_err(|_| End::Closed)
     }
 
     /// The next request or push, unless the term, the node's claim to its id, or the connection ends before it comes.
     async fn next(&mut self) -> Result<Next, End> {
         let Stream { requests, pushed, session, shared, .. } = self;
         let received = match session {
-            None => match tokio::time::timeout(FIRST_REQUEST, requests.message()).await {
+            None => match Box::pin(tokio::time::timeout(FIRST_REQUEST, requests.message())).await {
                 Ok(received) => received,
                 Err(_) => {
                     let why = format!("no request came within {FIRST_REQUEST:?}");
@@ -227,36 +241,19 @@ impl Stream {
                     biased;
                     by = replaced => return Err(stream_close::replaced(session, by)),
                     // Its other end is in this stream: it is never closed.
-                    Some(response) = pushed.recv() => return Ok(Next::Push(*response)),
+                    Ok(response) = pushed.recv_async() => return Ok(Next::Push(response)),
                     received = requests.message() => received,
                     () = term_ended => {
                         let since = shared.clock.now().since(session.heard_at);
                         let turn = stream_close::turn(since, session.leader.nodes().heartbeat_interval());
-                        tokio::select! {
-                            // Nor longer than until it has something to say.
-                            _ = requests.message() => {}
-                            () = tokio::time::sleep(turn) => {}
-                        }
-                        return Err(stream_close::term_ended(session, shared.view.clone()).await);
+                        // Nor longer than until it has something to say.
+                        drop(Box::pin(tokio::time::timeout(turn, requests.message())).await);
+                        return Err(Box::pin(stream_close::term_ended(session, shared.view.clone())).await);
                     }
                 }
             }
         };
-        match received {
-            Ok(Some(request)) => Ok(Next::Answer(request)),
-            Ok(None) => Err(End::Closed),
-            Err(status) if status.code() == tonic::Code::OutOfRange => {
-                let limit = limits::MESSAGE_BYTES;
-                let why = format!("message (bytes): at most {limit} are accepted: {}", status.message());
-                Err(End::Refused(Status::resource_exhausted(why)))
-            }
-            // It was too heavy to be decoded: the field is named.
-            Err(status) if status.code() == tonic::Code::ResourceExhausted => Err(End::Refused(status)),
-            Err(status) if matches!(status.code(), tonic::Code::Internal) => {
-                Err(End::Refused(Status::invalid_argument(format!("message: {}", status.message()))))
-            }
-            Err(_) => Err(End::Closed),
-        }
+        received.map_err(End::Refused)?.map(Next::Answer).ok_or(End::Closed)
     }
 
     async fn answer(&mut self, request: &HeartbeatRequest) -> Result<HeartbeatResponse, End> {
@@ -264,9 +261,10 @@ impl Stream {
         let first = self.session.is_none();
         if first {
             self.shared.admission.node(&self.who, &sent).map_err(End::Refused)?;
-            let leading = self.shared.leading_for(request).await;
+            let leading = Box::pin(self.shared.leading_for(request)).await;
             let Some(leader) = leading else { return self.not_leader(request, sent) };
             if header.installation != 0 && header.installation != leader.installation() {
+                note_refusal(&leader, &sent, "it belongs to another installation");
                 return Ok(stream_close::other_installation(&sent, &leader, header.installation));
             }
             let node = assign(&leader, sent, request)?;
@@ -289,6 +287,7 @@ impl Stream {
                 session.lock.clone_from(&request.directory_lock);
             }
             session.make_way(process, &peer.addr).await?;
+            session.takes_ranges |= request.capabilities.contains(&i32::from(Capability::KeyRanges));
             if let Some(storage) = &request.storage {
                 session.storage = storage.id.as_str().into();
                 session.fences = storage.fences && !storage.id.is_empty();
@@ -303,6 +302,7 @@ impl Stream {
                 lock: session.lock.as_deref(),
                 storage: &session.storage,
                 fences: session.fences,
+                takes_ranges: session.takes_ranges,
             };
             match session.leader.identify(&node, process, &peer.addr, said, RECORD_PATIENCE).await {
                 Identity::Current => session.was_current = true,
@@ -320,6 +320,7 @@ impl Stream {
         let mut response = self.handle(request, &context)?;
         if first {
             response.capabilities = understood(&request.capabilities);
+            response.lane = super::lane::offer(&self.shared, session, request);
         }
         if self.has_news() {
             response.heartbeat_config = self.session.as_ref().map(|session| HeartbeatConfig {
@@ -405,8 +406,4 @@ impl Stream {
             metrics: &self.shared.metrics,
         }
     }
-}
-
-fn millis(duration: Duration) -> u64 {
-    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
