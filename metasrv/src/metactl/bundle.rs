@@ -7,19 +7,20 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use metasrv::clock::wall_clock_ms;
-use metasrv_proto::admin::{InspectReplicaResponse, ListEventsRequest};
+use metasrv_proto::admin::{InspectReplicaResponse, ListEventsRequest, ReadLogRequest};
 use serde::Serialize;
 
-use crate::cli::Format;
+use crate::cli::{Format, RegionFilter};
 use crate::doctor::evidence::Evidence;
 use crate::doctor::judge;
 use crate::exit::{Exit, Failure};
 use crate::output::{document, facts, listed, print, say, shown};
 use crate::session::Session;
 use crate::text::{Moment, cell};
-use crate::{events, failover, fsck, member, node, procedure, region, status};
+use crate::{events, failover, fsck, logs, member, node, procedure, region, status};
 
 /// Events that are kept: what happened in the last minutes of a busy system, or in months of a quiet one.
 const EVENTS: u32 = 2_000;
@@ -41,13 +42,29 @@ struct Bundle {
     parts: Vec<Part>,
 }
 
-/// Collects it.
-pub async fn collect(session: &Session, directory: Option<PathBuf>) -> Result<(), Failure> {
+/// Collects it. With a period, the state and the metrics of its beginning are in `before/`.
+pub async fn collect(
+    session: &Session,
+    directory: Option<PathBuf>,
+    period: Option<Duration>,
+) -> Result<(), Failure> {
     let directory = directory.unwrap_or_else(|| default_directory(wall_clock_ms()));
     let mut files = Files::create(&directory)?;
     // JSON, however this command prints what it has done.
     let asking = session.again().printing(Format::Json);
-    let asking = &asking;
+    if let Some(period) = period {
+        files.keep("before/status.json", status::look(&asking).await.map(|screen| screen.text))?;
+        files.keep("before/nodes.json", node::list(&asking.again()).await)?;
+        for (name, replica) in Evidence::take(&asking.again()).await.iter().flat_map(Evidence::inspected) {
+            files.keep(
+                &format!("before/replicas/{}/metrics.txt", file_name(name)),
+                Ok(replica.metrics.clone()),
+            )?;
+        }
+        say(&format!("waiting for {}", humantime::format_duration(period)));
+        tokio::time::sleep(period).await;
+    }
+    let asking = &asking.again();
     say("asking every replica");
     files.keep("status.json", status::look(asking).await.map(|screen| screen.text))?;
     files.keep("members.json", member::list(asking).await.map(|screen| screen.text))?;
@@ -57,11 +74,23 @@ pub async fn collect(session: &Session, directory: Option<PathBuf>) -> Result<()
     if let Ok(evidence) = &evidence {
         for (replica, answer) in evidence.survey.replicas.iter().zip(&evidence.inspected) {
             files.replica(&replica.addr, answer)?;
+            if let Ok(inspected) = answer {
+                let log = logs::read(asking, &replica.addr, &mut ReadLogRequest::default()).await;
+                files.keep(
+                    &format!("replicas/{}/log.txt", file_name(&inspected.name)),
+                    log.map_err(Failure::from),
+                )?;
+            }
         }
     }
     say("asking for nodes, regions and what is at work");
-    files.keep("nodes.json", node::list(&asking.again()).await)?;
-    files.keep("regions.jsonl", region::list(&asking.again().printing(Format::Jsonl), None).await)?;
+    let nodes = node::list(&asking.again()).await;
+    files.hosts = nodes.as_deref().map(hosts).unwrap_or_default();
+    files.keep("nodes.json", nodes)?;
+    files.keep(
+        "regions.jsonl",
+        region::list(&asking.again().printing(Format::Jsonl), &RegionFilter::default()).await,
+    )?;
     files.keep("procedures.json", procedure::list(&asking.again()).await)?;
     files.keep("failovers.json", failover::look(&asking.again(), 0).await)?;
     say("asking for the history, and checking what is stored");
@@ -82,7 +111,7 @@ impl Bundle {
         let mut page = facts(&[
             ("DIRECTORY", cell(&self.directory)),
             ("FILES", self.files.to_string()),
-            ("COULD NOT BE HAD", self.missing.to_string()),
+            ("MISSING", self.missing.to_string()),
         ]);
         for part in &self.parts {
             if let Some(why) = &part.missing {
@@ -93,6 +122,15 @@ impl Bundle {
     }
 }
 
+/// A line for each datanode of `nodes.json`.
+fn hosts(nodes: &str) -> String {
+    let nodes: Vec<serde_json::Value> = serde_json::from_str(nodes).unwrap_or_default();
+    let datanodes = nodes.iter().filter(|node| node["role"] == "datanode");
+    datanodes
+        .map(|node| format!("  datanode {} on {} at {}\n", node["node_id"], node["hostname"], node["addr"]))
+        .collect()
+}
+
 fn default_directory(now_ms: u64) -> PathBuf {
     let time: String = Moment(now_ms).clock().chars().filter(|c| c.is_ascii_alphanumeric()).collect();
     PathBuf::from(format!("metasrv-debug-{time}"))
@@ -101,6 +139,8 @@ fn default_directory(now_ms: u64) -> PathBuf {
 /// The directory, as it fills.
 struct Files {
     directory: PathBuf,
+    /// Where the datanodes are.
+    hosts: String,
     parts: Vec<Part>,
 }
 
@@ -111,7 +151,7 @@ impl Files {
             Failure::new(Exit::Failed, format!("{}: it cannot be made: {error}", directory.display()))
                 .advise("Name another one by --directory.")
         })?;
-        Ok(Files { directory: directory.to_owned(), parts: Vec::new() })
+        Ok(Files { directory: directory.to_owned(), hosts: String::new(), parts: Vec::new() })
     }
 
     /// Keeps an answer, or why there is none.
@@ -166,6 +206,11 @@ impl Files {
             let line = missing.as_ref().map_or_else(|| "ok".to_owned(), |why| format!("MISSING: {why}"));
             manifest.push_str(&format!("{file}: {line}\n"));
         }
+        manifest.push_str(
+            "\nThe logs of datanodes are not here: metasrv cannot read them. Fetch them from their hosts.\n",
+        );
+        manifest.push_str(&self.hosts);
+        manifest.push_str("\nMay be confidential: addresses, names of hosts and people, reasons, and the keys at which regions were split.\n");
         self.write("MANIFEST.txt", &manifest)?;
         let missing = self.parts.iter().filter(|part| part.missing.is_some()).count();
         Ok(Bundle {

@@ -6,7 +6,8 @@
 use std::io::{BufRead as _, IsTerminal as _, Write as _};
 
 use crate::cli::{
-    Command, Decommission, Drop, DropKeyspace, KeyspaceCommand, NodeCommand, RegionCommand, SnapshotCommand,
+    Command, CreateKeyspace, Decommission, Drop, DropKeyspace, KeyspaceCommand, NodeCommand, RegionCommand,
+    SnapshotCommand,
 };
 use crate::exit::{Exit, Failure};
 
@@ -15,10 +16,18 @@ use crate::exit::{Exit, Failure};
 /// # Errors
 /// Wrong usage where nobody can be asked; failed where the answer is no.
 pub fn ask(command: &Command) -> Result<(), Failure> {
-    let Some(question) = question(command) else { return Ok(()) };
-    if !(std::io::stdin().is_terminal() && std::io::stderr().is_terminal()) {
-        return Err(unasked(&question));
-    }
+    let can_be_asked = std::io::stdin().is_terminal() && std::io::stderr().is_terminal();
+    let question = match (question(command), consequence(command)) {
+        (Some(question), _) if can_be_asked => question,
+        (Some(question), _) => return Err(unasked(&question)),
+        (None, Some(consequence)) if can_be_asked => format!("{consequence} Create it?"),
+        (None, Some(consequence)) => {
+            // Nothing is destroyed: a script goes on, and its log has it.
+            let _ = writeln!(std::io::stderr(), "note: {consequence}");
+            return Ok(());
+        }
+        (None, None) => return Ok(()),
+    };
     // Whoever closed the terminal has not said yes.
     let _ = write!(std::io::stderr(), "{question} [y/N] ");
     let mut answer = String::new();
@@ -31,15 +40,23 @@ pub fn ask(command: &Command) -> Result<(), Failure> {
 }
 
 fn unasked(question: &str) -> Failure {
-    Failure::new(
-        Exit::Usage,
-        format!("nothing was changed: confirmation needed ({question}), and there is no terminal to ask at"),
-    )
-    .advise("Add --yes.")
+    Failure::new(Exit::Usage, format!("not done: without a terminal this needs --yes ({question})"))
+        .advise("Add --yes.")
 }
 
 fn is_yes(answer: &str) -> bool {
     ["y", "yes"].contains(&answer.trim().to_lowercase().as_str())
+}
+
+/// What cannot be had any more without taking it back. Nothing, if the answer is there.
+fn consequence(command: &Command) -> Option<String> {
+    match command {
+        Command::Keyspace { command: KeyspaceCommand::Create(CreateKeyspace { yes: false, .. }) } => Some(
+            "Versions of metasrv that do not know keyspaces cannot lead beside one: drop all keyspaces before you go back to such a version."
+                .to_owned(),
+        ),
+        _ => None,
+    }
 }
 
 /// What is asked before it. Nothing, if it destroys nothing or the answer is there.
@@ -91,6 +108,15 @@ mod tests {
         ] {
             assert_eq!(asked(line), None, "{line}");
         }
+    }
+
+    #[test]
+    fn whoever_creates_a_keyspace_hears_what_follows() {
+        let said = |line: &str| consequence(&parsed(line).expect(line).command);
+        let words = said("metactl keyspace create orders --hash").unwrap();
+        assert!(words.contains("drop all keyspaces"), "{words}");
+        assert_eq!(said("metactl keyspace create orders --hash --yes"), None);
+        assert_eq!(said("metactl keyspace list"), None);
     }
 
     #[test]

@@ -47,6 +47,17 @@ impl Failure {
         Failure { exit, what: what.into(), advice: None }
     }
 
+    /// The same below its first cause, and the command that helps.
+    pub fn because(self, cause: &str, command: &str) -> Failure {
+        // Replicas have answered: nobody has to name others.
+        let advice = self.advice.filter(|_| self.exit != Exit::NobodyReachable);
+        Failure {
+            advice,
+            what: format!("{cause}\n       Type: {command}\n       Because of this: {}", self.what),
+            ..self
+        }
+    }
+
     /// The same, with what to do about it.
     pub fn advise(self, advice: impl Into<String>) -> Failure {
         Failure { advice: Some(advice.into()), ..self }

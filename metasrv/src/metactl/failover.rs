@@ -3,17 +3,19 @@
 //!
 //! All of them answer with what now holds.
 
+pub use metasrv::report::failover::{sentence, why_held};
+use metasrv::report::procedure::{StuckRow, stuck};
 use metasrv_proto::admin::set_failover_request::Order;
 use metasrv_proto::admin::{GetFailoverResponse, SetFailoverRequest, SetMaintenanceRequest};
 use serde::Serialize;
 
 use crate::cli::{FailoverCommand, Format, Switch, Watch, Why};
 use crate::exit::Failure;
-use crate::moves::{StuckRow, stuck};
 use crate::node::order::millis;
 use crate::output::{facts, print, shown, table};
 use crate::session::Session;
 use crate::text::{Moment, cell, until, yes_or_no};
+use crate::verdict::{self, CauseRow};
 use crate::watch;
 
 /// Whether a change was made, the answer tells.
@@ -38,13 +40,15 @@ struct FailoverPage {
     term: u64,
     /// Regions of lost nodes that wait.
     waiting: Vec<StuckRow>,
+    /// What regions wait for and what holds failovers, the first cause first.
+    causes: Vec<CauseRow>,
 }
 
 impl From<GetFailoverResponse> for FailoverPage {
     fn from(answer: GetFailoverResponse) -> FailoverPage {
         FailoverPage {
+            why: why_held(&answer),
             verdict: answer.verdict,
-            why: answer.why,
             nodes: answer.nodes,
             silent: answer.silent,
             paused_until: Moment(answer.paused_until_ms),
@@ -53,6 +57,7 @@ impl From<GetFailoverResponse> for FailoverPage {
             reason: answer.reason,
             term: answer.term,
             waiting: stuck(answer.waiting),
+            causes: verdict::rows(answer.causes),
         }
     }
 }
@@ -68,6 +73,10 @@ impl FailoverPage {
             ("REASON", cell(&self.reason)),
             ("TERM", self.term.to_string()),
         ]);
+        if !self.causes.is_empty() {
+            page.push('\n');
+            page.push_str(&facts(&verdict::lines(&self.causes)));
+        }
         if !self.waiting.is_empty() {
             page.push('\n');
             page.push_str(&table(&self.waiting, format, now_ms));
@@ -77,16 +86,6 @@ impl FailoverPage {
 
     fn text(&self, format: Format) -> Result<String, Failure> {
         shown(self, |page, now| page.page(format, now), format)
-    }
-}
-
-/// Whether failovers proceed, and why not, for people.
-pub fn sentence(verdict: &str, why: &str) -> String {
-    match verdict {
-        "proceed" => "proceed".to_owned(),
-        "reaped_only" => format!("only of nodes whose process has certainly ended: {}", cell(why)),
-        "hold" => format!("none: {}", cell(why)),
-        other => format!("{}: {}", cell(other), cell(why)),
     }
 }
 
@@ -153,7 +152,7 @@ mod tests {
             Ok(concat!(
                 r#"{"verdict":"hold","why":"3 of 6 nodes are silent","nodes":6,"silent":3,"#,
                 r#""paused_until":"2023-11-14T22:13:20.000Z","resumed_until":null,"maintenance":false,"#,
-                r#""reason":"","term":0,"waiting":[{"region_id":8,"why":"the brake holds"}]}"#,
+                r#""reason":"","term":0,"waiting":[{"region_id":8,"why":"the brake holds"}],"causes":[]}"#,
                 "\n"
             ))
         );
@@ -162,7 +161,7 @@ mod tests {
     #[test]
     fn a_page_says_why_nothing_moves_and_until_when() {
         let page = held().page(Format::Table, 1_699_999_940_000);
-        for part in ["none: 3 of 6 nodes are silent", "6, 3 silent", "for 1m", "8       the brake holds"] {
+        for part in ["held: 3 of 6 nodes are silent", "6, 3 silent", "for 1m", "8       the brake holds"] {
             assert!(page.contains(part), "{part} is missing:\n{page}");
         }
         let reaped = FailoverPage { verdict: "reaped_only".to_owned(), ..held() };

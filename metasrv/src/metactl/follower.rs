@@ -7,6 +7,7 @@ use futures_util::future::join_all;
 use metasrv_client::{AdminClient, ClientError, NodeList, RegionList};
 use metasrv_proto::admin::FollowerView;
 
+use crate::diagnosis;
 use crate::output::say;
 use crate::session::Session;
 use crate::text::ago;
@@ -62,7 +63,9 @@ async fn seen<L: Listed>(
     match furthest(join_all(asked).await.into_iter().flatten()) {
         Some((addr, list)) => {
             if let Some(view) = list.follower() {
-                say(&format!("no leader answers ({error})\n{}", sentence(addr, &view)));
+                let why =
+                    diagnosis::etcd(session).await.map_or_else(|| error.to_string(), |cause| cause.text);
+                say(&format!("no leader answers ({why})\n{}", sentence(addr, &view)));
             }
             Ok(list)
         }

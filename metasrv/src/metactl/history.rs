@@ -6,52 +6,16 @@
 //! since when is not.
 
 use metasrv::clock::wall_clock_ms;
-use metasrv_proto::admin::{Event, ListEventsRequest};
-use serde::Serialize;
+use metasrv::report::tenure::{at, tenures, unchanged};
+use metasrv_proto::admin::ListEventsRequest;
 
 use crate::exit::{Exit, Failure};
-use crate::output::{Column, Row, Shown, print_list, print_one};
+use crate::output::{print_list, print_one};
 use crate::session::Session;
-use crate::text::{Moment, cell, count, unless_zero};
+use crate::text::Moment;
 
 /// All that is kept.
 const MOST: u32 = 10_000;
-
-/// One node's time with a region.
-#[derive(Serialize, Clone, PartialEq, Eq, Debug)]
-struct Tenure {
-    region_id: u64,
-    node_id: u64,
-    /// Null: not known.
-    epoch: Option<u64>,
-    /// Null: before the history begins.
-    from: Moment,
-    /// Null: it holds it now.
-    until: Moment,
-    /// The event that it began with. Null: it is not in the history.
-    began_with: Option<String>,
-    term: Option<u64>,
-    procedure_id: Option<u64>,
-    why: String,
-}
-
-impl Row for Tenure {
-    const COLUMNS: &'static [Column<Tenure>] = &[
-        Column { title: "REGION", shown: Shown::Wide, cell: |tenure, _| tenure.region_id.to_string() },
-        Column { title: "NODE", shown: Shown::Always, cell: |tenure, _| tenure.node_id.to_string() },
-        Column { title: "EPOCH", shown: Shown::Always, cell: |tenure, _| count(tenure.epoch) },
-        Column { title: "FROM", shown: Shown::Always, cell: |tenure, _| tenure.from.clock() },
-        Column { title: "UNTIL", shown: Shown::Always, cell: |tenure, _| tenure.until.clock() },
-        Column {
-            title: "BEGAN WITH",
-            shown: Shown::Always,
-            cell: |tenure, _| cell(tenure.began_with.as_deref().unwrap_or_default()),
-        },
-        Column { title: "TERM", shown: Shown::Wide, cell: |tenure, _| count(tenure.term) },
-        Column { title: "PROCEDURE", shown: Shown::Wide, cell: |tenure, _| count(tenure.procedure_id) },
-        Column { title: "WHY", shown: Shown::Always, cell: |tenure, _| cell(&tenure.why) },
-    ];
-}
 
 /// Shows all of it, or who held it at one time.
 pub async fn region(session: &Session, region: u64, at_ms: Option<u64>) -> Result<(), Failure> {
@@ -63,7 +27,7 @@ pub async fn region(session: &Session, region: u64, at_ms: Option<u64>) -> Resul
     }
     let mut tenures = tenures(region, &events);
     if tenures.is_empty() {
-        tenures.push(unchanged(session, region).await?);
+        tenures.push(unchanged(&session.operations().explain_region(region).await?));
     }
     match at_ms {
         None => print_list(&tenures, session.format),
@@ -83,83 +47,6 @@ fn has_been(at_ms: u64, latest_event_ms: u64, now_ms: u64) -> Result<(), Failure
         .advise("Times without an offset are UTC."))
 }
 
-/// The tenures that these events tell of, the first one first.
-fn tenures(region: u64, events: &[Event]) -> Vec<Tenure> {
-    let mut tenures: Vec<Tenure> = Vec::new();
-    for event in events.iter().filter(|event| event.region_id == region) {
-        let names_holder = match event.kind.as_str() {
-            "region_created" | "region_failed_over" | "region_migrated" | "region_epoch_raised" => true,
-            "region_dropped" => false,
-            _ => continue,
-        };
-        if tenures.is_empty() && event.kind != "region_created" {
-            tenures.extend(before(region, event));
-        }
-        if let Some(last) = tenures.last_mut().filter(|last| last.until == Moment(0)) {
-            last.until = Moment(event.at_ms);
-        }
-        if names_holder {
-            tenures.push(Tenure {
-                region_id: region,
-                node_id: event.node_id,
-                epoch: unless_zero(event.epoch),
-                from: Moment(event.at_ms),
-                until: Moment(0),
-                began_with: Some(event.kind.clone()),
-                term: Some(event.term),
-                procedure_id: unless_zero(event.procedure_id),
-                why: event.why.clone(),
-            });
-        }
-    }
-    tenures
-}
-
-/// Who held it before the first change that the history has.
-fn before(region: u64, event: &Event) -> Option<Tenure> {
-    let node_id = unless_zero(event.from_node_id).or(unless_zero(event.node_id))?;
-    Some(Tenure {
-        region_id: region,
-        node_id,
-        epoch: None,
-        from: Moment(0),
-        until: Moment(0),
-        began_with: None,
-        term: None,
-        procedure_id: None,
-        why: String::new(),
-    })
-}
-
-/// The only tenure of a region that the history does not name: it is where it was before the history begins.
-async fn unchanged(session: &Session, region: u64) -> Result<Tenure, Failure> {
-    let now = session.operations().explain_region(region).await?;
-    Ok(Tenure {
-        region_id: region,
-        node_id: now.node_id,
-        epoch: unless_zero(now.epoch),
-        from: Moment(0),
-        until: Moment(0),
-        began_with: None,
-        term: None,
-        procedure_id: None,
-        why: String::new(),
-    })
-}
-
-/// Who held it at this time; else why nobody did.
-fn at(tenures: &[Tenure], at_ms: u64) -> Result<Tenure, String> {
-    let last = tenures.iter().rev().find(|tenure| tenure.from.0 <= at_ms);
-    match last {
-        Some(tenure) if tenure.until == Moment(0) || at_ms < tenure.until.0 => Ok(tenure.clone()),
-        Some(tenure) => Err(format!("it was dropped at {}", tenure.until.clock())),
-        None => Err(match tenures.first() {
-            Some(first) => format!("it was created at {}", first.from.clock()),
-            None => "nothing is known of it".to_owned(),
-        }),
-    }
-}
-
 fn nobody(region: u64, at_ms: u64, why: &str) -> Failure {
     let what = format!("nobody held region {region} at {}: {why}", Moment(at_ms).clock());
     Failure::new(Exit::NotFound, what)
@@ -171,6 +58,8 @@ mod tests {
     use super::*;
     use crate::cli::Format;
     use crate::output::document;
+    use metasrv::report::tenure::Tenure;
+    use metasrv_proto::admin::Event;
 
     fn event(at_ms: u64, kind: &str, from_node_id: u64, node_id: u64, epoch: u64) -> Event {
         Event { at_ms, kind: kind.to_owned(), region_id: 7, from_node_id, node_id, epoch, ..Event::default() }
@@ -230,6 +119,21 @@ mod tests {
     fn a_raised_epoch_after_the_beginning_is_forgotten_stays_on_its_node() {
         let all = tenures(7, &[event(200, "region_epoch_raised", 0, 1, 2)]);
         assert_eq!(holders(&all), [(1, 0, 200), (1, 200, 0)]);
+    }
+
+    /// Goal: the history of a region shows under which epoch it was led since it was split, or merged. Method: one that was both.
+    #[test]
+    fn other_keys_begin_a_tenure() {
+        let all = tenures(
+            7,
+            &[
+                event(100, "region_created", 0, 1, 1),
+                event(200, "region_split", 0, 1, 2),
+                event(300, "region_merged", 0, 1, 4),
+            ],
+        );
+        assert_eq!(holders(&all), [(1, 100, 200), (1, 200, 300), (1, 300, 0)]);
+        assert_eq!(all.iter().filter_map(|tenure| tenure.epoch).collect::<Vec<_>>(), [1, 2, 4]);
     }
 
     #[test]

@@ -1,93 +1,28 @@
 //! `metactl keyspace`: which region has which keys.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
+use metasrv::report::keyspace::{AdviceRow, KeyspaceRow, RangeRow, written};
 use metasrv_client::ClientError;
-use metasrv_proto::admin::{CreateKeyspaceRequest, Keyspace, Route};
+use metasrv_proto::admin::{
+    AutoSharding, ConfigureKeyspaceRequest, CreateKeyspaceRequest, KeyspaceSettings, MergeRequest, Route,
+    SplitRequest, Zones,
+};
 use serde::Serialize;
 
-use crate::cli::{CreateKeyspace, DropKeyspace, Key, KeyspaceCommand};
+use crate::cli::{
+    Auto, CreateKeyspace, DropKeyspace, Key, KeyspaceCommand, MergeRegions, SetKeyspace, Settings,
+    SplitRegion,
+};
 use crate::exit::{Exit, Failure};
 use crate::output::{Column, Row, Shown, listed, print_list, print_one};
 use crate::session::{Look, Session, Waited};
-use crate::text::{Moment, cell, yes_or_no};
+use crate::text::{cell, yes_or_no};
 use crate::watch;
 
-/// A keyspace. The order of the fields is the order in JSON.
-#[derive(Serialize)]
-struct KeyspaceRow {
-    name: String,
-    /// `hash`, `range`.
-    kind: &'static str,
-    regions: u64,
-    /// False: it is being created or dropped.
-    complete: bool,
-    created_at: Moment,
-    reason: String,
-}
-
-impl Row for KeyspaceRow {
-    const COLUMNS: &'static [Column<KeyspaceRow>] = &[
-        Column { title: "NAME", shown: Shown::Always, cell: |row, _| cell(&row.name) },
-        Column { title: "KIND", shown: Shown::Always, cell: |row, _| row.kind.to_owned() },
-        Column { title: "REGIONS", shown: Shown::Always, cell: |row, _| row.regions.to_string() },
-        Column { title: "COMPLETE", shown: Shown::Always, cell: |row, _| yes_or_no(Some(row.complete)) },
-        Column { title: "CREATED", shown: Shown::Always, cell: |row, now| row.created_at.age(now) },
-        Column { title: "REASON", shown: Shown::Wide, cell: |row, _| cell(&row.reason) },
-    ];
-}
-
-impl From<Keyspace> for KeyspaceRow {
-    fn from(keyspace: Keyspace) -> KeyspaceRow {
-        KeyspaceRow {
-            name: keyspace.name,
-            kind: if keyspace.hashed { "hash" } else { "range" },
-            regions: keyspace.regions,
-            complete: !keyspace.incomplete,
-            created_at: Moment(keyspace.created_at_ms),
-            reason: keyspace.reason,
-        }
-    }
-}
-
-/// The keys of a region, and where it is.
-#[derive(Serialize)]
-struct RangeRow {
-    /// Null: there is no limit below.
-    start: Option<String>,
-    /// The first key that belongs to the next region. Null: there is no limit above.
-    end: Option<String>,
-    region_id: u64,
-    node_id: u64,
-    node_addr: String,
-    epoch: u64,
-}
-
-impl Row for RangeRow {
-    const COLUMNS: &'static [Column<RangeRow>] = &[
-        Column { title: "FROM", shown: Shown::Always, cell: |row, _| limit(row.start.as_deref()) },
-        Column { title: "TO", shown: Shown::Always, cell: |row, _| limit(row.end.as_deref()) },
-        Column { title: "REGION", shown: Shown::Always, cell: |row, _| row.region_id.to_string() },
-        Column { title: "NODE", shown: Shown::Always, cell: |row, _| row.node_id.to_string() },
-        Column { title: "NODE ADDR", shown: Shown::Always, cell: |row, _| cell(&row.node_addr) },
-        Column { title: "EPOCH", shown: Shown::Always, cell: |row, _| row.epoch.to_string() },
-    ];
-}
-
-impl From<Route> for RangeRow {
-    fn from(route: Route) -> RangeRow {
-        let range = route.range.unwrap_or_default();
-        let known = |key: Vec<u8>| (!key.is_empty()).then(|| written(&key));
-        RangeRow {
-            start: known(range.start),
-            end: known(range.end),
-            region_id: route.region_id,
-            node_id: route.node_id,
-            node_addr: route.node_addr,
-            epoch: route.epoch,
-        }
-    }
-}
+/// The leader has so long to say what regions have to do.
+const LOADS: Duration = Duration::from_secs(1);
 
 /// Where a key is.
 #[derive(Serialize)]
@@ -109,6 +44,33 @@ impl Row for LocatedRow {
     ];
 }
 
+/// Regions that have other keys now.
+#[derive(Serialize)]
+struct ChangedRow {
+    /// The first key of the region that began, or has ended.
+    at: String,
+    region_id: u64,
+    /// After a split: it has the keys from there on. Null after a merge.
+    new_region_id: Option<u64>,
+    /// After a merge: it is gone. Null after a split.
+    merged_region_id: Option<u64>,
+    epoch: u64,
+}
+
+impl Row for ChangedRow {
+    const COLUMNS: &'static [Column<ChangedRow>] = &[
+        Column { title: "AT", shown: Shown::Always, cell: |row, _| cell(&row.at) },
+        Column { title: "REGION", shown: Shown::Always, cell: |row, _| row.region_id.to_string() },
+        Column { title: "NEW", shown: Shown::Always, cell: |row, _| number(row.new_region_id) },
+        Column { title: "MERGED", shown: Shown::Always, cell: |row, _| number(row.merged_region_id) },
+        Column { title: "EPOCH", shown: Shown::Always, cell: |row, _| row.epoch.to_string() },
+    ];
+}
+
+fn number(id: Option<u64>) -> String {
+    id.map_or_else(|| "-".to_owned(), |id| id.to_string())
+}
+
 /// A keyspace that is gone.
 #[derive(Serialize)]
 struct DroppedRow {
@@ -125,18 +87,6 @@ impl Row for DroppedRow {
     ];
 }
 
-fn limit(key: Option<&str>) -> String {
-    key.map_or_else(|| "-".to_owned(), cell)
-}
-
-/// A key as it may be typed again.
-fn written(key: &[u8]) -> String {
-    match std::str::from_utf8(key) {
-        Ok(text) if key.iter().all(u8::is_ascii_graphic) && !text.starts_with("0x") => text.to_owned(),
-        _ => key.iter().fold("0x".to_owned(), |text, byte| format!("{text}{byte:02x}")),
-    }
-}
-
 /// Does it.
 pub async fn run(session: &Session, command: KeyspaceCommand) -> Result<(), Failure> {
     match command {
@@ -146,6 +96,12 @@ pub async fn run(session: &Session, command: KeyspaceCommand) -> Result<(), Fail
             watch::show(session, again, async |session| show(session, &name).await).await
         }
         KeyspaceCommand::Locate { name, keys } => locate(session, &name, keys).await,
+        KeyspaceCommand::Split(wanted) => split(session, wanted).await,
+        KeyspaceCommand::Merge(wanted) => merge(session, wanted).await,
+        KeyspaceCommand::Set(wanted) => set(session, wanted).await,
+        KeyspaceCommand::Advise { name, watch: again } => {
+            watch::show(session, again, async |session| advise(session, &name).await).await
+        }
         KeyspaceCommand::Drop(wanted) => drop_whole(session, wanted).await,
     }
 }
@@ -157,7 +113,46 @@ async fn list(session: &Session) -> Result<String, Failure> {
 
 async fn show(session: &Session, name: &str) -> Result<String, Failure> {
     let found = session.keyspaces().show(name).await?.routes;
-    listed(&found.into_iter().map(RangeRow::from).collect::<Vec<_>>(), session.format)
+    // Ranges are shown without a leader too, and to whoever may not ask it.
+    let regions =
+        tokio::time::timeout(LOADS, session.admin().list_regions(None)).await.ok().and_then(Result::ok);
+    let regions = regions.map(|list| list.regions).unwrap_or_default();
+    let row = |route| RangeRow::loaded(route, &regions);
+    listed(&found.into_iter().map(row).collect::<Vec<_>>(), session.format)
+}
+
+async fn advise(session: &Session, name: &str) -> Result<String, Failure> {
+    let found = session.keyspaces().advise(name).await?.advice;
+    listed(&found.into_iter().map(AdviceRow::from).collect::<Vec<_>>(), session.format)
+}
+
+async fn set(session: &Session, wanted: SetKeyspace) -> Result<(), Failure> {
+    let SetKeyspace { name, settings: Settings { auto, weight, max_bytes, zones }, why } = wanted;
+    let auto = auto.map(|auto| on_wire(auto).into());
+    let request = ConfigureKeyspaceRequest {
+        name,
+        auto,
+        weight,
+        max_bytes,
+        zones: zones.map(allowed),
+        reason: why.reason,
+    };
+    let look = "`metactl keyspace list -o wide` shows its settings; it does no harm to repeat it.";
+    let changed = session.change(session.keyspaces().configure(request), look).await?;
+    print_one(&KeyspaceRow::from(changed), session.format)
+}
+
+fn allowed(zones: Vec<String>) -> Zones {
+    let names: Vec<String> = zones.iter().map(|zone| zone.trim().to_owned()).collect();
+    if names == ["any"] { Zones::default() } else { Zones { names } }
+}
+
+fn on_wire(auto: Auto) -> AutoSharding {
+    match auto {
+        Auto::On => AutoSharding::On,
+        Auto::Advise => AutoSharding::Advise,
+        Auto::Off => AutoSharding::Off,
+    }
 }
 
 async fn locate(session: &Session, name: &str, keys: Vec<Key>) -> Result<(), Failure> {
@@ -180,7 +175,7 @@ async fn locate(session: &Session, name: &str, keys: Vec<Key>) -> Result<(), Fai
 }
 
 async fn create(session: &Session, wanted: CreateKeyspace) -> Result<(), Failure> {
-    let CreateKeyspace { name, hash, regions, at, why, wait, .. } = wanted;
+    let CreateKeyspace { name, hash, regions, at, settings, why, wait, .. } = wanted;
     let request = CreateKeyspaceRequest {
         name: name.clone(),
         hashed: hash,
@@ -188,20 +183,67 @@ async fn create(session: &Session, wanted: CreateKeyspace) -> Result<(), Failure
         bounds: at.into_iter().map(|key| key.0).collect(),
         cluster_id: 0,
         reason: why.reason,
+        settings: Some(KeyspaceSettings {
+            auto: settings.auto.map_or(AutoSharding::Unspecified, on_wire).into(),
+            weight: settings.weight.unwrap_or_default(),
+            max_bytes: settings.max_bytes.unwrap_or_default(),
+            zones: settings.zones.map(allowed).unwrap_or_default().names,
+        }),
     };
     let look = "`metactl keyspace list` shows whether it is there; look before you repeat it.";
     let created = session.change(session.keyspaces().create(request), look).await?;
     let regions = created.regions;
     // Printed at once: it is there, however the waiting ends.
     print_one(&KeyspaceRow::from(created), session.format)?;
-    if !wait {
-        return Ok(());
-    }
+    if wait { wait_for(session, &name, Some(regions)).await } else { Ok(()) }
+}
+
+async fn split(session: &Session, wanted: SplitRegion) -> Result<(), Failure> {
+    let SplitRegion { name, at, region, why, wait } = wanted;
+    let request = SplitRequest {
+        keyspace: name.clone(),
+        at: at.map(|key| key.0).unwrap_or_default(),
+        region_id: region.unwrap_or_default(),
+        reason: why.reason,
+    };
+    let look =
+        format!("`metactl keyspace show {name}` shows whether it was split; look before you repeat it.");
+    let done = session.change(session.keyspaces().split(request), &look).await?;
+    let row = ChangedRow {
+        at: written(&done.at),
+        region_id: done.left_region_id,
+        new_region_id: Some(done.right_region_id),
+        merged_region_id: None,
+        epoch: done.epoch,
+    };
+    print_one(&row, session.format)?;
+    if wait { wait_for(session, &name, None).await } else { Ok(()) }
+}
+
+async fn merge(session: &Session, wanted: MergeRegions) -> Result<(), Failure> {
+    let MergeRegions { name, at, why, wait } = wanted;
+    let request = MergeRequest { keyspace: name.clone(), at: at.0.clone(), reason: why.reason };
+    let look =
+        format!("`metactl keyspace show {name}` shows whether they were merged; look before you repeat it.");
+    let done = session.change(session.keyspaces().merge(request), &look).await?;
+    let row = ChangedRow {
+        at: written(&at.0),
+        region_id: done.region_id,
+        new_region_id: None,
+        merged_region_id: Some(done.merged_region_id),
+        epoch: done.epoch,
+    };
+    print_one(&row, session.format)?;
+    if wait { wait_for(session, &name, None).await } else { Ok(()) }
+}
+
+/// Until each region of a keyspace is writable, and there are so many.
+async fn wait_for(session: &Session, name: &str, regions: Option<u64>) -> Result<(), Failure> {
     let unfinished = |exit: Exit, what: String| {
         let follow = format!("It is there, and its regions go on opening: `metactl keyspace show {name}`.");
         Err(Failure::new(exit, what).advise(follow))
     };
-    match session.wait(async || writable(session, &name, regions).await).await? {
+    match session.wait(async || writable(session, name, regions).await).await? {
         Waited::Done(()) => Ok(()),
         Waited::TimedOut(so_far) => unfinished(
             Exit::TimedOut,
@@ -211,8 +253,9 @@ async fn create(session: &Session, wanted: CreateKeyspace) -> Result<(), Failure
     }
 }
 
-async fn writable(session: &Session, name: &str, regions: u64) -> Result<Look<()>, ClientError> {
+async fn writable(session: &Session, name: &str, regions: Option<u64>) -> Result<Look<()>, ClientError> {
     let routes = session.keyspaces().show(name).await?.routes;
+    let regions = regions.unwrap_or_else(|| u64::try_from(routes.len()).unwrap_or(u64::MAX));
     let of_it: BTreeSet<u64> = routes.iter().map(|route| route.region_id).collect();
     let all = session.admin().list_regions(None).await?.regions;
     let writable = all.iter().filter(|region| region.writable && of_it.contains(&region.region_id)).count();
@@ -233,7 +276,7 @@ async fn drop_whole(session: &Session, wanted: DropKeyspace) -> Result<(), Failu
 
 #[cfg(test)]
 mod tests {
-    use metasrv_proto::admin::KeyRange;
+    use metasrv_proto::admin::{KeyRange, Keyspace};
 
     use super::*;
     use crate::cli::Format;
@@ -246,13 +289,13 @@ mod tests {
             Keyspace { name: "orders".to_owned(), hashed: true, regions: 48, ..Keyspace::default() };
         assert_eq!(
             of(document(&KeyspaceRow::from(keyspace), Format::Jsonl)),
-            "{\"name\":\"orders\",\"kind\":\"hash\",\"regions\":48,\"complete\":true,\"created_at\":null,\"reason\":\"\"}\n"
+            "{\"name\":\"orders\",\"kind\":\"hash\",\"regions\":48,\"complete\":true,\"created_at\":null,\"reason\":\"\",\"auto\":null,\"weight\":null,\"max_bytes\":null,\"zones\":[]}\n"
         );
-        let range = KeyRange { keyspace_id: 1, start: Vec::new(), end: vec![0, 255] };
+        let range = KeyRange { keyspace_id: 1, start: Vec::new(), end: vec![0, 255], hashed: true };
         let route = Route { region_id: 7, node_id: 2, epoch: 3, range: Some(range), ..Route::default() };
         assert_eq!(
             of(document(&RangeRow::from(route), Format::Jsonl)),
-            "{\"start\":null,\"end\":\"0x00ff\",\"region_id\":7,\"node_id\":2,\"node_addr\":\"\",\"epoch\":3}\n"
+            "{\"start\":null,\"end\":\"0x00ff\",\"region_id\":7,\"node_id\":2,\"node_addr\":\"\",\"epoch\":3,\"load\":null,\"bytes\":null}\n"
         );
         let row = LocatedRow {
             key: written(b"user-17"),
@@ -264,6 +307,17 @@ mod tests {
         assert_eq!(
             of(document(&row, Format::Jsonl)),
             "{\"key\":\"user-17\",\"region_id\":7,\"node_id\":2,\"node_addr\":\"\",\"epoch\":3}\n"
+        );
+        let row = ChangedRow {
+            at: written(b"g"),
+            region_id: 7,
+            new_region_id: Some(9),
+            merged_region_id: None,
+            epoch: 4,
+        };
+        assert_eq!(
+            of(document(&row, Format::Jsonl)),
+            "{\"at\":\"g\",\"region_id\":7,\"new_region_id\":9,\"merged_region_id\":null,\"epoch\":4}\n"
         );
         let row = DroppedRow { name: "orders".to_owned(), regions: 48, dropped: true };
         assert_eq!(

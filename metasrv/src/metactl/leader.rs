@@ -1,57 +1,14 @@
 //! `metactl leader show` and `metactl leader transfer`.
 
+pub use metasrv::report::leader::LeaderRow;
 use metasrv_client::{ClientError, Leader};
-use metasrv_proto::admin::GetStatusResponse;
 use serde::Serialize;
 
 use crate::exit::{Exit, Failure};
 use crate::output::{Column, Row, Shown, print_one};
 use crate::session::{Look, Session, Waited};
-use crate::survey::{Named, Survey};
+use crate::survey;
 use crate::text::cell;
-
-/// Who leads.
-#[derive(Serialize, Clone, PartialEq, Eq, Debug)]
-pub struct LeaderRow {
-    /// The replica's name.
-    pub name: String,
-    /// Where it is reached.
-    pub addr: String,
-    /// Its term.
-    pub term: u64,
-    /// Whether it says so itself. If not, others named it, and it may be gone.
-    pub confirmed: bool,
-}
-
-impl Row for LeaderRow {
-    const COLUMNS: &'static [Column<LeaderRow>] = &[
-        Column { title: "NAME", shown: Shown::Always, cell: |leader, _| cell(&leader.name) },
-        Column { title: "ADDR", shown: Shown::Always, cell: |leader, _| cell(&leader.addr) },
-        Column { title: "TERM", shown: Shown::Always, cell: |leader, _| leader.term.to_string() },
-        Column {
-            title: "CONFIRMED",
-            shown: Shown::Always,
-            cell: |leader, _| if leader.confirmed { "yes" } else { "no" }.to_owned(),
-        },
-    ];
-}
-
-impl LeaderRow {
-    /// The leader by its own word, else by that of the others.
-    pub fn of(survey: &Survey) -> Option<LeaderRow> {
-        let named = |Named { name, addr, term }| LeaderRow { name, addr, term, confirmed: false };
-        survey.leader().map(LeaderRow::confirmed).or_else(|| survey.named_leader().map(named))
-    }
-
-    fn confirmed(status: &GetStatusResponse) -> LeaderRow {
-        LeaderRow {
-            name: status.name.clone(),
-            addr: status.leader_addr.clone(),
-            term: status.term,
-            confirmed: true,
-        }
-    }
-}
 
 /// What a transfer came to.
 #[derive(Serialize)]
@@ -74,7 +31,7 @@ impl Row for TransferRow {
 
 /// Shows who leads, or whom the followers take for the leader.
 pub async fn show(session: &Session) -> Result<(), Failure> {
-    let leader = LeaderRow::of(&Survey::take(session).await?);
+    let leader = LeaderRow::of(&survey::take(session).await?);
     if let Some(leader) = &leader {
         print_one(leader, session.format)?;
     }
@@ -135,6 +92,7 @@ mod tests {
     use super::*;
     use crate::cli::Format;
     use crate::output::document;
+    use crate::survey::Survey;
     use crate::survey::tests::{answer, silence};
 
     #[test]

@@ -12,7 +12,7 @@ use crate::cli::LogLevel;
 use crate::exit::{Exit, Failure};
 use crate::output::{Column, Row, Shown, print_list};
 use crate::session::Session;
-use crate::survey::{Replica, Survey};
+use crate::survey::{self, Replica};
 use crate::text::{Moment, cell, until};
 
 /// What one replica logs. The names of its fields are a contract.
@@ -64,7 +64,7 @@ fn or_dash(text: &Option<String>) -> String {
 
 /// Shows it, or sets it first.
 pub async fn run(session: &Session, wanted: LogLevel) -> Result<(), Failure> {
-    let survey = Survey::take(session).await?;
+    let survey = survey::take(session).await?;
     let is_meant = |replica: &&Replica| match (&wanted.member, &replica.status) {
         (None, _) => true,
         (Some(name), Ok(status)) => status.name == *name,

@@ -12,6 +12,9 @@
 //! | `watch.rs` | `--watch` |
 //! | `survey.rs` | every replica asked at once: what `status`, `member list` and `leader show` are made of |
 //! | `follower.rs` | lists, where no leader answers: what followers have seen |
+//! | `diagnosis.rs` | the first cause of a command that failed |
+//! | `dry_run.rs`, `logs.rs`, `completions.rs` | `--dry-run`; `logs`; `completions` |
+//! | `console.rs` | `console` |
 //! | `doctor/` | `doctor`: what is wrong, and what to do about it |
 //! | `top/` | `top` |
 //! | `bundle.rs`, `log_level.rs` | `debug bundle`, `log-level` |
@@ -22,7 +25,7 @@
 //! | `keyspace.rs` | `keyspace …` |
 //! | `route.rs` | `route …` |
 //! | `procedure.rs` | `procedure …`, and waiting for the end of one |
-//! | `moves.rs` | `rebalance`, and the rows of everything that moves regions |
+//! | `moves.rs` | `rebalance` |
 //! | `failover.rs` | `failover …`, `maintenance` |
 //! | `events.rs`, `history.rs` | `events`; `history region` |
 //! | `why.rs` | `why region` |
@@ -33,16 +36,19 @@
 //! | `output.rs` | rows as a table, as JSON, as JSON lines |
 //! | `fencing.rs` | whether writes go on without metasrv |
 //! | `exposition.rs` | single values of a page of metrics |
-//! | `text.rs` | times, ages and random numbers as text |
 //! | `exit.rs` | exit codes, and which error has which |
 //!
-//! The names in its output are a contract; docs/metactl.md lists them.
+//! What the web console shows too is in [`metasrv::report`]. The names in its output are a contract; docs/metactl.md lists them.
 
 mod bundle;
 mod cert;
 mod cli;
+mod completions;
 mod confirm;
+mod console;
+mod diagnosis;
 mod doctor;
+mod dry_run;
 mod events;
 mod exit;
 mod exposition;
@@ -54,6 +60,7 @@ mod history;
 mod keyspace;
 mod leader;
 mod log_level;
+mod logs;
 mod member;
 mod moves;
 mod node;
@@ -66,7 +73,6 @@ mod snapshot;
 mod status;
 mod store;
 mod survey;
-mod text;
 mod top;
 mod wait;
 mod watch;
@@ -74,18 +80,17 @@ mod why;
 
 use std::process::ExitCode;
 
-use clap::{CommandFactory as _, Parser as _};
-use clap_complete::Shell;
-
 use cli::{
-    CertCommand, Cli, Command, DebugCommand, Global, HistoryCommand, LeaderCommand, MemberCommand,
-    NodeCommand, PlanCommand, ProcedureCommand, RegionCommand, RouteCommand, WhyCommand,
+    CertCommand, Command, DebugCommand, Global, HistoryCommand, LeaderCommand, MemberCommand, NodeCommand,
+    Parsed, PlanCommand, ProcedureCommand, RegionCommand, RouteCommand, WhyCommand,
 };
 use exit::{Exit, Failure};
+use metasrv::report::{terminal, text, verdict};
 use session::Session;
 
 fn main() -> ExitCode {
-    let cli = match Cli::try_parse() {
+    terminal::detect();
+    let cli = match cli::parse(std::env::args_os().collect()) {
         Ok(cli) => cli,
         Err(error) => {
             // There is nobody left to tell if the terminal is gone.
@@ -107,32 +112,75 @@ fn main() -> ExitCode {
     }
 }
 
-async fn run(mut cli: Cli) -> Result<(), Failure> {
+async fn run(Parsed { mut cli, dry_run, looks_anywhere }: Parsed) -> Result<(), Failure> {
     if let Command::Completions { shell } = cli.command {
-        return completions(shell);
+        return output::print(&completions::script(shell));
     }
     if let Command::Cert { command: CertCommand::Dev(dev) } = &cli.command {
         return cert::dev(dev);
     }
     cli::settle(&mut cli.global)?;
-    confirm::ask(&cli.command)?;
-    match cli.command {
-        Command::Snapshot { command } => snapshot::run(command, &cli.global).await,
-        Command::Fsck(store) if store.are_given() => fsck::check_stored(&store, cli.global.output).await,
-        command => ask(command, &cli.global).await,
+    if looks_anywhere && terminal::is_there() {
+        use_playground(&mut cli.global).await;
     }
+    if !dry_run {
+        confirm::ask(&cli.command)?;
+    }
+    let names_causes = matches!(
+        cli.command,
+        Command::Status(_) | Command::Doctor | Command::Wait { condition: cli::Condition::Healthy }
+    );
+    let done = match cli.command {
+        command if dry_run => dry_run::run(command, &cli.global).await,
+        Command::Snapshot { command } => return snapshot::run(command, &cli.global).await,
+        Command::Fsck(store) if store.are_given() => {
+            return fsck::check_stored(&store, cli.global.output).await;
+        }
+        command => ask(command, &cli.global).await,
+    };
+    match done {
+        Err(failure) if !names_causes || failure.exit == Exit::NobodyReachable => {
+            Err(diagnosis::explained(failure, &Session::start(&cli.global)?, &cli.global.tls).await)
+        }
+        done => done,
+    }
+}
+
+/// Where nobody listens at the usual address, a person is shown the playground. A script never is: no monitor may take it for production.
+async fn use_playground(global: &mut Global) {
+    let usual = global.metasrv.join(",");
+    if global.tls.tls_ca.is_some() || tokio::net::TcpStream::connect(&usual).await.is_ok() {
+        return;
+    }
+    let Some((replicas, certificates)) = metasrv::playground::newest().await else { return };
+    output::say(&format!(
+        "note: nobody listens at {usual}; this is the playground, --metasrv {}",
+        replicas.join(",")
+    ));
+    let file = |name| certificates.as_ref().map(|directory| directory.join(name));
+    global.tls = cli::TlsFlags {
+        tls_ca: file("ca.pem"),
+        tls_certificate: file("admin.pem"),
+        tls_key: file("admin.key"),
+    };
+    global.metasrv = replicas;
 }
 
 /// What replicas answer.
 async fn ask(command: Command, global: &Global) -> Result<(), Failure> {
     let session = Session::start(global)?;
+    if !matches!(command, Command::Wait { .. }) {
+        session.await_a_replica().await;
+    }
     match command {
         Command::Status(watch) => watch::show(&session, watch, status::look).await,
         Command::Top(top) => top::top(&session, top).await,
+        Command::Console => console::serve(&session).await,
         Command::Doctor => doctor::look(&session).await,
-        Command::Debug { command: DebugCommand::Bundle { directory } } => {
-            bundle::collect(&session, directory).await
+        Command::Debug { command: DebugCommand::Bundle { directory, period } } => {
+            bundle::collect(&session, directory, period).await
         }
+        Command::Logs(wanted) => logs::run(&session, wanted).await,
         Command::LogLevel(wanted) => log_level::run(&session, wanted).await,
         Command::Member { command: MemberCommand::List(watch) } => {
             watch::show(&session, watch, member::list).await
@@ -160,7 +208,7 @@ async fn ask(command: Command, global: &Global) -> Result<(), Failure> {
         Command::Fsck(_) => fsck::check(&session).await,
         Command::Wait { condition } => wait::until(&session, condition).await,
         // These ask nobody.
-        Command::Completions { shell } => completions(shell),
+        Command::Completions { shell } => output::print(&completions::script(shell)),
         Command::Cert { command: CertCommand::Dev(dev) } => cert::dev(&dev),
         Command::Snapshot { command } => snapshot::run(command, global).await,
     }
@@ -183,8 +231,8 @@ async fn on_node(session: Session, command: NodeCommand) -> Result<(), Failure> 
 async fn on_region(session: &Session, command: RegionCommand) -> Result<(), Failure> {
     match command {
         RegionCommand::Create(create) => region::create(session, create).await,
-        RegionCommand::List { node, watch } => {
-            watch::show(session, watch, async |session| region::list(session, node).await).await
+        RegionCommand::List { filter, watch } => {
+            watch::show(session, watch, async |session| region::list(session, &filter).await).await
         }
         RegionCommand::Show { region, watch } => {
             watch::show(session, watch, async |session| region::show::show(session, region).await).await
@@ -203,11 +251,4 @@ async fn on_procedure(session: &Session, command: ProcedureCommand) -> Result<()
         }
         ProcedureCommand::Cancel { id, why } => procedure::cancel(session, id, why).await,
     }
-}
-
-/// Asks nobody, so that a shell can be set up where there is no metasrv.
-fn completions(shell: Shell) -> Result<(), Failure> {
-    let mut script = Vec::new();
-    clap_complete::generate(shell, &mut Cli::command(), "metactl", &mut script);
-    output::print(&String::from_utf8_lossy(&script))
 }

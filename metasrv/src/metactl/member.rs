@@ -6,7 +6,7 @@ use serde::Serialize;
 use crate::exit::{Exit, Failure};
 use crate::output::{Column, Row, Shown, listed};
 use crate::session::Session;
-use crate::survey::Survey;
+use crate::survey;
 use crate::text::{Moment, cell};
 use crate::watch::Screen;
 
@@ -52,7 +52,7 @@ impl From<&Member> for MemberRow {
 
 /// The replicas. Needs no leader; that none is known is not well.
 pub async fn list(session: &Session) -> Result<Screen, Failure> {
-    let survey = Survey::take(session).await?;
+    let survey = survey::take(session).await?;
     let rows: Vec<MemberRow> = survey.members().iter().map(MemberRow::from).collect();
     let text = listed(&rows, session.format)?;
     if !rows.is_empty() {

@@ -1,61 +1,12 @@
-//! Regions that move or would move, and regions that stay: what plans, drains, balancing and failovers have in common. And
-//! `metactl rebalance`, which is nothing else.
+//! `metactl rebalance`.
 
-use metasrv_proto::admin::{PlannedMove, RebalanceRequest, StuckRegion};
-use serde::Serialize;
+use metasrv::report::procedure::moves;
+use metasrv_proto::admin::RebalanceRequest;
 
 use crate::cli::Rebalance;
 use crate::exit::Failure;
-use crate::output::{Column, Row, Shown, print_list, say};
+use crate::output::{print_list, say};
 use crate::session::Session;
-use crate::text::cell;
-
-/// A region that moves, or would move.
-#[derive(Serialize)]
-pub struct MoveRow {
-    region_id: u64,
-    from_node_id: u64,
-    to_node_id: u64,
-}
-
-impl Row for MoveRow {
-    const COLUMNS: &'static [Column<MoveRow>] = &[
-        Column { title: "REGION", shown: Shown::Always, cell: |moved, _| moved.region_id.to_string() },
-        Column { title: "FROM", shown: Shown::Always, cell: |moved, _| moved.from_node_id.to_string() },
-        Column { title: "TO", shown: Shown::Always, cell: |moved, _| moved.to_node_id.to_string() },
-    ];
-}
-
-/// A region that stays where it is.
-#[derive(Serialize, Clone)]
-pub struct StuckRow {
-    /// Which.
-    pub region_id: u64,
-    /// Why, in words.
-    pub why: String,
-}
-
-impl Row for StuckRow {
-    const COLUMNS: &'static [Column<StuckRow>] = &[
-        Column { title: "REGION", shown: Shown::Always, cell: |stuck, _| stuck.region_id.to_string() },
-        Column { title: "WHY IT STAYS", shown: Shown::Always, cell: |stuck, _| cell(&stuck.why) },
-    ];
-}
-
-/// Moves as rows.
-pub fn moves(moves: Vec<PlannedMove>) -> Vec<MoveRow> {
-    let row = |PlannedMove { region_id, from_node, to_node }| MoveRow {
-        region_id,
-        from_node_id: from_node,
-        to_node_id: to_node,
-    };
-    moves.into_iter().map(row).collect()
-}
-
-/// Regions that stay as rows.
-pub fn stuck(stuck: Vec<StuckRegion>) -> Vec<StuckRow> {
-    stuck.into_iter().map(|StuckRegion { region_id, why }| StuckRow { region_id, why }).collect()
-}
 
 /// Evens out loads, or says which regions that would move.
 pub async fn rebalance(session: &Session, rebalance: Rebalance) -> Result<(), Failure> {
@@ -83,6 +34,8 @@ mod tests {
     use super::*;
     use crate::cli::Format;
     use crate::output::{listed, table};
+    use metasrv::report::procedure::stuck;
+    use metasrv_proto::admin::{PlannedMove, StuckRegion};
 
     #[test]
     fn the_names_of_their_fields_stay() {

@@ -1,41 +1,13 @@
 //! Data to stdout, everything else to stderr.
-//!
-//! A [`Row`] is one struct for all formats: serde makes the JSON of it, its columns make the table. There are no
-//! colours, so that a terminal, a file and `NO_COLOR` get the same bytes.
 
 use std::io::{ErrorKind, Write};
 
-use comfy_table::{Table, presets};
 use metasrv::clock::wall_clock_ms;
+pub use metasrv::report::table::{Column, Row, Shown, aligned, facts, page, table};
 use serde::Serialize;
 
 use crate::cli::Format;
 use crate::exit::{Exit, Failure};
-
-/// A column of a table.
-pub struct Column<R> {
-    /// Its heading.
-    pub title: &'static str,
-    /// Which formats have it.
-    pub shown: Shown,
-    /// A row's cell; the second argument is the present in milliseconds since 1970, for ages.
-    pub cell: fn(&R, u64) -> String,
-}
-
-/// Which formats have a column.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Shown {
-    /// `table` and `wide`.
-    Always,
-    /// `wide` alone.
-    Wide,
-}
-
-/// One item of a list. The names of its fields are a contract.
-pub trait Row: Serialize + Sized + 'static {
-    /// Its columns, from left to right.
-    const COLUMNS: &'static [Column<Self>];
-}
 
 /// Prints a list: an array in JSON, an object per line in JSON lines.
 pub fn print_list<R: Row>(rows: &[R], format: Format) -> Result<(), Failure> {
@@ -44,6 +16,11 @@ pub fn print_list<R: Row>(rows: &[R], format: Format) -> Result<(), Failure> {
 
 /// A list as it is printed.
 pub fn listed<R: Row>(rows: &[R], format: Format) -> Result<String, Failure> {
+    // Once, also where it is watched.
+    static SAID: std::sync::Once = std::sync::Once::new();
+    if rows.is_empty() && matches!(format, Format::Table | Format::Wide) {
+        SAID.call_once(|| say(R::NONE));
+    }
     list(rows, format, wall_clock_ms())
 }
 
@@ -68,11 +45,6 @@ pub fn shown<D: Serialize>(
     }
 }
 
-/// A row as a page: each column on a line of its own, also those that tables have in wide only.
-pub fn page<R: Row>(row: &R, now_ms: u64) -> Vec<(&'static str, String)> {
-    R::COLUMNS.iter().map(|column| (column.title, (column.cell)(row, now_ms))).collect()
-}
-
 /// One thing as JSON.
 pub fn document<D: Serialize>(value: &D, format: Format) -> Result<String, Failure> {
     let text = match format {
@@ -81,28 +53,6 @@ pub fn document<D: Serialize>(value: &D, format: Format) -> Result<String, Failu
     };
     text.map(|text| text + "\n")
         .map_err(|error| Failure::new(Exit::Failed, format!("the answer cannot be written as JSON: {error}")))
-}
-
-/// A table for people.
-pub fn table<R: Row>(rows: &[R], format: Format, now_ms: u64) -> String {
-    let shown = |column: &&Column<R>| column.shown == Shown::Always || format == Format::Wide;
-    let mut table = Table::new();
-    table.load_preset(presets::NOTHING);
-    table.set_header(R::COLUMNS.iter().filter(shown).map(|column| column.title));
-    for row in rows {
-        table.add_row(R::COLUMNS.iter().filter(shown).map(|column| (column.cell)(row, now_ms)));
-    }
-    lines(&table)
-}
-
-/// Pairs of a name and a value, one below the other.
-pub fn facts(facts: &[(&str, String)]) -> String {
-    let mut table = Table::new();
-    table.load_preset(presets::NOTHING);
-    for (name, value) in facts {
-        table.add_row([*name, value.as_str()]);
-    }
-    lines(&table)
 }
 
 /// Writes data to stdout. A reader that closed its end, such as `head`, has all it wants.
@@ -131,16 +81,6 @@ fn list<R: Row>(rows: &[R], format: Format, now_ms: u64) -> Result<String, Failu
         Format::Jsonl => rows.iter().map(|row| document(row, format)).collect(),
         Format::Table | Format::Wide => Ok(table(rows, format, now_ms)),
     }
-}
-
-/// Without the blanks that fill the last column, and the one before the first.
-fn lines(table: &Table) -> String {
-    let mut text = String::new();
-    for line in table.lines() {
-        text.push_str(line.strip_prefix(' ').unwrap_or(&line).trim_end());
-        text.push('\n');
-    }
-    text
 }
 
 #[cfg(test)]

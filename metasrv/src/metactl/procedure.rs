@@ -3,89 +3,16 @@
 //! A procedure that has ended is not listed any more; how it ended, the history says: its last event is written in the same
 //! transaction. Ctrl-C ends the waiting and not the work, and the last word says how to follow it and how to cancel it.
 
+use metasrv::report::procedure::{ProcedureRow, progress};
 use metasrv_client::ClientError;
-use metasrv_proto::admin::{CancelProcedureRequest, Event, ListEventsRequest, ProcedureView};
+use metasrv_proto::admin::{CancelProcedureRequest, Event, ListEventsRequest};
 use serde::Serialize;
 
-use crate::cli::Why;
+use crate::cli::{Which, Why};
 use crate::exit::{Exit, Failure};
-use crate::moves::{StuckRow, stuck};
 use crate::output::{Column, Row, Shown, facts, listed, page, print_one, say, shown, table};
 use crate::session::{Look, Session, Waited};
-use crate::text::{Moment, cell, count, estimate, unless_zero};
-
-/// A procedure at work.
-#[derive(Serialize)]
-struct ProcedureRow {
-    procedure_id: u64,
-    /// migration or drain.
-    kind: String,
-    cluster_id: u64,
-    /// Null: a drain.
-    region_id: Option<u64>,
-    from_node_id: Option<u64>,
-    /// Null: a drain, or not chosen yet.
-    to_node_id: Option<u64>,
-    state: String,
-    started_at: Moment,
-    reason: String,
-    /// The drain that began it. Null: none.
-    drain_id: Option<u64>,
-    /// Regions that left, are left, and are on their way. Null: a migration.
-    done: Option<u64>,
-    left: Option<u64>,
-    in_flight: Option<u64>,
-    /// Null: not known.
-    eta_ms: Option<u64>,
-    /// Regions that wait.
-    stuck: Vec<StuckRow>,
-}
-
-impl Row for ProcedureRow {
-    const COLUMNS: &'static [Column<ProcedureRow>] = &[
-        Column { title: "PROCEDURE", shown: Shown::Always, cell: |row, _| row.procedure_id.to_string() },
-        Column { title: "KIND", shown: Shown::Always, cell: |row, _| cell(&row.kind) },
-        Column { title: "CLUSTER", shown: Shown::Wide, cell: |row, _| row.cluster_id.to_string() },
-        Column { title: "REGION", shown: Shown::Always, cell: |row, _| count(row.region_id) },
-        Column { title: "FROM", shown: Shown::Always, cell: |row, _| count(row.from_node_id) },
-        Column { title: "TO", shown: Shown::Always, cell: |row, _| count(row.to_node_id) },
-        Column { title: "STATE", shown: Shown::Always, cell: |row, _| cell(&row.state) },
-        Column { title: "LEFT", shown: Shown::Always, cell: |row, _| count(row.left) },
-        Column {
-            title: "TAKES",
-            shown: Shown::Always,
-            cell: |row, _| row.eta_ms.map_or_else(|| "-".to_owned(), estimate),
-        },
-        Column { title: "STARTED", shown: Shown::Always, cell: |row, now| row.started_at.age(now) },
-        Column { title: "DONE", shown: Shown::Wide, cell: |row, _| count(row.done) },
-        Column { title: "ON THEIR WAY", shown: Shown::Wide, cell: |row, _| count(row.in_flight) },
-        Column { title: "OF DRAIN", shown: Shown::Wide, cell: |row, _| count(row.drain_id) },
-        Column { title: "REASON", shown: Shown::Wide, cell: |row, _| cell(&row.reason) },
-    ];
-}
-
-impl From<ProcedureView> for ProcedureRow {
-    fn from(view: ProcedureView) -> ProcedureRow {
-        let drains = view.kind == "drain";
-        ProcedureRow {
-            procedure_id: view.id,
-            kind: view.kind,
-            cluster_id: view.cluster_id,
-            region_id: unless_zero(view.region_id),
-            from_node_id: unless_zero(view.from_node),
-            to_node_id: unless_zero(view.to_node),
-            state: view.state,
-            started_at: Moment(view.started_at_ms),
-            reason: view.reason,
-            drain_id: unless_zero(view.drain_id),
-            done: drains.then_some(view.done),
-            left: drains.then_some(view.left),
-            in_flight: drains.then_some(view.in_flight),
-            eta_ms: view.eta_ms,
-            stuck: stuck(view.stuck),
-        }
-    }
-}
+use crate::text::cell;
 
 /// What `procedure cancel` came to.
 #[derive(Serialize)]
@@ -133,7 +60,12 @@ pub async fn cancel(session: &Session, id: u64, why: Why) -> Result<(), Failure>
     let operations = session.operations();
     let request = CancelProcedureRequest { id, reason: why.reason };
     let look = "`metactl procedure list` tells whether it is still at work.";
+    let at_work = session.brief_operations().procedures().await.unwrap_or_default().procedures;
     session.change(operations.cancel_procedure(request), look).await?;
+    if let Some(drain) = at_work.iter().find(|view| view.id == id && view.kind == "drain") {
+        let which = Which { node: drain.from_node, cluster: drain.cluster_id };
+        say(&format!("datanode {} still takes no regions: metactl node uncordon {which}", which.node));
+    }
     print_one(&CancelRow { procedure_id: id, cancelling: true }, session.format)
 }
 
@@ -246,30 +178,9 @@ async fn look_for_end(session: &Session, work: Work) -> Result<Look<Ended>, Clie
     Ok(Look::Done(work.end(&operations.events(work.events()).await?)))
 }
 
-/// How far it is, in words. An estimate changes in steps, so that it is not said anew at every look.
-fn progress(view: &ProcedureView) -> String {
-    if view.kind != "drain" {
-        return cell(&view.state);
-    }
-    let all = view.done.saturating_add(view.left);
-    let mut text = format!("{} of {all} regions have left, {} are on their way", view.done, view.in_flight);
-    if let Some(eta) = view.eta_ms.filter(|_| view.left > 0) {
-        text.push_str(&format!(", {} to go", estimate(eta)));
-    }
-    if let Some(first) = view.stuck.first() {
-        text.push_str(&format!(
-            "; {} wait, region {}: {}",
-            view.stuck.len(),
-            first.region_id,
-            cell(&first.why)
-        ));
-    }
-    text
-}
-
 #[cfg(test)]
 mod tests {
-    use metasrv_proto::admin::StuckRegion;
+    use metasrv_proto::admin::{ProcedureView, StuckRegion};
 
     use super::*;
     use crate::cli::Format;

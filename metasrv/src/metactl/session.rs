@@ -13,14 +13,17 @@
 use std::cell::RefCell;
 use std::time::Duration;
 
+use futures_util::future::select_all;
 use metasrv_client::{
     AdminClient, BackOff, ClientError, KeyspacesClient, MetaClient, MetaClientConfig, OperationsClient,
     TraceSource,
 };
 use metasrv_proto::meta::Role;
+use metasrv_tls::dial::dialed;
 use metasrv_tls::{ClientTls, TlsFiles};
+use tokio::net::TcpStream;
 use tokio::signal::unix::{Signal, SignalKind, signal};
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 use crate::cli::{Format, Global, TlsFlags};
 use crate::exit::{Exit, Failure};
@@ -89,10 +92,27 @@ impl Session {
         config.tls = tls(global)?;
         // Whoever runs this tool for something larger says for which trace: docs/traces.md.
         let trace = std::env::var("TRACEPARENT").ok().and_then(|text| text.parse().ok());
-        config.trace = TraceSource::of(move || trace);
+        config.trace = TraceSource::of(move || trace).with_actor(&user_at_host());
         let client = MetaClient::try_new(config).map_err(ClientError::from)?;
         let deadline = Instant::now() + limit;
         Ok(Session { client, format: global.output, told: global.timeout, limit, deadline })
+    }
+
+    /// With `--timeout`, waits while no replica takes a connection: a new pod's network may need some seconds. The command keeps the time
+    /// for one attempt, and says what is wrong.
+    pub async fn await_a_replica(&self) {
+        let connect = self.client.config().timeouts.connect;
+        let Some(patience) = self.told.and_then(|told| told.checked_sub(connect * 2)) else { return };
+        let accepts = |addr| {
+            Box::pin(async move {
+                let mut waits = LOOKS.start();
+                while !matches!(timeout(connect, TcpStream::connect(dialed(addr))).await, Ok(Ok(_))) {
+                    waits.wait().await;
+                }
+            })
+        };
+        let _ =
+            timeout(patience, select_all(self.client.peers().iter().map(String::as_str).map(accepts))).await;
     }
 
     /// The same from the present on: for whoever looks again and again.
@@ -207,10 +227,10 @@ impl Session {
                     Err(error) if error.is_retryable() => error.to_string(),
                     Err(error) => return Err(Failure::from(error)),
                 };
-                if *progress.borrow() != so_far {
+                if !without_times(&progress.borrow()).eq(without_times(&so_far)) {
                     say(&format!("waiting: {so_far}"));
-                    *progress.borrow_mut() = so_far;
                 }
+                *progress.borrow_mut() = so_far;
                 waits.wait().await;
             }
         };
@@ -221,6 +241,22 @@ impl Session {
             found = looking => found.map(Waited::Done),
         }
     }
+}
+
+/// The words of a text but for tenths of seconds: that time passes is no news.
+fn without_times(text: &str) -> impl Iterator<Item = &str> {
+    text.split(' ').filter(|word| !word.contains('.') || word.parse::<f64>().is_err())
+}
+
+/// Who runs this, by its own word.
+pub fn user_at_host() -> String {
+    let named =
+        ["USER", "LOGNAME"].iter().filter_map(|name| std::env::var(name).ok()).find(|user| !user.is_empty());
+    let user = named.unwrap_or_else(|| match rustix::process::getuid().as_raw() {
+        0 => "root".to_owned(),
+        uid => format!("uid{uid}"),
+    });
+    format!("{user}@{}", rustix::system::uname().nodename().to_string_lossy())
 }
 
 fn interrupts() -> Result<Signal, Failure> {

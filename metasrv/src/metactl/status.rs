@@ -1,235 +1,49 @@
-//! `metactl status`: one screen that says whether all is well, also when there is no leader to ask.
+//! `metactl status`: asks every replica, prints the overview, and turns its verdict into an exit code.
 
-mod replica;
-
-use metasrv_client::ClientError;
-use metasrv_proto::admin::GetStatusResponse;
-use serde::Serialize;
+use metasrv::report::status::Overview;
+use metasrv_core::verdict::Verdict;
 
 use crate::cli::Format;
 use crate::exit::{Exit, Failure};
-use crate::failover::sentence;
-use crate::leader::LeaderRow;
-use crate::output::{facts, shown, table};
+use crate::output::shown;
 use crate::session::Session;
-use crate::survey::Survey;
-use crate::text::{Hex, ago, cell, count};
+use crate::survey::{self, Survey};
+use crate::text::cell;
 use crate::watch::Screen;
-use replica::ReplicaRow;
-
-/// The whole of it, as it is in JSON.
-#[derive(Serialize)]
-pub struct Overview {
-    /// A leader answers, and every region is writable.
-    healthy: bool,
-    /// What keeps it from being healthy, in words.
-    problems: Vec<String>,
-    /// What works, and will cost more than it should when something else goes wrong.
-    warnings: Vec<String>,
-    /// What to do about both, in their order. A sentence each.
-    remedies: Vec<String>,
-    /// Absent if nobody leads and nobody names a leader.
-    leader: Option<LeaderRow>,
-    /// What the leader knows; nodes and regions from a follower where nobody leads.
-    #[serde(flatten)]
-    counts: Counts,
-    /// Where the follower stands from which the counts are. Null: they are the leader's, or there are none.
-    revision: Option<u64>,
-    as_of_ms_ago: Option<u64>,
-    /// Whether failovers of cluster 0 proceed. Null: no leader says so.
-    failovers: Option<String>,
-    /// Why not, in words. Empty: they proceed.
-    failovers_why: String,
-    replicas: Vec<ReplicaRow>,
-}
-
-/// What the leader knows; without one, null or what a follower has seen.
-#[derive(Serialize, Default)]
-struct Counts {
-    installation: Option<Hex>,
-    nodes: Option<u64>,
-    nodes_connected: Option<u64>,
-    regions: Option<u64>,
-    regions_writable: Option<u64>,
-    heartbeats: Option<u64>,
-    /// What nodes are told, and what is configured: less, where the fleet is larger than that is meant for.
-    heartbeat_interval_ms: Option<u64>,
-    configured_interval_ms: Option<u64>,
-}
-
-impl From<&GetStatusResponse> for Counts {
-    fn from(leader: &GetStatusResponse) -> Counts {
-        Counts {
-            installation: Some(Hex(leader.installation)),
-            nodes: Some(leader.nodes),
-            nodes_connected: Some(leader.nodes_connected),
-            regions: Some(leader.regions),
-            regions_writable: Some(leader.regions_writable),
-            heartbeats: Some(leader.heartbeats),
-            heartbeat_interval_ms: Some(leader.heartbeat_interval_ms).filter(|ms| *ms != 0),
-            configured_interval_ms: Some(leader.configured_interval_ms).filter(|ms| *ms != 0),
-        }
-    }
-}
 
 /// What is shown, with whether the system is healthy.
 pub async fn look(session: &Session) -> Result<Screen, Failure> {
-    let overview = Overview::take(session).await?;
-    Ok(Screen { text: overview.text(session.format)?, verdict: overview.verdict() })
+    let overview = take(session, &survey::take_settled(session).await?).await;
+    Ok(Screen { text: text(&overview, session.format)?, verdict: verdict(&overview) })
 }
 
-impl Overview {
-    /// Asks all replicas, and the leader whether failovers proceed.
-    pub async fn take(session: &Session) -> Result<Overview, ClientError> {
-        let survey = Survey::take(session).await?;
-        let mut overview = Overview::of(&survey);
-        // What is already known is not held up by this: an older leader does not even know the question.
-        if survey.leader().is_some()
-            && let Ok(failovers) = session.brief_operations().failover(0).await
-        {
-            overview.failovers = Some(failovers.verdict);
-            overview.failovers_why = failovers.why;
-        }
-        Ok(overview)
+/// What the replicas have said; asks the leader whether failovers proceed.
+pub async fn take(session: &Session, survey: &Survey) -> Overview {
+    let mut overview = Overview::of(survey);
+    // What is already known is not held up by this: an older leader does not even know the question.
+    if survey.leader().is_some()
+        && let Ok(failovers) = session.brief_operations().failover(0).await
+    {
+        overview.add_failovers(&failovers);
     }
-
-    /// What the replicas say, put together.
-    fn of(survey: &Survey) -> Overview {
-        let leading = survey.leader();
-        let leader = LeaderRow::of(survey);
-        let mut problems: Vec<String> = match (leading, &leader) {
-            (Some(status), _) => Vec::from_iter(unwritable(status)),
-            (None, Some(named)) => vec![format!(
-                "no replica leads: {} at {} is named for term {}, and does not say so itself",
-                named.name, named.addr, named.term
-            )],
-            (None, None) => vec!["no replica leads, and none names a leader".to_owned()],
-        };
-        problems.extend(survey.differing_prefixes());
-        let (mut warnings, mut remedies) = (Vec::new(), Vec::new());
-        for (replica, condition) in survey.conditions() {
-            let list = if condition.severity == "warning" { &mut warnings } else { &mut problems };
-            let subject = Some(&condition.subject).filter(|subject| !subject.is_empty());
-            let subject = subject.map_or_else(String::new, |subject| format!("{subject}: "));
-            list.push(format!("{}: {subject}{} (says {replica})", condition.name, condition.what));
-            if !remedies.contains(&condition.remedy) {
-                remedies.push(condition.remedy.clone());
-            }
-        }
-        let furthest = match leading {
-            Some(_) => None,
-            None => survey.furthest_follower(),
-        };
-        let counts = leading.map(Counts::from).or(furthest.map(|(status, _)| Counts {
-            nodes: Some(status.nodes),
-            regions: Some(status.regions),
-            ..Counts::default()
-        }));
-        Overview {
-            healthy: problems.is_empty(),
-            problems,
-            warnings,
-            remedies,
-            leader,
-            counts: counts.unwrap_or_default(),
-            revision: furthest.map(|(_, view)| view.revision),
-            as_of_ms_ago: furthest.map(|(_, view)| view.as_of_ms_ago),
-            failovers: None,
-            failovers_why: String::new(),
-            replicas: survey.replicas.iter().map(ReplicaRow::from).collect(),
-        }
-    }
-
-    /// What keeps it from being healthy, in words.
-    pub fn problems(&self) -> &[String] {
-        &self.problems
-    }
-
-    /// As it is printed.
-    pub fn text(&self, format: Format) -> Result<String, Failure> {
-        shown(self, |overview, _| overview.screen(format), format)
-    }
-
-    /// For people.
-    fn screen(&self, format: Format) -> String {
-        let mut lines = vec![("LEADER", self.leader_line())];
-        let counts = &self.counts;
-        let pair = |whole: Option<u64>, part: Option<u64>| Some((whole?, part?));
-        if let Some((nodes, connected)) = pair(counts.nodes, counts.nodes_connected) {
-            lines.push(("NODES", format!("{nodes} known, {connected} connected")));
-        }
-        if let Some((regions, writable)) = pair(counts.regions, counts.regions_writable) {
-            lines.push(("REGIONS", format!("{regions}, {writable} writable")));
-        }
-        if let (Some(age), Some(revision)) = (self.as_of_ms_ago, self.revision) {
-            lines.push(("NODES", format!("{} known", count(counts.nodes))));
-            lines.push(("REGIONS", format!("{}, who may write to them is not known", count(counts.regions))));
-            lines.push(("AS OF", format!("{}, at revision {revision}: a follower says so", ago(age))));
-        }
-        if let Some(verdict) = &self.failovers {
-            lines.push(("FAILOVERS", sentence(verdict, &self.failovers_why)));
-        }
-        if let Some(heartbeats) = counts.heartbeats {
-            let interval = pair(counts.heartbeat_interval_ms, counts.configured_interval_ms);
-            let interval = interval.map_or_else(String::new, |(told, configured)| match told > configured {
-                true => {
-                    format!(", every {told} ms: slowed down from {configured} ms, because the nodes are many")
-                }
-                false => format!(", every {told} ms"),
-            });
-            lines.push(("HEARTBEATS", format!("{heartbeats} answered in this term{interval}")));
-        }
-        if let Some(installation) = counts.installation {
-            lines.push(("INSTALLATION", installation.to_string()));
-        }
-        let mut screen = facts(&lines) + "\n" + &table(&self.replicas, format, 0);
-        for (title, found) in [("PROBLEMS", &self.problems), ("WARNINGS", &self.warnings)] {
-            for (index, what) in found.iter().enumerate() {
-                screen.push_str(&if index == 0 { format!("\n{title}\n") } else { String::new() });
-                screen.push_str(&format!("{}\n", cell(what)));
-            }
-        }
-        for (index, remedy) in self.remedies.iter().enumerate() {
-            screen.push_str(if index == 0 { "\nWHAT TO DO\n" } else { "" });
-            screen.push_str(&format!("{}\n", cell(remedy)));
-        }
-        let silent = self.replicas.iter().filter_map(|replica| replica.error.as_deref());
-        for (index, error) in silent.enumerate() {
-            screen.push_str(if index == 0 { "\nNO ANSWER\n" } else { "" });
-            screen.push_str(&format!("{}\n", cell(error)));
-        }
-        screen
-    }
-
-    fn leader_line(&self) -> String {
-        match &self.leader {
-            Some(LeaderRow { name, addr, term, confirmed }) => {
-                let (name, addr) = (cell(name), cell(addr));
-                match confirmed {
-                    true => format!("{name} at {addr}, term {term}"),
-                    false => format!("none; others name {name} at {addr}, term {term}"),
-                }
-            }
-            None => "none".to_owned(),
-        }
-    }
-
-    fn verdict(&self) -> Result<(), Failure> {
-        if self.healthy {
-            return Ok(());
-        }
-        let failure = Failure::new(Exit::Unhealthy, format!("unhealthy: {}", self.problems.join("; ")));
-        Err(failure.advise(match self.counts.regions_writable {
-            _ if !self.remedies.is_empty() => "`metactl doctor` says more.",
-            Some(_) => "`metactl region list` and `metactl node list` show which, and where.",
-            None => "Are most of the replicas, and etcd, running? An election takes seconds.",
-        }))
-    }
+    overview
 }
 
-fn unwritable(leader: &GetStatusResponse) -> Option<String> {
-    let missing = leader.regions.checked_sub(leader.regions_writable).filter(|missing| *missing > 0)?;
-    Some(format!("{missing} of {} regions are not writable", leader.regions))
+/// As it is printed.
+pub fn text(overview: &Overview, format: Format) -> Result<String, Failure> {
+    shown(overview, |overview, _| overview.screen(format), format)
+}
+
+fn verdict(overview: &Overview) -> Result<(), Failure> {
+    let Some(why) = overview.why_not_healthy().filter(|_| overview.verdict == Verdict::Unhealthy.name())
+    else {
+        return Ok(());
+    };
+    let advice = match overview.causes.first().and_then(|cause| cause.command.as_deref()) {
+        Some(command) => format!("Type: {}", cell(command)),
+        None => "`metactl doctor` says more.".to_owned(),
+    };
+    Err(Failure::new(Exit::Unhealthy, format!("unhealthy: {why}")).advise(advice))
 }
 
 #[cfg(test)]
@@ -237,7 +51,7 @@ mod tests {
     use super::*;
     use crate::survey::Replica;
     use crate::survey::tests::{answer, silence};
-    use metasrv_proto::admin::FollowerView;
+    use metasrv_proto::admin::{FollowerView, GetStatusResponse};
 
     fn overview(replicas: Vec<Replica>) -> Overview {
         Overview::of(&Survey { replicas })
@@ -261,7 +75,7 @@ mod tests {
     #[test]
     fn a_leader_with_all_regions_writable_is_healthy() {
         let overview = overview(vec![answer("a", "follower", 4, "b"), leading(12, 12), silence("c")]);
-        assert_eq!(overview.verdict(), Ok(()));
+        assert_eq!(verdict(&overview), Ok(()));
         let screen = overview.screen(Format::Table);
         for line in ["b at b:3002, term 4", "3 known, 2 connected", "12, 12 writable", "0000000000000abc"] {
             assert!(screen.contains(line), "{line} is missing:\n{screen}");
@@ -278,8 +92,8 @@ mod tests {
         assert!(!overview.screen(Format::Table).contains("FAILOVERS"), "nobody has said so");
         overview.failovers = Some("hold".to_owned());
         overview.failovers_why = "maintenance".to_owned();
-        assert!(overview.screen(Format::Table).contains("FAILOVERS     none: maintenance\n"));
-        assert_eq!(overview.verdict(), Ok(()));
+        assert!(overview.screen(Format::Table).contains("FAILOVERS     held: maintenance\n"));
+        assert_eq!(verdict(&overview), Ok(()));
     }
 
     fn with(conditions: &[(&str, &str)], replica: Replica) -> Replica {
@@ -301,10 +115,10 @@ mod tests {
     fn what_a_replica_finds_is_shown_with_what_to_do() {
         let follower = || answer("a", "follower", 4, "b");
         let warned = overview(vec![with(&[("storage_not_named", "warning")], follower()), leading(12, 12)]);
-        assert_eq!(warned.verdict(), Ok(()));
+        assert_eq!(verdict(&warned), Ok(()));
         let bad = overview(vec![with(&[("other_installation", "bad")], follower()), leading(12, 12)]);
         assert_eq!(bad.problems, ["other_installation: node 7: it is wrong (says a)"]);
-        assert_eq!(bad.verdict().err().map(|failure| failure.exit), Some(Exit::Unhealthy));
+        assert_eq!(verdict(&bad).err().map(|failure| failure.exit), Some(Exit::Unhealthy));
         for (overview, title) in [(&warned, "WARNINGS"), (&bad, "PROBLEMS")] {
             let screen = overview.screen(Format::Table);
             assert!(screen.contains(title) && screen.ends_with("WHAT TO DO\nPut it right.\n"), "{screen}");
@@ -334,15 +148,15 @@ mod tests {
         let overview = overview(vec![leading(12, 11)]);
         assert!(!overview.healthy);
         assert_eq!(overview.problems, ["1 of 12 regions are not writable"]);
-        assert_eq!(overview.verdict().err().map(|failure| failure.exit), Some(Exit::Unhealthy));
+        assert_eq!(verdict(&overview).err().map(|failure| failure.exit), Some(Exit::Unhealthy));
     }
 
     #[test]
     fn without_a_leader_it_shows_what_followers_know() {
         let overview = overview(vec![answer("a", "follower", 4, "b"), silence("b")]);
-        assert_eq!(overview.verdict().err().map(|failure| failure.exit), Some(Exit::Unhealthy));
+        assert_eq!(verdict(&overview).err().map(|failure| failure.exit), Some(Exit::Unhealthy));
         let screen = overview.screen(Format::Table);
-        assert!(screen.starts_with("LEADER  none; others name b at b:3002, term 4\n"), "{screen}");
+        assert!(screen.contains("\nLEADER  none; others name b at b:3002, term 4\n"), "{screen}");
         assert!(!screen.contains("REGIONS"), "only a leader knows:\n{screen}");
         let json: serde_json::Value = serde_json::to_value(&overview).unwrap();
         assert_eq!(json["healthy"], false);

@@ -5,161 +5,83 @@
 //! see the whole cluster. Nothing here is a decision: it is what the replicas say, and each is shown with its own words.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use futures_util::future::{join, join_all};
 use metasrv::clock::wall_clock_ms;
+use metasrv::report::survey::ELECTION;
+pub use metasrv::report::survey::{Replica, Survey};
 use metasrv_client::{ClientError, parse_address};
-use metasrv_proto::admin::{Condition, FollowerView, GetStatusResponse, Member};
+use metasrv_proto::admin::GetStatusResponse;
 
 use crate::session::Session;
 
-/// What was found out about every replica.
-pub struct Survey {
-    /// The replicas, the named ones first.
-    pub replicas: Vec<Replica>,
+/// Between two looks at an election.
+const AGAIN: Duration = Duration::from_millis(50);
+
+/// Asks them all.
+///
+/// # Errors
+/// [`ClientError::NobodyReachable`] if none answers.
+pub async fn take(session: &Session) -> Result<Survey, ClientError> {
+    let named = session.client.peers().to_vec();
+    let mut survey = Survey { replicas: ask(session, named).await };
+    let mentioned = mentioned(&survey);
+    survey.replicas.extend(ask(session, mentioned).await);
+    survey.list_each_once();
+    if survey.replicas.iter().any(|replica| replica.status.is_ok()) {
+        return Ok(survey);
+    }
+    let why = survey.replicas.iter().filter_map(|replica| replica.status.as_ref().err());
+    let why: Vec<String> = why.cloned().collect();
+    // A call to one replica has no other error than that of its transport, which names the code.
+    if let Some((_, refusal)) = why.iter().find_map(|why| why.split_once("PermissionDenied: ")) {
+        return Err(ClientError::Refused(refusal.to_owned()));
+    }
+    Err(ClientError::NobodyReachable { why: why.join("; ") })
 }
 
-/// What was found out about one replica.
-pub struct Replica {
-    /// Where it was asked.
-    pub addr: String,
-    /// What it says of itself, or why it does not.
-    pub status: Result<GetStatusResponse, ClientError>,
-    /// The replicas that it knows of, itself included.
-    pub members: Vec<Member>,
-    /// How far its wall clock is ahead of this machine's, in milliseconds: at least, and at most. `None`: it does not say.
-    pub ahead_ms: Option<(i64, i64)>,
-}
-
-/// A leader by the word of others.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Named {
-    /// Its name.
-    pub name: String,
-    /// Where it is said to be reached.
-    pub addr: String,
-    /// Its term.
-    pub term: u64,
-}
-
-impl Survey {
-    /// Asks them all.
-    ///
-    /// # Errors
-    /// [`ClientError::NobodyReachable`] if none answers.
-    pub async fn take(session: &Session) -> Result<Survey, ClientError> {
-        let named = session.client.peers().to_vec();
-        let mut survey = Survey { replicas: ask(session, named).await };
-        let mentioned = survey.mentioned();
-        let known: BTreeSet<String> = survey.names().map(str::to_owned).collect();
-        let others = ask(session, mentioned).await;
-        // Two addresses may lead to one replica: the address that it was named by is enough.
-        survey.replicas.extend(others.into_iter().filter(|other| match &other.status {
-            Ok(status) => !known.contains(&status.name),
-            Err(_) => true,
-        }));
-        if survey.replicas.iter().any(|replica| replica.status.is_ok()) {
+/// The same for a verdict. While the others name a leader that does not answer, nobody knows since when leases are not renewed: it waits until they have
+/// replaced it, or have noticed that etcd is silent.
+///
+/// # Errors
+/// As [`take`].
+pub async fn take_settled(session: &Session) -> Result<Survey, ClientError> {
+    let until = tokio::time::Instant::now() + ELECTION.min(session.left() / 2);
+    loop {
+        let survey = take(session).await?;
+        let said = || survey.answers().filter_map(|status| status.assessment.as_ref());
+        let is_open = survey.leader().is_none()
+            && survey.named_leader().is_some()
+            && said().any(|said| said.causes.is_empty());
+        if !is_open || tokio::time::Instant::now() >= until {
             return Ok(survey);
         }
-        let why = survey.replicas.iter().filter_map(|replica| replica.status.as_ref().err());
-        let why: Vec<String> = why.map(ClientError::to_string).collect();
-        Err(ClientError::NobodyReachable { why: why.join("; ") })
+        tokio::time::sleep(AGAIN).await;
     }
+}
 
-    /// The replica that says of itself that it leads; the one of the highest term where several do, because an old
-    /// leader that was cut off may not have noticed yet.
-    pub fn leader(&self) -> Option<&GetStatusResponse> {
-        self.answers().filter(|status| status.role == "leader").max_by_key(|status| status.term)
-    }
+fn names(survey: &Survey) -> impl Iterator<Item = &str> {
+    survey.answers().map(|status| status.name.as_str())
+}
 
-    /// The leader by the word of the others, for when it does not say so itself.
-    pub fn named_leader(&self) -> Option<Named> {
-        self.answers()
-            .filter(|status| status.role != "leader" && !status.leader_addr.is_empty())
-            .max_by_key(|status| status.term)
-            .map(|status| Named {
-                name: status.leader_name.clone(),
-                addr: status.leader_addr.clone(),
-                term: status.term,
-            })
-    }
-
-    /// The follower that has seen most of the store, and where it stands.
-    pub fn furthest_follower(&self) -> Option<(&GetStatusResponse, FollowerView)> {
-        self.answers()
-            .filter_map(|status| Some((status, status.follower?)))
-            .max_by_key(|(_, view)| view.revision)
-    }
-
-    /// The replicas, as the one knows them that is furthest: it has seen the highest term, and most of the others.
-    pub fn members(&self) -> &[Member] {
-        let furthest = self.replicas.iter().max_by_key(|replica| {
-            let term = replica.members.iter().map(|member| member.term).max();
-            (term, replica.members.len())
-        });
-        furthest.map(|replica| replica.members.as_slice()).unwrap_or_default()
-    }
-
-    /// What each replica has found to be wrong, with the replica's name. What several have found stands once.
-    pub fn conditions(&self) -> Vec<(&str, &Condition)> {
-        let mut found: Vec<(&str, &Condition)> = Vec::new();
-        for (name, condition) in
-            self.answers().flat_map(|status| status.conditions.iter().map(|it| (status.name.as_str(), it)))
-        {
-            let is_same = |(_, known): &(&str, &Condition)| {
-                (&known.name, &known.subject) == (&condition.name, &condition.subject)
-            };
-            if !found.iter().any(is_same) {
-                found.push((name, condition));
-            }
-        }
-        found
-    }
-
-    /// What is wrong where replicas look under different prefixes: they share nothing, and each may have a leader.
-    pub fn differing_prefixes(&self) -> Option<String> {
-        let said: Vec<(&str, &str)> = self
-            .answers()
-            .filter(|status| !status.prefix.is_empty())
-            .map(|status| (status.name.as_str(), status.prefix.as_str()))
-            .collect();
-        let (_, first) = said.first()?;
-        let differ = said.iter().any(|(_, prefix)| prefix != first);
-        let each: Vec<String> = said.iter().map(|(name, prefix)| format!("{name} has {prefix}")).collect();
-        differ.then(|| {
-            format!(
-                "replicas have different prefixes and share nothing: {}. Correct --prefix of the wrong one",
-                each.join(", ")
-            )
-        })
-    }
-
-    fn answers(&self) -> impl Iterator<Item = &GetStatusResponse> {
-        self.replicas.iter().filter_map(|replica| replica.status.as_ref().ok())
-    }
-
-    fn names(&self) -> impl Iterator<Item = &str> {
-        self.answers().map(|status| status.name.as_str())
-    }
-
-    /// Addresses from answers that were not asked yet, and do not belong to a replica that answered elsewhere.
-    fn mentioned(&self) -> Vec<String> {
-        let asked: BTreeSet<&str> = self.replicas.iter().map(|replica| replica.addr.as_str()).collect();
-        let answered: BTreeSet<&str> = self.names().collect();
-        let members = self
-            .replicas
-            .iter()
-            .flat_map(|replica| &replica.members)
-            .map(|member| (member.name.as_str(), member.addr.as_str()));
-        let leaders = self.answers().map(|status| (status.leader_name.as_str(), status.leader_addr.as_str()));
-        let new: BTreeSet<String> = members
-            .chain(leaders)
-            .filter(|(name, _)| !answered.contains(name))
-            .filter_map(|(_, addr)| parse_address(addr).ok())
-            .filter(|addr| !asked.contains(addr.as_str()))
-            .collect();
-        new.into_iter().collect()
-    }
+/// Addresses from answers that were not asked yet, and do not belong to a replica that answered elsewhere.
+fn mentioned(survey: &Survey) -> Vec<String> {
+    let asked: BTreeSet<&str> = survey.replicas.iter().map(|replica| replica.addr.as_str()).collect();
+    let answered: BTreeSet<&str> = names(survey).collect();
+    let members = survey
+        .replicas
+        .iter()
+        .flat_map(|replica| &replica.members)
+        .map(|member| (member.name.as_str(), member.addr.as_str()));
+    let leaders = survey.answers().map(|status| (status.leader_name.as_str(), status.leader_addr.as_str()));
+    let new: BTreeSet<String> = members
+        .chain(leaders)
+        .filter(|(name, _)| !answered.contains(name))
+        .filter_map(|(_, addr)| parse_address(addr).ok())
+        .filter(|addr| !asked.contains(addr.as_str()))
+        .collect();
+    new.into_iter().collect()
 }
 
 /// Asks these replicas, all at once, each within the client's deadline for one replica.
@@ -168,7 +90,7 @@ async fn ask(session: &Session, addrs: Vec<String>) -> Vec<Replica> {
     let asked = addrs.into_iter().map(async |addr| {
         let status = async {
             let asked_ms = wall_clock_ms();
-            let status = admin.status_of(&addr).await;
+            let status = admin.status_of(&addr).await.map_err(|error| error.to_string());
             (ahead(status.as_ref().ok(), asked_ms, wall_clock_ms()), status)
         };
         let ((ahead_ms, status), members) = join(status, admin.members_of(&addr)).await;
@@ -187,6 +109,8 @@ fn ahead(status: Option<&GetStatusResponse>, asked_ms: u64, answered_ms: u64) ->
 #[cfg(test)]
 pub mod tests {
     use super::*;
+    use metasrv::report::survey::Named;
+    use metasrv_proto::admin::Member;
 
     /// A replica that answers.
     pub fn answer(name: &str, role: &str, term: u64, leader: &str) -> Replica {
@@ -206,7 +130,7 @@ pub mod tests {
     pub fn silence(name: &str) -> Replica {
         let addr = format!("{name}:3002");
         let why = "connection refused".to_owned();
-        let status = Err(ClientError::Transport { addr: addr.clone(), why });
+        let status = Err(ClientError::Transport { addr: addr.clone(), why }.to_string());
         Replica { status, addr, members: Vec::new(), ahead_ms: None }
     }
 
@@ -238,7 +162,7 @@ pub mod tests {
         localhost.members = vec![member("a", 0), member("b", 0), member("c", 3)];
         localhost.members.push(Member { addr: "no address".to_owned(), ..member("d", 0) });
         let survey = Survey { replicas: vec![localhost, silence("b")] };
-        assert_eq!(survey.mentioned(), ["c:3002"], "a answered elsewhere, b was asked, d cannot be");
+        assert_eq!(mentioned(&survey), ["c:3002"], "a answered elsewhere, b was asked, d cannot be");
     }
 
     #[test]

@@ -3,6 +3,7 @@
 //! What is not there yet, an election for example, is waited for; no replica that answers, too. The data is what holds, as
 //! `metactl status` shows it for `healthy` and `metactl leader show` for `leader`.
 
+use metasrv::report::status::Overview;
 use metasrv_client::ClientError;
 
 use crate::cli::Condition;
@@ -11,15 +12,15 @@ use crate::leader::LeaderRow;
 use crate::output::{print, print_one};
 use crate::procedure;
 use crate::session::{Look, Session, Waited};
-use crate::status::Overview;
-use crate::survey::Survey;
+use crate::status;
+use crate::survey;
 
 /// Waits until it holds.
 pub async fn until(session: &Session, condition: Condition) -> Result<(), Failure> {
     match condition {
         Condition::Healthy => {
             let overview = ended(session, condition, async || healthy(session).await).await?;
-            print(&overview.text(session.format)?)
+            print(&status::text(&overview, session.format)?)
         }
         Condition::Leader => {
             let leader = ended(session, condition, async || leader(session).await).await?;
@@ -54,15 +55,12 @@ async fn ended<T>(
 }
 
 async fn healthy(session: &Session) -> Result<Look<Overview>, ClientError> {
-    let overview = Overview::take(session).await?;
-    Ok(match overview.problems() {
-        [] => Look::Done(overview),
-        problems => Look::NotYet(problems.join("; ")),
-    })
+    let overview = status::take(session, &survey::take(session).await?).await;
+    Ok(overview.why_not_healthy().map_or(Look::Done(overview), Look::NotYet))
 }
 
 async fn leader(session: &Session) -> Result<Look<LeaderRow>, ClientError> {
-    let leader = LeaderRow::of(&Survey::take(session).await?);
+    let leader = LeaderRow::of(&survey::take(session).await?);
     Ok(match leader.filter(|leader| leader.confirmed) {
         Some(leader) => Look::Done(leader),
         None => Look::NotYet("no replica says that it leads".to_owned()),

@@ -26,11 +26,21 @@ pub struct Why {
 #[derive(Args, Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Which {
     /// The datanode's id
-    #[arg(value_name = "NODE", value_parser = id())]
+    #[arg(value_name = "NODE", value_parser = value::node)]
     pub node: u64,
     /// The namespace of its id
     #[arg(long, value_name = "CLUSTER", default_value_t = 0, hide_default_value = true)]
     pub cluster: u64,
+}
+
+/// As it is typed.
+impl std::fmt::Display for Which {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self.cluster {
+            0 => write!(f, "{}", self.node),
+            cluster => write!(f, "{} --cluster {cluster}", self.node),
+        }
+    }
 }
 
 /// Once, or again and again.
@@ -157,9 +167,9 @@ pub enum RegionCommand {
     Create(Create),
     /// List regions, and who may write to them
     List {
-        /// Only those of this datanode
-        #[arg(long, value_name = "NODE", value_parser = id())]
-        node: Option<u64>,
+        /// Which.
+        #[command(flatten)]
+        filter: RegionFilter,
         /// Once or more.
         #[command(flatten)]
         watch: Watch,
@@ -179,6 +189,21 @@ pub enum RegionCommand {
     Drop(Drop),
     /// Give up what is lost of regions whose storage is gone, so that they can be written to again
     AcceptLoss(AcceptLoss),
+}
+
+/// Which regions to list.
+#[derive(Args, Default)]
+pub struct RegionFilter {
+    /// Only those of this datanode
+    #[arg(long, value_name = "NODE", value_parser = value::node)]
+    pub node: Option<u64>,
+    /// Only those with such a writer
+    #[arg(long, value_name = "WRITER,…", value_delimiter = ',')]
+    #[arg(value_parser = ["confirmed", "unconfirmed", "in_doubt", "opening", "moving", "none"])]
+    pub writer: Vec<String>,
+    /// Only those of this group, or keyspace
+    #[arg(long, value_name = "LABEL")]
+    pub group: Option<String>,
 }
 
 /// Which regions begin anew.
@@ -207,8 +232,8 @@ pub struct Create {
     /// How many
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=MOST_REGIONS))]
     pub count: u32,
-    /// The datanode to place them on; without it, each goes to the one with the fewest
-    #[arg(long, value_name = "NODE", value_parser = id())]
+    /// The datanode to place them on; without it, placement goes by group, zone, host and weighted load
+    #[arg(long, value_name = "NODE", value_parser = value::node)]
     pub on: Option<u64>,
     /// The group that they belong to, a table for example: its regions are spread over zones and hosts
     #[arg(long, value_name = "LABEL", default_value = "", hide_default_value = true)]
@@ -228,7 +253,7 @@ pub struct Migrate {
     #[arg(value_name = "REGION", value_parser = id())]
     pub region: u64,
     /// The datanode to move it to; without it, where placement puts it
-    #[arg(long, value_name = "NODE", value_parser = id())]
+    #[arg(long, value_name = "NODE", value_parser = value::node)]
     pub to: Option<u64>,
     /// For the record.
     #[command(flatten)]
@@ -365,7 +390,7 @@ pub enum PlanCommand {
 /// What to wait for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
 pub enum Condition {
-    /// A leader answers, and every region is writable
+    /// The writer of every region is confirmed
     Healthy,
     /// A leader answers
     Leader,

@@ -19,6 +19,9 @@ pub enum DebugCommand {
         /// The directory; it must not be there yet [default: metasrv-debug- and the time]
         #[arg(long, value_name = "DIR")]
         directory: Option<PathBuf>,
+        /// Collect state and metrics twice, so far apart: 1s to 1h
+        #[arg(long = "for", value_name = "DURATION", value_parser = value::restart)]
+        period: Option<Duration>,
     },
 }
 
@@ -53,20 +56,46 @@ pub struct LogLevel {
     pub why: Why,
 }
 
-/// Which events to list.
+/// Whose log.
 #[derive(Args)]
+pub struct Logs {
+    /// The replica's name [default: the leader]
+    #[arg(value_name = "NAME")]
+    pub member: Option<String>,
+    /// Go on with new lines as they come, until Ctrl-C
+    #[arg(short, long)]
+    pub follow: bool,
+    /// Only lines since then: 10m, 14:03, "2026-12-18 14:03", or RFC 3339
+    #[arg(long, value_name = "TIME", value_parser = value::time)]
+    pub since: Option<u64>,
+}
+
+/// Which events to list.
+#[derive(Args, Default)]
 pub struct Events {
     /// Go on with new ones as they come, until Ctrl-C
     #[arg(long)]
     pub follow: bool,
-    /// Only those of so long ago, or less
-    #[arg(long, value_name = "DURATION", value_parser = value::since)]
-    pub since: Option<Duration>,
+    /// Only those since then: 10m, 14:03, "2026-12-18 14:03", or RFC 3339
+    #[arg(long, value_name = "TIME", value_parser = value::time)]
+    pub since: Option<u64>,
+    /// Only those until then
+    #[arg(long, value_name = "TIME", value_parser = value::time, conflicts_with = "follow")]
+    pub until: Option<u64>,
+    /// Only those of these kinds, such as node_lost
+    #[arg(long, value_name = "KIND,…", value_delimiter = ',')]
+    pub kind: Vec<String>,
+    /// Only what this person did; metasrv: what it decided by itself
+    #[arg(long, value_name = "NAME")]
+    pub actor: Option<String>,
+    /// A line for each event, instead of one for each cause
+    #[arg(long)]
+    pub each: bool,
     /// Only those of this region
     #[arg(long, value_name = "REGION", value_parser = id())]
     pub region: Option<u64>,
     /// Only those of this datanode
-    #[arg(long, value_name = "NODE", value_parser = id())]
+    #[arg(long, value_name = "NODE", value_parser = value::node)]
     pub node: Option<u64>,
     /// At most so many, the latest: 1,000 where not said, 10,000 with --since, 10 with --follow
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=MOST_EVENTS))]
@@ -81,8 +110,8 @@ pub enum HistoryCommand {
         /// The region's id
         #[arg(value_name = "REGION", value_parser = id())]
         region: u64,
-        /// Only who held it at this time, in RFC 3339
-        #[arg(long, value_name = "TIME", value_parser = value::instant)]
+        /// Only who held it at this time: 14:03, "2026-12-18 14:03", 10m ago, or RFC 3339
+        #[arg(long, value_name = "TIME", value_parser = value::time)]
         at: Option<u64>,
     },
 }

@@ -7,6 +7,7 @@ mod cert;
 mod commands;
 mod incident;
 mod keyspace;
+mod parse;
 mod snapshot;
 #[cfg(test)]
 pub mod tests;
@@ -15,29 +16,34 @@ mod value;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use clap::{Args, Parser, Subcommand, ValueEnum};
+use clap::{Args, Parser, Subcommand};
 use clap_complete::Shell;
 
 pub use cert::{CertCommand, Dev};
 pub use commands::{
     AcceptLoss, Condition, Create, Decommission, Drain, Drop, FailoverCommand, FencingCommand, LeaderCommand,
-    MemberCommand, Migrate, NodeCommand, PlanCommand, ProcedureCommand, Rebalance, RegionCommand, Restarting,
-    RouteCommand, Switch, Watch, Which, Why,
+    MemberCommand, Migrate, NodeCommand, PlanCommand, ProcedureCommand, Rebalance, RegionCommand,
+    RegionFilter, Restarting, RouteCommand, Switch, Watch, Which, Why,
 };
-pub use incident::{DebugCommand, Events, HistoryCommand, LogLevel, Top, WhyCommand};
-pub use keyspace::{CreateKeyspace, DropKeyspace, Key, KeyspaceCommand};
+pub use incident::{DebugCommand, Events, HistoryCommand, LogLevel, Logs, Top, WhyCommand};
+pub use keyspace::{
+    Auto, CreateKeyspace, DropKeyspace, Key, KeyspaceCommand, MergeRegions, SetKeyspace, Settings,
+    SplitRegion,
+};
 use metasrv::config::setting::StoreFlags;
+pub use metasrv::report::table::Format;
+pub use parse::{Parsed, command, parse};
 pub use snapshot::{Restore, SnapshotCommand};
 pub use value::settle;
 
 /// Shown below every help text, because scripts are written from it.
 const EXIT_CODES: &str = "\
 Exit codes: 0 done, 1 failed, 2 wrong usage, 3 no replica reachable, 4 not found, 5 refused by a safety check,
-            6 timed out waiting, 10 unhealthy (no leader, regions that nobody may write to, findings of fsck and doctor)";
+            6 timed out waiting, 10 unhealthy (regions without a writer, findings of fsck and doctor)";
 
 /// The command line.
 #[derive(Parser)]
-#[command(name = "metactl", version, about = "Looks at metasrv, and changes things", after_help = EXIT_CODES)]
+#[command(name = "metactl", version, about = "Inspect and operate a metasrv cluster", after_help = EXIT_CODES)]
 #[command(subcommand_required = true, arg_required_else_help = true)]
 pub struct Cli {
     /// Flags that every command has.
@@ -83,19 +89,6 @@ pub struct TlsFlags {
     pub tls_key: Option<PathBuf>,
 }
 
-/// What the data on stdout looks like.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
-pub enum Format {
-    /// Columns for people
-    Table,
-    /// The same with more columns
-    Wide,
-    /// One JSON document: an array for lists
-    Json,
-    /// One JSON object per line
-    Jsonl,
-}
-
 /// What to do.
 #[derive(Subcommand)]
 pub enum Command {
@@ -105,6 +98,8 @@ pub enum Command {
     Top(Top),
     /// Look for everything that is wrong, and say what to do about it: exit code 10 if something is
     Doctor,
+    /// Serve the web console on this machine, with your rights, and print its link
+    Console,
     /// Look at the replicas of metasrv
     Member {
         /// What to do with them.
@@ -129,7 +124,7 @@ pub enum Command {
         #[command(subcommand)]
         command: RegionCommand,
     },
-    /// Look at keyspaces: which region has which keys; create or drop one
+    /// Look at keyspaces: which region has which keys; create, split, merge or drop; even out loads
     Keyspace {
         /// What to do with them.
         #[command(subcommand)]
@@ -162,29 +157,29 @@ pub enum Command {
         #[command(flatten)]
         why: Why,
     },
-    /// Move regions until loads are even
+    /// Start a batch of up to 10 moves towards an even load
     Rebalance(Rebalance),
-    /// Look at what is at work: migrations and drains; cancel one
+    /// List, show or cancel running migrations and drains
     Procedure {
         /// What to do with them.
         #[command(subcommand)]
         command: ProcedureCommand,
     },
-    /// List what was decided, in the order in which it was
+    /// List what happened, why, and who did it
     Events(Events),
-    /// Show who held something, and from when until when
+    /// Show which datanode held a region, and when
     History {
         /// Of what.
         #[command(subcommand)]
         command: HistoryCommand,
     },
-    /// Say why something is as it is
+    /// Explain why a region is where it is, or has no writer
     Why {
         /// What.
         #[command(subcommand)]
         command: WhyCommand,
     },
-    /// Say what a change would do, and do nothing
+    /// Show what a drain would do, without starting it
     Plan {
         /// Which change.
         #[command(subcommand)]
@@ -193,7 +188,7 @@ pub enum Command {
     /// Check that all that is stored fits together: exit code 10 if not. A replica reads it, or, where the store is named,
     /// this command itself
     Fsck(Box<StoreFlags>),
-    /// Save everything that is stored into a file, and bring it back
+    /// Back up and restore the metadata store
     Snapshot {
         /// What to do.
         #[command(subcommand)]
@@ -205,15 +200,17 @@ pub enum Command {
         #[command(subcommand)]
         command: DebugCommand,
     },
+    /// Print what a replica has logged lately
+    Logs(Logs),
     /// Log more, or less, for a while, on every replica
     LogLevel(LogLevel),
-    /// Wait until something holds: exit code 6 if it does not within --timeout
+    /// Wait for a condition: exit code 6 if it does not within --timeout
     Wait {
         /// What to wait for
         #[arg(long = "for", value_enum, value_name = "CONDITION")]
         condition: Condition,
     },
-    /// Make certificates to try TLS out with
+    /// Create a test CA and certificates (not for production)
     Cert {
         /// Which.
         #[command(subcommand)]

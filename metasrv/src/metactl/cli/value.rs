@@ -5,6 +5,7 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use chrono::{DateTime, Local, NaiveDateTime, NaiveTime, TimeZone};
 use clap::builder::{OsStringValueParser, TypedValueParser};
 use metasrv_client::parse_address;
 use metasrv_settings::{Environment, Program, address, clean, log_filter, setting, value};
@@ -102,13 +103,78 @@ pub fn filter(text: &str) -> Result<String, String> {
     log_filter(text)
 }
 
+/// A size: bytes, or a number with a unit.
+pub fn bytes(text: &str) -> Result<u64, String> {
+    const HOW: &str = "write a number with KiB, MiB, GiB or TiB (or kB, MB, GB, TB), such as 10GiB";
+    let text = clean(text);
+    let (number, unit) = text.split_at(text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len()));
+    let unit = match unit.trim_start().to_lowercase().as_str() {
+        "" | "b" => 1,
+        "kb" => 1_000,
+        "mb" => 1_000_000,
+        "gb" => 1_000_000_000,
+        "tb" => 1_000_000_000_000,
+        "kib" => 1 << 10,
+        "mib" => 1 << 20,
+        "gib" => 1 << 30,
+        "tib" => 1 << 40,
+        _ => return Err(HOW.to_owned()),
+    };
+    let number: u64 = number.parse().map_err(|_| HOW.to_owned())?;
+    number.checked_mul(unit).ok_or_else(|| "is too large".to_owned())
+}
+
 /// How far back to look.
 pub fn since(text: &str) -> Result<Duration, String> {
     between(text, Duration::ZERO, CENTURY, "at most 100 years")
 }
 
+/// The id of a datanode, however the tools print it.
+pub fn node(text: &str) -> Result<u64, String> {
+    let text = clean(text).to_lowercase();
+    let number = ["datanode", "node", "d"].iter().find_map(|name| text.strip_prefix(name));
+    let number = number.map_or(text.as_str(), |number| number.trim_start_matches(['-', ' ']));
+    let id = number.parse().ok().filter(|id| *id > 0);
+    id.ok_or_else(|| "write 3, d3 or datanode-3, from 1 on; datanode-7/3 is 3 --cluster 7".to_owned())
+}
+
+/// A time as people type it, in milliseconds since 1970. Where it has no offset, stderr says how it was read.
+pub fn time(text: &str) -> Result<u64, String> {
+    let text = clean(text);
+    if !text.contains(':') {
+        let ago =
+            since(text.trim_end_matches(" ago")).map_err(|why| format!("{why}; or a time, such as 14:03"))?;
+        return Ok(metasrv::clock::wall_clock_before(ago));
+    }
+    if let Some(time) = in_zone(text, &Local::now()) {
+        let time = time.ok_or("the clocks here skipped this time; give it with an offset")?;
+        say(&format!("{text} means {}", time.to_rfc3339()));
+        return Ok(u64::try_from(time.timestamp_millis()).unwrap_or_default());
+    }
+    let at_ms = instant(text).map_err(|why| format!("{why}, or 14:03"))?;
+    if NaiveDateTime::parse_from_str(&text.replace('T', " "), "%F %T%.f").is_ok() {
+        // Scripts rely on it since the first release.
+        say(&format!(
+            "{text} means {}: with date and seconds, a time without an offset is UTC",
+            crate::text::Moment(at_ms).clock()
+        ));
+    }
+    Ok(at_ms)
+}
+
+/// `14:03` and `14:03:07`, when that was last, and `2026-12-18 14:03`. `Some(None)`: the zone has no such time.
+fn in_zone<Z: TimeZone>(text: &str, now: &DateTime<Z>) -> Option<Option<DateTime<Z>>> {
+    let time = match ["%R", "%T%.f"].iter().find_map(|form| NaiveTime::parse_from_str(text, form).ok()) {
+        // Who types the next minute means today: clocks differ, and `--until` may lie ahead.
+        Some(time) if (time - now.time()).num_hours() < 1 => now.date_naive().and_time(time),
+        Some(time) => now.date_naive().pred_opt()?.and_time(time),
+        None => NaiveDateTime::parse_from_str(&text.replace(['T', 't'], " "), "%F %R").ok()?,
+    };
+    Some(now.timezone().from_local_datetime(&time).earliest())
+}
+
 /// An instant in RFC 3339, in milliseconds since 1970. Without an offset it is UTC.
-pub fn instant(text: &str) -> Result<u64, String> {
+fn instant(text: &str) -> Result<u64, String> {
     const HOW: &str = "write 2026-01-31T12:00:00Z, or with an offset 2026-01-31T13:00:00+01:00";
     /// Bytes of a date and a time in minutes: a sign behind them begins an offset.
     const MINUTES: usize = "2026-01-31T12:00".len();
@@ -181,6 +247,24 @@ mod tests {
     }
 
     #[test]
+    fn sizes_have_units() {
+        for (text, size) in [
+            ("0", Some(0)),
+            ("1500", Some(1_500)),
+            ("10GiB", Some(10 << 30)),
+            ("2 mb", Some(2_000_000)),
+            ("1TiB", Some(1 << 40)),
+            ("10G", None),
+            ("GiB", None),
+            ("-1", None),
+            ("1.5GiB", None),
+            ("99999999999TiB", None),
+        ] {
+            assert_eq!(bytes(text).ok(), size, "{text}");
+        }
+    }
+
+    #[test]
     fn durations_have_limits_and_say_them() {
         assert_eq!(timeout("2m"), Ok(Duration::from_secs(120)));
         assert_eq!(restart("1h"), Ok(HOUR));
@@ -199,6 +283,24 @@ mod tests {
             let why = refused.expect_err(part);
             assert!(why.contains(part), "{part} is not in: {why}");
         }
+    }
+
+    #[test]
+    fn a_time_of_day_is_the_last_one_in_the_zone() {
+        let now = DateTime::parse_from_rfc3339("2026-12-18T03:00:00+01:00").unwrap();
+        for (typed, meant) in [
+            ("2:59", "18T02:59:00"),
+            ("03:01:07", "18T03:01:07"),
+            ("23:30", "17T23:30:00"),
+            ("2026-12-01 14:03", "01T14:03:00"),
+        ] {
+            assert_eq!(
+                in_zone(typed, &now).flatten().unwrap().to_rfc3339(),
+                format!("2026-12-{meant}+01:00")
+            );
+        }
+        assert_eq!(time("1970-01-01 00:00:01"), Ok(1_000), "as released");
+        assert!(time("25:00").is_err());
     }
 
     #[test]

@@ -8,7 +8,7 @@ use metasrv_proto::admin::{
 };
 
 use crate::session::Session;
-use crate::survey::Survey;
+use crate::survey::{self, Survey};
 
 /// Answers, each with the reason where there is none.
 pub struct Evidence {
@@ -32,7 +32,7 @@ impl Evidence {
     /// # Errors
     /// [`ClientError::NobodyReachable`] if no replica answers.
     pub async fn take(session: &Session) -> Result<Evidence, ClientError> {
-        let survey = Survey::take(session).await?;
+        let survey = survey::take_settled(session).await?;
         let inspection = session.client.inspection();
         let asked = survey.replicas.iter().map(async |replica| match &replica.status {
             Ok(_) => inspection.inspect(&replica.addr).await.map_err(words),
@@ -55,8 +55,13 @@ impl Evidence {
                 (Err(nobody()), Err(nobody()), Err(nobody()))
             }
         };
-        let (inspected, store) = join(inspected, session.hopeful_operations().check_store()).await;
-        let store = store.map_err(words);
+        let store = async {
+            match crate::verdict::etcd(&survey).filter(|cause| cause.code == "etcd_silent") {
+                Some(cause) => Err(cause.text),
+                None => session.hopeful_operations().check_store().await.map_err(words),
+            }
+        };
+        let (inspected, store) = join(inspected, store).await;
         Ok(Evidence { inspected, nodes, failover, procedures, store, survey })
     }
 

@@ -1,5 +1,6 @@
 //! What is judged of datanodes, of their regions, of what is at work, and of what is stored.
 
+use metasrv_core::verdict::Verdict;
 use metasrv_proto::admin::Node;
 
 use super::evidence::Evidence;
@@ -21,16 +22,22 @@ fn unknown(check: &'static str, why: &str) -> Judgement {
 }
 
 fn regions(evidence: &Evidence) -> Judgement {
-    let Some(leader) = evidence.survey.leader() else { return unknown("regions", "no leader answers") };
-    let unwritable = leader.regions.saturating_sub(leader.regions_writable);
-    if unwritable == 0 {
-        return Judgement::ok("regions", format!("all {} are writable", leader.regions));
+    let assessed = crate::verdict::of(&evidence.survey);
+    match Verdict::named(&assessed.verdict) {
+        Verdict::Healthy => {
+            Judgement::ok("regions", format!("all {} are writable", assessed.regions_confirmed))
+        }
+        Verdict::Settling | Verdict::Planned => Judgement::warning(
+            "regions",
+            assessed.summary,
+            "`metactl wait --for healthy` ends when that is over.",
+        ),
+        Verdict::Unhealthy => Judgement::bad(
+            "regions",
+            assessed.summary,
+            "`metactl region list --writer none,in_doubt`, then `metactl why region REGION`.",
+        ),
     }
-    Judgement::bad(
-        "regions",
-        format!("{unwritable} of {} are not writable", leader.regions),
-        "`metactl region list -o jsonl | jq -r 'select(.writable | not) | .region_id'`, then `metactl why region REGION`.",
-    )
 }
 
 fn nodes(evidence: &Evidence) -> Judgement {

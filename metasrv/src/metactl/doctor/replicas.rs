@@ -67,7 +67,7 @@ fn leader(evidence: &Evidence) -> Judgement {
     match leaders.as_slice() {
         [] => Judgement::bad(
             "leader",
-            "no replica leads: no lease is renewed, and regions turn read-only",
+            "no replica leads: no lease is renewed, and nothing can move",
             "An election takes seconds. If it lasts: the check `store` of each replica says whether etcd answers; then its log.",
         ),
         [leader] => Judgement::ok("leader", format!("{} leads term {}", leader.name, leader.term)),

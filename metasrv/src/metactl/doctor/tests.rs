@@ -186,7 +186,7 @@ fn each_thing_that_is_wrong_is_found_by_its_check_with_a_remedy() {
 #[test]
 fn the_names_of_its_fields_stay() {
     let json = document(&Judgement::bad("leader", "none", "wait"), Format::Jsonl);
-    let expected = "{\"check\":\"leader\",\"verdict\":\"bad\",\"what\":\"none\",\"remedy\":\"wait\"}\n";
+    let expected = "{\"check\":\"leader\",\"verdict\":\"bad\",\"what\":\"none\",\"remedy\":\"wait\",\"because_of\":null,\"command\":null,\"causes\":[]}\n";
     assert_eq!(json.as_deref(), Ok(expected));
 }
 

@@ -1,71 +1,18 @@
 //! `metactl node drain` and `metactl plan drain`: all regions away from a datanode, and what that would come to.
 
+use metasrv::report::procedure::DrainPlan;
 use metasrv_proto::admin::{DrainNodeRequest, DrainNodeResponse};
-use serde::Serialize;
 
 use crate::cli::{Drain, Format, Which};
 use crate::exit::Failure;
-use crate::moves::{MoveRow, StuckRow, moves, stuck};
-use crate::output::{facts, print, shown, table};
+use crate::output::{print, say, shown};
 use crate::procedure::{Work, follow_or_leave};
 use crate::session::Session;
-use crate::text::{count, estimate, unless_zero};
-
-/// A drain that was begun, or is only planned.
-#[derive(Serialize)]
-struct DrainPlan {
-    node_id: u64,
-    cluster_id: u64,
-    /// Null: it is only planned.
-    procedure_id: Option<u64>,
-    /// How long all of it takes. Null: nothing was measured yet.
-    eta_ms: Option<u64>,
-    /// Where each region would go now.
-    moves: Vec<MoveRow>,
-    /// Regions that would stay.
-    stuck: Vec<StuckRow>,
-}
-
-impl DrainPlan {
-    fn of(which: Which, answer: DrainNodeResponse) -> DrainPlan {
-        DrainPlan {
-            node_id: which.node,
-            cluster_id: which.cluster,
-            procedure_id: unless_zero(answer.procedure_id),
-            eta_ms: answer.eta_ms,
-            moves: moves(answer.moves),
-            stuck: stuck(answer.stuck),
-        }
-    }
-
-    fn page(&self, format: Format, now_ms: u64) -> String {
-        let mut page = facts(&[
-            ("NODE", self.node_id.to_string()),
-            ("PROCEDURE", count(self.procedure_id)),
-            ("REGIONS THAT MOVE", self.moves.len().to_string()),
-            ("REGIONS THAT STAY", self.stuck.len().to_string()),
-            ("TAKES", self.eta_ms.map_or_else(|| "not known: nothing was moved yet".to_owned(), estimate)),
-        ]);
-        if !self.moves.is_empty() {
-            page.push('\n');
-            page.push_str(&table(&self.moves, format, now_ms));
-        }
-        if !self.stuck.is_empty() {
-            page.push('\n');
-            page.push_str(&table(&self.stuck, format, now_ms));
-        }
-        page
-    }
-
-    fn text(&self, format: Format) -> Result<String, Failure> {
-        shown(self, |plan, now| plan.page(format, now), format)
-    }
-}
 
 /// Says what a drain would do.
 pub async fn plan(session: &Session, which: Which) -> Result<(), Failure> {
     let answer = session.operations().drain_node(request(which, String::new(), true)).await?;
-    print(&DrainPlan::of(which, answer).text(session.format)?)
+    show(which, answer, session.format)
 }
 
 /// Begins a drain; on request waits for its end, and says meanwhile how far it is.
@@ -77,8 +24,20 @@ pub async fn drain(session: Session, drain: Drain) -> Result<(), Failure> {
     let answer = session.change(begin, look).await?;
     let id = answer.procedure_id;
     // Printed at once: whoever waits in vain, or does not wait at all, needs the number.
-    print(&DrainPlan::of(drain.which, answer).text(session.format)?)?;
-    follow_or_leave(&session, Work::Drain { id }, drain.wait).await
+    show(drain.which, answer, session.format)?;
+    follow_or_leave(&session, Work::Drain { id }, drain.wait).await?;
+    if drain.wait {
+        say(&format!(
+            "datanode {} is empty, and takes no regions until: metactl node uncordon {}",
+            drain.which.node, drain.which
+        ));
+    }
+    Ok(())
+}
+
+fn show(which: Which, answer: DrainNodeResponse, format: Format) -> Result<(), Failure> {
+    let plan = DrainPlan::of(which.cluster, which.node, answer);
+    print(&shown(&plan, |plan, now| plan.page(format, now), format)?)
 }
 
 fn request(which: Which, reason: String, dry_run: bool) -> DrainNodeRequest {
@@ -99,7 +58,7 @@ mod tests {
             stuck: vec![StuckRegion { region_id: 8, why: "it is being migrated".to_owned() }],
             eta_ms: Some(61_000),
         };
-        DrainPlan::of(Which { node: 3, cluster: 0 }, answer)
+        DrainPlan::of(0, 3, answer)
     }
 
     #[test]
@@ -124,7 +83,7 @@ mod tests {
         {
             assert!(page.contains(part), "{part} is missing:\n{page}");
         }
-        let unmeasured = DrainPlan { eta_ms: None, moves: Vec::new(), stuck: Vec::new(), ..planned() };
+        let unmeasured = DrainPlan::of(0, 3, DrainNodeResponse::default());
         let page = unmeasured.page(Format::Table, 0);
         assert!(page.contains("not known") && !page.contains("WHY"), "{page}");
     }

@@ -10,120 +10,15 @@
 pub mod drain;
 pub mod order;
 
+use metasrv::report::node::NodeRow;
 use metasrv_client::NodeList;
-use metasrv_proto::admin::{FollowerView, Node};
-use serde::Serialize;
+use metasrv_proto::admin::Node;
 
 use crate::cli::Which;
 use crate::exit::{Exit, Failure};
 use crate::follower;
-use crate::output::{Column, Row, Shown, facts, listed, page, shown};
+use crate::output::{facts, listed, page, shown};
 use crate::session::Session;
-use crate::text::{Hex, Moment, cell, count, span, unless_zero, yes_or_no};
-
-/// A node. The order of the fields is the order in JSON.
-#[derive(Serialize)]
-struct NodeRow {
-    node_id: u64,
-    cluster_id: u64,
-    role: String,
-    addr: String,
-    /// Creation of its process, in milliseconds since 1970: an identity more than a time.
-    node_epoch: u64,
-    incarnation_nonce: Hex,
-    /// Null: a follower does not know.
-    connected: Option<bool>,
-    last_activity: Moment,
-    regions: u64,
-    /// Null: a follower does not know.
-    regions_writable: Option<u64>,
-    /// Heartbeats in its persisted stats. Null: a follower does not read them.
-    persisted_stats: Option<u64>,
-    /// Term under which its lease was last persisted. 0: not yet.
-    persisted_term: u64,
-    version: String,
-    hostname: String,
-    zone: String,
-    host: String,
-    /// As placement counts it: 100 is usual. Null: not known.
-    weight: Option<u32>,
-    /// alive, suspect or lost. Null: a follower does not know.
-    health: Option<String>,
-    /// open, cordoned or draining. Null: not known.
-    duty: Option<String>,
-    /// Its regions wait so long for its restart. Null: none is announced.
-    restarting_ms: Option<u64>,
-    /// Id of the storage that its regions are in. Null: it does not say.
-    storage: Option<String>,
-    /// Where the follower stands that says so. Null: the leader does.
-    revision: Option<u64>,
-    as_of_ms_ago: Option<u64>,
-}
-
-impl Row for NodeRow {
-    const COLUMNS: &'static [Column<NodeRow>] = &[
-        Column { title: "NODE", shown: Shown::Always, cell: |node, _| node.node_id.to_string() },
-        Column { title: "CLUSTER", shown: Shown::Wide, cell: |node, _| node.cluster_id.to_string() },
-        Column { title: "ROLE", shown: Shown::Always, cell: |node, _| cell(&node.role) },
-        Column { title: "ADDR", shown: Shown::Always, cell: |node, _| cell(&node.addr) },
-        Column { title: "HEALTH", shown: Shown::Always, cell: |node, _| or_dash(&node.health) },
-        Column { title: "DUTY", shown: Shown::Always, cell: |node, _| or_dash(&node.duty) },
-        Column { title: "CONNECTED", shown: Shown::Always, cell: |node, _| yes_or_no(node.connected) },
-        Column {
-            title: "LAST ACTIVITY",
-            shown: Shown::Always,
-            cell: |node, now| node.last_activity.age(now),
-        },
-        Column { title: "REGIONS", shown: Shown::Always, cell: |node, _| node.regions.to_string() },
-        Column { title: "WRITABLE", shown: Shown::Always, cell: |node, _| count(node.regions_writable) },
-        Column { title: "RESTARTING", shown: Shown::Wide, cell: |node, _| restarting(node.restarting_ms) },
-        Column { title: "ZONE", shown: Shown::Wide, cell: |node, _| cell(&node.zone) },
-        Column { title: "HOST", shown: Shown::Wide, cell: |node, _| cell(&node.host) },
-        Column { title: "WEIGHT", shown: Shown::Wide, cell: |node, _| count(node.weight.map(u64::from)) },
-        Column {
-            title: "PERSISTED TERM",
-            shown: Shown::Wide,
-            cell: |node, _| node.persisted_term.to_string(),
-        },
-        Column { title: "PERSISTED STATS", shown: Shown::Wide, cell: |node, _| count(node.persisted_stats) },
-        Column { title: "EPOCH", shown: Shown::Wide, cell: |node, _| node.node_epoch.to_string() },
-        Column { title: "NONCE", shown: Shown::Wide, cell: |node, _| node.incarnation_nonce.to_string() },
-        Column { title: "HOSTNAME", shown: Shown::Wide, cell: |node, _| cell(&node.hostname) },
-        Column { title: "VERSION", shown: Shown::Wide, cell: |node, _| cell(&node.version) },
-        Column { title: "STORAGE", shown: Shown::Wide, cell: |node, _| or_dash(&node.storage) },
-    ];
-}
-
-impl NodeRow {
-    fn of(node: Node, follower: Option<FollowerView>) -> NodeRow {
-        let leads = follower.is_none();
-        NodeRow {
-            node_id: node.node_id,
-            cluster_id: node.cluster_id,
-            role: node.role,
-            addr: node.addr,
-            node_epoch: node.node_epoch,
-            incarnation_nonce: Hex(node.incarnation_nonce),
-            connected: leads.then_some(node.connected),
-            last_activity: Moment(node.last_activity_ms),
-            regions: node.regions,
-            regions_writable: leads.then_some(node.regions_writable),
-            persisted_stats: leads.then_some(node.persisted_stats),
-            persisted_term: node.persisted_term,
-            version: node.version,
-            hostname: node.hostname,
-            zone: node.zone,
-            host: node.host,
-            weight: Some(node.weight).filter(|weight| *weight != 0),
-            health: present(node.health).filter(|_| leads),
-            duty: present(node.duty),
-            restarting_ms: unless_zero(node.restarting_ms),
-            storage: present(node.storage),
-            revision: follower.map(|view| view.revision),
-            as_of_ms_ago: follower.map(|view| view.as_of_ms_ago),
-        }
-    }
-}
 
 /// The nodes.
 pub async fn list(session: &Session) -> Result<String, Failure> {
@@ -152,23 +47,12 @@ fn unknown(which: Which) -> Failure {
         .advise("`metactl node list` shows those that it knows.")
 }
 
-fn present(text: String) -> Option<String> {
-    Some(text).filter(|text| !text.is_empty())
-}
-
-fn or_dash(text: &Option<String>) -> String {
-    cell(text.as_deref().unwrap_or_default())
-}
-
-fn restarting(left_ms: Option<u64>) -> String {
-    left_ms.map_or_else(|| "-".to_owned(), |left| format!("{} more", span(left)))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::cli::Format;
     use crate::output::{document, table};
+    use metasrv_proto::admin::FollowerView;
 
     #[test]
     fn the_names_of_its_fields_stay() {
@@ -181,7 +65,8 @@ mod tests {
                 r#""incarnation_nonce":"00000000000000ff","connected":false,"last_activity":null,"#,
                 r#""regions":0,"regions_writable":0,"persisted_stats":0,"persisted_term":0,"#,
                 r#""version":"","hostname":"","zone":"","host":"","weight":null,"health":null,"duty":null,"#,
-                r#""restarting_ms":null,"storage":null,"revision":null,"as_of_ms_ago":null}"#,
+                r#""restarting_ms":null,"storage":null,"revision":null,"as_of_ms_ago":null,"#,
+                r#""rcus_per_second":null,"wcus_per_second":null,"approximate_bytes":null}"#,
                 "\n"
             ))
         );

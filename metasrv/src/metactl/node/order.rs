@@ -7,9 +7,9 @@ use std::time::Duration;
 use metasrv_proto::admin::{AnnounceRestartRequest, CordonNodeRequest, DecommissionNodeRequest};
 use serde::Serialize;
 
-use crate::cli::{Decommission, Restarting, Which, Why};
+use crate::cli::{Decommission, Format, Restarting, Which, Why};
 use crate::exit::Failure;
-use crate::output::{Column, Row, Shown, print_one};
+use crate::output::{Column, Row, Shown, print_one, say};
 use crate::session::Session;
 use crate::text::{Moment, until, yes_or_no};
 
@@ -76,6 +76,9 @@ pub async fn cordon(session: &Session, which: Which, cordoned: bool, why: Why) -
     let request = CordonNodeRequest { node_id, cluster_id, cordoned, reason: why.reason };
     let operations = session.operations();
     session.change(operations.cordon_node(request), &look_at(which)).await?;
+    if !cordoned && matches!(session.format, Format::Table | Format::Wide) {
+        say(&format!("datanode {node_id} takes regions again; to move some there now: metactl rebalance"));
+    }
     print_one(&CordonRow { node_id, cluster_id, cordoned }, session.format)
 }
 
@@ -110,8 +113,7 @@ pub fn millis(duration: Duration) -> u64 {
 }
 
 fn look_at(which: Which) -> String {
-    let cluster = if which.cluster == 0 { String::new() } else { format!(" --cluster {}", which.cluster) };
-    format!("`metactl node show {}{cluster}` tells whether it was done.", which.node)
+    format!("`metactl node show {which}` tells whether it was done.")
 }
 
 #[cfg(test)]

@@ -5,7 +5,7 @@ use serde::Serialize;
 
 use crate::cli::{Drop, Migrate};
 use crate::exit::Failure;
-use crate::output::{Column, Row, Shown, print_one};
+use crate::output::{Column, Row, Shown, print_one, say};
 use crate::procedure::{Work, follow_or_leave};
 use crate::session::Session;
 use crate::text::yes_or_no;
@@ -60,7 +60,11 @@ pub async fn migrate(session: &Session, migrate: Migrate) -> Result<(), Failure>
     };
     // Printed at once: whoever waits in vain, or does not wait at all, needs the number.
     print_one(&row, session.format)?;
-    follow_or_leave(session, Work::Migration { id: begun.procedure_id, region }, wait).await
+    follow_or_leave(session, Work::Migration { id: begun.procedure_id, region }, wait).await?;
+    if wait {
+        say(&format!("region {region} is on datanode {} now", begun.to_node));
+    }
+    Ok(())
 }
 
 /// Drops a region.

@@ -13,78 +13,15 @@ pub mod show;
 
 use std::collections::BTreeMap;
 
+use metasrv::report::region::RegionRow;
 use metasrv_client::ClientError;
-use metasrv_proto::admin::{CreateRegionsRequest, FollowerView, Region};
-use serde::Serialize;
+use metasrv_proto::admin::{CreateRegionsRequest, Region};
 
-use crate::cli::Create;
+use crate::cli::{Create, RegionFilter};
 use crate::exit::{Exit, Failure};
 use crate::follower;
-use crate::output::{Column, Row, Shown, listed, print_list};
+use crate::output::{listed, print_list};
 use crate::session::{Look, Session, Waited};
-use crate::text::{Moment, cell, yes_or_no};
-
-/// A region. The order of the fields is the order in JSON.
-#[derive(Serialize)]
-struct RegionRow {
-    region_id: u64,
-    cluster_id: u64,
-    node_id: u64,
-    node_addr: String,
-    epoch: u64,
-    /// Null: a follower does not know.
-    writable: Option<bool>,
-    state: String,
-    created_at: Moment,
-    reason: String,
-    /// Label of the group that it belongs to. Empty: none.
-    group: String,
-    /// Id of the storage that its data is in. Empty: not known, or it has none yet.
-    storage: String,
-    /// Why its node could not open it, or gave it up. Empty: nothing failed.
-    failure: String,
-    /// Where the follower stands that says so. Null: the leader does.
-    revision: Option<u64>,
-    as_of_ms_ago: Option<u64>,
-}
-
-impl Row for RegionRow {
-    const COLUMNS: &'static [Column<RegionRow>] = &[
-        Column { title: "REGION", shown: Shown::Always, cell: |region, _| region.region_id.to_string() },
-        Column { title: "CLUSTER", shown: Shown::Wide, cell: |region, _| region.cluster_id.to_string() },
-        Column { title: "NODE", shown: Shown::Always, cell: |region, _| region.node_id.to_string() },
-        Column { title: "NODE ADDR", shown: Shown::Wide, cell: |region, _| cell(&region.node_addr) },
-        Column { title: "EPOCH", shown: Shown::Always, cell: |region, _| region.epoch.to_string() },
-        Column { title: "WRITABLE", shown: Shown::Always, cell: |region, _| yes_or_no(region.writable) },
-        Column { title: "STATE", shown: Shown::Always, cell: |region, _| cell(&region.state) },
-        Column { title: "GROUP", shown: Shown::Always, cell: |region, _| cell(&region.group) },
-        Column { title: "CREATED", shown: Shown::Always, cell: |region, now| region.created_at.age(now) },
-        Column { title: "REASON", shown: Shown::Wide, cell: |region, _| cell(&region.reason) },
-        Column { title: "STORAGE", shown: Shown::Wide, cell: |region, _| cell(&region.storage) },
-        Column { title: "FAILURE", shown: Shown::Wide, cell: |region, _| cell(&region.failure) },
-    ];
-}
-
-impl RegionRow {
-    fn of(region: Region, follower: Option<FollowerView>) -> RegionRow {
-        RegionRow {
-            region_id: region.region_id,
-            cluster_id: region.cluster_id,
-            node_id: region.node_id,
-            node_addr: region.node_addr,
-            epoch: region.epoch,
-            writable: follower.is_none().then_some(region.writable),
-            state: region.state,
-            created_at: Moment(region.created_at_ms),
-            reason: region.reason,
-            group: region.group,
-            storage: region.storage,
-            failure: region.failure,
-            revision: follower.map(|view| view.revision),
-            as_of_ms_ago: follower.map(|view| view.as_of_ms_ago),
-        }
-    }
-}
 
 /// Creates regions and lists them, on request only once they are writable.
 pub async fn create(session: &Session, create: Create) -> Result<(), Failure> {
@@ -121,12 +58,21 @@ pub async fn create(session: &Session, create: Create) -> Result<(), Failure> {
     }
 }
 
-/// All regions, or those of one datanode.
-pub async fn list(session: &Session, node: Option<u64>) -> Result<String, Failure> {
-    let list = follower::regions(session, node).await?;
+/// All regions, or those that are asked for.
+pub async fn list(session: &Session, filter: &RegionFilter) -> Result<String, Failure> {
+    let RegionFilter { node, writer, group } = filter;
+    let mut list = follower::regions(session, *node).await?;
     if let Some(node) = node.filter(|_| list.regions.is_empty()) {
         check_known(session, node).await?;
     }
+    if !writer.is_empty() && list.regions.iter().any(|region| region.writer.is_empty()) {
+        let why = "--writer needs a leader of this version: no other replica knows who writes";
+        return Err(Failure::new(Exit::Unhealthy, why).advise("`metactl status` says who leads."));
+    }
+    list.regions.retain(|region| {
+        (writer.is_empty() || writer.contains(&region.writer))
+            && group.as_ref().is_none_or(|group| *group == region.group)
+    });
     let rows: Vec<RegionRow> =
         list.regions.into_iter().map(|region| RegionRow::of(region, list.follower)).collect();
     listed(&rows, session.format)
@@ -181,6 +127,7 @@ mod tests {
     use super::*;
     use crate::cli::Format;
     use crate::output::document;
+    use metasrv_proto::admin::FollowerView;
 
     fn region(region_id: u64, writable: bool) -> Region {
         Region { region_id, writable, ..Region::default() }
@@ -193,7 +140,7 @@ mod tests {
             json.as_deref(),
             Ok(concat!(
                 r#"{"region_id":7,"cluster_id":0,"node_id":0,"node_addr":"","epoch":0,"writable":true,"#,
-                r#""state":"","created_at":null,"reason":"","group":"","storage":"","failure":"","revision":null,"as_of_ms_ago":null}"#,
+                r#""state":"","created_at":null,"reason":"","group":"","storage":"","failure":"","revision":null,"as_of_ms_ago":null,"writer":null}"#,
                 "\n"
             ))
         );

@@ -5,7 +5,7 @@
 //! The file `-` is stdout and stdin: a container's file system may be read-only.
 
 mod contents;
-mod restore;
+pub mod restore;
 
 use std::io::{Read as _, Write as _};
 use std::path::Path;

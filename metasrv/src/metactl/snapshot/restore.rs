@@ -45,6 +45,20 @@ impl Done {
     }
 }
 
+/// What a restore would do, by its file alone.
+pub fn plan(wanted: &Wanted) -> Result<String, Failure> {
+    let checked = read(&wanted.file)?.0.check();
+    let place = if wanted.replace {
+        "in the place of all that the store holds"
+    } else {
+        "into a store that is empty"
+    };
+    let (records, findings) = (checked.records, checked.findings.len());
+    Ok(format!(
+        "write {records} records with {findings} findings {place}, if no replica runs. The store was not looked at"
+    ))
+}
+
 /// Restores what a file holds.
 pub async fn restore(wanted: &Wanted, global: &Global) -> Result<(), Failure> {
     let (snapshot, digest) = read(&wanted.file)?;

@@ -20,7 +20,7 @@ use crate::cli::{Format, Top};
 use crate::exit::{Exit, Failure};
 use crate::output::{print, say, shown};
 use crate::session::Session;
-use crate::survey::Survey;
+use crate::survey;
 use crate::watch::{ERASE, may_pass};
 use view::{Look, View};
 
@@ -52,7 +52,7 @@ pub async fn top(session: &Session, wanted: Top) -> Result<(), Failure> {
 }
 
 async fn look(session: &Session) -> Result<Look, Failure> {
-    let survey = Survey::take(session).await?;
+    let survey = survey::take(session).await?;
     let Some(leader) = survey.leader().cloned() else {
         return Err(Failure::new(Exit::Unhealthy, "no replica leads: nobody knows which datanode is busy")
             .advise("`metactl status` shows what each replica knows; `metactl doctor` what to do."));

@@ -2,9 +2,9 @@
 
 use serde::Serialize;
 
-use crate::output::{Column, Row, Shown};
-use crate::survey::Replica;
-use crate::text::{ago, cell, count};
+use super::survey::Replica;
+use super::table::{Column, Row, Shown};
+use super::text::{ago, cell, count};
 
 /// One replica, in its own words.
 #[derive(Serialize)]

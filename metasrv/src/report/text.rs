@@ -2,6 +2,7 @@
 
 use std::time::{Duration, UNIX_EPOCH};
 
+use chrono::{DateTime, Local};
 use serde::{Serialize, Serializer};
 
 /// The last millisecond that RFC 3339 has a four-digit year for. Later ones come from a broken clock.
@@ -29,6 +30,16 @@ impl Moment {
         match text.split_once('.') {
             Some((seconds, _)) => format!("{seconds}Z"),
             None => text,
+        }
+    }
+
+    /// In this machine's time zone, so that `--at` takes it back: `14:03:07` today, else with date and offset.
+    pub fn local(self) -> String {
+        let time = i64::try_from(self.0).ok().filter(|ms| *ms > 0).and_then(DateTime::from_timestamp_millis);
+        match time.map(|time| time.with_timezone(&Local)) {
+            Some(time) if time.date_naive() == Local::now().date_naive() => time.format("%T").to_string(),
+            Some(time) => time.format("%FT%T%:z").to_string(),
+            None => "-".to_owned(),
         }
     }
 
