@@ -6,13 +6,15 @@
 //! | no leader in two looks in a row | nobody leads |
 //! | another leader, or a later term | the change, and how long nobody was seen to lead |
 //! | under one leader, a datanode comes or goes | that datanode |
+//! | a lost datanode has no regions any more; it is back | who got them; how it gets some again |
 //! | under a new leader, all datanodes are back | all of them, once |
 //! | every region writable; fewer in two looks in a row; every one again | each of these, and how long it took |
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use super::watch::{LeaderSeen, Observation};
+use super::watch::{LeaderSeen, NodeSeen, Observation};
+use crate::words::{counted, listed};
 
 /// Events that are remembered for the screen.
 const REMEMBERED: usize = 50;
@@ -44,6 +46,10 @@ pub struct Chronicle {
     writable: Writable,
     beats: VecDeque<(Duration, u64, u64)>,
     leader_changes: u64,
+    /// The regions of each datanode, when no lost one had any.
+    held: BTreeMap<u64, u64>,
+    /// Datanodes whose regions went to others, until they are back.
+    emptied: BTreeSet<u64>,
 }
 
 struct LastLeader {
@@ -85,6 +91,8 @@ impl Chronicle {
             writable: Writable::default(),
             beats: VecDeque::new(),
             leader_changes: 0,
+            held: BTreeMap::new(),
+            emptied: BTreeSet::new(),
         }
     }
 
@@ -102,9 +110,12 @@ impl Chronicle {
     pub fn observe(&mut self, at: Duration, seen: &Observation) {
         match &seen.leader {
             Some(leader) => self.see_leader(at, leader),
-            None => self.miss_leader(at),
+            None => self.miss_leader(at, seen.cause.as_deref()),
         }
         self.see_nodes(at, seen);
+        if let Some(nodes) = seen.present_nodes() {
+            self.see_failovers(at, nodes);
+        }
         self.see_regions(at, seen.leader.as_ref());
     }
 
@@ -182,12 +193,15 @@ impl Chronicle {
         }
     }
 
-    fn miss_leader(&mut self, at: Duration) {
+    fn miss_leader(&mut self, at: Duration, cause: Option<&str>) {
         self.beats.clear();
         let Some(last) = &mut self.leader else { return };
         last.missed += 1;
         if last.missed == BELIEVED {
-            let told = format!("nobody leads: {} (term {}) is not heard of", last.name, last.term);
+            let told = match cause {
+                Some(cause) => format!("no leader, because {cause}"),
+                None => format!("no leader: {} (term {}) does not answer", last.name, last.term),
+            };
             self.note(at, told);
         }
     }
@@ -218,6 +232,28 @@ impl Chronicle {
         }
         self.gathering = Gathering::Known(now);
         told.into_iter().for_each(|told| self.note(at, told));
+    }
+
+    fn see_failovers(&mut self, at: Duration, nodes: &[NodeSeen]) {
+        if nodes.iter().any(|node| node.is_lost && node.regions > 0) {
+            return;
+        }
+        let held =
+            std::mem::replace(&mut self.held, nodes.iter().map(|node| (node.id, node.regions)).collect());
+        let had = |node: &NodeSeen| held.get(&node.id).copied().unwrap_or_default();
+        for node in nodes {
+            if node.is_lost && had(node) > 0 {
+                self.emptied.insert(node.id);
+                let to =
+                    listed(nodes.iter().filter(|it| it.regions > had(it)).map(|it| format!("d{}", it.id)));
+                self.note(
+                    at,
+                    format!("d{} is lost: its {} went to {to}", node.id, counted(had(node), "region")),
+                );
+            } else if !node.is_lost && node.connected && self.emptied.remove(&node.id) {
+                self.note(at, format!("d{} is back, without regions: metactl rebalance", node.id));
+            }
+        }
     }
 
     fn see_regions(&mut self, at: Duration, leader: Option<&LeaderSeen>) {

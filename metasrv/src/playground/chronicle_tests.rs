@@ -27,7 +27,7 @@ impl Story {
 fn seen(leader: Option<(&str, u64)>, writable: u64, connected: [bool; 2]) -> Observation {
     let node = |(index, connected): (usize, bool)| {
         let id = index as u64 + 1;
-        NodeSeen { id, connected, regions: 2, writable: 2 }
+        NodeSeen { id, connected, is_lost: false, regions: 2, writable: 2 }
     };
     Observation {
         leader: leader.map(|(name, term)| LeaderSeen {
@@ -63,7 +63,7 @@ fn a_change_of_leader_is_told_with_how_long_it_took() {
     story.look(&seen(Some(("m1", 1)), 4, [true, true]));
     let nobody = seen(None, 0, [true, true]);
     assert_eq!(story.look(&nobody), Vec::<String>::new(), "one late answer is no news");
-    assert_eq!(story.look(&nobody), ["nobody leads: m1 (term 1) is not heard of"]);
+    assert_eq!(story.look(&nobody), ["no leader: m1 (term 1) does not answer"]);
     assert!(!story.chronicle.is_writable(), "nobody says so");
     let changed = story.look(&seen(Some(("m2", 2)), 0, [false, false]));
     assert_eq!(changed, ["leader changed from m1 to m2 (term 2) after 1.5 s"]);

@@ -328,7 +328,7 @@ impl Programs {
         let datanode = metasrv.with_file_name("datanode");
         if !is_program(&datanode) {
             return Err(format!(
-                "there is no program {}; it is built by: cargo build -p datanode-reference",
+                "there is no program {}; it is built by: cargo build -p datanode-reference, or cargo install --git URL datanode-reference",
                 datanode.display()
             ));
         }

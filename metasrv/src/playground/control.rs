@@ -145,6 +145,21 @@ async fn answer(stream: UnixStream, playground: mpsc::Sender<Asked>) -> Result<(
     write_line(&mut stream, &answer).await
 }
 
+/// Has the playground of this process do something. Returns what was done.
+///
+/// # Errors
+/// Why it was not.
+pub async fn act(playground: &mpsc::Sender<Asked>, request: Request) -> Result<String, String> {
+    const ENDING: &str = "the playground is ending";
+    let (answer, answered) = oneshot::channel();
+    playground.send(Asked { request, answer }).await.map_err(|_| ENDING)?;
+    match answered.await.map_err(|_| ENDING)? {
+        Answer::Done(what) => Ok(what),
+        Answer::Refused(why) => Err(why),
+        Answer::List(_) => Err("a list changes nothing".to_owned()),
+    }
+}
+
 /// Asks a playground.
 ///
 /// # Errors

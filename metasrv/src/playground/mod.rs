@@ -10,7 +10,9 @@
 //! | `start.rs` | from nothing to a cluster with regions, step by step |
 //! | `watch.rs` | what is seen of the cluster |
 //! | `chronicle.rs` | what just happened |
+//! | `writer.rs`, `tour.rs` | a client that writes and reads back; three faults under it |
 //! | `screen.rs`, `output.rs` | how that is shown, what to type next, and where it goes |
+//! | `page.rs` | what it adds to the web console |
 //! | `registry.rs` | where playgrounds are found |
 //! | `control.rs` | how a second terminal speaks to one |
 //! | `second_terminal.rs` | its commands |
@@ -22,13 +24,16 @@ mod chronicle;
 mod cluster;
 mod control;
 mod output;
+mod page;
 mod registry;
 mod run;
 mod screen;
 mod second_terminal;
 mod secure;
 mod start;
+mod tour;
 mod watch;
+mod writer;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -57,6 +62,8 @@ pub struct Arguments {
 enum Command {
     #[command(flatten)]
     SecondTerminal(second_terminal::Command),
+    /// Run one, kill its leader, pause and drain a datanode, and show that no write is lost: exit code 1 if one is
+    Tour(RunArguments),
     /// Become a child of the playground
     #[command(hide = true, name = child::NAME)]
     Tethered(child::Tethered),
@@ -104,10 +111,14 @@ struct Place {
 
 /// Runs it.
 pub fn main(arguments: Arguments) -> ExitCode {
-    let command = match arguments.command {
+    let (command, options) = match arguments.command {
         Some(Command::Tethered(tethered)) => return child::become_child(&tethered),
-        Some(Command::SecondTerminal(command)) => Some(command),
-        None => None,
+        Some(Command::SecondTerminal(command)) => (Some(command), options(arguments.run)),
+        Some(Command::Tour(run)) if run.datanodes < 2 || run.limit.is_some() => {
+            return fail("a tour needs --datanodes 2 or more, and ends by itself: leave out --for");
+        }
+        Some(Command::Tour(run)) => (None, Options { tour: true, ..options(run) }),
+        None => (None, options(arguments.run)),
     };
     // One thread, the main one: a child lives no longer than the thread that started it (see `tether.rs`).
     let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
@@ -117,7 +128,7 @@ pub fn main(arguments: Arguments) -> ExitCode {
     let code = runtime.block_on(async {
         match command {
             Some(command) => second_terminal::run(command).await,
-            None => match run::run(options(arguments.run)).await {
+            None => match run::run(options).await {
                 Ok(()) => ExitCode::SUCCESS,
                 Err(error) => fail(&error),
             },
@@ -128,6 +139,14 @@ pub fn main(arguments: Arguments) -> ExitCode {
     code
 }
 
+/// The replicas of this user's newest playground, and the directory of its certificates.
+pub async fn newest() -> Option<(Vec<String>, Option<PathBuf>)> {
+    let dir = std::env::var_os(DIR_VARIABLE).map(PathBuf::from);
+    let running = registry::Registry::at(dir.as_deref()).ok()?.running().await.ok()?;
+    let listing = second_terminal::listing(running.first()?).await.ok()?;
+    Some((listing.metasrv, listing.certificates))
+}
+
 fn options(run: RunArguments) -> Options {
     Options {
         size: Size { replicas: run.replicas, datanodes: run.datanodes },
@@ -135,6 +154,7 @@ fn options(run: RunArguments) -> Options {
         store: if run.embedded { Wanted::Embedded } else { Wanted::Etcd(run.etcd) },
         tls: run.tls,
         limit: run.limit,
+        tour: false,
         data: if run.keep { Data::Kept } else { Data::Removed },
         dir: run.place.dir,
     }

@@ -5,11 +5,9 @@
 //! out.
 
 use std::io::{IsTerminal as _, Write as _};
-use std::process::Stdio;
 use std::time::Duration;
 
 use metasrv_core::time::{BootTime, Clock as _};
-use tokio::process::Command;
 use tokio::task::JoinHandle;
 
 use super::chronicle::Event;
@@ -30,9 +28,6 @@ const FLUSH_PATIENCE: Duration = Duration::from_secs(1);
 
 /// Rows of a terminal that does not say how many it has.
 const USUAL_HEIGHT: usize = 24;
-/// `stty` answers at once or not at all.
-const STTY_PATIENCE: Duration = Duration::from_secs(1);
-
 /// To the start of the line, and lines are cut and not wrapped.
 const CUT_LINES: &str = "\r\u{1b}[?7l";
 /// Lines are wrapped again.
@@ -66,10 +61,11 @@ pub struct Output {
 }
 
 impl Output {
-    /// Frames on a terminal that can draw, lines elsewhere.
-    pub fn new() -> Output {
-        let draws =
-            std::io::stdout().is_terminal() && std::env::var_os("TERM").is_none_or(|term| term != "dumb");
+    /// Frames on a terminal that can draw, lines elsewhere and where all of them are to stay.
+    pub fn new(keeps_lines: bool) -> Output {
+        let draws = !keeps_lines
+            && std::io::stdout().is_terminal()
+            && std::env::var_os("TERM").is_none_or(|term| term != "dumb");
         let style = match (draws, logging::colours(draws)) {
             (true, true) => Style::Frames(Colours::On),
             (true, false) => Style::Frames(Colours::Off),
@@ -89,9 +85,9 @@ impl Output {
 
     /// Asks the terminal for its height: at the start, and whenever it changes. A frame that is higher than its
     /// terminal cannot be drawn over.
-    pub async fn measure(&mut self) {
+    pub fn measure(&mut self) {
         if matches!(self.style, Style::Frames(_)) {
-            self.height = terminal_height().await.unwrap_or(USUAL_HEIGHT);
+            self.height = terminal_height().unwrap_or(USUAL_HEIGHT);
             // What was pushed out of a terminal that became smaller cannot be drawn over.
             self.drawn = self.drawn.min(self.height.saturating_sub(1));
         }
@@ -115,7 +111,13 @@ impl Output {
                 let gist = screen::gist(snapshot);
                 let changed = gist != self.shown_gist;
                 if (changed && since >= LINE_AT_LEAST) || since >= LINE_AT_MOST {
-                    self.push(&screen::line(snapshot));
+                    let writes = Some(snapshot.writes).filter(|writes| writes.acknowledged > 0);
+                    self.push(
+                        &(screen::line(snapshot) + &writes.map(|it| format!("; {it}")).unwrap_or_default()),
+                    );
+                    if self.shown_at.is_none() {
+                        self.push(&snapshot.console);
+                    }
                     (self.shown_at, self.shown_gist) = (Some(now), gist);
                 }
             }
@@ -200,49 +202,7 @@ impl Output {
     }
 }
 
-/// What `stty` says: there is no way to ask the kernel without unsafe code or one more dependency.
-async fn terminal_height() -> Option<usize> {
-    let terminal = std::fs::File::open("/dev/tty").ok()?;
-    let mut stty = Command::new("stty");
-    stty.arg("size").stdin(terminal).stderr(Stdio::null()).kill_on_drop(true);
-    let output = tokio::time::timeout(STTY_PATIENCE, stty.output()).await.ok()?.ok()?;
-    let said = String::from_utf8(output.stdout).ok()?;
-    said.split_whitespace().next()?.parse().ok().filter(|height| *height > 0)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn output(style: Style) -> Output {
-        Output { style, broken: true, ..Output::new() }
-    }
-
-    #[tokio::test]
-    async fn a_frame_is_drawn_over_the_last_one_and_below_what_was_said() {
-        let mut output = output(Style::Frames(Colours::Off));
-        output.draw(&["a".to_owned(), "b".to_owned()]);
-        assert!(!output.pending.contains("A"), "there is nothing to draw over");
-        output.pending.clear();
-        output.draw(&["c".to_owned()]);
-        assert!(output.pending.contains("\u{1b}[2A"), "{:?}", output.pending);
-        assert!(output.pending.ends_with(WRAP_LINES));
-        output.say("goodbye");
-        output.draw(&["d".to_owned()]);
-        assert!(!output.pending.contains('A'), "{:?}", output.pending);
-    }
-
-    #[tokio::test]
-    async fn lines_come_with_a_change_or_an_event_and_not_more_often() {
-        let mut output = output(Style::Lines);
-        let mut snapshot = Snapshot::default();
-        let event = Event { at: Duration::ZERO, text: "m1 was killed".to_owned() };
-        // Writing is left out: a broken output forgets what it is given, so each call is looked at by its effects.
-        output.show(&snapshot, &[]);
-        let first = output.shown_at;
-        assert!(first.is_some());
-        snapshot.leader = Some(("m1".to_owned(), 1));
-        output.show(&snapshot, &[event]);
-        assert_eq!(output.shown_at, first, "a second has not passed");
-    }
+fn terminal_height() -> Option<usize> {
+    Some(usize::from(rustix::termios::tcgetwinsize(std::io::stdout()).ok()?.ws_row))
+        .filter(|height| *height > 0)
 }

@@ -17,13 +17,17 @@ use super::chronicle::{Chronicle, seconds};
 use super::cluster::{Cluster, GET_ETCD, Programs, Size, Wanted};
 use super::control::{Answer, Asked, Request};
 use super::output::Output;
+use super::page::Page;
 use super::registry::{Data, Home, Registry};
 use super::screen::{Hints, Snapshot};
 use super::secure::Certificates;
 use super::start::{Goal, Step};
+use super::tour::Tour;
 use super::watch::Observation;
-use super::{control, screen, watch};
+use super::writer::Tally;
+use super::{control, screen, watch, writer};
 use crate::clock::SystemClock;
+use crate::console;
 
 /// Between two looks at the processes.
 const TURN: Duration = Duration::from_millis(100);
@@ -46,6 +50,8 @@ pub struct Options {
     pub tls: bool,
     /// How long to run once the cluster stands. None: until told to end.
     pub limit: Option<Duration>,
+    /// Go through the tour, and end.
+    pub tour: bool,
     /// What becomes of logs and data.
     pub data: Data,
     /// Where playgrounds are. None: where everybody looks.
@@ -57,6 +63,8 @@ pub struct Options {
 enum End {
     /// Its time is over.
     Over,
+    /// The tour has come to its end.
+    Toured,
     /// A signal.
     Told(&'static str),
     /// The other end of its output is closed.
@@ -97,23 +105,41 @@ async fn play(
         false => None,
     };
     let cluster = Cluster::plan(programs, size, &home.data, certificates.as_ref())?;
-    let admin = watch::client(cluster.metasrv_addrs(), certificates.as_ref())?;
+    let client = watch::client(cluster.metasrv_addrs(), certificates.as_ref())?;
     let (seen_sender, seen) = watching::channel(Observation::default());
     let (asked_sender, asked) = mpsc::channel(REQUESTS);
     let mut tasks = JoinSet::new();
-    tasks.spawn(watch::watch(admin.clone(), cluster.of(Kind::Etcd).map(Child::addr).next(), seen_sender));
+    tasks.spawn(watch::watch(client.admin(), cluster.of(Kind::Etcd).map(Child::addr).next(), seen_sender));
     if let Some(listener) = home.listener.take() {
-        tasks.spawn(control::serve(listener, asked_sender));
+        tasks.spawn(control::serve(listener, asked_sender.clone()));
     }
+    let (page, replicas) =
+        (Page::default(), console::Replicas::at(cluster.metasrv_addrs(), client.config().tls.clone()));
+    let buttons = Some(page.for_console(asked_sender.clone()));
+    let (link, serving) = console::on_loopback(replicas, "playground".to_owned(), buttons).await?;
+    tasks.spawn(serving);
     let datanodes = usize::from(size.datanodes);
+    let (tally, (tell, told)) = (watching::Sender::default(), mpsc::channel(REQUESTS));
+    let tour = Tour {
+        client: client.clone(),
+        playground: asked_sender,
+        seen: seen.clone(),
+        tally: tally.clone(),
+        told: tell,
+    };
     let mut playground = Playground {
         cluster,
         chronicle: Chronicle::new(u64::from(options.regions), datanodes),
-        goal: Goal { datanodes, regions: options.regions, admin },
+        goal: Goal { datanodes, regions: options.regions, client },
+        tally,
+        told,
+        is_tour: options.tour,
         step: Step::Etcd,
         seen: Observation::default(),
-        output: Output::new(),
+        output: Output::new(options.tour),
         hints: Hints::new(options.dir.as_deref()),
+        page,
+        link,
         limit: options.limit,
         began: SystemClock.now(),
     };
@@ -122,7 +148,7 @@ async fn play(
             "There is no etcd in PATH: going on with one replica on a store of its own. {GET_ETCD}."
         ));
     }
-    let ended = playground.live(seen, asked, signals).await;
+    let ended = playground.live(seen, asked, tour, signals).await;
     playground.end(signals).await;
     // Until everything is gone, whoever looks for playgrounds finds this one alive and leaves its directory alone.
     tasks.shutdown().await;
@@ -133,11 +159,18 @@ struct Playground {
     cluster: Cluster,
     chronicle: Chronicle,
     goal: Goal,
+    tally: watching::Sender<Tally>,
+    /// What the tour has to say.
+    told: mpsc::Receiver<String>,
+    is_tour: bool,
     step: Step,
     /// The last look.
     seen: Observation,
     output: Output,
     hints: Hints,
+    page: Page,
+    /// Of the web console.
+    link: String,
     limit: Option<Duration>,
     began: BootTime,
 }
@@ -147,25 +180,34 @@ impl Playground {
         &mut self,
         mut seen: watching::Receiver<Observation>,
         mut asked: mpsc::Receiver<Asked>,
+        tour: Tour,
         signals: &mut Signals,
     ) -> Result<End, String> {
-        self.output.measure().await;
+        self.output.measure();
         self.cluster.start(Kind::Etcd)?;
         let mut turns = tokio::time::interval(TURN);
         turns.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let regions = usize::try_from(self.goal.regions).unwrap_or(usize::MAX);
+        let mut writer = Some(writer::write(self.goal.client.clone(), regions, self.tally.clone()));
+        let (mut writing, mut touring) = (JoinSet::new(), std::pin::pin!(tour.run()));
         loop {
             tokio::select! {
-                biased;
-                heard = signals.next() => match heard {
-                    Heard::End(name) => return Ok(End::Told(name)),
-                    Heard::Resize => self.output.measure().await,
-                },
-                Some(Asked { request, answer }) = asked.recv() => {
-                    let done = self.act(request).await.unwrap_or_else(Answer::Refused);
-                    // Whoever asked may be gone.
-                    let _ = answer.send(done);
-                }
-                _ = turns.tick() => {}
+                            biased;
+                            heard = signals.next() => match heard {
+                                Heard::End(name) => return Ok(End::Told(name)),
+                                Heard::Resize => self.output.measure(),
+                            },
+                            Some(Asked { request, answer }) = asked.recv() => {
+                                let done = self.act(request).await.unwrap_or_else(Answer::Refused);
+                                // Whoever asked may be gone.
+                                let _ = answer.send(done);
+                            }
+            Some(line) = self.told.recv() => self.chronicle.note(self.elapsed(), line),
+            toured = &mut touring, if self.is_tour && writer.is_none() => return toured.map(|()| End::Toured),
+                            _ = turns.tick() => {}
+                        }
+            if let Some(writer) = writer.take_if(|_| self.chronicle.was_writable()) {
+                writing.spawn(writer);
             }
             // Not in the branch above: looking is due after an action, too.
             let latest = seen.borrow_and_update().clone();
@@ -196,7 +238,9 @@ impl Playground {
             self.chronicle.observe(at, &self.seen);
         }
         let fresh = self.chronicle.take_fresh();
-        self.output.show(&self.snapshot(at), &fresh);
+        let snapshot = self.snapshot(at);
+        self.output.show(&snapshot, &fresh);
+        self.page.show(&snapshot, &screen::listing(&self.cluster, &self.seen), &self.hints.command("{}"));
         match (&self.step, self.limit) {
             _ if self.output.is_broken() => Ok(Some(End::NobodyReads)),
             (Step::Running(since), Some(limit)) if at.saturating_sub(*since) >= limit => Ok(Some(End::Over)),
@@ -243,6 +287,7 @@ impl Playground {
                 (name, "goes on after it was paused", answer)
             }
         };
+        self.page.mark(at, format!("{name} {told}"));
         let leads = self.seen.leader.as_ref().is_some_and(|leader| leader.name == name);
         let who = if leads { format!("{name}, the leader,") } else { name };
         self.chronicle.note(at, format!("{who} {told}"));
@@ -265,10 +310,12 @@ impl Playground {
         let nodes = self.seen.present_nodes().unwrap_or_default();
         Snapshot {
             elapsed: at,
+            console: format!("console {}", self.link),
             doing: self.step.name().to_owned(),
             leader: self.seen.leader.as_ref().map(|leader| (leader.name.clone(), leader.term)),
             heartbeats: self.chronicle.heartbeats_per_second(),
             regions: self.seen.leader.as_ref().map(|leader| (leader.writable, leader.regions)),
+            writes: *self.tally.borrow(),
             replicas_up: self.cluster.up(Kind::Metasrv),
             datanodes_connected: (nodes.iter().filter(|node| node.connected).count(), self.goal.datanodes),
             rows: screen::rows(&self.cluster, &self.seen),
@@ -303,6 +350,7 @@ impl Playground {
         let verdict = self.verdict(&ended);
         let why = match &ended {
             Ok(End::Over) => "its time is over".to_owned(),
+            Ok(End::Toured) => "the tour is over".to_owned(),
             Ok(End::Told(signal)) => format!("told to end by {signal}"),
             Ok(End::NobodyReads) => "nobody reads its output any more".to_owned(),
             Err(_) => "it failed".to_owned(),
@@ -323,12 +371,25 @@ impl Playground {
                 self.output.say(&hint);
             }
         }
+        let writes = *self.tally.borrow();
+        // A tour that broke off has not read everything back.
+        if writes.acknowledged > 0 && (!self.is_tour || ended == Ok(End::Toured)) {
+            self.output.say(&writes.to_string());
+        }
         self.output.flush().await;
         verdict
     }
 
     fn verdict(&self, ended: &Result<End, String>) -> Result<(), String> {
         let end = ended.clone()?;
+        if let lost @ 1.. = self.tally.borrow().lost {
+            return Err(format!(
+                "{lost} acknowledged writes were not there when they were read back; --keep keeps the logs"
+            ));
+        }
+        if self.is_tour && end != End::Toured {
+            return Err("the tour has not come to its end".to_owned());
+        }
         let wanted = self.goal.regions;
         if !self.chronicle.was_writable() {
             let most = self.chronicle.most_writable();

@@ -14,9 +14,10 @@ use super::cluster::Cluster;
 use super::control::{Listed, Listing};
 use super::secure::Certificates;
 use super::watch::Observation;
+use super::writer::Tally;
 
 /// Lines of a frame that are neither processes nor events.
-const FIXED_LINES: usize = 11;
+const FIXED_LINES: usize = 12;
 /// Events are shown if there is room for them; so many even if datanodes have to be summed up for it.
 const LEAST_EVENTS: usize = 3;
 
@@ -32,6 +33,8 @@ pub enum Colours {
 /// Everything that is shown at one moment.
 #[derive(Clone, Default, Debug)]
 pub struct Snapshot {
+    /// The line with the link of the web console.
+    pub console: String,
     /// Since the start.
     pub elapsed: Duration,
     /// What the playground is about.
@@ -42,6 +45,8 @@ pub struct Snapshot {
     pub heartbeats: Option<f64>,
     /// Regions writable, and regions, as the leader says.
     pub regions: Option<(u64, u64)>,
+    /// What the writer has seen.
+    pub writes: Tally,
     /// Replicas up, and replicas.
     pub replicas_up: (usize, usize),
     /// Datanodes with a stream to the leader, and datanodes.
@@ -80,8 +85,12 @@ pub fn frame(snapshot: &Snapshot, colours: Colours, height: usize) -> Vec<String
     let datanode_room = room.saturating_sub(others.len() + LEAST_EVENTS.min(snapshot.events.len()));
     let mut lines = vec![
         format!("{}  {}", paint.bold("metasrv playground"), headline(snapshot)),
+        snapshot.console.clone(),
         figures(snapshot, &paint),
-        String::new(),
+        match snapshot.writes.lost {
+            0 => snapshot.writes.to_string(),
+            _ => paint.bad(&snapshot.writes.to_string()),
+        },
         paint.dim(&format!(
             "{:<5}{:<10}{:<9}{:<18}{:<18}{}",
             "NAME", "WHAT", "STATE", "ROLE", "REGIONS WRITABLE", "GRPC"
@@ -92,7 +101,7 @@ pub fn frame(snapshot: &Snapshot, colours: Colours, height: usize) -> Vec<String
         if datanodes.len() <= datanode_room { datanodes.len() } else { datanode_room.saturating_sub(1) };
     lines.extend(datanodes.iter().take(shown).map(|row| table_row(row, &paint)));
     lines.extend(summed_up(&datanodes[shown..]));
-    let event_room = room.saturating_sub(lines.len().saturating_sub(4));
+    let event_room = room.saturating_sub(lines.len().saturating_sub(5));
     lines.push(String::new());
     lines.push(paint.dim("WHAT JUST HAPPENED"));
     let events = snapshot.events.iter().skip(snapshot.events.len().saturating_sub(event_room));
@@ -367,7 +376,8 @@ impl Hints {
         let hints = [
             (self.playground(), "again, and from a second terminal:"),
             (self.command("kill leader"), death),
-            (self.command("pause d1"), "its regions turn read-only when their lease ends, until: resume d1"),
+            (self.command("pause d1"), "its regions move to the others when their leases end; resume d1"),
+            (self.command("tour"), "three faults in half a minute, and no write lost"),
             (format!("{} --datanodes 9 --regions 900", self.playground()), "a larger one"),
             (format!("{} --keep", self.playground()), "logs and data stay"),
         ];
@@ -392,6 +402,8 @@ mod tests {
 
     fn snapshot() -> Snapshot {
         Snapshot {
+            console: "console http://127.0.0.1:1/#key=2".to_owned(),
+            writes: Tally::default(),
             elapsed: Duration::from_millis(12_340),
             doing: "running".to_owned(),
             leader: Some(("m2".to_owned(), 3)),
@@ -416,8 +428,9 @@ mod tests {
         let lines = frame(&snapshot(), Colours::Off, 24);
         let expected = "\
 metasrv playground  running, for 12.3 s; Ctrl-C ends it
+console http://127.0.0.1:1/#key=2
 leader m2 (term 3)   regions writable 8/12   3.0 heartbeats/s
-
+writes  0 acknowledged, longest gap 0 ms, 0 lost
 NAME WHAT      STATE    ROLE              REGIONS WRITABLE  GRPC
 e1   etcd      up                                           127.0.0.1:61000
 m1   metasrv   killed                                       127.0.0.1:61000
@@ -454,7 +467,7 @@ metasrv playground ls";
         snapshot.events = (1..=12).map(event).collect();
         let lines = frame(&snapshot, Colours::Off, 24);
         assert_eq!(lines.len(), 23, "{lines:#?}");
-        assert!(lines.contains(&"d9 to d30: 22 up, 22 of 44 regions writable".to_owned()), "{lines:#?}");
+        assert!(lines.contains(&"d8 to d30: 23 up, 23 of 46 regions writable".to_owned()), "{lines:#?}");
         assert_eq!(lines.iter().filter(|line| line.contains("was killed")).count(), LEAST_EVENTS);
         assert!(lines.iter().any(|line| line.contains("+12.0s")), "the last events are shown");
         let tall = frame(&snapshot, Colours::Off, 60);
@@ -499,7 +512,7 @@ mod view_tests {
         let seen = Observation {
             replicas: vec![None, Some(ReplicaSeen { role: "leader".to_owned(), term: 3 })],
             leader: Some(LeaderSeen { name: "m2".to_owned(), term: 3, ..LeaderSeen::default() }),
-            nodes: vec![NodeSeen { id: 2, connected: false, regions: 4, writable: 1 }],
+            nodes: vec![NodeSeen { id: 2, connected: false, is_lost: false, regions: 4, writable: 1 }],
             nodes_term: 3,
             ..Observation::default()
         };

@@ -115,7 +115,8 @@ async fn act(named: &Named, request: impl Fn(String) -> Request) -> Result<(), S
     }
 }
 
-async fn listing(found: &Found) -> Result<Listing, String> {
+/// What a playground says of itself.
+pub async fn listing(found: &Found) -> Result<Listing, String> {
     match control::ask(&found.socket, &Request::List).await? {
         Answer::List(listing) => Ok(listing),
         Answer::Refused(why) | Answer::Done(why) => Err(why),

@@ -11,7 +11,7 @@
 
 use std::time::Duration;
 
-use metasrv_client::AdminClient;
+use metasrv_client::MetaClient;
 use tokio::task::JoinHandle;
 
 use super::child::Kind;
@@ -85,13 +85,10 @@ impl Step {
             }
             Step::Regions { call: call @ None, not_before } if seen.rounds >= *not_before => {
                 let Some(leader) = &seen.leader else { return Ok(None) };
-                let missing = u64::from(wanted.regions).saturating_sub(leader.regions);
-                match u32::try_from(missing) {
-                    Ok(0) => *self = Step::Running(at),
-                    Ok(missing) => {
-                        *call = Some(tokio::spawn(watch::create_regions(wanted.admin.clone(), missing)));
-                    }
-                    Err(_) => return Err(format!("{missing} regions cannot be created at once")),
+                if leader.regions >= u64::from(wanted.regions) {
+                    *self = Step::Running(at);
+                } else {
+                    *call = Some(tokio::spawn(watch::create_regions(wanted.client.clone(), wanted.regions)));
                 }
             }
             Step::Regions { call: Some(call), .. } if call.is_finished() => {
@@ -121,7 +118,7 @@ pub struct Goal {
     /// Regions that have to exist.
     pub regions: u32,
     /// Creates them.
-    pub admin: AdminClient,
+    pub client: MetaClient,
 }
 
 #[cfg(test)]
@@ -142,8 +139,8 @@ mod tests {
         let mut cluster =
             Cluster::plan(&programs, Size { replicas: 1, datanodes: 1 }, data.path(), None).unwrap();
         assert!(Path::new("/bin/true").exists(), "it stands for every program");
-        let admin = watch::client(cluster.metasrv_addrs(), None).unwrap();
-        let goal = Goal { datanodes: 1, regions: 4, admin };
+        let client = watch::client(cluster.metasrv_addrs(), None).unwrap();
+        let goal = Goal { datanodes: 1, regions: 4, client };
         let mut step = Step::Etcd;
         let mut seen = Observation::default();
         let mut names = Vec::new();
@@ -156,7 +153,8 @@ mod tests {
                 }
                 3 => {
                     seen.nodes_term = 1;
-                    seen.nodes = vec![NodeSeen { id: 1, connected: false, regions: 4, writable: 0 }];
+                    seen.nodes =
+                        vec![NodeSeen { id: 1, connected: false, is_lost: false, regions: 4, writable: 0 }];
                 }
                 4 => seen.nodes[0].connected = true,
                 _ => {}

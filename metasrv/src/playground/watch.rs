@@ -5,14 +5,17 @@
 
 use std::time::Duration;
 
-use metasrv_client::{AdminClient, MetaClient, MetaClientConfig};
-use metasrv_proto::admin::{CreateRegionsRequest, GetStatusResponse};
+use metasrv_client::{AdminClient, MetaClient, MetaClientConfig, TraceSource};
+use metasrv_proto::admin::{CreateKeyspaceRequest, GetStatusResponse};
 use metasrv_proto::meta::Role;
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::time::{Interval, MissedTickBehavior};
 
 use super::secure::Certificates;
+
+/// The keyspace that its regions belong to.
+pub const KEYSPACE: &str = "playground";
 
 /// Between two questions to every replica.
 const STATUS_INTERVAL: Duration = Duration::from_millis(250);
@@ -42,6 +45,8 @@ pub struct Observation {
     pub nodes: Vec<NodeSeen>,
     /// The term of that leader.
     pub nodes_term: u64,
+    /// Why nobody leads, where a replica knows it.
+    pub cause: Option<String>,
 }
 
 /// What a replica says of itself.
@@ -64,7 +69,7 @@ pub struct LeaderSeen {
     pub heartbeats: u64,
     /// Regions that exist.
     pub regions: u64,
-    /// Regions whose lease it renewed within the length of a lease.
+    /// Regions whose writer is neither missing nor in doubt.
     pub writable: u64,
 }
 
@@ -75,6 +80,8 @@ pub struct NodeSeen {
     pub id: u64,
     /// Whether it has a stream to the leader.
     pub connected: bool,
+    /// Whether the leader has given up on it.
+    pub is_lost: bool,
     /// Regions whose routes name it.
     pub regions: u64,
     /// Those that it may write to.
@@ -96,8 +103,16 @@ impl Observation {
             term: status.term,
             heartbeats: status.heartbeats,
             regions: status.regions,
-            writable: status.regions_writable,
+            writable: status.assessment.as_ref().map_or(0, |it| {
+                match it.regions_confirmed + it.regions_unconfirmed {
+                    // All of them are still being opened.
+                    0 => 0,
+                    _ => status.regions.saturating_sub(it.regions_in_doubt + it.regions_without_writer),
+                }
+            }),
         });
+        let mut assessed = answers.iter().flatten().filter_map(|status| status.assessment.as_ref());
+        self.cause = assessed.find_map(|it| Some(it.causes.first()?.text.clone()));
         self.replicas = answers
             .into_iter()
             .map(|answer| answer.map(|status| ReplicaSeen { role: status.role, term: status.term }))
@@ -109,13 +124,13 @@ impl Observation {
 ///
 /// # Errors
 /// The addresses do not parse, or certificates cannot be read.
-pub fn client(addrs: Vec<String>, certificates: Option<&Certificates>) -> Result<AdminClient, String> {
+pub fn client(addrs: Vec<String>, certificates: Option<&Certificates>) -> Result<MetaClient, String> {
     let mut config = MetaClientConfig::new(addrs, Role::Frontend, 0);
     config.tls = certificates.map(Certificates::client).transpose()?;
     config.timeouts.ask = STATUS_PATIENCE;
     config.timeouts.connect = STATUS_PATIENCE;
-    let client = MetaClient::try_new(config).map_err(|error| error.to_string())?;
-    Ok(client.admin())
+    config.trace = TraceSource::default().with_actor("playground");
+    MetaClient::try_new(config).map_err(|error| error.to_string())
 }
 
 /// Watches until it is dropped.
@@ -146,6 +161,7 @@ async fn watch_nodes(admin: AdminClient, seen: &watch::Sender<Observation>) {
         let nodes = datanodes.map(|node| NodeSeen {
             id: node.node_id,
             connected: node.connected,
+            is_lost: node.health == "lost",
             regions: node.regions,
             writable: node.regions_writable,
         });
@@ -174,14 +190,20 @@ fn every(interval: Duration) -> Interval {
     ticks
 }
 
-/// Creates regions, wherever metasrv places them.
+/// Creates the keyspace with its regions, wherever metasrv places them.
 ///
 /// # Errors
-/// What the client says. Some may have been created nevertheless.
-pub async fn create_regions(admin: AdminClient, count: u32) -> Result<(), String> {
+/// What the client says. It may have been created nevertheless.
+pub async fn create_regions(client: MetaClient, regions: u32) -> Result<(), String> {
     let reason = "playground".to_owned();
-    let request = CreateRegionsRequest { count, node_id: None, cluster_id: 0, reason, ..Default::default() };
-    let created = admin.with_deadline(CREATE_PATIENCE).create_regions(request).await;
+    let request = CreateKeyspaceRequest {
+        name: KEYSPACE.to_owned(),
+        hashed: true,
+        regions,
+        reason,
+        ..Default::default()
+    };
+    let created = client.keyspaces().with_deadline(CREATE_PATIENCE).create(request).await;
     created.map(drop).map_err(|error| error.to_string())
 }
 
@@ -205,7 +227,7 @@ mod tests {
 
     #[test]
     fn nodes_that_an_earlier_leader_listed_are_not_present() {
-        let nodes = vec![NodeSeen { id: 1, connected: true, regions: 4, writable: 4 }];
+        let nodes = vec![NodeSeen { id: 1, connected: true, is_lost: false, regions: 4, writable: 4 }];
         let mut seen = Observation { nodes, nodes_term: 2, ..Observation::default() };
         assert_eq!(seen.present_nodes(), None);
         seen.take_statuses(vec![status("m1", "leader", 2)]);
