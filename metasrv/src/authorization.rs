@@ -5,8 +5,9 @@
 //! | `Heartbeat`: the stream | the node itself, by role, cluster and id; frontends; for probes, replicas |
 //! | `Supervisor` | the datanode that the certificate of its end is about |
 //! | `Replica` | replicas |
-//! | `Admin`, `Operations`, `Inspection`; `Keyspaces`: what changes them | operators |
-//! | `AskLeader`, `Routes`, `Keyspaces`: what looks at them, health, reflection | whoever has a certificate |
+//! | `Admin`, `Operations`, `Inspection`; `Keyspaces` but for `List` and `Locate` | operators; replicas for what their consoles pass on |
+//! | `Overview` | operators and replicas |
+//! | `AskLeader`, `Routes`, `Keyspaces.List` and `Locate`, health, reflection | whoever has a certificate |
 //!
 //! Where clients need no certificates, everybody may do everything, as without TLS.
 
@@ -19,6 +20,7 @@ use metasrv_tls::Identity;
 pub use metasrv_tls::incoming::Peer;
 use tonic::{Request, Status};
 
+use crate::actor::Relayed;
 use crate::metrics::Metrics;
 
 /// Refusals are told one by one no more often than this.
@@ -125,10 +127,26 @@ impl Admission {
         )))
     }
 
-    /// An interceptor that lets operators through.
+    /// Operators, and replicas that pass a call of their console on.
+    ///
+    /// # Errors
+    /// `PERMISSION_DENIED`.
+    pub fn admin_or_console<T>(&self, request: &Request<T>) -> Result<(), Status> {
+        if request.extensions().get::<Relayed>().is_some() { Ok(()) } else { self.admin(&peer(request)) }
+    }
+
+    /// An interceptor that lets operators and replicas through.
+    pub fn admins_and_replicas(
+        &self,
+    ) -> impl FnMut(Request<()>) -> Result<Request<()>, Status> + Clone + use<> {
+        let (admission, fits) = (self.clone(), |it: &Identity| it.is_admin() || it.is_replica());
+        move |request| admission.admit(&peer(&request), "admin", fits).map(|()| request)
+    }
+
+    /// An interceptor that lets operators through, also by way of a replica's console.
     pub fn admins(&self) -> impl FnMut(Request<()>) -> Result<Request<()>, Status> + Clone + use<> {
         let admission = self.clone();
-        move |request| admission.admin(&peer(&request)).map(|()| request)
+        move |request| admission.admin_or_console(&request).map(|()| request)
     }
 
     /// An interceptor that lets replicas through.

@@ -3,6 +3,21 @@
 use metasrv_core::time::{BootTime, Clock};
 use rustix::time::{ClockId, clock_gettime};
 
+/// In whole milliseconds, rounded down; `u64::MAX` for more than that.
+pub fn millis(time: std::time::Duration) -> u64 {
+    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
+}
+
+/// The wall clock so long ago, in milliseconds since 1970.
+pub fn wall_clock_before(time: std::time::Duration) -> u64 {
+    wall_clock_ms().saturating_sub(millis(time))
+}
+
+/// The wall clock so long from now, in milliseconds since 1970.
+pub fn wall_clock_after(time: std::time::Duration) -> u64 {
+    wall_clock_ms().saturating_add(millis(time))
+}
+
 /// `CLOCK_BOOTTIME`: never goes back, and counts time that the machine slept.
 #[derive(Clone, Copy, Default, Debug)]
 pub struct SystemClock;

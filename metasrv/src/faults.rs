@@ -55,6 +55,11 @@ impl Faults {
         self.held_until_ms.store(until.as_nanos() / NANOS_PER_MILLI, Ordering::Release);
     }
 
+    /// Whether heartbeats go unanswered at this instant.
+    pub(crate) fn holds_heartbeats(&self, now: BootTime) -> bool {
+        now < BootTime::from_millis(self.held_until_ms.load(Ordering::Acquire))
+    }
+
     /// Called by each stream for each heartbeat. Costs one load where nothing is held.
     pub(crate) async fn hold_here(&self, clock: &dyn Clock) {
         let until = self.held_until_ms.load(Ordering::Acquire);

@@ -1,4 +1,4 @@
-//! `/livez`, `/readyz`, `/metrics`: what probes and Prometheus ask, over plain HTTP/1.
+//! `/livez`, `/readyz`, `/metrics`: what probes and Prometheus ask, over plain HTTP/1. The web console shares the port.
 //!
 //! `/livez` says whether the process still turns; an orchestrator restarts it when not, so nothing outside the
 //! process may fail it. `/readyz` says whether requests should be sent here. Both are judged by a [`HealthSource`];
@@ -7,23 +7,23 @@
 
 use std::collections::HashMap;
 use std::future::Future;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use axum::Router;
 use axum::extract::{Path, Query, Request, State};
 use axum::http::{StatusCode, header};
 use axum::middleware::{Next, from_fn};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
+use axum::{Extension, Router};
 use hyper::server::conn::http1;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
 use metasrv_core::time::Clock as _;
-use metasrv_tls::{Clients, ServerTls};
+use metasrv_tls::{Clients, Identity, ServerTls};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::Semaphore;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::task::JoinSet;
 
 use crate::clock::SystemClock;
@@ -31,8 +31,8 @@ use crate::conditions::Kind;
 use crate::faults::Faults;
 use crate::metrics::Metrics;
 
-/// Connections at a time: a few probes, a few scrapers, a person. Further ones wait in the listener's queue.
-const CONNECTIONS: usize = 64;
+/// Connections at a time: 64 for probes and scrapers, and 48 for the console. Further ones wait in the listener's queue.
+const CONNECTIONS: usize = 112;
 
 /// Request line and headers together. hyper takes no buffer smaller than 8 KiB.
 const HEADER_BYTES: usize = 16 * 1024;
@@ -51,6 +51,35 @@ const DRAIN: Duration = Duration::from_millis(500);
 
 /// Pause after the system refused to hand out a connection, mostly for want of file descriptors.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+
+/// What the kernel holds for one reader. Left to itself it takes megabytes: an hour of a stream that nobody reads.
+const SEND_BUFFER_BYTES: usize = 64 * 1024;
+
+/// The connection that a request came on. Each request has it as an extension, in an `Arc`.
+pub struct Connection {
+    /// Whom the client's certificate names.
+    pub identity: Option<Identity>,
+    /// Given back when the connection ends.
+    pub permit: OnceLock<OwnedSemaphorePermit>,
+    patience: watch::Sender<Duration>,
+}
+
+impl Connection {
+    /// Cuts the connection off after this time, unless this is called again before.
+    pub fn end_after(&self, patience: Duration) {
+        self.patience.send_replace(patience);
+    }
+
+    async fn overdue(&self) {
+        let mut patience = self.patience.subscribe();
+        loop {
+            let left = *patience.borrow_and_update();
+            if tokio::time::timeout(left, patience.changed()).await.is_err() {
+                return;
+            }
+        }
+    }
+}
 
 /// One thing that readiness depends on.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -92,13 +121,26 @@ pub async fn serve<S: HealthSource + 'static>(
     source: Arc<S>,
     metrics: Arc<Metrics>,
     faults: Option<Faults>,
+    console: Router,
     shutdown: impl Future<Output = ()>,
 ) {
-    let Port { listener, tls } = port;
-    let mut router = router(source, Arc::clone(&metrics));
+    let mut router = router(source, Arc::clone(&metrics)).merge(console);
     if let Some(faults) = faults {
         router = router.merge(faults_router(faults));
     }
+    let exhausted =
+        |why: &str| metrics.found.raise(Kind::ConnectionsExhausted, "HTTP port", why, SystemClock.now());
+    serve_routes(port, router, exhausted, shutdown).await;
+}
+
+/// Serves any routes within the same limits. `exhausted` is told why the system hands out no connection.
+pub async fn serve_routes(
+    port: Port,
+    router: Router,
+    exhausted: impl Fn(&str),
+    shutdown: impl Future<Output = ()>,
+) {
+    let Port { listener, tls } = port;
     let places = Arc::new(Semaphore::new(CONNECTIONS));
     let mut connections = JoinSet::new();
     tokio::pin!(shutdown);
@@ -113,18 +155,19 @@ pub async fn serve<S: HealthSource + 'static>(
             Some(_) = connections.join_next() => {}
             (place, accepted) = accepted => match (place, accepted) {
                 (Ok(place), Ok((stream, _))) => {
+                    // The connection works without this, too.
+                    let _ = socket2::SockRef::from(&stream).set_send_buffer_size(SEND_BUFFER_BYTES);
                     let (router, tls) = (router.clone(), tls.clone());
                     connections.spawn(async move {
                         match tls {
-                            None => answer(stream, router).await,
+                            None => answer(stream, None, router).await,
                             Some((tls, clients)) => answer_securely(&tls, clients, stream, router).await,
                         }
                         drop(place);
                     });
                 }
                 (_, Err(error)) => {
-                    let why = error.to_string();
-                    metrics.found.raise(Kind::ConnectionsExhausted, "HTTP port", &why, SystemClock.now());
+                    exhausted(&error.to_string());
                     tokio::time::sleep(ACCEPT_PAUSE).await;
                 }
                 // Nobody closes the semaphore.
@@ -174,25 +217,40 @@ async fn answer_securely(tls: &ServerTls, clients: Clients, stream: TcpStream, r
         Err(_) => return tracing::debug!("an HTTP connection: no handshake in time"),
     };
     let is_known = clients == Clients::None || identity.is_some();
-    answer(stream, if is_known { router } else { router.layer(from_fn(only_probes)) }).await;
+    answer(stream, identity, if is_known { router } else { router.layer(from_fn(only_probes)) }).await;
 }
 
 async fn only_probes(request: Request, next: Next) -> Response {
     match request.uri().path() {
         "/livez" | "/readyz" => next.run(request).await,
-        _ => text(StatusCode::FORBIDDEN, "a client certificate is needed here\n".to_owned()),
+        _ => text(
+            StatusCode::FORBIDDEN,
+            "a client certificate is needed here; for the console without one, type: metactl console\n"
+                .to_owned(),
+        ),
     }
 }
 
 /// One connection, to its end. How it ends concerns only the one who made it.
-async fn answer<IO: AsyncRead + AsyncWrite + Unpin + Send + 'static>(stream: IO, router: Router) {
+async fn answer<IO: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
+    stream: IO,
+    identity: Option<Identity>,
+    router: Router,
+) {
+    let patience = watch::Sender::new(CONNECTION_LIFETIME);
+    let shared = Arc::new(Connection { identity, permit: OnceLock::new(), patience });
+    let router = tower::Layer::layer(&Extension(Arc::clone(&shared)), router);
     let connection = http1::Builder::new()
         .timer(TokioTimer::new())
         .header_read_timeout(HEADER_TIMEOUT)
         .max_buf_size(HEADER_BYTES)
         .max_headers(HEADERS)
         .serve_connection(TokioIo::new(stream), TowerToHyperService::new(router));
-    match tokio::time::timeout(CONNECTION_LIFETIME, connection).await {
+    let ended = tokio::select! {
+        ended = tokio::time::timeout(CONNECTION_LIFETIME, connection) => ended,
+        () = shared.overdue() => return tracing::debug!("an HTTP connection was ended: nobody reads it"),
+    };
+    match ended {
         Ok(Ok(())) => {}
         Ok(Err(error)) => tracing::debug!(%error, "an HTTP connection failed"),
         Err(_) => tracing::debug!("an HTTP connection was ended: it was open for too long"),
@@ -294,9 +352,16 @@ mod tests {
         let source = Arc::new(Switch::default());
         let (stop, stopped) = oneshot::channel::<()>();
         let port = Port { listener, tls: None };
-        tokio::spawn(serve(port, Arc::clone(&source), Arc::new(Metrics::new()), faults, async {
-            let _ = stopped.await;
-        }));
+        tokio::spawn(serve(
+            port,
+            Arc::clone(&source),
+            Arc::new(Metrics::new()),
+            faults,
+            Router::new(),
+            async {
+                let _ = stopped.await;
+            },
+        ));
         Server { addr, source, _stop: stop }
     }
 
@@ -372,6 +437,7 @@ mod tests {
             Arc::new(Switch::default()),
             Arc::new(Metrics::new()),
             None,
+            Router::new(),
             async {
                 let _ = stopped.await;
             },
@@ -380,5 +446,19 @@ mod tests {
         assert!(get(addr, "/livez").await.starts_with("HTTP/1.1 200 "));
         stop.send(()).unwrap();
         tokio::time::timeout(Duration::from_secs(5), serving).await.unwrap().unwrap();
+    }
+
+    /// Goal: a reader that takes nothing does not keep its place. Method: an answer that is larger than the pipe, in virtual time.
+    #[tokio::test(start_paused = true)]
+    async fn a_connection_that_nobody_reads_is_cut_off_when_its_route_says_so() {
+        const PATIENCE: Duration = Duration::from_secs(10);
+        let large = async |Extension(connection): Extension<Arc<Connection>>| {
+            connection.end_after(PATIENCE);
+            "x".repeat(1 << 20)
+        };
+        let ((mut client, server), began) = (tokio::io::duplex(1024), tokio::time::Instant::now());
+        client.write_all(b"GET / HTTP/1.1\r\nHost: x\r\n\r\n").await.unwrap();
+        answer(server, None, Router::new().route("/", axum::routing::get(large))).await;
+        assert_eq!(began.elapsed(), PATIENCE);
     }
 }

@@ -10,6 +10,10 @@ use crate::wire;
 
 /// Bytes of one inbound message: a node with 100,000 regions at 100 bytes each, and room.
 pub const MESSAGE_BYTES: usize = 16 << 20;
+/// Bytes of an operator's reason.
+pub const REASON_BYTES: usize = 1_024;
+/// The shortest pause, resumption or announced restart. Less is over before anybody has read the answer.
+pub const SHORTEST_MS: u64 = 1_000;
 /// Regions in one heartbeat.
 const REGION_STATS: usize = 100_000;
 /// Bytes of an address.
@@ -47,7 +51,7 @@ fn text(field: &str, value: &str, limit: usize) -> Result<(), Status> {
 /// host:port with a port other than 0.
 fn address(field: &str, value: &str) -> Result<(), Status> {
     text(field, value, ADDR_BYTES)?;
-    let parsed = value.rsplit_once(':').is_some_and(|(host, port)| {
+    let parsed = metasrv_tls::dial::dialed(value).rsplit_once(':').is_some_and(|(host, port)| {
         !host.is_empty()
             && !host.contains(|c: char| c.is_whitespace() || c.is_control() || c == '/' || c == '@')
             && (!host.contains(':') || (host.starts_with('[') && host.ends_with(']')))

@@ -5,6 +5,9 @@
 //! by itself, because nobody remembers to take it back, and debug lines for a week fill a disk. SIGHUP reads the configured one
 //! again.
 
+mod line;
+mod recent;
+
 use std::io::IsTerminal;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -18,6 +21,8 @@ use tracing_subscriber::util::SubscriberInitExt as _;
 use tracing_subscriber::{EnvFilter, Layer as _, Registry, reload};
 
 use crate::config::{Config, LogConfig, LogFormat};
+use line::MessageFirst;
+use recent::Recent;
 
 /// Sends everything that is logged from now on to stderr, and spans to the collector that the configuration names. Within
 /// a runtime, which does the sending; what is left of spans is sent when the result is dropped.
@@ -47,21 +52,25 @@ pub fn start(config: &Config) -> Result<(LogControl, Option<Exporting>), String>
 fn lines(config: &LogConfig) -> Result<(BoxedLayer<Registry>, LogControl), String> {
     let (filter, _) = parsed(&config.level).map_err(|error| format!("log-level: {error}"))?;
     let (filter, handle) = reload::Layer::new(filter);
-    let layer = tracing_subscriber::fmt::layer().with_writer(std::io::stderr).with_span_events(FmtSpan::NONE);
+    let recent = Arc::<Recent>::default();
+    let layer =
+        tracing_subscriber::fmt::layer().with_writer(Arc::clone(&recent)).with_span_events(FmtSpan::NONE);
     let lines = match config.format {
         LogFormat::Text => {
-            layer.with_ansi(colours(std::io::stderr().is_terminal())).with_filter(filter).boxed()
+            let format = MessageFirst { colours: colours(std::io::stderr().is_terminal()) };
+            layer.with_ansi(false).event_format(format).with_filter(filter).boxed()
         }
         LogFormat::Json => layer.json().flatten_event(true).with_ansi(false).with_filter(filter).boxed(),
     };
     let apply = move |filter| handle.reload(filter).map_err(|error| error.to_string());
-    Ok((lines, LogControl::new(&config.level, Box::new(apply))))
+    Ok((lines, LogControl(LogControl::new(&config.level, Box::new(apply)).0, recent)))
 }
 
 /// A filter, and its text as it is meant.
 fn parsed(filter: &str) -> Result<(EnvFilter, String), String> {
     let meant = metasrv_settings::log_filter(filter)?;
-    let parsed = EnvFilter::try_new(&meant).map_err(|error| error.to_string())?;
+    let parsed =
+        EnvFilter::try_new(metasrv_settings::without_libraries(&meant)).map_err(|error| error.to_string())?;
     Ok((parsed, meant))
 }
 
@@ -74,7 +83,7 @@ type Apply = Box<dyn Fn(EnvFilter) -> Result<(), String> + Send + Sync>;
 
 /// What is logged, while a replica runs. Clones speak of the same; the default is of one that logs nowhere.
 #[derive(Clone)]
-pub struct LogControl(Arc<Inner>);
+pub struct LogControl(Arc<Inner>, Arc<Recent>);
 
 struct Inner {
     apply: Apply,
@@ -108,7 +117,12 @@ impl Default for LogControl {
 impl LogControl {
     fn new(configured: &str, apply: Apply) -> LogControl {
         let filters = Mutex::new(Filters { configured: configured.to_owned(), temporary: None });
-        LogControl(Arc::new(Inner { apply, filters, changed: Notify::new() }))
+        LogControl(Arc::new(Inner { apply, filters, changed: Notify::new() }), Arc::default())
+    }
+
+    /// What was logged lately.
+    pub fn recent(&self) -> &Recent {
+        &self.1
     }
 
     /// What is logged now.
@@ -218,7 +232,10 @@ mod tests {
         tokio::time::sleep(Duration::from_secs(2)).await;
         let now = control.in_force(clock.now());
         assert_eq!((now.filter.as_str(), now.left), ("info", Duration::ZERO));
-        assert_eq!(*applied.lock().unwrap(), ["debug", "trace", "info"]);
+        assert_eq!(
+            *applied.lock().unwrap(),
+            ["datanode=debug,metasrv=debug,info", "datanode=trace,metasrv=trace,info", "info"]
+        );
         keeping.abort();
     }
 
@@ -231,7 +248,7 @@ mod tests {
         control.set_back().unwrap();
         assert_eq!(control.in_force(BootTime::ZERO).filter, "warn");
         control.configure("error").unwrap();
-        assert_eq!(*applied.lock().unwrap(), ["debug", "warn", "error"]);
+        assert_eq!(*applied.lock().unwrap(), ["datanode=debug,metasrv=debug,info", "warn", "error"]);
         assert!(control.set_for("metasrv=nonsense", Duration::from_secs(1), BootTime::ZERO).is_err());
         assert!(control.configure("metasrv=nonsense").is_err());
         assert_eq!(control.in_force(BootTime::ZERO).configured, "error");

@@ -9,7 +9,7 @@ use std::time::Duration;
 use dashmap::DashMap;
 use metasrv_core::id::{Incarnation, NodeKey, Role};
 use metasrv_proto::meta::{HeartbeatResponse, MailboxMessage, ResponseHeader, mailbox_message};
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::oneshot;
 
 use crate::clock::wall_clock_ms;
 
@@ -165,12 +165,11 @@ impl Drop for Forget<'_> {
     }
 }
 
-/// What is pushed to a node. Boxed, because a channel keeps room for 32 of them, also where it is empty: 20 kB for each quiet
-/// node.
+/// What is pushed to a node. Boxed, because a channel keeps the room that it once needed.
 pub type PushedResponse = Box<HeartbeatResponse>;
 
 /// The way to a node's stream.
-pub type ResponseSender = mpsc::Sender<PushedResponse>;
+pub type ResponseSender = flume::Sender<PushedResponse>;
 
 /// The identity of one registration: the end of an old stream never unregisters a newer stream of the same node.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -244,8 +243,8 @@ impl Pushers {
         let sender =
             self.by_node.get(node).map(|pusher| pusher.sender.clone()).ok_or(PushError::NotConnected)?;
         sender.try_send(Box::new(response)).map_err(|refused| match refused {
-            mpsc::error::TrySendError::Full(_) => PushError::Busy,
-            mpsc::error::TrySendError::Closed(_) => PushError::NotConnected,
+            flume::TrySendError::Full(_) => PushError::Busy,
+            flume::TrySendError::Disconnected(_) => PushError::NotConnected,
         })
     }
 
@@ -284,7 +283,6 @@ impl Pushers {
 mod tests {
     use super::*;
     use metasrv_core::id::{ClusterId, Incarnation, NodeId};
-    use tokio::sync::mpsc;
 
     fn node(id: u64) -> NodeKey {
         NodeKey::datanode(ClusterId(0), NodeId(id))
@@ -302,7 +300,7 @@ mod tests {
     #[tokio::test]
     async fn a_message_resolves_with_the_reply_of_the_node_it_was_sent_to() {
         let (pushers, mailbox) = mailbox();
-        let (sender, mut stream) = mpsc::channel(4);
+        let (sender, stream) = flume::bounded(4);
         let _registered = pushers.register(node(1), Incarnation::default(), sender);
         let message = mailbox.message(&node(1), "test", json("ping"));
         let sending = {
@@ -311,7 +309,7 @@ mod tests {
                 mailbox.send(&node(1), ResponseHeader::default(), message, Duration::from_secs(5)).await
             })
         };
-        let Some(pushed) = stream.recv().await else { panic!("nothing was pushed") };
+        let Ok(pushed) = stream.recv_async().await else { panic!("nothing was pushed") };
         let id = pushed.mailbox_message.map(|message| message.id).unwrap_or_default();
         let reply = MailboxMessage { id, payload: Some(json("pong")), ..MailboxMessage::default() };
         assert!(!mailbox.reply(&node(2), reply.clone()), "another node's reply counts for nothing");
@@ -324,7 +322,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_message_without_reply_times_out_and_is_forgotten() {
         let (pushers, mailbox) = mailbox();
-        let (sender, _stream) = mpsc::channel(4);
+        let (sender, _stream) = flume::bounded(4);
         let _registered = pushers.register(node(1), Incarnation::default(), sender);
         let message = mailbox.message(&node(1), "test", json("ping"));
         let id = message.id;
@@ -346,15 +344,15 @@ mod tests {
     #[tokio::test]
     async fn a_broadcast_reaches_the_nodes_of_its_role_only() {
         let (pushers, mailbox) = mailbox();
-        let (datanode, mut to_datanode) = mpsc::channel(4);
-        let (frontend, mut to_frontend) = mpsc::channel(4);
+        let (datanode, to_datanode) = flume::bounded(4);
+        let (frontend, to_frontend) = flume::bounded(4);
         let frontend_key = NodeKey { role: Role::Frontend, cluster: ClusterId(0), id: NodeId(1) };
         let _first = pushers.register(node(1), Incarnation::default(), datanode);
         let _second = pushers.register(frontend_key, Incarnation::default(), frontend);
         let reached =
             mailbox.broadcast(Role::Frontend, |_| ResponseHeader::default(), "test", &json("routes"));
         assert_eq!(reached, 1);
-        assert!(to_frontend.recv().await.is_some());
+        assert!(to_frontend.recv_async().await.is_ok());
         assert!(to_datanode.try_recv().is_err());
     }
 }
@@ -375,27 +373,27 @@ mod pusher_tests {
     #[tokio::test]
     async fn the_end_of_an_old_stream_leaves_the_newer_one_registered() {
         let pushers = Pushers::default();
-        let (old, _old_end) = mpsc::channel(1);
-        let (new, mut new_end) = mpsc::channel(1);
+        let (old, _old_end) = flume::bounded(1);
+        let (new, new_end) = flume::bounded(1);
         let (old_id, told) = pushers.register(node(1), process(1), old);
         let (_, _kept) = pushers.register(node(1), process(2), new);
         assert_eq!(told.await, Ok(process(2)), "the old stream learns by whom it was replaced");
         assert!(!pushers.unregister(&node(1), old_id));
         assert_eq!(pushers.push(&node(1), HeartbeatResponse::default()), Ok(()));
-        assert!(new_end.recv().await.is_some());
+        assert!(new_end.recv_async().await.is_ok());
     }
 
     #[tokio::test]
     async fn a_node_that_does_not_read_is_busy_and_delays_nobody() {
         let pushers = Pushers::default();
-        let (stalled, _never_read) = mpsc::channel(1);
-        let (fine, mut read) = mpsc::channel(1);
+        let (stalled, _never_read) = flume::bounded(1);
+        let (fine, read) = flume::bounded(1);
         let _first = pushers.register(node(1), process(1), stalled);
         let _second = pushers.register(node(2), process(1), fine);
         assert_eq!(pushers.push(&node(1), HeartbeatResponse::default()), Ok(()));
         assert_eq!(pushers.push(&node(1), HeartbeatResponse::default()), Err(PushError::Busy));
         assert_eq!(pushers.push(&node(2), HeartbeatResponse::default()), Ok(()));
-        assert!(read.recv().await.is_some());
+        assert!(read.recv_async().await.is_ok());
         assert_eq!(pushers.push(&node(3), HeartbeatResponse::default()), Err(PushError::NotConnected));
     }
 }

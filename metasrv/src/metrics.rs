@@ -114,10 +114,12 @@ metrics! {
         "Always 1; the label says which version runs.";
     ready: IntGauge [] "metasrv_ready"
         "1 while this replica is ready, as /readyz says it, else 0.";
+    verdict: IntGaugeVec ["verdict"] "metasrv_verdict"
+        "1 for the verdict that holds: healthy, settling, planned or unhealthy. All are 0 on a replica that knows another one to lead.";
     conditions: IntGaugeVec ["condition"] "metasrv_conditions"
-        "Things that are wrong now, as this replica has found them, by what is wrong: docs/runbook.md has them all.";
+        "Faults that this replica sees now; docs/runbook.md lists them.";
     region_lists_wanted: IntCounter [] "metasrv_region_lists_wanted_total"
-        "Heartbeats whose digest of regions did not fit to what was known, so that the node was asked for their list.";
+        "Heartbeats whose digest of regions did not match, so that the full list was requested.";
     streams: IntGauge [] "metasrv_streams"
         "Heartbeat streams that are open.";
     pushers: IntGaugeVec ["role"] "metasrv_pushers"
@@ -125,13 +127,21 @@ metrics! {
     heartbeats: IntCounterVec ["role", "result"] "metasrv_heartbeats_total"
         "Heartbeats answered, by the node's role and how it went.";
     heartbeat_duration: Histogram [] "metasrv_heartbeat_duration_seconds"
-        "Time that the line of handlers takes for one heartbeat.";
+        "Time to handle one heartbeat.";
     heartbeat_interval: Gauge [] "metasrv_heartbeat_interval_seconds"
-        "The interval that this replica tells nodes as the leader; longer than configured where the fleet is larger than that is meant for.";
+        "The interval that the leader sets; longer than configured beyond full-rate-nodes.";
     connections_ended: IntCounterVec ["reason"] "metasrv_connections_ended_total"
-        "Connections to the gRPC port that were ended unserved: silent, nothing was said on them; exhausted, no file descriptor was left.";
+        "Connections to the gRPC port that were closed unserved: silent (no request), or exhausted (no file descriptor).";
     heartbeat_refused: IntCounterVec ["reason"] "metasrv_heartbeat_refused_total"
         "Heartbeat streams ended because of what the node sent, by the reason.";
+    lane_nodes: IntGauge [] "metasrv_lane_nodes"
+        "Datanodes that renew their leases by UDP.";
+    lane_datagrams: IntCounterVec ["outcome"] "metasrv_lane_datagrams_total"
+        "Datagrams received: renewed, declined (the stream must renew), repeated (or overtaken), or invalid.";
+    lane_questions: IntCounter [] "metasrv_lane_questions_total"
+        "Times that a datanode was asked on its stream because its datagrams had stopped.";
+    lane_suspicions: IntCounter [] "metasrv_lane_suspicions_total"
+        "Such questions that were not answered in time.";
     leader: IntGauge [] "metasrv_leader"
         "1 while this replica leads, else 0.";
     term: IntGauge [] "metasrv_term"
@@ -147,23 +157,23 @@ metrics! {
     takeovers: IntCounterVec ["state"] "metasrv_takeovers_total"
         "Terms that this replica raised, by where it had the state from: its mirror, or a list.";
     takeover_duration: Histogram [] "metasrv_takeover_duration_seconds"
-        "Time from the reading back of an election's win until this replica leads.";
+        "Time from a confirmed election win until this replica leads.";
     mirror_revision: IntGauge [] "metasrv_mirror_revision"
         "The store's revision that this replica's mirror stands at; 0 while it holds nothing.";
     mirror_age: IntGauge [] "metasrv_mirror_age_seconds"
-        "Whole seconds since the mirror was last known to be what the store has.";
+        "Whole seconds since the mirror was last known to be current.";
     mirror_restarts: IntCounterVec ["reason"] "metasrv_mirror_restarts_total"
-        "Times that the mirror was read anew, by the reason.";
+        "Times that the mirror was reloaded, by the reason.";
     route_watchers: IntGauge [] "metasrv_route_watchers"
         "Streams on which the changes of routes are watched.";
     route_watches: IntCounterVec ["began"] "metasrv_route_watches_total"
-        "Beginnings on such streams: resumed, with a snapshot, with another snapshot later, or refused.";
+        "Route watches started: resumed, with a snapshot, with another snapshot later, or refused.";
     route_changes: IntCounter [] "metasrv_route_changes_total"
         "Changes of routes that this replica has heard of.";
     route_board_revision: IntGauge [] "metasrv_route_board_revision"
         "The store's revision that this replica tells the watchers of routes; 0 while it knows nothing.";
     route_board_restarts: IntCounterVec ["reason"] "metasrv_route_board_restarts_total"
-        "Times that the routes were read anew for their watchers, by the reason.";
+        "Times that the routes were reloaded for their watchers, by the reason.";
     nodes: IntGaugeVec ["health"] "metasrv_nodes"
         "Datanodes by their health, as the leader sees them; lost ones count while they hold regions.";
     regions: IntGauge [] "metasrv_regions"
@@ -177,19 +187,19 @@ metrics! {
     regions_past_lease: IntGauge [] "metasrv_regions_past_lease"
         "Regions of silent nodes that may still write to them, without a lease (metactl fencing on).";
     failovers_held: IntGaugeVec ["why"] "metasrv_failovers_held"
-        "1 while automatic failovers stand still, by the reason, else 0.";
+        "1 while automatic failovers are held, by the reason, else 0.";
     failovers: IntCounter [] "metasrv_region_failovers_total"
         "Regions of lost nodes that were given to another one.";
     instructions: IntCounterVec ["action", "outcome"] "metasrv_instructions_total"
         "Instructions to datanodes, by what they ask for and what became of them.";
     mailbox_messages: IntCounterVec ["outcome"] "metasrv_mailbox_messages_total"
-        "Replies to mailbox messages, by whether somebody waited for them.";
+        "Replies to mailbox messages, by whether they were still awaited.";
     fenced_writes: IntCounterVec ["outcome"] "metasrv_fenced_writes_total"
         "Transactions that only the leader may write, by their outcome.";
     write_behind_keys: IntGauge [] "metasrv_write_behind_keys"
-        "Keys that wait to be written behind.";
+        "Keys that are queued for asynchronous writes.";
     write_behind_bytes: IntGauge [] "metasrv_write_behind_bytes"
-        "Bytes of the keys and values that wait to be written behind.";
+        "Bytes of the keys and values that are queued for asynchronous writes.";
     write_behind_transactions: IntCounterVec ["outcome"] "metasrv_write_behind_transactions_total"
         "Transactions of the write-behind, by their outcome.";
     write_behind_lag_seconds: Histogram [] "metasrv_write_behind_lag_seconds"
@@ -197,13 +207,19 @@ metrics! {
     write_behind_refused: IntCounter [] "metasrv_write_behind_refused_total"
         "Records that the write-behind did not take because it was full.";
     procedures: IntGaugeVec ["kind"] "metasrv_procedures"
-        "Migrations and drains at work, as the leader knows them.";
+        "Running migrations and drains, as the leader knows them.";
     migrations: IntCounterVec ["outcome"] "metasrv_migrations_total"
         "Migrations that ended in this leader's term, by their outcome.";
+    sharding_steps: IntCounterVec ["step", "outcome"] "metasrv_sharding_steps_total"
+        "Splits, merges and moves by load: done, begun (moves), refused, or only advised, each time that loads were looked at.";
     migration_stopped: Histogram [] "metasrv_migration_stopped_seconds"
         "Time from the stored decision that a region's node stops writing to the commit of its new route.";
     store_out_of_space: IntGauge [] "metasrv_store_out_of_space"
-        "1 if the store refused this replica's last write for want of space, else 0.";
+        "1 if the store refused this replica's last write for lack of space, else 0.";
+    etcd_size: IntGauge [] "metasrv_etcd_size_bytes"
+        "Size of the largest database among etcd's members; 0 if none says it.";
+    etcd_quota: IntGauge [] "metasrv_etcd_quota_bytes"
+        "The quota of that member; 0 before etcd 3.6.";
     etcd_requests: IntCounterVec ["operation", "outcome"] "metasrv_etcd_requests_total"
         "Requests to etcd, by operation and outcome.";
     etcd_request_duration: HistogramVec ["operation"] "metasrv_etcd_request_duration_seconds"

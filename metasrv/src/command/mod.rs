@@ -11,7 +11,9 @@ mod configuration;
 mod health;
 
 use std::future::Future;
+use std::io::Write as _;
 use std::process::ExitCode;
+use std::time::Duration;
 
 use clap::builder::FalseyValueParser;
 use clap::{Parser, Subcommand};
@@ -52,6 +54,11 @@ enum Command {
     Health(health::Arguments),
     /// Run a whole cluster on this machine, to look at and to break
     Playground(playground::Arguments),
+    /// Print a script that completes commands and flags in a shell
+    Completions {
+        /// Which shell
+        shell: clap_complete::Shell,
+    },
 }
 
 #[derive(clap::Args)]
@@ -61,6 +68,9 @@ struct Serve {
     /// Offer faults on the HTTP port, to see what becomes of a leader that suffers them: see docs/fault-matrix.md
     #[arg(long, hide = true)]
     fault_injection: bool,
+    /// Look at the loads of regions so often, and let all that sharding waits for be as much shorter: for tests
+    #[arg(long, hide = true, value_name = "DURATION", value_parser = metasrv_settings::value::duration)]
+    sharding_round: Option<Duration>,
     /// Begin a new installation where etcd holds none, or one without regions, also if others belong to another one
     ///
     /// Datanodes of another installation stay refused. It holds for one installation: leave it out at the next start.
@@ -89,12 +99,24 @@ pub fn main() -> ExitCode {
         }
         Command::Config { command } => configuration::run(&command),
         Command::Health(arguments) => on_this_thread(health::run(arguments)),
+        Command::Completions { shell } => {
+            let mut script = Vec::new();
+            clap_complete::generate(
+                shell,
+                &mut <Cli as clap::CommandFactory>::command(),
+                "metasrv",
+                &mut script,
+            );
+            std::io::stdout().write_all(&script).map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS)
+        }
         Command::Playground(arguments) => playground::main(arguments),
     }
 }
 
 fn serve(config: Config, settings: Settings, warnings: &[Problem], arguments: Serve) -> ExitCode {
     let faults = arguments.fault_injection.then(Faults::default);
+    let sharding_round = arguments.sharding_round.unwrap_or(config.sharding_round);
+    let config = Config { sharding_round, ..config };
     let flags = arguments.settings;
     let asked = if arguments.new_installation { Asked::ForNew } else { Asked::Nothing };
     let result = run_on_threads(async {

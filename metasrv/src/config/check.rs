@@ -4,6 +4,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
+use metasrv_core::sharding::ROUND;
 use metasrv_core::timing::Timing;
 use metasrv_settings::address::{self, host_and_port, is_loopback};
 use metasrv_settings::{log_filter, value, without_secrets};
@@ -52,6 +53,9 @@ pub fn check(settings: &mut Settings, problems: Vec<Problem>, purpose: Purpose) 
     let etcd_login = login::of_etcd(&mut checker, store.as_ref());
     let log = checker.log();
     let otlp_endpoint = checker.otlp_endpoint();
+    let renewal_lane = checker.text("renewal-lane").map_or(Ok(true), |text| value::auto_or_off(&text));
+    let renewal_lane = renewal_lane.map_err(|rule| checker.wrong("renewal-lane", &rule)).unwrap_or(true);
+    let console = checker.console(replicas_tls.as_ref());
     let config = match (name, grpc_addr, http_addr, advertise_addr, store, prefix, timing, log) {
         (
             Some(name),
@@ -70,6 +74,9 @@ pub fn check(settings: &mut Settings, problems: Vec<Problem>, purpose: Purpose) 
             store,
             prefix,
             timing,
+            sharding_round: ROUND,
+            renewal_lane,
+            console,
             tls: replicas_tls,
             etcd_tls,
             etcd_login,
@@ -146,7 +153,7 @@ impl Checker<'_> {
             self.settings.derive("advertise-addr", grpc_addr.to_string());
             return Some(grpc_addr.to_string());
         };
-        self.take("advertise-addr", address::to_connect_to(&text, GRPC))
+        self.take("advertise-addr", address::to_advertise(&text, GRPC))
     }
 
     /// Where etcd is on another host, the other replicas and the nodes probably are too.

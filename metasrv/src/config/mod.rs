@@ -7,10 +7,12 @@
 //! | `source.rs` | flag, environment, file, default: the first that speaks decides |
 //! | `file.rs` | the settings file |
 //! | `tls.rs` | the settings of TLS |
+//! | `console.rs` | the settings of the web console |
 //! | `login.rs` | user and password for etcd |
 //! | `check.rs` | from text to values, with everything that is wrong reported at once |
 
 mod check;
+mod console;
 mod file;
 mod login;
 pub mod setting;
@@ -20,6 +22,7 @@ mod tls;
 use std::ffi::OsString;
 use std::net::SocketAddr;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use metasrv_core::timing::Timing;
 pub use metasrv_settings::Problem;
@@ -30,6 +33,7 @@ use setting::Flags;
 use source::{Resolved, Settings};
 
 pub use check::{loopback_of, wrong_level};
+pub use console::{ConsoleConfig, ConsoleMode};
 pub use login::EtcdLogin;
 
 /// What a replica is told.
@@ -49,6 +53,12 @@ pub struct Config {
     pub prefix: String,
     /// Leases and intervals.
     pub timing: Timing,
+    /// Time between two looks at the loads of regions. No setting: tests that cannot wait have a shorter one.
+    pub sharding_round: Duration,
+    /// Whether leases are also renewed by UDP.
+    pub renewal_lane: bool,
+    /// The web console.
+    pub console: ConsoleConfig,
     /// TLS of its ports and of its way to other replicas. `None`: they are plain.
     pub tls: Option<TlsConfig>,
     /// TLS of its way to etcd.

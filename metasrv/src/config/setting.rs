@@ -23,8 +23,15 @@ pub const SETTINGS: &[Setting] = &[
         "http-addr",
         "IP:PORT",
         Some("127.0.0.1:3003"),
-        "Where to listen for /livez, /readyz and /metrics",
+        "Where to listen for the console, /livez, /readyz and /metrics",
     ),
+    setting(
+        "console",
+        "read|operate|off",
+        Some("read"),
+        "The web console on the HTTP port; operate: with buttons for operators' certificates",
+    ),
+    setting("console-hosts", "NAME,…", None, "Further host names under which browsers reach the console"),
     setting("advertise-addr", "HOST:PORT", None, "How others reach the gRPC address [default: grpc-addr]"),
     setting("etcd-endpoints", "URL,…", None, "Members of the etcd cluster, such as http://10.0.0.1:2379"),
     setting(
@@ -41,6 +48,12 @@ pub const SETTINGS: &[Setting] = &[
         "COUNT",
         Some("10000"),
         "Datanodes up to which that interval holds; it grows with more of them, up to two fifths of region-lease",
+    ),
+    setting(
+        "renewal-lane",
+        "auto|off",
+        Some("auto"),
+        "Whether leases are also renewed by UDP, on the number of metasrv's gRPC port",
     ),
     setting(
         "region-lease",

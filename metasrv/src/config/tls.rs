@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::SystemTime;
 
-use metasrv_settings::address::host_and_port;
+use metasrv_settings::address::certified_host;
 use metasrv_settings::value;
 use metasrv_tls::{ClientTls, Clients, FaultKind, ServerTls, TlsFiles, Use};
 
@@ -59,7 +59,7 @@ fn examine(
     clients: Clients,
     is_alone: bool,
 ) {
-    let host = advertised.and_then(host_and_port).map(|(host, _)| host);
+    let host = advertised.and_then(certified_host);
     let is_client = clients == Clients::Required;
     let used = Use { host, is_client, name: is_client.then_some("replica") };
     for fault in files.faults(&used, SystemTime::now()).unwrap_or_default() {

@@ -30,6 +30,7 @@ use crate::leader::{
     Candidate, Leader, NextTerm, Prepared, Resignation, TakeoverSnapshot, resign, take_over,
 };
 use crate::schema::record;
+use crate::store::StoreError;
 use advertised::Advertised;
 use observer::View;
 use probe::Answer;
@@ -184,14 +185,25 @@ impl Elector {
                 self.attempt = attempt;
                 self.ground = None;
                 let ttl = self.candidate.timing.election_ttl;
+                let is_full = self.candidate.metrics.store_out_of_space.clone();
                 self.call(async move {
                     match api.grant(ttl).await {
-                        Ok((lease, ttl)) => Some(Event::Granted(attempt, LeaseId(lease), ttl)),
+                        Ok((lease, ttl)) => {
+                            is_full.set(0);
+                            return Some(Event::Granted(attempt, LeaseId(lease), ttl));
+                        }
+                        // That etcd is silent is said once, by whoever watches it.
+                        Err(error @ (StoreError::Unknown { .. } | StoreError::Unavailable { .. })) => {
+                            tracing::debug!(%error, "no election lease");
+                        }
                         Err(error) => {
+                            if matches!(error, StoreError::OutOfSpace) {
+                                is_full.set(1);
+                            }
                             tracing::warn!(%error, "no election lease");
-                            Some(Event::GrantFailed(attempt))
                         }
                     }
+                    Some(Event::GrantFailed(attempt))
                 });
             }
             Effect::KeepAlive(attempt, lease) => {

@@ -63,6 +63,8 @@ pub struct View {
     pub members: Vec<CandidateRecord>,
     /// When the queue was last read.
     pub read_at: Option<BootTime>,
+    /// How long that read took.
+    pub read_in: Duration,
     /// Why the last read failed, if it did.
     pub failure: Option<String>,
 }
@@ -141,6 +143,7 @@ pub async fn observe(
                     let before = view.leader.take();
                     let own = members.iter().rposition(is_own);
                     *view = std::mem::take(view).seen(members, first, asked_at);
+                    view.read_in = clock.now().since(asked_at);
                     view.own = own.map(|place| {
                         let Record { key, create_revision, .. } = queue.swap_remove(place);
                         Place { key, create_revision, place }

@@ -134,19 +134,19 @@ impl EtcdConnection {
         self.login.is_some()
     }
 
-    /// Which release each member says it is of; nothing of those that do not say.
-    pub(super) async fn versions(&self) -> Vec<(String, String)> {
-        let mut versions = Vec::new();
+    /// What each member says of its release and its size; nothing of those that do not say.
+    pub(super) async fn statuses(&self) -> Vec<(String, etcd_client::StatusResponse)> {
+        let mut statuses = Vec::new();
         for (index, endpoint) in self.endpoints.iter().enumerate() {
             let status = |client: Client| async move { client.maintenance_client().status().await };
             let asked = async { self.ask(self.client(index).await?, status).await };
             match tokio::time::timeout(CALL_TIMEOUT, asked).await {
-                Ok(Ok(status)) => versions.push((endpoint.uri().to_string(), status.version().to_owned())),
+                Ok(Ok(status)) => statuses.push((endpoint.uri().to_string(), status)),
                 Ok(Err(error)) => tracing::debug!(%error, "a member of etcd does not say its version"),
                 Err(_) => self.leave(index),
             }
         }
-        versions
+        statuses
     }
 
     /// A client of its own on the endpoint that answered last, for a call that may take for ever.

@@ -1,4 +1,4 @@
-//! Which releases etcd's members are of, and what is wrong with them.
+//! Which releases etcd's members are of, and what is wrong with them. The same answers say how full they are.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -29,7 +29,13 @@ pub async fn watch(members: Members, clock: Arc<dyn Clock>, metrics: Arc<Metrics
     let Ok(connection) = EtcdConnection::new(&members) else { return std::future::pending().await };
     loop {
         let mut old: BTreeMap<String, Vec<String>> = BTreeMap::new();
-        for (endpoint, version) in connection.versions().await {
+        let statuses = connection.statuses().await;
+        if let Some((_, fullest)) = statuses.iter().max_by_key(|(_, status)| status.db_size()) {
+            metrics.etcd_size.set(fullest.db_size());
+            metrics.etcd_quota.set(fullest.db_size_quota());
+        }
+        for (endpoint, status) in statuses {
+            let version = status.version().to_owned();
             if faults(&version).is_some() {
                 old.entry(version).or_default().push(endpoint);
             }

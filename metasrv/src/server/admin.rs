@@ -20,12 +20,15 @@ use tonic::{Request, Response, Status};
 use tracing::Instrument as _;
 
 use super::follower::Seen;
+use super::verdict::Assessor;
 use super::{nodes, regions, status};
+use crate::actor;
 use crate::clock::wall_clock_ms;
 use crate::heartbeat::service::Shared;
 use crate::leader::{CreateError, Leader, Wanted};
 use crate::mirror::Mirror;
 use crate::peer::Peers;
+use crate::schema::event;
 use crate::schema::keys::Keys;
 use crate::store::Store;
 use crate::store::fenced::CommitError;
@@ -41,14 +44,21 @@ pub struct AdminService {
     name: String,
     store: Arc<dyn Store>,
     keys: Keys,
+    assessor: Arc<Assessor>,
 }
 
 type ListStream<T> = Pin<Box<dyn futures_util::Stream<Item = Result<T, Status>> + Send>>;
 
 impl AdminService {
     /// Over what the heartbeat streams share.
-    pub fn new(shared: Arc<Shared>, name: String, store: Arc<dyn Store>, keys: Keys) -> AdminService {
-        AdminService { shared, name, store, keys }
+    pub fn new(
+        shared: Arc<Shared>,
+        name: String,
+        store: Arc<dyn Store>,
+        keys: Keys,
+        assessor: Arc<Assessor>,
+    ) -> AdminService {
+        AdminService { shared, name, store, keys, assessor }
     }
 
     fn leader(&self) -> Result<Arc<Leader>, Status> {
@@ -114,8 +124,36 @@ impl AdminService {
         // On a task of its own: a caller that goes away in the middle of a transaction must not keep this leader from
         // learning what became of it. The task ends with its last transaction, which the end of the term ends at the latest.
         let creating = create_and_announce(Arc::clone(&self.shared), leader, request);
-        let creating = tokio::spawn(creating.in_current_span());
+        let creating = tokio::spawn(actor::inherit(creating).in_current_span());
         creating.await.map_err(|error| Status::internal(format!("creating regions ended badly: {error}")))?
+    }
+
+    /// The queue of candidates, the leader first.
+    pub fn members(&self) -> Vec<Member> {
+        let view = self.shared.view.borrow().clone();
+        // The oldest key leads, whatever the names are.
+        let leader = view.leader.map(|_| 0);
+        view.members
+            .into_iter()
+            .enumerate()
+            .map(|(place, member)| {
+                let leads = leader == Some(place);
+                Member {
+                    role: if leads { "leader" } else { "follower" }.to_owned(),
+                    term: if leads { member.term } else { 0 },
+                    name: member.name,
+                    addr: member.addr,
+                    version: member.version,
+                    started_at_ms: member.started_at_ms,
+                }
+            })
+            .collect()
+    }
+
+    /// What this replica says of itself and of the whole.
+    pub async fn assessed_status(&self, request: &GetStatusRequest) -> GetStatusResponse {
+        let assessment = Some(self.assessor.assess().await);
+        GetStatusResponse { assessment, ..self.status(request.allow_follower) }
     }
 
     fn status(&self, allow_follower: bool) -> GetStatusResponse {
@@ -163,6 +201,8 @@ impl AdminService {
                 |interval: std::time::Duration| u64::try_from(interval.as_millis()).unwrap_or(u64::MAX);
             status.heartbeat_interval_ms = millis(leader.nodes().heartbeat_interval());
             status.configured_interval_ms = millis(leader.timing().heartbeat_interval);
+            status.nodes_on_lane =
+                self.shared.lane_secret.map(|_| self.shared.metrics.lane_nodes.get().unsigned_abs());
             status.nodes_connected = nodes::as_u64(self.shared.group.pushers().len());
             for entry in leader.nodes().iter() {
                 status.nodes = status.nodes.saturating_add(1);
@@ -190,6 +230,7 @@ async fn create_and_announce(
         group: &request.group,
         reason: &request.reason,
         ranges: &[],
+        zones: &[],
     };
     let created = leader.create_regions(shared.group.pushers(), &wanted).await.map_err(not_created)?;
     shared.installations.settle();
@@ -254,26 +295,7 @@ impl Admin for AdminService {
         &self,
         _: Request<ListMembersRequest>,
     ) -> Result<Response<ListMembersResponse>, Status> {
-        let view = self.shared.view.borrow().clone();
-        // The oldest key leads, whatever the names are.
-        let leader = view.leader.map(|_| 0);
-        let members = view
-            .members
-            .into_iter()
-            .enumerate()
-            .map(|(place, member)| {
-                let leads = leader == Some(place);
-                Member {
-                    role: if leads { "leader" } else { "follower" }.to_owned(),
-                    term: if leads { member.term } else { 0 },
-                    name: member.name,
-                    addr: member.addr,
-                    version: member.version,
-                    started_at_ms: member.started_at_ms,
-                }
-            })
-            .collect();
-        status::counted(&self.shared, "list_members", Ok(ListMembersResponse { members }))
+        status::counted(&self.shared, "list_members", Ok(ListMembersResponse { members: self.members() }))
     }
 
     async fn transfer_leadership(
@@ -293,7 +315,7 @@ impl Admin for AdminService {
         &self,
         request: Request<GetStatusRequest>,
     ) -> Result<Response<GetStatusResponse>, Status> {
-        let status = self.status(request.get_ref().allow_follower);
+        let status = self.assessed_status(request.get_ref()).await;
         status::counted(&self.shared, "get_status", Ok(status))
     }
 }
@@ -329,6 +351,9 @@ pub async fn transfer(
     if !request.to.is_empty() {
         bring_forward(shared, &members, request).await?;
     }
+    // A store that is slow or full must not keep an operator from changing the leader.
+    let told = vec![event::transfer_requested(&request.reason)];
+    let _ = tokio::time::timeout(ASK, leader.writer().write_events(leader.writer().new_id(), told)).await;
     let ended = leader.ended();
     election.leave(Leave::Transfer).await;
     match tokio::time::timeout(PATIENCE, ended).await {

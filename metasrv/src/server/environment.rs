@@ -15,6 +15,7 @@ use crate::clock::SystemClock;
 use crate::conditions::Kind;
 use crate::config::Config;
 use crate::faults::Faults;
+use crate::heartbeat::{lane, udp};
 use crate::http::Port;
 use crate::metrics::Metrics;
 use crate::store::Store;
@@ -54,6 +55,8 @@ pub struct Environment<I> {
     pub secure: Secure,
     /// The connections of its gRPC listener.
     pub incoming: I,
+    /// The sockets of its renewal lane, if it has one.
+    pub lanes: Vec<lane::Port>,
     /// Its HTTP port, where it has one.
     pub http: Option<Port>,
     /// What the process knows of itself.
@@ -68,7 +71,7 @@ impl<I> Environment<I> {
         let metrics = Arc::new(Metrics::new());
         let secure = Secure::plain(&clock, &metrics);
         let (process, lens) = (Process::default(), Arc::new(Plain));
-        Environment { clock, metrics, dialer, secure, incoming, http: None, process, lens }
+        Environment { clock, metrics, dialer, secure, incoming, lanes: Vec::new(), http: None, process, lens }
     }
 }
 
@@ -102,6 +105,11 @@ pub async fn serve_through(
     let grpc = listen("grpc-addr", config.grpc_addr).await?;
     let http = listen("http-addr", config.http_addr).await?;
     let http = Some(Port { listener: http, tls: secure.http.take() });
+    let lanes = if config.renewal_lane { grpc.local_addr().and_then(udp::bind) } else { Ok(Vec::new()) };
+    let lanes = lanes.unwrap_or_else(|error| {
+tracing::warn!(addr = %config.grpc_addr, %error, "no renewal lane: free this UDP port, or set --renewal-lane off");
+Vec::new()
+});
     let dialer = Dialer::default();
     let door = Door {
         tls: secure.grpc.clone(),
@@ -110,7 +118,7 @@ pub async fn serve_through(
     };
     // Ends when the server takes no more connections.
     let (incoming, accepting) = incoming(grpc, door);
-    let here = Environment { clock, metrics, dialer, secure, incoming, http, process, lens };
+    let here = Environment { clock, metrics, dialer, secure, incoming, lanes, http, process, lens };
     let (served, ()) = tokio::join!(serve_in(here, config, faults, shutdown), accepting);
     served
 }

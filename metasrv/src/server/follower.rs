@@ -72,7 +72,7 @@ impl Seen {
         };
         let ((state, regions), _) = self.mirror.look(counted).ok_or_else(not_any_more)?;
         let known = understand(keys, state)?;
-        let nodes: BTreeMap<NodeKey, Node> = known.nodes.into_iter().collect();
+        let nodes: BTreeMap<NodeKey, Box<Node>> = known.nodes.into_iter().collect();
         Ok(Nodes { nodes, regions, agenda: known.agenda }.listed())
     }
 }
@@ -105,7 +105,7 @@ fn part(state: &State, on: Option<u64>, after: Option<RegionId>) -> Vec<admin::R
             reason: region.about.reason.clone(),
             group: region.group().map(|group| (**group).to_owned()).unwrap_or_default(),
             storage: region.about.storage.as_deref().unwrap_or(state.storage(&key)).to_owned(),
-            failure: String::new(),
+            ..admin::Region::default()
         })
     });
     described.collect()
@@ -113,7 +113,7 @@ fn part(state: &State, on: Option<u64>, after: Option<RegionId>) -> Vec<admin::R
 
 /// What is known of nodes at one revision.
 struct Nodes {
-    nodes: BTreeMap<NodeKey, Node>,
+    nodes: BTreeMap<NodeKey, Box<Node>>,
     /// How many regions each one has.
     regions: HashMap<NodeKey, u64>,
     agenda: PendingWork,
@@ -152,6 +152,7 @@ impl Nodes {
                 heartbeats: 0,
                 restarting_ms,
                 storage: node.storage.to_string(),
+                ..admin::Node::default()
             }
         });
         nodes.collect()

@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use metasrv_core::time::BootTime;
 use metasrv_proto::admin::admin_server::AdminServer;
-use metasrv_proto::meta::heartbeat_server::HeartbeatServer;
 use tokio::sync::watch;
 use tonic_health::ServingStatus;
 use tonic_health::server::HealthReporter;
@@ -97,9 +96,9 @@ pub async fn report(health: Arc<ReplicaHealth>, reporter: HealthReporter) {
         health.shared.metrics.ready.set(i64::from(ready));
         measure(&health.shared.metrics, health.shared.clock.now());
         if health.leads() {
-            reporter.set_serving::<HeartbeatServer<HeartbeatService>>().await;
+            reporter.set_serving::<HeartbeatService>().await;
         } else {
-            reporter.set_not_serving::<HeartbeatServer<HeartbeatService>>().await;
+            reporter.set_not_serving::<HeartbeatService>().await;
         }
         reporter.set_serving::<AdminServer<AdminService>>().await;
         tokio::time::sleep(REPORT_INTERVAL).await;

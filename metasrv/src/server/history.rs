@@ -195,8 +195,37 @@ fn is_asked_for(event: &StoredEvent, request: &ListEventsRequest) -> bool {
 }
 
 fn shown(id: u64, term: u64, at_ms: u64, event: StoredEvent) -> Event {
-    let StoredEvent { kind, cluster_id, region_id, node_id, from_node_id, epoch, procedure_id, why } = event;
-    Event { id, term, at_ms, kind, cluster_id, region_id, node_id, from_node_id, epoch, procedure_id, why }
+    let StoredEvent {
+        kind,
+        cluster_id,
+        region_id,
+        node_id,
+        from_node_id,
+        epoch,
+        procedure_id,
+        why,
+        cause_id,
+        actor,
+        actor_verified,
+        via,
+    } = event;
+    Event {
+        id,
+        term,
+        at_ms,
+        kind,
+        cluster_id,
+        region_id,
+        node_id,
+        from_node_id,
+        epoch,
+        procedure_id,
+        why,
+        cause_id,
+        actor,
+        actor_verified,
+        via,
+    }
 }
 
 #[cfg(test)]

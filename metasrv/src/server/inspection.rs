@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use metasrv_proto::admin::inspection_server::Inspection;
 use metasrv_proto::admin::{
-    InspectReplicaRequest, InspectReplicaResponse, LogFilter, ReplicaCheck, ReplicaSetting,
-    SetLogFilterRequest, SetLogFilterResponse,
+    InspectReplicaRequest, InspectReplicaResponse, LogFilter, ReadLogRequest, ReadLogResponse, ReplicaCheck,
+    ReplicaSetting, SetLogFilterRequest, SetLogFilterResponse,
 };
 use tonic::{Request, Response, Status};
 
@@ -95,6 +95,7 @@ impl InspectionService {
             filter = log.filter,
             ends_in_ms = log.ends_in_ms,
             reason,
+            actor = &*crate::actor::Actor::current().name,
             "an operator set the log filter"
         );
         Ok(SetLogFilterResponse { name: self.name.clone(), log: Some(log) })
@@ -117,6 +118,10 @@ impl Inspection for InspectionService {
         _: Request<InspectReplicaRequest>,
     ) -> Result<Response<InspectReplicaResponse>, Status> {
         status::counted(&self.shared, "inspect_replica", self.inspect())
+    }
+
+    async fn read_log(&self, request: Request<ReadLogRequest>) -> Result<Response<ReadLogResponse>, Status> {
+        status::counted(&self.shared, "read_log", Ok(self.process.logs.recent().read(request.get_ref())))
     }
 
     async fn set_log_filter(

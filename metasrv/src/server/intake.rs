@@ -20,6 +20,8 @@ use tonic::codegen::Service;
 use tonic::codegen::http::Request;
 use tower_layer::Layer;
 
+use crate::heartbeat::framing::PREFIX;
+
 /// Bytes of large messages that are taken in at a time: two of the largest, or three hundred nodes of 2,500 listed regions.
 const ROOM: usize = 32 << 20;
 
@@ -31,9 +33,6 @@ const PATIENCE: Duration = Duration::from_secs(3);
 
 /// Whoever begins a call sends its first message with it.
 const FIRST: Duration = Duration::from_secs(10);
-
-/// Before each message of a stream: whether it is compressed, and its length in four bytes.
-const PREFIX: usize = 5;
 
 /// Lets a server take in large messages a few at a time.
 #[derive(Clone, Debug)]

@@ -21,7 +21,7 @@ use super::intake::Intake;
 /// The kernel keeps a table up to the highest descriptor, of 8 bytes each: it shall stay small.
 const HIGHEST: u64 = 65_536;
 
-/// File descriptors that connections to the gRPC port leave to others: to probes (`crate::http` takes 64 connections at a time), the store,
+/// File descriptors that connections to the gRPC port leave to others: to probes (`crate::http` takes 112 connections at a time), the store,
 /// and other replicas. Where few are allowed, a third of them.
 const RESERVE: u64 = 256;
 

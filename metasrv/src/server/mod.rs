@@ -19,7 +19,10 @@
 //! | `nodes.rs`, `regions.rs` | what its lists say; those of regions, a message at a time |
 //! | `operations.rs`, `operations/` | the `Operations` service |
 //! | `keyspaces.rs` | the `Keyspaces` service |
+//! | `overview.rs`, `fleet.rs` | the `Overview` service, and what a leader says there of its nodes |
+//! | `console.rs` | the web console on the HTTP port |
 //! | `inspection.rs` | the `Inspection` service |
+//! | `verdict.rs` | what it says of the whole, with a leader and without |
 //! | `secure.rs` | TLS: ports, the way to others, who is admitted |
 //! | `listener.rs` | the ports, and why their descriptors are high |
 //! | `admission.rs` | who may do what, by certificate |
@@ -31,8 +34,10 @@
 //! | `traced.rs` | spans of messages that are made for a trace |
 
 mod admin;
+mod console;
 mod coordination;
 mod environment;
+mod fleet;
 mod follower;
 mod health;
 mod history;
@@ -42,6 +47,7 @@ mod keyspaces;
 mod listener;
 mod nodes;
 mod operations;
+mod overview;
 mod parts;
 mod process;
 mod regions;
@@ -51,6 +57,7 @@ mod status;
 mod supervisor;
 mod tasks;
 pub mod tls;
+mod verdict;
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -62,20 +69,23 @@ use metasrv_proto::admin::admin_server::AdminServer;
 use metasrv_proto::admin::inspection_server::InspectionServer;
 use metasrv_proto::admin::keyspaces_server::KeyspacesServer;
 use metasrv_proto::admin::operations_server::OperationsServer;
+use metasrv_proto::admin::overview_server::OverviewServer;
 use metasrv_proto::admin::replica_server::ReplicaServer;
 use metasrv_proto::admin::routes_server::RoutesServer;
 use metasrv_proto::admin::supervisor_server::SupervisorServer;
-use metasrv_proto::meta::heartbeat_server::HeartbeatServer;
+use metasrv_proto::lane::Key;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::watch;
 use tokio_stream::Stream;
+use tonic::service::Routes;
 use tonic::service::interceptor::InterceptedService;
-use tonic::transport::server::{Connected, Router};
-use tower_layer::{Identity, Stack};
+use tonic::transport::server::Connected;
 
+use crate::actor::Named;
 use crate::config::Config;
 use crate::faults::Faults;
 use crate::heartbeat::handlers::HeartbeatHandlerGroup;
+use crate::heartbeat::lane;
 use crate::heartbeat::service::{HeartbeatService, Shared};
 use crate::leader::TakeoverError;
 use crate::peer::Peers;
@@ -84,15 +94,16 @@ use admin::AdminService;
 pub use environment::{Environment, StoreWrapper, serve, serve_through};
 use health::ReplicaHealth;
 use inspection::InspectionService;
-use intake::Intake;
 use keyspaces::KeyspacesService;
 pub use listener::transport;
 use operations::OperationsService;
+use overview::OverviewService;
 use parts::{Joined, Parts};
 pub use process::{Process, run};
 use replica::ReplicaService;
 use routes::RoutesService;
 use supervisor::SupervisorService;
+use verdict::Assessor;
 
 /// A replica that was told to end does so within this time. Where etcd does not answer, the last drain, the resignation
 /// and the release of the lease take 2 s each, open calls 2 s more; and room.
@@ -167,7 +178,7 @@ where
     I: Stream<Item = std::io::Result<IO>>,
     IO: AsyncRead + AsyncWrite + Connected + Unpin + Send + 'static,
 {
-    let Environment { clock, metrics, dialer, secure, incoming, http, process, lens } = environment;
+    let Environment { clock, metrics, dialer, secure, incoming, lanes, http, process, lens } = environment;
     let peers = Peers::new(dialer.secured(secure.peers.clone()));
     let group = HeartbeatHandlerGroup::standard();
     let (mailbox, pushers) = (Arc::clone(group.mailbox()), Arc::clone(group.pushers()));
@@ -177,6 +188,7 @@ where
     let Some(Joined { store, mut coordination, replica, probing }) = joined else { return Ok(()) };
 
     let (clock, metrics) = (Arc::clone(&parts.clock), Arc::clone(&parts.metrics));
+    let secret = Key(rand::random());
     let shared = Arc::new(Shared {
         group,
         leader: parts.leader.clone(),
@@ -191,27 +203,37 @@ where
         readers: Arc::default(),
         installations: Arc::clone(&parts.installations),
         advertised: Arc::clone(&parts.advertised),
+        lane_secret: (!lanes.is_empty()).then_some(secret),
     });
     let health = Arc::new(ReplicaHealth::new(Arc::clone(&shared), shutdown.clone()));
     let (reporter, grpc_health) = tonic_health::server::health_reporter();
     let (close, closed) = watch::channel(false);
     let tasks = &mut parts.tasks;
+    for serve in lanes {
+        tasks.spawn("the renewal lane", serve(lane::responder(Arc::clone(&shared), secret)));
+    }
     tasks.spawn("the watch over readers", Arc::clone(&shared.readers).watch(Arc::clone(&metrics)));
     tasks.spawn("the keeper of the log filter", process.logs.clone().keep(clock));
     tasks.spawn("the health report", health::report(Arc::clone(&health), reporter));
     if let Some(tls) = secure.grpc {
         tasks.spawn("what accepts connections", tls::keep(tls, Arc::clone(&metrics)));
     }
+    let services =
+        services(&mut parts, shared, (store, replica), (Arc::clone(&health), process), closed.clone());
     if let Some(http) = http {
-        let served = crate::http::serve(http, health.clone(), metrics, faults, wait_for(closed.clone()));
-        tasks.spawn("the HTTP server", served);
+        let console = console::start(&mut parts, &services, closed.clone());
+        let served = crate::http::serve(http, health, metrics, faults, console, wait_for(closed.clone()));
+        parts.tasks.spawn("the HTTP server", served);
     }
     let Config { name, grpc_addr, http_addr, advertise_addr, prefix, .. } = &parts.config;
     tracing::info!(
         name, grpc = %grpc_addr, http = %http_addr, advertised = advertise_addr, prefix,
         version = parts.record.version, "serving"
     );
-    let server = services(&parts, shared, (store, replica), (health, process), closed.clone())
+    let server = transport()
+        .layer(Named(()))
+        .trace_fn(metasrv_trace::of_call)
+        .add_routes(services)
         .add_service(grpc_health)
         .serve_with_incoming_shutdown(incoming, wait_for(closed));
     tokio::pin!(server);
@@ -247,33 +269,40 @@ where
 
 /// All that it answers over gRPC, but for its health. Streams of routes end when it closes.
 fn services(
-    parts: &Parts,
+    parts: &mut Parts,
     shared: Arc<Shared>,
     (store, replica): (Arc<dyn Store>, Option<ReplicaService>),
     (health, process): (Arc<ReplicaHealth>, Process),
     closed: watch::Receiver<bool>,
-) -> Router<Stack<Intake, Identity>> {
+) -> Routes {
+    let assessor = Arc::new(Assessor::new(Arc::clone(&shared), Arc::clone(&store), &parts.config));
+    parts.tasks.spawn("the keeper of the verdict", Arc::clone(&assessor).watch());
     let (name, keys) = (&parts.config.name, &parts.keys);
     let (admins, replicas) = (shared.admission.admins(), shared.admission.replicas());
-    let admin = AdminService::new(Arc::clone(&shared), name.clone(), Arc::clone(&store), keys.clone());
+    let admin =
+        AdminService::new(Arc::clone(&shared), name.clone(), Arc::clone(&store), keys.clone(), assessor);
+    let admin = Arc::new(admin);
+    let overview =
+        OverviewService::new(Arc::clone(&shared), Arc::clone(&store), keys.clone(), closed.clone());
+    parts.tasks.spawn("the maker of the overview", overview.publish(Arc::clone(&admin)));
+    let overview = OverviewServer::with_interceptor(overview, shared.admission.admins_and_replicas());
     let operations = OperationsService::new(Arc::clone(&shared), store, keys.clone());
     let inspection = InspectionService::new(name.clone(), Arc::clone(&shared), health, process);
     let supervisor = SupervisorService::new(Arc::clone(&shared));
     let keyspaces = KeyspacesService::new(Arc::clone(&shared), parts.routes.clone());
-    let heartbeats = HeartbeatServer::new(HeartbeatService::new(shared));
-    transport()
-        .trace_fn(metasrv_trace::of_call)
-        .add_service(heartbeats.max_decoding_message_size(crate::limits::MESSAGE_BYTES))
-        .add_service(AdminServer::with_interceptor(admin, admins.clone()))
+    let services = Routes::new(HeartbeatService::new(shared))
+        .add_service(InterceptedService::new(AdminServer::from_arc(admin), admins.clone()))
+        .add_service(overview)
         .add_service(OperationsServer::with_interceptor(operations, admins.clone()))
         .add_service(InspectionServer::with_interceptor(inspection, admins))
         .add_service(SupervisorServer::new(supervisor))
         .add_service(KeyspacesServer::new(keyspaces))
         .add_service(RoutesServer::new(RoutesService::new(parts.routes.clone(), closed)))
-        .add_optional_service(
-            replica.map(|replica| InterceptedService::new(ReplicaServer::new(replica), replicas)),
-        )
-        .add_service(listener::reflection())
+        .add_service(listener::reflection());
+    match replica {
+        Some(replica) => services.add_service(ReplicaServer::with_interceptor(replica, replicas)),
+        None => services,
+    }
 }
 
 async fn wait_for(mut told: watch::Receiver<bool>) {

@@ -6,6 +6,7 @@ use std::time::Duration;
 use metasrv_core::grant::Reported;
 use metasrv_core::id::{NodeKey, RegionId, Role};
 use metasrv_core::time::BootTime;
+use metasrv_core::verdict::Contact;
 use metasrv_proto::admin::{self, NodeLeaseRecord, StatsRecord};
 use tonic::Status;
 
@@ -72,6 +73,9 @@ pub async fn nodes(
             let duty = duties.get(&key);
             // Others than datanodes hold nothing that could be lost: nobody judges their silence.
             let is_judged = key.role == Role::Datanode;
+            let is_heard = leader.contact(&entry, now) == Contact::Heard;
+            let [rcus_per_second, wcus_per_second, approximate_bytes] =
+                if is_heard { entry.throughput.figures() } else { [None; 3] };
             let node = admin::Node {
                 node_id: key.id.0,
                 cluster_id: key.cluster.0,
@@ -100,6 +104,9 @@ pub async fn nodes(
                     .and_then(|duty| duty.restarting_until)
                     .map_or(0, |until| millis(until, now)),
                 storage: entry.storage.to_string(),
+                rcus_per_second,
+                wcus_per_second,
+                approximate_bytes,
             };
             (key, node)
         })
@@ -135,7 +142,7 @@ pub fn writable(node: &Node, leader: &Leader, now: BootTime) -> usize {
     if !leader.nodes().is_heard(node, now) {
         return 0;
     }
-    node.regions.keys().filter(|region| leader.is_leased(node, **region, now)).count()
+    leader.leased(node, now)
 }
 
 /// Milliseconds that are left until then, at least one.
@@ -157,7 +164,8 @@ pub fn describe(
     region: &Region,
     now: BootTime,
 ) -> admin::Region {
-    let writable = leader.is_writable(node, RegionId(id), now);
+    let writer = leader.writer_of(node, RegionId(id), now);
+    let writable = !writer.is_missing() && leader.is_writable(node, RegionId(id), now);
     let state = match (writable, node.regions.granted_at(&RegionId(id)), node.openings.were_told()) {
         (true, ..) => "leased",
         _ if node.lacks_data_of(RegionId(id)) => "without_data",
@@ -166,6 +174,7 @@ pub fn describe(
         (false, None, true) => "opening",
         (false, None, false) => "unreported",
     };
+    let load = region.range().map(|_| node.loads.of(RegionId(id)));
     admin::Region {
         region_id: id,
         cluster_id: key.cluster.0,
@@ -179,6 +188,9 @@ pub fn describe(
         group: region.group().map(|group| (**group).to_owned()).unwrap_or_default(),
         storage: node.storage_of(RegionId(id)).to_owned(),
         failure: node.failure(RegionId(id)).map(|failure| failure.why.clone()).unwrap_or_default(),
+        load: load.map(|load| load.units),
+        bytes: load.map(|load| load.bytes),
+        writer: writer.name().to_owned(),
     }
 }
 

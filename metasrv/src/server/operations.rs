@@ -28,6 +28,7 @@ use super::{history, status};
 use crate::control::operator_settings::LONGEST_RESTART;
 use crate::heartbeat::service::Shared;
 use crate::leader::{Command, Reply};
+use crate::limits::SHORTEST_MS;
 use crate::schema::keys::Keys;
 use crate::schema::record;
 use crate::snapshot::check;
@@ -233,9 +234,6 @@ impl Operations for OperationsService {
         status::counted(&self.shared, "check_store", result)
     }
 }
-
-/// The shortest pause, resumption or announced restart. Less is over before anybody has read the answer.
-const SHORTEST_MS: u64 = 1_000;
 
 fn invalid(field: &str, rule: impl std::fmt::Display) -> Status {
     Status::invalid_argument(format!("{field}: {rule}"))

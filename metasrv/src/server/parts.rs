@@ -148,6 +148,7 @@ impl Parts {
             clock: Arc::clone(&self.clock),
             metrics: Arc::clone(&self.metrics),
             timing: self.config.timing,
+            sharding_round: self.config.sharding_round,
             mirror: self.mirror.clone(),
             mailbox: Arc::clone(&self.mailbox),
             peers: self.peers.clone(),

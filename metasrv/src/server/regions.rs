@@ -5,12 +5,13 @@
 //! shows each region once, wherever it moves meanwhile, and not all of them as they were at one moment.
 
 use std::cmp::Reverse;
-use std::collections::BinaryHeap;
+use std::collections::{BTreeMap, BinaryHeap};
 use std::sync::Arc;
 
 use futures_util::Stream;
 use metasrv_core::id::{NodeKey, RegionId};
-use metasrv_proto::admin::{self, ListRegionsResponse};
+use metasrv_core::verdict::{Contact, Writer};
+use metasrv_proto::admin::{self, FindRegionsRequest, ListRegionsResponse};
 use tonic::Status;
 
 use super::follower::Seen;
@@ -41,6 +42,47 @@ pub fn of_follower(
 ) -> impl Stream<Item = Result<ListRegionsResponse, Status>> + Send {
     let follower = Some(seen.view);
     parts(move |after| Ok(ListRegionsResponse { regions: seen.regions(on, after)?, term: 0, follower }))
+}
+
+/// The first regions that pass the filters. A search for missing writers costs a step for each datanode, not for each region.
+pub fn find(leader: &Leader, wanted: &FindRegionsRequest, limit: usize) -> Vec<admin::Region> {
+    let wants =
+        |writer: Writer| wanted.writers.is_empty() || wanted.writers.iter().any(|it| it == writer.name());
+    let (after, mut found) = (RegionId(wanted.after), BTreeMap::new());
+    let mut named: Vec<RegionId> = wanted.region_ids.iter().copied().map(RegionId).collect();
+    named.sort_unstable();
+    // Each node is locked by itself, so that heartbeats of the others do not wait for the search.
+    let keys: Vec<NodeKey> = leader.nodes().iter().map(|entry| *entry.key()).collect();
+    let is_meant = |key: &&NodeKey| {
+        wanted.node_id.is_none_or(|id| id == key.id.0)
+            && wanted.cluster_id.is_none_or(|id| id == key.cluster.0)
+    };
+    for node in keys.iter().filter(is_meant).filter_map(|key| leader.nodes().get(key)) {
+        let now = leader.clock().now();
+        let has_writer = |id: &RegionId| wants(leader.writer_of(&node, *id, now));
+        let candidates: Box<dyn Iterator<Item = RegionId>> =
+            match leader.contact(&node, now) == Contact::Heard {
+                _ if !named.is_empty() => Box::new(named.iter().copied()),
+                true if !wants(Writer::Confirmed) => Box::new(leader.regions_apart(&node, now).into_iter()),
+                // All regions of a datanode that is not heard have the same writer.
+                false if !node.regions.keys().next().is_some_and(has_writer) => continue,
+                _ => Box::new(node.regions.iter_after(Some(after)).map(|(id, _)| *id)),
+            };
+        for id in candidates.filter(|id| *id > after) {
+            if found.len() == limit && found.last_key_value().is_some_and(|(last, _)| *last < id) {
+                break;
+            }
+            let Some(region) = node.regions.get(&id) else { continue };
+            let group = region.group().map_or("", |group| &**group);
+            if wanted.group.as_ref().is_none_or(|wanted| wanted == group) && has_writer(&id) {
+                found.insert(id, describe(leader, node.key(), &node, id.0, region, now));
+            }
+            if found.len() > limit {
+                found.pop_last();
+            }
+        }
+    }
+    found.into_values().collect()
 }
 
 /// Messages until one is not full. A list without regions is one message without regions.

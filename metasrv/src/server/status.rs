@@ -18,9 +18,7 @@ use tonic::{Code, Response, Status};
 
 use crate::heartbeat::service::Shared;
 use crate::leader::{ControlError, Leader};
-
-/// Bytes of a reason.
-const REASON_BYTES: usize = 1_024;
+use crate::limits::REASON_BYTES;
 
 /// What this replica has as leader.
 ///

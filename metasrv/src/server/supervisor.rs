@@ -57,6 +57,10 @@ impl SupervisorService {
         let leader = self.leader_of(request.installation)?;
         let node = NodeKey::datanode(ClusterId(request.cluster_id), NodeId(request.node_id));
         let term = leader.term().0;
+        if let Some(mut entry) = leader.nodes().get_mut(&node) {
+            entry.is_leaving |=
+                entry.holder.current().is_some_and(|it| it.nonce == request.incarnation_nonce);
+        }
         if request.writes_ended {
             let how = "it was told to end, and writes nothing any more";
             let ended = leader.certify_end(&node, request.incarnation_nonce, how).await;

@@ -1,0 +1,182 @@
+//! The `Overview` service. A replica makes one state a second for all readers, and none while nobody reads. Each reader is sent how the newest
+//! state differs from the last one that it took, so a slow reader has no queue.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::StreamExt as _;
+use futures_util::stream::{BoxStream, unfold};
+use metasrv_core::id::{ClusterId, NodeId, NodeKey};
+use metasrv_proto::admin::overview_server::Overview;
+use metasrv_proto::admin::{
+    EtcdState, FindRegionsRequest, FindRegionsResponse, GetStatusRequest, ListBusiestRegionsRequest,
+    ListBusiestRegionsResponse, StatsRecord, WatchOverviewRequest, WatchOverviewResponse,
+};
+use tokio::sync::{Notify, watch};
+use tokio::time::{sleep, timeout};
+use tonic::{Request, Response, Status};
+
+use super::admin::AdminService;
+use super::fleet::Sampler;
+use super::{regions, status, wait_for};
+use crate::console::Fleet;
+use crate::heartbeat::service::Shared;
+use crate::schema::keys::Keys;
+use crate::schema::record;
+use crate::store::Store;
+
+/// Between two states.
+const INTERVAL: Duration = Duration::from_secs(1);
+
+/// A replica that has begun to lead lets its datanodes connect for so long before it counts them.
+const TAKEOVER: Duration = Duration::from_millis(200);
+
+/// Streams at a time: one for each replica, and one for each `metactl console`.
+const READERS: usize = 64;
+
+/// Regions of one answer. Each has less than 2 KiB, and a client takes 4 MiB.
+const MOST_REGIONS: usize = 2_000;
+
+/// Regions that count as the busiest of a datanode.
+const BUSIEST: usize = 10;
+
+struct State {
+    replica: WatchOverviewResponse,
+    fleet: Option<Fleet>,
+}
+
+/// The service.
+pub struct OverviewService {
+    shared: Arc<Shared>,
+    store: Arc<dyn Store>,
+    keys: Keys,
+    closed: watch::Receiver<bool>,
+    /// `None`: nobody reads.
+    state: watch::Sender<Option<Arc<State>>>,
+    reader_came: Arc<Notify>,
+}
+
+impl OverviewService {
+    /// Its streams end when `closed` turns true.
+    pub fn new(
+        shared: Arc<Shared>,
+        store: Arc<dyn Store>,
+        keys: Keys,
+        closed: watch::Receiver<bool>,
+    ) -> OverviewService {
+        OverviewService {
+            shared,
+            store,
+            keys,
+            closed,
+            state: watch::Sender::new(None),
+            reader_came: Arc::default(),
+        }
+    }
+
+    /// Makes the states, for as long as the replica runs.
+    pub fn publish(&self, admin: Arc<AdminService>) -> impl Future<Output = ()> + use<> {
+        let (shared, state, reader_came) =
+            (Arc::clone(&self.shared), self.state.clone(), Arc::clone(&self.reader_came));
+        async move {
+            let (mut leadership, mut sampler) = (shared.leader.clone(), Sampler::default());
+            loop {
+                while state.is_closed() {
+                    state.send_replace(None);
+                    sampler = Sampler::default();
+                    reader_came.notified().await;
+                }
+                let status = admin.assessed_status(&GetStatusRequest { allow_follower: true }).await;
+                let fleet = timeout(INTERVAL, sampler.sample(&shared, &status)).await.ok().flatten();
+                let replica = WatchOverviewResponse {
+                    status: Some(status),
+                    members: admin.members(),
+                    etcd: etcd(&shared),
+                    fleet: None,
+                };
+                state.send_replace(Some(Arc::new(State { replica, fleet })));
+                tokio::select! {
+                    () = sleep(INTERVAL) => {}
+                    Ok(()) = leadership.changed() => sleep(TAKEOVER).await,
+                }
+            }
+        }
+    }
+
+    async fn find(&self, wanted: FindRegionsRequest) -> Result<FindRegionsResponse, Status> {
+        let limit = usize::try_from(wanted.limit).unwrap_or(usize::MAX);
+        if limit == 0 || limit.max(wanted.region_ids.len()) > MOST_REGIONS || wanted.writers.len() > 6 {
+            let rule = format!("limit: 1 to {MOST_REGIONS}, with at most as many region_ids and 6 writers");
+            return Err(Status::invalid_argument(rule));
+        }
+        let leader = status::leader(&self.shared)?;
+        let found = tokio::task::spawn_blocking(move || regions::find(&leader, &wanted, limit)).await;
+        Ok(FindRegionsResponse { regions: found.map_err(|error| Status::internal(error.to_string()))? })
+    }
+
+    async fn busiest(&self, node: NodeKey) -> Result<ListBusiestRegionsResponse, Status> {
+        let stored = self.store.get(&self.keys.stats(&node)).await;
+        let stored =
+            stored.map_err(|error| Status::unavailable(format!("statistics cannot be read: {error}")))?;
+        let record = stored.as_ref().map(record::decode::<StatsRecord>).transpose();
+        let stats = record.map_err(|error| Status::data_loss(error.to_string()))?.unwrap_or_default().stats;
+        let at_ms = stats.last().map_or(0, |stat| stat.timestamp_ms);
+        let mut latest = BTreeMap::new();
+        latest.extend(stats.into_iter().flat_map(|stat| stat.regions).map(|it| (it.region_id, it)));
+        let mut regions: Vec<_> = latest.into_values().filter(|it| it.rcus > 0 || it.wcus > 0).collect();
+        regions.sort_by_key(|region| Reverse(region.rcus.saturating_add(region.wcus)));
+        regions.truncate(BUSIEST);
+        Ok(ListBusiestRegionsResponse { regions, at_ms })
+    }
+}
+
+fn etcd(shared: &Shared) -> Option<EtcdState> {
+    shared.election.as_ref().map(|_| EtcdState {
+        latency_us: u64::try_from(shared.view.borrow().read_in.as_micros()).unwrap_or(u64::MAX),
+        size_bytes: u64::try_from(shared.metrics.etcd_size.get()).unwrap_or(0),
+        quota_bytes: u64::try_from(shared.metrics.etcd_quota.get()).unwrap_or(0),
+    })
+}
+
+#[tonic::async_trait]
+impl Overview for OverviewService {
+    type WatchStream = BoxStream<'static, Result<WatchOverviewResponse, Status>>;
+
+    async fn watch(&self, _: Request<WatchOverviewRequest>) -> Result<Response<Self::WatchStream>, Status> {
+        if self.state.receiver_count() >= READERS {
+            let why = format!("{READERS} consoles watch this replica already: end a `metactl console`");
+            return Err(Status::resource_exhausted(why));
+        }
+        let mut states = self.state.subscribe();
+        states.mark_changed();
+        self.reader_came.notify_one();
+        let messages = unfold((states, None), |(mut states, sent): (_, Option<Fleet>)| async move {
+            states.changed().await.ok()?;
+            let state = states.wait_for(Option::is_some).await.ok()?.clone()?;
+            let fleet = state.fleet.as_ref().map(|fleet| fleet.changes_since(sent.as_ref()));
+            Some((
+                Ok(WatchOverviewResponse { fleet, ..state.replica.clone() }),
+                (states, state.fleet.clone()),
+            ))
+        });
+        Ok(Response::new(messages.take_until(wait_for(self.closed.clone())).boxed()))
+    }
+
+    async fn find_regions(
+        &self,
+        request: Request<FindRegionsRequest>,
+    ) -> Result<Response<FindRegionsResponse>, Status> {
+        status::counted(&self.shared, "find_regions", self.find(request.into_inner()).await)
+    }
+
+    async fn list_busiest_regions(
+        &self,
+        request: Request<ListBusiestRegionsRequest>,
+    ) -> Result<Response<ListBusiestRegionsResponse>, Status> {
+        let ListBusiestRegionsRequest { cluster_id, node_id } = request.into_inner();
+        let result = self.busiest(NodeKey::datanode(ClusterId(cluster_id), NodeId(node_id))).await;
+        status::counted(&self.shared, "list_busiest_regions", result)
+    }
+}

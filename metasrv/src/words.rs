@@ -1,0 +1,43 @@
+//! Times and counts, as sentences for people have them.
+
+use std::fmt::Display;
+use std::time::Duration;
+
+/// `0.4 s`, `9m 51s`, `2h 5m`.
+pub fn lasting(time: Duration) -> String {
+    match time.as_secs() {
+        0..60 => format!("{:.1} s", time.as_secs_f64()),
+        seconds @ 60..3_600 => format!("{}m {}s", seconds / 60, seconds % 60),
+        seconds => format!("{}h {}m", seconds / 3_600, seconds / 60 % 60),
+    }
+}
+
+/// `1 region`, `4 regions`.
+pub fn counted(count: impl Display, noun: &str) -> String {
+    let count = count.to_string();
+    format!("{count} {noun}{}", if count == "1" { "" } else { "s" })
+}
+
+/// `a`, `a and b`, `a, b and c`, `a, b, c, d, e and 7 more`.
+pub fn listed<T: Display>(items: impl IntoIterator<Item = T>) -> String {
+    let mut items = items.into_iter();
+    let mut named: Vec<String> = items.by_ref().take(5).map(|item| item.to_string()).collect();
+    let last = match items.count() {
+        0 => named.pop().unwrap_or_default(),
+        more => format!("{more} more"),
+    };
+    if named.is_empty() { last } else { format!("{} and {last}", named.join(", ")) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn they_read_as_one_says_them() {
+        let times = [400, 591_700, 7_500_000].map(|ms| lasting(Duration::from_millis(ms)));
+        assert_eq!(times, ["0.4 s", "9m 51s", "2h 5m"]);
+        assert_eq!([0, 1].map(|count| counted(count, "region")), ["0 regions", "1 region"]);
+        assert_eq!([1, 3, 7].map(|last| listed(1..=last)), ["1", "1, 2 and 3", "1, 2, 3, 4, 5 and 2 more"]);
+    }
+}
