@@ -7,19 +7,29 @@ use std::time::Duration;
 use async_trait::async_trait;
 use datanode::{
     BootTime, Clock, Epoch, HandleControl, HandlerError, HeartbeatResponseHandler, HeartbeatTask,
-    HeartbeatTaskOptions, OpenAs, OpenOptions, RegionAliveKeeper, RegionError, RegionId, RegionRole,
-    RegionServer, RegionStat, ResponseContext,
+    HeartbeatTaskOptions, KeyRange, OpenAs, OpenOptions, RegionAliveKeeper, RegionError, RegionId,
+    RegionPart, RegionRole, RegionServer, RegionStat, ResponseContext,
 };
 use metasrv_client::{MetaClient, MetaClientConfig};
 use metasrv_proto::admin::RenewedSet;
+use metasrv_proto::admin::key_value_server::KeyValueServer;
 use metasrv_proto::meta::{RegionLease, Role};
 use metasrv_tls::Dialer;
 use rand::Rng as _;
+use rand::seq::IndexedRandom as _;
+use tokio::task::JoinSet;
+use tonic::transport::Server;
 
 use crate::host::HostClock;
+use crate::key_value::KeyValueService;
 use crate::net::NetworkOf;
+use crate::pairs::{KEYS, Writer};
+use crate::plant::Plant;
 use crate::storage::Storage;
 use crate::trace::Trace;
+
+/// Where each datanode listens.
+const PORT: u16 = 4000;
 
 /// Time between two writes to each region.
 const WRITES: Duration = Duration::from_millis(50);
@@ -46,6 +56,8 @@ pub struct Common {
     pub storage: Storage,
     /// It is relied on to refuse older writers.
     pub fencing: bool,
+    /// A mistake that it makes.
+    pub plant: Option<Plant>,
     /// Where grants are noted.
     pub grants: Arc<Mutex<Vec<Grant>>>,
     /// Where its end is noted.
@@ -77,6 +89,12 @@ impl Process {
         (handle.role() == RegionRole::Leader).then(|| handle.epoch().0)
     }
 
+    /// The same of a region of the keyspace, with the keys that it has.
+    pub fn writes_keys(&self, region: u64) -> Option<(u64, KeyRange)> {
+        let epoch = self.writes(region)?;
+        Some((epoch, self.keeper.get()?.range(RegionId(region))?))
+    }
+
     /// Its main function: heartbeats and writes until the SDK gives up.
     pub async fn run(self: Arc<Process>, network: NetworkOf, common: Common) {
         if let Err(why) = self.live(network, &common).await {
@@ -85,6 +103,7 @@ impl Process {
     }
 
     async fn live(&self, network: NetworkOf, common: &Common) -> Result<(), String> {
+        let incoming = network.listen(PORT);
         let mut config = MetaClientConfig::new(common.peers.clone(), Role::Datanode, self.node);
         config.dialer = Dialer::over(Arc::new(network));
         let client = MetaClient::try_new(config).map_err(|error| error.to_string())?;
@@ -92,10 +111,12 @@ impl Process {
             process: self.serial,
             storage: common.storage.clone(),
             fencing: common.fencing,
+            plant: common.plant,
             open: Mutex::default(),
+            late: Mutex::default(),
         });
         let server: Arc<dyn RegionServer> = Arc::clone(&regions) as Arc<dyn RegionServer>;
-        let mut options = HeartbeatTaskOptions::new(client, format!("{}:4000", self.host), server);
+        let mut options = HeartbeatTaskOptions::new(client, format!("{}:{PORT}", self.host), server);
         options.interval = common.interval;
         options.handlers = vec![Arc::new(Witness {
             process: self.serial,
@@ -108,10 +129,13 @@ impl Process {
         // It is set once: a process has one main function.
         let _ = self.keeper.set(Arc::clone(&keeper));
         task.start();
+        let service = KeyValueService::new(self.serial, common.storage.clone(), Arc::clone(&keeper));
+        let server = Server::builder().add_service(KeyValueServer::new(service.clone()));
         tokio::select! {
             biased;
             end = task.ended() => Err(format!("{end:?}")),
-            () = regions.write(&keeper) => Ok(()),
+            end = server.serve_with_incoming(incoming) => Err(format!("it serves nobody: {end:?}")),
+            () = regions.write(&keeper, &service) => Ok(()),
         }
     }
 }
@@ -151,7 +175,10 @@ struct Regions {
     process: u64,
     storage: Storage,
     fencing: bool,
+    plant: Option<Plant>,
     open: Mutex<BTreeSet<u64>>,
+    /// Regions that were taken over too late.
+    late: Mutex<BTreeSet<u64>>,
 }
 
 impl Regions {
@@ -159,15 +186,29 @@ impl Regions {
         self.open.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    async fn write(&self, keeper: &RegionAliveKeeper) {
+    /// Writes to each region. To those of the keyspace it writes any key, as clients do that know old routes.
+    async fn write(&self, keeper: &RegionAliveKeeper, service: &KeyValueService) {
+        let mut puts = JoinSet::new();
         loop {
             for region in self.open() {
-                if let Ok(guard) = keeper.write_guard(RegionId(region)) {
+                if keeper.range(RegionId(region)).is_some() {
+                    let key = *KEYS.choose(&mut rand::rng()).unwrap_or(&KEYS[0]);
+                    let (service, value) = (service.clone(), self.storage.pairs(|pairs| pairs.draw(key)));
+                    puts.spawn(
+                        async move { service.write(RegionId(region), key, value, Duration::ZERO).await },
+                    );
+                } else if let Ok(guard) = keeper.write_guard(RegionId(region)) {
                     self.storage.write(region, guard.epoch().0, self.process, self.fencing);
                 }
             }
             tokio::time::sleep(WRITES).await;
+            while puts.try_join_next().is_some() {}
         }
+    }
+
+    fn refusal(&self, region: RegionId) -> RegionError {
+        let epoch = self.storage.newest(region.0).unwrap_or(0);
+        RegionError { message: format!("the storage has epoch {epoch}"), storage_epoch: Some(Epoch(epoch)) }
     }
 
     async fn takes(&self, most_ms: u64) {
@@ -182,10 +223,7 @@ impl RegionServer for Regions {
         self.takes(20).await;
         if options.kind == OpenAs::Leader {
             let claimed = self.storage.claim(region.0, options.epoch.0, self.process);
-            claimed.map_err(|epoch| RegionError {
-                message: format!("the storage has epoch {epoch}"),
-                storage_epoch: Some(Epoch(epoch)),
-            })?;
+            claimed.map_err(|_| self.refusal(region))?;
         }
         self.open.lock().unwrap_or_else(PoisonError::into_inner).insert(region.0);
         Ok(())
@@ -198,13 +236,54 @@ impl RegionServer for Regions {
 
     async fn set_role(&self, _: RegionId, _: Epoch, _: RegionRole) {}
 
+    fn takes_ranges(&self) -> bool {
+        true
+    }
+
+    async fn take_over(&self, region: RegionId, epoch: Epoch, part: &RegionPart) -> Result<(), RegionError> {
+        if self.plant == Some(Plant::TakesOverNothing) {
+            return Ok(());
+        }
+        let writer = Writer { epoch: epoch.0, region: region.0, process: self.process };
+        self.storage.raise(part, self.process);
+        self.takes(20).await;
+        let pairs = self.storage.pairs(|pairs| pairs.part(part.from.0, &part.range));
+        // Its answer comes too late now and then: it is done again, and what is under way arrives at any time. Once for a region: one that fails again
+        // and again goes elsewhere.
+        let (is_late, way) = {
+            let mut random = rand::rng();
+            (random.random_bool(0.2), Duration::from_millis(random.random_range(0..1_000)))
+        };
+        let (storage, of) = (self.storage.clone(), part.clone());
+        if is_late && self.late.lock().unwrap_or_else(PoisonError::into_inner).insert(region.0) {
+            tokio::spawn(async move {
+                tokio::time::sleep(way).await;
+                storage.take_over(writer, &of, pairs);
+            });
+            return Err(RegionError::new("the storage does not answer"));
+        }
+        self.takes(20).await;
+        if storage.take_over(writer, &of, pairs) { Ok(()) } else { Err(self.refusal(region)) }
+    }
+
+    async fn middle(&self, region: RegionId) -> Option<Vec<u8>> {
+        let has = |key: &&u8| self.storage.pairs(|pairs| pairs.value(region.0, **key) > 0);
+        let keys: Vec<u8> = KEYS.iter().filter(has).copied().collect();
+        keys.get(keys.len() / 2).map(|key| vec![*key])
+    }
+
+    async fn newest_epoch(&self, region: RegionId) -> Result<Epoch, RegionError> {
+        self.takes(5).await;
+        self.storage.newest(region.0).map(Epoch).ok_or_else(|| RegionError::new("it compares no epochs"))
+    }
+
     async fn flush(&self, _: RegionId) -> Result<(), RegionError> {
         self.takes(10).await;
         Ok(())
     }
 
     fn storage(&self) -> Option<datanode::Storage> {
-        Some(datanode::Storage { id: "the one that all share".to_owned(), fences: true })
+        Some(datanode::Storage { id: "the one that all share".to_owned(), fences: self.storage.refuses() })
     }
 
     fn writes_until_refused(&self) -> bool {

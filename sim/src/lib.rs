@@ -15,7 +15,8 @@
 //! | `net/` | the network |
 //! | `etcd/` | the model etcd |
 //! | `replica.rs`, `datanode.rs`, `operator.rs` | the processes |
-//! | `storage.rs` | the storage that datanodes share |
+//! | `key_value.rs`, `frontend.rs` | what datanodes serve by key, and the clients that ask for it |
+//! | `storage.rs`, `pairs.rs` | the storage that datanodes share |
 //! | `invariant/` | the invariants, one a file |
 //! | `entropy.rs` | random bytes and clocks of a thread that simulates |
 //! | `trace.rs` | the hash of everything, and the lines for people |
@@ -27,11 +28,14 @@ pub mod datanode;
 pub mod entropy;
 pub mod etcd;
 pub mod fault;
+pub mod frontend;
 pub mod host;
 pub mod invariant;
+pub mod key_value;
 pub mod mutation;
 pub mod net;
 pub mod operator;
+pub mod pairs;
 pub mod plant;
 pub mod replica;
 pub mod report;

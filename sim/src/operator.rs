@@ -1,26 +1,38 @@
-//! The operator: creates the regions, then does what operators do, through the real client, and writes down what came of it.
-//! It also watches the routes, as a frontend does.
+//! The operator: creates the regions and a keyspace, then does what operators do, through the real client, and writes down what came of it.
+//! It also watches the routes, as a frontend does, and so do the clients of the keyspace that run beside it.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use metasrv_client::{MetaClient, MetaClientConfig, RouteCache, RouteChange};
+use metasrv_client::{ClientError, MetaClient, MetaClientConfig, RouteCache, RouteChange};
 use metasrv_proto::admin::{
-    AnnounceRestartRequest, CancelProcedureRequest, CordonNodeRequest, CreateRegionsRequest,
-    DrainNodeRequest, DropRegionRequest, FencingRequest, MigrateRegionRequest, RebalanceRequest,
+    AnnounceRestartRequest, CancelProcedureRequest, CordonNodeRequest, CreateKeyspaceRequest,
+    CreateRegionsRequest, DrainNodeRequest, DropRegionRequest, FencingRequest, MergeRequest,
+    MigrateRegionRequest, RebalanceRequest, SplitRequest,
 };
+use metasrv_proto::key::place;
 use metasrv_proto::meta::Role;
 use metasrv_tls::Dialer;
 use rand::Rng as _;
+use rand::seq::IndexedRandom as _;
 use tokio::task::JoinSet;
 
+use crate::frontend::Frontend;
 use crate::net::NetworkOf;
+use crate::pairs::KEYS;
+use crate::storage::Storage;
 use crate::trace::Trace;
 
 /// Calls end after so long.
 const LIMIT: Duration = Duration::from_secs(8);
+
+/// The keyspace that there is.
+const KEYSPACE: &str = "letters";
+
+/// Clients that write and read by key.
+const CLIENTS: usize = 2;
 
 /// What an operator does.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -41,11 +53,15 @@ pub enum Operation {
     Rebalance,
     /// A node that will be restarted.
     Announce,
+    /// A region of the keyspace split.
+    Split,
+    /// Two of them merged.
+    Merge,
 }
 
 impl Operation {
     /// All of them.
-    pub const ALL: [Operation; 8] = [
+    pub const ALL: [Operation; 10] = [
         Operation::Create,
         Operation::Drop,
         Operation::Migrate,
@@ -54,6 +70,8 @@ impl Operation {
         Operation::Transfer,
         Operation::Rebalance,
         Operation::Announce,
+        Operation::Split,
+        Operation::Merge,
     ];
 
     /// Its name.
@@ -67,6 +85,8 @@ impl Operation {
             Operation::Transfer => "transfer",
             Operation::Rebalance => "rebalance",
             Operation::Announce => "announce",
+            Operation::Split => "split",
+            Operation::Merge => "merge",
         }
     }
 }
@@ -105,6 +125,8 @@ pub struct Desk {
     pub open: Mutex<Vec<Operation>>,
     /// True time, in nanoseconds, which nobody in the simulation has but whoever looks at it from outside.
     pub now: AtomicU64,
+    /// When a client was told last that a key was written, in the same time.
+    pub written_at: Mutex<BTreeMap<u8, u64>>,
     history: Mutex<Vec<Done>>,
     broken: Mutex<Vec<String>>,
     routes: Mutex<Option<RouteCache>>,
@@ -153,6 +175,10 @@ pub struct Operator {
     pub regions: u32,
     /// Storages are relied on to refuse older writers.
     pub fencing: bool,
+    /// The keyspace is one of hashes.
+    pub hashed: bool,
+    /// Where clients get their values from.
+    pub storage: Storage,
     /// The longest pause between two operations, in milliseconds.
     pub idle_ms: u64,
     /// Shared with the simulation.
@@ -165,17 +191,30 @@ impl Operator {
     /// Its main function.
     pub async fn run(self, network: NetworkOf) {
         let mut config = MetaClientConfig::new(self.peers.clone(), Role::Frontend, 0);
-        config.dialer = Dialer::over(Arc::new(network));
+        let dialer = Dialer::over(Arc::new(network));
+        config.dialer = dialer.clone();
         let client = match MetaClient::try_new(config) {
             Ok(client) => client,
             Err(error) => return self.trace.say("op", &format!("no client: {error}")),
         };
         let routes = client.route_cache(0);
         *locked(&self.desk.routes) = Some(routes.clone());
-        let watching = tokio::task::spawn_local(watch(routes, Arc::clone(&self.desk)));
+        let watching = tokio::task::spawn_local(watch(routes.clone(), Arc::clone(&self.desk)));
         let mut tasks = JoinSet::new();
         let (operator, mut number) = (Arc::new(self), 0_u64);
         operator.prepare(&client).await;
+        let router = match client.keyspace_on(KEYSPACE, &routes, LIMIT).await {
+            Ok(router) => router,
+            // It was created, and nothing is wrong yet.
+            Err(error) => return locked(&operator.desk.broken).push(format!("no router: {error}")),
+        };
+        let (storage, desk) = (operator.storage.clone(), Arc::clone(&operator.desk));
+        let (channels, old) = (Mutex::default(), Mutex::default());
+        let frontend = Arc::new(Frontend { router, dialer, storage, desk, channels, old });
+        let mut clients = JoinSet::new();
+        for client in 0..CLIENTS {
+            clients.spawn_local(Arc::clone(&frontend).run(client * KEYS.len() / CLIENTS));
+        }
         operator.desk.ready.store(true, Ordering::Relaxed);
         while !operator.desk.begins.load(Ordering::Relaxed) {
             tokio::time::sleep(Duration::from_millis(100)).await;
@@ -213,8 +252,29 @@ impl Operator {
             self.trace.say("op", &format!("no regions yet: {error}"));
             tokio::time::sleep(Duration::from_millis(200)).await;
         }
+        self.create_keyspace(client).await;
         if self.fencing {
             self.rely_on_storages(client).await;
+        }
+    }
+
+    /// Two regions, so that there is something to merge.
+    async fn create_keyspace(&self, client: &MetaClient) {
+        let request = CreateKeyspaceRequest {
+            name: KEYSPACE.to_owned(),
+            hashed: self.hashed,
+            regions: 2,
+            bounds: if self.hashed { Vec::new() } else { vec![vec![KEYS[KEYS.len() / 2]]] },
+            reason: "op-0".to_owned(),
+            ..CreateKeyspaceRequest::default()
+        };
+        let is_there = async || client.keyspaces().show(KEYSPACE).await.is_ok();
+        while let Err(error) = client.keyspaces().create(request.clone()).await {
+            self.trace.say("op", &format!("no keyspace yet: {error}"));
+            tokio::time::sleep(Duration::from_millis(200)).await;
+            if is_there().await {
+                return;
+            }
         }
     }
 
@@ -234,7 +294,7 @@ impl Operator {
             let mut random = rand::rng();
             let known: Vec<u64> = self.desk.routes().into_keys().collect();
             let region = known.get(random.random_range(0..known.len().max(1))).copied().unwrap_or(1);
-            (random.random_range(0..100), region, random.random_range(1..=self.nodes))
+            (random.random_range(0..130), region, random.random_range(1..=self.nodes))
         };
         let operation = match drawn {
             0..10 => Operation::Create,
@@ -244,7 +304,9 @@ impl Operator {
             64..80 => Operation::Cordon,
             80..88 => Operation::Transfer,
             88..94 => Operation::Rebalance,
-            _ => Operation::Announce,
+            94..100 => Operation::Announce,
+            100..117 => Operation::Split,
+            _ => Operation::Merge,
         };
         self.trace.say("op", &format!("#{number} {} region {region} node {node}", operation.name()));
         locked(&self.desk.open).push(operation);
@@ -341,7 +403,7 @@ async fn perform(
     number: u64,
     region: u64,
     node: u64,
-) -> Result<(), metasrv_client::ClientError> {
+) -> Result<(), ClientError> {
     let (admin, operations) = (client.admin().with_deadline(LIMIT), client.operations().with_deadline(LIMIT));
     let reason = format!("op-{number}");
     match operation {
@@ -374,6 +436,7 @@ async fn perform(
         Operation::Rebalance => {
             operations.rebalance(RebalanceRequest { reason, ..RebalanceRequest::default() }).await.map(drop)
         }
+        Operation::Split | Operation::Merge => change_ranges(client, operation, reason).await,
         Operation::Announce => {
             let request = AnnounceRestartRequest {
                 node_id: node,
@@ -384,4 +447,24 @@ async fn perform(
             operations.announce_restart(request).await.map(drop)
         }
     }
+}
+
+/// Splits a region of the keyspace, at a key or where its datanode says, or merges two.
+async fn change_ranges(client: &MetaClient, operation: Operation, reason: String) -> Result<(), ClientError> {
+    let (keyspaces, keyspace) = (client.keyspaces().with_deadline(LIMIT), KEYSPACE.to_owned());
+    let routes = keyspaces.show(KEYSPACE).await?.routes;
+    let (route, key, by_load) = {
+        let mut random = rand::rng();
+        let key = *KEYS.choose(&mut random).unwrap_or(&KEYS[0]);
+        (routes.choose(&mut random).cloned().unwrap_or_default(), key, random.random_bool(0.3))
+    };
+    let range = route.range.unwrap_or_default();
+    if operation == Operation::Merge {
+        return keyspaces.merge(MergeRequest { keyspace, at: range.start, reason }).await.map(drop);
+    }
+    let (at, region_id) = match by_load {
+        true => (Vec::new(), route.region_id),
+        false => (place(&[key], range.hashed).into_owned(), 0),
+    };
+    keyspaces.split(SplitRequest { keyspace, at, region_id, reason }).await.map(drop)
 }

@@ -21,11 +21,17 @@ pub enum Plant {
     LeaseEndsEarly,
     /// Datanodes' storage accepts older writers, though it is relied on to refuse them.
     OlderAccepted,
+    /// Pairs of another region are taken over again, though that was done.
+    TakesOverAgain,
+    /// A datanode writes to a region before it has taken over what it has to.
+    TakesOverNothing,
+    /// The store leaves out a new route where another one changes in the same transaction.
+    SplitsInPieces,
 }
 
 impl Plant {
     /// All of them.
-    pub const ALL: [Plant; 7] = [
+    pub const ALL: [Plant; 10] = [
         Plant::SlowNodes,
         Plant::SlowReplicas,
         Plant::SuspendUncounted,
@@ -33,7 +39,15 @@ impl Plant {
         Plant::RevisionIgnored,
         Plant::LeaseEndsEarly,
         Plant::OlderAccepted,
+        Plant::TakesOverAgain,
+        Plant::TakesOverNothing,
+        Plant::SplitsInPieces,
     ];
+
+    /// Whether it shows only where storages are relied on to refuse older writers.
+    pub fn needs_fencing(self) -> bool {
+        self == Plant::OlderAccepted
+    }
 
     /// Its name, as `--plant` takes it.
     pub fn name(self) -> String {

@@ -1,11 +1,14 @@
 //! A replica: the real server, on a simulated listener and network.
 
+use std::cell::RefCell;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
 use metasrv::config::{Config, LogConfig, LogFormat, StoreConfig};
 use metasrv::faults::Faults;
+use metasrv::metrics::Metrics;
 use metasrv::server::{Environment, serve_in};
+use metasrv_core::sharding::ROUND;
 use metasrv_core::timing::Timing;
 use metasrv_tls::Dialer;
 use tokio::sync::watch;
@@ -24,6 +27,11 @@ pub const ETCD_PORT: u16 = 2379;
 /// Every key of the installation begins with it.
 pub const PREFIX: &str = "/sim";
 
+thread_local! {
+    /// Of every replica that this thread's run has started.
+    pub static METRICS: RefCell<Vec<Arc<Metrics>>> = const { RefCell::new(Vec::new()) };
+}
+
 /// The configuration of the replica that runs on this host.
 pub fn config(host: &str, timing: Timing) -> Config {
     let at = |port| SocketAddr::from((Ipv4Addr::UNSPECIFIED, port));
@@ -37,6 +45,9 @@ pub fn config(host: &str, timing: Timing) -> Config {
         },
         prefix: PREFIX.to_owned(),
         timing,
+        sharding_round: ROUND,
+        renewal_lane: true,
+        console: Default::default(),
         log: LogConfig { level: "info".to_owned(), format: LogFormat::Text },
         tls: None,
         etcd_tls: None,
@@ -56,8 +67,10 @@ pub async fn run(
 ) {
     let name = config.name.clone();
     let incoming = network.listen(PORT);
+    let lanes = vec![network.lane(PORT)];
     let dialer = Dialer::over(Arc::new(network));
-    let environment = Environment::plain(clock, dialer, incoming);
+    let environment = Environment { lanes, ..Environment::plain(clock, dialer, incoming) };
+    METRICS.with_borrow_mut(|all| all.push(Arc::clone(&environment.metrics)));
     match serve_in(environment, config, Some(faults), shutdown).await {
         Ok(()) => trace.say(&name, "the replica has ended"),
         Err(error) => trace.say(&name, &format!("the replica has ended: {error}")),

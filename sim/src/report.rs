@@ -30,7 +30,7 @@ pub fn line(outcome: &Outcome) -> String {
         "faults": faults,
         "matrix": matrix,
         "counts": [counts.terms, counts.failovers, counts.migrations, counts.restarts, counts.expiries,
-                   counts.writes, counts.grants, counts.commits],
+                   counts.writes, counts.grants, counts.commits, counts.splits, counts.merges],
     })
     .to_string()
 }
@@ -77,9 +77,21 @@ impl Report {
         self.simulated_ms += number(&run["simulated_ms"]);
         self.slowest = self.slowest.max((number(&run["healed_ms"]), seed));
         let counts: Vec<u64> = run["counts"].as_array().into_iter().flatten().map(number).collect();
-        if let [terms, failovers, migrations, restarts, expiries, writes, grants, commits] = counts[..] {
-            let counts = Counts { terms, failovers, migrations, restarts, expiries, writes, grants, commits };
-            self.counts.add(&counts);
+        if let [terms, failovers, migrations, restarts, expiries, writes, grants, commits, splits, merges] =
+            counts[..]
+        {
+            self.counts.add(&Counts {
+                terms,
+                failovers,
+                migrations,
+                splits,
+                merges,
+                restarts,
+                expiries,
+                writes,
+                grants,
+                commits,
+            });
         }
         for (map, name) in [(&mut self.faults, "faults"), (&mut self.matrix, "matrix")] {
             for (key, count) in run[name].as_object().into_iter().flatten() {
@@ -91,11 +103,21 @@ impl Report {
 
     /// What happened in all runs, in one line.
     pub fn happened(&self) -> String {
-        let Counts { terms, failovers, migrations, restarts, expiries, writes, grants, commits } =
-            self.counts;
+        let Counts {
+            terms,
+            failovers,
+            migrations,
+            splits,
+            merges,
+            restarts,
+            expiries,
+            writes,
+            grants,
+            commits,
+        } = self.counts;
         format!(
-            "terms {terms}, failovers {failovers}, migrations {migrations}, restarts {restarts}, expired leases {expiries}, \
-             writes {writes}, grants {grants}, commits {commits}"
+            "terms {terms}, failovers {failovers}, migrations {migrations}, splits {splits}, merges {merges}, restarts {restarts}, \
+             expired leases {expiries}, writes {writes}, grants {grants}, commits {commits}"
         )
     }
 
@@ -105,6 +127,8 @@ impl Report {
         let demanded = [
             ("a region failed over", counts.failovers),
             ("a region was migrated", counts.migrations),
+            ("a region was split", counts.splits),
+            ("regions were merged", counts.merges),
             ("a region was given back to a restarted process", counts.restarts),
             ("a lease expired", counts.expiries),
             ("a second leader", counts.terms.saturating_sub(self.seeds)),

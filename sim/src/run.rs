@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Once, PoisonError};
 use std::time::Duration;
 
+use metasrv::metrics::Metrics;
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom as _, SliceRandom as _};
 use rand::{Rng as _, SeedableRng as _};
@@ -45,11 +46,13 @@ pub struct Look {
     pub plant: Option<Plant>,
     /// Faults happen for a shorter time: for tests.
     pub short: bool,
+    /// For so long nothing fails at first, except datagrams.
+    pub steady: Duration,
 }
 
 impl Default for Look {
     fn default() -> Look {
-        Look { echo: false, level: Level::INFO, plant: None, short: false }
+        Look { echo: false, level: Level::INFO, plant: None, short: false, steady: Duration::ZERO }
     }
 }
 
@@ -114,7 +117,7 @@ pub fn run(seed: u64, look: Look) -> Outcome {
         entropy::begin(seed);
         let trace = Trace::new(LINES, look.echo);
         let lines = Dispatch::new(Lines::new(trace.clone(), look.level));
-        tracing::dispatcher::with_default(&lines, || Run::new(seed, trace, look).go())
+        tracing::dispatcher::with_default(&lines, || Run::new(seed, trace, look).go(look.steady))
     });
     let outcome = thread.map(std::thread::JoinHandle::join);
     #[allow(clippy::panic)]
@@ -163,8 +166,8 @@ impl Run {
         }
     }
 
-    fn go(mut self) -> Outcome {
-        let broken = self.phases().err();
+    fn go(mut self, steady: Duration) -> Outcome {
+        let broken = self.phases(steady).err();
         if let Some(broken) = &broken {
             self.world.trace.say("sim", &format!("BROKEN {}: {}", broken.invariant, broken.what));
         }
@@ -181,8 +184,11 @@ impl Run {
         }
     }
 
-    fn phases(&mut self) -> Result<(), Broken> {
+    fn phases(&mut self, steady: Duration) -> Result<(), Broken> {
         self.rise()?;
+        if !steady.is_zero() {
+            self.stay(steady)?;
+        }
         self.lose()?;
         self.suffer()?;
         self.recover()?;
@@ -202,6 +208,33 @@ impl Run {
                 return Err(broken("I13 convergence", "the cluster does not come up".to_owned()));
             }
         }
+        Ok(())
+    }
+
+    /// Faults of datagrams alone end no lease and move no region.
+    fn stay(&mut self, length: Duration) -> Result<(), Broken> {
+        let began = self.world.now + 8 * LOOK;
+        while self.world.now < began {
+            self.tick()?;
+        }
+        let routes = invariant::routes(&self.world);
+        while Duration::from_nanos(self.world.now - began) < length {
+            self.tick()?;
+            for (region, route) in &routes {
+                if !self.world.processes.iter().any(|process| process.writes(*region) == Some(route.epoch)) {
+                    return Err(broken("I12 no reason", format!("region {region} has lost its writer")));
+                }
+            }
+        }
+        crate::replica::METRICS.with_borrow(|all| {
+            let sum = |count: fn(&Metrics) -> u64| all.iter().map(|it| count(it)).sum::<u64>();
+            println!(
+                "figure sim_lane_renewals {} renewals",
+                sum(|it| it.lane_datagrams.with_label_values(&["renewed"]).get())
+            );
+            println!("figure sim_lane_questions {} questions", sum(|it| it.lane_questions.get()));
+            println!("figure sim_lane_suspicions {} suspicions", sum(|it| it.lane_suspicions.get()));
+        });
         Ok(())
     }
 

@@ -46,6 +46,10 @@ pub struct Settings {
     pub idle_ms: u64,
     /// Datanodes write until the storage refuses them, and not until their leases end.
     pub fencing: bool,
+    /// The storage refuses older writers, relied on or not.
+    pub refuses: bool,
+    /// The keyspace is one of hashes.
+    pub hashed: bool,
     /// A mistake that has to be found.
     pub plant: Option<Plant>,
 }
@@ -65,8 +69,14 @@ impl Settings {
             least_us: 1_000,
             most_us: if slow { 40_000 } else { 3_000 },
             lost_per_mille: if random.random_bool(0.2) { 5 } else { 0 },
+            blocks_udp: false,
         };
-        Settings {
+        // Rules that are removed and most mistakes that are planted concern what leases are for.
+        let fencing = match plant {
+            Some(plant) => plant.needs_fencing(),
+            None => random.random_bool(0.25) && !cfg!(feature = "mutations"),
+        };
+        let mut settings = Settings {
             replicas: if random.random_bool(0.15) { 2 } else { 3 },
             nodes: random.random_range(3..=5),
             regions: random.random_range(3..=10),
@@ -76,13 +86,13 @@ impl Settings {
             calm: Duration::from_secs(60),
             pause_ms: *[1_000, 4_000, 10_000].choose(random).unwrap_or(&4_000),
             plant,
-            // Rules that are removed and most mistakes that are planted concern what leases are for.
-            fencing: match plant {
-                Some(plant) => plant == Plant::OlderAccepted,
-                None => random.random_bool(0.25) && !cfg!(feature = "mutations"),
-            },
+            fencing,
+            refuses: fencing || random.random_bool(0.5),
+            hashed: random.random_bool(0.3),
             idle_ms: *[300, 1_500, 5_000].choose(random).unwrap_or(&1_500),
-        }
+        };
+        settings.weather.blocks_udp = random.random_bool(0.25);
+        settings
     }
 }
 

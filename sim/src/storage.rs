@@ -2,9 +2,16 @@
 //!
 //! It is also a witness. What is offered to it with a valid right is noted before it is judged, because the protocol has to
 //! keep two writers apart in time, without the storage's help.
+//!
+//! Some storages refuse nobody: there leases alone keep writers apart.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
+
+use datanode::RegionPart;
+
+use crate::pairs::{Pairs, Writer};
+use crate::plant::Plant;
 
 /// See the module. Clones share it.
 #[derive(Clone, Default)]
@@ -20,24 +27,34 @@ struct State {
     /// Regions and the epochs that were claimed for them, since this was asked last.
     claims: Vec<(u64, u64)>,
     written: u64,
-    /// Planted: it takes whatever it is offered.
-    accepts_older: bool,
+    /// It refuses writers of lower epochs than the one that was claimed last.
+    refuses: bool,
+    plant: Option<Plant>,
+    /// What regions of the keyspace have.
+    pairs: Pairs,
 }
 
 #[derive(Default)]
 struct Shelf {
     epoch: u64,
     process: u64,
+    /// This process has not opened the region: it took pairs of it over.
+    is_raised: bool,
     /// The highest epoch under which a write was offered with a valid right, and by whom. Where the storage is relied on: under which one was taken.
     offered: (u64, u64),
 }
 
 impl Storage {
-    /// One that takes whatever it is offered.
-    pub fn that_accepts_older() -> Storage {
+    /// An empty one. `refuses`: it refuses older writers, unless a mistake is planted.
+    pub fn new(refuses: bool, plant: Option<Plant>) -> Storage {
         let storage = Storage::default();
-        storage.with(|state| state.accepts_older = true);
+        storage.with(|state| (state.refuses, state.plant) = (refuses, plant));
         storage
+    }
+
+    /// Whether it refuses older writers.
+    pub fn refuses(&self) -> bool {
+        self.with(|state| state.refuses)
     }
 
     fn with<T>(&self, use_it: impl FnOnce(&mut State) -> T) -> T {
@@ -53,19 +70,62 @@ impl Storage {
             let shelf = state.shelves.entry(region).or_default();
             let same = shelf.epoch == epoch && shelf.process == process;
             if shelf.epoch >= epoch && !same {
-                if shelf.epoch == epoch {
+                if shelf.epoch == epoch && !shelf.is_raised {
                     let first = shelf.process;
                     state.broken.push(format!(
                         "region {region}: processes {first} and {process} both claim epoch {epoch}"
                     ));
                 }
-                return Err(state.shelves[&region].epoch);
+                return if state.refuses { Err(state.shelves[&region].epoch) } else { Ok(()) };
             }
-            shelf.epoch = epoch;
-            shelf.process = process;
+            (shelf.epoch, shelf.process, shelf.is_raised) = (epoch, process, false);
             state.claims.push((region, epoch));
             Ok(())
         })
+    }
+
+    /// The highest epoch under which a region was claimed, where the storage compares epochs.
+    pub fn newest(&self, region: u64) -> Option<u64> {
+        self.with(|state| state.refuses.then(|| state.shelves.get(&region).map_or(0, |shelf| shelf.epoch)))
+    }
+
+    /// A put of a key by a process that has a valid right; says whether it is taken.
+    pub fn put(&self, writer: Writer, key: u8, value: u64) -> bool {
+        self.with(|state| {
+            let is_taken = state.takes(writer);
+            if is_taken {
+                state.pairs.put(writer, key, value);
+                state.written += 1;
+            }
+            is_taken
+        })
+    }
+
+    /// The first step of a take-over: writers of the other region under lower epochs are refused, where the storage refuses any.
+    pub fn raise(&self, part: &RegionPart, process: u64) {
+        self.with(|state| {
+            let shelf = state.shelves.entry(part.from.0).or_default();
+            if shelf.epoch < part.epoch.0 {
+                (shelf.epoch, shelf.process, shelf.is_raised) = (part.epoch.0, process, true);
+            }
+        });
+    }
+
+    /// The last step: all that was read is written, with a mark, where there is none yet. Says whether it is taken.
+    pub fn take_over(&self, writer: Writer, part: &RegionPart, pairs: BTreeMap<u8, u64>) -> bool {
+        self.with(|state| {
+            let is_taken = state.takes(writer);
+            if is_taken {
+                let marks = state.plant != Some(Plant::TakesOverAgain);
+                state.pairs.take(writer.region, part.from.0, &part.range, pairs, marks);
+            }
+            is_taken
+        })
+    }
+
+    /// Uses what regions of the keyspace have.
+    pub fn pairs<T>(&self, use_it: impl FnOnce(&mut Pairs) -> T) -> T {
+        self.with(|state| use_it(&mut state.pairs))
     }
 
     /// A write by a process that has a valid right; says whether it is taken. `alone`: the storage is relied on to keep writers apart, so that
@@ -75,7 +135,8 @@ impl Storage {
             let shelf = state.shelves.entry(region).or_default();
             let before = shelf.offered;
             if alone {
-                let taken = state.accepts_older || (shelf.epoch == epoch && shelf.process == process);
+                let taken = state.plant == Some(Plant::OlderAccepted)
+                    || (shelf.epoch == epoch && shelf.process == process);
                 if taken && epoch < before.0 {
                     let why = format!(
                         "region {region}: a write of epoch {epoch} is taken after one of {}",
@@ -96,7 +157,7 @@ impl Storage {
                 return false;
             }
             shelf.offered = (epoch, process);
-            let taken = shelf.epoch == epoch && shelf.process == process;
+            let taken = !state.refuses || (shelf.epoch == epoch && shelf.process == process);
             state.written += u64::from(taken);
             taken
         })
@@ -115,5 +176,15 @@ impl Storage {
     /// How many writes were taken so far.
     pub fn written(&self) -> u64 {
         self.with(|state| state.written)
+    }
+}
+
+impl State {
+    /// Whether this one may write to its region.
+    fn takes(&self, Writer { epoch, region, process }: Writer) -> bool {
+        let is_claimed = |shelf: &Shelf| shelf.epoch == epoch && shelf.process == process;
+        !self.refuses
+            || self.plant == Some(Plant::OlderAccepted)
+            || self.shelves.get(&region).is_some_and(is_claimed)
     }
 }

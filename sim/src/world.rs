@@ -69,6 +69,8 @@ pub struct World {
     pub processes: Vec<Arc<Process>>,
     /// Until when something was wrong with a host, by its name.
     pub disturbed: BTreeMap<String, u64>,
+    /// When everything healed, in nanoseconds of true time.
+    pub healed_at: u64,
     net: Net,
     random: StdRng,
     etcd_clock: HostClock,
@@ -91,10 +93,7 @@ impl World {
         let etcd = ModelEtcd::new(random.random());
         etcd.plant(plant);
         let etcd_clock = HostClock::new(0, draw_rate(&mut random), Duration::ZERO);
-        let storage = match plant {
-            Some(Plant::OlderAccepted) => Storage::that_accepts_older(),
-            _ => Storage::default(),
-        };
+        let storage = Storage::new(settings.refuses, plant);
         let mut world = World {
             now: 0,
             settings,
@@ -104,6 +103,7 @@ impl World {
             desk: Arc::new(Desk::default()),
             processes: Vec::new(),
             disturbed: BTreeMap::new(),
+            healed_at: 0,
             net,
             random,
             etcd_clock,
@@ -234,6 +234,7 @@ impl World {
     /// Ends all faults: every process runs, everything is reached.
     pub fn heal(&mut self) {
         self.trace.say("sim", "everything heals");
+        self.healed_at = self.now;
         self.schedule.clear();
         self.net.heal();
         self.etcd.heal();
@@ -363,6 +364,7 @@ impl World {
                     interval: self.settings.timing.heartbeat_interval,
                     storage: self.storage.clone(),
                     fencing: self.settings.fencing,
+                    plant: self.settings.plant,
                     grants: Arc::clone(&self.grants),
                     trace,
                 };
@@ -374,6 +376,8 @@ impl World {
                     nodes: self.settings.nodes,
                     regions: self.settings.regions,
                     fencing: self.settings.fencing,
+                    hashed: self.settings.hashed,
+                    storage: self.storage.clone(),
                     idle_ms: self.settings.idle_ms,
                     desk: Arc::clone(&self.desk),
                     trace,

@@ -40,6 +40,14 @@ fn fixed_seeds_hold() {
     assert!(output.status.success(), "{said}");
 }
 
+/// Goal: the renewal lane works in the simulation, and its faults alone cost nothing. Method: a minute of them.
+#[test]
+fn bad_datagrams_end_no_lease() {
+    let (output, said) = sim(&["--seed", "1", "--short", "--steady", "1"]);
+    assert!(output.status.success() && !said.contains("sim_lane_renewals 0 "), "{said}");
+    assert!(said.contains("sim_lane_suspicions 0 "), "{said}");
+}
+
 /// Goal: to find what nobody has thought of. Method: seeds that are others each time; the output names them, and a command for each
 /// that fails.
 #[test]
@@ -71,10 +79,10 @@ fn no_rule_can_be_removed_as_it_is_built() {
     assert!(why.contains("WritesAreFenced cannot be removed here"), "{why}");
 }
 
-/// The rows of a table of docs/proof.md that begins with this cell: the first two cells of each.
+/// The rows of a table of sim/README.md that begins with this cell: the first two cells of each.
 fn rows(first: &str) -> Vec<(String, String)> {
-    let book = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/proof.md")).unwrap();
-    let (_, table) = book.split_once(&format!("| {first} |")).expect("docs/proof.md has the table");
+    let book = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../sim/README.md")).unwrap();
+    let (_, table) = book.split_once(&format!("| {first} |")).expect("sim/README.md has the table");
     let cells = |line: &str| {
         let mut cells = line.split('|').skip(1).map(|it| it.trim().to_owned());
         (cells.next().unwrap_or_default(), cells.next().unwrap_or_default())
@@ -82,7 +90,7 @@ fn rows(first: &str) -> Vec<(String, String)> {
     table.lines().skip(2).take_while(|line| line.starts_with("| `")).map(cells).collect()
 }
 
-/// Goal: docs/proof.md says of each rule and each mistake what finds it. Method: the names and what they stand for, in the tables
+/// Goal: sim/README.md says of each rule and each mistake what finds it. Method: the names and what they stand for, in the tables
 /// of the simulation and of the tests; what the script tries.
 #[test]
 fn the_book_lists_every_mutation() {

@@ -47,6 +47,9 @@ struct Arguments {
     /// Faults happen for a shorter time: for tests.
     #[arg(long)]
     short: bool,
+    /// With --seed: begins with so many minutes in which only datagrams fail.
+    #[arg(long, default_value_t = 0, value_name = "MINUTES")]
+    steady: u32,
     /// Stops at the first seed that fails.
     #[arg(long)]
     fail_fast: bool,
@@ -74,7 +77,13 @@ fn one(seed: u64, arguments: &Arguments) -> Result<bool, String> {
         mutation.begin()?;
     }
     let plant = arguments.without.and_then(Mutation::plant);
-    let look = Look { echo: arguments.trace, level: arguments.level, plant, short: arguments.short };
+    let look = Look {
+        echo: arguments.trace,
+        level: arguments.level,
+        plant,
+        short: arguments.short,
+        steady: Duration::from_secs(60) * arguments.steady,
+    };
     let outcome = run(seed, look);
     if arguments.json {
         println!("{}", line(&outcome));
@@ -160,7 +169,7 @@ fn say(report: &Report, took: Duration) -> bool {
     failed == 0 && (unreached.is_empty() || !demanded)
 }
 
-/// Each of them, from the same seed on, until one finds it: as the rows of docs/proof.md.
+/// Each of them, from the same seed on, until one finds it: as the rows of sim/README.md.
 fn mutations(arguments: &Arguments) -> Result<bool, String> {
     let first = arguments.from.unwrap_or(1);
     let (mut tried, mut survived, mut most) = (0, 0, 0);

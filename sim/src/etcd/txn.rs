@@ -16,6 +16,9 @@ use crate::plant::Plant;
 /// Operations of one transaction.
 const MOST_OPERATIONS: usize = 128;
 
+/// Where routes are.
+const ROUTES: &str = "/sim/v1/region/";
+
 /// Bytes of one request.
 const MOST_BYTES: usize = 1_572_864;
 
@@ -93,6 +96,16 @@ pub fn delete(write: &mut Write<'_>, request: &DeleteRangeRequest) -> DeleteRang
     }
 }
 
+/// Planted: a new route is left out where another one has changed in the same transaction.
+fn is_left_out(state: &State, put: &PutRequest, changes_route: &mut bool) -> bool {
+    if state.plant != Some(Plant::SplitsInPieces) || !put.key.starts_with(ROUTES.as_bytes()) {
+        return false;
+    }
+    let is_new = state.get(&put.key).is_none();
+    *changes_route |= !is_new;
+    is_new && *changes_route
+}
+
 fn holds(state: &State, compare: &Compare) -> bool {
     let found = state.get(&compare.key);
     let planted = match compare.target() {
@@ -168,11 +181,15 @@ pub fn commit(state: &mut State, request: TxnRequest, by: Option<String>) -> Res
     }
     let mut write = state.begin(guards, by);
     let mut responses = Vec::with_capacity(operations.len());
+    let mut changes_route = false;
     for RequestOp { request } in operations {
         let response = match request {
             Some(Request::RequestRange(range)) => {
                 let present = write.present();
                 Response::ResponseRange(read(write.state(), &range, present)?)
+            }
+            Some(Request::RequestPut(put)) if is_left_out(write.state(), &put, &mut changes_route) => {
+                continue;
             }
             Some(Request::RequestPut(request)) => Response::ResponsePut(put(&mut write, request)),
             Some(Request::RequestDeleteRange(range)) => {

@@ -1,5 +1,5 @@
 //! I2: what is offered to the storage with a valid right has epochs that never decrease, and each epoch is one process's. None
-//! is claimed before it is committed.
+//! is claimed before it is committed. A drop commits the epoch after the last one, which is claimed to shut the last writer out.
 //!
 //! The storage would refuse an old epoch. That it never has to is the work of the leases.
 
@@ -21,9 +21,11 @@ impl Invariant for StorageEpochs {
 
     fn look(&mut self, moment: &Moment<'_>) -> Result<(), String> {
         for change in moment.commits.iter().flat_map(route_changes) {
-            if let Some(after) = change.after {
+            if let Some(epoch) =
+                change.after.map(|after| after.epoch).or(change.before.map(|last| last.epoch + 1))
+            {
                 let highest = self.committed.entry(change.region).or_default();
-                *highest = after.epoch.max(*highest);
+                *highest = epoch.max(*highest);
             }
         }
         for (region, epoch) in moment.world.storage.take_claims() {

@@ -6,8 +6,8 @@
 
 use std::collections::BTreeMap;
 
-use metasrv_proto::admin::ProcedureRecord;
 use metasrv_proto::admin::procedure_record::Kind;
+use metasrv_proto::admin::{EventsRecord, ProcedureRecord};
 
 use super::{Invariant, Moment, decoded, number, route_changes, routes};
 use crate::operator::{Done, Operation};
@@ -77,6 +77,22 @@ impl Invariant for Acknowledged {
                 _ => {}
             }
         }
+        for change in moment.commits.iter().flat_map(|commit| &commit.changes) {
+            if number(&change.key, "timeline/").is_none() {
+                continue;
+            }
+            let told: EventsRecord = decoded(change.value.as_ref()).unwrap_or_default();
+            for event in told.events {
+                let operation = match event.kind.as_str() {
+                    "region_split" => Operation::Split,
+                    "region_merged" => Operation::Merge,
+                    _ => continue,
+                };
+                // The operator's reason comes last.
+                let reason = event.why.rsplit(": ").next().unwrap_or_default();
+                self.begins(operation, reason.to_owned(), now);
+            }
+        }
         Ok(())
     }
 
@@ -84,7 +100,11 @@ impl Invariant for Acknowledged {
         let routes: BTreeMap<u64, _> = routes(world).into_iter().collect();
         for done in &world.desk.history() {
             match done.operation {
-                Operation::Create | Operation::Migrate | Operation::Drain => self.has_its_place(done)?,
+                Operation::Create
+                | Operation::Migrate
+                | Operation::Drain
+                | Operation::Split
+                | Operation::Merge => self.has_its_place(done)?,
                 _ if !done.acknowledged => {}
                 Operation::Drop if routes.contains_key(&done.region) => {
                     return Err(format!("region {} is there, and its drop was acknowledged", done.region));

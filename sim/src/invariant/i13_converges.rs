@@ -4,6 +4,7 @@ use std::sync::PoisonError;
 use std::sync::atomic::Ordering;
 
 use super::routes;
+use crate::pairs::KEYS;
 use crate::world::World;
 
 /// What is still not as it should be; none where all is.
@@ -27,6 +28,12 @@ pub fn missing(world: &World) -> Option<String> {
             ));
         }
     }
+    let written_at = world.desk.written_at.lock().unwrap_or_else(PoisonError::into_inner);
+    let is_old = |key: &&u8| written_at.get(key).is_none_or(|at| *at < world.healed_at);
+    if let Some(key) = KEYS.iter().find(is_old) {
+        return Some(format!("no client has written to key {} since", char::from(*key)));
+    }
+    drop(written_at);
     let check = world.desk.check.lock().unwrap_or_else(PoisonError::into_inner).clone();
     let Some(check) = check else { return Some("the operator has no answer yet".to_owned()) };
     if !check.findings.is_empty() {

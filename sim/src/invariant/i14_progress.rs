@@ -15,6 +15,10 @@ pub struct Counts {
     pub failovers: u64,
     /// Regions that were migrated.
     pub migrations: u64,
+    /// Regions that were split.
+    pub splits: u64,
+    /// Regions that went to their neighbours.
+    pub merges: u64,
     /// Regions that stayed with a restarted process of their node.
     pub restarts: u64,
     /// Leases of candidates that expired.
@@ -45,6 +49,8 @@ impl Counts {
                     "region_failed_over" => self.failovers += 1,
                     "region_epoch_raised" => self.restarts += 1,
                     "region_migrated" => self.migrations += 1,
+                    "region_split" => self.splits += 1,
+                    "region_merged" => self.merges += 1,
                     _ => {}
                 }
             }
@@ -80,6 +86,8 @@ impl Counts {
         self.terms += other.terms;
         self.failovers += other.failovers;
         self.migrations += other.migrations;
+        self.splits += other.splits;
+        self.merges += other.merges;
         self.restarts += other.restarts;
         self.expiries += other.expiries;
         self.writes += other.writes;

@@ -17,6 +17,10 @@
 //! | `i13_converges.rs` | I13: healed, everything is as it should be within a bound |
 //! | `i14_progress.rs` | I14: something happened |
 //! | `i15_explained.rs` | I15: the timeline explains each change of who leads |
+//! | `i16_key_writers.rs` | I16: a key has one writer, whichever region has it |
+//! | `i17_ranges_tile.rs` | I17: each key of a keyspace is in one region at each revision |
+//! | `i18_key_epochs.rs` | I18: a key's epoch never falls |
+//! | `i19_kept.rs` | I19: whoever has a key has each acknowledged put of it |
 
 mod i01_one_writer;
 mod i02_storage_epochs;
@@ -33,8 +37,14 @@ mod i13_answers;
 pub mod i13_converges;
 pub mod i14_progress;
 mod i15_explained;
+mod i16_key_writers;
+mod i17_ranges_tile;
+mod i18_key_epochs;
+mod i19_kept;
 
-use metasrv_proto::admin::RouteRecord;
+use std::collections::BTreeMap;
+
+use metasrv_proto::admin::{KeyRange, RouteRecord};
 
 use crate::datanode::Grant;
 use crate::etcd::{Change, Commit};
@@ -87,6 +97,10 @@ pub fn all() -> Vec<Box<dyn Invariant>> {
         Box::new(i12_no_reason::NoReason),
         Box::new(i13_answers::Answers::default()),
         Box::new(i15_explained::Explained),
+        Box::new(i16_key_writers::KeyWriters::default()),
+        Box::new(i17_ranges_tile::RangesTile::default()),
+        Box::new(i18_key_epochs::KeyEpochs::default()),
+        Box::new(i19_kept::Kept),
     ]
 }
 
@@ -105,10 +119,10 @@ fn number(key: &str, directory: &str) -> Option<u64> {
     key.strip_prefix(PREFIX)?.strip_prefix("/v1/")?.strip_prefix(directory)?.parse().ok()
 }
 
-/// A stored record: a byte of format, then protobuf.
+/// A stored record: a byte of format, then protobuf. Routes of a keyspace have a format of their own.
 pub fn decoded<T: prost::Message + Default>(value: Option<&Vec<u8>>) -> Option<T> {
     let (format, message) = value?.split_first()?;
-    (*format == 1).then(|| T::decode(message).ok()).flatten()
+    matches!(*format, 1 | 2).then(|| T::decode(message).ok()).flatten()
 }
 
 /// The routes that a commit changes.
@@ -122,6 +136,25 @@ pub fn route_changes(commit: &Commit) -> Vec<RouteChange> {
         })
     };
     commit.changes.iter().filter_map(change).collect()
+}
+
+/// The ranges of a keyspace's regions and their epochs, as commits change them.
+#[derive(Default)]
+struct Ranges(BTreeMap<u64, (KeyRange, u64)>);
+
+impl Ranges {
+    /// Takes note of a commit. Says whether it changed any.
+    fn follow(&mut self, commit: &Commit) -> bool {
+        let changes = route_changes(commit);
+        for RouteChange { region, after, .. } in &changes {
+            let after = after.as_ref().and_then(|route| Some((route.range.clone()?, route.epoch)));
+            match after {
+                Some(after) => drop(self.0.insert(*region, after)),
+                None => drop(self.0.remove(region)),
+            }
+        }
+        !changes.is_empty()
+    }
 }
 
 /// The routes that are stored.

@@ -7,9 +7,11 @@
 //! | file | what |
 //! | --- | --- |
 //! | `mod.rs` | hosts, listeners, links; the queue of what is under way |
+//! | `datagram.rs` | UDP, with faults of its own |
 //! | `pipe.rs` | one direction of one connection |
 //! | `socket.rs` | an end of a connection, and the incoming ones, as processes see them |
 
+mod datagram;
 mod pipe;
 mod socket;
 
@@ -39,6 +41,8 @@ pub struct Weather {
     pub most_us: u64,
     /// Of a thousand chunks so many are lost and sent again.
     pub lost_per_mille: u32,
+    /// No datagram gets through.
+    pub blocks_udp: bool,
 }
 
 /// See the module.
@@ -53,6 +57,7 @@ struct State {
     random: StdRng,
     trace: Trace,
     listeners: BTreeMap<String, Listener>,
+    udp_ports: BTreeMap<String, datagram::Address>,
     /// Machines without power or network card: they answer nothing, and refuse nothing.
     dark: BTreeSet<String>,
     /// Directions in which nothing arrives.
@@ -75,6 +80,8 @@ enum Event {
     Arrival(u64),
     /// A connection is asked for.
     Syn(Arc<Mutex<Asked>>),
+    /// A datagram arrives there.
+    Datagram(datagram::Address, datagram::Packet),
 }
 
 /// A connection that is being opened.
@@ -95,6 +102,7 @@ impl Net {
             random: StdRng::seed_from_u64(seed),
             trace,
             listeners: BTreeMap::new(),
+            udp_ports: BTreeMap::new(),
             dark: BTreeSet::new(),
             cut: BTreeSet::new(),
             slow: BTreeMap::new(),
@@ -118,6 +126,7 @@ impl Net {
         while let Some(entry) = state.events.first_entry().filter(|entry| entry.key().0 <= now) {
             match entry.remove() {
                 Event::Arrival(pipe) => state.arrive(pipe, &mut wakers),
+                Event::Datagram(to, packet) => state.deliver(&to, packet),
                 Event::Syn(asked) => self.answer(&mut state, &asked, &mut wakers),
             }
         }
@@ -242,7 +251,7 @@ impl State {
         if from == to {
             return 1;
         }
-        let Weather { least_us, most_us, lost_per_mille } = self.weather;
+        let Weather { least_us, most_us, lost_per_mille, .. } = self.weather;
         let mut way = self.random.random_range(least_us..=most_us) * 1_000;
         if lost_per_mille > 0 && self.random.random_range(0..1_000) < lost_per_mille {
             way += 200 * MILLI;

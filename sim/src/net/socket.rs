@@ -148,8 +148,8 @@ impl Drop for Incoming {
 /// The network as one host sees it.
 #[derive(Clone)]
 pub struct NetworkOf {
-    net: Net,
-    host: String,
+    pub(super) net: Net,
+    pub(super) host: String,
 }
 
 impl Net {
@@ -222,5 +222,9 @@ impl Drop for GivenUp {
 impl Network for NetworkOf {
     async fn connect(&self, addr: &str) -> io::Result<Connection> {
         Ok(Box::new(self.open(addr).await?))
+    }
+
+    async fn datagrams(&self, addr: &str) -> io::Result<Box<dyn metasrv_tls::dial::Datagrams>> {
+        Ok(Box::new(self.udp_to(addr)))
     }
 }

@@ -1,0 +1,40 @@
+//! I17: at each revision, each key of the keyspace is in one region: its ranges have neither gaps nor overlaps, from when it was created.
+
+use metasrv_core::keyspace::flaw;
+use metasrv_proto::admin::{KeyspaceRecord, KeyspaceState};
+
+use super::{Invariant, Moment, Ranges, decoded};
+use crate::replica::PREFIX;
+
+/// See the module.
+#[derive(Default)]
+pub struct RangesTile {
+    ranges: Ranges,
+    is_ready: bool,
+}
+
+impl Invariant for RangesTile {
+    fn name(&self) -> &'static str {
+        "I17 ranges tile"
+    }
+
+    fn look(&mut self, moment: &Moment<'_>) -> Result<(), String> {
+        let keyspaces = format!("{PREFIX}/v1/keyspace/");
+        for commit in moment.commits {
+            for change in commit.changes.iter().filter(|change| change.key.starts_with(&keyspaces)) {
+                let record: Option<KeyspaceRecord> = decoded(change.value.as_ref());
+                self.is_ready = record.is_some_and(|record| record.state() == KeyspaceState::Ready);
+            }
+            if !self.ranges.follow(commit) || !self.is_ready {
+                continue;
+            }
+            let mut ranges: Vec<(&[u8], &[u8])> =
+                self.ranges.0.values().map(|(range, _)| (&*range.start, &*range.end)).collect();
+            ranges.sort_unstable();
+            if let Some(flaw) = flaw(ranges.into_iter()) {
+                return Err(format!("at revision {} {flaw}", commit.revision));
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,108 @@
+//! What clients ask of a datanode: puts and reads by key, as the SDK's manual says that they are to be served.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use datanode::{RegionAliveKeeper, RegionId};
+use metasrv_proto::admin::key_value_server::KeyValue;
+use metasrv_proto::admin::{
+    DatanodeStatusRequest, DatanodeStatusResponse, GetRequest, GetResponse, PutRequest, PutResponse,
+    ScanRequest, ScanResponse,
+};
+use rand::Rng as _;
+use tonic::{Request, Response, Status};
+
+use crate::pairs::Writer;
+use crate::storage::Storage;
+
+/// A put waits so long while its region is split, merged, or given to this datanode.
+const GAP: Duration = Duration::from_millis(500);
+
+/// See the module. Clones serve the same regions.
+#[derive(Clone)]
+pub struct KeyValueService {
+    process: u64,
+    storage: Storage,
+    keeper: Arc<RegionAliveKeeper>,
+}
+
+/// What goes to the storage, or comes from there, takes so long.
+async fn way() {
+    let micros = rand::rng().random_range(0..10_000);
+    tokio::time::sleep(Duration::from_micros(micros)).await;
+}
+
+impl KeyValueService {
+    /// Of this process.
+    pub fn new(process: u64, storage: Storage, keeper: Arc<RegionAliveKeeper>) -> KeyValueService {
+        KeyValueService { process, storage, keeper }
+    }
+
+    /// Writes a key, if it may; returns the epoch.
+    ///
+    /// # Errors
+    /// As clients get them.
+    pub async fn write(&self, region: RegionId, key: u8, value: u64, wait: Duration) -> Result<u64, Status> {
+        let guard = self.keeper.admit(region, &[key], wait).await?;
+        way().await;
+        let refused = |error: datanode::NotWritable| Status::failed_precondition(error.to_string());
+        if !self.storage.refuses() {
+            guard.check().map_err(refused)?;
+        }
+        let epoch = guard.epoch().0;
+        if !self.storage.put(Writer { epoch, region: region.0, process: self.process }, key, value) {
+            return Err(Status::failed_precondition("the storage has a newer epoch"));
+        }
+        way().await;
+        guard.check().map_err(|error| Status::unknown(error.to_string()))?;
+        self.storage.pairs(|pairs| pairs.acknowledge(key, value));
+        Ok(epoch)
+    }
+
+    /// Reads a key strictly.
+    async fn read(&self, region: RegionId, key: u8) -> Result<u64, Status> {
+        let before = self.storage.pairs(|pairs| pairs.acknowledged(key));
+        self.keeper.covers(region, &[key])?;
+        let guard = self.keeper.read_guard(region);
+        let guard = guard.map_err(|error| Status::failed_precondition(error.to_string()))?;
+        let value = self.storage.pairs(|pairs| pairs.value(region.0, key));
+        way().await;
+        guard.confirm().await.map_err(|error| Status::failed_precondition(error.to_string()))?;
+        // It may have been another region's when it was read.
+        self.keeper.covers(region, &[key])?;
+        self.storage.pairs(|pairs| pairs.show(region.0, key, value, before));
+        Ok(value)
+    }
+}
+
+fn one(key: &[u8]) -> Result<u8, Status> {
+    key.first().copied().ok_or_else(|| Status::invalid_argument("key: it is empty"))
+}
+
+#[tonic::async_trait]
+impl KeyValue for KeyValueService {
+    async fn put(&self, request: Request<PutRequest>) -> Result<Response<PutResponse>, Status> {
+        let PutRequest { region_id, key, value } = request.into_inner();
+        let value = value.try_into().map(u64::from_be_bytes);
+        let value = value.map_err(|_| Status::invalid_argument("value: it is a number of eight bytes"))?;
+        let epoch = self.write(RegionId(region_id), one(&key)?, value, GAP).await?;
+        Ok(Response::new(PutResponse { epoch }))
+    }
+
+    async fn get(&self, request: Request<GetRequest>) -> Result<Response<GetResponse>, Status> {
+        let GetRequest { region_id, key, .. } = request.into_inner();
+        let value = self.read(RegionId(region_id), one(&key)?).await?;
+        Ok(Response::new(GetResponse { value: Some(value.to_be_bytes().to_vec()) }))
+    }
+
+    async fn scan(&self, _: Request<ScanRequest>) -> Result<Response<ScanResponse>, Status> {
+        Err(Status::unimplemented("one key at a time"))
+    }
+
+    async fn status(
+        &self,
+        _: Request<DatanodeStatusRequest>,
+    ) -> Result<Response<DatanodeStatusResponse>, Status> {
+        Err(Status::unimplemented("the simulation looks from outside"))
+    }
+}

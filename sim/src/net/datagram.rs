@@ -1,0 +1,116 @@
+//! UDP. Cuts and slow links hold for it too, and each datagram is up to 20 ms late. Beside that, of a hundred:
+//!
+//! | so many | are |
+//! | --- | --- |
+//! | 1 | lost |
+//! | 5 | overtaken by the next one |
+//! | 1 | repeated, up to ten seconds later |
+//! | 1 | preceded by a forged copy, in which one word is larger |
+
+use std::io;
+
+use async_trait::async_trait;
+use metasrv::heartbeat::lane::Port;
+use metasrv_tls::dial::Datagrams;
+use rand::Rng as _;
+use tokio::sync::mpsc;
+
+use super::{Event, MILLI, Net, NetworkOf, State};
+
+/// Datagrams that wait for a stopped process; further ones are lost.
+const QUEUE: usize = 256;
+
+/// A socket, as others reach it.
+#[derive(Clone)]
+pub(super) struct Address {
+    host: String,
+    queue: mpsc::Sender<Packet>,
+}
+
+pub(super) struct Packet {
+    from: Address,
+    bytes: Vec<u8>,
+}
+
+/// A node's socket.
+pub(super) struct Connected {
+    net: Net,
+    own: Address,
+    peer: String,
+    received: mpsc::Receiver<Packet>,
+}
+
+impl NetworkOf {
+    /// A replica's renewal lane at this host's port.
+    pub fn lane(&self, port: u16) -> Port {
+        let Connected { net, own, mut received, .. } = self.udp_to("");
+        net.locked().udp_ports.insert(format!("{}:{port}", self.host), own.clone());
+        Box::new(|respond| {
+            Box::pin(async move {
+                while let Some(Packet { from, mut bytes }) = received.recv().await {
+                    let length = bytes.len();
+                    if respond(&mut bytes, length) > 0 {
+                        net.locked().post(&own, &from, &bytes);
+                    }
+                }
+            })
+        })
+    }
+
+    pub(super) fn udp_to(&self, peer: &str) -> Connected {
+        let (queue, received) = mpsc::channel(QUEUE);
+        Connected {
+            net: self.net.clone(),
+            own: Address { host: self.host.clone(), queue },
+            peer: peer.to_owned(),
+            received,
+        }
+    }
+}
+
+#[async_trait]
+impl Datagrams for Connected {
+    async fn send(&mut self, datagram: &[u8]) -> io::Result<usize> {
+        let mut state = self.net.locked();
+        let to = state.udp_ports.get(&self.peer).cloned().ok_or(io::ErrorKind::ConnectionRefused)?;
+        state.post(&self.own, &to, datagram);
+        Ok(datagram.len())
+    }
+
+    async fn receive(&mut self, mut buffer: &mut [u8]) -> io::Result<usize> {
+        io::Write::write(&mut buffer, &self.received.recv().await.ok_or(io::ErrorKind::BrokenPipe)?.bytes)
+    }
+}
+
+impl State {
+    fn post(&mut self, from: &Address, to: &Address, bytes: &[u8]) {
+        if self.weather.blocks_udp || self.is_cut(&from.host, &to.host) {
+            return;
+        }
+        let arrival =
+            |bytes: &[u8]| Event::Datagram(to.clone(), Packet { from: from.clone(), bytes: bytes.to_vec() });
+        let mut at = self.now + self.way(&from.host, &to.host) + self.random.random_range(0..20 * MILLI);
+        match self.random.random_range(0..100) {
+            0 => return,
+            1..=5 => at += 130 * MILLI,
+            6 => {
+                let again = at + self.random.random_range(0..10_000 * MILLI);
+                self.schedule(again, arrival(bytes));
+            }
+            7 => {
+                let mut forged = bytes.to_vec();
+                forged[self.random.random_range(0..bytes.len() / 8) * 8 + 2] ^= 1;
+                self.schedule(at, arrival(&forged));
+            }
+            _ => {}
+        }
+        self.schedule(at, arrival(bytes));
+    }
+
+    pub(super) fn deliver(&mut self, to: &Address, packet: Packet) {
+        if !self.is_cut(&packet.from.host, &to.host) {
+            // A socket that is full or closed loses it.
+            let _ = to.queue.try_send(packet);
+        }
+    }
+}

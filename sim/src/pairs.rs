@@ -1,0 +1,120 @@
+//! What the storage has of the keyspace: pairs by key, of each region its own, as most storages have them.
+//!
+//! A value is a number that rises with each put of its key, and of two the higher one counts: a put that comes late covers none that came after it.
+//! So what was acknowledged can be told from what is there. This is a witness as well: it notes what must not happen to a key.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use metasrv_proto::admin::KeyRange;
+
+/// Keys that are written to, from `a` on.
+pub const KEYS: [u8; 12] = *b"abcdefghijkl";
+
+/// Whoever writes to a key: under which epoch, to which region, and which process.
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+pub struct Writer {
+    /// The epoch.
+    pub epoch: u64,
+    /// The region.
+    pub region: u64,
+    /// The process.
+    pub process: u64,
+}
+
+/// See the module.
+#[derive(Default)]
+pub struct Pairs {
+    regions: BTreeMap<u64, Content>,
+    keys: BTreeMap<u8, Known>,
+    /// Keys that two have written to.
+    pub shared: Vec<String>,
+    /// Puts that were acknowledged and are not there.
+    pub lost: Vec<String>,
+}
+
+/// What a region has. It forgets nothing: another region may take it over later.
+#[derive(Default)]
+struct Content {
+    pairs: BTreeMap<u8, u64>,
+    /// The regions that it took over from.
+    taken: BTreeSet<u64>,
+}
+
+/// What is known of a key, whichever region has it.
+#[derive(Default)]
+struct Known {
+    drawn: u64,
+    acknowledged: u64,
+    writer: Writer,
+}
+
+impl Pairs {
+    fn known(&mut self, key: u8) -> &mut Known {
+        self.keys.entry(key).or_default()
+    }
+
+    /// The value of the next put of a key.
+    pub fn draw(&mut self, key: u8) -> u64 {
+        let known = self.known(key);
+        known.drawn += 1;
+        known.drawn
+    }
+
+    /// The last put of a key that was acknowledged.
+    pub fn acknowledged(&self, key: u8) -> u64 {
+        self.keys.get(&key).map_or(0, |known| known.acknowledged)
+    }
+
+    /// A put is about to be acknowledged.
+    pub fn acknowledge(&mut self, key: u8, value: u64) {
+        let known = self.known(key);
+        known.acknowledged = known.acknowledged.max(value);
+    }
+
+    /// What a region has of a key.
+    pub fn value(&self, region: u64, key: u8) -> u64 {
+        self.regions.get(&region).and_then(|content| content.pairs.get(&key)).copied().unwrap_or(0)
+    }
+
+    /// What was read of a region is shown to a client. `before`: what was acknowledged before the read began.
+    pub fn show(&mut self, region: u64, key: u8, value: u64, before: u64) {
+        if value < before {
+            self.lost.push(format!(
+                "a read of key {} in region {region} shows put {value}, and {before} was acknowledged before it",
+                char::from(key)
+            ));
+        }
+    }
+
+    /// A put was accepted.
+    pub fn put(&mut self, writer: Writer, key: u8, value: u64) {
+        let (found, known) = (self.value(writer.region, key), self.known(key));
+        let (before, acknowledged) = (std::mem::replace(&mut known.writer, writer), known.acknowledged);
+        let name = char::from(key);
+        if writer.epoch < before.epoch || (writer.epoch == before.epoch && writer != before) {
+            self.shared.push(format!("key {name} is written to by {writer:?} after {before:?}"));
+        }
+        if found < acknowledged {
+            self.lost.push(format!(
+                "key {name} is written to by {writer:?}, whose region has put {found}, and {acknowledged} was acknowledged"
+            ));
+        }
+        let pairs = &mut self.regions.entry(writer.region).or_default().pairs;
+        pairs.insert(key, found.max(value));
+    }
+
+    /// What a region has in a range.
+    pub fn part(&self, region: u64, range: &KeyRange) -> BTreeMap<u8, u64> {
+        let pairs = self.regions.get(&region).map(|content| content.pairs.clone()).unwrap_or_default();
+        pairs.into_iter().filter(|(key, _)| range.has_key(&[*key])).collect()
+    }
+
+    /// A region has these pairs in a range from now on, and no others there, unless it took over from that region before.
+    pub fn take(&mut self, region: u64, from: u64, range: &KeyRange, pairs: BTreeMap<u8, u64>, marks: bool) {
+        let content = self.regions.entry(region).or_default();
+        if content.taken.insert(from) || !marks {
+            content.pairs.retain(|key, _| !range.has_key(&[*key]));
+            content.pairs.extend(pairs);
+        }
+    }
+}
