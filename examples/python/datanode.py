@@ -1,0 +1,202 @@
+"""A datanode without the SDK: regions of pairs in a SQLite file that all datanodes share."""
+
+import argparse
+import contextlib
+import itertools
+import logging
+import os
+import queue
+import secrets
+import sqlite3
+import sys
+import threading
+import time
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+
+import grpc
+from greptime.v1.meta import heartbeat_pb2 as meta
+from greptime.v1.meta.heartbeat_pb2_grpc import HeartbeatStub
+from metasrv.v1 import instruction_pb2, key_value_pb2, key_value_pb2_grpc
+
+STALE_INCARNATION, SUPERSEDED = 100, 101
+
+
+def now_ms() -> int:
+    """Unlike time.monotonic(), this clock goes on while the machine sleeps."""
+    return time.clock_gettime_ns(time.CLOCK_BOOTTIME) // 1_000_000
+
+
+@dataclass
+class Region:
+    epoch: int
+    candidate: bool
+    lease_ends_ms: float = 0
+
+
+class Regions(key_value_pb2_grpc.KeyValueServicer):
+    """The open regions. One lock covers writes and instructions, so no write is under way when a region stops."""
+
+    def __init__(self, path: str) -> None:
+        self.path = os.path.realpath(path)
+        self.nonce = secrets.randbits(62) + 1
+        self.lock = threading.Lock()
+        self.open: dict[int, Region] = {}
+        self.stopped: dict[int, int] = {}  # Up to this epoch a region is never written to again.
+        self.db = sqlite3.connect(path, check_same_thread=False)
+        self.db.executescript(
+            """CREATE TABLE IF NOT EXISTS owners (region PRIMARY KEY, epoch, process);
+            CREATE TABLE IF NOT EXISTS pairs (region, key, value, PRIMARY KEY (region, key));"""
+        )
+
+    def begin(self, region_id: int) -> tuple[int, int]:
+        """Begins a transaction, and returns the epoch and the process that own the region."""
+        self.db.execute("BEGIN IMMEDIATE")
+        return self.db.execute("SELECT epoch, process FROM owners WHERE region = ?", [region_id]).fetchone() or (0, 0)
+
+    @contextlib.contextmanager
+    def leading(self, region_id: int, context: grpc.ServicerContext) -> Iterator[None]:
+        """A transaction that checks the lease, and the fence: a lease alone cannot stop a paused thread."""
+        with self.lock, self.db:
+            owner, region = self.begin(region_id), self.open.get(region_id)
+            leased = region and now_ms() < region.lease_ends_ms and region.epoch > self.stopped.get(region_id, 0)
+            if not leased or owner != (region.epoch, self.nonce):
+                context.abort(grpc.StatusCode.FAILED_PRECONDITION, f"region {region_id} is not led here")
+            yield
+
+    def Put(self, request: key_value_pb2.PutRequest, context: grpc.ServicerContext) -> key_value_pb2.PutResponse:
+        with self.leading(request.region_id, context):
+            self.db.execute("REPLACE INTO pairs VALUES (?, ?, ?)", [request.region_id, request.key, request.value])
+        return key_value_pb2.PutResponse()
+
+    def Get(self, request: key_value_pb2.GetRequest, context: grpc.ServicerContext) -> key_value_pb2.GetResponse:
+        with self.leading(request.region_id, context):
+            query = "SELECT value FROM pairs WHERE region = ? AND key = ?"
+            row = self.db.execute(query, [request.region_id, request.key]).fetchone()
+        return key_value_pb2.GetResponse(value=row and row[0])
+
+    def report(self) -> list[meta.RegionStat]:
+        def stat(region_id: int, region: Region) -> meta.RegionStat:
+            stopped = region.epoch <= self.stopped.get(region_id, 0)
+            role = meta.Follower if region.candidate else meta.DowngradingLeader if stopped else meta.Leader
+            return meta.RegionStat(region_id=region_id, epoch=region.epoch, candidate=region.candidate, role=role)
+
+        with self.lock:
+            return [stat(*item) for item in self.open.items()]
+
+    def renew(self, lease: meta.RegionLease) -> None:
+        """A lease counts from the sending of its heartbeat, less 1 % for the drift of clocks."""
+        with self.lock:
+            for granted in lease.regions:
+                region = self.open.get(granted.region_id)
+                if region and region.epoch == granted.epoch and not region.candidate:
+                    region.lease_ends_ms = lease.duration_since_epoch + lease.lease_ms * 0.99
+            for region_id in lease.closeable_region_ids:
+                self.open.pop(region_id, None)
+
+    def execute(self, action: str, target: instruction_pb2.RegionTarget) -> instruction_pb2.RegionOutcome:
+        """One instruction for one region. It may come twice, or late."""
+        region_id, epoch = target.region_id, target.epoch
+        outcome = instruction_pb2.RegionOutcome(region_id=region_id, epoch=epoch)
+        with self.lock, self.db:
+            held = self.open.get(region_id)
+            if held and held.epoch > epoch:
+                outcome.epoch, outcome.error = held.epoch, "it is open under a newer epoch"
+            elif action in ("open_regions", "upgrade_regions"):
+                owner = self.begin(region_id)
+                if target.candidate:
+                    self.open[region_id] = Region(epoch, candidate=True)
+                elif owner[0] < epoch or owner == (epoch, self.nonce):
+                    self.db.execute("REPLACE INTO owners VALUES (?, ?, ?)", [region_id, epoch, self.nonce])
+                    self.open[region_id] = Region(epoch, candidate=False)
+                else:
+                    outcome.storage_epoch, outcome.error = owner[0], "another process has opened it"
+            elif action == "downgrade_regions":
+                self.stopped[region_id] = max(epoch, self.stopped.get(region_id, 0))
+            elif action == "close_regions":
+                self.open.pop(region_id, None)
+            elif action not in ("flush_regions", "catch_up_regions"):  # Nothing is kept in memory.
+                outcome.error = f"{action} is not supported"
+        return outcome
+
+
+class Heartbeats:
+    """One stream after another to whoever leads."""
+
+    def __init__(self, node_id: int, addr: str, regions: Regions) -> None:
+        self.regions = regions
+        self.interval = 1.0
+        self.identity = meta.HeartbeatRequest(
+            header={"protocol_version": 1, "member_id": node_id},
+            peer={"id": node_id, "addr": addr},
+            node_epoch=time.time_ns() // 1_000_000,
+            incarnation_nonce=regions.nonce,
+            storage={"id": regions.path},
+        )
+
+    def run(self, replicas: list[str]) -> None:
+        for replica in itertools.cycle(replicas):
+            try:
+                with grpc.insecure_channel(replica) as channel:
+                    question = meta.AskLeaderRequest(header=self.identity.header, wait_ms=800)
+                    leader = HeartbeatStub(channel).AskLeader(question, timeout=1).leader.addr
+                if leader:
+                    self.stream(leader)
+            except (grpc.RpcError, ConnectionError, queue.Full, sqlite3.OperationalError) as error:
+                logging.warning("no heartbeat stream: %s", error.details() if isinstance(error, grpc.Call) else error)
+            time.sleep(0.2)
+
+    def stream(self, leader: str) -> None:
+        replies: queue.Queue[meta.MailboxMessage] = queue.Queue(1024)
+        # Without pings, a leader that hangs would be waited for for ever.
+        pings = [("grpc.keepalive_time_ms", 1000), ("grpc.keepalive_timeout_ms", 1500), ("grpc.http2.ping_timeout_ms", 1500)]
+        with grpc.insecure_channel(leader, pings) as channel:
+            for response in HeartbeatStub(channel).Heartbeat(self.requests(replies)):
+                self.check(response)
+                self.interval = response.heartbeat_config.heartbeat_interval_ms / 1000 or self.interval
+                self.regions.renew(response.region_lease)
+                instruction = response.mailbox_message.instruction
+                action = instruction.WhichOneof("action")
+                if action and instruction.incarnation_nonce in (0, self.regions.nonce):
+                    outcomes = [self.regions.execute(action, target) for target in getattr(instruction, action).regions]
+                    reply = meta.MailboxMessage(id=response.mailbox_message.id, instruction_reply={"outcomes": outcomes})
+                    replies.put_nowait(reply)
+
+    def requests(self, replies: "queue.Queue[meta.MailboxMessage]") -> Iterator[meta.HeartbeatRequest]:
+        def signed(request: meta.HeartbeatRequest) -> meta.HeartbeatRequest:
+            request.MergeFrom(self.identity)
+            return request
+
+        while True:
+            yield signed(meta.HeartbeatRequest(duration_since_epoch=now_ms(), region_stats=self.regions.report()))
+            with contextlib.suppress(queue.Empty):
+                yield signed(meta.HeartbeatRequest(mailbox_message=replies.get(timeout=self.interval)))
+
+    def check(self, response: meta.HeartbeatResponse) -> None:
+        """Listens only to the newest leader of its own installation."""
+        theirs, ours = response.header, self.identity.header
+        if theirs.error.code in (STALE_INCARNATION, SUPERSEDED):
+            sys.exit(f"error: {theirs.error.err_msg}")
+        if theirs.error.code or theirs.term < ours.term or ours.installation not in (0, theirs.installation):
+            raise ConnectionError(theirs.error.err_msg or "an old leader, or another installation")
+        ours.term, ours.installation = theirs.term, theirs.installation
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("id", type=int)
+    parser.add_argument("addr", help="HOST:PORT to listen on")
+    parser.add_argument("metasrv", help="replicas, separated by commas")
+    parser.add_argument("database")
+    arguments = parser.parse_args()
+    regions = Regions(arguments.database)
+    server = grpc.server(ThreadPoolExecutor(4), maximum_concurrent_rpcs=256)
+    key_value_pb2_grpc.add_KeyValueServicer_to_server(regions, server)
+    server.add_insecure_port(arguments.addr)
+    server.start()
+    Heartbeats(arguments.id, arguments.addr, regions).run(arguments.metasrv.split(","))
+
+
+if __name__ == "__main__":
+    main()
