@@ -135,21 +135,21 @@ services:
       <<: *metasrv-environment
       METASRV_NAME: metasrv-1
       METASRV_ADVERTISE_ADDR: metasrv-1:3002
-    ports: ["127.0.0.1:${METASRV_PORT_1}:3002", "127.0.0.1:${METASRV_HTTP_PORT_1}:3003"]
+    ports: ["127.0.0.1:${METASRV_PORT_1}:3002", "127.0.0.1:${METASRV_HTTP_PORT_1}:3003", "127.0.0.1:${METASRV_PORT_1}:3002/udp"]
   metasrv-2:
     <<: *metasrv
     environment:
       <<: *metasrv-environment
       METASRV_NAME: metasrv-2
       METASRV_ADVERTISE_ADDR: metasrv-2:3002
-    ports: ["127.0.0.1:${METASRV_PORT_2}:3002", "127.0.0.1:${METASRV_HTTP_PORT_2}:3003"]
+    ports: ["127.0.0.1:${METASRV_PORT_2}:3002", "127.0.0.1:${METASRV_HTTP_PORT_2}:3003", "127.0.0.1:${METASRV_PORT_2}:3002/udp"]
   metasrv-3:
     <<: *metasrv
     environment:
       <<: *metasrv-environment
       METASRV_NAME: metasrv-3
       METASRV_ADVERTISE_ADDR: metasrv-3:3002
-    ports: ["127.0.0.1:${METASRV_PORT_3}:3002", "127.0.0.1:${METASRV_HTTP_PORT_3}:3003"]
+    ports: ["127.0.0.1:${METASRV_PORT_3}:3002", "127.0.0.1:${METASRV_HTTP_PORT_3}:3003", "127.0.0.1:${METASRV_PORT_3}:3002/udp"]
 
   datanode-1:
     <<: *datanode

@@ -26,6 +26,6 @@ COPY --from=build /out/bin/ /usr/local/bin/
 # A datanode's own directory, and that of the regions: a volume that is mounted there belongs to the same user.
 COPY --from=build --chown=65532:65532 /out/lib/ /var/lib/
 USER 65532:65532
-EXPOSE 3002 3003 4001
+EXPOSE 3002 3002/udp 3003 4001
 ENTRYPOINT ["/usr/local/bin/metasrv"]
 CMD ["serve"]

@@ -13,7 +13,7 @@ trap 'rm -rf "$work"' EXIT
 hosts=localhost,127.0.0.1,metasrv,metasrv.$namespace.svc
 for number in 0 1 2; do
     hosts=$hosts,metasrv-$number.metasrv-peers,metasrv-$number.metasrv-peers.$namespace.svc
-    hosts=$hosts,etcd-$number.etcd-peers,etcd-$number.etcd-peers.$namespace.svc
+    hosts=$hosts,etcd-$number,etcd-$number.etcd-peers,etcd-$number.etcd-peers.$namespace.svc
 done
 for number in 1 2 3; do
     hosts=$hosts,datanode-$number.datanode-peers,datanode-$number.datanode-peers.$namespace.svc

@@ -423,3 +423,31 @@ tests:
       - expr: 'count by (alertname) (ALERTS{alertstate="firing"})'
         eval_time: 11m
         exp_samples: [{labels: '{alertname="MetasrvCallersRefused"}', value: 1}]
+  - name: a hot region cannot be split
+    interval: 15s
+    input_series:
+      - {series: 'metasrv_leader{job="metasrv",instance="a:3003"}', values: '1x600'}
+      - {series: 'metasrv_sharding_steps_total{job="metasrv",instance="a:3003",step="split",outcome="refused"}', values: '0+0.025x300'}
+      - {series: 'metasrv_sharding_steps_total{job="metasrv",instance="a:3003",step="move",outcome="begun"}', values: '0+1x300'}
+    promql_expr_test:
+      - expr: 'count by (alertname) (ALERTS{alertstate="firing"})'
+        eval_time: 30m
+        exp_samples: []
+      - expr: 'count by (alertname) (ALERTS{alertstate="firing"})'
+        eval_time: 50m
+        exp_samples: [{labels: '{alertname="MetasrvShardingRefused"}', value: 1}]
+  - name: a replica is cut off, and later the leader says unhealthy
+    interval: 15s
+    input_series:
+      - {series: 'metasrv_leader{job="metasrv",instance="a:3003"}', values: '1x60'}
+      - {series: 'metasrv_verdict{job="metasrv",instance="a:3003",verdict="planned"}', values: '1x20 0x40'}
+      - {series: 'metasrv_verdict{job="metasrv",instance="a:3003",verdict="unhealthy"}', values: '0x20 1x40'}
+      - {series: 'metasrv_verdict{job="metasrv",instance="b:3003",verdict="unhealthy"}', values: '1x60'}
+      - {series: 'metasrv_verdict{job="metasrv",instance="c:3003",verdict="settling"}', values: '1x60'}
+    promql_expr_test:
+      - expr: 'count by (alertname) (ALERTS{alertstate="firing"})'
+        eval_time: 4m
+        exp_samples: []
+      - expr: 'count by (alertname) (ALERTS{alertstate="firing"})'
+        eval_time: 8m
+        exp_samples: [{labels: '{alertname="MetasrvUnhealthy"}', value: 1}]

@@ -1,5 +1,5 @@
 # Three reference datanodes, to try metasrv out with. In production, datanodes are your own program; what to take over from
-# here is in docs/deploy.md.
+# here is in docs/kubernetes.md.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources:

@@ -15,6 +15,10 @@ spec:
           podSelector:
             matchLabels:
               metasrv/client: "true"
+        # With fencing on, the leader asks this port whether the process lives.
+        - podSelector:
+            matchLabels:
+              app.kubernetes.io/name: metasrv
       ports:
         - {protocol: TCP, port: grpc}
   egress:
@@ -24,6 +28,8 @@ spec:
               app.kubernetes.io/name: metasrv
       ports:
         - {protocol: TCP, port: 3002}
+        # The renewal lane.
+        - {protocol: UDP, port: 3002}
     - ports:
         - {protocol: UDP, port: 53}
         - {protocol: TCP, port: 53}

@@ -3,6 +3,9 @@ apiVersion: v1
 kind: PersistentVolumeClaim
 metadata:
   name: regions
+  annotations:
+    # Like the volumes of etcd, whose routes name these regions.
+    helm.sh/resource-policy: keep
   labels:
     app.kubernetes.io/name: datanode
 spec:

@@ -18,11 +18,12 @@ spec:
     metadata:
       labels:
         app.kubernetes.io/name: datanode
+        metasrv/datanode: "true"
     spec:
       serviceAccountName: datanode
       automountServiceAccountToken: false
       enableServiceLinks: false
-      # Requests under way have 5 s.
+      # On SIGTERM it hands its regions over, within 8 s. So it needs no preStop.
       terminationGracePeriodSeconds: 15
       securityContext:
         runAsNonRoot: true
@@ -60,8 +61,11 @@ spec:
               value: metasrv:3002,metasrv-0.metasrv-peers:3002,metasrv-1.metasrv-peers:3002,metasrv-2.metasrv-peers:3002
             - name: DATANODE_GRPC_ADDR
               value: "[::]:4001"
+            # Not its name, which DNS caches lead to the previous pod for half a minute.
+            - name: POD_IP
+              valueFrom: {fieldRef: {fieldPath: status.podIP}}
             - name: DATANODE_ADVERTISE_ADDR
-              value: $(POD_NAME).datanode-peers.$(POD_NAMESPACE).svc:4001
+              value: "[$(POD_IP)]:4001"
             - name: DATANODE_DATA
               value: /var/lib/datanode
             - name: DATANODE_SHARED

@@ -45,12 +45,11 @@ spec:
             - --name=$(POD_NAME)
             - --data-dir=/var/lib/etcd/data
             - --listen-client-urls=http://0.0.0.0:2379
-            - --advertise-client-urls=http://$(POD_NAME).etcd-peers:2379
+            - --advertise-client-urls=http://$(POD_NAME):2379
             - --listen-peer-urls=http://0.0.0.0:2380
-            - --initial-advertise-peer-urls=http://$(POD_NAME).etcd-peers:2380
-            - --initial-cluster=etcd-0=http://etcd-0.etcd-peers:2380,etcd-1=http://etcd-1.etcd-peers:2380,etcd-2=http://etcd-2.etcd-peers:2380
+            - --initial-advertise-peer-urls=http://$(POD_NAME):2380
+            - --initial-cluster=etcd-0=http://etcd-0:2380,etcd-1=http://etcd-1:2380,etcd-2=http://etcd-2:2380
             - --initial-cluster-token=metasrv
-            - --initial-cluster-state=new
             # A member that was cut off asks before it campaigns, and does not cost the others their leader.
             - --pre-vote=true
             # Ten thousand datanodes write 2 GiB of history in 40 minutes: docs/sizing.md. Without compaction the database grows until its
@@ -61,6 +60,9 @@ spec:
           env:
             - name: POD_NAME
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
+          # For a member that has lost its volume: docs/kubernetes.md.
+          envFrom:
+            - configMapRef: {name: etcd-join, optional: true}
           ports:
             - {name: client, containerPort: 2379}
             - {name: peer, containerPort: 2380}

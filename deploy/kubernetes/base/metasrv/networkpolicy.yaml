@@ -22,6 +22,8 @@ spec:
               metasrv/client: "true"
       ports:
         - {protocol: TCP, port: grpc}
+        # The renewal lane.
+        - {protocol: UDP, port: 3002}
     - from:
         - namespaceSelector:
             matchLabels:
@@ -35,6 +37,12 @@ spec:
               app.kubernetes.io/name: metasrv
       ports:
         - {protocol: TCP, port: 3002}
+    # With fencing on, the leader asks the ports of datanodes whether their processes live.
+    - to:
+        - namespaceSelector: {}
+          podSelector:
+            matchLabels:
+              metasrv/datanode: "true"
     # etcd, wherever it is.
     - ports:
         - {protocol: TCP, port: 2379}

@@ -19,10 +19,9 @@ spec:
     spec:
       serviceAccountName: metasrv
       automountServiceAccountToken: false
-      # Otherwise the Service `metasrv` gives every pod variables METASRV_PORT, METASRV_SERVICE_HOST and so on, and a
-      # replica refuses variables METASRV_… that it does not know.
+      # Otherwise the Service `metasrv` gives every pod variables METASRV_PORT, METASRV_SERVICE_HOST and so on, which look like settings.
       enableServiceLinks: false
-      # preStop takes 3 s, hand-over and drain 10 s at most: docs/deploy.md.
+      # preStop takes 3 s, hand-over and drain 10 s at most.
       terminationGracePeriodSeconds: 30
       securityContext:
         runAsNonRoot: true
@@ -50,13 +49,16 @@ spec:
               valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
             - name: METASRV_NAME
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
+            # Not its name, which DNS caches lead to the previous pod for half a minute.
+            - name: POD_IP
+              valueFrom: {fieldRef: {fieldPath: status.podIP}}
             - name: METASRV_ADVERTISE_ADDR
-              value: $(METASRV_NAME).metasrv-peers.$(POD_NAMESPACE).svc:3002
+              value: "[$(POD_IP)]:3002"
             - name: METASRV_ETCD_ENDPOINTS
               valueFrom: {configMapKeyRef: {name: metasrv-etcd, key: endpoints}}
             # For metactl in the pod: kubectl exec metasrv-0 -- metactl status
             - name: METACTL_METASRV
-              value: metasrv-0.metasrv-peers:3002,metasrv-1.metasrv-peers:3002,metasrv-2.metasrv-peers:3002
+              value: $(METASRV_ADVERTISE_ADDR),metasrv:3002
           ports:
             - {name: grpc, containerPort: 3002}
             - {name: http, containerPort: 3003}

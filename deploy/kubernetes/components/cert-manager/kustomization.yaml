@@ -4,3 +4,6 @@ apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 resources:
   - certificates.yaml
+labels:
+  - pairs:
+      app.kubernetes.io/part-of: metasrv

@@ -1,3 +1,5 @@
+- {op: test, path: /spec/template/spec/containers/0/env/7/name, value: DATANODE_ADVERTISE_ADDR}
+- {op: replace, path: /spec/template/spec/containers/0/env/7/value, value: "$(POD_NAME).datanode-peers.$(POD_NAMESPACE).svc:4001"}
 - {op: add, path: /spec/template/spec/containers/0/env/-, value: {name: DATANODE_TLS_CA, value: /etc/datanode-tls/ca.crt}}
 - {op: add, path: /spec/template/spec/containers/0/env/-, value: {name: DATANODE_TLS_CERTIFICATE, value: /etc/datanode-tls/$(DATANODE_NODE_ID).crt}}
 - {op: add, path: /spec/template/spec/containers/0/env/-, value: {name: DATANODE_TLS_KEY, value: /etc/datanode-tls/$(DATANODE_NODE_ID).key}}

@@ -1,7 +1,7 @@
 - {op: test, path: /spec/template/spec/containers/0/args/2, value: "--listen-client-urls=http://0.0.0.0:2379"}
 - {op: replace, path: /spec/template/spec/containers/0/args/2, value: "--listen-client-urls=https://0.0.0.0:2379"}
-- {op: test, path: /spec/template/spec/containers/0/args/3, value: "--advertise-client-urls=http://$(POD_NAME).etcd-peers:2379"}
-- {op: replace, path: /spec/template/spec/containers/0/args/3, value: "--advertise-client-urls=https://$(POD_NAME).etcd-peers:2379"}
+- {op: test, path: /spec/template/spec/containers/0/args/3, value: "--advertise-client-urls=http://$(POD_NAME):2379"}
+- {op: replace, path: /spec/template/spec/containers/0/args/3, value: "--advertise-client-urls=https://$(POD_NAME):2379"}
 - {op: add, path: /spec/template/spec/containers/0/args/-, value: "--trusted-ca-file=/etc/etcd-tls/ca.crt"}
 - {op: add, path: /spec/template/spec/containers/0/args/-, value: "--cert-file=/etc/etcd-tls/tls.crt"}
 - {op: add, path: /spec/template/spec/containers/0/args/-, value: "--key-file=/etc/etcd-tls/tls.key"}

@@ -14,4 +14,4 @@ configMapGenerator:
   - name: metasrv-etcd
     behavior: merge
     literals:
-      - endpoints=https://etcd-0.etcd-peers:2379,https://etcd-1.etcd-peers:2379,https://etcd-2.etcd-peers:2379
+      - endpoints=https://etcd-0:2379,https://etcd-1:2379,https://etcd-2:2379

@@ -1,3 +1,6 @@
+# The certificate has the name. components/tls-by-address adds the address.
+- {op: test, path: /spec/template/spec/containers/0/env/3/name, value: METASRV_ADVERTISE_ADDR}
+- {op: replace, path: /spec/template/spec/containers/0/env/3/value, value: "$(METASRV_NAME).metasrv-peers.$(POD_NAMESPACE).svc:3002"}
 # Variables go to the end of the list, volumes too.
 - {op: add, path: /spec/template/spec/containers/0/env/-, value: {name: METASRV_TLS_CA, value: /etc/metasrv-tls/ca.crt}}
 - {op: add, path: /spec/template/spec/containers/0/env/-, value: {name: METASRV_TLS_CERTIFICATE, value: /etc/metasrv-tls/tls.crt}}

@@ -10,3 +10,4 @@ components:
   - ../../components/tls
   - ../../components/tls-etcd
   - ../../components/tls-datanode
+  - ../../components/tls-by-address

@@ -11,7 +11,10 @@ resources:
 configMapGenerator:
   - name: metasrv-etcd
     literals:
-      - endpoints=http://etcd-0.etcd-peers:2379,http://etcd-1.etcd-peers:2379,http://etcd-2.etcd-peers:2379
+      - endpoints=http://etcd-0:2379,http://etcd-1:2379,http://etcd-2:2379
 images:
   - {name: metasrv, newName: metasrv, newTag: dev}
   - {name: etcd, newName: quay.io/coreos/etcd, newTag: v3.5.28}
+labels:
+  - pairs:
+      app.kubernetes.io/part-of: metasrv

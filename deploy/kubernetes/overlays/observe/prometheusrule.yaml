@@ -98,7 +98,7 @@ spec:
             description: 'Regions of a datanode that dies meanwhile stay without a writer.'
             runbook_url: docs/runbook.md#metasrvfailoverspaused
         - alert: MetasrvConditionBad
-          expr: 'max by (condition) (metasrv_conditions{condition!~"duplicate_replica_name|storage_not_named|etcd_version"}) > 0'
+          expr: 'max by (condition) (metasrv_conditions{condition!~"duplicate_replica_name|replica_too_old|storage_not_named|etcd_version"}) > 0'
           for: 1m
           labels: {severity: critical}
           annotations:
@@ -191,3 +191,19 @@ spec:
             summary: 'Procedures do not come to an end: {{ $labels.kind }}.'
             description: 'No migration ended for half an hour, and some are at work.'
             runbook_url: docs/runbook.md#metasrvproceduresstuck
+        - alert: MetasrvUnhealthy
+          # A replica that is cut off knows little: the leader's verdict counts, and without a leader the best one.
+          expr: 'max(metasrv_verdict{verdict="unhealthy"} and ignoring (verdict) metasrv_leader == 1) == 1 or (max(metasrv_verdict{verdict="unhealthy"}) == 1 unless max(metasrv_verdict{verdict!="unhealthy"}) == 1)'
+          for: 30s
+          labels: {severity: critical}
+          annotations:
+            summary: 'metasrv is unhealthy for longer than a failover takes.'
+            description: 'Regions have no writer, or the leader has found a fault. metactl status names the cause and what to type.'
+            runbook_url: docs/runbook.md#metasrvunhealthy
+        - alert: MetasrvShardingRefused
+          expr: 'sum by (step) (increase(metasrv_sharding_steps_total{outcome="refused"}[1h])) > 4'
+          labels: {severity: warning}
+          annotations:
+            summary: 'Load cannot be spread: {{ $labels.step }}.'
+            description: '{{ $value | humanize }} steps of sharding by load were refused within an hour. A datanode stays hotter than the others.'
+            runbook_url: docs/runbook.md#metasrvshardingrefused

@@ -8,3 +8,5 @@ resources:
 components:
   - ../../components/tls
   - ../../components/cert-manager
+  # Add this as soon as all clients understand NAME@IP:PORT, which those of commit 2e0ff25 do not.
+  # - ../../components/tls-by-address

@@ -15,3 +15,6 @@ images:
 patches:
   - path: spread.yaml
   - path: resources.yaml
+labels:
+  - pairs:
+      app.kubernetes.io/part-of: metasrv

@@ -1,5 +1,5 @@
 # A heartbeat that lists 100 regions costs a leader about 0.1 ms of CPU (README.md); a takeover wants a whole core for a moment.
-# Any replica may lead, so all are alike. Memory is a guess to begin with: look at yours, and set it.
+# Any replica may lead, so all are alike. docs/sizing.md says how much memory your fleet needs.
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:

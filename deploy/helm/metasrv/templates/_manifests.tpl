@@ -1,0 +1,69 @@
+{{/* The chart reads the manifests and patches of deploy/kubernetes, so that each stands once. These helpers change what they are given. */}}
+
+{{/* (list $ OBJECTS PATTERN): puts the objects of some files into a dict, by "KIND/NAME". */}}
+{{- define "metasrv.read" }}
+  {{- $objects := index . 1 }}
+  {{- range (first .).Files.Glob (print "kubernetes/" (last .)) }}
+    {{- range splitList "\n---\n" (toString .) }}
+      {{- $object := fromYaml . }}
+      {{- if not (has $object.kind (list "Kustomization" "Namespace")) }}
+        {{- $_ := set $objects (print $object.kind "/" $object.metadata.name) $object }}
+      {{- end }}
+    {{- end }}
+  {{- end }}
+{{- end }}
+
+{{/* (list $ OBJECT FILE): applies a JSON patch of components/. Lists are appended to, or have an item replaced. */}}
+{{- define "metasrv.patch" }}
+  {{- range $step := (first .).Files.Get (print "kubernetes/components/" (last .)) | fromYamlArray }}
+    {{- $path := splitList "/" $step.path | rest }}
+    {{- $at := index $ 1 }}
+    {{- $above := dict }}
+    {{- range initial $path }}
+      {{- $above = $at }}
+      {{- $at = index $at (kindIs "slice" $at | ternary (atoi .) .) }}
+    {{- end }}
+    {{- if eq $step.op "test" }}
+    {{- else if eq $step.op "remove" }}
+      {{- $_ := unset $at (last $path) }}
+    {{- else if kindIs "map" $at }}
+      {{- $_ := set $at (last $path) $step.value }}
+    {{- else if eq (last $path) "-" }}
+      {{- $_ := append $at $step.value | set $above (initial $path | last) }}
+    {{- else }}
+      {{- $index := last $path | atoi }}
+      {{- $_ := concat (slice $at 0 $index) (list $step.value) (slice $at (add1 $index)) | set $above (initial $path | last) }}
+    {{- end }}
+  {{- end }}
+{{- end }}
+
+{{/* (list $ STATEFULSET IMAGE RESOURCES): what all workloads have. */}}
+{{- define "metasrv.workload" }}
+  {{- $values := (first .).Values }}
+  {{- $spec := (index . 1).spec }}
+  {{- $container := first $spec.template.spec.containers }}
+  {{- $_ := set $container "image" (print (index . 2).repository ":" (index . 2).tag) }}
+  {{- $_ := set $container "resources" (last .) }}
+  {{- $_ := set $spec.template.metadata.labels "app.kubernetes.io/part-of" "metasrv" }}
+  {{- with $values.imagePullSecrets }}{{ $_ := set $spec.template.spec "imagePullSecrets" . }}{{ end }}
+  {{- range $claim := $spec.volumeClaimTemplates }}
+    {{- $_ := set $claim.metadata "labels" (dict "app.kubernetes.io/part-of" "metasrv") }}
+    {{- with $values.storageClass }}{{ $_ := set $claim.spec "storageClassName" . }}{{ end }}
+  {{- end }}
+{{- end }}
+
+{{/* (list OBJECTS NAME DATA): adds a ConfigMap and returns its name, which ends with a hash so that a change restarts the pods. */}}
+{{- define "metasrv.configMap" }}
+  {{- $name := print (index . 1) "-" (last . | toJson | sha256sum | trunc 10) }}
+  {{- $_ := set (first .) $name (dict "apiVersion" "v1" "kind" "ConfigMap" "metadata" (dict "name" $name) "data" (last .)) }}
+  {{- $name }}
+{{- end }}
+
+{{/* (list $ OBJECTS): prints them. */}}
+{{- define "metasrv.print" }}
+  {{- range last . }}
+    {{- $_ := merge .metadata (dict "namespace" (first $).Release.Namespace "labels" (dict "app.kubernetes.io/part-of" "metasrv")) }}
+---
+{{ toYaml . }}
+  {{- end }}
+{{ end }}

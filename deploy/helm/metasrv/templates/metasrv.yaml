@@ -1,0 +1,39 @@
+{{- $objects := dict }}
+{{- include "metasrv.read" (list $ $objects "base/metasrv/*.yaml") }}
+{{- $set := get $objects "StatefulSet/metasrv" }}
+{{- $pod := $set.spec.template.spec }}
+{{- $container := first $pod.containers }}
+{{- include "metasrv.workload" (list $ $set .Values.image .Values.resources) }}
+{{- $_ := set $set.spec "replicas" .Values.replicas }}
+{{- if .Values.separateMachines }}
+  {{- $demand := set (first $pod.topologySpreadConstraints | deepCopy) "whenUnsatisfiable" "DoNotSchedule" }}
+  {{- $_ := prepend $pod.topologySpreadConstraints $demand | set $pod "topologySpreadConstraints" }}
+{{- end }}
+
+{{- $file := dict "metasrv.toml" (.Files.Get "kubernetes/base/metasrv/metasrv.toml") }}
+{{- $_ := include "metasrv.configMap" (list $objects "metasrv-config" $file) | set (first $pod.volumes).configMap "name" }}
+{{- range $name, $value := .Values.settings }}
+  {{- $variable := dict "name" (print "METASRV_" (upper $name | replace "-" "_")) "value" (kindIs "string" $value | ternary $value (toJson $value)) }}
+  {{- $_ := append $container.env $variable | set $container "env" }}
+{{- end }}
+
+{{- $own := "http://etcd-0:2379,http://etcd-1:2379,http://etcd-2:2379" | replace "http" (ternary "https" "http" .Values.tls.enabled) }}
+{{- $endpoints := join "," .Values.etcd.endpoints | default $own }}
+{{- range $container.env }}
+  {{- if eq .name "METASRV_ETCD_ENDPOINTS" }}
+    {{- $_ := include "metasrv.configMap" (list $objects "metasrv-etcd" (dict "endpoints" $endpoints)) | set .valueFrom.configMapKeyRef "name" }}
+  {{- end }}
+{{- end }}
+{{- $policy := (get $objects "NetworkPolicy/metasrv").spec }}
+{{- range without (regexFindAll ":[0-9]+," (print $endpoints "," | replace "/" "") -1 | uniq) ":2379," }}
+  {{- $_ := dict "ports" (list (dict "protocol" "TCP" "port" (trimAll ":," . | atoi))) | append $policy.egress | set $policy "egress" }}
+{{- end }}
+
+{{- if .Values.tls.enabled }}
+  {{- include "metasrv.patch" (list $ $set "tls/metasrv.yaml") }}
+  {{- if contains "https://" $endpoints }}{{ include "metasrv.patch" (list $ $set "tls-etcd/metasrv.yaml") }}{{ end }}
+  {{- if .Values.tls.byAddress }}{{ include "metasrv.patch" (list $ $set "tls-by-address/metasrv.yaml") }}{{ end }}
+{{- else if or .Values.tls.issuer (contains "https://" $endpoints) }}
+  {{- fail "tls.issuer and an etcd with https:// need certificates: add --set tls.enabled=true" }}
+{{- end }}
+{{- include "metasrv.print" (list $ $objects) }}

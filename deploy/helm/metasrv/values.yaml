@@ -1,0 +1,55 @@
+# These defaults give the objects of overlays/dev. Names are fixed: install one release in a namespace.
+
+# Of replicas and reference datanodes.
+image:
+  repository: metasrv
+  tag: dev
+imagePullSecrets: []
+
+replicas: 3
+# A replica waits for a machine of its own.
+separateMachines: false
+# Set no limit of CPU: a throttled leader renews nothing.
+resources:
+  requests: {cpu: 10m, memory: 256Mi}
+  limits: {memory: 1Gi}
+# Settings of docs/configuration.md, such as {region-lease: 10s}.
+settings: {}
+
+# Of all volumes. Empty: the cluster's default.
+storageClass: ""
+
+etcd:
+  # URLs of your own etcd. Empty: the chart runs three members, which nothing backs up.
+  endpoints: []
+  image:
+    repository: quay.io/coreos/etcd
+    tag: v3.5.28
+  resources:
+    requests: {cpu: 10m, memory: 256Mi}
+    limits: {memory: 1Gi}
+  storage: 20Gi
+
+# Reference datanodes, to try metasrv out with.
+datanodes:
+  enabled: true
+  replicas: 3
+  resources:
+    requests: {cpu: 10m, memory: 128Mi}
+    limits: {memory: 512Mi}
+  # The volume that they share.
+  storage: 5Gi
+
+tls:
+  # Takes the Secret metasrv-tls, and etcd-tls and datanode-tls for those of the chart. Replicas show their certificate to an etcd with https://.
+  enabled: false
+  # Advertise NAME@IP:PORT. Switch it off for clients that only take HOST:PORT: docs/kubernetes.md.
+  byAddress: true
+  # An Issuer of cert-manager, which then makes the Secrets of replicas, operators and Prometheus.
+  issuer: ""
+
+# ServiceMonitor, alerts and dashboard, for the Prometheus operator.
+monitoring:
+  enabled: false
+  # What your Prometheus selects.
+  labels: {release: kube-prometheus-stack}

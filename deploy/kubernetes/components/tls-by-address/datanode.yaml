@@ -1,0 +1,2 @@
+- {op: test, path: /spec/template/spec/containers/0/env/7/name, value: DATANODE_ADVERTISE_ADDR}
+- {op: replace, path: /spec/template/spec/containers/0/env/7/value, value: "$(POD_NAME).datanode-peers.$(POD_NAMESPACE).svc@[$(POD_IP)]:4001"}

@@ -1,0 +1,2 @@
+- {op: test, path: /spec/template/spec/containers/0/env/3/name, value: METASRV_ADVERTISE_ADDR}
+- {op: replace, path: /spec/template/spec/containers/0/env/3/value, value: "$(METASRV_NAME).metasrv-peers.$(POD_NAMESPACE).svc@[$(POD_IP)]:3002"}
