@@ -1,8 +1,9 @@
 # Two commands do all the set-up: make run, make test. `make help` lists the rest.
 
 .DEFAULT_GOAL := help
-.PHONY: help run test test-current-etcd test-export test-compose test-upgrade lint fmt build bench scale chaos sim model mutations mutations-of-model \
-	mutations-of-sim mutations-of-tests mutants coverage etcd zookeeper deploy-tools promtool dashboard-picture
+.PHONY: help run test test-current-etcd test-export test-compose test-upgrade lint fmt build bench scale chaos sim model sharding mutations mutations-of-model \
+	mutations-of-sim mutations-of-tests mutants coverage etcd zookeeper deploy-tools promtool dashboard-picture \
+	python-example package test-package crates test-kubernetes helm chromium page-tools lint-page fmt-page
 
 CARGO ?= cargo
 TARGET := $(abspath $(or $(CARGO_TARGET_DIR),target))
@@ -17,14 +18,21 @@ help:
 	@echo 'make test-compose   deploy/compose in real containers: needs a Docker engine with docker compose or docker-compose;'
 	@echo '              ARGS="--tool docker-compose" for one of them; images are built here, from Debian packages'
 	@echo 'make test-upgrade   this build and the released version in one cluster, then a rolling upgrade under load; BASE=COMMIT for another'
+	@echo 'make test-kubernetes  overlays and chart on real clusters, under a writer; ARGS="dev" for one case'
+	@echo 'make package  a Debian package and a tar archive, in target/dist'
+	@echo 'make test-package   installs both in containers without a toolchain, and kills a datanode under a writer'
+	@echo 'make crates   cargo package of every public crate'
 	@echo 'make lint     formatting and clippy'
+	@echo 'make lint-page  the same for the page of the web console; make fmt-page formats it'
 	@echo 'make bench    figures, side by side with a bare echo, etcd and ZooKeeper; ARGS="--only steady,storm" for parts of it,'
 	@echo '              ARGS="--nodes 1000" for fewer nodes, ARGS="--quick" for whether it works'
 	@echo 'make scale    100,000 regions on 100 datanodes, and what they cost; ARGS="--quick" for whether it works'
 	@echo 'make chaos    real faults and what they cost, three hours; FAULT=leader-kill or FAULT=etcd- for some, ROUNDS=3, ARGS="--quick"'
 	@echo '              FAULT=region- for those of regions: datanodes lost, regions moved, nodes drained'
+	@echo '              FAULT=keyspace- for regions that are split and merged under writers'
 	@echo 'make sim      whole clusters in virtual time, a seed each; SEEDS=2000 for more, SEED=7 for one, ARGS="--trace" for its lines'
 	@echo 'make model    searches every state of leases and moves within bounds, then removes each rule; ARGS="--steps" for the traces'
+	@echo 'make sharding what splits, moves and merges make of uneven loads, in virtual time; a minute; ARGS="--seeds 3" for less'
 	@echo 'make mutations  removes each rule of the model, of the simulation (BUDGET=250 seeds each) and of what tests guard'
 	@echo 'make mutants  is there a test for each decision of the core? takes an hour; ARGS="-f metasrv/core/src/lease.rs" for a file'
 	@echo 'make coverage which lines of the core its own tests run; a minute'
@@ -45,7 +53,7 @@ EVERYTHING := --workspace --all-targets
 
 # Tests that start programs find them here, built once, before any of them runs.
 test: export METASRV_BIN_DIR := $(TARGET)/debug
-test: lint etcd deploy-tools promtool
+test: lint lint-page etcd python-example deploy-tools promtool chromium
 	$(CARGO) build $(EVERYTHING)
 ifeq ($(HAS_NEXTEST),yes)
 	$(CARGO) test --workspace --doc --quiet
@@ -80,7 +88,17 @@ lint:
 fmt:
 	$(CARGO) fmt --all
 
-bench: etcd zookeeper
+PAGE := metasrv/src/console/ui
+DENO := DENO_NO_UPDATE_CHECK=1 DENO_DIR=$(TARGET)/page-tools/cache $(TARGET)/page-tools/bin/deno
+PAGE_FMT := $(DENO) fmt --line-width 140 $(PAGE)/*.js $(PAGE)/*.css
+lint-page: page-tools
+	$(PAGE_FMT) --check
+	$(DENO) lint $(PAGE)
+
+fmt-page: page-tools
+	$(PAGE_FMT)
+
+bench: etcd zookeeper chromium
 	$(CARGO) build --release -p metasrv -p datanode-reference -p metasrv-tests --bins
 	METASRV_BIN_DIR=$(TARGET)/release $(TARGET)/release/bench $(ARGS)
 
@@ -105,8 +123,27 @@ test-compose:
 		--bin metasrv --bin metactl --bin datanode --bin compose)
 	METASRV_BIN_DIR=$(TARGET)/$(PROFILE) $(TARGET)/$(PROFILE)/compose $(ARGS)
 
+# Needs root, Docker, and micromamba or conda. Programs and images stay in target/kubernetes.
+test-kubernetes: etcd helm
+	@sh tools/install-conda.sh $(TARGET)/kubernetes/programs $(foreach part,server node client,kubernetes-$(part)=1.34.3) coredns=1.8.4 cni-plugins=1.3.0
+	$(CARGO) build --release -p metasrv -p datanode-reference -p metasrv-tests --bins
+	$(CARGO) build -p embed
+	tests/kubernetes/images.sh $(TARGET)
+	PATH="$(TARGET)/release:$(TARGET)/helm/bin:$$PATH" tests/kubernetes/run.py $(TARGET) $(ARGS)
+
+package:
+	$(CARGO) build --locked --release -p metasrv -p datanode-reference --bins
+	sh deploy/package/build.sh $(TARGET)/release $(TARGET)/dist
+
+test-package: package
+	sh tools/test-package.sh $(TARGET)/dist
+
+# In one call: none is published, so each finds the others only among those that are packaged with it.
+crates:
+	$(CARGO) package --locked $(addprefix -p metasrv-,proto core client tls trace settings) -p datanode -p datanode-reference -p metasrv $(ARGS)
+
 # Programs of the base stand in target/upgrade/debug: their dependencies are compiled there once. Then tests of clusters are run
-# in which every second process is of the other version, in both orders: which tests is docs/upgrade.md's to say.
+# in which every second process is of the other version, in both orders.
 BASE ?= 2e0ff25
 UPGRADE := $(TARGET)/upgrade
 MIXED ?= election failover handover standby deposition regions datanode region_sets terms
@@ -125,6 +162,10 @@ model:
 	$(CARGO) build --release -p metasrv-proof --bin model
 	$(TARGET)/release/model $(ARGS)
 
+sharding:
+	$(CARGO) build --release -p metasrv-proof --bin sharding
+	$(TARGET)/release/sharding $(ARGS)
+
 # Every rule is removed once, one at a time: in the model, in the simulation (each must be found within so many seeds), and under
 # the tests of what neither sees.
 BUDGET ?= 250
@@ -141,7 +182,7 @@ mutations-of-sim:
 mutations-of-tests:
 	CARGO=$(CARGO) sh tools/mutations-of-tests.sh
 
-# Ends with the number of mutants that no test noticed: docs/proof.md lists them.
+# Ends with the number of mutants that no test noticed: proof/README.md lists them.
 mutants:
 	@$(CARGO) mutants --version >/dev/null 2>&1 || { echo 'cargo-mutants is not installed: cargo install cargo-mutants --locked'; exit 1; }
 	$(CARGO) mutants -p metasrv-core -o $(TARGET) $(ARGS) -- --lib || true
@@ -162,13 +203,27 @@ dashboard-picture: etcd promtool
 etcd:
 	@sh tools/install-etcd.sh
 
+chromium:
+	@sh tools/install-chromium.sh
+
+page-tools:
+	@sh tools/install-python.sh $(TARGET)/page-tools tools/page-tools.txt
+
 # What bench compares with.
 zookeeper:
 	@sh tools/install-zookeeper.sh
 
 # kubectl, schemas of Kubernetes, PyYAML: what deploy/ is checked with.
-deploy-tools:
-	@sh tools/install-deploy-tools.sh $(TARGET)/deploy-tools
+deploy-tools: helm
+	@sh tools/install-python.sh $(TARGET)/deploy-tools tools/deploy-tools.txt
+
+# A machine without conda-forge tests all but the chart.
+helm:
+	@sh tools/install-conda.sh $(TARGET)/helm kubernetes-helm=4.2.0 || echo 'note: Helm is missing: the chart is not tested'
+
+# gRPC for examples/python.
+python-example:
+	@sh tools/install-python.sh $(TARGET)/python-example examples/python/requirements.txt
 
 # promtool and prometheus: what rules, dashboard and metrics are checked with.
 promtool:

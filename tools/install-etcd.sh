@@ -27,8 +27,6 @@ elif command -v pacman >/dev/null 2>&1; then
     as_root pacman -S --noconfirm etcd
 elif command -v apk >/dev/null 2>&1; then
     as_root apk add etcd
-elif command -v brew >/dev/null 2>&1; then
-    brew install etcd
 fi
 
 if ! command -v etcd >/dev/null 2>&1; then

@@ -1,6 +1,6 @@
 #!/bin/sh
 # Rules that neither the model nor the simulation sees missed: the tests named here must fail without them, and pass with them.
-# Prints the rows of docs/proof.md and the figures. Needs cargo; CARGO says which.
+# Prints the rows of sim/README.md and the figures. Needs cargo; CARGO says which.
 set -u
 cargo=${CARGO:-cargo}
 tried=0
@@ -12,7 +12,9 @@ export PROPTEST_DISABLE_FAILURE_PERSISTENCE
 
 # A package, and which of its tests are run.
 run() {
-    "$cargo" test --quiet -p "$1" --features metasrv-core/mutations --lib -- "$2" 2>&1
+    features=metasrv-core/mutations
+    [ "$1" != metasrv-client ] || features=
+    "$cargo" test --quiet -p "$1" --features "$features" --lib -- "$2" 2>&1
 }
 
 try() {
@@ -45,7 +47,13 @@ try RevisionsOnlyRise datanode common_lease
 try SetCoversWhatItKnew datanode common_lease
 try LeftOutStandsApart datanode common_lease
 try MovesWithItsData metasrv-core placement
+try KeyIsCheckedAtWrite datanode alive_keeper
 try LoopNeedsLease metasrv control::commands::tests::restarts
+try BudgetHolds metasrv-core sharding
+try OlderVersionsDoNotLead metasrv schema::record
+try RefusedMeansNotWritten metasrv-client tests::router
+try LaneRefusesRepeats metasrv-core lane
+try LaneAsksFirst metasrv-core lane
 
 echo "figure mutations_of_tests $tried mutations"
 echo "figure mutations_of_tests_survived $survived mutations"

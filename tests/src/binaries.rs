@@ -13,7 +13,7 @@ use rustix::fs::{FlockOperation, flock};
 /// Packages that the programs are made of: a newer source in one of them makes the programs stale.
 const SOURCES: [&str; 6] = ["proto", "tls", "trace", "metasrv", "client", "datanode"];
 
-/// A program under test: `metasrv`, `metactl` or `datanode`.
+/// A program under test: `metasrv`, `metactl`, `datanode`, or an example.
 pub fn binary(name: &str) -> PathBuf {
     static DIRECTORY: OnceLock<PathBuf> = OnceLock::new();
     let directory = DIRECTORY.get_or_init(|| match std::env::var_os("METASRV_BIN_DIR") {

@@ -20,6 +20,7 @@
 //! | `oversized.rs` | the heaviest messages that anybody can send |
 //! | `fleet.rs` | many of them, keeping count of their leases |
 //! | `metactl.rs` | metactl as a script runs it |
+//! | `console.rs`, `browser.rs` | the web console as a script and as a person meet it |
 //! | `figures.rs` | figures as lines and as JSON |
 //! | `machine.rs` | what they were measured on |
 //! | `chaos/` | what `make chaos` is made of: real faults, in a world of network namespaces |
@@ -34,14 +35,17 @@
 #![allow(clippy::panic)]
 
 pub mod binaries;
+pub mod browser;
 pub mod chaos;
 pub mod cluster;
 pub mod compose;
+pub mod console;
 pub mod datanode;
 pub mod etcd;
 pub mod figures;
 pub mod fleet;
 pub mod load;
+pub mod lossy;
 pub mod machine;
 pub mod manifests;
 pub mod metactl;

@@ -47,12 +47,17 @@ pub struct Secured {
 impl Secured {
     /// Starts etcd, so many replicas and so many datanodes, and waits until somebody leads.
     pub async fn start(replicas: usize, datanodes: u64) -> Secured {
+        Secured::start_with(&vec![""; replicas], datanodes).await
+    }
+
+    /// The same with one replica for each of these lines of further flags.
+    pub async fn start_with(further: &[&str], datanodes: u64) -> Secured {
         let directory = tempfile::Builder::new().prefix("metasrv-tls-").tempdir().expect("a directory");
         let path = directory.path();
         certificates(path, "certificates").await;
         let port = free_port();
         let etcd = etcd(path, port);
-        let ports: Vec<(u16, u16)> = (0..replicas).map(|_| (free_port(), free_port())).collect();
+        let ports: Vec<(u16, u16)> = further.iter().map(|_| (free_port(), free_port())).collect();
         let replicas = ports.iter().enumerate().map(|(index, (grpc, http))| {
             let mut arguments = vec![
                 "serve".to_owned(),
@@ -61,6 +66,7 @@ impl Secured {
                 format!("--http-addr={HOST}:{http}"),
                 format!("--etcd-endpoints=https://{HOST}:{port}"),
             ];
+            arguments.extend(further[index].split_whitespace().map(str::to_owned));
             arguments.extend(flags(path, "", "replica"));
             arguments.extend(flags(path, "etcd-", "replica"));
             let process = Process::start(&format!("metasrv-{index}"), &binary("metasrv"), arguments, path);

@@ -146,7 +146,7 @@ fn crates_depend_in_one_direction() {
         ("metasrv-tls", &[]),
         ("metasrv-trace", &[]),
         ("metasrv-settings", &[]),
-        ("metasrv-client", &["metasrv-proto", "metasrv-tls", "metasrv-trace"]),
+        ("metasrv-client", &["metasrv-proto", "metasrv-core", "metasrv-tls", "metasrv-trace"]),
         ("datanode", &["metasrv-proto", "metasrv-core", "metasrv-client", "metasrv-trace"]),
         (
             "datanode-reference",
@@ -187,6 +187,8 @@ fn crates_depend_in_one_direction() {
             "metasrv-sim",
             &["metasrv-proto", "metasrv-core", "metasrv-client", "metasrv-tls", "metasrv", "datanode"][..],
         ),
+        ("embed", &["datanode"]),
+        ("queue", &["datanode"]),
         ("metasrv-core-proof", &[]),
         ("metasrv-proof", &["metasrv-core-proof"]),
     ]);

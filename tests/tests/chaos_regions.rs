@@ -236,8 +236,8 @@ fn targets_of_regions_are_met_or_missed() {
         (RegionFault::NodeKill, 6_500),
         (RegionFault::NodeBlackhole, 6_500),
         (RegionFault::NodeAndLeaderKill, 11_000),
-        (RegionFault::FencedHang, 2_000),
-        (RegionFault::FencedCut, 2_000),
+        (RegionFault::FencedHang, 1_000),
+        (RegionFault::FencedCut, 1_000),
         (RegionFault::Migrate, 50),
         (RegionFault::Drain, 50),
     ] {

@@ -185,6 +185,9 @@ async fn a_datanode_told_to_end_ends_in_good_order() {
 /// regions again when it comes back. Method: SIGTERM to one of two datanodes, the history, a value in each region.
 #[tokio::test(flavor = "multi_thread")]
 async fn regions_move_to_another_datanode_before_theirs_ends() {
+    if beside_older("a datanode hands its regions over before it ends") {
+        return;
+    }
     let mut cluster = cluster(1, 2).await;
     let regions = cluster.create_regions(4, Some(1)).await;
     let (first, second) = (cluster.datanode(1).addr(), cluster.datanode(2).addr());

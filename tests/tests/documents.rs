@@ -55,11 +55,11 @@ fn functions_of_tests() -> BTreeSet<String> {
     found
 }
 
-/// Goal: tests/BEHAVIOURS.md and docs/etcd.md name tests that exist, and each row names at least one. Method: every name in
-/// their last columns is a function in a file with tests.
+/// Goal: tests/BEHAVIOURS.md names tests that exist, and each row names at least one. Method: every name in
+/// its last columns is a function in a file with tests.
 #[test]
 fn every_behaviour_has_a_test_that_exists() {
-    let page = [read("tests/BEHAVIOURS.md"), read("docs/etcd.md")].concat();
+    let page = read("tests/BEHAVIOURS.md");
     let functions = functions_of_tests();
     let mut rows = 0;
     let mut wrong = Vec::new();
@@ -81,7 +81,7 @@ fn every_behaviour_has_a_test_that_exists() {
         );
     }
     assert!(rows >= 25, "the tables of the design have more than {rows} rows");
-    assert!(wrong.is_empty(), "tests/BEHAVIOURS.md and docs/etcd.md:\n{}", wrong.join("\n"));
+    assert!(wrong.is_empty(), "tests/BEHAVIOURS.md:\n{}", wrong.join("\n"));
 }
 
 /// Goal: every setting stands in the book, with its default. Method: the list of settings against the table.
@@ -162,28 +162,45 @@ fn the_sample_configuration_is_valid() {
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
 }
 
-/// Goal: no page points to a file that is not there. Method: every relative link of every page.
+/// Goal: no page points to a file or a heading that is not there. Method: every relative link of every page.
 #[test]
 fn every_link_between_pages_leads_somewhere() {
-    let mut pages = files(&["docs", "deploy"], "md");
+    let mut pages = files(&["docs", "deploy", "proof", "sim", "tests"], "md");
     pages.extend(
-        ["README.md", "ARCHITECTURE.md", "CONTRIBUTING.md", "CHANGELOG.md"].map(|page| top().join(page)),
+        ["README.md", "ARCHITECTURE.md", "CONTRIBUTING.md", "CHANGELOG.md", "examples/python/README.md"]
+            .map(|page| top().join(page)),
     );
     let mut broken = Vec::new();
     for page in pages {
         let text = std::fs::read_to_string(&page).unwrap();
         for rest in text.split("](").skip(1) {
             let target = rest.split(')').next().unwrap_or_default();
-            let target = target.split('#').next().unwrap_or_default();
-            if target.is_empty() || target.contains("://") {
-                continue;
-            }
-            if !page.parent().unwrap().join(target).exists() {
+            let (file, anchor) = target.split_once('#').unwrap_or((target, ""));
+            let file = if file.is_empty() { page.clone() } else { page.with_file_name(file) };
+            if !(target.contains("://") || file.exists() && (anchor.is_empty() || has_heading(&file, anchor)))
+            {
                 broken.push(format!("{} -> {target}", page.display()));
             }
         }
     }
     assert!(broken.is_empty(), "{}", broken.join("\n"));
+}
+
+fn has_heading(page: &Path, anchor: &str) -> bool {
+    let text = std::fs::read_to_string(page).unwrap();
+    let mut headings = text.lines().filter(|line| line.starts_with('#')).map(str::to_lowercase);
+    headings.any(|it| {
+        it.replace(|c: char| !c.is_alphanumeric() && !" -".contains(c), "").trim().replace(' ', "-") == anchor
+    })
+}
+
+/// Goal: the manual stays short. Method: words as `wc -w` counts them, with tables and code.
+#[test]
+fn manual_and_readme_have_at_most_26_000_words() {
+    let pages = files(&["docs"], "md").into_iter().chain([top().join("README.md")]);
+    let words: usize =
+        pages.map(|page| std::fs::read_to_string(page).unwrap().split_whitespace().count()).sum();
+    assert!(words <= 26_000, "{words} words: cut as much as you add");
 }
 
 /// Goal: ARCHITECTURE.md names files that exist. Method: everything in backticks that looks like a path of a source.

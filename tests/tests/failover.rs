@@ -128,24 +128,3 @@ async fn a_leader_told_to_end_is_hardly_noticed() {
     assert!(gap < interval + Duration::from_millis(500), "a node waited {gap:?} for an accepted heartbeat");
     assert_eq!(fleet.missed_leases(), 0);
 }
-
-/// Goal: the figures' command works. Method: `bench --quick`, and every figure of the list is printed and in the file.
-#[tokio::test(flavor = "multi_thread")]
-async fn the_benchmark_prints_its_figures() {
-    let directory = tempfile::tempdir().unwrap();
-    let bench = std::path::Path::new(env!("CARGO_BIN_EXE_bench"));
-    // Asking for a program builds what is missing, so that the benchmark does not.
-    metasrv_tests::binaries::binary("metasrv");
-    let mut process = metasrv_tests::process::Process::start("bench", bench, ["--quick"], directory.path());
-    let status = process.ended(Duration::from_secs(90)).await;
-    let printed = process.log();
-    assert!(status.success(), "{printed}");
-    let file = metasrv_tests::binaries::target_directory().join("figures/bench.json");
-    let figures: serde_json::Value = serde_json::from_str(&std::fs::read_to_string(file).unwrap()).unwrap();
-    for name in ["held_streams", "missed_leases", "leader_kill_takeover_ms", "leader_term_gap_ms"] {
-        assert!(printed.contains(&format!("figure {name} ")), "{name} is not printed:\n{printed}");
-        assert!(figures[name].is_number(), "{name} is not in the file: {figures}");
-    }
-    assert_eq!(figures["held_streams"], 40);
-    assert_eq!(figures["missed_leases"], 0);
-}

@@ -3,13 +3,14 @@
 use std::time::Duration;
 
 use metasrv::schema::keys::Keys;
-use metasrv::schema::record::decode;
+use metasrv::schema::record::{decode, decode_route};
 use metasrv::store::Store as _;
-use metasrv_core::id::{ClusterId, NodeId, NodeKey};
+use metasrv_core::id::{ClusterId, NodeId, NodeKey, RegionId};
 use metasrv_proto::admin::key_value_client::KeyValueClient;
 use metasrv_proto::admin::{FencingRequest, GetRequest, NodeLeaseRecord, PutRequest};
 use metasrv_tests::cluster::Cluster;
 use metasrv_tests::fleet::Fleet;
+use metasrv_tests::metactl;
 use metasrv_tests::node::{HeartbeatStream, Identity};
 use metasrv_tests::replica::channel;
 use metasrv_tests::wait::{eventually, now};
@@ -40,6 +41,17 @@ async fn switch(cluster: &Cluster, on: bool) {
     .await;
 }
 
+/// Waits until every datanode writes past its leases.
+async fn all_have_heard(cluster: &Cluster) {
+    for datanode in &cluster.datanodes {
+        eventually(LONG, "the datanode hears of it", async || match datanode.process().log() {
+            log if log.contains("until_refused=true") => Ok(()),
+            log => Err(log),
+        })
+        .await;
+    }
+}
+
 async fn put(addr: &str, region_id: u64, value: &str) -> Result<(), Status> {
     let mut request = Request::new(PutRequest { region_id, key: "key".into(), value: value.into() });
     request.set_timeout(Duration::from_secs(2));
@@ -65,11 +77,7 @@ async fn writes_go_on_without_metasrv() {
     let addr = cluster.datanode(1).addr();
     put_eventually(&addr, region, "before").await;
     switch(&cluster, true).await;
-    eventually(LONG, "the datanode hears of it", async || match cluster.datanode(1).process().log() {
-        log if log.contains("until_refused=true") => Ok(()),
-        log => Err(log),
-    })
-    .await;
+    all_have_heard(&cluster).await;
     cluster.replicas[0].kill();
     let killed = now();
     while now().since(killed) < 2 * LEASE {
@@ -102,11 +110,7 @@ async fn who_was_replaced_is_refused_by_the_storage() {
     let (first, second) = (cluster.datanode(1).addr(), cluster.datanode(2).addr());
     put_eventually(&first, region, "old").await;
     switch(&cluster, true).await;
-    eventually(LONG, "the datanode hears of it", async || match cluster.datanode(1).process().log() {
-        log if log.contains("until_refused=true") => Ok(()),
-        log => Err(log),
-    })
-    .await;
+    all_have_heard(&cluster).await;
     cluster.datanode(1).process().signal(Signal::STOP);
     put_eventually(&second, region, "new").await;
     // Without metasrv, nobody but the storage can tell it.
@@ -117,6 +121,55 @@ async fn who_was_replaced_is_refused_by_the_storage() {
         assert!(get(&first, region).await.is_err());
         assert_eq!(get(&second, region).await.unwrap().unwrap(), b"new");
     }
+}
+
+/// Goal: a region that moves never waits for etcd, so that no outage of etcd finds it without a writer. Method: each write of the leader takes 300 ms;
+/// when the source refuses its first put, the store has the new route already.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_source_writes_until_the_new_route_is_stored() {
+    let mut cluster = Cluster::builder().datanodes(2).fault_injection().start().await;
+    cluster.connected(&[1, 2]).await;
+    let region = cluster.create_regions(1, Some(1)).await[0].region_id;
+    let (source, target) = (cluster.datanode(1).addr(), cluster.datanode(2).addr());
+    put_eventually(&source, region, "0").await;
+    switch(&cluster, true).await;
+    all_have_heard(&cluster).await;
+    let store = metasrv_tests::space::store(cluster.etcd.as_ref().unwrap());
+    cluster.replicas[0].suffer("hold-writes", Duration::from_millis(300)).await;
+    let write = async {
+        let mut acknowledged = 0_u64;
+        while put(&source, region, &(acknowledged + 1).to_string()).await.is_ok() {
+            acknowledged += 1;
+        }
+        let route = store.get(&Keys::new("/metasrv").region(RegionId(region))).await.unwrap().unwrap();
+        assert_eq!(decode_route(&route).unwrap().node_id, 2);
+        acknowledged
+    };
+    let migrate = async {
+        metactl::on(&cluster, &format!("region migrate {region} --to 2 --wait -o json")).await.json()
+    };
+    let (acknowledged, _) = tokio::join!(write, migrate);
+    let found = String::from_utf8(get(&target, region).await.unwrap().unwrap()).unwrap();
+    assert!(found.parse::<u64>().unwrap() >= acknowledged, "{found} of {acknowledged}");
+    put(&target, region, "there").await.unwrap();
+}
+
+/// Goal: a datanode that does not hear of a drop acknowledges nothing afterwards. Method: it stands still while its region is dropped, and metasrv is gone
+/// when it goes on.
+#[tokio::test(flavor = "multi_thread")]
+async fn the_storage_refuses_the_writer_of_a_dropped_region() {
+    let mut cluster = Cluster::builder().datanodes(2).timing("2s", "120s", "200ms").start().await;
+    cluster.connected(&[1, 2]).await;
+    let region = cluster.create_regions(1, Some(1)).await[0].region_id;
+    let addr = cluster.datanode(1).addr();
+    put_eventually(&addr, region, "before").await;
+    switch(&cluster, true).await;
+    all_have_heard(&cluster).await;
+    cluster.datanode(1).process().signal(Signal::STOP);
+    metactl::on(&cluster, &format!("region drop {region} --yes -o json")).await.json();
+    cluster.replicas[0].kill();
+    cluster.datanode(1).process().signal(Signal::CONT);
+    assert_eq!(put(&addr, region, "late").await.unwrap_err().code(), Code::FailedPrecondition);
 }
 
 /// Waits until it is stored that the port of datanode 1 answers.

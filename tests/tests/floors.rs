@@ -11,7 +11,8 @@ use crate::architecture::{Source, code, report, sources};
 const FLOORS: &[&str] = &[
     "command",
     "playground server",
-    "heartbeat",
+    "console",
+    "heartbeat report",
     "election",
     "control",
     "leader",
@@ -26,7 +27,7 @@ const FLOORS: &[&str] = &[
     "http logging",
     "faults config",
     "metrics",
-    "conditions certificates clock",
+    "conditions certificates clock actor words",
 ];
 
 /// What stands beside it.

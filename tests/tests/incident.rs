@@ -40,7 +40,7 @@ async fn the_doctor_finds_nothing_and_then_what_was_broken() {
         if run.code == 0 && is_well { Ok(judgements) } else { Err(format!("{run:?}")) }
     })
     .await;
-    assert_eq!(fields(&judgements[0]), sorted("check verdict what remedy"));
+    assert_eq!(fields(&judgements[0]), sorted("check verdict what remedy because_of command causes"));
     assert!(judgements.iter().all(|judgement| judgement["remedy"].is_null()), "{judgements:#?}");
     for check in ["replicas", "leader", "ready", "space", "regions", "nodes", "failovers", "stored"] {
         assert_eq!(verdict(&judgements, check), "ok", "{check}");
@@ -53,7 +53,7 @@ async fn the_doctor_finds_nothing_and_then_what_was_broken() {
     assert_eq!(document[0]["check"], "replicas", "the worst comes first: {document:#}");
     assert!(document[0]["remedy"].as_str().unwrap().contains("metasrv health"));
     let table = metactl::on(&cluster, "doctor").await;
-    assert!(table.data.contains("BAD") && table.said.contains("Begin with the first one"), "{table:?}");
+    assert!(table.data.contains("BAD") && table.said.contains("begin with the first"), "{table:?}");
 
     cluster.start_replica(1 - leader);
     cluster.replicas[1 - leader].answers().await;

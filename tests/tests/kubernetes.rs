@@ -4,7 +4,7 @@
 use metasrv_tests::cluster::Cluster;
 use metasrv_tests::manifests::container::Container;
 use metasrv_tests::manifests::object::{containers, name, of_kind, text};
-use metasrv_tests::manifests::tools::{etcd_settings, overlay, top, validate};
+use metasrv_tests::manifests::tools::{etcd_settings, overlay, parse, top, validate};
 use metasrv_tests::manifests::{pods, programs, wiring};
 use metasrv_tests::replica::http_exchange;
 use serde_json::{Value, json};
@@ -232,6 +232,26 @@ fn a_mistake_in_a_manifest_is_found() {
             .iter()
             .any(|(program, path, _)| program == "metasrv" && path == "/ready")
     );
+}
+
+/// Goal: no DNS cache stands between a client and a new pod. Method: what the pods advertise, and what they ask first.
+#[test]
+fn pods_advertise_their_addresses_and_know_the_service() {
+    for objects in ["dev", "dev-tls", "production"].map(overlay) {
+        for workload in of_kind(&objects, "StatefulSet").filter(|workload| name(workload) != "etcd") {
+            let set = Container::of_pod(&objects, workload, &containers(workload)[0]).environment;
+            let value = |ending| set.iter().find(|(name, _)| name.ends_with(ending)).unwrap().1;
+            assert!(value("_ADVERTISE_ADDR").contains("[10.244.1.5]:"), "{set:?}");
+            assert!(value("_METASRV").split(',').any(|addr| addr == "metasrv:3002"), "{set:?}");
+        }
+    }
+}
+
+/// Goal: the example's manifest is one that a cluster takes.
+#[test]
+fn the_manifest_of_the_example_is_valid() {
+    let objects = parse(&read("examples/embed/kubernetes.yaml")).unwrap();
+    VERSIONS.iter().for_each(|version| validate(&objects, version).unwrap());
 }
 
 /// Goal: etcd is run as docs/sizing.md says. Method: the flags of its line there.

@@ -35,11 +35,11 @@ fn variable(objects: &[Value], workload: &str, name: &str) -> String {
     container.environment.get(name).unwrap_or_else(|| panic!("no variable {name}")).clone()
 }
 
-/// The hosts of addresses that are separated by commas.
+/// The names that are checked, of addresses that are separated by commas.
 fn hosts(addresses: &str) -> Vec<String> {
     let host = |address: &str| {
         let address = address.rsplit('/').next().unwrap_or_default();
-        address.rsplit_once(':').map_or(address, |(host, _)| host).to_owned()
+        address.split_once(['@', ':']).map_or(address, |(host, _)| host).to_owned()
     };
     addresses.split(',').map(host).collect()
 }

@@ -57,7 +57,7 @@ async fn lists_have_the_names_that_are_documented() {
     let created = on(&cluster, "region create --count 5 --wait --reason growth -o json").await.rows();
     assert_eq!(created.len(), 5);
     let names = sorted(
-        "region_id cluster_id node_id node_addr epoch writable state created_at reason group storage failure revision as_of_ms_ago",
+        "region_id cluster_id node_id node_addr epoch writable state created_at reason group storage failure revision as_of_ms_ago writer",
     );
     for region in &created {
         assert_eq!(fields(region), names);
@@ -88,7 +88,7 @@ async fn lists_have_the_names_that_are_documented() {
 
     let nodes = on(&cluster, "node list -o json").await.rows();
     let names = sorted(
-        "node_id cluster_id role addr node_epoch incarnation_nonce connected last_activity regions regions_writable persisted_stats persisted_term version hostname zone host weight health duty restarting_ms storage revision as_of_ms_ago",
+        "node_id cluster_id role addr node_epoch incarnation_nonce connected last_activity regions regions_writable persisted_stats persisted_term version hostname zone host weight health duty restarting_ms storage revision as_of_ms_ago rcus_per_second wcus_per_second approximate_bytes",
     );
     assert_eq!(nodes.len(), 2, "metactl asks, and does not register: {nodes:?}");
     for node in &nodes {
@@ -218,8 +218,11 @@ async fn without_a_leader_status_shows_what_followers_know() {
 
     cluster.etcd.as_ref().unwrap().pause_member(0);
     cluster.replicas[first.replica].process().signal(Signal::STOP);
-    let status = on(&cluster, "status -o json").await;
-    assert_eq!(status.code, 10, "{status:?}");
+    let status = eventually(LONG, "all leases are over", async || {
+        let status = on(&cluster, "status -o json").await;
+        if status.code == 10 { Ok(status) } else { Err(status.data) }
+    })
+    .await;
     assert!(status.said.contains("unhealthy") && status.said.contains(&name), "{status:?}");
     let document = status.document();
     assert_eq!(document["healthy"], false);
@@ -269,8 +272,15 @@ async fn a_wait_ends_at_its_deadline_or_with_ctrl_c() {
     for part in ["waiting: 0 of 2 are writable", "within 2s", "go on opening", "metactl region list"] {
         assert!(waited.said.contains(part), "{part:?} is not said: {waited:?}");
     }
-    let status = on(&cluster, "status").await;
-    assert_eq!(status.code, 10, "regions that nobody may write to: {status:?}");
+    eventually(LONG, "regions that do not open have no writer", async || {
+        let status = on(&cluster, "status").await;
+        if status.code == 10 && status.data.contains("cannot open region") {
+            Ok(())
+        } else {
+            Err(status.data)
+        }
+    })
+    .await;
 
     let addr = cluster.replicas[0].addr();
     let arguments = ["region", "create", "--count", "3", "--wait", "-o", "jsonl", "--metasrv", &addr];
@@ -286,4 +296,21 @@ async fn a_wait_ends_at_its_deadline_or_with_ctrl_c() {
     assert_eq!(status.code(), Some(1), "{log}");
     assert_eq!(log.lines().filter(|line| line.starts_with("{\"region_id\":")).count(), 3, "{log}");
     assert!(log.contains("interrupted: 0 of 3 are writable") && log.contains("go on opening"), "{log}");
+}
+
+/// Goal: a Job whose network comes late succeeds, and a replica behind a load balancer is listed once. Method: the replica starts after the
+/// command, which has two addresses of it.
+#[tokio::test]
+async fn a_timeout_waits_for_the_first_replica() {
+    let mut cluster = Cluster::builder().replicas(1).start().await;
+    let addr = cluster.replicas[0].addr();
+    cluster.replicas[0].kill();
+    let line =
+        format!("status -o json --timeout 60s --metasrv {addr},{}", addr.replace("127.0.0.1", "localhost"));
+    let (run, ()) = tokio::join!(bare(&line), async {
+        tokio::time::sleep(Duration::from_secs(2)).await;
+        cluster.start_replica(0);
+    });
+    let status: serde_json::Value = serde_json::from_str(&run.data).unwrap_or_default();
+    assert_eq!(status["replicas"].as_array().map(Vec::len), Some(1), "{run:?}");
 }

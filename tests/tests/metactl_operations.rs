@@ -84,7 +84,7 @@ async fn each_change_makes_its_request_and_prints_what_holds() {
         }
     }
     let failover =
-        sorted("verdict why nodes silent paused_until resumed_until maintenance reason term waiting");
+        sorted("verdict why nodes silent paused_until resumed_until maintenance reason term waiting causes");
     for (line, request) in [
         ("failover pause --for 30m", "PauseMs(1800000)"),
         ("failover resume", "ResumeMs(0)"),

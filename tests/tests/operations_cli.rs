@@ -58,7 +58,7 @@ async fn a_region_that_was_moved_is_shown_explained_and_in_the_history() {
     assert!(shown["procedure_id"].is_null(), "{shown}");
 
     let why = on(&cluster, &format!("why region {region} -o json")).await.json();
-    let names = "region_id cluster_id node_id epoch group node_health verdict procedure_id placement events";
+    let names = "region_id cluster_id node_id epoch group node_health verdict procedure_id placement events writer causes";
     assert_eq!(fields(&why), sorted(names));
     assert_ne!(why["verdict"], "", "{why}");
     let mut nodes: Vec<u64> =
@@ -211,5 +211,8 @@ async fn wait_ends_when_all_is_well_or_at_the_deadline() {
     node.connect(&cluster.replicas[0].addr()).await.unwrap();
     on(&cluster, "region create --count 2").await;
     let late = on(&cluster, "wait --for healthy --timeout 1s").await;
-    late.fails(6, &["waiting: 2 of 2 regions are not writable", "not healthy within 1s", "metactl status"]);
+    late.fails(
+        6,
+        &["waiting: 2 of 2 regions are being opened or moved", "not healthy within 1s", "metactl status"],
+    );
 }

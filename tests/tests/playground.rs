@@ -319,3 +319,30 @@ async fn what_is_missing_is_said() {
     assert!(said.contains("the start failed: e1 ended by itself with exit code 1"), "{said}");
     place.assert_nothing_is_left();
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_tour_ends_with_nothing_lost() {
+    let playground = Playground::start(&["tour"]);
+    playground.says(&["d1 is lost: its 4 regions went to d2 and d3"]).await;
+    let (status, said) = playground.ended().await;
+    assert!(status.success() && said.ends_with(" 0 lost\n"), "{said}");
+    assert!(said.contains("d1 is back, without regions") && said.contains("While d2 was drained"), "{said}");
+}
+
+/// Method: another client writes over the writer's keys.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_tour_that_misses_a_write_fails() {
+    use metasrv_proto::admin::{PutRequest, key_value_client::KeyValueClient};
+    let playground = Playground::start(&["tour", "--regions", "3"]);
+    playground.says(&["STEP 1"]).await;
+    let mut d3 =
+        KeyValueClient::new(metasrv_tests::replica::channel(&row(&playground.place.done("ls"), "d3")[4]));
+    let mut spoilt = 0;
+    for (region_id, key) in (1..=4).flat_map(|region| (0..40).map(move |key| (region, key))) {
+        let put = PutRequest { region_id, key: format!("key-{key}").into_bytes(), value: b"spoilt".to_vec() };
+        spoilt += usize::from(d3.put(put).await.is_ok());
+    }
+    assert!(spoilt > 0);
+    let (status, said) = playground.ended().await;
+    assert!(status.code() == Some(1) && said.contains("were not there when they were read back"), "{said}");
+}

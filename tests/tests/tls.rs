@@ -4,6 +4,7 @@ use std::path::Path;
 use std::time::{Duration, SystemTime};
 
 use metasrv::certificates::{Authority, Wanted};
+use metasrv_proto::admin::keyspaces_client::KeyspacesClient;
 use metasrv_proto::admin::supervisor_client::SupervisorClient;
 use metasrv_proto::admin::{CertifyEndRequest, certify_end_request::How};
 use metasrv_proto::meta::{HeartbeatRequest, Peer, RequestHeader, Role};
@@ -19,10 +20,14 @@ const SOON: Duration = Duration::from_secs(20);
 
 /// Signs `name` anew with the cluster's own authority, for a time that is over.
 fn expire(secured: &Secured, name: &str, uris: &[String]) {
+    let ago = |hours: u64| SystemTime::now() - Duration::from_secs(hours * 3_600);
+    sign(secured, name, uris, ago(3)..ago(1));
+}
+
+pub fn sign(secured: &Secured, name: &str, uris: &[String], valid: std::ops::Range<SystemTime>) {
     let directory = secured.directory().join("certificates");
     let authority = Authority::of_key(&std::fs::read_to_string(directory.join("ca.key")).unwrap()).unwrap();
-    let ago = |hours: u64| SystemTime::now() - Duration::from_secs(hours * 3_600);
-    let wanted = Wanted { name, hosts: &["127.0.0.1".to_owned()], uris, valid: ago(3)..ago(1) };
+    let wanted = Wanted { name, hosts: &["127.0.0.1".to_owned()], uris, valid };
     let issued = authority.issue(&wanted).unwrap();
     for (ending, text) in [("key", issued.key), ("pem", issued.certificate)] {
         let beside = directory.join("beside");
@@ -185,6 +190,32 @@ async fn a_certificate_is_for_what_it_names_and_nothing_else() {
     assert!(!nodes.iter().any(|node| node["node_id"] == 3), "{nodes:?}");
 }
 
+/// Goal: whoever may watch routes finds keys, and all else about keyspaces takes an operator. Method: each method with each kind of certificate.
+#[tokio::test]
+async fn only_an_operator_does_more_with_keyspaces_than_find_keys() {
+    fn empty<T: Default>() -> tonic::Request<T> {
+        tonic::Request::new(T::default())
+    }
+    let secured = Secured::start(1, 1).await;
+    for certificate in ["admin", "datanode-1", "frontend", "replica"] {
+        let mut keyspaces =
+            KeyspacesClient::new(channel(secured.replicas[0].grpc, client(secured.files(certificate))));
+        for (method, is_open, error) in [
+            ("list", true, keyspaces.list(empty()).await.err()),
+            ("locate", true, keyspaces.locate(empty()).await.err()),
+            ("create", false, keyspaces.create(empty()).await.err()),
+            ("configure", false, keyspaces.configure(empty()).await.err()),
+            ("drop", false, keyspaces.drop(empty()).await.err()),
+            ("split", false, keyspaces.split(empty()).await.err()),
+            ("merge", false, keyspaces.merge(empty()).await.err()),
+            ("advise", false, keyspaces.advise(empty()).await.err()),
+        ] {
+            let is_denied = error.as_ref().is_some_and(|status| status.code() == Code::PermissionDenied);
+            assert_eq!(is_denied, !is_open && certificate != "admin", "{method} by {certificate}: {error:?}");
+        }
+    }
+}
+
 /// Goal: an expired certificate is replaced without a restart and without a lost lease. Method: the replicas' certificate is
 /// replaced by an expired one while regions are written to, until new connections fail for it; then by a valid one, until they
 /// succeed. All the while, by a connection that was open before, the same leader leads and every region is writable.
@@ -274,4 +305,34 @@ async fn certificates_that_cannot_be_used_are_a_wrong_configuration() {
         assert_eq!(code, Some(64), "{more:?}: {why}");
         assert!(why.contains(said), "{said:?} is not in {why}");
     }
+}
+
+#[tokio::test]
+async fn metactl_names_each_mistake_with_tls_and_the_history_names_the_operator() {
+    let secured = Secured::start(1, 0).await;
+    secured.leader().await;
+    run(command(&format!("status --metasrv {}", secured.addrs())))
+        .await
+        .fails(3, &["wants TLS: give --tls-ca"]);
+    certificates(secured.directory(), "strangers").await;
+    let other = secured.directory().join("strangers/ca.pem");
+    secured
+        .metactl("admin", &format!("status --tls-ca {}", other.display()))
+        .await
+        .fails(3, &["did not sign"]);
+    expire(&secured, "late", &["spiffe://x/metasrv/admin".to_owned()]);
+    secured.metactl("late", "status").await.fails(3, &["refuses", "late.pem"]);
+    secured.metactl("frontend", "status").await.fails(5, &["names frontend", "admin"]);
+    let plain = metasrv_tests::cluster::Cluster::builder().etcd(0).start().await;
+    plain.leader().await;
+    secured
+        .metactl("admin", &format!("status --metasrv {}", plain.addrs()[0]))
+        .await
+        .fails(3, &["answers without TLS"]);
+
+    let valid = SystemTime::now() - SOON..SystemTime::now() + SOON * 100;
+    sign(&secured, "ada", &["spiffe://x/metasrv/operator/ada".to_owned()], valid);
+    assert_eq!(secured.metactl("ada", "maintenance on").await.code, 0);
+    let told = secured.metactl("admin", "events --actor ada -o json").await.rows();
+    assert!(told[0]["kind"] == "maintenance_on" && told[0]["actor_verified"] == true, "{told:?}");
 }

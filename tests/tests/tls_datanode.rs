@@ -2,13 +2,16 @@
 
 use std::time::Duration;
 
-use metasrv_proto::admin::PutRequest;
+use metasrv::peer::Peers;
 use metasrv_proto::admin::key_value_client::KeyValueClient;
+use metasrv_proto::admin::{DatanodeStatusRequest, PutRequest};
 use metasrv_tests::binaries::binary;
+use metasrv_tests::metactl::bare;
 use metasrv_tests::ports::free_port;
+use metasrv_tests::process::Process;
 use metasrv_tests::secured::{Secured, certificates, channel, files};
 use metasrv_tests::wait::eventually;
-use metasrv_tls::{ClientTls, TlsFiles};
+use metasrv_tls::{ClientTls, Dialer, TlsFiles};
 
 const SOON: Duration = Duration::from_secs(30);
 
@@ -71,4 +74,57 @@ async fn regions_are_written_to_by_whoever_has_a_certificate() {
     };
     assert!(health(true).status.success(), "{:?}", health(true));
     assert!(!health(false).status.success(), "it is answered without a certificate");
+}
+
+/// Goal: `NAME@IP:PORT` is dialed by its address and checked by its name. Method: a replica and a datanode whose certificates have no address, and a
+/// name that nothing resolves; then the same address with another name, and with none.
+#[tokio::test]
+async fn an_address_is_dialed_and_its_name_is_checked() {
+    let directory = tempfile::tempdir().unwrap();
+    let (path, [replica, http, port]) = (directory.path().display(), [(); 3].map(|()| free_port()));
+    assert_eq!(bare(&format!("cert dev --directory {path} --hosts pod.invalid")).await.code, 0);
+    let tls = |name| {
+        format!("--tls-ca {path}/ca.pem --tls-certificate {path}/{name}.pem --tls-key {path}/{name}.key")
+    };
+    let at = |port| format!("--grpc-addr 127.0.0.1:{port} --advertise-addr pod.invalid@[127.0.0.1]:{port}");
+    let start = |name, line: String| Process::start(name, &binary(name), line.split(' '), directory.path());
+    let metasrv = format!("--metasrv pod.invalid@[127.0.0.1]:{replica}");
+    let _running = [
+        start(
+            "metasrv",
+            format!(
+                "serve --embedded {path}/m --http-addr 127.0.0.1:{http} {} {}",
+                at(replica),
+                tls("replica")
+            ),
+        ),
+        start(
+            "datanode",
+            format!(
+                "run --node-id 1 --data {path}/d --shared {path}/r {metasrv} {} {}",
+                at(port),
+                tls("datanode-1")
+            ),
+        ),
+    ];
+    let metactl =
+        async |line| bare(&format!("{line} -o json --timeout 30s {metasrv} {}", tls("admin"))).await;
+    eventually(SOON, "the datanode renews by UDP", async || {
+        let status = metactl("status").await;
+        let said: serde_json::Value = serde_json::from_str(&status.data).unwrap_or_default();
+        if said["nodes_on_lane"] == 1 { Ok(()) } else { Err(format!("{status:?}")) }
+    })
+    .await;
+    let advertised = format!("pod.invalid@127.0.0.1:{port}");
+    assert_eq!(metactl("node list").await.rows()[0]["addr"], advertised);
+    let peers =
+        Peers::new(Dialer::default().secured(ClientTls::new(files(directory.path(), "frontend")).ok()));
+    KeyValueClient::new(peers.connect(&advertised).await.unwrap())
+        .status(DatanodeStatusRequest {})
+        .await
+        .unwrap();
+    for name in ["other.invalid@", ""] {
+        let why = peers.connect(&format!("{name}127.0.0.1:{port}")).await.unwrap_err();
+        assert!(why.contains("not valid for name"), "{why}");
+    }
 }

@@ -3,7 +3,11 @@
 //! | part | what | where |
 //! | --- | --- | --- |
 //! | `steady` | a steady heartbeat beside a bare echo, a lease in etcd, a session in ZooKeeper; memory; load of etcd | `load/steady.rs` |
+//! | `silence`, `lossy` | how soon a silent node is suspected; ten minutes of bad datagrams | `load/silence.rs` |
 //! | `storm` | a cold start with a million routes; a leader is killed under ten thousand nodes | `load/storm.rs` |
+//! | `router` | keys that a frontend's router finds a second; puts through it beside puts to a known address | `load/router.rs` |
+//! | `keyspace` | a cold start with a million routes in a keyspace, beside one without | `load/keyspace.rs` |
+//! | `console` | what 40 readers of the web console cost a leader of 1,000 nodes; how soon the page stands | `load/console.rs` |
 //! | `streams` | a thousand nodes that list their regions, held for a while | here |
 //! | `leaders` | leaders killed and told to end, under fifty nodes | here |
 //!
@@ -22,7 +26,7 @@ use metasrv_proto::admin::CreateRegionsRequest;
 use metasrv_tests::cluster::Cluster;
 use metasrv_tests::figures::Figures;
 use metasrv_tests::fleet::Fleet;
-use metasrv_tests::load::{self, limits, steady, storm};
+use metasrv_tests::load::{self, keyspace, limits, router, silence, steady, storm};
 use metasrv_tests::machine;
 use metasrv_tests::wait::{eventually, now, throughout};
 
@@ -41,18 +45,26 @@ struct Options {
     /// A few nodes for a few seconds: whether it works, not how well.
     #[arg(long)]
     quick: bool,
-    /// Only these parts: steady, storm, streams, leaders
+    /// Only these parts: steady, silence, lossy, storm, router, keyspace, console, streams, leaders
     #[arg(long, value_delimiter = ',', value_name = "PART,…")]
     only: Vec<Part>,
-    /// So many nodes in the parts steady and storm, in the place of 10,000
+    /// So many nodes in the parts steady and storm, in the place of 10,000; the part console takes at most 1,000
     #[arg(long)]
     nodes: Option<u64>,
+    /// The figures go to figures/NAME.json in the target directory
+    #[arg(long, default_value = "bench")]
+    name: String,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 enum Part {
     Steady,
+    Silence,
+    Lossy,
     Storm,
+    Router,
+    Keyspace,
+    Console,
     Streams,
     Leaders,
 }
@@ -119,8 +131,23 @@ async fn run(options: Options) -> Result<(), String> {
     if is_wanted(Part::Steady) {
         steady::run(size, &mut figures).await;
     }
+    if is_wanted(Part::Silence) {
+        silence::silence(&mut figures).await;
+    }
+    if is_wanted(Part::Lossy) {
+        silence::lossy(&mut figures).await;
+    }
     if is_wanted(Part::Storm) {
         storm::run(size, &mut figures).await;
+    }
+    if is_wanted(Part::Router) {
+        router::run(size, &mut figures).await;
+    }
+    if is_wanted(Part::Keyspace) {
+        keyspace::run(size, &mut figures).await;
+    }
+    if is_wanted(Part::Console) {
+        load::console::run(size, &mut figures).await;
     }
     if is_wanted(Part::Streams) {
         hold_streams(&scale, &mut figures).await;
@@ -128,7 +155,8 @@ async fn run(options: Options) -> Result<(), String> {
     if is_wanted(Part::Leaders) {
         lose_leaders(&scale, &mut figures).await;
     }
-    let path = figures.write("bench").map_err(|error| format!("the figures cannot be written: {error}"))?;
+    let path =
+        figures.write(&options.name).map_err(|error| format!("the figures cannot be written: {error}"))?;
     eprintln!("written to {}", path.display());
     Ok(())
 }

@@ -1,7 +1,8 @@
 //! `make chaos [FAULT=…] [ROUNDS=…]`: real faults, and what they cost the whole system, measured from outside.
 //!
 //! Those of leaders and of etcd have one world, with a thousand datanodes (`tests/src/chaos/`), those whose names begin with
-//! `region-` another one, with regions that are written to (`tests/src/chaos/region/`).
+//! `region-` another one, with regions that are written to (`tests/src/chaos/region/`), and `keyspace-` a third one, whose regions are split and merged
+//! (`tests/src/chaos/keyspace/`).
 //!
 //! Prints a line for each round, the figures, and a table for each world; writes `figures/chaos.json` in the target directory,
 //! and after all faults of a world its page: docs/fault-matrix.md, docs/fault-matrix-regions.md. The exit code says whether
@@ -11,10 +12,11 @@ use std::process::ExitCode;
 
 use clap::Parser;
 use metasrv_tests::chaos::fault::Fault;
+use metasrv_tests::chaos::keyspace::fault::KeyspaceFault;
 use metasrv_tests::chaos::order::{Kind, Order};
 use metasrv_tests::chaos::region::fault::RegionFault;
 use metasrv_tests::chaos::world::Scale;
-use metasrv_tests::chaos::{network, region, run};
+use metasrv_tests::chaos::{keyspace, network, region, run};
 use metasrv_tests::figures::Figures;
 use metasrv_tests::machine;
 use tokio::signal::unix::{SignalKind, signal};
@@ -38,7 +40,7 @@ const FILES_PER_NODE: u64 = 8;
 #[derive(Parser)]
 #[command(about = "Real faults, and what they cost")]
 struct Options {
-    /// A fault, or how several begin, such as `leader-`, `etcd-` or `region-`. All where nothing is named
+    /// A fault, or how several begin, such as `leader-`, `etcd-`, `region-` or `keyspace-`. All where nothing is named
     #[arg(long, default_value = "")]
     fault: String,
     /// Rounds of each fault
@@ -54,6 +56,8 @@ struct Options {
 
 #[tokio::main]
 async fn main() -> ExitCode {
+    // As the programs do: a writer that waits for a huge page to be cleared would count that as a gap.
+    let _ = rustix::thread::disable_transparent_huge_pages(true);
     let options = Options::parse();
     let asked = options.asked().and_then(|asked| {
         network::check_tools()?;
@@ -80,20 +84,24 @@ async fn main() -> ExitCode {
     }
 }
 
-/// What is to be done: either world, or one after the other.
+/// What is to be done: one world, or one after another.
 struct Asked {
     servers: Option<Order<Fault>>,
     regions: Option<Order<RegionFault>>,
+    keyspaces: Option<Order<KeyspaceFault>>,
 }
 
 impl Options {
     fn asked(&self) -> Result<Asked, String> {
         let Options { rounds, quick, write, ref fault } = *self;
         let of_regions = fault.is_empty() || fault.starts_with(region::fault::PREFIX);
-        let of_servers = fault.is_empty() || !of_regions;
+        let of_keyspaces = fault.is_empty() || fault.starts_with(keyspace::fault::PREFIX);
+        let of_servers = fault.is_empty() || !(of_regions || of_keyspaces);
         let servers = of_servers.then(|| Fault::select(fault)).transpose()?;
         let regions = of_regions.then(|| RegionFault::select(fault)).transpose()?;
+        let keyspaces = of_keyspaces.then(|| KeyspaceFault::select(fault)).transpose()?;
         Ok(Asked {
+            keyspaces: keyspaces.map(|faults| Order { faults, rounds, quick, write }),
             servers: servers.map(|faults| Order { faults, rounds, quick, write }),
             regions: regions.map(|faults| Order { faults, rounds, quick, write }),
         })
@@ -109,6 +117,11 @@ async fn run_asked(asked: &Asked) -> ExitCode {
     }
     if let Some(order) = &asked.regions {
         let (measured, well) = region::run::run(order).await;
+        figures.extend(measured);
+        held &= well;
+    }
+    if let Some(order) = &asked.keyspaces {
+        let (measured, well) = keyspace::run::run(order).await;
         figures.extend(measured);
         held &= well;
     }

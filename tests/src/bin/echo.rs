@@ -1,5 +1,5 @@
 //! The bare echo server of `make bench`: tonic, the codec and the HTTP/2 settings of metasrv, and an empty response for each
-//! request.
+//! request. Its UDP port sends each datagram back.
 
 use std::pin::Pin;
 
@@ -37,6 +37,9 @@ impl Heartbeat for Echo {
 }
 
 async fn serve(addr: String) -> Result<(), Box<dyn std::error::Error>> {
+    for serve in metasrv::heartbeat::udp::bind(addr.parse()?)? {
+        tokio::spawn(serve(Box::new(|bytes, _| bytes.len())));
+    }
     let incoming = TcpIncoming::from(TcpListener::bind(addr).await?).with_nodelay(Some(true));
     let server = metasrv::server::transport().add_service(HeartbeatServer::new(Echo));
     Ok(server.serve_with_incoming(incoming).await?)

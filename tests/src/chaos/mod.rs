@@ -17,10 +17,12 @@
 //! | `run.rs` | every round of the faults that are asked for |
 //! | `summary.rs` | rounds as figures and as rows, with their targets |
 //! | `page.rs` | docs/fault-matrix.md |
+//! | `keyspace/` | regions are split and merged under writers |
 //! | `region/` | the faults of regions, with datanodes as processes |
 
 pub mod fault;
 pub mod gateway;
+pub mod keyspace;
 pub mod ledger;
 pub mod network;
 pub mod nodes;

@@ -14,21 +14,31 @@
 //! | `replicas.rs` | metasrv for these nodes: one replica, or three |
 //! | `rate.rs` | a server under a crowd: answers a second, processor time for each |
 //! | `steady.rs` | the part `steady`: what a heartbeat costs, side by side |
+//! | `lane.rs` | the same of a renewal by datagram |
+//! | `silence.rs` | the parts `silence` and `lossy`: how soon a silent node is noticed, and that a bad network accuses none |
+//! | `router.rs` | the part `router`: what it costs a frontend to go by keys |
+//! | `keyspace.rs` | the part `keyspace`: what ranges cost a replica |
 //! | `storm.rs` | the part `storm`: a cold start, and the end of a leader under all nodes |
+//! | `console.rs` | the part `console`: what the web console costs a leader |
 //! | `limits.rs` | room for so many connections |
 //!
 //! On two processors client and server share what there is. So rates are compared under the same clients, in turns, and beside
 //! them stands the processor time that the kernel counts for the server alone.
 
+pub mod console;
 pub mod crowd;
 pub mod echo;
 pub mod etcd_load;
+pub mod keyspace;
+pub mod lane;
 pub mod lease;
 pub mod limits;
 pub mod node;
 pub mod rate;
 pub mod replicas;
+pub mod router;
 pub mod routes;
+pub mod silence;
 pub mod steady;
 pub mod storm;
 pub mod wire;

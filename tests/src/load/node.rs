@@ -15,6 +15,7 @@ use metasrv_core::time::BootTime;
 use metasrv_core::timing::usable_lease;
 use metasrv_proto::admin::{Capability, RegionSet};
 use metasrv_proto::code;
+use metasrv_proto::lane::{Datagram, Key};
 use metasrv_proto::meta::{
     HeartbeatRequest, HeartbeatResponse, NodeInfo, Peer, RegionStat, RequestHeader, Role,
 };
@@ -81,6 +82,8 @@ pub struct Datanode {
     pub leased_by: u64,
     /// The last term of which somebody took note.
     pub noted: u64,
+    /// What it would send on the renewal lane, and its key.
+    pub lane: Option<(Datagram, Key)>,
 }
 
 impl Datanode {
@@ -106,6 +109,7 @@ impl Datanode {
             leased_until: None,
             leased_by: 0,
             noted: 0,
+            lane: None,
         }
     }
 
@@ -194,7 +198,11 @@ impl Datanode {
             node_epoch: self.process.0,
             incarnation_nonce: self.process.1,
             info: is_handshake.then_some(Box::new(info)),
-            capabilities: if is_handshake { vec![Capability::RegionSets.into()] } else { Vec::new() },
+            capabilities: if is_handshake {
+                vec![Capability::RegionSets.into(), Capability::RenewalLane.into()]
+            } else {
+                Vec::new()
+            },
             ..HeartbeatRequest::default()
         }
     }
@@ -255,6 +263,21 @@ impl Datanode {
             return Err(Failure::Wrong(format!("an answer of term {} after {}", header.term, self.term)));
         }
         (self.term, self.installation) = (header.term, header.installation);
+        if let Some(offer) = &response.lane {
+            let (node, term, Digest { sum: digest, count }) = (self.id, self.term, self.digest);
+            self.lane = Some((
+                Datagram {
+                    node,
+                    term,
+                    session: offer.session,
+                    digest,
+                    count,
+                    version: 1,
+                    ..Datagram::default()
+                },
+                offer.into(),
+            ));
+        }
         if let Some(standby) = response.heartbeat_config.and_then(|config| config.standby) {
             self.standby = Some(standby.addr);
         }
@@ -288,6 +311,11 @@ pub struct NodeClient {
 }
 
 impl NodeClient {
+    /// See [`Datanode::lane`].
+    pub fn lane(&self) -> Option<(Datagram, Key)> {
+        self.node.lane
+    }
+
     /// Connects, and waits until all regions are leased.
     ///
     /// # Errors

@@ -13,7 +13,8 @@ use metasrv::server::StoreWrapper;
 use metasrv::store::reflector::{Source, Watch};
 use metasrv::store::{Change, MAX_CHANGES, Outcome, Page, Place, Record, Store, StoreError, Txn};
 use metasrv_core::id::RegionId;
-use metasrv_proto::admin::{CounterRecord, RouteRecord};
+use metasrv_core::keyspace::ranges;
+use metasrv_proto::admin::{CounterRecord, KeyRange, KeyspaceRecord, KeyspaceState, RouteRecord};
 
 use super::node::EPOCH;
 use crate::etcd::Etcd;
@@ -32,36 +33,66 @@ pub fn of_node(id: u64, regions: u64) -> Range<u64> {
 }
 
 fn route(node: u64) -> Vec<u8> {
-    record::encode(&RouteRecord {
+    record::encode(&record_of(node))
+}
+
+fn record_of(node: u64) -> RouteRecord {
+    RouteRecord {
         node_id: node,
         epoch: EPOCH,
         term: 1,
         created_at_ms: 1_767_225_600_000,
         reason: "for make bench".to_owned(),
         ..RouteRecord::default()
-    })
+    }
 }
 
 /// Writes them under a prefix where there is nothing yet.
 pub async fn write(etcd: &Etcd, prefix: &str, nodes: u64, regions: u64) {
-    let (store, keys) = (store(etcd), Keys::new(prefix));
-    let all: Vec<u64> = (1..=nodes * regions).collect();
-    let batches = all.chunks(MAX_CHANGES).map(|batch| {
-        let put = |region: &u64| Change::Put {
-            key: keys.region(RegionId(*region)),
-            value: route((region - 1) / regions + 1),
-        };
-        store.commit(Txn { compares: Vec::new(), changes: batch.iter().map(put).collect() })
-    });
-    let counter = record::encode(&CounterRecord { value: nodes * regions });
-    let counter = Change::Put { key: keys.region_sequence(), value: counter };
-    let writing = async {
-        let written = futures_util::stream::iter(batches).buffer_unordered(WRITING);
-        let written: Result<Vec<Outcome>, StoreError> = written.try_collect().await;
-        written?;
-        store.commit(Txn { compares: Vec::new(), changes: vec![counter] }).await
+    let keys = Keys::new(prefix);
+    let put = |region: u64| Change::Put {
+        key: keys.region(RegionId(region)),
+        value: route((region - 1) / regions + 1),
     };
-    if let Err(error) = within(WRITTEN, "the routes are written", writing).await {
+    put_all(etcd, (1..=nodes * regions).map(put)).await;
+    count_ids(etcd, &keys, nodes * regions).await;
+}
+
+/// Writes the regions of one hash keyspace under a prefix where there is nothing yet, so many for each node.
+pub async fn write_keyspace(etcd: &Etcd, prefix: &str, name: &str, nodes: u64, each: u64) {
+    let regions = nodes * each;
+    let (keys, id) = (Keys::new(prefix), regions + 1);
+    let bounds: Vec<_> = (1..regions).map(|at| (u64::MAX / regions * at).to_be_bytes().to_vec()).collect();
+    let put = |(region, (start, end)): (u64, _)| {
+        let range = KeyRange { keyspace_id: id, start, end, hashed: true };
+        let route =
+            RouteRecord { group: name.to_owned(), range: Some(range), ..record_of((region - 1) / each + 1) };
+        Change::Put { key: keys.region(RegionId(region)), value: record::encode_route(&route) }
+    };
+    put_all(etcd, (1..).zip(ranges(&bounds)).map(put)).await;
+    let keyspace =
+        KeyspaceRecord { id, hashed: true, state: KeyspaceState::Ready.into(), ..Default::default() };
+    put_all(etcd, [Change::Put { key: keys.keyspace(name), value: record::encode(&keyspace) }]).await;
+    count_ids(etcd, &keys, id).await;
+}
+
+/// The next region gets a higher id.
+async fn count_ids(etcd: &Etcd, keys: &Keys, last: u64) {
+    let value = record::encode(&CounterRecord { value: last });
+    put_all(etcd, [Change::Put { key: keys.region_sequence(), value }]).await;
+}
+
+async fn put_all(etcd: &Etcd, changes: impl IntoIterator<Item = Change>) {
+    let (store, mut changes) = (store(etcd), changes.into_iter());
+    let batches = std::iter::from_fn(|| {
+        let batch: Vec<Change> = changes.by_ref().take(MAX_CHANGES).collect();
+        (!batch.is_empty()).then_some(batch)
+    });
+    let commits = batches.map(|changes| store.commit(Txn { compares: Vec::new(), changes }));
+    let written = futures_util::stream::iter(commits).buffer_unordered(WRITING);
+    let written: Result<Vec<Outcome>, StoreError> =
+        within(WRITTEN, "the routes are written", written.try_collect()).await;
+    if let Err(error) = written {
         panic!("the routes cannot be written: {error}");
     }
 }

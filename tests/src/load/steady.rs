@@ -1,6 +1,7 @@
 //! The part `steady`: what a heartbeat costs of which there is nothing to say, beside a bare echo, a lease in etcd, and a session
 //! in ZooKeeper, for the same number of clients; what a node and a region take in memory; what etcd has to do.
 
+use std::cell::RefCell;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -11,6 +12,7 @@ use metasrv::schema::keys::Keys;
 use super::crowd::{Crowd, Tempo};
 use super::echo::{EchoClient, EchoServer};
 use super::etcd_load::EtcdLoad;
+use super::lane;
 use super::lease::{self, LeaseClient};
 use super::node::{Datanode, NodeClient};
 use super::rate::{Rate, Side, in_turns, measure, median};
@@ -20,6 +22,7 @@ use super::{Size, Wanted, count, judge, replicas, zookeeper};
 use crate::etcd::Etcd;
 use crate::figures::Figures;
 use crate::process::Process;
+use crate::replica::Replica;
 
 /// How often a node heartbeats, by default.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -38,17 +41,28 @@ pub async fn run(size: Size, figures: &mut Figures) {
     let etcd_directory = directory.join("etcd");
     std::fs::create_dir_all(&etcd_directory).unwrap_or_else(|error| panic!("no directory: {error}"));
     let etcd = Etcd::start_at(vec![crate::place::Place::here()], quota(), &etcd_directory).await;
-    let node = quiet_nodes(size, &etcd, directory, figures).await;
+    println!(
+        "{} nodes without regions, a heartbeat a second: what each takes in the leader's memory:",
+        size.nodes
+    );
+    let node = quiet_nodes(size, &etcd, directory, "read").await;
+    let console = node.node - quiet_nodes(size, &etcd, directory, "off").await.node;
+    figures.add("leader_empty_mib", count(node.empty) / 1024.0 / 1024.0, "MiB");
+    judge(figures, "kib_per_node", node.node / 1024.0, "KiB", Wanted::AtMost(25.0 * 1000.0 / 1024.0));
     let echo = EchoServer::start(directory).await;
+    let echo_empty = echo.process.anonymous_bytes();
     let mut echoes = crowd(size.nodes, |_| EchoClient::connect(&echo.addr)).await;
     let echo_bytes = echo.process.anonymous_bytes();
     figures.add("echo_kib_per_connection", count(echo_bytes) / count(size.nodes) / 1024.0, "KiB");
 
+    let beside = node.node - count(echo_bytes.saturating_sub(echo_empty)) / count(size.nodes);
+    judge(figures, "kib_per_node_beside_echo", beside / 1024.0, "KiB", Wanted::AtMost(3.0));
+    figures.add("kib_per_node_beside_echo_console_off", (beside - console) / 1024.0, "KiB");
     let mut echo_side = Side { server: &echo.process, crowd: &mut echoes };
     let ours = some_regions(size, &etcd, directory, node, &mut echo_side, figures).await;
-    many_regions(size, &etcd, directory, node, &mut echo_side, figures).await;
+    let lane_us = many_regions(size, &etcd, directory, node, (&mut echo_side, &echo.addr), figures).await;
     drop((echoes, echo));
-    others(size, directory, ours, figures).await;
+    others(size, directory, ours, lane_us, figures).await;
 }
 
 /// What a million routes take in etcd, with everything that is written behind in some minutes.
@@ -84,13 +98,11 @@ async fn nodes(size: Size, regions: u64, addr: &str, changing: &Arc<AtomicU32>) 
     crowd(size.nodes, |index| NodeClient::connect(addr, Datanode::new(index + 1, regions, changing))).await
 }
 
-/// Nodes without regions: what each of them takes.
-async fn quiet_nodes(size: Size, etcd: &Etcd, directory: &Path, figures: &mut Figures) -> PerNode {
-    println!(
-        "{} nodes without regions, a heartbeat a second: what each takes in the leader's memory:",
-        size.nodes
-    );
-    let mut replica = replicas::replica(etcd, "quiet", "/quiet");
+/// Nodes without regions: what each of them takes, with this setting of the console.
+async fn quiet_nodes(size: Size, etcd: &Etcd, directory: &Path, console: &str) -> PerNode {
+    let mut arguments = replicas::arguments(etcd, &format!("/quiet-{console}"));
+    arguments.push(format!("--console={console}"));
+    let mut replica = Replica::new("quiet", arguments);
     replica.start(directory);
     replicas::leads(&replica, 0).await;
     tokio::time::sleep(CALM.min(size.paced)).await;
@@ -99,8 +111,6 @@ async fn quiet_nodes(size: Size, etcd: &Etcd, directory: &Path, figures: &mut Fi
     measure(replica.process(), &mut nodes, Tempo::Every(INTERVAL), size.paced.min(CALM * 3)).await;
     let with_nodes = replica.process().anonymous_bytes();
     let node = count(with_nodes.saturating_sub(empty)) / count(size.nodes);
-    figures.add("leader_empty_mib", count(empty) / 1024.0 / 1024.0, "MiB");
-    judge(figures, "kib_per_node", node / 1024.0, "KiB", Wanted::AtMost(25.0 * 1000.0 / 1024.0));
     PerNode { empty, node }
 }
 
@@ -142,15 +152,15 @@ async fn some_regions(
     Ours { at_once, paced }
 }
 
-/// With more routes than would be put into an etcd here.
+/// With more routes than would be put into an etcd here. Returns the microseconds of a renewal by datagram.
 async fn many_regions(
     size: Size,
     etcd: &Etcd,
     directory: &Path,
     per_node: PerNode,
-    echo: &mut Side<'_>,
+    (echo, echo_addr): (&mut Side<'_>, &str),
     figures: &mut Figures,
-) {
+) -> f64 {
     let (regions, all) = (size.many, size.nodes * size.many);
     println!(
         "{} nodes with {regions} regions each, routes in memory, everything that is written behind reaches a real etcd; in \
@@ -162,7 +172,12 @@ async fn many_regions(
     replicas::leads(&shown.replica, all).await;
     replicas::hold_failovers(&shown.replica).await;
     let changing = Arc::new(AtomicU32::new(0));
-    let mut nodes = nodes(size, regions, &shown.replica.addr(), &changing).await;
+    let (addr, lanes) = (shown.replica.addr(), RefCell::new(Vec::new()));
+    let connect = async |index: u64| {
+        let node = NodeClient::connect(&addr, Datanode::new(index + 1, regions, &changing)).await;
+        node.inspect(|node| lanes.borrow_mut().extend(node.lane()))
+    };
+    let mut nodes = crowd(size.nodes, connect).await;
     let server = &shown.process;
     let measured = in_turns(echo, &mut Side { server, crowd: &mut nodes }, size.rounds, size.round).await;
     let at_once = beside_echo(&measured, "1000", figures);
@@ -176,7 +191,7 @@ async fn many_regions(
     figures.add("paced_cpu_us_1000", paced.cpu_us, "us");
     let held = server.anonymous_bytes();
     let bytes = count(held.saturating_sub(per_node.empty)) - per_node.node * count(size.nodes);
-    judge(figures, "bytes_per_region", bytes / count(all), "bytes", Wanted::AtMost(120.0));
+    judge(figures, "bytes_per_region", bytes / count(all), "bytes", Wanted::AtMost(100.0));
     judge(figures, "leader_memory_mib", count(held) / 1024.0 / 1024.0, "MiB", Wanted::AtMost(2048.0));
 
     let hundredth = u32::try_from(regions.div_ceil(100)).unwrap_or(u32::MAX);
@@ -193,6 +208,9 @@ async fn many_regions(
         shares.push(churn.per_second / steady.per_second);
     }
     judge(figures, "churn_rate_vs_steady", median(shares), "ratio", Wanted::AtLeast(0.6));
+    // As cheap as the pings of silent streams, and without any heartbeat the replica would read all routes again.
+    nodes.set(Tempo::Every(INTERVAL * 4));
+    lane::run(size, (server, &addr), (echo.server, echo_addr), lanes.into_inner(), figures).await
 }
 
 /// The figures of one comparison with the echo; says what one heartbeat costs.
@@ -210,7 +228,7 @@ fn beside_echo(measured: &[(Rate, Rate)], regions: &str, figures: &mut Figures) 
 }
 
 /// What it costs elsewhere to stay alive.
-async fn others(size: Size, directory: &Path, ours: Ours, figures: &mut Figures) {
+async fn others(size: Size, directory: &Path, ours: Ours, lane_us: f64, figures: &mut Figures) {
     println!("{} clients that keep a lease in etcd alive, each with a stream of its own:", size.nodes);
     let etcd = lease::etcd(directory).await;
     let addr = etcd.addr(0);
@@ -220,6 +238,13 @@ async fn others(size: Size, directory: &Path, ours: Ours, figures: &mut Figures)
     judge(figures, "cpu_vs_etcd_keepalive", ratio, "ratio", Wanted::AtMost(1.0 / 3.0));
     let ratio = ours.at_once.cpu_us / theirs.at_once.cpu_us;
     figures.add("cpu_vs_etcd_keepalive_at_once", ratio, "ratio");
+    judge(
+        figures,
+        "lane_cpu_vs_etcd_keepalive",
+        lane_us / theirs.at_once.cpu_us,
+        "ratio",
+        Wanted::AtMost(0.04),
+    );
     drop((leases, etcd));
 
     println!("{} clients that keep a session in ZooKeeper alive:", size.nodes);
@@ -236,6 +261,13 @@ async fn others(size: Size, directory: &Path, ours: Ours, figures: &mut Figures)
     judge(figures, "cpu_vs_zookeeper_ping", ratio, "ratio", Wanted::AtMost(0.5));
     let ratio = ours.at_once.cpu_us / theirs.at_once.cpu_us;
     figures.add("cpu_vs_zookeeper_ping_at_once", ratio, "ratio");
+    judge(
+        figures,
+        "lane_cpu_vs_zookeeper_ping",
+        lane_us / theirs.at_once.cpu_us,
+        "ratio",
+        Wanted::AtMost(0.06),
+    );
 }
 
 async fn other(size: Size, server: &Process, clients: &mut Crowd, name: &str, figures: &mut Figures) -> Ours {

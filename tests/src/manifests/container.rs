@@ -111,6 +111,7 @@ fn given(objects: &[Value], workload: &Value, from: &Value) -> String {
         "metadata.name" => format!("{}-{first}", name(workload)),
         "metadata.namespace" => text(workload, "/metadata/namespace").to_owned(),
         "metadata.labels['apps.kubernetes.io/pod-index']" => first.to_string(),
+        "status.podIP" => "10.244.1.5".to_owned(),
         "spec.nodeName" => "some-machine".to_owned(),
         _ => {
             let map = named(objects, "ConfigMap", text(from, "/configMapKeyRef/name"));

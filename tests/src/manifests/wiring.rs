@@ -20,7 +20,15 @@ pub fn findings(objects: &[Value]) -> Vec<String> {
         }
     }
     for service in of_kind(objects, "Service") {
-        let pods = selected(objects, at(service, "/spec/selector"));
+        let mut selector = at(service, "/spec/selector").clone();
+        let single =
+            selector.as_object_mut().and_then(|labels| labels.remove("statefulset.kubernetes.io/pod-name"));
+        let pods = selected(objects, &selector);
+        if let Some(Value::String(pod)) = single
+            && !pods.iter().any(|set| ordinals(set).any(|number| format!("{}-{number}", name(set)) == pod))
+        {
+            found.push(format!("{}: no StatefulSet has a pod {pod}", title(service)));
+        }
         if pods.is_empty() {
             found.push(format!("{}: its selector selects no pod", title(service)));
         }
@@ -150,7 +158,7 @@ fn probe_ports(workload: &Value, container: &Value, found: &mut Vec<String>) {
     }
 }
 
-/// Names of pods in addresses, POD.SERVICE:PORT, wherever they stand in arguments and variables.
+/// Names in addresses, POD.SERVICE:PORT and SERVICE:PORT, wherever they stand in arguments and variables.
 fn addresses(objects: &[Value], workload: &Value, container: &Value, found: &mut Vec<String>) {
     let values = list(container, "/env").iter().filter_map(|variable| {
         variable.get("value").and_then(Value::as_str).map(str::to_owned).or_else(|| {
@@ -161,10 +169,15 @@ fn addresses(objects: &[Value], workload: &Value, container: &Value, found: &mut
     });
     let arguments = list(container, "/args").iter().filter_map(Value::as_str).map(str::to_owned);
     for value in values.chain(arguments) {
-        for word in value.split([',', '=', '/']) {
+        // The scheme of a URL is no host.
+        for word in value.replace("://", "/").split([',', '=', '/']) {
             let Some((host, port)) = word.rsplit_once(':') else { continue };
             let mut labels = host.split('.');
-            let (Some(pod), Some(service)) = (labels.next(), labels.next()) else { continue };
+            let (pod, service) = match (labels.next(), labels.next()) {
+                (Some(pod), Some(service)) => (pod, service),
+                (Some(service), None) if service.starts_with(char::is_alphabetic) => ("", service),
+                _ => continue,
+            };
             if let Err(why) = pod_address(objects, pod, service, port) {
                 found.push(format!("{}: {word}: {why}", title(workload)));
             }
@@ -182,7 +195,7 @@ fn pod_address(objects: &[Value], pod: &str, service: &str, port: &str) -> Resul
     if !ports.iter().any(|one| at(one, "/port").as_u64() == port.parse().ok()) {
         return Err(format!("the Service {service} has no port {port}"));
     }
-    if pod.starts_with("$(") {
+    if pod.is_empty() || pod.starts_with("$(") {
         return Ok(());
     }
     let is_one_of = |workload: &Value| {
@@ -213,7 +226,7 @@ fn network_policy(objects: &[Value], policy: &Value, found: &mut Vec<String>) {
     for rule in list(policy, "/spec/egress") {
         for peer in list(rule, "/to") {
             let pods = selected(objects, at(peer, "/podSelector/matchLabels"));
-            if pods.is_empty() {
+            if pods.is_empty() && peer.get("namespaceSelector").is_none() {
                 wrong("it lets out to no pod that there is".to_owned());
             }
             for port in list(rule, "/ports").iter().map(|port| at(port, "/port")) {

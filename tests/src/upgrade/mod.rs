@@ -10,6 +10,7 @@
 //! | `load.rs` | heartbeats, puts and admin calls all the while, and what they met |
 //! | `rolling.rs` | one replica, one member of etcd, one datanode after the other |
 //! | `mixed.rs` | what a cluster of two versions has to be able to do |
+//! | `keyspaces.rs` | keyspaces beside a version that does not know them |
 //! | `run.rs` | the command |
 //! | `keep.rs` | writes what `tests/compat` keeps of a release |
 //! | `stored/` | what the released version has stored, written by its own programs |
@@ -18,6 +19,7 @@
 
 pub mod calls;
 pub mod keep;
+pub mod keyspaces;
 pub mod load;
 pub mod mixed;
 pub mod newer;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::calls::Calls;
 use super::load::{Load, Met, PROCESSES};
-use super::{mixed, rolling};
+use super::{keyspaces, mixed, rolling};
 use crate::binaries::Programs;
 use crate::cluster::Cluster;
 use crate::figures::Figures;
@@ -15,6 +15,10 @@ const NODES: (u64, u64) = (20, 4);
 /// Everything. Panics where a step does not come to its end, or something is disturbed.
 pub async fn run(old: &Programs, new: &Programs, figures: &mut Figures) {
     let mut tally = Tally::default();
+    println!("keyspaces beside the old version");
+    if let Some(took) = keyspaces::run(old, new).await {
+        figures.add("keyspace_leader_beside_older_ms", (took.as_secs_f64() * 1e3).round(), "ms");
+    }
     println!("a leader of the old version, followers of the new one");
     tally.calls(&mixed::run(old, new).await);
     println!("a leader of the new version, followers of the old one");

@@ -4,8 +4,8 @@
 //! | --- | --- | --- |
 //! | `region-worker-kill` | the worker of a supervised datanode gets SIGKILL | its supervisor starts another one |
 //! | `region-node-kill` | an unsupervised datanode gets SIGKILL | started again once its regions are elsewhere |
-//! | `region-stop` | a datanode gets SIGTERM, unannounced | started again once it has ended |
-//! | `region-rolling-restart` | all datanodes, one after another, get SIGTERM | each is started again once it has ended |
+//! | `region-stop` | a datanode gets SIGTERM, unannounced, and storages are relied on | started again once it has ended |
+//! | `region-rolling-restart` | all datanodes, one after another, get SIGTERM, and storages are relied on | each is started again once it has ended |
 //! | `region-node-blackhole` | a datanode's namespace drops every packet, both ways | after 30 s |
 //! | `region-node-and-leader-kill` | an unsupervised datanode and the leader get SIGKILL together | both started again |
 //! | `region-migrate` | one region is moved to another node | nothing to heal |

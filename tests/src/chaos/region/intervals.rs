@@ -121,6 +121,19 @@ impl Intervals {
         (writes, found)
     }
 
+    /// Writes to a region under this epoch that the storage accepted after the first one to another region, which has some of its keys since.
+    pub fn accepted_after(&self, (region, epoch): (u64, u64), (other, next): (u64, u64)) -> usize {
+        let of = |region: u64, epoch: u64| {
+            let joined = self.joined.get(&region).into_iter().flatten();
+            joined.filter(move |((under, _), _)| *under == epoch).map(|(_, interval)| interval)
+        };
+        let Some(first) = of(other, next).map(|interval| interval.from).min() else { return 0 };
+        of(region, epoch)
+            .flat_map(|interval| &interval.confirmed)
+            .filter(|confirmed| **confirmed > first)
+            .count()
+    }
+
     /// Every pair of processes that may have written to a region at the same time, a sentence each.
     pub fn overlapping(&self) -> Vec<String> {
         let mut found = Vec::new();

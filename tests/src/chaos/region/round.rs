@@ -103,16 +103,21 @@ pub const ENDS: Duration = Duration::from_secs(20);
 pub async fn run(world: &mut RegionWorld, fault: RegionFault, round: usize) -> Result<Measured, String> {
     match fault {
         RegionFault::WorkerKill
-        | RegionFault::Stop
         | RegionFault::NodeKill
         | RegionFault::NodeBlackhole
         | RegionFault::NodeAndLeaderKill => lose_a_node(world, fault).await,
         RegionFault::Migrate => planned::migrate(world).await,
         RegionFault::Drain => planned::drain(world).await,
-        RegionFault::RollingRestart => planned::restart_all(world).await,
+        RegionFault::RollingRestart => {
+            world.rely_on_storages(true).await?;
+            let measured = planned::restart_all(world).await?;
+            world.rely_on_storages(false).await?;
+            Ok(measured)
+        }
         RegionFault::ProcedureLeaderKill => unplanned::kill_the_leader(world, round).await,
         RegionFault::HalfBlackhole => unplanned::cut_off_half(world).await,
-        RegionFault::FencedKill
+        RegionFault::Stop
+        | RegionFault::FencedKill
         | RegionFault::FencedKillWithLeader
         | RegionFault::FencedHang
         | RegionFault::FencedCut => {
@@ -160,6 +165,7 @@ async fn lose_a_node(world: &mut RegionWorld, fault: RegionFault) -> Result<Meas
     };
     world.writers.focus(&regions, PACE);
     tokio::time::sleep(QUIET).await;
+    let usual = if fault == RegionFault::Stop { Some(without_fault(world, &regions).await) } else { None };
     world.writers.begin_round(&regions);
     let began = now();
     match fault {
@@ -198,7 +204,15 @@ async fn lose_a_node(world: &mut RegionWorld, fault: RegionFault) -> Result<Meas
         format!("when it went on it refused {} puts", late.refused)
     });
     let moved = moved(&before, &after, |region| epochs.contains_key(&region));
-    Ok(Measured { gaps, took, moved, lost, reads, said, ..Measured::new(fault) })
+    Ok(Measured { gaps, took, moved, lost, reads, said: said.or(usual), ..Measured::new(fault) })
+}
+
+/// The longest gap of the same writers while nothing happens, for about as long as a stop takes: what of the figure is the machine's.
+async fn without_fault(world: &RegionWorld, regions: &[u64]) -> String {
+    world.writers.begin_round(regions);
+    tokio::time::sleep(QUIET * 3).await;
+    let longest = world.writers.gaps(regions).into_iter().max().unwrap_or_default();
+    format!("{} ms without a fault", longest.as_millis())
 }
 
 async fn heal(

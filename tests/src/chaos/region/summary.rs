@@ -115,7 +115,7 @@ pub fn target(fault: RegionFault, rounds: &[Measured]) -> (&'static str, bool) {
         RegionFault::ProcedureLeaderKill => ("none unfinished; nothing found in the store", true),
         RegionFault::FencedKill => ("worst p99 ≤ 500", within(500)),
         RegionFault::FencedKillWithLeader => ("worst p99 ≤ 1,500", within(1_500)),
-        RegionFault::FencedHang | RegionFault::FencedCut => ("worst p99 ≤ 2,000", within(2_000)),
+        RegionFault::FencedHang | RegionFault::FencedCut => ("worst p99 ≤ 1,000", within(1_000)),
         RegionFault::FencedLoad => ("each region moves at most once a minute; no put lost", {
             rounds.iter().all(|round| round.moved_again == 0 && round.lost.is_empty())
         }),

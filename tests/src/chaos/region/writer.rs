@@ -235,7 +235,8 @@ impl Writers {
     }
 }
 
-pub(super) fn connection(addr: &str) -> Option<Channel> {
+/// A connection to a datanode, made when it is used.
+pub(in crate::chaos) fn connection(addr: &str) -> Option<Channel> {
     let endpoint = Endpoint::from_shared(format!("http://{addr}")).ok()?;
     Some(
         endpoint

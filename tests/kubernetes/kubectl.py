@@ -1,0 +1,94 @@
+"""What the cases of run.py do to a cluster: lines as an operator types them, pods of clients, and the writer."""
+import json
+import socket
+import subprocess
+import time
+from pathlib import Path
+from typing import Any, Callable
+
+METACTL = "kubectl -n metasrv exec metasrv-0 -- metactl"
+CLIENT = {"metasrv/client": "true"}
+
+
+def sh(lines: str, stdin: str = "") -> str:
+    """Runs lines of bash, all of which have to succeed, and returns their output."""
+    done = subprocess.run(["bash", "-eo", "pipefail", "-c", lines], input=stdin, text=True, capture_output=True, timeout=300)
+    assert done.returncode == 0, f"{lines}\nexit code {done.returncode}\n{done.stdout}{done.stderr}"
+    return done.stdout
+
+
+def manual(phrase: str) -> str:
+    """The one block of commands in the manual's pages on deployment that has this phrase."""
+    pages = "".join(Path(f"docs/{page}.md").read_text() for page in ("deploy", "kubernetes"))
+    [block] = [block.removeprefix("sh") for block in pages.split("```")[1::2] if phrase in block]
+    return block
+
+
+def eventually(what: str, look: Callable[[], Any]) -> Any:
+    """Looks until it gets something, for two minutes."""
+    until, last = time.monotonic() + 120, None
+    while time.monotonic() < until:
+        try:
+            if last := look():
+                return last
+        except (AssertionError, OSError) as error:
+            last = error
+        time.sleep(0.5)
+    raise AssertionError(f"{what}: still {last}")
+
+
+def metactl(line: str) -> Any:
+    return json.loads(sh(f"{METACTL} {line} -o json"))
+
+
+def field(pod: str, path: str, namespace: str = "metasrv") -> str:
+    return sh(f"kubectl -n {namespace} get pod {pod} -o jsonpath='{{{path}}}'")
+
+
+def create(kind: str, version: str, metadata: dict, **rest: Any) -> None:
+    sh("kubectl create -f -", json.dumps({"apiVersion": version, "kind": kind, "metadata": metadata, **rest}))
+
+
+def pod(name: str, container: dict, labels: dict, namespace: str = "default", **spec: Any) -> None:
+    spec |= {"containers": [{"name": name, **container}], "restartPolicy": "Never"}
+    create("Pod", "v1", {"name": name, "namespace": namespace, "labels": labels}, spec=spec)
+
+
+def job(name: str, line: str, labels: dict, namespace: str = "default") -> int:
+    """Runs a program of the image in a new pod, once, and returns its exit code."""
+    container = {"image": "metasrv:dev", "command": line.split()}
+    pod(name, container, labels, namespace)
+    return int(eventually(f"{name} ends", lambda: field(name, ".status.containerStatuses[0].state.terminated.exitCode", namespace)))
+
+
+def settle(*sets: str) -> None:
+    for name in sets:
+        sh(f"kubectl -n metasrv rollout status statefulset/{name}")
+    sh(f"{METACTL} wait --for healthy")
+
+
+class Writer:
+    """tests/src/bin/pod-writer.rs, in another namespace than metasrv."""
+
+    def __init__(self, tls: bool = False) -> None:
+        self.gaps: dict[str, int] = {}
+        self.lost = 0
+        if tls:
+            secret = json.loads(sh("kubectl -n metasrv get secret metasrv-scrape-tls -o json"))
+            create("Secret", "v1", {"name": "tls"}, data=secret["data"])
+        arguments = ["metasrv.metasrv.svc:3002"] + ["/tls"] * tls
+        container = {"image": "metasrv-pod-writer:offline", "args": arguments, "volumeMounts": [{"name": "tls", "mountPath": "/tls"}]}
+        volumes = [{"name": "tls", "secret": {"secretName": "tls", "optional": True}}]
+        pod("writer", container, CLIENT, volumes=volumes, nodeName=field("datanode-1", ".spec.nodeName"))
+        self.ip = eventually("the writer starts", lambda: field("writer", ".status.podIP", "default"))
+        assert eventually("the writer writes", self.report)["regions"] == 12
+
+    def report(self) -> dict:
+        with socket.create_connection((self.ip, 7000), timeout=120) as connection:
+            return json.loads(connection.makefile().readline())
+
+    def after(self, what: str) -> None:
+        """Notes the longest gap since the last time, and reads every acknowledged put back."""
+        report = self.report()
+        print(f"  {what}: longest gap {report['gap_ms']} ms; {report['lost']} of {report['puts']} puts lost", flush=True)
+        self.gaps[what], self.lost = report["gap_ms"], max(self.lost, report["lost"])

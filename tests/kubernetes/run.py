@@ -1,0 +1,214 @@
+#!/usr/bin/env python3
+"""`make test-kubernetes`: the manifests on real clusters, by the lines of the manual, under a writer on each region.
+
+    run.py TARGET [CASE…]
+
+Each case gets a new cluster from cluster.sh. The exit code says whether all worked and no put was lost; times are met or missed.
+"""
+import json
+import os
+import signal
+import subprocess
+import sys
+import time
+import urllib.request
+from pathlib import Path
+
+from kubectl import CLIENT, METACTL, Writer, create, eventually, field, job, manual, metactl, pod, settle, sh
+
+RUN = Path(sys.argv[1]).resolve() / "kubernetes/run"
+ETCDCTL = "kubectl -n metasrv exec etcd-0 -- etcdctl"
+WANTED = {"ready_seconds": 25, "rollout_gap_max_ms": 300, "leader_pod_gap_max_ms": 300, "scale_down_gap_max_ms": 300, "lost_puts": 0}
+
+# A writer notices that nobody leads only when its lease is over.
+LEASE_SECONDS = 5
+
+
+def install(overlay: str) -> float:
+    """Applies an overlay in a namespace that denies all traffic by default. Returns the seconds until 12 regions are writable."""
+    sh("kubectl apply -f deploy/kubernetes/base/metasrv/namespace.yaml")
+    deny = {"podSelector": {}, "policyTypes": ["Ingress", "Egress"]}
+    create("NetworkPolicy", "networking.k8s.io/v1", {"name": "deny", "namespace": "metasrv"}, spec=deny)
+    began = time.monotonic()
+    sh(manual("overlays/dev\n").replace("deploy/kubernetes/overlays/dev", overlay))
+    seconds = round(time.monotonic() - began, 1)
+    print(f"  writable after {seconds} s", flush=True)
+    return seconds
+
+
+def replace_pods(writer: Writer) -> None:
+    """New pods, whose names may lead to their predecessors."""
+    for name in ("metasrv", "datanode", "etcd"):
+        sh(f"kubectl -n metasrv rollout restart statefulset/{name}")
+        settle(name)
+        writer.after(f"rollout of {name}")
+    leader = metactl("leader show")["name"]
+    sh("kubectl -n metasrv delete pod " + " ".join({"metasrv-0", "metasrv-1", "metasrv-2"} - {leader}))
+    settle("metasrv")
+    for how in ("", " --force"):
+        sh(f"kubectl -n metasrv delete pod {metactl('leader show')['name']}{how}")
+        time.sleep(LEASE_SECONDS)
+        settle("metasrv")
+        writer.after(f"leader pod deleted{how}")
+    replicas = sorted(str(replica["name"]) for replica in metactl("status")["replicas"])
+    assert replicas == ["metasrv-0", "metasrv-1", "metasrv-2"], replicas
+
+
+def scale(writer: Writer) -> None:
+    def balanced() -> bool:
+        sh(f"{METACTL} rebalance; {METACTL} wait --for idle")
+        return {region["node_id"] for region in metactl("region list")} == {1, 2, 3}
+
+    eventually("each datanode has regions", balanced)
+    sh(manual("decommission"))
+    writer.after("scale down")
+    assert [node["node_id"] for node in metactl("node list") if node["role"] == "datanode"] == [1, 2]
+    sh("kubectl -n metasrv scale statefulset/datanode --replicas 3")
+    settle("datanode")
+    eventually("the datanode is back", lambda: sh(f"{METACTL} node uncordon 3") and balanced())
+    writer.after("scale up")
+
+
+def troubled_etcd(writer: Writer) -> None:
+    """Out of space, and then alone: etcd passes its liveness probe, and no container is restarted."""
+
+    def lives() -> None:
+        probe = f"import http.client as h; c = h.HTTPConnection('{field('etcd-0', '.status.podIP')}', 2379); c.request('GET', '/livez')"
+        sh("nsenter --net=/run/netns/node-1 python3", f"{probe}; assert c.getresponse().status == 200")
+
+    def quota(before: int, after: int) -> None:
+        sh(f"kubectl -n metasrv get statefulset etcd -o yaml | sed s/bytes={before}/bytes={after}/ | kubectl replace -f -")
+        sh("kubectl -n metasrv rollout status statefulset/etcd")
+
+    quota(8 << 30, 4096)
+    eventually("etcd is full", lambda: "NOSPACE" in sh(f"{ETCDCTL} alarm list"))
+    eventually("status says so", lambda: "space" in sh(f"{METACTL} status 2>&1 || true"))
+    lives()
+    quota(4096, 8 << 30)
+    sh(f"{ETCDCTL} alarm disarm")
+    settle()
+    writer.after("etcd out of space")
+    sh("kubectl -n metasrv scale statefulset/etcd --replicas 1; kubectl -n metasrv wait --for delete pod/etcd-1 pod/etcd-2")
+    time.sleep(LEASE_SECONDS)
+    lives()
+    sh("kubectl -n metasrv scale statefulset/etcd --replicas 3")
+    settle("etcd", "metasrv")
+    writer.after("etcd without a majority")
+    assert set(field("", ".items[*].status.containerStatuses[*].restartCount").split()) == {"0"}
+
+
+def dev() -> dict:
+    """On two cores, beside what the system pods of kind ask for."""
+    pod("system", {"image": "metasrv-pause:offline", "resources": {"requests": {"cpu": "950m"}}}, {})
+    figures, writer = {"ready_seconds": install("deploy/kubernetes/overlays/dev")}, Writer()
+    replace_pods(writer)
+    scale(writer)
+    assert job("client", "metactl --metasrv metasrv.metasrv:3002 --timeout 8s status", CLIENT) == 0
+    assert job("stranger", "metactl --metasrv metasrv.metasrv:3002 --timeout 3s status", {}) == 3
+    subprocess.Popen("kubectl -n metasrv port-forward metasrv-0 3003".split(), stdout=subprocess.DEVNULL)
+    console = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+    eventually("the console answers", lambda: json.load(console.open("http://127.0.0.1:3003/api/v1/overview"))["regions"] == 12)
+    troubled_etcd(writer)
+    for name in ("rollout", "leader pod", "scale down"):
+        figures[f"{name.replace(' ', '_')}_gap_max_ms"] = max(gap for what, gap in writer.gaps.items() if what.startswith(name))
+    return figures | {"lost_puts": writer.lost}
+
+
+def uncached() -> dict:
+    install("deploy/kubernetes/overlays/dev")
+    replace_pods(writer := Writer())
+    return {"uncached_gap_max_ms": max(writer.gaps.values()), "lost_puts": writer.lost}
+
+
+def tls() -> dict:
+    sh("deploy/kubernetes/dev-secrets.sh | kubectl apply -f -")
+    install("deploy/kubernetes/overlays/dev-tls")
+    replace_pods(writer := Writer(tls=True))
+    return {"tls_gap_max_ms": max(writer.gaps.values()), "lost_puts": writer.lost}
+
+
+def observe() -> None:
+    """No operator runs: its objects are accepted, and its namespace reaches the replicas."""
+    for kind in ("ServiceMonitor", "PrometheusRule"):
+        group, plural = "monitoring.coreos.com", f"{kind.lower()}s"
+        anything = {"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": True}}
+        versions = [{"name": "v1", "served": True, "storage": True, "schema": anything}]
+        spec = {"group": group, "scope": "Namespaced", "names": {"kind": kind, "plural": plural}, "versions": versions}
+        create("CustomResourceDefinition", "apiextensions.k8s.io/v1", {"name": f"{plural}.{group}"}, spec=spec)
+    sh("kubectl create namespace monitoring")
+    eventually("observe is applied", lambda: sh("kubectl apply -k deploy/kubernetes/overlays/observe"))
+    ask = f"metasrv health --timeout 8s --http-addr {field('metasrv-0', '.status.podIP')}:3003"
+    assert job("scraper", ask, {}, "monitoring") == 0
+
+
+def production() -> dict:
+    """Three machines without labels for zones. The leader's is lost, with the volume of a member of etcd."""
+    install("tests/kubernetes/production")
+    writer = Writer()
+    observe()
+    replicas, members = ({field(f"{name}-{n}", ".spec.nodeName"): f"{name}-{n}" for n in range(3)} for name in ("metasrv", "etcd"))
+    assert len(replicas) == len(members) == 3, (replicas, members)
+    machine = min(replicas.keys() - {field(name, ".spec.nodeName") for name in ("metasrv-0", "datanode-1")})
+    if metactl("leader show")["name"] != replicas[machine]:
+        metactl(f"leader transfer --to {replicas[machine]}")
+    sh(f"ip link set {machine} down")
+    os.kill(int((RUN / machine / "pid").read_text()), signal.SIGKILL)
+    time.sleep(LEASE_SECONDS * 2)
+    writer.after("machine lost")
+    lost = members.pop(machine)
+    sh(f"machine={machine} lost={lost} living={min(members.values())}" + manual("member remove"))
+    eventually("all pods are replaced", lambda: machine not in field("", ".items[*].spec.nodeName"))
+    # The lost replica waits for a machine with room.
+    settle("etcd")
+    assert sh(f"{ETCDCTL} member list").count(" started") == 3
+    writer.after("member replaced")
+    return {"machine_gap_max_ms": max(writer.gaps.values()), "lost_puts": writer.lost}
+
+
+def embed() -> dict:
+    """The chart, and datanodes that a user brings."""
+    sh(manual("helm install") + manual("examples/embed/kubernetes.yaml"))
+    ask = "kubectl -n pairs exec pairs-1 -- embed ask pairs:7001"
+    for number in range(12):
+        sh(f"{ask} put key-{number} {number}")
+    sh("helm upgrade metasrv deploy/helm/metasrv -n metasrv --reuse-values --set settings.region-lease=6s")
+    sh("kubectl -n pairs rollout restart statefulset/pairs; kubectl -n pairs rollout status statefulset/pairs")
+    settle("metasrv")
+    assert "6s" in sh("kubectl -n metasrv exec metasrv-0 -- metasrv config show --config /etc/metasrv/metasrv.toml | grep region-lease")
+    return {"lost_puts": sum(sh(f"{ask} get key-{number}") != f"{number}\n" for number in range(12))}
+
+
+CASES = {
+    "dev": (dev, {}),
+    "uncached": (uncached, {"DNS_CACHE": "0"}),
+    "tls": (tls, {"FAMILIES": "6"}),
+    "production": (production, {"NODES": "3", "FAMILIES": "4 6"}),
+    "embed": (embed, {}),
+}
+
+
+def main(target: str, *names: str) -> None:
+    if "CLUSTER_PART" in os.environ:
+        (RUN / "figures.json").write_text(json.dumps(CASES[names[0]][0]()))
+        return
+    if not set(names) <= CASES.keys():
+        sys.exit(f"error: the cases are {', '.join(CASES)}")
+    figures = {}
+    for name in names or CASES:
+        print(name, *(f"{key}={value!r}" for key, value in CASES[name][1].items()), flush=True)
+        if subprocess.run(["tests/kubernetes/cluster.sh", RUN.parent, sys.argv[0], target, name], env=os.environ | CASES[name][1]).returncode:
+            sys.exit(f"error: {name} failed. The logs of the cluster and its pods are in {RUN}")
+        for figure, value in json.loads((RUN / "figures.json").read_text()).items():
+            figures[figure] = figures.get(figure, 0) + value
+    for figure, value in figures.items():
+        print(f"figure kubernetes_{figure} {value} {figure.rsplit('_', 1)[1]}")
+        if figure in WANTED:
+            print(f"  wanted: at most {WANTED[figure]}; {'met' if value <= WANTED[figure] else 'NOT MET'}")
+    file = Path(target, "figures/kubernetes.json")
+    file.parent.mkdir(exist_ok=True)
+    file.write_text(json.dumps({f"kubernetes_{figure}": value for figure, value in figures.items()}, indent=2) + "\n")
+    sys.exit(figures["lost_puts"] > 0)
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])

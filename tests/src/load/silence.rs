@@ -1,0 +1,115 @@
+//! The parts `silence` and `lossy`: how soon the leader suspects one of a thousand datanodes on the SDK, and that bad datagrams cost nothing.
+
+use std::time::Duration;
+
+use tokio::time::sleep;
+
+use super::{Wanted, count, judge, millis};
+use crate::cluster::Cluster;
+use crate::figures::Figures;
+use crate::lossy::{Link, LossyNode};
+use crate::process::Process;
+use crate::wait::{eventually, now, within};
+
+const LIMIT: Duration = Duration::from_secs(60);
+
+/// One replica with default timing, and so many datanodes with ten regions each, all on the lane.
+pub async fn fleet(size: u32) -> (Cluster, Vec<LossyNode>) {
+    let cluster = Cluster::builder().replicas(1).start().await;
+    let mut nodes = Vec::new();
+    for id in 1..=size {
+        nodes.push(LossyNode::start(&cluster.addrs(), id.into()));
+        sleep(Duration::from_millis(2)).await;
+    }
+    on_lane(&cluster, size).await;
+    cluster.create_regions(size * 10, None).await;
+    cluster.all_writable(nodes.len() * 10, LIMIT).await;
+    (cluster, nodes)
+}
+
+/// Waits until exactly so many datanodes use the lane.
+pub async fn on_lane(cluster: &Cluster, nodes: u32) {
+    eventually(LIMIT, &format!("{nodes} datanodes use the lane"), async || {
+        match metric(cluster, "nodes").await {
+            found if found == f64::from(nodes) => Ok(()),
+            found => Err(found),
+        }
+    })
+    .await;
+}
+
+/// The first replica's `metasrv_lane_…`.
+pub async fn metric(cluster: &Cluster, name: &str) -> f64 {
+    cluster.replicas[0].metric(&format!("metasrv_lane_{name}")).await.expect("a metric of the lane")
+}
+
+/// One datanode after another falls silent, while other programs keep half of the processors busy.
+pub async fn silence(figures: &mut Figures) {
+    let (size, rounds) = if figures.of_a_quick_run { (10, 1) } else { (1_000, 100) };
+    println!(
+        "{size} datanodes, of which {rounds} fall silent one after another: until the leader suspects it:"
+    );
+    let (cluster, nodes) = fleet(size).await;
+    let half = std::thread::available_parallelism().map_or(1, |cores| cores.get() / 2);
+    let spin = |number| {
+        Process::start(
+            &format!("busy-{number}"),
+            "/bin/sh".as_ref(),
+            ["-c", "while :; do :; done"],
+            cluster.directory(),
+        )
+    };
+    let _busy: Vec<Process> = (0..if figures.of_a_quick_run { 0 } else { half }).map(spin).collect();
+    let (mut times, first) = (Vec::new(), metric(&cluster, "suspicions_total").await);
+    for node in nodes.iter().take(rounds) {
+        let (before, began) = (metric(&cluster, "suspicions_total").await, now());
+        node.link.send_replace(Link::Silent);
+        within(LIMIT, "a suspicion", async {
+            while metric(&cluster, "suspicions_total").await == before {
+                sleep(Duration::from_millis(5)).await;
+            }
+        })
+        .await;
+        times.push(now().since(began));
+        node.link.send_replace(Link::Clear);
+    }
+    times.sort_unstable();
+    judge(
+        figures,
+        "silence_noticed_ms",
+        millis(times[(rounds * 99).div_ceil(100) - 1]),
+        "ms",
+        Wanted::AtMost(700.0),
+    );
+    figures.add(
+        "silence_false_suspicions",
+        metric(&cluster, "suspicions_total").await - first - count(rounds as u64),
+        "suspicions",
+    );
+}
+
+/// All datagrams are lost, overtaken and delayed at random.
+pub async fn lossy(figures: &mut Figures) {
+    let (size, seconds) = if figures.of_a_quick_run { (10, 1) } else { (1_000, 600) };
+    println!(
+        "{size} datanodes for {seconds} s; 1 % of the datagrams are lost, 5 % overtaken, and all up to 20 ms late:"
+    );
+    let (cluster, nodes) = fleet(size).await;
+    for node in &nodes {
+        node.link.send_replace(Link::Lossy);
+    }
+    sleep(Duration::from_secs(seconds)).await;
+    let moved =
+        cluster.regions(0).await.expect("the regions").iter().filter(|region| region.epoch > 1).count();
+    judge(
+        figures,
+        "lossy_missed_leases",
+        count(nodes.iter().map(LossyNode::missed_leases).sum()),
+        "leases",
+        Wanted::AtMost(0.0),
+    );
+    judge(figures, "lossy_moved_regions", count(moved as u64), "regions", Wanted::AtMost(0.0));
+    for name in ["datagrams", "questions", "suspicions"] {
+        figures.add(&format!("lossy_{name}"), metric(&cluster, &format!("{name}_total")).await, name);
+    }
+}

@@ -1,0 +1,326 @@
+//! The web console in a real browser, while things happen to a real cluster.
+
+use std::time::Duration;
+
+use metasrv_proto::admin::CreateRegionsRequest;
+use metasrv_tests::binaries::binary;
+use metasrv_tests::browser::{Browser, ENTER, ESCAPE, TAB};
+use metasrv_tests::cluster::Cluster;
+use metasrv_tests::console::{Http, LONG, link_of, metactl_console};
+use metasrv_tests::fleet::Fleet;
+use metasrv_tests::metactl::on;
+use metasrv_tests::node::{FakeNode, Identity};
+use metasrv_tests::process::Process;
+use metasrv_tests::wait::eventually;
+use rustix::process::Signal;
+use serde_json::{Value, json};
+
+use crate::console_api::{done, start};
+
+const HEALTHY: &[&str] = &["All 12 regions can be written to"];
+
+fn url(cluster: &Cluster, replica: usize) -> String {
+    format!("http://{}/", cluster.replicas[replica].http_addr())
+}
+
+/// Method: the pages of three replicas; then the leader is killed, then the replica that serves the page, then etcd.
+#[tokio::test(flavor = "multi_thread")]
+async fn the_page_outlasts_the_leader_its_own_replica_and_etcd() {
+    let browser = Browser::start().await;
+    let (mut cluster, follower) = start(3).await;
+    let leader = cluster.leader().await;
+    let mut histories = Vec::new();
+    for replica in [leader.replica, 3 - leader.replica - follower, follower] {
+        browser.open(&url(&cluster, replica)).await;
+        browser.shows("#verdict", HEALTHY).await;
+        browser.shows("#leader", &[&cluster.replicas[leader.replica].name]).await;
+        histories.push(browser.shows("#events", &["12 regions created", "joined", "leads"]).await);
+    }
+    assert!(histories.iter().all(|history| *history == histories[0]), "{histories:#?}");
+    browser.check_layout("healthy").await;
+
+    cluster.replicas[leader.replica].kill();
+    let next = &cluster.replicas[cluster.leader_after(leader.term).await.replica].name;
+    browser.shows("#leader", &[next]).await;
+    browser.shows("#events", &[&format!("{next} leads")]).await;
+    browser.shows("#verdict", HEALTHY).await;
+    assert_eq!(
+        browser.value("witness.verdicts.filter((it) => !['healthy', 'settling'].includes(it))").await,
+        json!([])
+    );
+
+    cluster.start_replica(leader.replica);
+    browser.shows("#summary", &[&cluster.replicas[leader.replica].name]).await;
+    cluster.replicas[follower].kill();
+    browser.shows("#connection", &["No connection for"]).await;
+    browser.until("$('.stale #datanodes') && !$('#verdict.good')").await;
+    browser.check_layout("no-connection").await;
+    cluster.start_replica(follower);
+    browser.shows("#verdict", HEALTHY).await;
+    assert_eq!(
+        browser.value("witness.verdicts.includes('unknown')").await,
+        true,
+        "the page was not reloaded"
+    );
+
+    cluster.etcd.as_mut().unwrap().kill_member(0);
+    for replica in 0..3 {
+        browser.open(&url(&cluster, replica)).await;
+        browser.shows("#verdict.bad", &["etcd does not answer", "etcdctl endpoint health"]).await;
+        browser.shows("#leader", &["No leader for", "etcd does not answer"]).await;
+        browser.shows("#datanodes.stale", &["as of", "ago", "datanode 3", "4 regions"]).await;
+    }
+    browser.check_layout("no-leader").await;
+    browser.go("/regions").await;
+    browser.shows("main .stale", &["what the store held", "region 12"]).await;
+    let (status, answer) = Http::at(&cluster.replicas[0].http_addr()).get("/procedures").await;
+    assert!(
+        status == 503 && answer["error"]["message"].as_str().unwrap().contains("because etcd"),
+        "{answer}"
+    );
+}
+
+/// Method: failovers are paused and a datanode is killed; the command on the page is typed.
+#[tokio::test(flavor = "multi_thread")]
+async fn an_outage_shows_its_causes_and_the_command_that_ends_it() {
+    let browser = Browser::start().await;
+    let (mut cluster, follower) = start(2).await;
+    done(&cluster, "failover pause --for 18m --reason switch-of-rack-2").await;
+    browser.open(&url(&cluster, follower)).await;
+    browser.shows("main", &[HEALTHY[0], "Failovers are held"]).await;
+    browser.value("$('#datanodes tbody tr:nth-child(2) a').focus()").await;
+    cluster.datanode(2).process.take().unwrap().kill();
+    for state in ["silent", "LOST"] {
+        browser.shows("#datanodes tbody tr:nth-child(2)", &["datanode 2", state]).await;
+    }
+    browser
+        .shows(
+            "#verdict.bad",
+            &["4 of 12 regions have no writer", "datanode 2", "paused", "switch-of-rack-2"],
+        )
+        .await;
+    browser
+        .until("document.title.startsWith('UNHEALTHY') && $('#announcement').innerText.includes('4 of 12')")
+        .await;
+    assert_eq!(browser.value("document.activeElement.innerText").await, "datanode 2", "the focus has stayed");
+    assert_eq!(
+        browser.value("$('[data-action]')").await,
+        Value::Null,
+        "a replica without TLS has no buttons"
+    );
+    browser.shows("#events", &["datanode 2 lost"]).await;
+    browser.check_layout("unhealthy").await;
+    browser.screen(360, "dark").await;
+    let tops = "['#verdict code', '#leader', '#events li', '#datanodes'].map((it) => $(it).getBoundingClientRect().top + scrollY)";
+    let tops: Vec<f64> = serde_json::from_value(browser.value(tops).await).unwrap();
+    assert!(
+        tops.is_sorted() && tops[2] < 760.0,
+        "a phone shows the answers in order, and without scrolling: {tops:?}"
+    );
+
+    let line = browser.shows("#verdict code", &["metactl "]).await;
+    browser.click("#verdict h2 a").await;
+    browser.until("document.querySelectorAll('tbody tr').length === 4 && $('tbody').innerText.includes('no writer')").await;
+    browser.go("/nodes/1").await;
+    browser.shows("#may-stop", &["should not be stopped", "4 of 12"]).await;
+    browser.go("/").await;
+    done(&cluster, line.trim_start_matches("metactl ")).await;
+    browser.shows("#verdict.good", HEALTHY).await;
+    browser.go("/history?kind=region_failed_over").await;
+    browser
+        .shows(".events li:only-child", &["datanode 2 lost", "4 regions moved to datanodes 1 and 3"])
+        .await;
+    browser.check_layout("history").await;
+    browser.click(".events a").await;
+    browser.shows("table", &["node lost", "region failed over", "datanode 2 → datanode 3"]).await;
+    browser.check_layout("events").await;
+}
+
+/// Method: `metactl console`. The only target of the drain stands still for a moment, so that the drain is seen at work.
+#[tokio::test(flavor = "multi_thread")]
+async fn an_operator_finds_answers_by_keyboard_and_drains_by_button() {
+    let browser = Browser::start().await;
+    let (mut cluster, _) = start(1).await;
+    let (_console, link) = metactl_console(&cluster).await;
+    browser.open(link.split('#').next().unwrap()).await;
+    browser.shows("main", &["key is missing", "metactl console"]).await;
+    browser.open(&link).await;
+    browser.shows("#verdict", HEALTHY).await;
+    browser.keys("?").await;
+    browser.shows("dialog[open]", &["g n"]).await;
+    browser.keys(&format!("{ESCAPE}gn")).await;
+    browser.shows("main", &["the worst first", "datanode 3"]).await;
+    browser.check_layout("nodes").await;
+
+    done(&cluster, "region migrate 7 --wait").await;
+    let holder = on(&cluster, "region show 7 -o json").await.json()["node_id"].clone();
+    browser.keys(&format!("/7{ENTER}")).await;
+    browser.shows("main", &["Region 7", "confirmed", "region migrated"]).await;
+    browser.check_layout("region").await;
+    let moved = "$('#holders tbody tr:last-child [data-title=From]').innerText";
+    let later =
+        browser.until(&format!("[$('#connection').innerText.slice(5)].find((now) => now !== {moved})")).await;
+    eventually(LONG, "Tab reaches the field for a time", async || {
+        browser.keys(TAB).await;
+        (browser.value("document.activeElement.name").await == "at").then_some(()).ok_or("it has not")
+    })
+    .await;
+    browser.keys(&format!("{}{ENTER}", later.as_str().unwrap())).await;
+    browser.shows("#holders tbody tr:only-child", &[&format!("datanode {holder}")]).await;
+    browser.shows("header", &["+05:30"]).await;
+    browser.keys(&format!("u/d3{ENTER}")).await;
+    browser.shows("#app", &["UTC", "Datanode 3 may be stopped now"]).await;
+    browser.check_layout("node").await;
+
+    browser.click("[data-action=drain_node]").await;
+    browser.keys("new disks").await;
+    browser
+        .shows(
+            "dialog",
+            &["This would cordon datanode 3", "in about", "metactl node drain 3 --reason 'new disks'"],
+        )
+        .await;
+    browser.check_layout("dialog").await;
+    assert_eq!(
+        on(&cluster, "events --actor ops1 -o json").await.json(),
+        json!([]),
+        "a dry run changes nothing"
+    );
+    done(&cluster, "node cordon 1").await;
+    cluster.datanode(2).process().signal(Signal::STOP);
+    browser.keys(ENTER).await;
+    browser.shows("#moving", &["Drain of datanode 3", "to go"]).await;
+    cluster.datanode(2).process().signal(Signal::CONT);
+    browser.shows(".events", &["datanode 3 drained", "ops1@", "via console", "new disks"]).await;
+    let told = on(&cluster, "events --actor ops1 --kind drain_begun -o json").await.rows();
+    assert!(told.len() == 1 && told[0]["via"] == "console", "{told:?}");
+
+    done(&cluster, "node restarting 2 --for 5m --reason kernel").await;
+    cluster.datanode(2).process.take().unwrap().kill();
+    browser.go("/").await;
+    browser.shows("#verdict.warn", &["announced restart", "min left"]).await;
+    browser.shows("#datanodes", &["restarts, 4 min left"]).await;
+    browser.check_layout("planned").await;
+}
+
+/// Method: markup and a character that reverses text, in a group, a reason, a zone and a host. Then the API claims to be of another version.
+#[tokio::test(flavor = "multi_thread")]
+async fn foreign_text_stays_text_and_an_upgrade_reloads_once() {
+    const SCRIPT: &str = "<script>alert(1)</script>";
+    const IMAGE: &str = "<img/src=x/onerror=alert(1)>";
+    let browser = Browser::start().await;
+    let builder = Cluster::builder()
+        .etcd(0)
+        .datanodes(1)
+        .datanode_argument("--host", IMAGE)
+        .datanode_argument("--zone", SCRIPT);
+    let cluster = builder.start().await;
+    cluster.connected(&[1]).await;
+    let (group, reason) = (SCRIPT.to_owned(), format!("{IMAGE}\u{202e}{}", "w".repeat(200)));
+    cluster
+        .admin()
+        .await
+        .create_regions(CreateRegionsRequest { count: 1, group, reason, ..Default::default() })
+        .await
+        .unwrap();
+    browser.open(&url(&cluster, 0)).await;
+    for (page, parts) in [
+        ("/", [SCRIPT, r"\u{202e}w"]),
+        ("/regions", [SCRIPT, "Epoch"]),
+        ("/regions/1", ["Region 1", IMAGE]),
+        ("/nodes/1", ["Machine", IMAGE]),
+    ] {
+        browser.go(page).await;
+        assert!(!browser.shows("main", &parts).await.contains('\u{202e}'));
+        assert_eq!(browser.value("$('body img, body script')").await, Value::Null);
+        browser.check_layout("foreign-text").await;
+    }
+    let upgraded = "
+        sessionStorage.loads = Number(sessionStorage.loads ?? 0) + 1;
+        const real = fetch;
+        window.fetch = async (url, options) => url.includes('session') ? Response.json({ build: 'next' }) : real(url, options);";
+    browser.before_each_page(upgraded).await;
+    browser.open(&url(&cluster, 0)).await;
+    browser
+        .until("sessionStorage.loads === '2' && $('#verdict.good') !== null && performance.now() > 1000")
+        .await;
+}
+
+/// Method: 40 readers and a browser at one replica with 60 datanodes. One more datanode is heard, and opens nothing.
+#[tokio::test(flavor = "multi_thread")]
+async fn more_readers_than_streams_stay_current_and_disturb_nobody() {
+    let browser = Browser::start().await;
+    let cluster = Cluster::builder().start().await;
+    let fleet = Fleet::start(1..=60, &cluster.addrs(), Duration::from_secs(1));
+    cluster.connected(&Vec::from_iter(1..=60)).await;
+    let api = Http::at(&cluster.replicas[0].http_addr());
+    let mut streams = futures_util::future::join_all((0..40).map(|_| api.stream())).await;
+    assert_eq!(streams.iter().filter_map(|it| it.as_ref().err()).collect::<Vec<_>>(), [&503; 8]);
+    browser.open(&url(&cluster, 0)).await;
+    browser.shows("#datanodes", &["60 alive", "The 20 worst"]).await;
+    cluster.create_regions(600, None).await;
+    for stream in streams.iter_mut().flatten() {
+        eventually(LONG, "a reader hears of the regions", async || {
+            let [_, _, data] = stream.next().await;
+            data.contains(r#""regions":600"#).then_some(()).ok_or(data)
+        })
+        .await;
+    }
+    browser.shows("#verdict", &["All 600 regions"]).await;
+    assert_eq!(browser.value("document.querySelectorAll('.zone .squares a').length").await, 60);
+    assert_eq!(api.send("GET", "/readyz", String::new()).await.status(), 200);
+    assert_eq!(fleet.missed_leases(), 0);
+    drop(streams);
+    eventually(LONG, "readers that have gone leave their places", async || api.stream().await).await;
+
+    let mut slow = FakeNode::new(Identity::datanode(61));
+    slow.connect(&cluster.addrs()[0]).await.unwrap();
+    let beat = async {
+        while slow.beat().await.is_ok() {
+            slow.regions.clear();
+            tokio::time::sleep(Duration::from_millis(200)).await;
+        }
+    };
+    let look = async {
+        api.until("/nodes/61", |it| it["state"] == "alive").await;
+        cluster.create_regions(4, Some(61)).await;
+        browser.shows("#verdict.warn", &["4 of 604 regions are being opened"]).await;
+        browser.check_layout("settling").await;
+    };
+    tokio::select! {
+        () = beat => panic!("the stream of the slow datanode has ended"),
+        () = look => {}
+    }
+}
+
+/// Method: the link of a playground, and its buttons.
+#[tokio::test(flavor = "multi_thread")]
+async fn killing_the_leader_of_the_playground_loses_no_write() {
+    let browser = Browser::start().await;
+    let directory = tempfile::Builder::new().prefix("pg-").tempdir().unwrap();
+    let dir = format!("--dir={}/p", directory.path().display());
+    let playground = Process::start("playground", &binary("metasrv"), ["playground", &dir], directory.path());
+    let link = link_of(&playground).await;
+    browser.open(&link).await;
+    let api = Http::behind(&link);
+    let written = async |count| {
+        api.until("/overview?snapshot=true", |it| it["playground"]["acknowledged"].as_u64() > Some(count))
+            .await
+    };
+    let before = written(100).await;
+    let leader = before["overview"]["leader"]["name"].as_str().unwrap();
+    browser.click(&format!("[aria-label='Kill {leader}']")).await;
+    browser.shows("#events", &[&format!("{leader} ended")]).await;
+    // Each of the writer's 192 keys is read back before it is written again.
+    written(written(0).await["playground"]["acknowledged"].as_u64().unwrap() + 250).await;
+    browser.shows(".writer", &["acknowledged · 0 lost · longest gap", &format!("{leader} was killed")]).await;
+    browser.shows("#verdict", HEALTHY).await;
+    browser.check_layout("playground").await;
+    browser.click(&format!("[aria-label='Start {leader}']")).await;
+    browser.shows("#summary", &[leader]).await;
+    browser.keys("gk").await;
+    browser.click("a[href='#/keyspaces/playground']").await;
+    browser.shows("main", &["from the first key", "region 12", "/s", "What sharding does next"]).await;
+    browser.check_layout("keyspace").await;
+    assert!(playground.terminate(LONG).await.success());
+}

@@ -1,0 +1,103 @@
+//! The Helm chart: the objects of the overlays for their settings, and every value arrives.
+
+use std::collections::BTreeMap;
+use std::process::Command;
+
+use metasrv_tests::binaries::target_directory;
+use metasrv_tests::manifests::object::{name, of_kind, title};
+use metasrv_tests::manifests::tools::{output, overlay, parse, top, validate};
+use serde_json::{Value, json};
+
+const PRODUCTION: &str = "datanodes.enabled=false,separateMachines=true,image.repository=registry.example/metasrv,image.tag=0.1.0,\
+    resources.requests.memory=1Gi,resources.limits.memory=2Gi,\
+    etcd.endpoints={http://etcd-0.example:2379,http://etcd-1.example:2379,http://etcd-2.example:2379} --set-string resources.requests.cpu=1";
+
+/// `make helm` installs it, wherever conda-forge is to be had.
+fn helm_is_missing() -> bool {
+    let is_missing = !target_directory().join("helm/bin/helm").exists();
+    if is_missing {
+        eprintln!("note: Helm is not installed (make helm): the chart is not tested");
+    }
+    is_missing
+}
+
+fn chart(set: &str) -> Result<Vec<Value>, String> {
+    let mut helm = Command::new(target_directory().join("helm/bin/helm"));
+    helm.current_dir(top()).args(format!("template m deploy/helm/metasrv -n metasrv --set {set}").split(' '));
+    Ok(parse(&output(&mut helm, "")?)?.into_iter().filter(Value::is_object).collect())
+}
+
+/// By kind and name, without the hashes of ConfigMaps, which each tool makes in its own way, and without the namespace, which is no chart's.
+fn comparable(objects: &[Value]) -> BTreeMap<String, Value> {
+    let mut text = json!(objects).to_string();
+    for hashed in of_kind(objects, "ConfigMap").map(name).filter(|name| *name != "metasrv-dashboard") {
+        text = text.replace(hashed, hashed.rsplit_once('-').unwrap().0);
+    }
+    let objects: Vec<Value> = serde_json::from_str(&text).unwrap();
+    objects
+        .into_iter()
+        .filter(|object| object["kind"] != "Namespace")
+        .map(|object| (title(&object), object))
+        .collect()
+}
+
+#[test]
+fn the_chart_gives_the_objects_of_the_overlays() {
+    if helm_is_missing() {
+        return;
+    }
+    for (overlays, set) in [
+        ("dev observe", "monitoring.enabled=true"),
+        ("dev-tls observe-tls", "monitoring.enabled=true,tls.enabled=true"),
+        ("production", PRODUCTION),
+        ("production-tls", &format!("tls.enabled=true,tls.byAddress=false,tls.issuer=metasrv,{PRODUCTION}")),
+    ] {
+        let wanted = comparable(&Vec::from_iter(overlays.split(' ').flat_map(overlay)));
+        let found = comparable(&chart(set).unwrap());
+        for title in wanted.keys().chain(found.keys()) {
+            assert_eq!(
+                json!(found.get(title)).to_string(),
+                json!(wanted.get(title)).to_string(),
+                "{overlays}: {title}"
+            );
+        }
+    }
+}
+
+#[test]
+fn values_arrive_and_mistakes_are_refused() {
+    if helm_is_missing() {
+        return;
+    }
+    for (set, object, wanted) in [
+        ("replicas=5", "StatefulSet metasrv", r#""replicas":5"#),
+        (
+            "replicas=5,tls.enabled=true,tls.issuer=ca -n other",
+            "Certificate metasrv",
+            "metasrv-4.metasrv-peers.other.svc",
+        ),
+        (
+            "settings.full-rate-nodes=2000000",
+            "StatefulSet metasrv",
+            r#"METASRV_FULL_RATE_NODES","value":"2000000""#,
+        ),
+        ("etcd.endpoints={http://e:12379/}", "NetworkPolicy metasrv", "12379"),
+        ("etcd.storage=33Gi", "StatefulSet etcd", "33Gi"),
+        ("datanodes.storage=7Gi", "PersistentVolumeClaim regions", "7Gi"),
+        ("datanodes.replicas=4", "StatefulSet datanode", r#""replicas":4"#),
+        ("storageClass=fast", "StatefulSet etcd", r#""storageClassName":"fast""#),
+    ] {
+        let found = comparable(&chart(set).unwrap())[object].to_string();
+        assert!(found.contains(wanted), "{set}: {found}");
+    }
+    validate(
+        &chart("storageClass=fast,imagePullSecrets[0].name=ours,settings.log-level=debug").unwrap(),
+        "1.31",
+    )
+    .unwrap();
+    for (set, said) in
+        [("replica=5", "replica"), ("replicas=0", "replicas"), ("tls.issuer=ca", "tls.enabled")]
+    {
+        assert!(chart(set).unwrap_err().contains(said), "{set}");
+    }
+}

@@ -1,0 +1,33 @@
+#!/bin/sh
+# Installs the Debian package, then the tar archive, in a minimal Debian without network, Rust or this repository. With each, three datanodes
+# take at least 1,000 puts, one is killed, and no put may be lost. Needs root, Docker and mmdebstrap.
+#
+#   tools/test-package.sh DIRECTORY
+set -eu
+
+dist=$(cd "${1:?the directory of the packages}" && pwd)
+image=metasrv-debian:offline
+if ! docker image inspect $image >/dev/null 2>&1; then
+    command -v mmdebstrap >/dev/null || { echo "error: mmdebstrap is missing: apt-get install mmdebstrap" >&2; exit 1; }
+    release=$(. /etc/os-release && echo "$VERSION_CODENAME")
+    mirror=$(apt-get indextargets --format '$(REPO_URI)' "Codename: $release" 'Origin: Debian' | head -1)
+    work=$(mktemp -d)
+    trap 'rm -rf "$work"' EXIT
+    mmdebstrap --quiet --variant=essential --include=passwd,systemd "$release" "$work/root.tar" "$mirror"
+    docker import "$work/root.tar" $image >/dev/null
+fi
+
+for install in 'dpkg -i /dist/*.deb' 'tar -C /usr/local --strip-components=1 -xzf /dist/*.tar.gz'; do
+    echo "== $install"
+    docker run --rm --interactive --init --network none --volume "$dist:/dist:ro" --env "INSTALL=$install" $image sh -eu <<'END'
+$INSTALL
+systemd-analyze verify --man=no metasrv.service datanode.service
+metasrv config check --config "$(find /etc /usr/local/etc -name metasrv.toml)"
+metasrv playground --for 20s </dev/null >/log || { cat /log; exit 1; }
+metasrv playground --for 40s </dev/null >/log &
+sleep 12
+metasrv playground kill d2
+wait $! || { cat /log; exit 1; }
+grep ' acknowledged' /log | tail -1 | grep -E ' [0-9]{4,} acknowledged.*, 0 lost' || { cat /log; exit 1; }
+END
+done
