@@ -126,7 +126,7 @@ class Heartbeats:
 
     def __init__(self, node_id: int, addr: str, regions: Regions) -> None:
         self.regions = regions
-        self.interval = 1.0
+        self.interval = 0.1  # Until the leader names its own. A longer one than that would make this datanode suspect.
         self.identity = meta.HeartbeatRequest(
             header={"protocol_version": 1, "member_id": node_id},
             peer={"id": node_id, "addr": addr},

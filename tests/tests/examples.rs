@@ -133,7 +133,8 @@ async fn python_needs_only_the_protobuf_files() {
     let steps =
         ["region create --count 1 --on 1 --wait", "region migrate 1 --to 2 --wait", "leader transfer"];
     for step in steps {
-        assert_eq!(metactl::on(&cluster, step).await.code, 0, "{step}");
+        let run = metactl::on(&cluster, step).await;
+        assert_eq!(run.code, 0, "{step}: {run:?}");
         client(&[step, "done"]).await;
     }
     second.kill();
