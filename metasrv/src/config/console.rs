@@ -1,6 +1,7 @@
 //! The settings of the web console.
 
 use metasrv_settings::address::is_name;
+use metasrv_settings::value::{list, word};
 use metasrv_tls::Clients;
 
 use super::TlsConfig;
@@ -29,11 +30,14 @@ pub enum ConsoleMode {
 
 impl Checker<'_> {
     pub(super) fn console(&mut self, tls: Option<&TlsConfig>) -> ConsoleConfig {
-        let mode = match self.text("console").as_deref() {
-            None | Some("read") => ConsoleMode::Read,
+        let mode = match self
+            .text("console")
+            .map_or(Some("read"), |text| word(&text, &["read", "operate", "off"]))
+        {
+            Some("read") => ConsoleMode::Read,
             Some("operate") => ConsoleMode::Operate,
             Some("off") => ConsoleMode::Off,
-            Some(_) => {
+            _ => {
                 self.wrong("console", "must be read, operate or off");
                 ConsoleMode::Off
             }
@@ -47,8 +51,7 @@ impl Checker<'_> {
             );
         }
         let hosts = self.text("console-hosts").unwrap_or_default();
-        let hosts: Vec<String> =
-            hosts.split(',').map(str::trim).filter(|host| !host.is_empty()).map(str::to_owned).collect();
+        let hosts: Vec<String> = list(&hosts).into_iter().map(str::to_owned).collect();
         if !hosts.iter().all(|host| is_name(host)) {
             self.wrong(
                 "console-hosts",
