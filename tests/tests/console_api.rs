@@ -2,9 +2,13 @@
 
 use std::time::{Duration, SystemTime};
 
+use metasrv_proto::admin::WatchOverviewRequest;
+use metasrv_proto::admin::overview_client::OverviewClient;
 use metasrv_tests::cluster::Cluster;
 use metasrv_tests::console::{Http, LONG, metactl_console};
+use metasrv_tests::etcd::Etcd;
 use metasrv_tests::fleet::Fleet;
+use metasrv_tests::load::{replicas, routes};
 use metasrv_tests::metactl::on;
 use metasrv_tests::secured::Secured;
 use metasrv_tests::wait::eventually;
@@ -313,4 +317,32 @@ async fn a_stream_resumes_and_loads_reach_the_api() {
             && !policy.contains("unsafe")
     );
     assert_eq!(api.with("if-none-match", header("etag")).send("GET", "/", String::new()).await.status(), 304);
+}
+
+/// Method: routes name 2,001 datanodes. One follower is first asked under a leader, and the other one when leader and etcd are gone.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_large_fleet_is_listed_only_for_a_reader() {
+    let directory = tempfile::tempdir().unwrap();
+    let etcd = Etcd::start(1, directory.path()).await;
+    routes::write(&etcd, "/large", 2_001, 1).await;
+    let [mut leader, mut early, mut late] =
+        ["leader", "early", "late"].map(|name| replicas::replica(&etcd, name, "/large"));
+    leader.start(directory.path());
+    replicas::leads(&leader, 2_001).await;
+    late.start(directory.path());
+    early.start(directory.path());
+    let mut overview = OverviewClient::connect(format!("http://{}", leader.addr())).await.unwrap();
+    let mut states = overview.watch(WatchOverviewRequest { brief: true }).await.unwrap().into_inner();
+    let mut with_all_replicas = 0;
+    while with_all_replicas < 3 {
+        let state = states.message().await.unwrap().unwrap();
+        let Some(fleet) = state.fleet else { continue };
+        assert!(fleet.summed && fleet.nodes.is_empty());
+        with_all_replicas += usize::from(state.members.len() == 3);
+    }
+    let (status, first) = Http::at(&early.http_addr()).get("/overview").await;
+    assert_eq!((status, &first["datanodes"]), (200, &json!(2_001)), "{first}");
+    drop((etcd, leader));
+    let is_old = |it: &Value| it["datanodes"] == 2_001 && it["nodes_as_of"].is_string();
+    Http::at(&late.http_addr()).until("/overview", is_old).await;
 }

@@ -11,6 +11,7 @@ use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, timeout_at};
 use tonic::{Code, Status};
 
+use super::attention::Attention;
 use super::link::Replicas;
 use super::view::{Known, UNKNOWN, View};
 use super::watcher::{self, News, Report, SILENCE};
@@ -38,6 +39,7 @@ struct Feed {
     /// The seeds first.
     followed: Vec<Followed>,
     tasks: JoinSet<()>,
+    attention: Attention,
     known: Option<Known>,
     /// When a leader last spoke.
     led_at: Option<Instant>,
@@ -50,7 +52,7 @@ struct Feed {
 /// Never ends.
 pub async fn follow(console: &Console) {
     let (sender, mut news) = mpsc::channel(MOST_REPLICAS);
-    let mut feed = Feed::default();
+    let mut feed = Feed { attention: console.attention.clone(), ..Feed::default() };
     let mut due = Instant::now() + INTERVAL;
     loop {
         feed.find_replicas(&console.options.replicas, &sender);
@@ -90,7 +92,9 @@ impl Feed {
         }
         for addr in replicas.seeds.iter().chain(&named) {
             if self.followed.len() < MOST_REPLICAS && self.followed.iter().all(|it| it.addr != *addr) {
-                let task = self.tasks.spawn(watcher::watch(replicas.clone(), addr.clone(), news.clone()));
+                let watching =
+                    watcher::watch(replicas.clone(), addr.clone(), self.attention.clone(), news.clone());
+                let task = self.tasks.spawn(watching);
                 self.followed.push(Followed { addr: addr.clone(), said: None, task });
             }
         }
@@ -114,8 +118,10 @@ impl Feed {
         true
     }
 
-    /// A console that has never heard a leader shows the nodes that a follower has seen in the store.
+    /// A console that no leader has told of the nodes shows those that a follower has seen in the store.
     async fn fall_back_on_store(&mut self) {
+        self.known
+            .take_if(|it| it.fleet.head.summed && it.heard.elapsed() > SILENCE && self.attention.is_on());
         let Some((link, view)) = watcher::furthest_follower(self.reports()) else { return };
         let is_behind = |known: &Known| {
             known.heard.elapsed() > ELECTION && known.follower.is_some_and(|it| it.revision < view.revision)

@@ -8,6 +8,10 @@ use metasrv_proto::admin::{FleetState, GetFailoverResponse, Node, NodeLoad, Node
 /// Up to so many datanodes, each has a row on the first page.
 pub const FEW_DATANODES: usize = 50;
 
+/// Up to so many nodes, consoles always know each, and send each to a page. More are listed only while somebody looks, since that doubles what a
+/// node costs the leader beside its connection; a page gets the worst of them.
+pub const MANY_NODES: usize = 2_000;
+
 /// A leader lists so many nodes a second for consoles while nothing happens: 10,000 nodes every five seconds.
 pub const NODES_PER_SECOND: usize = 2_000;
 
@@ -57,6 +61,26 @@ impl Fleet {
         };
         let (nodes, loads) = nodes.into_iter().zip(0..).map(split).unzip();
         Fleet { head: FleetState::default(), nodes: Arc::new(nodes), loads: Arc::new(loads) }
+    }
+
+    /// Without nodes, and with the sum of their read loads, write loads and bytes.
+    pub fn summed(head: FleetState, loads: impl Iterator<Item = [Option<u64>; 3]>) -> Fleet {
+        let add = |sum: [Option<u64>; 3], load: [Option<u64>; 3]| {
+            std::array::from_fn(|at| sum[at].into_iter().chain(load[at]).reduce(u64::saturating_add))
+        };
+        let [rcus_per_second, wcus_per_second, approximate_bytes] = loads.fold([None; 3], add);
+        let sum = NodeLoad { last_activity_ms: 0, rcus_per_second, wcus_per_second, approximate_bytes };
+        Fleet { head: FleetState { summed: true, ..head }, nodes: Arc::default(), loads: Arc::new(vec![sum]) }
+    }
+
+    /// What a brief reader gets of it.
+    pub fn brief(&self) -> Fleet {
+        if self.nodes.len() <= MANY_NODES {
+            return self.clone();
+        }
+        let loads =
+            self.loads.iter().map(|it| [it.rcus_per_second, it.wcus_per_second, it.approximate_bytes]);
+        Fleet::summed(self.head.clone(), loads)
     }
 
     /// Takes what the leader says of failovers and procedures, without its long lists.
@@ -149,6 +173,20 @@ impl<'a> Entry<'a> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_brief_reader_gets_the_sum_of_many_nodes() {
+        let node = |id| Node { wcus_per_second: (id < 3).then_some(5), ..Node::default() };
+        let [few, many] =
+            [MANY_NODES, MANY_NODES + 1].map(|count| Fleet::listed((0..count).map(node).collect()));
+        assert_eq!(few.brief(), few);
+        let mut reader = few.clone();
+        reader.apply(many.brief().changes_since(Some(&few)));
+        assert!(reader.head.summed && reader.nodes.is_empty());
+        assert_eq!(*reader.loads, [NodeLoad { wcus_per_second: Some(15), ..NodeLoad::default() }]);
+        reader.apply(few.changes_since(Some(&many.brief())));
+        assert_eq!(reader, few);
+    }
 
     #[test]
     fn a_reader_gets_what_has_changed_and_ends_with_the_same_fleet() {

@@ -3,27 +3,25 @@
 //! While nobody looks, only a few are kept: enough to say what happened last, should etcd be gone when somebody comes.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use metasrv_core::time::Clock as _;
 use metasrv_proto::admin::{Event, ListEventsRequest};
-use tokio::sync::{Notify, watch};
-use tokio::time::{Instant, timeout};
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, timeout};
 
+use super::Console;
+use super::attention::Attention;
 use super::error::Error;
 use super::view::View;
 use super::watcher::{SILENCE, in_time};
-use super::{Console, locked};
 use crate::clock::SystemClock;
 use crate::report::event::{LATE_FOR, Seen};
 use crate::report::groups::{self, GroupRow};
 
 /// Events of one answer of a replica.
 pub const PART: u32 = 10_000;
-
-/// After the last request, somebody counts as looking for so long.
-const ATTENTION: Duration = Duration::from_secs(120);
 
 /// How closely the history is followed.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -68,21 +66,14 @@ pub struct Latest {
 pub struct History {
     /// Changes when there is something new.
     pub latest: watch::Sender<Latest>,
-    wanted_at: Mutex<Option<Instant>>,
-    woken: Notify,
+    /// Whether somebody reads it.
+    pub attention: Attention,
 }
 
 impl History {
-    /// Somebody looks.
-    pub fn want(&self) {
-        if locked(&self.wanted_at).replace(Instant::now()).is_none_or(|at| at.elapsed() >= ATTENTION) {
-            self.woken.notify_one();
-        }
-    }
-
     /// What is known. The first one to look waits for the store, but not for long.
     pub async fn read(&self) -> Latest {
-        self.want();
+        self.attention.renew();
         let _ = timeout(SILENCE * 2, self.latest.subscribe().wait_for(|latest| latest.is_ready)).await;
         self.latest.borrow().clone()
     }
@@ -102,8 +93,8 @@ pub async fn follow(console: &Console) {
     let history = &console.history;
     let (mut reader, mut effort) = (Reader::default(), IDLE);
     let (mut next_id, mut busy_at, mut installation) = (0, Instant::now(), None);
-    while let Ok(view) = console.view().await {
-        let is_watched = locked(&history.wanted_at).is_some_and(|at| at.elapsed() < ATTENTION);
+    while let Ok(view) = console.view_that(|_| true).await {
+        let is_watched = history.attention.is_on();
         let wanted = if is_watched { WATCHED } else { IDLE };
         let present = view.survey.leader().map(|leader| leader.installation).or(installation);
         if wanted != effort || present != installation {
@@ -133,7 +124,10 @@ pub async fn follow(console: &Console) {
             }
         }
         drop(view);
-        let _ = timeout(effort.pause, history.woken.notified()).await;
+        tokio::select! {
+            () = sleep(effort.pause) => {}
+            () = history.attention.on(), if !is_watched => {}
+        }
     }
 }
 

@@ -7,6 +7,7 @@
 //! | `watcher.rs`, `fleet.rs` | one `Overview.Watch`; the nodes that it tells of |
 //! | `feed.rs`, `view.rs` | all replicas followed at once; the cluster at one moment |
 //! | `series.rs`, `history.rs` | 15 minutes of figures; the latest events |
+//! | `attention.rs` | whether somebody looks |
 //! | `access.rs` | who may read and who may press |
 //! | `api.rs`, `query.rs`, `error.rs` | the routes, their parameters and their errors |
 //! | `nodes.rs`, `regions.rs`, `events.rs`, `actions.rs` | the answers |
@@ -16,6 +17,7 @@
 mod access;
 mod actions;
 mod api;
+mod attention;
 mod error;
 mod events;
 mod feed;
@@ -43,7 +45,7 @@ use tokio::sync::{Semaphore, watch};
 use crate::http::{self, Port};
 pub use access::Access;
 use error::Error;
-pub use fleet::{FEW_DATANODES, Fleet, NODES_PER_SECOND};
+pub use fleet::{FEW_DATANODES, Fleet, MANY_NODES, NODES_PER_SECOND};
 pub use link::Replicas;
 use view::View;
 
@@ -76,6 +78,7 @@ struct Console {
     options: Options,
     /// `None`: no replica has been asked yet.
     view: watch::Sender<Option<Arc<View>>>,
+    attention: attention::Attention,
     series: Mutex<series::Series>,
     history: history::History,
     streams: stream::Streams,
@@ -83,9 +86,19 @@ struct Console {
 }
 
 impl Console {
-    /// The cluster now. Just after the start it waits for the first view.
+    /// The cluster now, for a request. The first one waits for the nodes of a large fleet.
     async fn view(&self) -> Result<Arc<View>, Error> {
-        let view = self.view.subscribe().wait_for(Option::is_some).await.ok().and_then(|view| view.clone());
+        self.attention.renew();
+        self.view_that(|view| !view.is_summed()).await
+    }
+
+    async fn view_that(&self, suffices: fn(&View) -> bool) -> Result<Arc<View>, Error> {
+        let mut views = self.view.subscribe();
+        let view = views
+            .wait_for(|view| view.as_deref().is_some_and(suffices))
+            .await
+            .ok()
+            .and_then(|view| view.clone());
         view.ok_or_else(|| Error::unavailable("the console is ending"))
     }
 }
@@ -95,6 +108,7 @@ pub fn new(options: Options) -> (Router, impl Future<Output = ()> + Send) {
     let console = Arc::new(Console {
         options,
         view: watch::Sender::new(None),
+        attention: attention::Attention::default(),
         series: Mutex::default(),
         history: history::History::default(),
         streams: stream::Streams::default(),

@@ -122,6 +122,11 @@ impl Series {
         self.document(STEP_MS, &self.cluster)
     }
 
+    /// The cluster's read and write load, by their names.
+    pub fn loads(&self) -> Value {
+        self.cluster.iter().zip(FIGURES).take(2).map(|(curve, (name, _))| (name, curve.json())).collect()
+    }
+
     /// `/series?node=N`.
     pub fn of_node(&self, cluster: u64, node: u64) -> Value {
         self.document(

@@ -12,7 +12,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::{Instant, Interval, MissedTickBehavior};
 
 use super::error::Error;
-use super::fleet::{Entry, FEW_DATANODES, Fleet};
+use super::fleet::{Entry, FEW_DATANODES, Fleet, MANY_NODES};
 use super::history::Latest;
 use super::query::Ids;
 use super::rows::Rows;
@@ -29,9 +29,6 @@ const KEEP_ALIVE: Duration = Duration::from_secs(5);
 
 /// A reader that has not taken a message after so long is cut off.
 pub const UNREAD: Duration = Duration::from_secs(10);
-
-/// Up to so many datanodes, each is sent, in about 150 bytes. Of more, only the worst are.
-const MANY_DATANODES: usize = 2_000;
 
 /// Datanodes that have a row where not all have one.
 const WORST: usize = 20;
@@ -77,7 +74,8 @@ impl Sources {
 
 /// Reads the page as it is now.
 fn with_page<T>(console: &Console, ids: Ids, read: impl FnOnce(&Page) -> T) -> T {
-    console.history.want();
+    console.attention.renew();
+    console.history.attention.renew();
     let mut page = locked(&console.streams.pages[ids as usize]);
     let page = page.get_or_insert_with(|| Page {
         name: format!("{:016x}", rand::random::<u64>()),
@@ -89,7 +87,7 @@ fn with_page<T>(console: &Console, ids: Ids, read: impl FnOnce(&Page) -> T) -> T
     if view.has_changed().unwrap_or(false) || history.has_changed().unwrap_or(false) {
         let view = view.borrow_and_update().clone();
         let history = history.borrow_and_update().clone();
-        if let Some(view) = view {
+        if let Some(view) = view.filter(|view| !view.is_summed()) {
             page.refresh(console, &view, &history, ids);
         }
     }
@@ -112,7 +110,7 @@ impl Page {
         let mut sent: Vec<Entry<'_>> = view.datanodes().collect();
         let with_row = if sent.len() > FEW_DATANODES { WORST } else { sent.len() };
         sent.sort_by_cached_key(Entry::rank);
-        sent.truncate(if sent.len() > MANY_DATANODES { WORST } else { MANY_DATANODES });
+        sent.truncate(if sent.len() > MANY_NODES { WORST } else { MANY_NODES });
         let key = |entry: &Entry<'_>| format!("{}/{}", entry.node.cluster_id, entry.node.node_id);
         let fleet = view.known.as_ref().map(|known| known.fleet.clone()).unwrap_or_default();
         if !Arc::ptr_eq(&fleet.nodes, &self.fleet.nodes) {
@@ -127,14 +125,7 @@ impl Page {
         };
         set("loads", sent.iter().take(with_row).map(|entry| (key(entry), load(entry))).collect());
         set("order", json!({ "worst": sent.iter().take(with_row).map(key).collect::<Value>() }));
-        let mut curves = series.of_cluster();
-        set(
-            "series",
-            ["rcus_per_second", "wcus_per_second"]
-                .into_iter()
-                .map(|name| (name, curves[name].take()))
-                .collect(),
-        );
+        set("series", series.loads());
     }
 
     /// What a reader lacks that has seen the event with this id, which is moved on.

@@ -88,6 +88,11 @@ impl View {
         self.leading().and(known).map(|known| &known.fleet)
     }
 
+    /// Whether the nodes are left out, because nobody looked.
+    pub fn is_summed(&self) -> bool {
+        self.known.as_ref().is_some_and(|known| known.fleet.head.summed)
+    }
+
     /// The datanodes as they were last heard of.
     pub fn datanodes(&self) -> impl Iterator<Item = Entry<'_>> {
         self.known.iter().flat_map(|known| known.fleet.datanodes())

@@ -1,6 +1,5 @@
 //! Follows one replica by `Overview.Watch`. A replica of an older version is asked once a second, as `metactl` would ask it.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use metasrv_proto::admin::{
@@ -11,6 +10,7 @@ use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 use tonic::{Code, Status};
 
+use super::attention::Attention;
 use super::fleet::{Fleet, NODES_PER_SECOND};
 use super::link::{Link, Replicas};
 
@@ -45,9 +45,9 @@ pub fn furthest_follower<'a>(reports: impl Iterator<Item = &'a Report>) -> Optio
 pub type News = (String, Result<Report, Status>);
 
 /// Sends the news of a replica for as long as they are taken.
-pub async fn watch(replicas: Replicas, addr: String, news: mpsc::Sender<News>) {
+pub async fn watch(replicas: Replicas, addr: String, attention: Attention, news: mpsc::Sender<News>) {
     loop {
-        let Err(why) = follow(&replicas, &addr, &news).await;
+        let Err(why) = follow(&replicas, &addr, &attention, &news).await else { continue };
         if news.send((addr.clone(), Err(why))).await.is_err() {
             return;
         }
@@ -55,12 +55,19 @@ pub async fn watch(replicas: Replicas, addr: String, news: mpsc::Sender<News>) {
     }
 }
 
-async fn follow(replicas: &Replicas, addr: &str, news: &mpsc::Sender<News>) -> Result<Infallible, Status> {
+/// Ends well when a stream of the other kind is needed: brief while nobody looks, else with all nodes.
+async fn follow(
+    replicas: &Replicas,
+    addr: &str,
+    attention: &Attention,
+    news: &mpsc::Sender<News>,
+) -> Result<(), Status> {
+    let brief = !attention.is_on();
     let link = in_time(replicas.connect(addr)).await?;
     let ended = |_| Status::cancelled("the console has ended");
     let (mut known, mut age) = (Fleet::default(), 0);
     let mut stream = loop {
-        match in_time(link.overview().watch(WatchOverviewRequest {})).await {
+        match in_time(link.overview().watch(WatchOverviewRequest { brief })).await {
             Err(status) if status.code() == Code::Unimplemented && replicas.may_ask_older => {
                 let report = in_time(ask_older(&link, &mut known, &mut age)).await?;
                 news.send((addr.to_owned(), Ok(report))).await.map_err(ended)?;
@@ -74,8 +81,11 @@ async fn follow(replicas: &Replicas, addr: &str, news: &mpsc::Sender<News>) -> R
             opened => break opened?.into_inner(),
         }
     };
-    loop {
-        let message = in_time(stream.message()).await?.ok_or_else(|| Status::unavailable("it has ended"))?;
+    while brief || attention.is_on() {
+        let message = tokio::select! {
+            message = in_time(stream.message()) => message?.ok_or_else(|| Status::unavailable("it has ended"))?,
+            () = attention.on(), if brief && known.head.summed => break,
+        };
         let WatchOverviewResponse { status, members, etcd, fleet } = message;
         let leads = fleet.is_some();
         match fleet {
@@ -86,6 +96,7 @@ async fn follow(replicas: &Replicas, addr: &str, news: &mpsc::Sender<News>) -> R
         let report = Report { link: link.clone(), status, members, etcd, fleet };
         news.send((addr.to_owned(), Ok(report))).await.map_err(ended)?;
     }
+    Ok(())
 }
 
 /// `age` counts the rounds since the nodes in `known` were listed.

@@ -4,11 +4,11 @@ use std::sync::Arc;
 
 use metasrv_core::id::{ClusterId, NodeId, NodeKey};
 use metasrv_core::verdict::Contact;
-use metasrv_proto::admin::{GetStatusResponse, ListProceduresRequest, NodeState, RegionWriter};
+use metasrv_proto::admin::{FleetState, GetStatusResponse, ListProceduresRequest, NodeState, RegionWriter};
 
 use super::nodes::{self, Persisted};
 use crate::clock::millis;
-use crate::console::{FEW_DATANODES, Fleet, NODES_PER_SECOND};
+use crate::console::{FEW_DATANODES, Fleet, MANY_NODES, NODES_PER_SECOND};
 use crate::heartbeat::service::Shared;
 use crate::leader::{Command, Leader};
 
@@ -30,8 +30,13 @@ pub struct Sampler {
 }
 
 impl Sampler {
-    /// The fleet now. `None`: this replica does not lead.
-    pub async fn sample(&mut self, shared: &Shared, status: &GetStatusResponse) -> Option<Fleet> {
+    /// The fleet now. `brief`: all readers are. `None`: this replica does not lead.
+    pub async fn sample(
+        &mut self,
+        shared: &Shared,
+        status: &GetStatusResponse,
+        brief: bool,
+    ) -> Option<Fleet> {
         let Some(leader) = shared.leading() else {
             *self = Sampler::default();
             return None;
@@ -39,7 +44,11 @@ impl Sampler {
         let counts =
             [status.term, status.nodes, status.nodes_connected, status.regions, status.regions_writable];
         (self.nodes_age, self.loads_age) = (self.nodes_age + 1, self.loads_age + 1);
-        if counts != self.counts || self.nodes_age * NODES_PER_SECOND >= self.fleet.nodes.len() {
+        if brief && leader.nodes().len() > MANY_NODES {
+            let now = leader.clock().now();
+            let heard = leader.nodes().iter().filter(|node| leader.contact(node, now) == Contact::Heard);
+            self.fleet = Fleet::summed(FleetState::default(), heard.map(|node| node.throughput.figures()));
+        } else if counts != self.counts || self.nodes_age * NODES_PER_SECOND >= self.fleet.nodes.len() {
             let listed = nodes::nodes(&leader, shared.group.pushers(), Persisted::default()).await.ok()?;
             let mut fleet = Fleet::listed(listed);
             let is_small = status.regions <= FEW_REGIONS && fleet.datanodes().count() <= FEW_DATANODES;
@@ -63,6 +72,7 @@ impl Sampler {
     /// Replaces only what has changed or is due, so that readers see by a pointer what they need not compare.
     fn keep(&mut self, new: Fleet) {
         let old = &mut self.fleet;
+        old.head.summed = false;
         let mut loads = old.loads.iter().zip(new.loads.iter());
         let same_are_known =
             loads.all(|(old, new)| old.wcus_per_second.is_some() == new.wcus_per_second.is_some());

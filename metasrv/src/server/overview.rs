@@ -47,6 +47,12 @@ struct State {
     fleet: Option<Fleet>,
 }
 
+impl State {
+    fn is_summed(&self) -> bool {
+        self.fleet.as_ref().is_some_and(|fleet| fleet.head.summed)
+    }
+}
+
 /// The service.
 pub struct OverviewService {
     shared: Arc<Shared>,
@@ -56,6 +62,8 @@ pub struct OverviewService {
     /// `None`: nobody reads.
     state: watch::Sender<Option<Arc<State>>>,
     reader_came: Arc<Notify>,
+    /// Each reader that is not brief holds a receiver.
+    nodes_wanted: watch::Sender<()>,
 }
 
 impl OverviewService {
@@ -73,6 +81,7 @@ impl OverviewService {
             closed,
             state: watch::Sender::new(None),
             reader_came: Arc::default(),
+            nodes_wanted: watch::Sender::new(()),
         }
     }
 
@@ -80,6 +89,7 @@ impl OverviewService {
     pub fn publish(&self, admin: Arc<AdminService>) -> impl Future<Output = ()> + use<> {
         let (shared, state, reader_came) =
             (Arc::clone(&self.shared), self.state.clone(), Arc::clone(&self.reader_came));
+        let nodes_wanted = self.nodes_wanted.clone();
         async move {
             let (mut leadership, mut sampler) = (shared.leader.clone(), Sampler::default());
             loop {
@@ -89,15 +99,21 @@ impl OverviewService {
                     reader_came.notified().await;
                 }
                 let status = admin.assessed_status(&GetStatusRequest { allow_follower: true }).await;
-                let fleet = timeout(INTERVAL, sampler.sample(&shared, &status)).await.ok().flatten();
+                let fleet = timeout(INTERVAL, sampler.sample(&shared, &status, nodes_wanted.is_closed()))
+                    .await
+                    .ok()
+                    .flatten();
                 let replica = WatchOverviewResponse {
                     status: Some(status),
                     members: admin.members(),
                     etcd: etcd(&shared),
                     fleet: None,
                 };
-                state.send_replace(Some(Arc::new(State { replica, fleet })));
+                let made = State { replica, fleet };
+                let is_summed = made.is_summed();
+                state.send_replace(Some(Arc::new(made)));
                 tokio::select! {
+                    () = reader_came.notified(), if is_summed => {}
                     () = sleep(INTERVAL) => {}
                     Ok(()) = leadership.changed() => sleep(TAKEOVER).await,
                 }
@@ -144,22 +160,27 @@ fn etcd(shared: &Shared) -> Option<EtcdState> {
 impl Overview for OverviewService {
     type WatchStream = BoxStream<'static, Result<WatchOverviewResponse, Status>>;
 
-    async fn watch(&self, _: Request<WatchOverviewRequest>) -> Result<Response<Self::WatchStream>, Status> {
+    async fn watch(
+        &self,
+        request: Request<WatchOverviewRequest>,
+    ) -> Result<Response<Self::WatchStream>, Status> {
         if self.state.receiver_count() >= READERS {
             let why = format!("{READERS} consoles watch this replica already: end a `metactl console`");
             return Err(Status::resource_exhausted(why));
         }
+        let brief = request.get_ref().brief;
+        let claim = (!brief).then(|| self.nodes_wanted.subscribe());
         let mut states = self.state.subscribe();
         states.mark_changed();
         self.reader_came.notify_one();
-        let messages = unfold((states, None), |(mut states, sent): (_, Option<Fleet>)| async move {
+        let messages = unfold((states, None, claim), move |(mut states, sent, claim)| async move {
             states.changed().await.ok()?;
-            let state = states.wait_for(Option::is_some).await.ok()?.clone()?;
-            let fleet = state.fleet.as_ref().map(|fleet| fleet.changes_since(sent.as_ref()));
-            Some((
-                Ok(WatchOverviewResponse { fleet, ..state.replica.clone() }),
-                (states, state.fleet.clone()),
-            ))
+            let suffices =
+                |state: &Option<Arc<State>>| state.as_ref().is_some_and(|it| brief || !it.is_summed());
+            let state = states.wait_for(suffices).await.ok()?.clone()?;
+            let told = state.fleet.as_ref().map(if brief { Fleet::brief } else { Fleet::clone });
+            let fleet = told.as_ref().map(|fleet| fleet.changes_since(sent.as_ref()));
+            Some((Ok(WatchOverviewResponse { fleet, ..state.replica.clone() }), (states, told, claim)))
         });
         Ok(Response::new(messages.take_until(wait_for(self.closed.clone())).boxed()))
     }

@@ -7240,7 +7240,11 @@ pub mod operations_server {
     }
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
-pub struct WatchOverviewRequest {}
+pub struct WatchOverviewRequest {
+    /// Of more than 2,000 nodes, only the sum of their loads is wanted.
+    #[prost(bool, tag = "1")]
+    pub brief: bool,
+}
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct WatchOverviewResponse {
     #[prost(message, optional, tag = "1")]
@@ -7289,6 +7293,9 @@ pub struct FleetState {
     /// No event has this id or a higher one yet. While it stays the same, the history need not be read again.
     #[prost(uint64, tag = "8")]
     pub next_event_id: u64,
+    /// For a brief reader: nodes is empty, and loads has only the sum.
+    #[prost(bool, tag = "9")]
+    pub summed: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct NodeState {

@@ -19,10 +19,10 @@ use super::rate::{Rate, Side, in_turns, measure, median};
 use super::routes::{self, InMemory};
 use super::zookeeper::{SessionClient, ZooKeeper};
 use super::{Size, Wanted, count, judge, replicas, zookeeper};
+use crate::console::Http;
 use crate::etcd::Etcd;
 use crate::figures::Figures;
 use crate::process::Process;
-use crate::replica::Replica;
 
 /// How often a node heartbeats, by default.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -45,8 +45,7 @@ pub async fn run(size: Size, figures: &mut Figures) {
         "{} nodes without regions, a heartbeat a second: what each takes in the leader's memory:",
         size.nodes
     );
-    let node = quiet_nodes(size, &etcd, directory, "read").await;
-    let console = node.node - quiet_nodes(size, &etcd, directory, "off").await.node;
+    let node = quiet_nodes(size, &etcd, directory, figures).await;
     figures.add("leader_empty_mib", count(node.empty) / 1024.0 / 1024.0, "MiB");
     judge(figures, "kib_per_node", node.node / 1024.0, "KiB", Wanted::AtMost(25.0 * 1000.0 / 1024.0));
     let echo = EchoServer::start(directory).await;
@@ -57,7 +56,6 @@ pub async fn run(size: Size, figures: &mut Figures) {
 
     let beside = node.node - count(echo_bytes.saturating_sub(echo_empty)) / count(size.nodes);
     judge(figures, "kib_per_node_beside_echo", beside / 1024.0, "KiB", Wanted::AtMost(3.0));
-    figures.add("kib_per_node_beside_echo_console_off", (beside - console) / 1024.0, "KiB");
     let mut echo_side = Side { server: &echo.process, crowd: &mut echoes };
     let ours = some_regions(size, &etcd, directory, node, &mut echo_side, figures).await;
     let lane_us = many_regions(size, &etcd, directory, node, (&mut echo_side, &echo.addr), figures).await;
@@ -98,11 +96,9 @@ async fn nodes(size: Size, regions: u64, addr: &str, changing: &Arc<AtomicU32>) 
     crowd(size.nodes, |index| NodeClient::connect(addr, Datanode::new(index + 1, regions, changing))).await
 }
 
-/// Nodes without regions: what each of them takes, with this setting of the console.
-async fn quiet_nodes(size: Size, etcd: &Etcd, directory: &Path, console: &str) -> PerNode {
-    let mut arguments = replicas::arguments(etcd, &format!("/quiet-{console}"));
-    arguments.push(format!("--console={console}"));
-    let mut replica = Replica::new("quiet", arguments);
+/// Nodes without regions: what each of them takes, and what a reader of the console adds.
+async fn quiet_nodes(size: Size, etcd: &Etcd, directory: &Path, figures: &mut Figures) -> PerNode {
+    let mut replica = replicas::replica(etcd, "quiet", "/quiet");
     replica.start(directory);
     replicas::leads(&replica, 0).await;
     tokio::time::sleep(CALM.min(size.paced)).await;
@@ -111,6 +107,10 @@ async fn quiet_nodes(size: Size, etcd: &Etcd, directory: &Path, console: &str) -
     measure(replica.process(), &mut nodes, Tempo::Every(INTERVAL), size.paced.min(CALM * 3)).await;
     let with_nodes = replica.process().anonymous_bytes();
     let node = count(with_nodes.saturating_sub(empty)) / count(size.nodes);
+    Http::at(&replica.http_addr()).until("/overview", |it| it["datanodes"] == size.nodes).await;
+    measure(replica.process(), &mut nodes, Tempo::Every(INTERVAL), size.paced.min(CALM * 3)).await;
+    let added = replica.process().anonymous_bytes().saturating_sub(with_nodes);
+    figures.add("console_kib_per_node_while_read", count(added) / count(size.nodes) / 1024.0, "KiB");
     PerNode { empty, node }
 }
 
