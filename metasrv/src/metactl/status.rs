@@ -118,6 +118,8 @@ mod tests {
         assert_eq!(verdict(&warned), Ok(()));
         let bad = overview(vec![with(&[("other_installation", "bad")], follower()), leading(12, 12)]);
         assert_eq!(bad.problems, ["other_installation: node 7: it is wrong (says a)"]);
+        let both = [leading(12, 12), follower()].map(|it| with(&[("other_installation", "bad")], it));
+        assert_eq!(overview(both.into()).problems, bad.problems, "whoever was asked first");
         assert_eq!(verdict(&bad).err().map(|failure| failure.exit), Some(Exit::Unhealthy));
         for (overview, title) in [(&warned, "WARNINGS"), (&bad, "PROBLEMS")] {
             let screen = overview.screen(Format::Table);

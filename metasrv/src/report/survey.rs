@@ -83,8 +83,12 @@ impl Survey {
     /// What each replica has found to be wrong, with the replica's name. What several have found stands once.
     pub fn conditions(&self) -> Vec<(&str, &Condition)> {
         let mut found: Vec<(&str, &Condition)> = Vec::new();
-        for (name, condition) in
-            self.answers().flat_map(|status| status.conditions.iter().map(|it| (status.name.as_str(), it)))
+        // Every tool names the same witness, in whichever order it has asked.
+        let mut answers: Vec<_> = self.answers().collect();
+        answers.sort_by_key(|status| &status.name);
+        for (name, condition) in answers
+            .into_iter()
+            .flat_map(|status| status.conditions.iter().map(|it| (status.name.as_str(), it)))
         {
             let is_same = |(_, known): &(&str, &Condition)| {
                 (&known.name, &known.subject) == (&condition.name, &condition.subject)
