@@ -35,10 +35,12 @@ pub(super) fn assess(control: &mut Control, now: BootTime) -> Assessment {
     for mut entry in control.leader.nodes().iter_mut() {
         let key = *entry.key();
         let Node { taken_over, regions, .. } = &mut **entry;
-        taken_over.retain(|id, _| {
-            control.failover.is_in_flight(*id)
-                || (regions.contains_key(id) && regions.granted_at(id).is_none())
-        });
+        if !taken_over.is_empty() {
+            taken_over.retain(|id, _| {
+                control.failover.is_in_flight(*id)
+                    || (regions.contains_key(id) && regions.granted_at(id).is_none())
+            });
+        }
         let restarts = control.orders.restarts_until(&key, now).is_some();
         let (missing, looked_at) = control.leader.count_writers(&mut entry, restarts, &mut census, now);
         faults.extend(missing.map(|region| (restarts, key, region)));

@@ -1,11 +1,12 @@
 //! Why regions have no writer: first what happened to their datanodes, then what keeps them from moving. `docs/health.md` lists the codes.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use metasrv_core::detector::Health;
 use metasrv_core::failover_brake::{PauseReason, Verdict};
 use metasrv_core::id::{NodeId, NodeKey, RegionId};
-use metasrv_core::placement::{Group, Placer};
+use metasrv_core::placement::{Candidate, Group, Placer};
 use metasrv_core::time::BootTime;
 use metasrv_core::verdict::Contact;
 use metasrv_proto::admin::Cause;
@@ -22,8 +23,11 @@ pub(super) fn of(
     now: BootTime,
 ) -> Vec<Cause> {
     let (mut causes, mut held, mut stuck) = (Vec::new(), None, None);
+    let mut by_cluster = BTreeMap::new();
     for (key, region) in faults {
-        let target = target(control, &key, region, now);
+        let candidates =
+            by_cluster.entry(key.cluster).or_insert_with(|| failover::candidates(control, key.cluster, now));
+        let target = target(control, &key, region, candidates);
         let Some(node) = control.leader.nodes().get(&key) else { continue };
         let is_heard = control.leader.contact(&node, now) == Contact::Heard;
         if let Some(planned) = restart(control, &key, now).filter(|_| !is_heard) {
@@ -80,11 +84,15 @@ pub(super) fn hold(control: &Control, has_ended: bool, now: BootTime) -> Option<
 }
 
 /// A datanode that could take the region, or why there is none.
-fn target(control: &Control, from: &NodeKey, region: RegionId, now: BootTime) -> Result<NodeId, String> {
-    let candidates = failover::candidates(control, from.cluster, now);
+fn target(
+    control: &Control,
+    from: &NodeKey,
+    region: RegionId,
+    candidates: &[Candidate],
+) -> Result<NodeId, String> {
     let copied = failover::Copied::on(&control.leader, from, region);
-    let placed = Placer::new(&candidates).place_in_group(&mut Group::new(), Some(from.id), copied.needs());
-    placed.ok_or_else(|| no_candidate_reason(&candidates, from.cluster, Some(from.id), copied.needs()))
+    let placed = Placer::new(candidates).place_in_group(&mut Group::new(), Some(from.id), copied.needs());
+    placed.ok_or_else(|| no_candidate_reason(candidates, from.cluster, Some(from.id), copied.needs()))
 }
 
 fn restart(control: &Control, key: &NodeKey, now: BootTime) -> Option<Cause> {

@@ -148,7 +148,7 @@ fn waits(
         node: node.id,
         health: control.leader.nodes().health(&entry, &control.leader.nodes().listening(), now),
         holder: entry.holder.current(),
-        certificate: entry.certificate,
+        certificate: entry.certificate.as_deref().copied(),
         regions: &held,
     }];
     let verdict = control.brake.verdict(control.failover.in_flight(), now);

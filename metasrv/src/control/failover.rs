@@ -488,7 +488,13 @@ fn copy(
         let behind = unserved.iter().filter(|id| after.is_none_or(|after| **id > after));
         behind.filter(|id| is_free(id)).take(most).filter_map(copied).collect()
     };
-    Some(Lost { key: *key, health, holder: entry.holder.current(), certificate: entry.certificate, regions })
+    Some(Lost {
+        key: *key,
+        health,
+        holder: entry.holder.current(),
+        certificate: entry.certificate.as_deref().copied(),
+        regions,
+    })
 }
 
 /// The nodes of a cluster with what operators want of them and what is on its way to and from them.

@@ -15,6 +15,9 @@ use crate::wire;
 /// Least time between two walks over all nodes.
 const LEAST: Duration = Duration::from_millis(15);
 
+/// The same for each node, up to a [`TURN`]: a walk keeps renewals waiting, and should take a few per cent of the time at most.
+const LEAST_PER_NODE: Duration = Duration::from_micros(10);
+
 /// Questions in one [`TURN`]. A question costs as much as ten datagrams, and when many are missing this leader is probably overloaded. Nodes
 /// that are not asked yet are judged by their streams.
 const MOST_QUESTIONS: usize = 32;
@@ -35,7 +38,7 @@ pub(super) fn turn(control: &mut Control, now: BootTime) -> BootTime {
         return lane.due;
     }
     let (listened, metrics) = (leader.nodes().listening().listened(now), leader.metrics());
-    let (mut next, mut on_lane, mut silent, mut suspects) = (TURN, 0, Vec::new(), BTreeSet::new());
+    let (mut next, mut on_lane, mut silent, mut suspects) = (TURN, 0_i64, Vec::new(), BTreeSet::new());
     let (left, until) = if now < lane.budget.1 { lane.budget } else { (MOST_QUESTIONS, now + TURN) };
     for mut node in leader.nodes().iter_mut() {
         let key = *node.key();
@@ -63,6 +66,7 @@ pub(super) fn turn(control: &mut Control, now: BootTime) -> BootTime {
     }
     suspects.difference(&lane.suspects).for_each(|_| metrics.lane_suspicions.inc());
     metrics.lane_nodes.set(on_lane);
-    *lane = Watched { due: now + next.max(LEAST), budget, suspects };
+    let least = LEAST_PER_NODE.saturating_mul(on_lane.try_into().unwrap_or(u32::MAX)).clamp(LEAST, TURN);
+    *lane = Watched { due: now + next.max(least), budget, suspects };
     lane.due
 }

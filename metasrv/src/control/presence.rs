@@ -26,7 +26,7 @@ pub(super) fn has_changed(
         return control.leader.nodes().is_heard(node, now);
     }
     // What was gone before this term, an earlier leader has told; and who has a successor already was restarted.
-    let is_lost = match node.certificate.filter(|_| node.is_dead()) {
+    let is_lost = match node.certificate.as_ref().filter(|_| node.is_dead()) {
         Some(certificate) => node.heard && certificate.proof == Proof::Reaped,
         None => matches!(health, Health::Lost { .. }) && (node.heard || !node.regions.is_empty()),
     };

@@ -95,7 +95,7 @@ impl Leader {
         self.metrics.found.raise(Kind::DuplicateNodeId, &in_use.node.to_string(), &why, now);
         let Some(mut entry) = self.nodes.get_mut(&in_use.node) else { return };
         // It comes again and again.
-        if entry.refused.replace(process) != Some(process) {
+        if entry.refused.replace(Box::new(process)).as_deref() != Some(&process) {
             self.record_event(event::duplicate_node_id(&in_use.node, &why));
         }
     }
@@ -104,7 +104,7 @@ impl Leader {
 /// Whether a process holds the lock that the recorded process of its node held: of the same data directory, on the same machine, not started
 /// again since.
 pub(crate) fn directory(node: &Node, lock: Option<&DirectoryLock>) -> Directory {
-    match (&node.directory_lock, lock) {
+    match (node.directory_lock.as_deref(), lock) {
         (Some(held), Some(lock)) if held == lock && lock.directory_id != 0 && !lock.boot_id.is_empty() => {
             Directory::Same
         }

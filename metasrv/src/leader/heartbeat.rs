@@ -76,7 +76,7 @@ impl Leader {
             if lock_proves_end(&entry, process, lock) {
                 let ended = entry.holder.current().unwrap_or_default();
                 // A successor that has to wait for the store asks again with each heartbeat.
-                let is_news = entry.certificate.is_none_or(|known| known.ended != ended);
+                let is_news = entry.certificate.as_ref().is_none_or(|known| known.ended != ended);
                 if is_news {
                     self.record_event(event::process_ended(
                         node,
@@ -84,7 +84,8 @@ impl Leader {
                     ));
                 }
                 entry.holder.certify_end(ended);
-                entry.certificate = Some(Certificate { ended, proof: Proof::LockTaken { by: process } });
+                entry.certificate =
+                    Some(Box::new(Certificate { ended, proof: Proof::LockTaken { by: process } }));
                 if is_news {
                     tracing::info!(
                         term = %self.leadership.term, %node, node_epoch = process.epoch, ended = ended.epoch,
@@ -108,8 +109,8 @@ impl Leader {
                 }
                 Standing::Stale(known) => return Identity::Stale(known),
                 Standing::Waits(until) => {
-                    if entry.waits_for != Some(process) {
-                        entry.waits_for = Some(process);
+                    if entry.waits_for.as_deref() != Some(&process) {
+                        entry.waits_for = Some(Box::new(process));
                         tracing::info!(
                             term = %self.leadership.term, %node, node_epoch = process.epoch, wait = ?until.since(now),
                             "a restarted process waits until what its predecessor was granted is over"

@@ -13,6 +13,7 @@
 //! | `keyspaces.rs` | keyspaces are created and dropped, with their regions |
 //! | `ranges.rs` | regions of keyspaces are split and merged |
 //! | `loads.rs` | how much they have to do |
+//! | `sparse.rs` | collections that stay empty for most nodes |
 //! | `throughput.rs` | the load of a whole datanode, for people |
 //! | `unserved.rs` | regions that a living node cannot lead: their data is elsewhere, or they fail to open |
 //! | `writers.rs` | who writes to each region, as far as one can tell |
@@ -38,6 +39,7 @@ mod ranges;
 mod regions;
 mod registrar;
 mod resign;
+mod sparse;
 mod takeover;
 mod term;
 mod term_writer;

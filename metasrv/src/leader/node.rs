@@ -24,6 +24,7 @@ use metasrv_proto::meta::{RegionRole, RegionStat};
 
 use super::heartbeat::note;
 use super::loads::Loads;
+use super::sparse::Sparse;
 use super::throughput::Throughput;
 use super::unserved::Failure;
 use super::{Command, Leader, RelocateError};
@@ -33,8 +34,35 @@ use crate::store::fenced::{CommitError, Write};
 use crate::store::{Change, MAX_CHANGES};
 
 /// One node: where it is, which process it is, which regions the routes give it.
+///
+/// A large fleet fits no cache. So what each renewal and each walk reads comes first, up to `regions`, and what is rare is behind a pointer.
 #[derive(Default)]
+#[repr(C)]
 pub struct Node {
+    /// Its heartbeats in this term. Absent: it is no datanode, or it was only just heard of.
+    pub heartbeats: Option<Heartbeats>,
+    /// What its port said when it was asked.
+    pub port: Port,
+    /// Proof that a process of it has ended.
+    pub certificate: Option<Box<Certificate>>,
+    /// Id of the event that calls it lost, until it returns.
+    pub lost_event: Option<u64>,
+    /// It was heard of in this term.
+    pub heard: bool,
+    /// The registrar is at work on it: nothing is granted meanwhile.
+    pub recording: bool,
+    /// Its recorded process has said that it is about to end.
+    pub is_leaving: bool,
+    /// Its process writes past its leases.
+    pub writes_on: bool,
+    /// Its capacity in proportion to the other nodes', as it says; 0: not said.
+    pub weight: u32,
+    /// The renewal lane of its stream.
+    pub lane: Option<lane::Session>,
+    /// Which of its processes may be granted leases.
+    pub holder: Holder,
+    /// The regions that the routes give it, which of them are withheld, what its process holds, and what was granted.
+    pub regions: NodeRegions<Region>,
     /// host:port of its service.
     pub addr: String,
     /// The process last heard of.
@@ -47,44 +75,28 @@ pub struct Node {
     pub zone: String,
     /// Label of its machine; empty: not said.
     pub host: String,
-    /// Its capacity in proportion to the other nodes', as it says; 0: not said.
-    pub weight: u32,
     /// Wall clock, for people.
     pub last_activity_ms: u64,
     /// How many heartbeats of it were heard in this term.
     pub heard_count: u64,
-    /// Its heartbeats in this term. Absent: it is no datanode, or it was only just heard of.
-    pub heartbeats: Option<Heartbeats>,
-    /// The renewal lane of its stream.
-    pub lane: Option<lane::Session>,
-    /// Proof that a process of it has ended.
-    pub certificate: Option<Certificate>,
     /// What its recorded process holds in the kernel, while it lives.
-    pub directory_lock: Option<DirectoryLock>,
-    /// It was heard of in this term.
-    pub heard: bool,
+    pub directory_lock: Option<Box<DirectoryLock>>,
     /// When its lease is to be handed to the write-behind again.
     pub lease_due_at: BootTime,
     /// The term under which its lease was last handed to the write-behind, or by which an earlier leader left it.
     pub offered_term: Term,
-    /// Which of its processes may be granted leases.
-    pub holder: Holder,
     /// Mod revision of its [`metasrv_proto::admin::NodeRecord`]; 0: none.
     pub record_revision: i64,
-    /// The registrar is at work on it: nothing is granted meanwhile.
-    pub recording: bool,
     /// The process that was last told to wait, so that it is logged once.
-    pub waits_for: Option<Incarnation>,
+    pub waits_for: Option<Box<Incarnation>>,
     /// The process that was refused last, because another one serves.
-    pub refused: Option<Incarnation>,
-    /// The regions that the routes give it, which of them are withheld, what its process holds, and what was granted.
-    pub regions: NodeRegions<Region>,
+    pub refused: Option<Box<Incarnation>>,
     /// Regions that it has open though no route gives them to it: a procedure needs them.
-    pub kept_open: BTreeSet<RegionId>,
+    pub kept_open: Sparse<BTreeSet<RegionId>>,
     /// Regions that it is not told to lead yet: their source is about to pause.
-    pub deferred: BTreeSet<RegionId>,
+    pub deferred: Sparse<BTreeSet<RegionId>>,
     /// Regions that a procedure wants to hear of, with the last report.
-    pub watched: BTreeMap<RegionId, Option<Report>>,
+    pub watched: Sparse<BTreeMap<RegionId, Option<Report>>>,
     /// What it was told to open.
     pub openings: Openings,
     /// Stats on their way to the store.
@@ -95,33 +107,28 @@ pub struct Node {
     pub throughput: Throughput,
     /// Id of the storage that its recorded process has its regions in. Empty: it does not say.
     pub storage: Arc<str>,
+    /// Until then it does not count as lost by its silence before that has lasted for a lease: it got regions of a datanode that did.
+    pub trusted_until: BootTime,
+    /// Regions whose data is in another storage: they are withheld from it.
+    pub without_data: Sparse<BTreeSet<RegionId>>,
+    /// Regions that were created in this term, and were granted to nobody when that was last looked at.
+    pub unwritten: Sparse<BTreeSet<RegionId>>,
+    /// What it said of regions that it cannot open or lead.
+    pub failures: Sparse<BTreeMap<RegionId, Failure>>,
+    /// Why it could not do what it was told about regions that are watched.
+    pub move_errors: Sparse<BTreeMap<RegionId, String>>,
+    /// Regions that it gets by failover and has not opened yet, with the node that had them.
+    pub taken_over: Sparse<BTreeMap<RegionId, NodeKey>>,
+    /// One of its regions that opens or moves, and since when that was seen. It stands for all of them: a time for each would cost memory.
+    pub under_way_since: Option<(RegionId, BootTime)>,
     /// That storage refuses older writers, as its process says.
     pub fences: bool,
     /// It checks the key of each write, as its process says.
     pub takes_ranges: bool,
-    /// Its process writes past its leases.
-    pub writes_on: bool,
-    /// What its port said when it was asked.
-    pub port: Port,
-    /// Until then it does not count as lost by its silence before that has lasted for a lease: it got regions of a datanode that did.
-    pub trusted_until: BootTime,
-    /// Regions whose data is in another storage: they are withheld from it.
-    pub without_data: BTreeSet<RegionId>,
-    /// Regions that were created in this term, and were granted to nobody when that was last looked at.
-    pub unwritten: BTreeSet<RegionId>,
-    /// What it said of regions that it cannot open or lead.
-    pub failures: BTreeMap<RegionId, Failure>,
-    /// Why it could not do what it was told about regions that are watched.
-    pub move_errors: BTreeMap<RegionId, String>,
-    /// Regions that it gets by failover and has not opened yet, with the node that had them.
-    pub taken_over: BTreeMap<RegionId, NodeKey>,
-    /// One of its regions that opens or moves, and since when that was seen. It stands for all of them: a time for each would cost memory.
-    pub under_way_since: Option<(RegionId, BootTime)>,
-    /// Its recorded process has said that it is about to end.
-    pub is_leaving: bool,
-    /// Id of the event that calls it lost, until it returns.
-    pub lost_event: Option<u64>,
 }
+
+// One byte more takes the allocator's next size, which is a quarter larger.
+const _: () = assert!(size_of::<Node>() <= 1024);
 
 /// What the port of a datanode said when a leader asked it.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
@@ -158,7 +165,7 @@ impl Node {
 
     /// It is proved that its recorded process has ended.
     pub fn is_dead(&self) -> bool {
-        self.certificate.is_some_and(|certificate| Some(certificate.ended) == self.holder.current())
+        self.certificate.as_ref().is_some_and(|certificate| Some(certificate.ended) == self.holder.current())
     }
 
     /// Its process was told to end, and has handed its regions over or ended its writes.
@@ -224,7 +231,7 @@ impl Leader {
             last_grant: last_grant(node, region),
             grant_wait: self.leadership.timing.grant_wait(),
             old_leases_expired_at: self.leadership.old_leases_expired_at(),
-            certificate: node.certificate,
+            certificate: node.certificate.as_deref().copied(),
             stopped: node.given_up(region),
             fenced: None,
             storage_refuses: false,

@@ -292,9 +292,9 @@ impl Leader {
             entry.record_revision = revision;
             entry.process = Some(process);
             entry.certificate = None;
-            entry.directory_lock = lock;
+            entry.directory_lock = lock.map(Box::new);
             entry.recording = false;
-            entry.failures.clear();
+            entry.failures = Default::default();
             (entry.fences, entry.writes_on, entry.port) = (false, false, Port::Unknown);
             if entry.storage != storage {
                 entry.storage = storage;
@@ -329,7 +329,7 @@ impl Leader {
                 incarnation_nonce: ended.nonce,
                 addr: entry.addr.clone(),
                 term: self.leadership.term.0,
-                directory_lock: entry.directory_lock.clone(),
+                directory_lock: entry.directory_lock.as_deref().cloned(),
                 ended: how.to_owned(),
                 storage: entry.storage.to_string(),
             };
@@ -354,7 +354,7 @@ impl Leader {
         };
         let mut entry = self.nodes.entry(*node).or_default();
         entry.record_revision = revision;
-        entry.certificate = Some(Certificate { ended, proof: Proof::Reaped });
+        entry.certificate = Some(Box::new(Certificate { ended, proof: Proof::Reaped }));
         drop(entry);
         self.control.wake();
         Ok(())

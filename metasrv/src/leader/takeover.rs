@@ -438,11 +438,11 @@ pub fn inherit(keys: &Keys, state: State) -> Result<LoadedState, TakeoverError> 
         node.process = Some(process);
         node.record_revision = held.revision;
         node.addr = held.value.addr;
-        node.directory_lock = held.value.directory_lock;
+        node.directory_lock = held.value.directory_lock.map(Box::new);
         node.storage = held.value.storage.into();
         if !held.value.ended.is_empty() {
             node.holder.certify_end(process);
-            node.certificate = Some(Certificate { ended: process, proof: Proof::Reaped });
+            node.certificate = Some(Box::new(Certificate { ended: process, proof: Proof::Reaped }));
         }
     }
     for record in &left_out {

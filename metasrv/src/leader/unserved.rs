@@ -134,7 +134,9 @@ impl Node {
         for region in &without {
             self.regions.withhold(*region);
         }
-        self.without_data = without;
+        if *self.without_data != without {
+            *self.without_data = without;
+        }
     }
 
     /// A region leaves, or is led under another epoch: what was said of it was said of before.
