@@ -65,7 +65,8 @@ fn inspect_region(shared: &Path, region: RegionId, out: &mut impl Write) -> Resu
             continue;
         };
         let whole = Part { epoch, begin, end: None, position: seal.position };
-        let puts = segments.puts(&whole, begin, seal.position)?.puts;
+        let mut puts = Vec::new();
+        segments.puts(&whole, begin, seal.position, |put| puts.push(put))?;
         if let Some(foreign) = puts.iter().find(|put| put.node != node) {
             let why =
                 format!("region {region}, epoch {epoch} of node {node}: a put of node {}", foreign.node);
@@ -81,9 +82,9 @@ fn inspect_region(shared: &Path, region: RegionId, out: &mut impl Write) -> Resu
                 return Err(Error::new(ErrorKind::InvalidData, why));
             }
             Some(part) => {
-                let found = segments.puts(&part, begin, position)?.puts.len();
-                position += u64::try_from(found).unwrap_or(u64::MAX);
-                Some(found)
+                let found = segments.puts(&part, begin, position, drop)?.count;
+                position += found;
+                Some(usize::try_from(found).unwrap_or(usize::MAX))
             }
         };
         let number = |number: Option<u64>| number.map_or_else(|| "null".to_owned(), |n| n.to_string());

@@ -1,4 +1,4 @@
-//! What a region's files are made of: frames, each of which says how long it is and carries a checksum.
+//! What a region's files are made of: frames, each of which says how long it is and carries a CRC-32.
 //!
 //! ```text
 //! length u32 | checksum u32 | payload          all numbers little-endian
@@ -14,6 +14,7 @@
 //! A frame that was torn by the end of its process, or of the machine, fails its length or its checksum; what follows it
 //! is not looked at. Every put names its epoch and its node, so that a reader of the bare files can tell who wrote what.
 
+use crc32fast::hash as checksum;
 use datanode::{Epoch, RegionId};
 
 /// Bytes of a frame before its payload.
@@ -193,29 +194,6 @@ impl<'a> Rest<'a> {
     fn number(&mut self) -> Option<u64> {
         Some(u64::from_le_bytes(self.bytes(8)?.try_into().ok()?))
     }
-}
-
-/// CRC-32 with the polynomial of IEEE 802.3, a byte at a time.
-fn checksum(bytes: &[u8]) -> u32 {
-    const TABLE: [u32; 256] = table();
-    let step = |sum: u32, byte: &u8| (sum >> 8) ^ TABLE[usize::from((sum as u8) ^ byte)];
-    !bytes.iter().fold(u32::MAX, step)
-}
-
-const fn table() -> [u32; 256] {
-    let mut table = [0; 256];
-    let mut index = 0;
-    while index < 256 {
-        let mut sum = index as u32;
-        let mut bit = 0;
-        while bit < 8 {
-            sum = if sum & 1 == 1 { (sum >> 1) ^ 0xEDB8_8320 } else { sum >> 1 };
-            bit += 1;
-        }
-        table[index] = sum;
-        index += 1;
-    }
-    table
 }
 
 #[cfg(test)]

@@ -55,8 +55,8 @@ pub struct Part {
 /// Puts of one segment that were read.
 #[derive(Debug)]
 pub struct Puts {
-    /// In their order.
-    pub puts: Vec<Put>,
+    /// How many.
+    pub count: u64,
     /// Where the last whole one ends.
     pub end: u64,
 }
@@ -250,21 +250,22 @@ impl Segments {
         Ok(())
     }
 
-    /// The puts of a part, from this byte on.
+    /// Hands out the puts of a part in their order, from this byte on. After an error none of them counts.
     ///
     /// # Errors
     /// The segment cannot be read; it is not whole up to where a later one counts it; a put in it is not its own.
-    pub fn puts(&self, part: &Part, from: u64, position: u64) -> Result<Puts> {
+    pub fn puts(&self, part: &Part, from: u64, position: u64, mut take: impl FnMut(Put)) -> Result<Puts> {
         let path = self.path(part.epoch);
         let mut file = readable(&path)?;
         file.seek(SeekFrom::Start(from))?;
         let mut bytes = Vec::new();
         file.take(part.end.map_or(u64::MAX, |end| end.saturating_sub(from))).read_to_end(&mut bytes)?;
-        let (mut rest, mut end, mut puts) = (&bytes[..], from, Vec::new());
+        let (mut rest, mut end, mut count) = (&bytes[..], from, 0);
         while let Some((record, length)) = record::next(&mut rest) {
-            let expected = position + u64::try_from(puts.len()).unwrap_or(u64::MAX) + 1;
+            count += 1;
+            let expected = position + count;
             match record {
-                Record::Put(put) if put.epoch == part.epoch && put.position == expected => puts.push(put),
+                Record::Put(put) if put.epoch == part.epoch && put.position == expected => take(put),
                 other => return Err(damaged(&path, &format!("byte {end}: not put {expected}: {other:?}"))),
             }
             end += length;
@@ -275,7 +276,7 @@ impl Segments {
                 &format!("it is whole up to byte {end} only: {:?} are counted", part.end),
             ));
         }
-        Ok(Puts { puts, end })
+        Ok(Puts { count, end })
     }
 
     fn path(&self, epoch: Epoch) -> PathBuf {

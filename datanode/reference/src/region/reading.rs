@@ -13,8 +13,9 @@ use super::{Log, RegionStore};
 
 /// What was read, and not shown yet.
 struct Found {
-    /// It takes the place of all that was there.
-    anew: bool,
+    /// What takes the place of all that was there. It is built while reading, so that overwritten values are never all in memory.
+    whole: Option<Content>,
+    /// Otherwise, what is added.
     puts: Vec<Put>,
     /// See [`Log`].
     read: Vec<(Epoch, u64)>,
@@ -100,26 +101,28 @@ impl RegionStore {
             false => (log.read.clone(), log.position),
         };
         let done = read.len().saturating_sub(1);
-        let mut found: Vec<Put> = Vec::new();
+        let (mut whole, mut added) = (anew.then(Content::default), Vec::new());
         for (index, part) in parts.iter().enumerate().skip(done) {
             let from = read.get(index).map_or(part.begin, |(_, end)| *end);
             if index >= read.len() && part.position != position {
                 let why = format!("epoch {} begins after put {}, not {position}", part.epoch, part.position);
                 return Err(Error::new(ErrorKind::InvalidData, why));
             }
-            let puts = self.segments.puts(part, from, position)?;
-            position += u64::try_from(puts.puts.len()).unwrap_or(u64::MAX);
+            let puts = self.segments.puts(part, from, position, |put| match &mut whole {
+                Some(content) => content.apply(put),
+                None => added.push(put),
+            })?;
+            position += puts.count;
             read.truncate(index);
             read.push((part.epoch, puts.end));
-            found.extend(puts.puts);
         }
-        Ok(Found { anew, puts: found, read, position })
+        Ok(Found { whole, puts: added, read, position })
     }
 
-    fn show(&self, log: &mut Log, Found { anew, puts, read, position }: Found) {
+    fn show(&self, log: &mut Log, Found { whole, puts, read, position }: Found) {
         let mut content = self.content.write().unwrap_or_else(PoisonError::into_inner);
-        if anew {
-            *content = Content::default();
+        if let Some(whole) = whole {
+            *content = whole;
         }
         puts.into_iter().for_each(|put| content.apply(put));
         (log.read, log.position) = (read, position);
