@@ -18,8 +18,8 @@ use crate::wait::eventually;
 /// Where Debian's packages put the server and what it needs.
 const JARS: &str = "/usr/share/java";
 
-/// The first sessions are silent until the last ones are open, which takes a minute on a slow disk.
-const SESSION_MS: i32 = 600_000;
+/// The longest session that a server with its usual ticks grants.
+const SESSION_MS: i32 = 40_000;
 const TICK_MS: i32 = 2_000;
 
 /// A virtual machine starts in a second or two.
@@ -67,8 +67,6 @@ impl ZooKeeper {
             "clientPortAddress=127.0.0.1".to_owned(),
             format!("clientPort={port}"),
             format!("tickTime={TICK_MS}"),
-            format!("maxSessionTimeout={SESSION_MS}"),
-            "clientPortListenBacklog=1024".to_owned(),
             "maxClientCnxns=0".to_owned(),
             "admin.enableServer=false".to_owned(),
         ];
@@ -193,8 +191,9 @@ impl Caller for SessionClient {
     }
 
     async fn rest(&mut self) -> Result<(), String> {
-        match self.socket.readable().await {
-            Ok(()) => Err("ZooKeeper: something was said, or the session ended".to_owned()),
+        // Only a read tells: a socket may be called readable when nothing has come.
+        match self.socket.read(&mut [0]).await {
+            Ok(_) => Err("ZooKeeper: something was said, or the session ended".to_owned()),
             Err(error) => Err(format!("ZooKeeper: {error}")),
         }
     }
