@@ -74,9 +74,10 @@ pub(super) fn step(control: &mut Control, id: ProcedureId, now: BootTime) -> Boo
             return look_at.min(next_gap.filter(|at| now < *at).unwrap_or(BootTime::MAX));
         }
         Next::GoOn(then) => {
-            if let Some(stopped) = moving.stopped.filter(|_| moving.stored().is_in_gap() && !then.is_in_gap())
+            if let Some(began) =
+                moving.turn_began.filter(|_| moving.stored().is_in_gap() && !then.is_in_gap())
             {
-                running.gap_ended(&[from, to], now.since(stopped), now);
+                running.gap_ended(&[from, to], now.since(began), now);
             }
             moving.work.goes_on(then, now);
             entered(control, id);
@@ -99,6 +100,9 @@ fn send(control: &mut Control, id: ProcedureId, step: Step, route: Option<RouteC
     let Control { leader, mailbox, work, procedures, .. } = control;
     let Some(moving) = procedures.migrations.get_mut(&id) else { return };
     let transaction = moving.transaction(leader, &step, route);
+    if step.stops_the_source() {
+        moving.turn_began = Some(leader.clock().now());
+    }
     moving.commit = Some(step);
     // Before it is sent: a grant that follows the commit would be one too many.
     moving.hold(leader);
@@ -284,6 +288,8 @@ pub(super) struct Moving {
     pub(super) began: BootTime,
     /// When this leader had it stored that the source stops.
     pub(super) stopped: Option<BootTime>,
+    /// When it sent that to the store: from then on the other regions of both nodes wait for their turn.
+    turn_began: Option<BootTime>,
 }
 
 /// What a transaction does.
@@ -302,6 +308,11 @@ impl Step {
             Step::Store(then) | Step::Route(then) => Some(then),
             Step::Begin | Step::Finish(_) => None,
         }
+    }
+
+    /// Whether the source is told to stop writing once this is stored.
+    fn stops_the_source(&self) -> bool {
+        self.then().is_some_and(|then| matches!(then.state, State::Downgrading | State::Pausing))
     }
 }
 
@@ -322,6 +333,7 @@ impl Moving {
             deferred: false,
             began: now,
             stopped: None,
+            turn_began: None,
         }
     }
 
@@ -337,8 +349,7 @@ impl Moving {
 
     /// What others see of it: a source that is about to be told to stop counts as stopped.
     pub(super) fn in_flight(&self) -> InFlight {
-        let stops = |then: &Migration| matches!(then.state, State::Downgrading | State::Pausing);
-        match self.commit.as_ref().and_then(Step::then).filter(|then| stops(then)) {
+        match self.commit.as_ref().filter(|step| step.stops_the_source()).and_then(Step::then) {
             Some(then) => then.in_flight(),
             None => self.stored().in_flight(),
         }
