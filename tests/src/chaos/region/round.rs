@@ -151,9 +151,11 @@ pub async fn read_back(world: &mut RegionWorld, regions: &[u64]) -> Result<Vec<S
 
 /// A datanode ends, or is cut off: its regions have to be written to elsewhere.
 async fn lose_a_node(world: &mut RegionWorld, fault: RegionFault) -> Result<Measured, String> {
-    world.settle().await?;
+    let term = world.settle().await?.term;
     if fault.replaces_the_living() && !world.quick {
-        tokio::time::sleep(TRUST).await;
+        let replaced = world.last_replacement.filter(|(under, _)| *under == term);
+        let passed = replaced.map_or(Duration::ZERO, |(_, at)| now().since(at));
+        tokio::time::sleep(TRUST.saturating_sub(passed)).await;
     }
     let leader = world.settle().await?;
     let before = world.servers.routes().await?;
@@ -184,6 +186,7 @@ async fn lose_a_node(world: &mut RegionWorld, fault: RegionFault) -> Result<Meas
     world.writers.written(&epochs).await?;
     let took = now().since(began);
     let late = if fault.replaces_the_living() {
+        world.last_replacement = Some((leader.term, now()));
         Some(late::go_on(world, fault, victim, &epochs, began).await?)
     } else {
         heal(world, fault, victim, began).await?;

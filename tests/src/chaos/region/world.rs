@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use metasrv_core::time::BootTime;
 use metasrv_proto::admin::operations_client::OperationsClient;
 use metasrv_proto::admin::{
     CheckStoreRequest, CreateRegionsRequest, FencingRequest, GetFailoverRequest, GetFailoverResponse,
@@ -53,6 +54,8 @@ pub struct RegionWorld {
     pub servers: Servers,
     /// It is only there to see whether everything works: what lasts long is shorter.
     pub quick: bool,
+    /// Under which term a datanode that lived was last replaced, and when.
+    pub last_replacement: Option<(u64, BootTime)>,
     shared: TempDir,
 }
 
@@ -89,7 +92,16 @@ impl RegionWorld {
         let writers = Writers::start(regions, &addrs, book);
         let routes = RouteWatch::start(FRONTENDS, &servers.addrs(), &servers.etcd.endpoints(), PREFIX);
         let intervals = Intervals::default();
-        let world = RegionWorld { writers, intervals, routes, datanodes, servers, quick, shared };
+        let world = RegionWorld {
+            writers,
+            intervals,
+            routes,
+            datanodes,
+            servers,
+            quick,
+            last_replacement: None,
+            shared,
+        };
         world.settle().await?;
         Ok(world)
     }
