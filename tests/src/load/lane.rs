@@ -22,6 +22,9 @@ use crate::process::Process;
 const SOCKETS: usize = 16;
 const BATCH: usize = 32;
 
+/// Times that a forged batch is sent before an answer is waited for: a forger waits for none. More would overflow a socket of the default size.
+const FLOOD: usize = 4;
+
 /// A server's process, and its address.
 type Server<'a> = (&'a Process, &'a str);
 
@@ -29,7 +32,7 @@ type Server<'a> = (&'a Process, &'a str);
 enum Load {
     Batches,
     Single,
-    /// Batches in which only the last checksum is right; its answer says that all were read.
+    /// [`FLOOD`] batches in which only the very last checksum is right; its answer says that all were read.
     Forged,
 }
 
@@ -97,9 +100,12 @@ async fn send(
                 buffer[at] = request.sign(key);
                 buffer[at][BYTES - 1] ^= u8::from(at < answered);
             }
-            for together in
-                buffer[..batch.len()].chunks(if load == Load::Single { 1 } else { state.max_gso_segments() })
-            {
+            let sent = &buffer[..batch.len()];
+            let unanswered =
+                std::iter::repeat_n(&sent[..answered], if load == Load::Forged { FLOOD - 1 } else { 0 });
+            let at_once = if load == Load::Single { 1 } else { state.max_gso_segments() };
+            for together in unanswered.chain([sent]).flat_map(|datagrams| datagrams.chunks(at_once)) {
+                done += together.len() as u64;
                 let request = Transmit {
                     destination,
                     contents: together.as_flattened(),
@@ -122,7 +128,6 @@ async fn send(
                     answered += 1;
                 }
             }
-            done += batch.len() as u64;
         }
     }
     Ok(done)
