@@ -9,7 +9,7 @@ use metasrv_tests::cluster::Cluster;
 use metasrv_tests::metactl;
 use metasrv_tests::ports::free_port;
 use metasrv_tests::process::Process;
-use metasrv_tests::wait::eventually;
+use metasrv_tests::wait::{eventually, throughout};
 use rustix::process::Signal;
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::TcpStream;
@@ -66,6 +66,19 @@ async fn the_example_is_a_sharded_service() {
     }
     let wrong = ask(&addrs[0], "hello").await.unwrap_err();
     assert!(wrong.contains("put KEY VALUE"), "{wrong}");
+}
+
+/// Goal: Kubernetes, which probes the port, calls no process ready that metasrv cannot give regions to. Method: nobody answers as metasrv.
+#[tokio::test(flavor = "multi_thread")]
+async fn the_example_opens_no_port_before_metasrv_answers() {
+    let place = tempfile::tempdir().unwrap();
+    let [own, metasrv] = [(); 2].map(|()| format!("127.0.0.1:{}", free_port()));
+    let mut process = Process::start("embed", &binary("embed"), ["1", &own, &metasrv, "pairs"], place.path());
+    throughout(Duration::from_secs(2), "its port is closed", async || {
+        tokio::net::TcpStream::connect(&own).await.map_or(Ok(()), |_| Err("it is open"))
+    })
+    .await;
+    assert!(process.is_running(), "{}", process.log());
 }
 
 /// What a program prints that has to succeed.

@@ -162,22 +162,29 @@ async fn run(arguments: Vec<String>) -> Result<String, Box<dyn std::error::Error
         [id, addr, metasrv, directory] => (id.parse()?, addr, metasrv, PathBuf::from(directory)),
         _ => return Err("type: embed ID ADDR METASRV DIRECTORY, or embed ask ADDR put KEY VALUE".into()),
     };
-    let (listener, mut terminate) = (TcpListener::bind(addr).await?, signal(SignalKind::terminate())?);
+    let mut terminate = signal(SignalKind::terminate())?;
     fs::create_dir_all(directory.join("epochs"))?;
     let process = datanode::new_incarnation().nonce;
     let store = Arc::new(Store { directory: directory.canonicalize()?, process });
     let client = MetaClient::datanode(metasrv.split(','), id)?;
-    let task = HeartbeatTask::try_new(HeartbeatTaskOptions::new(client.clone(), addr, store.clone()))?;
+    let options = HeartbeatTaskOptions::new(client.clone(), addr, store.clone());
+    let task = Arc::new(HeartbeatTask::try_new(options)?);
     task.start();
     let service = Arc::new(Service { store, keeper: task.keeper().clone(), client, router: OnceCell::new() });
+    let (heartbeats, port) = (task.clone(), addr.clone());
     let serving = tokio::spawn(async move {
-        while let Ok((stream, _)) = listener.accept().await {
-            tokio::spawn(service.clone().talk(stream));
+        // An open port means "ready for regions", to Kubernetes for example. So metasrv has to answer first.
+        while heartbeats.responses() == 0 {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+        let listener = TcpListener::bind(port).await?;
+        loop {
+            tokio::spawn(service.clone().talk(listener.accept().await?.0));
         }
     });
     tokio::select! {
         _ = terminate.recv() => task.shutdown(LIMIT).await?, // Its regions move away first.
-        _ = serving => return Err(format!("{addr} accepts no connections").into()),
+        failed = serving => Io::<()>::map_err(failed?, |error| format!("{addr}: {error}"))?,
         end = task.ended() => return Err(format!("{end:?}").into()),
     }
     Ok(format!("datanode {id} has stopped"))
