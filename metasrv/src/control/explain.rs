@@ -4,7 +4,7 @@
 //! | --- | --- |
 //! | a procedure is at work on it | which one, from where to where, and in which state |
 //! | it is being failed over | from which node |
-//! | its node is lost, or was reaped | what failover waits for: [`metasrv_core::failover::Why`] |
+//! | its node is lost, or was reaped | what failover waits for: [`Why`] |
 //! | its node holds a lease for it | since when |
 //! | its node holds none | whether it was told to open it, and what is announced of the node |
 //!
@@ -13,7 +13,8 @@
 use std::collections::BTreeMap;
 
 use metasrv_core::detector::Health;
-use metasrv_core::failover::{Gone, Situation, plan};
+use metasrv_core::failover::{Gone, Situation, Why, plan};
+use metasrv_core::failover_brake::PauseReason;
 use metasrv_core::id::{NodeId, NodeKey, RegionId};
 use metasrv_core::placement::{self, Candidate, Explanation, Group, Needs, Outcome};
 use metasrv_core::time::BootTime;
@@ -166,7 +167,13 @@ fn waits(
     let plan = plan(&situation, now);
     let mut verdict = match (plan.takeovers.first(), plan.stays.first()) {
         (Some(takeover), _) => format!("it is about to be given to node {}: {}", takeover.to, takeover.by),
-        (None, stay) => format!("it waits: {}", stay?.why.describe(now)),
+        (None, stay) => match &stay?.why {
+            // The plan knows nothing of who paused them.
+            Why::Paused { why: PauseReason::Operator { .. } } => {
+                format!("it waits: {}", causes::hold(control, false, now)?.text)
+            }
+            why => format!("it waits: {}", why.describe(now)),
+        },
     };
     if let Some(unserved) = unserved {
         verdict.push_str(&format!("; {unserved}"));

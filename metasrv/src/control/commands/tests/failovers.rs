@@ -88,3 +88,13 @@ async fn a_node_that_was_emptied_or_announced_to_restart_holds_up_no_failover() 
         assert_eq!(world.failover().await.silent, 0, "the node that is left out has a reason");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_region_that_waits_for_a_pause_says_so_in_the_words_of_its_cause() {
+    let world = World::new(3, 1).await;
+    world.set_failover(Some(Order::PauseMs(600_000))).await.unwrap();
+    world.pass(20, 2..=3).await;
+    let verdict = world.verdict(101).await;
+    assert!(verdict.starts_with("it waits: failovers are paused ("), "{verdict}");
+    assert!(verdict.contains("a test") && verdict.contains("9m "), "{verdict}");
+}
