@@ -1,4 +1,4 @@
-//! Times and counts, as sentences for people have them.
+//! Times, counts and bytes, as sentences for people have them.
 
 use std::fmt::Display;
 use std::time::Duration;
@@ -27,6 +27,11 @@ pub fn listed<T: Display>(items: impl IntoIterator<Item = T>) -> String {
         more => format!("{more} more"),
     };
     if named.is_empty() { last } else { format!("{} and {last}", named.join(", ")) }
+}
+
+/// `0x00ff`, as `metactl` takes keys.
+pub fn hexadecimal(bytes: &[u8]) -> String {
+    bytes.iter().fold("0x".to_owned(), |text, byte| format!("{text}{byte:02x}"))
 }
 
 #[cfg(test)]

@@ -327,6 +327,15 @@ mod tests {
     }
 
     #[test]
+    fn a_bound_among_hashes_is_never_shown_as_text() {
+        for (hashed, shown) in [(true, "0x5555555555555555"), (false, "UUUUUUUU")] {
+            let range = KeyRange { keyspace_id: 1, start: vec![0x55; 8], end: Vec::new(), hashed };
+            let row = RangeRow::from(Route { range: Some(range), ..Route::default() });
+            assert_eq!(serde_json::to_value(row).unwrap()["start"], shown);
+        }
+    }
+
+    #[test]
     fn a_key_is_shown_as_it_may_be_typed() {
         for key in [&b"user-17"[..], b"0x1", b"a b", &[0, 9, 255], "ü".as_bytes()] {
             assert_eq!(written(key).parse::<Key>().unwrap().0, key);

@@ -6,6 +6,7 @@ use serde::Serialize;
 use super::table::{Column, Row, Shown};
 use super::text::{Moment, cell, count, unless_zero, yes_or_no};
 use crate::schema::keyspace::auto_name;
+use crate::words::hexadecimal;
 
 /// A keyspace. The order of the fields is the order in JSON.
 #[derive(Serialize)]
@@ -102,7 +103,9 @@ impl RangeRow {
 impl From<Route> for RangeRow {
     fn from(route: Route) -> RangeRow {
         let range = route.range.unwrap_or_default();
-        let known = |key: Vec<u8>| (!key.is_empty()).then(|| written(&key));
+        // A hash is no text, also where its bytes happen to be letters.
+        let write = if range.hashed { hexadecimal } else { written };
+        let known = |key: Vec<u8>| (!key.is_empty()).then(|| write(&key));
         RangeRow {
             start: known(range.start),
             end: known(range.end),
@@ -170,6 +173,6 @@ fn limit(key: Option<&str>) -> String {
 pub fn written(key: &[u8]) -> String {
     match std::str::from_utf8(key) {
         Ok(text) if key.iter().all(u8::is_ascii_graphic) && !text.starts_with("0x") => text.to_owned(),
-        _ => key.iter().fold("0x".to_owned(), |text, byte| format!("{text}{byte:02x}")),
+        _ => hexadecimal(key),
     }
 }

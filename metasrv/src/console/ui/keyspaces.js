@@ -22,13 +22,8 @@ export function list(query) {
   return h("div.columns", card({ title: "Keyspaces" }, answered(ask("keyspaces", query), draw), create), steps());
 }
 
-/** A hash whose bytes happen to be letters comes as these letters. */
-function asHash(key) {
-  return key.startsWith("0x") ? key : `0x${[...key].map((letter) => letter.charCodeAt(0).toString(16)).join("")}`;
-}
-
-function ranges(items, kind) {
-  const bound = (key) => key && h("code", kind === "hash" ? asHash(key) : key);
+function ranges(items) {
+  const bound = (key) => key && h("code", key);
   const most = Math.max(1, ...items.map((range) => range.load));
   const columns = {
     Keys: (range) => [bound(range.start) ?? "from the first key", h("small", "to ", bound(range.end) ?? "the last key")],
@@ -61,7 +56,7 @@ export function one(name, query) {
     const toggle = command(`metactl keyspace set ${keyspace.name} --auto ${keyspace.auto === "on" ? "advise" : "on"}`);
     const plan = card({ title: "What sharding does next" }, answered(ask(`${path}/advice`), advice), toggle);
     const lag = h("small", "Datanodes report a large change of load at once, and a small one only now and then.");
-    const keys = card({ title: `Keyspace ${keyspace.name}`, aside }, lag, ranges(items, keyspace.kind), pager(path, query, next));
+    const keys = card({ title: `Keyspace ${keyspace.name}`, aside }, lag, ranges(items), pager(path, query, next));
     return h("div.columns", keys, h("div.stack", plan, steps()));
   });
 }

@@ -32,6 +32,7 @@ use crate::leader::{ControlError, Leader, Piece, Reply, SetBy};
 use crate::mailbox::HeartbeatMailbox;
 use crate::schema::event;
 use crate::wire;
+use crate::words::hexadecimal;
 
 /// A datanode has so long to say where a region should be split.
 const FIND_BOUND: Duration = Duration::from_secs(2);
@@ -270,7 +271,7 @@ fn is_within(at: &[u8], piece: &Piece) -> Result<(), ControlError> {
 fn shown(at: &[u8]) -> String {
     match std::str::from_utf8(at).ok().filter(|text| !text.chars().any(char::is_control)) {
         Some(text) => text.to_owned(),
-        None => at.iter().fold("0x".to_owned(), |text, byte| format!("{text}{byte:02x}")),
+        None => hexadecimal(at),
     }
 }
 
