@@ -141,7 +141,7 @@ impl Default for Limits {
     }
 }
 
-/// A gap that asks for a longer rest was no matter of how busy a node is.
+/// A gap that was longer than this was no matter of how busy a node is.
 const LONGEST_REST: Duration = Duration::from_millis(100);
 
 /// A procedure as others see it.
@@ -312,12 +312,11 @@ impl Running {
         has_room.then(|| nodes.iter().map(rest).max().unwrap_or(BootTime::ZERO))
     }
 
-    /// A region of these nodes has a writer again, so long after the transaction that stops its source was sent. They rest twice as long:
-    /// the next regions are opened and the last one is closed meanwhile, and what is left belongs to those who use the nodes. The busier
-    /// the nodes or the store are, the slower it goes.
+    /// A region of these nodes was without a writer for so long, and has one again. They rest as long: whoever moves a thousand
+    /// regions leaves half of the time to those who use them, and the busier the nodes are, the slower it goes.
     pub fn gap_ended(&mut self, nodes: &[NodeId], took: Duration, now: BootTime) {
         self.rests.retain(|_, until| now < *until);
-        let until = now + took.saturating_mul(2).min(LONGEST_REST);
+        let until = now + took.min(LONGEST_REST);
         self.rests.extend(nodes.iter().map(|node| (*node, until)));
     }
 

@@ -84,16 +84,16 @@ fn one_node_has_one_region_without_a_writer_at_a_time() {
     );
 }
 
-/// Goal: most of the time belongs to those who use the regions, however many of them move. Method: gaps of several lengths.
+/// Goal: half of the time belongs to those who use the regions, however many of them move. Method: gaps of several lengths.
 #[test]
-fn nodes_rest_twice_as_long_as_a_gap_took() {
+fn nodes_rest_as_long_as_a_region_had_no_writer() {
     let at = |ms: u64| BootTime::from_nanos(ms * 1_000_000);
     let mut running = Running::default();
     let next = |running: &Running, nodes: [u64; 2]| running.next_gap(&nodes.map(NodeId), &LIMITS);
     assert_eq!(next(&running, [1, 2]), Some(BootTime::ZERO));
     running.gap_ended(&[NodeId(1), NodeId(2)], Duration::from_millis(12), at(1_000));
     for nodes in [[1, 2], [1, 3], [3, 2]] {
-        assert_eq!(next(&running, nodes), Some(at(1_024)), "{nodes:?}");
+        assert_eq!(next(&running, nodes), Some(at(1_012)), "{nodes:?}");
     }
     assert_eq!(next(&running, [3, 4]), Some(BootTime::ZERO), "others have nothing to do with it");
     running.gap_ended(&[NodeId(3)], Duration::from_secs(9), at(1_100));

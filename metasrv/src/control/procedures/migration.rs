@@ -18,6 +18,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use metasrv_core::id::{NodeId, NodeKey, RegionId};
 use metasrv_core::placement::{Candidate, Group, Placer};
@@ -74,10 +75,9 @@ pub(super) fn step(control: &mut Control, id: ProcedureId, now: BootTime) -> Boo
             return look_at.min(next_gap.filter(|at| now < *at).unwrap_or(BootTime::MAX));
         }
         Next::GoOn(then) => {
-            if let Some(began) =
-                moving.turn_began.filter(|_| moving.stored().is_in_gap() && !then.is_in_gap())
+            if let Some(stopped) = moving.stopped.filter(|_| moving.stored().is_in_gap() && !then.is_in_gap())
             {
-                running.gap_ended(&[from, to], now.since(began), now);
+                running.gap_ended(&[from, to], rest(moving.route_sent_first, stopped, now), now);
             }
             moving.work.goes_on(then, now);
             entered(control, id);
@@ -96,12 +96,20 @@ pub(super) fn step(control: &mut Control, id: ProcedureId, now: BootTime) -> Boo
     BootTime::MAX
 }
 
+/// For how long both nodes rest after a gap that began at `stopped`: as long as it was.
+///
+/// With fencing the route is stored before the gap, which is then so short that a drain would keep the machines busy all the time, and
+/// writers would queue behind it. So that transaction counts too, and all of it twice: about the pace of a drain by leases.
+fn rest(route_sent_first: Option<BootTime>, stopped: BootTime, now: BootTime) -> Duration {
+    route_sent_first.map_or(now.since(stopped), |sent| now.since(sent).saturating_mul(2))
+}
+
 fn send(control: &mut Control, id: ProcedureId, step: Step, route: Option<RouteChange>) {
     let Control { leader, mailbox, work, procedures, .. } = control;
     let Some(moving) = procedures.migrations.get_mut(&id) else { return };
     let transaction = moving.transaction(leader, &step, route);
-    if step.stops_the_source() {
-        moving.turn_began = Some(leader.clock().now());
+    if step.then().is_some_and(|then| then.state == State::Pausing) {
+        moving.route_sent_first = Some(leader.clock().now());
     }
     moving.commit = Some(step);
     // Before it is sent: a grant that follows the commit would be one too many.
@@ -288,8 +296,8 @@ pub(super) struct Moving {
     pub(super) began: BootTime,
     /// When this leader had it stored that the source stops.
     pub(super) stopped: Option<BootTime>,
-    /// When it sent that to the store: from then on the other regions of both nodes wait for their turn.
-    turn_began: Option<BootTime>,
+    /// When it sent the route to the store while the source still wrote. `None`: it did not.
+    route_sent_first: Option<BootTime>,
 }
 
 /// What a transaction does.
@@ -308,11 +316,6 @@ impl Step {
             Step::Store(then) | Step::Route(then) => Some(then),
             Step::Begin | Step::Finish(_) => None,
         }
-    }
-
-    /// Whether the source is told to stop writing once this is stored.
-    fn stops_the_source(&self) -> bool {
-        self.then().is_some_and(|then| matches!(then.state, State::Downgrading | State::Pausing))
     }
 }
 
@@ -333,7 +336,7 @@ impl Moving {
             deferred: false,
             began: now,
             stopped: None,
-            turn_began: None,
+            route_sent_first: None,
         }
     }
 
@@ -349,7 +352,8 @@ impl Moving {
 
     /// What others see of it: a source that is about to be told to stop counts as stopped.
     pub(super) fn in_flight(&self) -> InFlight {
-        match self.commit.as_ref().filter(|step| step.stops_the_source()).and_then(Step::then) {
+        let stops = |then: &Migration| matches!(then.state, State::Downgrading | State::Pausing);
+        match self.commit.as_ref().and_then(Step::then).filter(|then| stops(then)) {
             Some(then) => then.in_flight(),
             None => self.stored().in_flight(),
         }
@@ -609,5 +613,17 @@ fn spread(control: &Control, of: &NodeKey, group: &str) -> Group {
 fn move_out(group: &mut Group, node: NodeId) {
     if let Some(held) = group.get_mut(&node) {
         *held = held.saturating_sub(1);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_route_that_is_stored_first_counts_for_the_rest() {
+        let at = BootTime::from_millis;
+        assert_eq!(rest(None, at(105), at(112)), Duration::from_millis(7));
+        assert_eq!(rest(Some(at(100)), at(105), at(112)), Duration::from_millis(24));
     }
 }

@@ -151,21 +151,6 @@ async fn a_drain_opens_no_more_gaps_at_a_time_than_allowed() {
     check(&mut world).await;
 }
 
-/// Goal: a busy store slows a drain down, so that writers on the same machines keep their share. Method: in virtual time only the store takes
-/// any. A region's turn has two transactions, the one that stops its source included, and the rest after it is twice as long.
-#[tokio::test(start_paused = true)]
-async fn a_drain_rests_by_how_long_the_store_takes() {
-    let mut world = World::new(4, REGIONS).await;
-    world.store().slow_down(20);
-    let before = world.now();
-    drain(&world, false).await.unwrap();
-    world.all_ended().await;
-    let took = world.now().since(before);
-    assert!(took >= millis((REGIONS - 1) * 3 * 2 * 20), "{REGIONS} regions took {took:?}");
-    world.store().slow_down(0);
-    check(&mut world).await;
-}
-
 /// Goal: the first time that a drain tells is that of the regions which are left then. Method: in a term in which no migration was
 /// measured, everything that is told until the end is read.
 #[tokio::test(start_paused = true)]
