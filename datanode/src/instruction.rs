@@ -120,8 +120,19 @@ impl InstructionExecutor {
             tracing::info_span!("instruction", trace_id = Empty, subject = message.meta.subject)
         });
         let reply = self.carry_out(&message).instrument(span).await;
+        let reply_says_all = matches!(
+            message.instruction.action,
+            Some(
+                instruction::Action::FlushRegions(_)
+                    | instruction::Action::CatchUpRegions(_)
+                    | instruction::Action::PauseRegions(_)
+            )
+        );
         // Without a heartbeat task there is nobody to reply to.
         let _ = self.mailbox.send(message.answer(reply)).await;
+        if reply_says_all {
+            return;
+        }
         // A heartbeat of the same millisecond could be older than what was done, so that its lease would not count.
         tokio::time::sleep(CLOCK_STEP).await;
         self.keeper.report_now();

@@ -190,6 +190,24 @@ async fn what_was_stopped_before_it_was_open_is_never_led_under_that_epoch() {
     done(&mut stream, 3).await;
 }
 
+/// Goal: an instruction that changes nothing of what heartbeats report costs none. Method: many of them; the opening before may cause two.
+#[tokio::test]
+async fn no_heartbeat_follows_a_reply_that_says_all() {
+    let mut node = Node::start(|_| {}).await;
+    let (_, mut stream) = node.stream().await;
+    push(&stream, 1, 1, 1, candidate(3, 5)).await;
+    done(&mut stream, 1).await;
+    let mut heartbeats = 0;
+    for id in 2..20 {
+        push(&stream, 1, id, 1, catch_up(3, 5, id)).await;
+        while stream.request().await.mailbox_message.is_none() {
+            heartbeats += 1;
+        }
+        tokio::time::sleep(std::time::Duration::from_millis(5)).await;
+    }
+    assert!(heartbeats <= 2, "{heartbeats} heartbeats");
+}
+
 /// Goal: a candidate is reported as one, is granted nothing, catches up, and leads once it is upgraded under a higher epoch;
 /// the upgrade is reported right behind its reply. Method: one instruction after the other; regular heartbeats are minutes
 /// apart.
@@ -207,14 +225,14 @@ async fn a_candidate_catches_up_and_is_upgraded() {
     eventually("it is heard", || node.task.responses() == answered + 1).await;
     assert_eq!(keeper.write_guard(REGION).unwrap_err(), NotWritable::Candidate(REGION));
 
-    for (id, action) in [(2, open(&[(3, 5)])), (3, upgrade(3, 5)), (4, catch_up(3, 6, 1))] {
+    push(&stream, 1, 2, 1, catch_up(3, 5, 42)).await;
+    assert_eq!(done(&mut stream, 2).await.position, 42);
+    for (id, action) in [(3, catch_up(3, 6, 1)), (4, open(&[(3, 5)])), (5, upgrade(3, 5))] {
         push(&stream, 1, id, 1, action).await;
         let refused = outcome(&mut stream, id).await;
         assert!(!refused.error.is_empty(), "its epoch has another leader: {id}");
     }
-    push(&stream, 1, 5, 1, catch_up(3, 5, 42)).await;
-    assert_eq!(done(&mut stream, 5).await.position, 42);
-    // The heartbeats that follow each reply are out of the way.
+    // The heartbeats that follow these replies are out of the way.
     loop {
         if stream.request().await.mailbox_message.is_none() {
             break;
