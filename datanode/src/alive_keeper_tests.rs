@@ -309,6 +309,29 @@ async fn a_key_is_admitted_where_it_is_and_waits_for_a_split() {
     assert!(admit(3, "m").await.is_err(), "it is not open");
 }
 
+/// Goal: a put that follows the new route before its node leads is held, and not for long where the node stays a candidate. Method: two candidates, of
+/// which one is upgraded.
+#[tokio::test(start_paused = true)]
+async fn a_put_waits_for_a_candidate_that_is_about_to_lead() {
+    let bench = bench([]);
+    let keeper = &bench.keeper;
+    keeper.take(RegionServerEvent::RegisteredCandidate(RegionId(1), Epoch(1)));
+    keeper.take(RegionServerEvent::RegisteredCandidate(RegionId(2), Epoch(1)));
+    let admit = async |region, wait| keeper.admit(RegionId(region), b"k", Duration::from_secs(wait)).await;
+    let upgrade = async {
+        bench.pass(20).await;
+        keeper.take(RegionServerEvent::Registered(RegionId(1), Epoch(2)));
+        bench.grant([(1, 2)]).unwrap();
+    };
+    let (admitted, ()) = tokio::join!(admit(1, 10), upgrade);
+    assert_eq!(admitted.unwrap().epoch(), Epoch(2));
+    for (wait, most_ms) in [(0, 0), (10, 200)] {
+        let began = tokio::time::Instant::now();
+        assert_eq!(admit(2, wait).await.unwrap_err(), NotWritable::Candidate(RegionId(2)).into());
+        assert!(began.elapsed() <= Duration::from_millis(most_ms), "{:?}", began.elapsed());
+    }
+}
+
 /// Goal: a process that has stopped writing to a region proves no read by what is left of its lease: another one may write already. Method: the storage
 /// cannot tell its newest epoch.
 #[tokio::test(start_paused = true)]

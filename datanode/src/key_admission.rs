@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use metasrv_core::guard::{Rule, holds};
 use metasrv_core::id::{Epoch, RegionId};
+use metasrv_core::procedure::instruction::PAUSE;
 use metasrv_proto::admin::{KeyRange, Route};
 use metasrv_proto::key::refusal;
 use tokio::time::Instant;
@@ -65,7 +66,7 @@ impl From<NotAdmitted> for Status {
 
 impl RegionAliveKeeper {
     /// The right to write one key to a region. Where that belongs to a keyspace, it waits up to `wait` while the region is split, merged, or about to be
-    /// led here.
+    /// led here. Any region that is migrating to this node is waited for, 200 ms at most.
     ///
     /// # Errors
     /// [`NotAdmitted`].
@@ -75,7 +76,8 @@ impl RegionAliveKeeper {
         key: &[u8],
         wait: Duration,
     ) -> Result<WriteGuard, NotAdmitted> {
-        let ends = Instant::now() + wait;
+        let began = Instant::now();
+        let ends = began + wait;
         loop {
             let open = self.region(region).ok_or(NotWritable::NotOpen(region))?;
             match open.admit(key) {
@@ -84,6 +86,10 @@ impl RegionAliveKeeper {
                 Err(NotWritable::NotLeased(_) | NotWritable::Downgraded(_))
                     if open.range().is_some() && Instant::now() + LOOK < ends =>
                 {
+                    tokio::time::sleep(LOOK).await;
+                }
+                // The route names this node a few milliseconds before it leads. A refusal would cost the client its pause between attempts.
+                Err(NotWritable::Candidate(_)) if Instant::now() + LOOK < began + wait.min(PAUSE) => {
                     tokio::time::sleep(LOOK).await;
                 }
                 Err(error) => return Err(error.into()),
