@@ -144,6 +144,33 @@ impl Default for Limits {
 /// A gap that was longer than this was no matter of how busy a node is.
 const LONGEST_REST: Duration = Duration::from_millis(100);
 
+/// The longer rests of one drain by fencing add up to this: half of what an orderly stop has for its regions by default.
+const ALL_RESTS: Duration = Duration::from_secs(3);
+
+/// A time in which a migration left its region without a writer.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Gap {
+    /// How long it was.
+    pub took: Duration,
+    /// The same from when the route was sent to the store, where that came first: with fencing.
+    pub with_route: Option<Duration>,
+    /// Regions of the drain that it belongs to; 1 without a drain.
+    pub one_of: usize,
+}
+
+impl Gap {
+    /// For how long both nodes have no further one: as long as it was, so that the busier they are, the slower it goes.
+    ///
+    /// With fencing it is so short that moves would keep the machines busy all the time, and writers would queue behind them. Then the
+    /// route's transaction counts too, and all of it four times, as far as a drain can afford that.
+    fn rest(self) -> Duration {
+        let share =
+            ALL_RESTS.checked_div(u32::try_from(self.one_of).unwrap_or(u32::MAX)).unwrap_or(ALL_RESTS);
+        let longer = self.with_route.unwrap_or_default().saturating_mul(4).min(share);
+        self.took.max(longer).min(LONGEST_REST)
+    }
+}
+
 /// A procedure as others see it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct InFlight {
@@ -312,11 +339,11 @@ impl Running {
         has_room.then(|| nodes.iter().map(rest).max().unwrap_or(BootTime::ZERO))
     }
 
-    /// A region of these nodes was without a writer for so long, and has one again. They rest as long: whoever moves a thousand
-    /// regions leaves half of the time to those who use them, and the busier the nodes are, the slower it goes.
-    pub fn gap_ended(&mut self, nodes: &[NodeId], took: Duration, now: BootTime) {
+    /// A region of these nodes has a writer again, and they rest: whoever moves a thousand regions leaves at least half of the time to
+    /// those who use them.
+    pub fn gap_ended(&mut self, nodes: &[NodeId], gap: Gap, now: BootTime) {
         self.rests.retain(|_, until| now < *until);
-        let until = now + took.min(LONGEST_REST);
+        let until = now + gap.rest();
         self.rests.extend(nodes.iter().map(|node| (*node, until)));
     }
 

@@ -17,6 +17,10 @@ fn failover(region: u64) -> InFlight {
     InFlight { kind: Kind::Failover, ..migration(region, [1, 2]) }
 }
 
+fn gap(ms: u64) -> Gap {
+    Gap { took: Duration::from_millis(ms), with_route: None, one_of: 1 }
+}
+
 #[test]
 fn one_region_has_one_procedure_and_only_a_failover_passes_a_clean_up() {
     let mut running = Running::default();
@@ -91,14 +95,21 @@ fn nodes_rest_as_long_as_a_region_had_no_writer() {
     let mut running = Running::default();
     let next = |running: &Running, nodes: [u64; 2]| running.next_gap(&nodes.map(NodeId), &LIMITS);
     assert_eq!(next(&running, [1, 2]), Some(BootTime::ZERO));
-    running.gap_ended(&[NodeId(1), NodeId(2)], Duration::from_millis(12), at(1_000));
+    running.gap_ended(&[NodeId(1), NodeId(2)], gap(12), at(1_000));
     for nodes in [[1, 2], [1, 3], [3, 2]] {
         assert_eq!(next(&running, nodes), Some(at(1_012)), "{nodes:?}");
     }
     assert_eq!(next(&running, [3, 4]), Some(BootTime::ZERO), "others have nothing to do with it");
-    running.gap_ended(&[NodeId(3)], Duration::from_secs(9), at(1_100));
+    running.gap_ended(&[NodeId(3)], gap(9_000), at(1_100));
     assert_eq!(next(&running, [3, 4]), Some(at(1_200)), "what took seconds had another reason");
     assert_eq!(next(&running, [1, 2]), Some(BootTime::ZERO), "what is over is forgotten");
+}
+
+#[test]
+fn rests_are_longer_with_fencing_unless_a_drain_has_too_many_regions_for_that() {
+    let rest = |one_of| Gap { with_route: Some(Duration::from_millis(10)), one_of, ..gap(5) }.rest();
+    assert_eq!([0, 1, 50, 100, 300, 10_000].map(rest), [40, 40, 40, 30, 10, 5].map(Duration::from_millis));
+    assert_eq!(Gap { with_route: Some(Duration::from_secs(1)), ..gap(5) }.rest(), LONGEST_REST);
 }
 
 #[test]

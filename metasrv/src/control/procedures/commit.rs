@@ -1,7 +1,7 @@
 //! One fenced transaction of a procedure: its record, the route that changes with it, and what is told of it.
 //!
 //! It runs beside the loop. A procedure has at most one under way and does nothing else meanwhile, so that each is decided
-//! from what is known to be stored.
+//! from what is known to be stored. Those of several migrations may share one transaction of the store ([`Deferred`]).
 //!
 //! | outcome | what is stored | then |
 //! | --- | --- | --- |
@@ -14,6 +14,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use metasrv_core::grant::Reported;
 use metasrv_core::procedure::ProcedureId;
 use metasrv_core::time::BootTime;
@@ -38,8 +39,11 @@ const FIRST_PAUSE: Duration = Duration::from_millis(100);
 /// Never longer than this: an operator who made room in the store should not wait for long.
 const LONGEST_PAUSE: Duration = Duration::from_secs(5);
 
+/// A [`Deferred`] transaction waits so long at most for another one: more than lies between two routes of a drain.
+const LONGEST_DEFERRED: Duration = Duration::from_millis(100);
+
 /// What is committed, all or nothing.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(super) struct Transaction {
     /// The route that changes.
     pub route: Option<RouteChange>,
@@ -69,24 +73,89 @@ impl Transaction {
         }
     }
 
-    /// Commits it beside the loop, which gets the outcome.
+    /// Commits it beside the loop, which gets the outcome. The deferred ones go into the same transaction of the store.
     pub(super) fn send(
         self,
         id: ProcedureId,
+        deferred: Vec<(ProcedureId, Transaction)>,
         leader: &Arc<Leader>,
         mailbox: &Arc<HeartbeatMailbox>,
         work: &mut JoinSet<control::Done>,
     ) {
         let (leader, mailbox) = (Arc::clone(leader), Arc::clone(mailbox));
         work.spawn(async move {
-            let Transaction { route, writes, events } = self;
-            let outcome = leader.change_routes(route.as_slice(), writes, events).await;
-            if let (Ok(_), Some(route)) = (&outcome, route) {
-                raised_for_its_own(&leader, &mailbox, &route);
-            }
-            let outcome = outcome.map_err(|error| Failure::of(error, usize::from(route.is_some())));
-            control::Done::Procedure(Done(Event::Committed { id, outcome }))
+            let (leader, mailbox) = (&*leader, &*mailbox);
+            let together = match deferred.is_empty() {
+                true => None,
+                false => Some(self.with(&deferred, leader).commit(leader, mailbox).await),
+            };
+            let all = std::iter::once((id, self)).chain(deferred);
+            let outcomes = match together {
+                Some(Ok(revision)) => all.map(|(id, _)| (id, Ok(revision))).collect(),
+                Some(Err(Failure::Over(over))) => {
+                    all.map(|(id, _)| (id, Err(Failure::Over(over.clone())))).collect()
+                }
+                // What is in the way of one must not fail the others.
+                Some(Err(Failure::Found(_) | Failure::Not(_))) | None => {
+                    join_all(all.map(|(id, one)| async move { (id, one.commit(leader, mailbox).await) }))
+                        .await
+                }
+            };
+            control::Done::Procedure(Done(Event::Committed(outcomes)))
         });
+    }
+
+    /// This one and those, which change no route. Each keeps its own entry in the history.
+    fn with(&self, deferred: &[(ProcedureId, Transaction)], leader: &Leader) -> Transaction {
+        let mut all = self.clone();
+        for (_, Transaction { writes, events, .. }) in deferred {
+            all.writes.extend_from_slice(writes);
+            all.writes.extend(leader.writer().timeline_entry(events.clone()));
+        }
+        all
+    }
+
+    async fn commit(self, leader: &Leader, mailbox: &HeartbeatMailbox) -> Result<i64, Failure> {
+        let Transaction { route, writes, events } = self;
+        let outcome = leader.change_routes(route.as_slice(), writes, events).await;
+        if let (Ok(_), Some(route)) = (&outcome, route) {
+            raised_for_its_own(leader, mailbox, &route);
+        }
+        outcome.map_err(|error| Failure::of(error, usize::from(route.is_some())))
+    }
+}
+
+/// Transactions that change no route and that no writer waits for, at most one for each migration. They are committed with the next one that
+/// cannot wait.
+///
+/// A transaction costs etcd about the same whatever it holds, and that is most of what a migration costs. So a drain stores the end of one migration
+/// and the begin of another with the route of a third.
+#[derive(Default)]
+pub(super) struct Deferred {
+    waiting: Vec<(ProcedureId, Transaction)>,
+    since: BootTime,
+}
+
+impl Deferred {
+    pub(super) fn push(&mut self, id: ProcedureId, transaction: Transaction, now: BootTime) {
+        debug_assert!(transaction.route.is_none(), "a route is never deferred");
+        if self.waiting.is_empty() {
+            self.since = now;
+        }
+        self.waiting.push((id, transaction));
+    }
+
+    /// When they go by themselves, with so many migrations at work: at once if none is left that could take them along.
+    pub(super) fn due(&self, migrations: usize) -> BootTime {
+        match self.waiting.len() {
+            0 => BootTime::MAX,
+            waiting if waiting < migrations => self.since + LONGEST_DEFERRED,
+            _ => self.since,
+        }
+    }
+
+    pub(super) fn take(&mut self) -> Vec<(ProcedureId, Transaction)> {
+        std::mem::take(&mut self.waiting)
     }
 }
 

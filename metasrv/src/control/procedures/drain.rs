@@ -131,7 +131,7 @@ pub(super) fn store(control: &mut Control, mut emptying: Emptying, beside: Optio
     emptying.commit = Some(Step::Begin);
     control.procedures.drains.insert(id, emptying);
     let Control { leader, mailbox, work, .. } = control;
-    transaction.send(id, leader, mailbox, work);
+    transaction.send(id, Vec::new(), leader, mailbox, work);
 }
 
 /// Looks at one; says when to look again, if nothing happens before.
@@ -249,7 +249,7 @@ fn finish(control: &mut Control, id: ProcedureId, end: End) {
     let mut transaction = Transaction::delete(leader, id, emptying.revision);
     transaction.events.push(procedure_events::drain_ended(&emptying.stored, end, why));
     emptying.commit = Some(Step::Finish(end));
-    transaction.send(id, leader, mailbox, work);
+    transaction.send(id, Vec::new(), leader, mailbox, work);
 }
 
 /// A transaction has ended.

@@ -18,13 +18,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::Duration;
 
 use metasrv_core::id::{NodeId, NodeKey, RegionId};
 use metasrv_core::placement::{Candidate, Group, Placer};
 use metasrv_core::procedure::instruction::{Led, NodeView, Reply as Said};
 use metasrv_core::procedure::migrate::{End, Migrating, Migration, Next, Observed, Patience, State, Why};
-use metasrv_core::procedure::{InFlight, Procedure, ProcedureId};
+use metasrv_core::procedure::{Gap, InFlight, Procedure, ProcedureId};
 use metasrv_core::time::BootTime;
 use metasrv_proto::admin::{CancelProcedureResponse, MigrateRegionResponse, ProcedureRecord};
 
@@ -77,7 +76,13 @@ pub(super) fn step(control: &mut Control, id: ProcedureId, now: BootTime) -> Boo
         Next::GoOn(then) => {
             if let Some(stopped) = moving.stopped.filter(|_| moving.stored().is_in_gap() && !then.is_in_gap())
             {
-                running.gap_ended(&[from, to], rest(moving.route_sent_first, stopped, now), now);
+                let drain = moving.begun_as.drain.and_then(|drain| procedures.drains.get(&drain));
+                let gap = Gap {
+                    took: now.since(stopped),
+                    with_route: moving.route_sent_first.map(|sent| now.since(sent)),
+                    one_of: drain.map_or(1, |drain| drain.stored().drain.total),
+                };
+                running.gap_ended(&[from, to], gap, now);
             }
             moving.work.goes_on(then, now);
             entered(control, id);
@@ -96,14 +101,6 @@ pub(super) fn step(control: &mut Control, id: ProcedureId, now: BootTime) -> Boo
     BootTime::MAX
 }
 
-/// For how long both nodes rest after a gap that began at `stopped`: as long as it was.
-///
-/// With fencing the route is stored before the gap, which is then so short that a drain would keep the machines busy all the time, and
-/// writers would queue behind it. So that transaction counts too, and all of it twice: about the pace of a drain by leases.
-fn rest(route_sent_first: Option<BootTime>, stopped: BootTime, now: BootTime) -> Duration {
-    route_sent_first.map_or(now.since(stopped), |sent| now.since(sent).saturating_mul(2))
-}
-
 fn send(control: &mut Control, id: ProcedureId, step: Step, route: Option<RouteChange>) {
     let Control { leader, mailbox, work, procedures, .. } = control;
     let Some(moving) = procedures.migrations.get_mut(&id) else { return };
@@ -111,11 +108,16 @@ fn send(control: &mut Control, id: ProcedureId, step: Step, route: Option<RouteC
     if step.then().is_some_and(|then| then.state == State::Pausing) {
         moving.route_sent_first = Some(leader.clock().now());
     }
+    let can_wait = moving.begun_as.drain.is_some() && matches!(step, Step::Begin | Step::Finish(End::Done));
     moving.commit = Some(step);
     // Before it is sent: a grant that follows the commit would be one too many.
     moving.hold(leader);
     procedures.running.entry(moving.begun_as.cluster).or_default().insert(id, moving.in_flight());
-    transaction.send(id, leader, mailbox, work);
+    if can_wait {
+        procedures.deferred.push(id, transaction, leader.clock().now());
+    } else {
+        transaction.send(id, procedures.deferred.take(), leader, mailbox, work);
+    }
 }
 
 /// A transaction has ended.
@@ -127,6 +129,11 @@ pub(super) fn committed(
 ) {
     let Some(moving) = control.procedures.migrations.get_mut(&id) else { return };
     let Some(step) = moving.commit.take() else { return };
+    let outcome = match (outcome, &step) {
+        // Nobody else makes a record of this id: it was stored with others, and the answer was lost.
+        (Err(Failure::Found(Some(held))), Step::Begin) => Ok(held.revision),
+        (outcome, _) => outcome,
+    };
     match (outcome, step) {
         (Ok(revision), Step::Begin) => {
             moving.revision = revision;
@@ -613,17 +620,5 @@ fn spread(control: &Control, of: &NodeKey, group: &str) -> Group {
 fn move_out(group: &mut Group, node: NodeId) {
     if let Some(held) = group.get_mut(&node) {
         *held = held.saturating_sub(1);
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_route_that_is_stored_first_counts_for_the_rest() {
-        let at = BootTime::from_millis;
-        assert_eq!(rest(None, at(105), at(112)), Duration::from_millis(7));
-        assert_eq!(rest(Some(at(100)), at(105), at(112)), Duration::from_millis(24));
     }
 }

@@ -5,7 +5,7 @@
 //! | `mod.rs` | those at work; whether one may begin; what operators see |
 //! | `migration.rs` | one migration as this leader has it, its steps, and where its region goes |
 //! | `drain.rs` | one drain: which migrations begin now |
-//! | `commit.rs` | one fenced transaction, beside the loop |
+//! | `commit.rs` | fenced transactions, beside the loop; those that can wait go with the next one |
 //! | `ranges.rs` | regions of keyspaces are split and merged |
 //! | `instruct.rs` | one instruction to a node, and what its reply says |
 //! | `procedure_events.rs` | what the history says of procedures |
@@ -26,7 +26,7 @@ mod tests;
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use commit::Failure;
+use commit::{Deferred, Failure};
 use drain::Emptying;
 use metasrv_core::id::{ClusterId, Incarnation, NodeId, NodeKey, RegionId};
 use metasrv_core::placement::suitable;
@@ -60,6 +60,7 @@ pub struct Procedures {
     drains: BTreeMap<ProcedureId, Emptying>,
     /// What they keep others from. Ids of nodes are unique within their cluster only.
     running: BTreeMap<ClusterId, Running>,
+    deferred: Deferred,
     measured: Measured,
     limits: Limits,
     patience: Patience,
@@ -71,8 +72,8 @@ pub struct Done(Event);
 
 #[derive(Debug)]
 enum Event {
-    /// A transaction.
-    Committed { id: ProcedureId, outcome: Result<i64, Failure> },
+    /// Transactions that were sent together.
+    Committed(Vec<(ProcedureId, Result<i64, Failure>)>),
     /// Regions were split or merged, or could not be: others may change them again. `found`: what the datanode of one said of its halves.
     Ranged { cluster: ClusterId, claims: Vec<ProcedureId>, found: Option<(RegionId, Found)> },
     /// An instruction. `None`: no reply that says anything.
@@ -167,19 +168,30 @@ pub(super) fn turn(control: &mut Control, now: BootTime) -> BootTime {
     for id in migrations {
         look_at = look_at.min(migration::step(control, id, now));
     }
-    let Procedures { migrations, drains, .. } = &control.procedures;
-    control.leader.count_procedures(migrations.len(), drains.len());
-    look_at
+    let Control { leader, mailbox, work, procedures, .. } = control;
+    let Procedures { migrations, drains, deferred, .. } = procedures;
+    if deferred.due(migrations.len()) <= leader.clock().now() {
+        let mut others = deferred.take();
+        if let Some((id, last)) = others.pop() {
+            last.send(id, others, leader, mailbox, work);
+        }
+    }
+    leader.count_procedures(migrations.len(), drains.len());
+    look_at.min(deferred.due(migrations.len()))
 }
 
 /// Something that ran beside the loop has ended.
 pub(super) fn done(control: &mut Control, done: Done) {
     let now = control.leader.clock().now();
     match done.0 {
-        Event::Committed { id, outcome } if control.procedures.drains.contains_key(&id) => {
-            drain::committed(control, id, outcome, now);
+        Event::Committed(outcomes) => {
+            for (id, outcome) in outcomes {
+                match control.procedures.drains.contains_key(&id) {
+                    true => drain::committed(control, id, outcome, now),
+                    false => migration::committed(control, id, outcome, now),
+                }
+            }
         }
-        Event::Committed { id, outcome } => migration::committed(control, id, outcome, now),
         Event::Ranged { cluster, claims, found } => {
             ranges::ended(control, cluster, &claims);
             if let Some((region, found)) = found {

@@ -10,9 +10,9 @@ use super::world::World;
 use super::{FIRST, REGION, keys, millis, node, refused};
 use crate::leader::{Command, ControlError};
 
-const REGIONS: u64 = 20;
+pub(super) const REGIONS: u64 = 20;
 
-async fn drain(world: &World, dry_run: bool) -> Result<DrainNodeResponse, ControlError> {
+pub(super) async fn drain(world: &World, dry_run: bool) -> Result<DrainNodeResponse, ControlError> {
     let request =
         DrainNodeRequest { node_id: 1, reason: "a test".to_owned(), dry_run, ..DrainNodeRequest::default() };
     world.ask(|reply| Command::DrainNode(request, reply)).await
@@ -29,12 +29,12 @@ async fn spread(world: &World) -> BTreeMap<u64, usize> {
     spread
 }
 
-async fn count(world: &World, kind: &str) -> usize {
+pub(super) async fn count(world: &World, kind: &str) -> usize {
     world.kinds().await.iter().filter(|one| *one == kind).count()
 }
 
 /// Who writes to [`REGION`] is who has it by now.
-async fn check(world: &mut World) {
+pub(super) async fn check(world: &mut World) {
     let (writer, _) = world.route(REGION).await;
     world.check(writer).await;
 }
@@ -168,5 +168,17 @@ async fn a_drain_tells_no_time_for_no_regions() {
     assert!(first.0 > 0 && first.1 > REGIONS / 2, "{first:?}");
     assert!(told.iter().all(|(eta, left)| *eta > 0 && *left > 0), "{told:?}");
     world.store().slow_down(0);
+    check(&mut world).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_migration_ends_while_the_others_of_its_drain_are_stuck() {
+    let mut world = World::new(3, 4).await;
+    world.datanode(2, |node| node.ignores.insert("open_candidate"));
+    drain(&world, false).await.unwrap();
+    tokio::time::sleep(millis(500)).await;
+    assert_eq!((count(&world, "migration_begun").await, count(&world, "migration_done").await), (4, 2));
+    world.ignore_nothing();
+    world.all_ended().await;
     check(&mut world).await;
 }

@@ -7,10 +7,11 @@ use async_trait::async_trait;
 use metasrv_core::grant::Reported;
 use metasrv_core::id::Epoch;
 
+use super::drains::{REGIONS, check, count, drain};
 use super::world::World;
-use super::{FIRST, REGION, millis, node, process};
+use super::{FIRST, REGION, keys, millis, node, process};
 use crate::store::memory::MemoryStore;
-use crate::store::{Outcome, Page, Record, Store, StoreError, Txn};
+use crate::store::{Change, Outcome, Page, Record, Store, StoreError, Txn};
 
 /// See the module.
 #[derive(Default)]
@@ -22,6 +23,10 @@ pub(super) struct Faulty {
     lost_the_last: AtomicBool,
     /// Milliseconds before a transaction takes effect.
     delay: AtomicU64,
+    /// The next transaction with a route and several procedures takes effect unheard, and somebody stores that route again.
+    disturbs_shared: AtomicBool,
+    /// Transactions that changed a procedure.
+    of_procedures: AtomicU64,
 }
 
 impl Faulty {
@@ -49,7 +54,18 @@ impl Store for Faulty {
         if delay > 0 {
             tokio::time::sleep(millis(delay)).await;
         }
+        let procedures =
+            txn.changes.iter().filter(|change| change.key().starts_with(&keys().procedures())).count();
+        self.of_procedures.fetch_add(u64::from(procedures > 0), Ordering::Relaxed);
+        let route = txn.changes.first().filter(|change| change.key().starts_with(&keys().regions())).cloned();
         let outcome = self.inner.commit(txn).await;
+        if let Some(Change::Put { key, value }) = route
+            && procedures > 1
+            && self.disturbs_shared.swap(false, Ordering::Relaxed)
+        {
+            self.inner.put(key, value).await;
+            return Err(StoreError::Unknown { operation: "commit", why: "a test".to_owned() });
+        }
         let loses = self.loses_answers.load(Ordering::Relaxed);
         if loses && !self.lost_the_last.fetch_xor(true, Ordering::Relaxed) {
             return Err(StoreError::Unknown { operation: "commit", why: "a test".to_owned() });
@@ -127,4 +143,38 @@ async fn a_migration_goes_on_where_the_store_loses_every_other_answer() {
     assert_eq!(world.route(REGION).await, (2, FIRST + 1));
     store.loses_answers.store(false, Ordering::Relaxed);
     world.check(2).await;
+}
+
+/// Goal: the begins and ends of a drain's migrations cost few transactions of their own. By leases each needs two more: the stop, and the route.
+#[tokio::test(start_paused = true)]
+async fn a_drain_stores_begins_and_ends_with_the_steps_that_cannot_wait() {
+    let mut world = World::new(4, REGIONS).await;
+    let store = world.store();
+    store.slow_down(5);
+    drain(&world, false).await.unwrap();
+    world.all_ended().await;
+    let sent = store.of_procedures.load(Ordering::Relaxed);
+    assert!((2 * REGIONS..=2 * REGIONS + 8).contains(&sent), "{sent} transactions for {REGIONS} regions");
+    store.slow_down(0);
+    check(&mut world).await;
+}
+
+/// Goal: what shared a transaction is neither lost, nor stored twice, nor left behind, when its answer is lost and sending it again conflicts.
+#[tokio::test(start_paused = true)]
+async fn migrations_that_share_a_transaction_each_find_out_what_became_of_it() {
+    let mut world = World::new(4, REGIONS).await;
+    let store = world.store();
+    store.slow_down(5);
+    drain(&world, false).await.unwrap();
+    while count(&world, "region_migrated").await < 18 {
+        store.disturbs_shared.store(true, Ordering::Relaxed);
+        tokio::time::sleep(millis(1)).await;
+    }
+    world.all_ended().await;
+    for kind in ["migration_begun", "region_migrated", "migration_done"] {
+        assert_eq!(count(&world, kind).await, 20, "{kind}");
+    }
+    assert_eq!(world.stored_states().await, Vec::<String>::new());
+    store.slow_down(0);
+    check(&mut world).await;
 }
