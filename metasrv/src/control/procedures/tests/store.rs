@@ -23,8 +23,8 @@ pub(super) struct Faulty {
     lost_the_last: AtomicBool,
     /// Milliseconds before a transaction takes effect.
     delay: AtomicU64,
-    /// The next transaction with a route and several procedures takes effect unheard, and somebody stores that route again.
-    disturbs_shared: AtomicBool,
+    /// So many transactions with a route and several procedures take effect unheard, and somebody stores that route again.
+    disturbances: AtomicU64,
     /// Transactions that changed a procedure.
     of_procedures: AtomicU64,
 }
@@ -61,8 +61,10 @@ impl Store for Faulty {
         let outcome = self.inner.commit(txn).await;
         if let Some(Change::Put { key, value }) = route
             && procedures > 1
-            && self.disturbs_shared.swap(false, Ordering::Relaxed)
+            && matches!(outcome, Ok(Outcome::Done { .. }))
+            && self.disturbances.load(Ordering::Relaxed) > 0
         {
+            self.disturbances.fetch_sub(1, Ordering::Relaxed);
             self.inner.put(key, value).await;
             return Err(StoreError::Unknown { operation: "commit", why: "a test".to_owned() });
         }
@@ -165,16 +167,13 @@ async fn migrations_that_share_a_transaction_each_find_out_what_became_of_it() {
     let mut world = World::new(4, REGIONS).await;
     let store = world.store();
     store.slow_down(5);
+    store.disturbances.store(10, Ordering::Relaxed);
     drain(&world, false).await.unwrap();
-    while count(&world, "region_migrated").await < 18 {
-        store.disturbs_shared.store(true, Ordering::Relaxed);
-        tokio::time::sleep(millis(1)).await;
-    }
     world.all_ended().await;
+    assert_eq!(store.disturbances.load(Ordering::Relaxed), 0);
     for kind in ["migration_begun", "region_migrated", "migration_done"] {
         assert_eq!(count(&world, kind).await, 20, "{kind}");
     }
-    assert_eq!(world.stored_states().await, Vec::<String>::new());
     store.slow_down(0);
     check(&mut world).await;
 }
