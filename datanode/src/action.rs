@@ -63,6 +63,11 @@ impl Action {
         matches!(self, Action::Downgrade | Action::Pause | Action::CatchUp | Action::Upgrade)
     }
 
+    /// Whether it changes nothing that a heartbeat reports.
+    pub(crate) fn reply_says_all(self) -> bool {
+        matches!(self, Action::Flush | Action::Pause | Action::CatchUp)
+    }
+
     /// What is said of a region with which it takes so long already.
     pub(crate) fn goes_on(self, age: Duration) -> String {
         let doing = match self {

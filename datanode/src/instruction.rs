@@ -119,18 +119,10 @@ impl InstructionExecutor {
         let span = metasrv_trace::of_message(&message.meta.tracing_context, || {
             tracing::info_span!("instruction", trace_id = Empty, subject = message.meta.subject)
         });
-        let reply = self.carry_out(&message).instrument(span).await;
-        let reply_says_all = matches!(
-            message.instruction.action,
-            Some(
-                instruction::Action::FlushRegions(_)
-                    | instruction::Action::CatchUpRegions(_)
-                    | instruction::Action::PauseRegions(_)
-            )
-        );
+        let (action, reply) = self.carry_out(&message).instrument(span).await;
         // Without a heartbeat task there is nobody to reply to.
         let _ = self.mailbox.send(message.answer(reply)).await;
-        if reply_says_all {
+        if action.is_some_and(Action::reply_says_all) {
             return;
         }
         // A heartbeat of the same millisecond could be older than what was done, so that its lease would not count.
@@ -138,17 +130,18 @@ impl InstructionExecutor {
         self.keeper.report_now();
     }
 
-    async fn carry_out(self: &Arc<Self>, message: &IncomingMessage) -> InstructionReply {
+    /// Returns what was done with its regions, if anything, and the reply.
+    async fn carry_out(self: &Arc<Self>, message: &IncomingMessage) -> (Option<Action>, InstructionReply) {
         if let Some(instruction::Action::FindBound(asked)) = &message.instruction.action {
             let outcome = self.find_bound(RegionId(asked.region_id), asked.by_bytes).await;
-            return InstructionReply { outcomes: vec![outcome] };
+            return (None, InstructionReply { outcomes: vec![outcome] });
         }
         let Some((action, targets)) = action::of(&message.instruction) else {
             tracing::warn!(
                 id = message.meta.id,
                 "an instruction that asks for nothing known here is left alone"
             );
-            return InstructionReply::default();
+            return (None, InstructionReply::default());
         };
         let term = message.instruction.term;
         let deadline = Instant::now() + if action.is_in_gap() { REPLY_IN_GAP } else { REPLY };
@@ -174,7 +167,7 @@ impl InstructionExecutor {
         });
         let outcomes = join_all(outcomes).await.into_iter().flatten().collect();
         tracing::debug!(term, ?action, "carried out");
-        InstructionReply { outcomes }
+        (Some(action), InstructionReply { outcomes })
     }
 
     fn outcome(&self, action: Action, term: u64, target: &RegionTarget, done: Done) -> RegionOutcome {
