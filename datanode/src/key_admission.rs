@@ -77,23 +77,23 @@ impl RegionAliveKeeper {
         wait: Duration,
     ) -> Result<WriteGuard, NotAdmitted> {
         let began = Instant::now();
-        let ends = began + wait;
         loop {
             let open = self.region(region).ok_or(NotWritable::NotOpen(region))?;
-            match open.admit(key) {
+            let error = match open.admit(key) {
                 Ok(Some(guard)) => return Ok(guard),
                 Ok(None) => return Err(self.elsewhere(region, key)),
-                Err(NotWritable::NotLeased(_) | NotWritable::Downgraded(_))
-                    if open.range().is_some() && Instant::now() + LOOK < ends =>
-                {
-                    tokio::time::sleep(LOOK).await;
-                }
+                Err(error) => error,
+            };
+            let longest = match error {
+                NotWritable::NotLeased(_) | NotWritable::Downgraded(_) if open.range().is_some() => wait,
                 // The route names this node a few milliseconds before it leads. A refusal would cost the client its pause between attempts.
-                Err(NotWritable::Candidate(_)) if Instant::now() + LOOK < began + wait.min(PAUSE) => {
-                    tokio::time::sleep(LOOK).await;
-                }
-                Err(error) => return Err(error.into()),
+                NotWritable::Candidate(_) => wait.min(PAUSE),
+                _ => Duration::ZERO,
+            };
+            if began.elapsed() + LOOK >= longest {
+                return Err(error.into());
             }
+            tokio::time::sleep(LOOK).await;
         }
     }
 
