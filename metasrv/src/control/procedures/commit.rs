@@ -19,10 +19,9 @@ use metasrv_core::grant::Reported;
 use metasrv_core::procedure::ProcedureId;
 use metasrv_core::time::BootTime;
 use metasrv_proto::admin::{ProcedureRecord, StoredEvent};
-use tokio::task::JoinSet;
 
 use super::{Done, Event};
-use crate::control::{self};
+use crate::control::{self, Control};
 use crate::leader::ControlError;
 use crate::leader::{Leader, RelocateError};
 use crate::mailbox::HeartbeatMailbox;
@@ -74,16 +73,10 @@ impl Transaction {
     }
 
     /// Commits it beside the loop, which gets the outcome. The deferred ones go into the same transaction of the store.
-    pub(super) fn send(
-        self,
-        id: ProcedureId,
-        deferred: Vec<(ProcedureId, Transaction)>,
-        leader: &Arc<Leader>,
-        mailbox: &Arc<HeartbeatMailbox>,
-        work: &mut JoinSet<control::Done>,
-    ) {
-        let (leader, mailbox) = (Arc::clone(leader), Arc::clone(mailbox));
-        work.spawn(async move {
+    pub(super) fn send(self, control: &mut Control, id: ProcedureId) {
+        let deferred = std::mem::take(&mut control.procedures.deferred.waiting);
+        let (leader, mailbox) = (Arc::clone(&control.leader), Arc::clone(&control.mailbox));
+        control.work.spawn(async move {
             let (leader, mailbox) = (&*leader, &*mailbox);
             let together = match deferred.is_empty() {
                 true => None,
@@ -117,11 +110,16 @@ impl Transaction {
 
     async fn commit(self, leader: &Leader, mailbox: &HeartbeatMailbox) -> Result<i64, Failure> {
         let Transaction { route, writes, events } = self;
+        let is_new = writes.first().is_some_and(|record| record.expected_mod_revision == 0);
         let outcome = leader.change_routes(route.as_slice(), writes, events).await;
         if let (Ok(_), Some(route)) = (&outcome, route) {
             raised_for_its_own(leader, mailbox, &route);
         }
-        outcome.map_err(|error| Failure::of(error, usize::from(route.is_some())))
+        match outcome.map_err(|error| Failure::of(error, usize::from(route.is_some()))) {
+            // Nobody else makes a record of this id: it was stored with others, and the answer was lost.
+            Err(Failure::Found(Some(own))) if is_new => Ok(own.revision),
+            outcome => outcome,
+        }
     }
 }
 
@@ -154,8 +152,9 @@ impl Deferred {
         }
     }
 
-    pub(super) fn take(&mut self) -> Vec<(ProcedureId, Transaction)> {
-        std::mem::take(&mut self.waiting)
+    /// One of them, to be sent with the others, where they are due.
+    pub(super) fn pop_due(&mut self, migrations: usize, now: BootTime) -> Option<(ProcedureId, Transaction)> {
+        if self.due(migrations) <= now { self.waiting.pop() } else { None }
     }
 }
 

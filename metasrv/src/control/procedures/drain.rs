@@ -130,8 +130,7 @@ pub(super) fn store(control: &mut Control, mut emptying: Emptying, beside: Optio
     }
     emptying.commit = Some(Step::Begin);
     control.procedures.drains.insert(id, emptying);
-    let Control { leader, mailbox, work, .. } = control;
-    transaction.send(id, Vec::new(), leader, mailbox, work);
+    transaction.send(control, id);
 }
 
 /// Looks at one; says when to look again, if nothing happens before.
@@ -243,13 +242,13 @@ pub(super) fn plan(control: &Control, node: NodeKey, now: BootTime) -> Plan {
 }
 
 fn finish(control: &mut Control, id: ProcedureId, end: End) {
-    let Control { leader, mailbox, work, procedures, .. } = control;
+    let Control { leader, procedures, .. } = control;
     let Some(emptying) = procedures.drains.get_mut(&id) else { return };
     let why = emptying.cancel.as_ref().map_or("", |(reason, _)| reason.as_str());
     let mut transaction = Transaction::delete(leader, id, emptying.revision);
     transaction.events.push(procedure_events::drain_ended(&emptying.stored, end, why));
     emptying.commit = Some(Step::Finish(end));
-    transaction.send(id, Vec::new(), leader, mailbox, work);
+    transaction.send(control, id);
 }
 
 /// A transaction has ended.

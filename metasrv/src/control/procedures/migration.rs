@@ -102,7 +102,7 @@ pub(super) fn step(control: &mut Control, id: ProcedureId, now: BootTime) -> Boo
 }
 
 fn send(control: &mut Control, id: ProcedureId, step: Step, route: Option<RouteChange>) {
-    let Control { leader, mailbox, work, procedures, .. } = control;
+    let Control { leader, procedures, .. } = control;
     let Some(moving) = procedures.migrations.get_mut(&id) else { return };
     let transaction = moving.transaction(leader, &step, route);
     if step.then().is_some_and(|then| then.state == State::Pausing) {
@@ -116,7 +116,7 @@ fn send(control: &mut Control, id: ProcedureId, step: Step, route: Option<RouteC
     if can_wait {
         procedures.deferred.push(id, transaction, leader.clock().now());
     } else {
-        transaction.send(id, procedures.deferred.take(), leader, mailbox, work);
+        transaction.send(control, id);
     }
 }
 
@@ -129,11 +129,6 @@ pub(super) fn committed(
 ) {
     let Some(moving) = control.procedures.migrations.get_mut(&id) else { return };
     let Some(step) = moving.commit.take() else { return };
-    let outcome = match (outcome, &step) {
-        // Nobody else makes a record of this id: it was stored with others, and the answer was lost.
-        (Err(Failure::Found(Some(held))), Step::Begin) => Ok(held.revision),
-        (outcome, _) => outcome,
-    };
     match (outcome, step) {
         (Ok(revision), Step::Begin) => {
             moving.revision = revision;

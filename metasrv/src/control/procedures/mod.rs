@@ -168,16 +168,12 @@ pub(super) fn turn(control: &mut Control, now: BootTime) -> BootTime {
     for id in migrations {
         look_at = look_at.min(migration::step(control, id, now));
     }
-    let Control { leader, mailbox, work, procedures, .. } = control;
-    let Procedures { migrations, drains, deferred, .. } = procedures;
-    if deferred.due(migrations.len()) <= leader.clock().now() {
-        let mut others = deferred.take();
-        if let Some((id, last)) = others.pop() {
-            last.send(id, others, leader, mailbox, work);
-        }
+    let (migrations, drains) = control.procedures.count();
+    if let Some((id, last)) = control.procedures.deferred.pop_due(migrations, control.leader.clock().now()) {
+        last.send(control, id);
     }
-    leader.count_procedures(migrations.len(), drains.len());
-    look_at.min(deferred.due(migrations.len()))
+    control.leader.count_procedures(migrations, drains);
+    look_at.min(control.procedures.deferred.due(migrations))
 }
 
 /// Something that ran beside the loop has ended.

@@ -182,3 +182,20 @@ async fn a_migration_ends_while_the_others_of_its_drain_are_stuck() {
     world.all_ended().await;
     check(&mut world).await;
 }
+
+/// Goal: no migration is stored after the cancel of its drain is answered. Method: two are stuck, so that the begins of others wait for company.
+#[tokio::test(start_paused = true)]
+async fn a_cancel_stores_the_migrations_that_its_drain_had_chosen() {
+    for after in [50, 150, 250, 350] {
+        let mut world = World::new(3, REGIONS).await;
+        world.datanode(2, |node| node.ignores.insert("open_candidate"));
+        let begun = drain(&world, false).await.unwrap();
+        tokio::time::sleep(millis(after)).await;
+        assert_eq!(world.cancel(begun.procedure_id).await, Ok(()));
+        let stored = count(&world, "migration_begun").await;
+        world.ignore_nothing();
+        world.all_ended().await;
+        assert_eq!(count(&world, "migration_begun").await, stored, "cancelled after {after} ms");
+        check(&mut world).await;
+    }
+}
