@@ -36,9 +36,6 @@ fn faults_of_regions_are_chosen_by_name_or_by_its_beginning() {
     }
     let error = RegionFault::select("region-sleep").unwrap_err();
     assert!(error.contains("region-migrate"), "{error}");
-    // Faults of one world stand together, or there would be more worlds than two.
-    let kinds: Vec<bool> = RegionFault::ALL.iter().map(|fault| fault.is_supervised()).collect();
-    assert!(kinds.is_sorted_by(|a, b| a >= b), "{kinds:?}");
 }
 
 fn line(node: u64, process: u64, epoch: u64, from: u64, until: u64) -> String {

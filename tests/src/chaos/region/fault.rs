@@ -112,7 +112,7 @@ impl Kind for RegionFault {
 }
 
 impl RegionFault {
-    /// All of them, in the order in which they are tried: those that share a world stand together.
+    /// All of them, in the order in which they are tried.
     pub const ALL: [RegionFault; 16] = [
         RegionFault::WorkerKill,
         RegionFault::Migrate,

@@ -1,4 +1,4 @@
-//! `make chaos FAULT=region-…`: all rounds of these faults, in a world for those that share one, and what came out.
+//! `make chaos FAULT=region-…`: all rounds of these faults, each in a world of its own, and what came out.
 
 use std::time::Duration;
 
@@ -18,14 +18,8 @@ type Found = crate::chaos::order::Found<RegionFault, Measured, Safety>;
 /// Runs it all, prints and writes what came out; says whether safety held and everything recovered.
 pub async fn run(order: &Order) -> (Figures, bool) {
     let mut found = Found::nothing();
-    for supervised in [true, false] {
-        let here: Vec<RegionFault> =
-            order.faults.iter().copied().filter(|fault| fault.is_supervised() == supervised).collect();
-        let mut left = here.as_slice();
-        while !left.is_empty() {
-            let done = in_one_world(order, left, supervised, &mut found).await;
-            left = left.get(done..).unwrap_or_default();
-        }
+    for fault in &order.faults {
+        in_its_own_world(order, *fault, &mut found).await;
     }
     let Found { rounds, safety, failures } = found;
     let figures = summary::figures(&rounds, &safety);
@@ -37,35 +31,25 @@ pub async fn run(order: &Order) -> (Figures, bool) {
     (figures, safety.holds() && failures.is_empty())
 }
 
-/// All rounds of these faults, one after another, in one world. Returns for how many faults it lasted: a world that did
-/// not recover is given up with the fault that it suffered last.
-async fn in_one_world(order: &Order, faults: &[RegionFault], supervised: bool, found: &mut Found) -> usize {
+/// All rounds of one fault. Its regions begin empty: a reference datanode reads all puts of a region that it opens, so those of other faults would
+/// be part of this one's gaps.
+async fn in_its_own_world(order: &Order, fault: RegionFault, found: &mut Found) {
     let scale = order.scale();
     println!(
-        "3 etcd, 3 metasrv, {} {}datanodes with {} regions each; {} faults",
+        "3 etcd, 3 metasrv, {} {}datanodes with {} regions each",
         scale.nodes,
-        if supervised { "supervised " } else { "" },
-        scale.regions,
-        faults.len()
+        if fault.is_supervised() { "supervised " } else { "" },
+        scale.regions
     );
-    let mut world = match RegionWorld::start(scale, supervised, order.quick).await {
+    let mut world = match RegionWorld::start(scale, fault.is_supervised(), order.quick).await {
         Ok(world) => world,
-        Err(why) => {
-            found.fail(format!("the world does not begin: {why}"));
-            return faults.len();
-        }
+        Err(why) => return found.fail(format!("the world of {} does not begin: {why}", fault.name())),
     };
-    let mut done = 0;
-    for fault in faults {
-        done += 1;
-        if let Err(why) = all_rounds(order, &mut world, *fault, found).await {
-            let kept = world.servers.keep_logs();
-            found.fail(format!("{why}; logs are kept in {kept}"));
-            break;
-        }
+    if let Err(why) = all_rounds(order, &mut world, fault, found).await {
+        let kept = world.servers.keep_logs();
+        found.fail(format!("{why}; logs are kept in {kept}"));
     }
     judge(world, found).await;
-    done
 }
 
 async fn all_rounds(
