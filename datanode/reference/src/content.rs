@@ -36,9 +36,9 @@ pub struct Scanned {
 
 impl Content {
     /// Takes a pair that was put.
-    pub fn apply(&mut self, put: Put) {
+    pub fn apply(&mut self, put: Put<'_>) {
         if let Some(Taking { from, pairs, hashed }) = put.taking {
-            let range = KeyRange { keyspace_id: 0, start: put.key, end: put.value, hashed };
+            let range = KeyRange { keyspace_id: 0, start: put.key.into(), end: put.value.into(), hashed };
             self.pairs.retain(|key, _| !range.has_key(key));
             self.count();
             self.takes(from, pairs);
@@ -50,7 +50,15 @@ impl Content {
         let counts = self.has(&put.key);
         let added = put.key.len() + put.value.len();
         let key_bytes = put.key.len();
-        let removed = self.pairs.insert(put.key, put.value).map_or(0, |old| old.len() + key_bytes);
+        let old_bytes = match self.pairs.get_mut(&*put.key) {
+            Some(old) if old.len() == put.value.len() => {
+                old.copy_from_slice(&put.value);
+                Some(old.len())
+            }
+            Some(old) => Some(std::mem::replace(old, put.value.into()).len()),
+            None => self.pairs.insert(put.key.into(), put.value.into()).map(|old| old.len()),
+        };
+        let removed = old_bytes.map_or(0, |old| old + key_bytes);
         if counts {
             self.bytes = self.bytes.saturating_add(added as u64).saturating_sub(removed as u64);
         }
@@ -132,5 +140,30 @@ impl Content {
     /// Bytes of keys and values.
     pub fn bytes(&self) -> u64 {
         self.bytes
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use datanode::Epoch;
+
+    use super::*;
+
+    #[test]
+    fn a_value_is_replaced_by_one_of_any_length() {
+        let mut content = Content::default();
+        for value in ["one", "two", "three", "", "4"].map(str::as_bytes) {
+            let key = b"key".into();
+            content.apply(Put {
+                epoch: Epoch(1),
+                node: 1,
+                position: 1,
+                key,
+                value: value.into(),
+                taking: None,
+            });
+            assert_eq!(content.get(b"key").as_deref(), Some(value));
+            assert_eq!(content.bytes(), 3 + value.len() as u64);
+        }
     }
 }

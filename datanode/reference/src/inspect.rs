@@ -66,7 +66,7 @@ fn inspect_region(shared: &Path, region: RegionId, out: &mut impl Write) -> Resu
         };
         let whole = Part { epoch, begin, end: None, position: seal.position };
         let mut puts = Vec::new();
-        segments.puts(&whole, begin, seal.position, |put| puts.push(put))?;
+        segments.puts(&whole, begin, seal.position, |put| puts.push(put.into_owned()))?;
         if let Some(foreign) = puts.iter().find(|put| put.node != node) {
             let why =
                 format!("region {region}, epoch {epoch} of node {node}: a put of node {}", foreign.node);
@@ -82,7 +82,7 @@ fn inspect_region(shared: &Path, region: RegionId, out: &mut impl Write) -> Resu
                 return Err(Error::new(ErrorKind::InvalidData, why));
             }
             Some(part) => {
-                let found = segments.puts(&part, begin, position, drop)?.count;
+                let found = segments.puts(&part, begin, position, |_| ())?.count;
                 position += found;
                 Some(usize::try_from(found).unwrap_or(usize::MAX))
             }
@@ -125,7 +125,7 @@ mod tests {
         let Some(seal) = seal else { return 0 };
         let (mut file, mut end) = segments.seal(Epoch(epoch), seal).unwrap();
         for (node, position) in puts {
-            let (key, value) = (b"k".to_vec(), b"v".to_vec());
+            let (key, value) = (b"k".into(), b"v".into());
             let put = Put { epoch: Epoch(epoch), node: *node, position: *position, key, value, taking: None };
             let frame = Record::Put(put).frame();
             end += u64::try_from(frame.len()).unwrap();
@@ -149,7 +149,7 @@ mod tests {
         let seal = |previous, counted, position| Seal { previous: Epoch(previous), counted, position };
         let counted = segment(&segments, 1, Some(seal(0, 0, 0)), &[(1, 1), (1, 2)]);
         let mut late = segments.writable(Epoch(1), counted).unwrap();
-        let (key, value) = (b"k".to_vec(), b"late".to_vec());
+        let (key, value) = (b"k".into(), b"late".into());
         let put = Put { epoch: Epoch(1), node: 1, position: 3, key, value, taking: None };
         late.write_all(&Record::Put(put).frame()).unwrap();
         segment(&segments, 2, None, &[]);

@@ -14,6 +14,8 @@
 //! A frame that was torn by the end of its process, or of the machine, fails its length or its checksum; what follows it
 //! is not looked at. Every put names its epoch and its node, so that a reader of the bare files can tell who wrote what.
 
+use std::borrow::Cow;
+
 use crc32fast::hash as checksum;
 use datanode::{Epoch, RegionId};
 
@@ -65,9 +67,9 @@ pub struct Taking {
     pub hashed: bool,
 }
 
-/// A pair that was put.
+/// A pair that was put. One that is read borrows its bytes: most puts of a long log are overwritten, and never kept.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Put {
+pub struct Put<'a> {
     /// The epoch of the writer.
     pub epoch: Epoch,
     /// The node of the writer.
@@ -75,25 +77,33 @@ pub struct Put {
     /// The number of this put in the region, from 1.
     pub position: u64,
     /// The key.
-    pub key: Vec<u8>,
+    pub key: Cow<'a, [u8]>,
     /// The value.
-    pub value: Vec<u8>,
+    pub value: Cow<'a, [u8]>,
     /// It is no pair, but the range, from `key` to `value`, of those that follow.
     pub taking: Option<Taking>,
 }
 
+impl Put<'_> {
+    /// The same with bytes of its own.
+    pub fn into_owned(self) -> Put<'static> {
+        let Put { epoch, node, position, key, value, taking } = self;
+        Put { epoch, node, position, key: key.into_owned().into(), value: value.into_owned().into(), taking }
+    }
+}
+
 /// A payload.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Record {
+pub enum Record<'a> {
     /// First in a file.
     Header(Header),
     /// Second.
     Seal(Seal),
     /// All others.
-    Put(Put),
+    Put(Put<'a>),
 }
 
-impl Record {
+impl Record<'_> {
     /// The frame that carries it.
     pub fn frame(&self) -> Vec<u8> {
         let mut payload = Vec::new();
@@ -112,8 +122,8 @@ impl Record {
                 let kind = if put.taking.is_some() { 4 } else { 3 };
                 numbers(kind, &[put.epoch.0, put.node, put.position]);
                 payload.extend(u32::try_from(put.key.len()).unwrap_or(u32::MAX).to_le_bytes());
-                payload.extend(&put.key);
-                payload.extend(&put.value);
+                payload.extend_from_slice(&put.key);
+                payload.extend_from_slice(&put.value);
                 if let Some(Taking { from, pairs, hashed }) = put.taking {
                     payload.extend(from.0.to_le_bytes());
                     payload.extend(pairs.to_le_bytes());
@@ -128,7 +138,7 @@ impl Record {
         frame
     }
 
-    fn decode(payload: &[u8]) -> Option<Record> {
+    fn decode(payload: &[u8]) -> Option<Record<'_>> {
         let mut rest = Rest(payload);
         let record = match rest.bytes(1)?[0] {
             1 => Record::Header(Header {
@@ -144,9 +154,9 @@ impl Record {
             kind @ (3 | 4) => {
                 let (epoch, node, position) = (Epoch(rest.number()?), rest.number()?, rest.number()?);
                 let length = u32::from_le_bytes(rest.bytes(4)?.try_into().ok()?);
-                let key = rest.bytes(usize::try_from(length).ok()?)?.to_vec();
+                let key = rest.bytes(usize::try_from(length).ok()?)?.into();
                 let taking = if kind == 4 { Some(Taking::decode(&mut rest)?) } else { None };
-                let value = std::mem::take(&mut rest.0).to_vec();
+                let value = std::mem::take(&mut rest.0).into();
                 Record::Put(Put { epoch, node, position, key, value, taking })
             }
             _ => return None,
@@ -156,7 +166,7 @@ impl Record {
 }
 
 /// Takes the first frame off the front; `None` where the bytes do not begin with a whole one.
-pub fn next(bytes: &mut &[u8]) -> Option<(Record, u64)> {
+pub fn next<'a>(bytes: &mut &'a [u8]) -> Option<(Record<'a>, u64)> {
     let mut rest = Rest(bytes);
     let length = usize::try_from(u32::from_le_bytes(rest.bytes(4)?.try_into().ok()?)).ok()?;
     let expected = u32::from_le_bytes(rest.bytes(4)?.try_into().ok()?);
@@ -200,13 +210,13 @@ impl<'a> Rest<'a> {
 mod tests {
     use super::*;
 
-    fn put(key: &[u8], value: &[u8]) -> Record {
+    fn put<'a>(key: &'a [u8], value: &'a [u8]) -> Record<'a> {
         Record::Put(Put {
             epoch: Epoch(3),
             node: 7,
             position: 9,
-            key: key.to_vec(),
-            value: value.to_vec(),
+            key: key.into(),
+            value: value.into(),
             taking: None,
         })
     }
@@ -230,8 +240,8 @@ mod tests {
                 epoch: Epoch(3),
                 node: 7,
                 position: 10,
-                key: b"a".to_vec(),
-                value: b"m".to_vec(),
+                key: b"a".into(),
+                value: b"m".into(),
                 taking: Some(Taking { from: RegionId(5), pairs: 2, hashed: true }),
             }),
         ];

@@ -288,13 +288,13 @@ impl RegionStore {
         }
     }
 
-    fn apply(&self, puts: Vec<Put>) {
+    fn apply(&self, puts: Vec<Put<'_>>) {
         let mut content = self.content.write().unwrap_or_else(PoisonError::into_inner);
         puts.into_iter().for_each(|put| content.apply(put));
     }
 
     /// (2): appends them, durably, all or nothing.
-    fn write(&self, log: &mut Log, pairs: Vec<Pair>) -> Result<Vec<Put>, KeyValueError> {
+    fn write(&self, log: &mut Log, pairs: Vec<Pair>) -> Result<Vec<Put<'static>>, KeyValueError> {
         let Some(mut writer) = log.writer.take() else {
             return Err(KeyValueError::NotWritable(NotWritable::NotLeased(self.region)));
         };
@@ -302,6 +302,7 @@ impl RegionStore {
         let mut puts = Vec::with_capacity(pairs.len());
         for Pair { key, value, taking } in pairs {
             position += 1;
+            let (key, value) = (key.into(), value.into());
             let put = Put { epoch: writer.epoch, node: self.owner.node, position, key, value, taking };
             frames.extend(Record::Put(put.clone()).frame());
             puts.push(put);

@@ -254,7 +254,7 @@ impl Segments {
     ///
     /// # Errors
     /// The segment cannot be read; it is not whole up to where a later one counts it; a put in it is not its own.
-    pub fn puts(&self, part: &Part, from: u64, position: u64, mut take: impl FnMut(Put)) -> Result<Puts> {
+    pub fn puts(&self, part: &Part, from: u64, position: u64, mut take: impl FnMut(Put<'_>)) -> Result<Puts> {
         let path = self.path(part.epoch);
         let mut file = readable(&path)?;
         file.seek(SeekFrom::Start(from))?;

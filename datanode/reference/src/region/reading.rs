@@ -16,7 +16,7 @@ struct Found {
     /// What takes the place of all that was there. It is built while reading, so that overwritten values are never all in memory.
     whole: Option<Content>,
     /// Otherwise, what is added.
-    puts: Vec<Put>,
+    puts: Vec<Put<'static>>,
     /// See [`Log`].
     read: Vec<(Epoch, u64)>,
     position: u64,
@@ -110,7 +110,7 @@ impl RegionStore {
             }
             let puts = self.segments.puts(part, from, position, |put| match &mut whole {
                 Some(content) => content.apply(put),
-                None => added.push(put),
+                None => added.push(put.into_owned()),
             })?;
             position += puts.count;
             read.truncate(index);
