@@ -23,6 +23,23 @@ fn url(cluster: &Cluster, replica: usize) -> String {
     format!("http://{}/", cluster.replicas[replica].http_addr())
 }
 
+/// Waits until the header's clock is past the time of day that an element shows, and returns what it says then. That clock has the time of the
+/// last state, which may be older than what was asked for since.
+async fn a_second_after(browser: &Browser, css: &str) -> String {
+    const DAY: u32 = 86_400;
+    let seconds = |text: &str| {
+        let parts = text.rsplit(' ').next()?.split(':');
+        parts.map(str::parse::<u32>).try_fold(0, |sum, part| Some(sum * 60 + part.ok()?))
+    };
+    let then = seconds(&browser.shows(css, &[":"]).await).expect("a time of day");
+    eventually(LONG, "the header's clock is past that time", async || {
+        let now = browser.shows("#connection", &["live "]).await.replace("live ", "");
+        let ahead = (seconds(&now).expect("a time of day") + DAY - then) % DAY;
+        if (1..DAY / 2).contains(&ahead) { Ok(now) } else { Err(now) }
+    })
+    .await
+}
+
 /// Method: the pages of three replicas; then the leader is killed, then the replica that serves the page, then etcd.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_page_outlasts_the_leader_its_own_replica_and_etcd() {
@@ -157,15 +174,14 @@ async fn an_operator_finds_answers_by_keyboard_and_drains_by_button() {
     browser.keys(&format!("/7{ENTER}")).await;
     browser.shows("main", &["Region 7", "confirmed", "region migrated"]).await;
     browser.check_layout("region").await;
-    let moved = "$('#holders tbody tr:last-child [data-title=From]').innerText";
-    let later =
-        browser.until(&format!("[$('#connection').innerText.slice(5)].find((now) => now !== {moved})")).await;
+    browser.shows("#holders tbody tr:last-child", &[&format!("datanode {holder}")]).await;
+    let later = a_second_after(&browser, "#holders tbody tr:last-child [data-title=From]").await;
     eventually(LONG, "Tab reaches the field for a time", async || {
         browser.keys(TAB).await;
         (browser.value("document.activeElement.name").await == "at").then_some(()).ok_or("it has not")
     })
     .await;
-    browser.keys(&format!("{}{ENTER}", later.as_str().unwrap())).await;
+    browser.keys(&format!("{later}{ENTER}")).await;
     browser.shows("#holders tbody tr:only-child", &[&format!("datanode {holder}")]).await;
     browser.shows("header", &["+05:30"]).await;
     browser.keys(&format!("u/d3{ENTER}")).await;
