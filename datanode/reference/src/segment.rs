@@ -13,13 +13,18 @@
 
 use std::fs::{File, OpenOptions};
 use std::io::{Error, ErrorKind, Read as _, Result, Seek as _, SeekFrom, Write as _};
+use std::mem::MaybeUninit;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
 use datanode::{Epoch, RegionId};
-use rustix::fs::OFlags;
+use rustix::fs::{Mode, OFlags, RawDir};
+use rustix::io::Errno;
 
 use super::record::{self, Header, Put, Record, Seal};
+
+/// Bytes of a directory that are read at a time: the names of 680 segments.
+const LISTING_BYTES: usize = 32 << 10;
 
 /// The segments of one region.
 #[derive(Clone, Debug)]
@@ -88,15 +93,7 @@ impl Segments {
     /// The directory cannot be listed.
     pub fn epochs(&self) -> Result<Vec<Epoch>> {
         let mut epochs = Vec::new();
-        let entries = match std::fs::read_dir(&self.directory) {
-            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(epochs),
-            entries => entries?,
-        };
-        for entry in entries {
-            let name = entry?.file_name();
-            let digits = name.to_str().and_then(|name| name.strip_suffix(".log"));
-            epochs.extend(digits.and_then(|digits| digits.parse().ok()).map(Epoch));
-        }
+        self.list(|epoch| epochs.push(epoch))?;
         epochs.sort_unstable_by(|a, b| b.cmp(a));
         Ok(epochs)
     }
@@ -106,7 +103,32 @@ impl Segments {
     /// # Errors
     /// The directory cannot be listed.
     pub fn newest(&self) -> Result<Epoch> {
-        Ok(self.epochs()?.first().copied().unwrap_or_default())
+        let mut newest = Epoch(0);
+        self.list(|epoch| newest = newest.max(epoch))?;
+        Ok(newest)
+    }
+
+    /// Hands out the epoch of each segment, in any order. It allocates nothing, because every put does this twice and every move adds a name.
+    fn list(&self, mut take: impl FnMut(Epoch)) -> Result<()> {
+        let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
+        let directory = match rustix::fs::open(&self.directory, flags, Mode::empty()) {
+            Err(Errno::NOENT) => return Ok(()),
+            opened => opened?,
+        };
+        let mut buffer = [MaybeUninit::uninit(); LISTING_BYTES];
+        let mut entries = RawDir::new(directory, &mut buffer);
+        while let Some(entry) = entries.next() {
+            let entry = match entry {
+                // The directory was removed meanwhile.
+                Err(Errno::NOENT) => break,
+                entry => entry?,
+            };
+            let digits = entry.file_name().to_str().ok().and_then(|name| name.strip_suffix(".log"));
+            if let Some(epoch) = digits.and_then(|digits| digits.parse().ok()) {
+                take(Epoch(epoch));
+            }
+        }
+        Ok(())
     }
 
     /// The first step: the segment is there for everybody to see, or was there before. Returns its header.
@@ -281,5 +303,30 @@ impl Segments {
 
     fn path(&self, epoch: Epoch) -> PathBuf {
         self.directory.join(format!("{:020}.log", epoch.0))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn all_segments_are_listed_and_nothing_else() {
+        let place = tempfile::tempdir().unwrap();
+        let segments = Segments::of(place.path(), RegionId(1));
+        assert_eq!(segments.newest().unwrap(), Epoch(0));
+        std::fs::create_dir(segments.folder()).unwrap();
+        // More names than are read at a time.
+        let epochs: Vec<Epoch> = (1..=2_000).rev().map(Epoch).collect();
+        let others = ["00000000000000003000.0000000000000001.new", "notes.log", "3000"];
+        let paths = epochs.iter().map(|epoch| segments.path(*epoch));
+        for path in paths.chain(others.map(|name| segments.folder().join(name))) {
+            File::create(path).unwrap();
+        }
+        assert_eq!(segments.epochs().unwrap(), epochs);
+        assert_eq!(segments.newest().unwrap(), Epoch(2_000));
+
+        File::create(place.path().join("2")).unwrap();
+        assert!(Segments::of(place.path(), RegionId(2)).newest().is_err(), "a file is no empty region");
     }
 }
