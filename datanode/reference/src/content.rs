@@ -1,5 +1,6 @@
 //! What a region holds: its pairs, in memory and in the order of keys.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
 use datanode::{KeyRange, RegionId};
@@ -51,12 +52,18 @@ impl Content {
         let added = put.key.len() + put.value.len();
         let key_bytes = put.key.len();
         let old_bytes = match self.pairs.get_mut(&*put.key) {
-            Some(old) if old.len() == put.value.len() => {
-                old.copy_from_slice(&put.value);
-                Some(old.len())
+            Some(old) => {
+                let bytes = old.len();
+                match put.value {
+                    Cow::Borrowed(value) if value.len() == bytes => old.copy_from_slice(value),
+                    value => *old = value.into(),
+                }
+                Some(bytes)
             }
-            Some(old) => Some(std::mem::replace(old, put.value.into()).len()),
-            None => self.pairs.insert(put.key.into(), put.value.into()).map(|old| old.len()),
+            None => {
+                self.pairs.insert(put.key.into(), put.value.into());
+                None
+            }
         };
         let removed = old_bytes.map_or(0, |old| old + key_bytes);
         if counts {

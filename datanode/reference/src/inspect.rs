@@ -14,6 +14,7 @@ use clap::Args;
 use datanode::{Epoch, RegionId};
 
 use super::marker::{self, Marker};
+use super::record::Put;
 use super::segment::{Part, Segments};
 
 /// What `datanode inspect` is told.
@@ -65,11 +66,11 @@ fn inspect_region(shared: &Path, region: RegionId, out: &mut impl Write) -> Resu
             continue;
         };
         let whole = Part { epoch, begin, end: None, position: seal.position };
-        let mut puts = Vec::new();
-        segments.puts(&whole, begin, seal.position, |put| puts.push(put.into_owned()))?;
-        if let Some(foreign) = puts.iter().find(|put| put.node != node) {
-            let why =
-                format!("region {region}, epoch {epoch} of node {node}: a put of node {}", foreign.node);
+        let mut foreign = None;
+        let look = |put: Put<'_>| foreign = foreign.or((put.node != node).then_some(put.node));
+        let puts = segments.puts(&whole, begin, seal.position, look)?.count;
+        if let Some(foreign) = foreign {
+            let why = format!("region {region}, epoch {epoch} of node {node}: a put of node {foreign}");
             return Err(Error::new(ErrorKind::InvalidData, why));
         }
         let of_region = match counted.remove(&epoch) {
@@ -93,10 +94,10 @@ fn inspect_region(shared: &Path, region: RegionId, out: &mut impl Write) -> Resu
             "{{\"region\":{region},\"epoch\":{epoch},\"node\":{node},\"sealed\":true,\"previous\":{},\
              \"puts\":{},\"counted\":{},\"first\":{},\"last\":{}}}",
             seal.previous,
-            puts.len(),
+            puts,
             of_region.map_or_else(|| "null".to_owned(), |found| found.to_string()),
-            number(puts.first().map(|put| put.position)),
-            number(puts.last().map(|put| put.position)),
+            number((puts > 0).then(|| seal.position + 1)),
+            number((puts > 0).then(|| seal.position + puts)),
         )?;
     }
     // The marker was read before the segments: what it names was there.
@@ -116,7 +117,7 @@ fn inspect_region(shared: &Path, region: RegionId, out: &mut impl Write) -> Resu
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::record::{Header, Owner, Put, Record, Seal};
+    use crate::record::{Header, Owner, Record, Seal};
 
     /// A segment with these puts, each by its node and position.
     fn segment(segments: &Segments, epoch: u64, seal: Option<Seal>, puts: &[(u64, u64)]) -> u64 {

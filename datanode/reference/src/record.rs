@@ -85,6 +85,11 @@ pub struct Put<'a> {
 }
 
 impl Put<'_> {
+    /// The same, with the bytes of this one.
+    pub fn borrowed(&self) -> Put<'_> {
+        Put { key: Cow::Borrowed(&self.key), value: Cow::Borrowed(&self.value), ..*self }
+    }
+
     /// The same with bytes of its own.
     pub fn into_owned(self) -> Put<'static> {
         let Put { epoch, node, position, key, value, taking } = self;

@@ -304,7 +304,7 @@ impl RegionStore {
             position += 1;
             let (key, value) = (key.into(), value.into());
             let put = Put { epoch: writer.epoch, node: self.owner.node, position, key, value, taking };
-            frames.extend(Record::Put(put.clone()).frame());
+            frames.extend(Record::Put(put.borrowed()).frame());
             puts.push(put);
         }
         if let Err(error) = writer.segment.write_all(&frames) {
