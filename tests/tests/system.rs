@@ -54,6 +54,7 @@ mod pacing;
 mod peers;
 mod persistence;
 mod playground;
+mod put_stream;
 mod region_sets;
 mod regions;
 mod rolling;

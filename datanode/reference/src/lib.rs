@@ -20,7 +20,8 @@
 //! | `write_intervals.rs` | a witness for tests: when was written, by whom |
 //! | `kept_rights.rs` | a node that breaks the rule, for a test of the tests |
 //! | `service.rs` | the gRPC service `KeyValue` |
-//! | `port.rs` | where it is served, plain or with TLS |
+//! | `put_stream.rs` | the gRPC service `KeyValueStream`: many puts on one call |
+//! | `port.rs` | where they are served, plain or with TLS |
 //! | `secure.rs` | the flags of TLS |
 
 mod content;
@@ -33,6 +34,7 @@ mod logging;
 mod marker;
 mod options;
 mod port;
+mod put_stream;
 mod record;
 mod region;
 mod regions;
@@ -56,6 +58,7 @@ use clap::{Parser, Subcommand};
 use datanode::{DataDirectory, HeartbeatTask, HeartbeatTaskOptions, Incarnation, TaskEnd, wall_clock_ms};
 use metasrv_client::MetaClient;
 use metasrv_proto::admin::key_value_server::KeyValueServer;
+use metasrv_proto::admin::key_value_stream_server::KeyValueStreamServer;
 use metasrv_proto::meta::NodeInfo;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
@@ -64,6 +67,7 @@ use tonic_health::ServingStatus;
 use health::HealthOptions;
 use inspect::InspectOptions;
 use options::{Options, Settings};
+use put_stream::PutStreams;
 use record::Owner;
 use regions::Regions;
 use service::KeyValueService;
@@ -289,11 +293,11 @@ async fn run(settings: Settings, incarnation: Option<Incarnation>) -> Result<(),
     let (close, closed) = watch::channel(false);
     let (health, health_service) = tonic_health::server::health_reporter();
     health.set_service_status("", ServingStatus::Serving).await;
+    let key_value = Arc::new(KeyValueService::new(node, regions, Arc::clone(task.keeper())));
+    let streams = PutStreams::new(Arc::clone(&key_value), closed.clone());
     let router = port::builder()
-        .add_service(
-            KeyValueServer::new(KeyValueService::new(node, Arc::clone(&regions), Arc::clone(task.keeper())))
-                .max_decoding_message_size(service::MESSAGE_BYTES),
-        )
+        .add_service(KeyValueServer::from_arc(key_value).max_decoding_message_size(service::MESSAGE_BYTES))
+        .add_service(KeyValueStreamServer::new(streams).max_decoding_message_size(service::MESSAGE_BYTES))
         .add_service(health_service)
         .add_service(reflection()?);
     let mut server = port::serve(router, listener, settings.port_tls, told(closed));

@@ -40,9 +40,25 @@ impl KeyValueService {
     pub fn new(node: u64, regions: Arc<Regions>, keeper: Arc<RegionAliveKeeper>) -> KeyValueService {
         KeyValueService { node, regions, keeper }
     }
-}
 
-impl KeyValueService {
+    /// Writes one pair, and returns the epoch under which it did.
+    ///
+    /// # Errors
+    /// What the client is told: docs/datanode.md.
+    pub async fn write(&self, put: PutRequest) -> Result<Epoch, Status> {
+        let PutRequest { region_id, key, value } = put;
+        limited("key", &key, KEY_BYTES)?;
+        limited("value", &value, VALUE_BYTES)?;
+        let region = region(region_id)?;
+        let guard = self.keeper.admit(region, &key, GAP).await;
+        let guard = guard.or_else(|error| self.regions.kept_right(region).ok_or(error))?;
+        let epoch = guard.epoch();
+        let keeper = Arc::clone(&self.keeper);
+        let give_up = move |why| keeper.give_up(region, epoch, why);
+        self.regions.put(guard, key, value, give_up).await.map_err(status)?;
+        Ok(epoch)
+    }
+
     /// Reads, and proves that what was acknowledged `max_age_ms` before is in it.
     async fn read<T>(
         &self,
@@ -115,16 +131,7 @@ fn status(error: KeyValueError) -> Status {
 #[tonic::async_trait]
 impl KeyValue for KeyValueService {
     async fn put(&self, request: Request<PutRequest>) -> Result<Response<PutResponse>, Status> {
-        let PutRequest { region_id, key, value } = request.into_inner();
-        limited("key", &key, KEY_BYTES)?;
-        limited("value", &value, VALUE_BYTES)?;
-        let region = region(region_id)?;
-        let guard = self.keeper.admit(region, &key, GAP).await;
-        let guard = guard.or_else(|error| self.regions.kept_right(region).ok_or(error))?;
-        let epoch = guard.epoch().0;
-        let keeper = Arc::clone(&self.keeper);
-        let give_up = move |why| keeper.give_up(region, Epoch(epoch), why);
-        self.regions.put(guard, key, value, give_up).await.map_err(status)?;
+        let Epoch(epoch) = self.write(request.into_inner()).await?;
         Ok(Response::new(PutResponse { epoch }))
     }
 

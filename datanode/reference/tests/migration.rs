@@ -15,9 +15,10 @@ use std::time::Duration;
 
 use metasrv_proto::admin::instruction::Action;
 use metasrv_proto::admin::key_value_client::KeyValueClient;
+use metasrv_proto::admin::key_value_stream_client::KeyValueStreamClient;
 use metasrv_proto::admin::{
     CatchUpRegions, DowngradeRegions, GetRequest, Instruction, OpenRegions, PutRequest, RegionOutcome,
-    RegionTarget, UpgradeRegions,
+    RegionTarget, StreamedPut, UpgradeRegions,
 };
 use metasrv_proto::meta::{HeartbeatRequest, HeartbeatResponse, MailboxMessage, RegionRole, mailbox_message};
 use tonic::transport::{Channel, Endpoint};
@@ -32,6 +33,7 @@ struct Node {
     process: Child,
     stream: FakeStream,
     kv: KeyValueClient<Channel>,
+    channel: Channel,
     sent: u64,
 }
 
@@ -53,7 +55,7 @@ impl Node {
         let mut stream = fake.stream().await;
         stream.welcome(1).await;
         let channel = Endpoint::from_shared(format!("http://{addr}")).unwrap().connect_lazy();
-        Node { process, stream, kv: KeyValueClient::new(channel), sent: 0 }
+        Node { process, stream, kv: KeyValueClient::new(channel.clone()), channel, sent: 0 }
     }
 
     /// Tells it something that it does.
@@ -226,6 +228,25 @@ async fn a_region_moves_under_constant_writes_and_loses_nothing() {
     let first = of(6).map(|line| field(line, "from")).min().unwrap();
     assert!(last < first, "two nodes wrote at one time");
     println!("nobody wrote for {:?}", Duration::from_nanos(first - last));
+}
+
+/// Goal: on a stream, a put that waits for a moving region holds up no other. Method: the first put is for a candidate, where it waits; the second is
+/// for a region that is not there, and is refused at once.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_streamed_put_overtakes_one_that_waits_for_its_region() {
+    let mut fake = FakeMetasrv::start().await;
+    let place = tempfile::tempdir().unwrap();
+    let mut node = Node::start(&mut fake, place.path(), 1).await;
+    let candidate = RegionTarget { candidate: true, ..target(5) };
+    node.tell(Action::OpenRegions(OpenRegions { regions: vec![candidate] })).await;
+    let puts = [REGION, REGION + 1]
+        .map(|id| StreamedPut { id, put: Some(PutRequest { region_id: id, ..PutRequest::default() }) });
+    let outcomes = KeyValueStreamClient::new(node.channel.clone()).put(tokio_stream::iter(puts)).await;
+    let mut outcomes = outcomes.unwrap().into_inner();
+    for id in [REGION + 1, REGION] {
+        let outcome = within("an outcome", outcomes.message()).await.unwrap().unwrap();
+        assert_eq!((outcome.id, Code::from(outcome.code)), (id, Code::FailedPrecondition));
+    }
 }
 
 /// Goal: a datanode whose region's files vanish acknowledges no put, gives the region up, does not begin it anew by itself, and goes on with
