@@ -325,6 +325,12 @@ async fn a_migration_loses_nothing() {
     quick(RegionFault::Migrate, "migration_write_gap_p99_ms").await;
 }
 
+/// Goal: all datanodes are restarted under writers that use streams, and nothing is lost. Method: the command.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_rolling_restart_loses_nothing() {
+    quick(RegionFault::RollingRestart, "rolling_restart_gap_p99_ms").await;
+}
+
 /// Goal: a datanode that is replaced while it stands still acknowledges nothing and shows nothing old when it goes on. Method: the command.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_hung_datanode_loses_nothing() {

@@ -11,6 +11,7 @@
 //! | `writer.rs` | a client that creates regions meanwhile, and what must be there at the end |
 //! | `ledger.rs` | every accepted heartbeat, and what follows from them |
 //! | `servers.rs` | what every world has: etcd and the replicas |
+//! | `priority.rs` | who goes first on the processors |
 //! | `world.rs` | all of that together |
 //! | `round.rs` | one fault, healed, and what it cost |
 //! | `order.rs` | what is asked for and what was found, in either world |
@@ -28,6 +29,7 @@ pub mod network;
 pub mod nodes;
 pub mod order;
 pub mod page;
+pub mod priority;
 pub mod region;
 pub mod round;
 pub mod route_watch;

@@ -9,7 +9,7 @@ use super::fault::KeyspaceFault;
 use super::round::{self, Change, NAME, REGIONS, bound, halves, settle};
 use super::writer::Writers;
 use crate::chaos::order::Kind;
-use crate::chaos::region::world::RegionWorld;
+use crate::chaos::region::world::{RegionWorld, Setup};
 use crate::chaos::summary::{as_figure, count, percentile};
 use crate::figures::Figures;
 
@@ -47,7 +47,8 @@ pub async fn run(order: &Order) -> (Figures, bool) {
 }
 
 async fn run_all(order: &Order, figures: &mut Figures) -> Result<Safety, String> {
-    let mut world = RegionWorld::start(order.scale(), false, order.quick).await?;
+    let mut world =
+        RegionWorld::start(order.scale(), Setup { quick: order.quick, ..Setup::default() }).await?;
     let client = MetaClient::try_new(MetaClientConfig::new(world.servers.addrs(), Role::Frontend, 0));
     let client = client.map_err(|error| error.to_string())?;
     let bounds = (1..REGIONS).map(|region| bound(region).into_bytes()).collect();

@@ -143,6 +143,11 @@ impl RegionFault {
         )
     }
 
+    /// Whether all regions of a datanode move while they are written to every 20 ms, and no gap may be above 50.
+    pub fn empties_a_node(self) -> bool {
+        matches!(self, RegionFault::Drain | RegionFault::Stop | RegionFault::RollingRestart)
+    }
+
     /// Whether the leader ends together with a datanode.
     pub fn takes_the_leader(self) -> bool {
         matches!(self, RegionFault::NodeAndLeaderKill | RegionFault::FencedKillWithLeader)

@@ -7,6 +7,8 @@
 //! | `world.rs` | servers, datanodes, writers together |
 //! | `book.rs` | where the writers believe that each region is |
 //! | `writer.rs` | a writer for each region |
+//! | `beat.rs` | when its puts are due |
+//! | `put_stream.rs` | one stream to a datanode for the puts of all writers |
 //! | `reader.rs` | a reader for each region, whose reads are strict |
 //! | `keys.rs` | what a writer put, and what must be found therefore |
 //! | `track.rs` | when each put was acknowledged |
@@ -18,6 +20,7 @@
 //! | `page.rs` | docs/fault-matrix-regions.md |
 //! | `run.rs` | the command |
 
+mod beat;
 pub mod book;
 pub mod datanode;
 pub mod fault;
@@ -28,6 +31,7 @@ mod load;
 mod outage;
 pub mod page;
 mod planned;
+pub mod put_stream;
 pub mod reader;
 pub mod round;
 pub mod run;

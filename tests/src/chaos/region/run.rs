@@ -7,10 +7,10 @@ use super::intervals::Intervals;
 use super::page;
 use super::round::{self, Measured};
 use super::summary::{self, Safety};
-use super::world::{RegionWorld, Verdict};
+use super::world::{RegionWorld, Setup, Verdict};
 use crate::chaos::order::Kind;
 use crate::figures::Figures;
-use crate::machine;
+use crate::machine::{self, Processors};
 
 type Order = crate::chaos::order::Order<RegionFault>;
 type Found = crate::chaos::order::Found<RegionFault, Measured, Safety>;
@@ -41,7 +41,8 @@ async fn in_its_own_world(order: &Order, fault: RegionFault, found: &mut Found) 
         if fault.is_supervised() { "supervised " } else { "" },
         scale.regions
     );
-    let mut world = match RegionWorld::start(scale, fault.is_supervised(), order.quick).await {
+    let setup = Setup { supervised: fault.is_supervised(), busy: fault.empties_a_node(), quick: order.quick };
+    let mut world = match RegionWorld::start(scale, setup).await {
         Ok(world) => world,
         Err(why) => return found.fail(format!("the world of {} does not begin: {why}", fault.name())),
     };
@@ -60,10 +61,11 @@ async fn all_rounds(
 ) -> Result<(), String> {
     let all = order.rounds_of(fault);
     for number in 1..=all {
+        let before = Processors::now();
         let measured = round::run(world, fault, number)
             .await
             .map_err(|why| format!("{}, round {number}: {why}", fault.name()))?;
-        println!("{}", line(&measured, number, all));
+        println!("{}, {} % stolen", line(&measured, number, all), Processors::now().stolen_since(before));
         for wrong in measured.lost.iter().chain(&measured.findings).chain(&measured.reads.stale) {
             println!("{} {number}/{all}: {wrong}", fault.name());
         }

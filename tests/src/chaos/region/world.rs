@@ -18,7 +18,8 @@ use super::book::Book;
 use super::datanode::Datanode;
 use super::intervals::Intervals;
 use super::storage::{inspect, missing};
-use super::writer::Writers;
+use super::writer::{Transport, Writers};
+use crate::chaos::priority::Precedence;
 use crate::chaos::route_watch::RouteWatch;
 use crate::chaos::servers::{Quota, Routes, Servers, reach};
 use crate::chaos::world::Scale;
@@ -57,6 +58,18 @@ pub struct RegionWorld {
     /// Under which term a datanode that lived was last replaced, and when.
     pub last_replacement: Option<(u64, BootTime)>,
     shared: TempDir,
+    _precedence: Option<Precedence>,
+}
+
+/// What differs between worlds.
+#[derive(Clone, Copy, Default, Debug)]
+pub struct Setup {
+    /// Each datanode runs under a supervisor.
+    pub supervised: bool,
+    /// Puts will take half of the machine, and milliseconds count: they go by streams, and writers and datanodes have [`Precedence`].
+    pub busy: bool,
+    /// See [`RegionWorld::quick`].
+    pub quick: bool,
 }
 
 /// What the witnesses say at the end of a world.
@@ -74,8 +87,11 @@ impl RegionWorld {
     ///
     /// # Errors
     /// What the system refused, or what did not come in time.
-    pub async fn start(scale: Scale, supervised: bool, quick: bool) -> Result<RegionWorld, String> {
+    pub async fn start(scale: Scale, setup: Setup) -> Result<RegionWorld, String> {
+        let Setup { supervised, busy, quick } = setup;
         let mut servers = Servers::start(Quota::Usual).await?;
+        // A quick run measures nothing, and other tests run beside it.
+        let precedence = (busy && !quick).then(Precedence::take);
         let shared = machine::disks()?;
         let mut datanodes = Vec::new();
         for id in 1..=scale.nodes {
@@ -89,7 +105,8 @@ impl RegionWorld {
         let regions = create_regions(&servers, scale).await?;
         let addrs = datanodes.iter().map(|node| (node.id, node.addr())).collect();
         let book = Book::open(&servers.addrs())?;
-        let writers = Writers::start(regions, &addrs, book);
+        let transport = if busy { Transport::Streams } else { Transport::Calls };
+        let writers = Writers::start_by(transport, regions, &addrs, book);
         let routes = RouteWatch::start(FRONTENDS, &servers.addrs(), &servers.etcd.endpoints(), PREFIX);
         let intervals = Intervals::default();
         let world = RegionWorld {
@@ -101,6 +118,7 @@ impl RegionWorld {
             quick,
             last_replacement: None,
             shared,
+            _precedence: precedence,
         };
         world.settle().await?;
         Ok(world)

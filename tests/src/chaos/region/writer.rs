@@ -16,8 +16,10 @@ use tokio::task::JoinSet;
 use tonic::Code;
 use tonic::transport::{Channel, Endpoint};
 
+use super::beat::Beat;
 use super::book::{Book, Reader};
 use super::keys::{Keys, Pending};
+use super::put_stream::PutStream;
 use super::storage::Told;
 use super::track::{Acknowledged, Track};
 use crate::chaos::servers::reach;
@@ -44,6 +46,15 @@ const CONNECT: Duration = Duration::from_millis(500);
 
 /// A connection that is silent for so long is made anew.
 const SILENT: Duration = Duration::from_secs(1);
+
+/// How puts get to a datanode.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Transport {
+    /// Each is a call of its own. Every version serves that.
+    Calls,
+    /// Those of all writers share a stream.
+    Streams,
+}
 
 /// What a writer is told to do.
 #[derive(Clone, Copy, Debug)]
@@ -96,9 +107,25 @@ impl Writers {
         nodes: &BTreeMap<u64, String>,
         book: Book,
     ) -> Writers {
+        Writers::start_by(Transport::Calls, regions, nodes, book)
+    }
+
+    /// The same by this transport.
+    pub fn start_by(
+        transport: Transport,
+        regions: impl IntoIterator<Item = u64>,
+        nodes: &BTreeMap<u64, String>,
+        book: Book,
+    ) -> Writers {
         let nodes: BTreeMap<u64, Channel> =
             nodes.iter().filter_map(|(node, addr)| Some((*node, connection(addr)?))).collect();
         let nodes = Arc::new(nodes);
+        let streams = Arc::new(match transport {
+            Transport::Calls => BTreeMap::new(),
+            Transport::Streams => {
+                nodes.iter().map(|(node, to)| (*node, PutStream::new(to.clone()))).collect()
+            }
+        });
         let mut writers =
             Writers { writers: BTreeMap::new(), tasks: JoinSet::new(), nodes: Arc::clone(&nodes), book };
         for region in regions {
@@ -107,6 +134,8 @@ impl Writers {
             let writer = Writer {
                 region,
                 nodes: Arc::clone(&nodes),
+                streams: Arc::clone(&streams),
+                beat: Beat::any(PACE),
                 routes: writers.book.reader(),
                 order: told,
                 report: Arc::clone(&report),
@@ -265,6 +294,9 @@ enum Attempt {
 struct Writer {
     region: u64,
     nodes: Nodes,
+    /// Where there is none to a node, each put is a call of its own.
+    streams: Arc<BTreeMap<u64, PutStream>>,
+    beat: Beat,
     routes: Reader,
     order: watch::Receiver<Order>,
     report: SharedReport,
@@ -299,17 +331,20 @@ impl Writer {
         let pending = self.keys.due();
         let (key, value) = (pending.key.into_bytes(), pending.number.to_string().into_bytes());
         let request = PutRequest { region_id: self.region, key, value };
-        let mut client = KeyValueClient::new(channel.clone());
+        let put = async {
+            match self.streams.get(&node) {
+                Some(stream) => stream.put(request).await,
+                None => Ok(KeyValueClient::new(channel.clone()).put(request).await?.into_inner().epoch),
+            }
+        };
         look(&self.report).track.sent();
         let answer = tokio::select! {
             biased;
-            answer = tokio::time::timeout(CALL, client.put(request)) => answer,
+            answer = tokio::time::timeout(CALL, put) => answer,
             () = self.routes.changed(self.region, route) => return Attempt::Doubtful,
         };
         match answer {
-            Ok(Ok(response)) => {
-                Attempt::Acknowledged(Acknowledged { at: now(), node, epoch: response.into_inner().epoch })
-            }
+            Ok(Ok(epoch)) => Attempt::Acknowledged(Acknowledged { at: now(), node, epoch }),
             Ok(Err(status)) if status.code() == Code::FailedPrecondition => {
                 look(&self.report).track.refuse();
                 Attempt::Refused
@@ -325,7 +360,7 @@ impl Writer {
 
     async fn wait_until_due(&mut self, started: tokio::time::Instant) {
         let mut pace = self.order.borrow_and_update().pace;
-        let mut due = started + spread(pace);
+        let mut due = if pace == PACE { started + spread(pace) } else { self.beat.after(started, pace) };
         loop {
             tokio::select! {
                 biased;
@@ -342,7 +377,7 @@ impl Writer {
                     }
                     pace = told.pace;
                     // All of them hear of it in one moment; from then on each keeps its own.
-                    due = tokio::time::Instant::now() + pace.mul_f64(rand::rng().random_range(0.0..1.0));
+                    due = self.beat.after(tokio::time::Instant::now(), pace);
                 }
             }
         }
