@@ -10,6 +10,7 @@
 //! | `segment.rs` | the files of one region: a segment for each epoch, claimed, then sealed |
 //! | `region.rs` | one region: a key-value store whose older writers are fenced; the argument why nothing is lost |
 //! | `region/reading.rs` | reading it from its segments, and noticing that some are missing |
+//! | `region/last_listing.rs` | its newest epoch, without listing a directory that has not changed |
 //! | `content.rs`, `error.rs` | its pairs; why it does not do what is asked |
 //! | `marker.rs` | what tells a new region from one whose files are missing |
 //! | `regions.rs` | all open regions, as the SDK's `RegionServer` |

@@ -14,7 +14,7 @@
 //!
 //! A claimant that is paused between (a) and (c) while a newer one does all of it is no danger either: it is not in the
 //! newer one's chain unless its seal was there at the newer one's (b), and everything that it would acknowledge has to
-//! pass (1), which sees the newer claim.
+//! pass (3), which sees the newer claim. So nothing rests on (1): it lets most puts that come too late be refused, with a known outcome.
 //!
 //! The lease is what makes this rare; the segments are what makes it safe. Of the file system it needs what one machine
 //! gives: a link that appears at once for all processes, and reads that see completed writes.
@@ -22,6 +22,7 @@
 use std::fs::File;
 use std::io::Write as _;
 use std::path::Path;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
 use std::time::Duration;
 
@@ -36,7 +37,10 @@ use super::marker::Marker;
 use super::record::{Header, Owner, Put, Record, Seal, Taking};
 use super::segment::Segments;
 
+mod last_listing;
 mod reading;
+
+use last_listing::LastListing;
 
 /// A region on a full disk is given up when it took no put for so long. Until then there may be room again, and a region that stays is
 /// writable at once: another node has the same disk, most often.
@@ -51,6 +55,8 @@ pub struct RegionStore {
     owner: Owner,
     log: Mutex<Log>,
     content: RwLock<Content>,
+    /// Those of the content, for heartbeats: they must not wait for its lock.
+    bytes: AtomicU64,
     /// Where the contract test of storages that fence holds its requests.
     pauses: Pauses,
 }
@@ -80,6 +86,7 @@ struct Log {
     failed: Option<(Epoch, String)>,
     /// Since when the disk is full.
     full_since: Option<BootTime>,
+    listing: LastListing,
 }
 
 #[derive(Debug)]
@@ -101,6 +108,7 @@ impl RegionStore {
             owner,
             log: Mutex::default(),
             content: RwLock::default(),
+            bytes: AtomicU64::new(0),
             pauses: Pauses::default(),
         }
     }
@@ -262,7 +270,7 @@ impl RegionStore {
     ) -> Result<BootTime, KeyValueError> {
         self.pauses.reach_blocking(Point::BeforeSend);
         let mut log = self.log();
-        self.admit(&log, epoch)?;
+        self.admit(&mut log, epoch)?;
         // It waited for the writer before it: the right is compared with the clock at the last moment.
         right()?;
         #[cfg(feature = "failpoints")]
@@ -278,8 +286,11 @@ impl RegionStore {
     }
 
     /// (1) of the module's argument.
-    fn admit(&self, log: &Log, epoch: Epoch) -> Result<(), KeyValueError> {
-        self.not_newer(epoch)?;
+    fn admit(&self, log: &mut Log, epoch: Epoch) -> Result<(), KeyValueError> {
+        let stored = log.listing.newest(&self.segments, SystemClock.now()).map_err(storage)?;
+        if stored > epoch {
+            return Err(KeyValueError::Fenced { stored, offered: epoch });
+        }
         not_failed(log, epoch)?;
         match &log.writer {
             Some(writer) if writer.epoch == epoch => Ok(()),
@@ -289,8 +300,13 @@ impl RegionStore {
     }
 
     fn apply(&self, puts: Vec<Put<'_>>) {
+        self.change(|content| puts.into_iter().for_each(|put| content.apply(put)));
+    }
+
+    fn change(&self, change: impl FnOnce(&mut Content)) {
         let mut content = self.content.write().unwrap_or_else(PoisonError::into_inner);
-        puts.into_iter().for_each(|put| content.apply(put));
+        change(&mut content);
+        self.bytes.store(content.bytes(), Ordering::Relaxed);
     }
 
     /// (2): appends them, durably, all or nothing.
@@ -354,7 +370,7 @@ impl RegionStore {
         let mut all = vec![Pair { key: range.start.clone(), value: range.end.clone(), taking }];
         all.extend(pairs.into_iter().map(|(key, value)| Pair { key, value, taking: None }));
         let mut log = self.log();
-        self.admit(&log, epoch)?;
+        self.admit(&mut log, epoch)?;
         // An earlier attempt may have ended meanwhile.
         if self.content().has_taken(part.from) {
             return Ok(());
@@ -382,7 +398,7 @@ impl RegionStore {
 
     /// It has these keys from now on.
     pub fn set_range(&self, range: &KeyRange) {
-        self.content.write().unwrap_or_else(PoisonError::into_inner).set_range(range);
+        self.change(|content| content.set_range(range));
     }
 
     /// A key that halves its bytes.
@@ -431,9 +447,9 @@ impl RegionStore {
         self.content().scan(start, limit, range)
     }
 
-    /// Bytes of keys and values.
+    /// Bytes of keys and values. It does not block.
     pub fn bytes(&self) -> u64 {
-        self.content().bytes()
+        self.bytes.load(Ordering::Relaxed)
     }
 
     fn log(&self) -> MutexGuard<'_, Log> {

@@ -210,7 +210,7 @@ impl Run<'_> {
             Step::Claim => store.claim(epoch),
             Step::Read => store.read_before(&mut log, epoch),
             Step::Begin => store.begin(&mut log, epoch),
-            Step::Admit => store.admit(&log, epoch),
+            Step::Admit => store.admit(&mut log, epoch),
             Step::Write => store.write(&mut log, vec![Pair::new(self.key.as_bytes(), b"v")]).map(drop),
             Step::Confirm => store.confirm(&mut log, epoch).map(|()| self.acknowledged = true),
         };

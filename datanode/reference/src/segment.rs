@@ -108,7 +108,7 @@ impl Segments {
         Ok(newest)
     }
 
-    /// Hands out the epoch of each segment, in any order. It allocates nothing, because every put does this twice and every move adds a name.
+    /// Hands out the epoch of each segment, in any order. It allocates nothing, because every put does this and every move adds a name.
     fn list(&self, mut take: impl FnMut(Epoch)) -> Result<()> {
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
         let directory = match rustix::fs::open(&self.directory, flags, Mode::empty()) {

@@ -1,7 +1,6 @@
 //! Reading a region from its segments, and noticing that some of them are missing.
 
 use std::io::{Error, ErrorKind};
-use std::sync::PoisonError;
 
 use datanode::Epoch;
 
@@ -120,11 +119,12 @@ impl RegionStore {
     }
 
     fn show(&self, log: &mut Log, Found { whole, puts, read, position }: Found) {
-        let mut content = self.content.write().unwrap_or_else(PoisonError::into_inner);
-        if let Some(whole) = whole {
-            *content = whole;
-        }
-        puts.into_iter().for_each(|put| content.apply(put));
+        self.change(|content| {
+            if let Some(whole) = whole {
+                *content = whole;
+            }
+            puts.into_iter().for_each(|put| content.apply(put));
+        });
         (log.read, log.position) = (read, position);
     }
 }
