@@ -5,8 +5,8 @@
 
 use rustix::process::{Pid, getpriority_process, setpriority_process};
 
-/// Steps of nice that this process goes up by: three times the share of the servers. Far more would keep routes from their writers.
-const BEFORE_SERVERS: i32 = 5;
+/// Steps of nice that this process goes up by: one and a half times the share of the servers. At 5, a route took up to 80 ms to reach its writer.
+const BEFORE_SERVERS: i32 = 2;
 
 /// The same for the whole world, beside other programs.
 const BEFORE_OTHERS: i32 = 10;
