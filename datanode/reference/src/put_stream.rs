@@ -46,7 +46,7 @@ impl KeyValueStream for PutStreams {
                 let sent = sender.send(Ok(outcome(&service, put).await)).await;
                 sent.map_err(|_| Status::cancelled("the client has gone"))
             };
-            if let Err(status) = puts.try_for_each_concurrent(UNDER_WAY, |put| answer(put)).await {
+            if let Err(status) = puts.try_for_each_concurrent(UNDER_WAY, answer).await {
                 // Nobody may be left to tell.
                 let _ = sender.send(Err(status)).await;
             }
