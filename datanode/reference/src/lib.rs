@@ -301,7 +301,7 @@ async fn run(settings: Settings, incarnation: Option<Incarnation>) -> Result<(),
         .add_service(KeyValueStreamServer::new(streams).max_decoding_message_size(service::MESSAGE_BYTES))
         .add_service(health_service)
         .add_service(reflection()?);
-    let mut server = port::serve(router, listener, settings.port_tls, told(closed));
+    let mut server = port::serve(router, listener, settings.port_tls, port::told(closed));
     let remember = remember_installation(&client, &directory);
     tokio::pin!(remember);
     let mut remembered = false;
@@ -365,11 +365,6 @@ fn open_storage(shared: Option<PathBuf>, directory: &DataDirectory) -> Result<St
         );
     }
     Ok(storage)
-}
-
-async fn told(mut closed: watch::Receiver<bool>) {
-    // The sender is gone only when the process ends.
-    let _ = closed.wait_for(|closed| *closed).await.map(|closed| *closed);
 }
 
 /// Writes down which installation this node belongs to, once it was told: a later start refuses another one.

@@ -8,6 +8,7 @@ use futures_util::future::BoxFuture;
 use metasrv_tls::ServerTls;
 use metasrv_tls::incoming::{Door, Told, Unserved, incoming};
 use tokio::net::TcpListener;
+use tokio::sync::watch;
 use tokio::time::Instant;
 use tonic::transport::server::Router;
 
@@ -54,4 +55,10 @@ fn unserved() -> Told {
             }
         }
     })
+}
+
+/// Returns when the port is to be closed.
+pub async fn told(mut closed: watch::Receiver<bool>) {
+    // The sender is gone only when the process ends.
+    let _ = closed.wait_for(|closed| *closed).await.map(|closed| *closed);
 }

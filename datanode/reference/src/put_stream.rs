@@ -10,6 +10,7 @@ use metasrv_proto::admin::{PutOutcome, StreamedPut};
 use tokio::sync::{mpsc, watch};
 use tonic::{Request, Response, Status, Streaming};
 
+use super::port::told;
 use super::service::KeyValueService;
 
 /// Puts of one stream that are under way at the same time, and as many outcomes that wait for the client. Further puts are not read.
@@ -36,9 +37,8 @@ impl KeyValueStream for PutStreams {
         &self,
         request: Request<Streaming<StreamedPut>>,
     ) -> Result<Response<Self::PutStream>, Status> {
-        let (service, mut closed) = (Arc::clone(&self.service), self.closed.clone());
-        let puts =
-            request.into_inner().take_until(async move { closed.wait_for(|closed| *closed).await.is_ok() });
+        let service = Arc::clone(&self.service);
+        let puts = request.into_inner().take_until(told(self.closed.clone()));
         let (sender, mut outcomes) = mpsc::channel(UNDER_WAY);
         // A task of its own. The response is polled only while the client reads: a put that stood still in it would keep its region's turn.
         tokio::spawn(async move {

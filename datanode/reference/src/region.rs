@@ -148,10 +148,7 @@ impl RegionStore {
             return self.not_newer(epoch);
         }
         // Before anything else: an order that comes late ends no writer. Also where the segment of the newest epoch is missing.
-        let stored = self.newest()?;
-        if stored > epoch {
-            return Err(KeyValueError::Fenced { stored, offered: epoch });
-        }
+        not_overtaken(epoch, self.newest()?)?;
         (log.writer, log.full_since) = (None, None);
         not_failed(&log, epoch)?;
         read(&mut log)?;
@@ -287,10 +284,7 @@ impl RegionStore {
 
     /// (1) of the module's argument.
     fn admit(&self, log: &mut Log, epoch: Epoch) -> Result<(), KeyValueError> {
-        let stored = log.listing.newest(&self.segments, SystemClock.now()).map_err(storage)?;
-        if stored > epoch {
-            return Err(KeyValueError::Fenced { stored, offered: epoch });
-        }
+        not_overtaken(epoch, log.listing.newest(&self.segments, SystemClock.now()).map_err(storage)?)?;
         not_failed(log, epoch)?;
         match &log.writer {
             Some(writer) if writer.epoch == epoch => Ok(()),
@@ -433,8 +427,7 @@ impl RegionStore {
     }
 
     fn not_newer(&self, epoch: Epoch) -> Result<(), KeyValueError> {
-        let stored = self.segments.newest().map_err(storage)?;
-        if stored > epoch { Err(KeyValueError::Fenced { stored, offered: epoch }) } else { Ok(()) }
+        not_overtaken(epoch, self.segments.newest().map_err(storage)?)
     }
 
     /// Reads one value.
@@ -459,6 +452,10 @@ impl RegionStore {
     fn content(&self) -> RwLockReadGuard<'_, Content> {
         self.content.read().unwrap_or_else(PoisonError::into_inner)
     }
+}
+
+fn not_overtaken(offered: Epoch, stored: Epoch) -> Result<(), KeyValueError> {
+    if stored > offered { Err(KeyValueError::Fenced { stored, offered }) } else { Ok(()) }
 }
 
 fn not_failed(log: &Log, epoch: Epoch) -> Result<(), KeyValueError> {

@@ -5,7 +5,7 @@
 
 use rustix::process::{Pid, getpriority_process, setpriority_process};
 
-/// Steps of nice that this process goes up by: one and a half times the share of the servers. At 5, a route took up to 80 ms to reach its writer.
+/// Steps of nice that this process goes up by: one and a half times the share of the servers. More may starve the servers that carry the routes.
 const BEFORE_SERVERS: i32 = 2;
 
 /// The same for the whole world, beside other programs.

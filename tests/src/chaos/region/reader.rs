@@ -16,7 +16,7 @@ use tonic::transport::Channel;
 
 use super::book;
 use super::track::{Acknowledged, Track};
-use super::writer::{self, CALL, DOUBTFUL, Nodes, PACE, SharedReport, Writers, spread};
+use super::writer::{self, CALL, DOUBTFUL, Nodes, SharedReport, Writers, spread_pace};
 use crate::chaos::servers::reach;
 use crate::wait::now;
 
@@ -116,7 +116,7 @@ impl Reader {
             let started = tokio::time::Instant::now();
             let route = self.routes.route(self.region);
             if self.read(route).await.is_some() {
-                tokio::time::sleep_until(started + spread(PACE)).await;
+                tokio::time::sleep_until(started + spread_pace()).await;
             } else {
                 // It is tried again either way.
                 let _ = tokio::time::timeout(DOUBTFUL, self.routes.changed(self.region, route)).await;

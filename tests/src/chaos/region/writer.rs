@@ -277,9 +277,9 @@ pub(in crate::chaos) fn connection(addr: &str) -> Option<Channel> {
     )
 }
 
-/// The pace of a region that nobody looks at is spread; what is measured goes by its own.
-pub(super) fn spread(pace: Duration) -> Duration {
-    if pace == PACE { PACE.mul_f64(rand::rng().random_range(0.75..1.25)) } else { pace }
+/// [`PACE`], up to a quarter less or more.
+pub(super) fn spread_pace() -> Duration {
+    PACE.mul_f64(rand::rng().random_range(0.75..1.25))
 }
 
 /// How an attempt ended.
@@ -360,7 +360,7 @@ impl Writer {
 
     async fn wait_until_due(&mut self, started: tokio::time::Instant) {
         let mut pace = self.order.borrow_and_update().pace;
-        let mut due = if pace == PACE { started + spread(pace) } else { self.beat.after(started, pace) };
+        let mut due = if pace == PACE { started + spread_pace() } else { self.beat.after(started, pace) };
         loop {
             tokio::select! {
                 biased;
