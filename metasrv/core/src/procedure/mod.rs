@@ -162,11 +162,11 @@ impl Gap {
     /// For how long both nodes have no further one: as long as it was, so that the busier they are, the slower it goes.
     ///
     /// With fencing it is so short that moves would keep the machines busy all the time, and writers would queue behind them. Then the
-    /// route's transaction counts too, and all of it four times, as far as a drain can afford that.
+    /// route's transaction counts too, as far as a drain can afford that.
     fn rest(self) -> Duration {
         let share =
             ALL_RESTS.checked_div(u32::try_from(self.one_of).unwrap_or(u32::MAX)).unwrap_or(ALL_RESTS);
-        let longer = self.with_route.unwrap_or_default().saturating_mul(4).min(share);
+        let longer = self.with_route.unwrap_or_default().min(share);
         self.took.max(longer).min(LONGEST_REST)
     }
 }

@@ -107,7 +107,7 @@ fn nodes_rest_as_long_as_a_region_had_no_writer() {
 
 #[test]
 fn rests_are_longer_with_fencing_unless_a_drain_has_too_many_regions_for_that() {
-    let rest = |one_of| Gap { with_route: Some(Duration::from_millis(10)), one_of, ..gap(5) }.rest();
+    let rest = |one_of| Gap { with_route: Some(Duration::from_millis(40)), one_of, ..gap(5) }.rest();
     assert_eq!([0, 1, 50, 100, 300, 10_000].map(rest), [40, 40, 40, 30, 10, 5].map(Duration::from_millis));
     assert_eq!(Gap { with_route: Some(Duration::from_secs(1)), ..gap(5) }.rest(), LONGEST_REST);
 }
