@@ -12,6 +12,7 @@
 //! | `ledger.rs` | every accepted heartbeat, and what follows from them |
 //! | `servers.rs` | what every world has: etcd and the replicas |
 //! | `priority.rs` | who goes first on the processors |
+//! | `stalls.rs` | for how long a processor stood still |
 //! | `world.rs` | all of that together |
 //! | `round.rs` | one fault, healed, and what it cost |
 //! | `order.rs` | what is asked for and what was found, in either world |
@@ -35,6 +36,7 @@ pub mod round;
 pub mod route_watch;
 pub mod run;
 pub mod servers;
+pub mod stalls;
 pub mod summary;
 pub mod witness;
 pub mod world;

@@ -10,6 +10,7 @@ use super::fault::RegionFault;
 use super::round::{ENDS, Measured, QUIET, moved, read_back};
 use super::world::{RegionWorld, timed};
 use crate::chaos::servers::reach;
+use crate::chaos::stalls::Stalls;
 use crate::wait::now;
 
 /// Time between two puts to the one region that is moved.
@@ -81,6 +82,7 @@ pub async fn drain(world: &mut RegionWorld) -> Result<Measured, String> {
     }
     world.writers.focus(&regions, MANY);
     tokio::time::sleep(QUIET).await;
+    let stalls = Stalls::watch();
     world.writers.begin_round(&regions);
     let began = now();
     let drain = world.operations().await?.drain_node(timed(order(false))).await.map_err(failed)?.into_inner();
@@ -88,6 +90,7 @@ pub async fn drain(world: &mut RegionWorld) -> Result<Measured, String> {
     let took = now().since(began);
     tokio::time::sleep(AFTER).await;
     let gaps = world.writers.gaps(&regions);
+    let stall = Some(stalls.longest());
     world.writers.relax();
     world.writers.written(&epochs).await?;
     let uncordon =
@@ -102,7 +105,7 @@ pub async fn drain(world: &mut RegionWorld) -> Result<Measured, String> {
     }
     let lost = read_back(world, &world.writers.regions()).await?;
     let moved = moved(&before, &after, |region| epochs.contains_key(&region));
-    Ok(Measured { gaps, took, moved, lost, said, ..Measured::new(RegionFault::Drain) })
+    Ok(Measured { gaps, stall, took, moved, lost, said, ..Measured::new(RegionFault::Drain) })
 }
 
 /// Restarts all datanodes in good order, one after another, and measures the gaps between the puts of each one's regions.
@@ -118,12 +121,14 @@ pub async fn restart_all(world: &mut RegionWorld) -> Result<Measured, String> {
         let regions: Vec<u64> = epochs.keys().copied().collect();
         world.writers.focus(&regions, MANY);
         tokio::time::sleep(QUIET).await;
+        let stalls = Stalls::watch();
         world.writers.begin_round(&regions);
         world.datanode(id)?.ask_to_end();
         world.writers.written(&epochs).await?;
         world.datanode(id)?.ended(ENDS).await;
         world.start_datanodes();
         measured.gaps.extend(world.writers.gaps(&regions));
+        measured.stall = measured.stall.max(Some(stalls.longest()));
         world.writers.relax();
     }
     measured.took = now().since(began);

@@ -19,6 +19,7 @@ use super::world::RegionWorld;
 use super::{late, load, outage, planned, unplanned};
 use crate::chaos::network::Direction;
 use crate::chaos::servers::Routes;
+use crate::chaos::stalls::Stalls;
 use crate::wait::now;
 
 /// Time between two puts to a region that is about to lose its node: fine beside 500 ms, and fifty writers at this pace are
@@ -37,6 +38,8 @@ pub struct Measured {
     pub gaps: Vec<Duration>,
     /// The longest one in a time of the same length before, without the fault; zero where that was not measured.
     pub without: Duration,
+    /// The longest time for which a processor stood still while the gaps were measured. Absent: nobody looked.
+    pub stall: Option<Duration>,
     /// What the fault added to the longest time between two strict reads of any region; zero where that was not measured.
     pub read_gap: Duration,
     /// Strict reads, and those that missed a put.
@@ -64,6 +67,7 @@ impl Measured {
             fault,
             gaps: Vec::new(),
             without: Duration::ZERO,
+            stall: None,
             read_gap: Duration::ZERO,
             reads: Reads::default(),
             took: Duration::ZERO,
@@ -168,6 +172,7 @@ async fn lose_a_node(world: &mut RegionWorld, fault: RegionFault) -> Result<Meas
     world.writers.focus(&regions, PACE);
     tokio::time::sleep(QUIET).await;
     let usual = if fault == RegionFault::Stop { Some(without_fault(world, &regions).await) } else { None };
+    let stalls = fault.empties_a_node().then(Stalls::watch);
     world.writers.begin_round(&regions);
     let began = now();
     match fault {
@@ -196,6 +201,7 @@ async fn lose_a_node(world: &mut RegionWorld, fault: RegionFault) -> Result<Meas
         world.servers.start_replica(leader.replica);
     }
     let gaps = world.writers.gaps(&regions);
+    let stall = stalls.map(Stalls::longest);
     world.writers.relax();
     world.settle().await?;
     let after = world.servers.routes().await?;
@@ -207,7 +213,7 @@ async fn lose_a_node(world: &mut RegionWorld, fault: RegionFault) -> Result<Meas
         format!("when it went on it refused {} puts", late.refused)
     });
     let moved = moved(&before, &after, |region| epochs.contains_key(&region));
-    Ok(Measured { gaps, took, moved, lost, reads, said: said.or(usual), ..Measured::new(fault) })
+    Ok(Measured { gaps, stall, took, moved, lost, reads, said: said.or(usual), ..Measured::new(fault) })
 }
 
 /// The longest gap of the same writers while nothing happens, for about as long as a stop takes: what of the figure is the machine's.
