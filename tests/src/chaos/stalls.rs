@@ -1,13 +1,17 @@
 //! For how long a processor was not there: the host of a virtual machine takes one away at times, and whatever ran on it waits.
 //!
-//! The kernel's count of stolen time does not show it: a stall of 100 ms is less than 1 % of a round.
+//! The kernel's count of stolen time does not show it: a stall of 100 ms is less than 1 % of a round. A host that only slows a
+//! processor down shows in neither.
 
-use std::sync::mpsc::{self, RecvTimeoutError, Sender};
+use std::sync::mpsc::{self, RecvTimeoutError, SyncSender};
 use std::thread::JoinHandle;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use metasrv_core::time::BootTime;
 use rustix::process::setpriority_process;
 use rustix::thread::{CpuSet, gettid, sched_getaffinity, sched_setaffinity};
+
+use crate::wait::now;
 
 /// Between two looks at the clock. A stall is seen shorter by up to this.
 const TICK: Duration = Duration::from_millis(2);
@@ -17,7 +21,7 @@ const FIRST: i32 = -20;
 
 /// A thread on each processor that sleeps, and notes how late it wakes. They end when this is dropped.
 pub struct Stalls {
-    watchers: Vec<(Sender<()>, JoinHandle<Duration>)>,
+    watchers: Vec<(SyncSender<()>, JoinHandle<Duration>)>,
 }
 
 impl Stalls {
@@ -25,10 +29,11 @@ impl Stalls {
     pub fn watch() -> Stalls {
         let allowed = sched_getaffinity(None).unwrap_or_default();
         let start = |processor| {
-            let (alive, ended) = mpsc::channel();
+            let (alive, ended) = mpsc::sync_channel(0);
             let watcher = std::thread::spawn(move || {
                 go_first_on(processor);
-                longest_delay(|| ended.recv_timeout(TICK) == Err(RecvTimeoutError::Timeout))
+                let sleep = || (ended.recv_timeout(TICK) == Err(RecvTimeoutError::Timeout)).then(now);
+                longest_delay(now(), std::iter::from_fn(sleep).chain(std::iter::once_with(now)))
             });
             (alive, watcher)
         };
@@ -50,18 +55,10 @@ fn go_first_on(processor: usize) {
     let _ = sched_setaffinity(None, &only);
 }
 
-/// By how much a sleep was longer than [`TICK`] at most. `sleep` says whether there is to be another one.
-fn longest_delay(mut sleep: impl FnMut() -> bool) -> Duration {
-    let (mut longest, mut last) = (Duration::ZERO, Instant::now());
-    loop {
-        let goes_on = sleep();
-        let now = Instant::now();
-        longest = longest.max((now - last).saturating_sub(TICK));
-        last = now;
-        if !goes_on {
-            return longest;
-        }
-    }
+/// By how much a sleep was longer than [`TICK`] at most, of those that ended at these instants.
+fn longest_delay(began: BootTime, woke: impl Iterator<Item = BootTime>) -> Duration {
+    let sleeps = woke.scan(began, |last, at| Some(at.since(std::mem::replace(last, at))));
+    sleeps.max().unwrap_or_default().saturating_sub(TICK)
 }
 
 #[cfg(test)]
@@ -70,21 +67,16 @@ mod tests {
 
     #[test]
     fn a_late_sleep_counts_wherever_it_is() {
-        for late in 0..3 {
-            let mut number = 0;
-            let longest = longest_delay(|| {
-                std::thread::sleep(if number == late { TICK * 21 } else { TICK });
-                number += 1;
-                number < 3
-            });
-            assert!(longest >= TICK * 20, "sleep {late}: {longest:?}");
+        for (woke, late) in [([2, 4, 5], 0), ([42, 44, 46], 40), ([2, 34, 40], 30), ([2, 4, 26], 20)] {
+            let longest = longest_delay(BootTime::ZERO, woke.into_iter().map(BootTime::from_millis));
+            assert_eq!(longest, Duration::from_millis(late), "{woke:?}");
         }
     }
 
     #[test]
     fn every_processor_is_watched_until_the_result_is_asked_for() {
-        let (began, stalls) = (Instant::now(), Stalls::watch());
-        assert_eq!(stalls.watchers.len(), sched_getaffinity(None).unwrap().count() as usize);
-        assert!(stalls.longest() <= began.elapsed());
+        let (began, stalls) = (now(), Stalls::watch());
+        assert_eq!(u32::try_from(stalls.watchers.len()), Ok(sched_getaffinity(None).unwrap().count()));
+        assert!(stalls.longest() <= now().since(began));
     }
 }
