@@ -42,6 +42,7 @@ impl Stalls {
 
     /// The longest one of any processor until now.
     pub fn longest(self) -> Duration {
+        // Drops every sender before the first join: a thread that went on meanwhile would watch for longer than was asked.
         let ending: Vec<_> = self.watchers.into_iter().map(|(_, watcher)| watcher).collect();
         ending.into_iter().filter_map(|watcher| watcher.join().ok()).max().unwrap_or_default()
     }

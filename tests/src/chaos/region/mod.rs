@@ -12,6 +12,7 @@
 //! | `reader.rs` | a reader for each region, whose reads are strict |
 //! | `keys.rs` | what a writer put, and what must be found therefore |
 //! | `track.rs` | when each put was acknowledged |
+//! | `period.rs` | a period in which gaps are measured, with a fault or without |
 //! | `intervals.rs` | whether two ever wrote to a region at the same time |
 //! | `storage.rs` | what the regions' own files say |
 //! | `round.rs`, `planned.rs`, `unplanned.rs`, `load.rs`, `outage.rs` | one fault, healed, and what it cost |
@@ -30,6 +31,7 @@ mod late;
 mod load;
 mod outage;
 pub mod page;
+mod period;
 mod planned;
 pub mod put_stream;
 pub mod reader;

@@ -7,10 +7,10 @@ use metasrv_proto::admin::{CordonNodeRequest, DrainNodeRequest, MigrateRegionReq
 use rand::Rng as _;
 
 use super::fault::RegionFault;
+use super::period::{Observed, Period, control};
 use super::round::{ENDS, Measured, QUIET, moved, read_back};
 use super::world::{RegionWorld, timed};
 use crate::chaos::servers::reach;
-use crate::chaos::stalls::Stalls;
 use crate::wait::now;
 
 /// Time between two puts to the one region that is moved.
@@ -82,15 +82,12 @@ pub async fn drain(world: &mut RegionWorld) -> Result<Measured, String> {
     }
     world.writers.focus(&regions, MANY);
     tokio::time::sleep(QUIET).await;
-    let stalls = Stalls::watch();
-    world.writers.begin_round(&regions);
-    let began = now();
+    let period = Period::begin(&world.writers, &regions, RegionFault::Drain);
     let drain = world.operations().await?.drain_node(timed(order(false))).await.map_err(failed)?.into_inner();
     let said = follow(world, drain.procedure_id).await?;
-    let took = now().since(began);
+    let took = now().since(period.began);
     tokio::time::sleep(AFTER).await;
-    let gaps = world.writers.gaps(&regions);
-    let stall = Some(stalls.longest());
+    let Observed { gaps, stall, .. } = period.end(&world.writers);
     world.writers.relax();
     world.writers.written(&epochs).await?;
     let uncordon =
@@ -110,7 +107,7 @@ pub async fn drain(world: &mut RegionWorld) -> Result<Measured, String> {
 
 /// Restarts all datanodes in good order, one after another, and measures the gaps between the puts of each one's regions.
 pub async fn restart_all(world: &mut RegionWorld) -> Result<Measured, String> {
-    let mut measured = Measured::new(RegionFault::RollingRestart);
+    let (fault, mut observed) = (RegionFault::RollingRestart, Observed::default());
     let ids: Vec<u64> = world.datanodes.iter().map(|node| node.id).collect();
     let began = now();
     for id in ids {
@@ -121,20 +118,23 @@ pub async fn restart_all(world: &mut RegionWorld) -> Result<Measured, String> {
         let regions: Vec<u64> = epochs.keys().copied().collect();
         world.writers.focus(&regions, MANY);
         tokio::time::sleep(QUIET).await;
-        let stalls = Stalls::watch();
-        world.writers.begin_round(&regions);
+        let period = Period::begin(&world.writers, &regions, fault);
         world.datanode(id)?.ask_to_end();
         world.writers.written(&epochs).await?;
         world.datanode(id)?.ended(ENDS).await;
         world.start_datanodes();
-        measured.gaps.extend(world.writers.gaps(&regions));
-        measured.stall = measured.stall.max(Some(stalls.longest()));
+        observed.add(period.end(&world.writers));
         world.writers.relax();
     }
-    measured.took = now().since(began);
+    let (took, Observed { gaps, stall, lasted }) = (now().since(began), observed);
     world.settle().await?;
-    measured.lost = read_back(world, &world.writers.regions()).await?;
-    Ok(measured)
+    let regions: Vec<u64> = RegionWorld::busiest(&world.servers.routes().await?).1.into_keys().collect();
+    world.writers.focus(&regions, MANY);
+    tokio::time::sleep(QUIET).await;
+    let control = Some(control(&world.writers, &regions, fault, lasted).await);
+    world.writers.relax();
+    let lost = read_back(world, &world.writers.regions()).await?;
+    Ok(Measured { gaps, stall, control, took, lost, ..Measured::new(fault) })
 }
 
 /// Looks at a drain until it is over; returns the first time that it said how long it takes.

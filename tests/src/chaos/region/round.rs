@@ -14,12 +14,12 @@ use std::time::Duration;
 use metasrv_core::time::BootTime;
 
 use super::fault::RegionFault;
+use super::period::{Observed, Period, control};
 use super::reader::{Readers, Reads};
 use super::world::RegionWorld;
 use super::{late, load, outage, planned, unplanned};
 use crate::chaos::network::Direction;
 use crate::chaos::servers::Routes;
-use crate::chaos::stalls::Stalls;
 use crate::wait::now;
 
 /// Time between two puts to a region that is about to lose its node: fine beside 500 ms, and fifty writers at this pace are
@@ -28,6 +28,9 @@ const PACE: Duration = Duration::from_millis(20);
 
 /// The writers are at their pace before anything happens.
 pub const QUIET: Duration = Duration::from_millis(700);
+
+/// About as long as the stop of one datanode takes.
+const ONE_STOP: Duration = Duration::from_secs(1);
 
 /// What a round cost.
 #[derive(Clone, PartialEq, Debug)]
@@ -40,6 +43,8 @@ pub struct Measured {
     pub without: Duration,
     /// The longest time for which a processor stood still while the gaps were measured. Absent: nobody looked.
     pub stall: Option<Duration>,
+    /// The longest gap of as many writers in about as long a time without a fault. It is shown beside the figure, and never subtracted.
+    pub control: Option<Duration>,
     /// What the fault added to the longest time between two strict reads of any region; zero where that was not measured.
     pub read_gap: Duration,
     /// Strict reads, and those that missed a put.
@@ -68,6 +73,7 @@ impl Measured {
             gaps: Vec::new(),
             without: Duration::ZERO,
             stall: None,
+            control: None,
             read_gap: Duration::ZERO,
             reads: Reads::default(),
             took: Duration::ZERO,
@@ -171,10 +177,12 @@ async fn lose_a_node(world: &mut RegionWorld, fault: RegionFault) -> Result<Meas
     };
     world.writers.focus(&regions, PACE);
     tokio::time::sleep(QUIET).await;
-    let usual = if fault == RegionFault::Stop { Some(without_fault(world, &regions).await) } else { None };
-    let stalls = fault.empties_a_node().then(Stalls::watch);
-    world.writers.begin_round(&regions);
-    let began = now();
+    let control = match fault {
+        RegionFault::Stop => Some(control(&world.writers, &regions, fault, ONE_STOP).await),
+        _ => None,
+    };
+    let period = Period::begin(&world.writers, &regions, fault);
+    let began = period.began;
     match fault {
         RegionFault::WorkerKill => world.datanode(victim)?.kill_worker()?,
         RegionFault::Stop => world.datanode(victim)?.ask_to_end(),
@@ -200,8 +208,7 @@ async fn lose_a_node(world: &mut RegionWorld, fault: RegionFault) -> Result<Meas
     if fault.takes_the_leader() {
         world.servers.start_replica(leader.replica);
     }
-    let gaps = world.writers.gaps(&regions);
-    let stall = stalls.map(Stalls::longest);
+    let Observed { gaps, stall, .. } = period.end(&world.writers);
     world.writers.relax();
     world.settle().await?;
     let after = world.servers.routes().await?;
@@ -213,15 +220,7 @@ async fn lose_a_node(world: &mut RegionWorld, fault: RegionFault) -> Result<Meas
         format!("when it went on it refused {} puts", late.refused)
     });
     let moved = moved(&before, &after, |region| epochs.contains_key(&region));
-    Ok(Measured { gaps, stall, took, moved, lost, reads, said: said.or(usual), ..Measured::new(fault) })
-}
-
-/// The longest gap of the same writers while nothing happens, for about as long as a stop takes: what of the figure is the machine's.
-async fn without_fault(world: &RegionWorld, regions: &[u64]) -> String {
-    world.writers.begin_round(regions);
-    tokio::time::sleep(QUIET * 3).await;
-    let longest = world.writers.gaps(regions).into_iter().max().unwrap_or_default();
-    format!("{} ms without a fault", longest.as_millis())
+    Ok(Measured { gaps, stall, control, took, moved, lost, reads, said, ..Measured::new(fault) })
 }
 
 async fn heal(

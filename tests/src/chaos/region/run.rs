@@ -137,6 +137,9 @@ fn line(measured: &Measured, number: usize, all: usize) -> String {
     if let Some(said) = &measured.said {
         text.push_str(&format!(", said: {said}"));
     }
+    if let Some(control) = measured.control {
+        text.push_str(&format!(", {} without a fault", time(control)));
+    }
     if let Some(stall) = measured.stall {
         text.push_str(&format!(", a processor stood still for up to {}", time(stall)));
     }

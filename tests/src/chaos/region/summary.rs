@@ -151,11 +151,21 @@ fn row(fault: RegionFault, rounds: &[Measured], build: &str) -> Row {
         sum(|round| round.unfinished),
         sum(|round| round.findings.len()),
         sum(|round| round.moved),
-        rounds.iter().find_map(|round| round.said.clone()).unwrap_or_else(|| "–".to_owned()),
+        said(rounds).unwrap_or_else(|| "–".to_owned()),
         target.to_owned(),
         if met { "yes" } else { "no" }.to_owned(),
     ];
     Row { fault, cells, met }
+}
+
+/// The control, in the form of the figure that it stands beside; without one, the first thing that was said.
+fn said(rounds: &[Measured]) -> Option<String> {
+    let controls: Vec<Duration> = rounds.iter().filter_map(|round| round.control).collect();
+    if controls.is_empty() {
+        return rounds.iter().find_map(|round| round.said.clone());
+    }
+    let [p50, p99] = [50, 99].map(|percent| millis(percentile(&controls, percent)));
+    Some(format!("worst of a round without a fault {p50} / {p99}"))
 }
 
 /// Prints and keeps the figures of those faults that were tried.
