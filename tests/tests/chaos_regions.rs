@@ -256,6 +256,16 @@ fn targets_of_regions_are_met_or_missed() {
     assert!(!met(&Measured { read_gap: ms(51), ..quiet(RegionFault::Outage) }));
 }
 
+/// Goal: the control stands beside the figure, and excuses no miss. Method: rounds whose worst control is as long as their gap.
+#[test]
+fn a_control_is_shown_and_not_subtracted() {
+    let fault = RegionFault::RollingRestart;
+    let round = |control| Measured { gaps: vec![ms(60)], control: Some(ms(control)), ..Measured::new(fault) };
+    let row = rows(&Rounds::from([(fault, vec![round(21), round(60), round(23)])])).remove(0);
+    assert!(row.cells.iter().any(|cell| cell.ends_with("without a fault 23 / 60")), "{:?}", row.cells);
+    assert!(!row.met);
+}
+
 /// Goal: the page has a row for each fault and a cell for each column, and safety is nothing at all. Method: a page of
 /// every fault.
 #[test]
