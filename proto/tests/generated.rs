@@ -37,6 +37,16 @@ const SELDOM: [&str; 5] = [
     ".greptime.v1.meta.HeartbeatResponse.mailbox_message",
 ];
 
+/// Methods that a service gained after it was released, with their traits. Each has a default, so that a server of that time still compiles.
+/// The generator's own defaults are for all methods, and take the types of streams out of the traits, which such a server names.
+const LATER: [(&str, &str); 5] = [
+    ("Inspection", "read_log"),
+    ("KeyValue", "status"),
+    ("Operations", "accept_loss"),
+    ("Operations", "fencing"),
+    ("Supervisor", "leave"),
+];
+
 /// Goal: what is compiled is what the `.proto` files say, though nobody has to generate code to build this crate. Method: it is generated
 /// anew and compared.
 #[test]
@@ -75,7 +85,23 @@ fn generate(out: &Path) -> Result<(), Box<dyn Error>> {
         code = code.boxed(field);
     }
     code.compile_fds(descriptors)?;
+    let ours = out.join("metasrv.v1.rs");
+    std::fs::write(&ours, with_defaults(std::fs::read_to_string(&ours)?)?)?;
     Ok(())
+}
+
+/// Gives each method of [`LATER`] a body. It answers as a server does that was built without it.
+fn with_defaults(mut code: String) -> Result<String, Box<dyn Error>> {
+    for (service, method) in LATER {
+        let after = |from: usize, text: &str| {
+            code[from..].find(text).map(|at| from + at).ok_or(format!("{service} has no method {method}"))
+        };
+        let signature = after(after(0, &format!("pub trait {service}:"))?, &format!("async fn {method}("))?;
+        let end = after(signature, ";")?;
+        let answer = format!("Err(tonic::Status::unimplemented(\"{service}::{method} is not implemented\"))");
+        code.replace_range(end..=end, &format!(" {{\n            {answer}\n        }}"));
+    }
+    Ok(code)
 }
 
 /// An implementation of `Weighed` for each message.

@@ -270,7 +270,9 @@ pub mod supervisor_server {
         async fn leave(
             &self,
             request: tonic::Request<super::LeaveRequest>,
-        ) -> std::result::Result<tonic::Response<super::LeaveResponse>, tonic::Status>;
+        ) -> std::result::Result<tonic::Response<super::LeaveResponse>, tonic::Status> {
+            Err(tonic::Status::unimplemented("Supervisor::leave is not implemented"))
+        }
     }
     /// Served by the leader only.
     #[derive(Debug)]
@@ -4044,7 +4046,9 @@ pub mod inspection_server {
         async fn read_log(
             &self,
             request: tonic::Request<super::ReadLogRequest>,
-        ) -> std::result::Result<tonic::Response<super::ReadLogResponse>, tonic::Status>;
+        ) -> std::result::Result<tonic::Response<super::ReadLogResponse>, tonic::Status> {
+            Err(tonic::Status::unimplemented("Inspection::read_log is not implemented"))
+        }
     }
     #[derive(Debug)]
     pub struct InspectionServer<T> {
@@ -4606,7 +4610,9 @@ pub mod key_value_server {
         ) -> std::result::Result<
             tonic::Response<super::DatanodeStatusResponse>,
             tonic::Status,
-        >;
+        > {
+            Err(tonic::Status::unimplemented("KeyValue::status is not implemented"))
+        }
     }
     #[derive(Debug)]
     pub struct KeyValueServer<T> {
@@ -6580,7 +6586,9 @@ pub mod operations_server {
         ) -> std::result::Result<
             tonic::Response<super::AcceptLossResponse>,
             tonic::Status,
-        >;
+        > {
+            Err(tonic::Status::unimplemented("Operations::accept_loss is not implemented"))
+        }
         /// Where a region is, why, and what would happen to it if its node were lost.
         async fn explain_region(
             &self,
@@ -6686,7 +6694,9 @@ pub mod operations_server {
         async fn fencing(
             &self,
             request: tonic::Request<super::FencingRequest>,
-        ) -> std::result::Result<tonic::Response<super::FencingResponse>, tonic::Status>;
+        ) -> std::result::Result<tonic::Response<super::FencingResponse>, tonic::Status> {
+            Err(tonic::Status::unimplemented("Operations::fencing is not implemented"))
+        }
     }
     #[derive(Debug)]
     pub struct OperationsServer<T> {

@@ -1,0 +1,119 @@
+//! A server as it was written against commit 2e0ff25: it implements each service with the methods of that time. It is not changed to fit.
+//!
+//! Where it does not compile because a service has gained a method, name that in `LATER` of `generated.rs`.
+
+use std::pin::pin;
+use std::task::{Context, Poll, Waker};
+
+use metasrv_proto::admin::*;
+use metasrv_proto::meta::{
+    AskLeaderRequest, AskLeaderResponse, HeartbeatRequest, HeartbeatResponse, heartbeat_server,
+};
+use tonic::codegen::BoxStream;
+use tonic::{Code, Request, Response, Status, Streaming};
+
+struct Released;
+
+macro_rules! released {
+    ($service:path; $($method:ident($request:ty) -> $response:ty $(, $stream:ident of $item:ty)?;)*) => {
+        #[tonic::async_trait]
+        impl $service for Released {
+            $(
+                $(type $stream = BoxStream<$item>;)?
+
+                async fn $method(&self, _: Request<$request>) -> Result<Response<$response>, Status> {
+                    Err(Status::unavailable("it is only compiled"))
+                }
+            )*
+        }
+    };
+}
+
+released! {
+    heartbeat_server::Heartbeat;
+    heartbeat(Streaming<HeartbeatRequest>) -> Self::HeartbeatStream, HeartbeatStream of HeartbeatResponse;
+    ask_leader(AskLeaderRequest) -> AskLeaderResponse;
+}
+
+released! {
+    admin_server::Admin;
+    create_regions(CreateRegionsRequest) -> CreateRegionsResponse;
+    list_regions(ListRegionsRequest) -> Self::ListRegionsStream, ListRegionsStream of ListRegionsResponse;
+    list_nodes(ListNodesRequest) -> Self::ListNodesStream, ListNodesStream of ListNodesResponse;
+    list_members(ListMembersRequest) -> ListMembersResponse;
+    transfer_leadership(TransferLeadershipRequest) -> TransferLeadershipResponse;
+    get_status(GetStatusRequest) -> GetStatusResponse;
+}
+
+released! {
+    supervisor_server::Supervisor;
+    certify_end(CertifyEndRequest) -> CertifyEndResponse;
+}
+
+released! {
+    inspection_server::Inspection;
+    inspect_replica(InspectReplicaRequest) -> InspectReplicaResponse;
+    set_log_filter(SetLogFilterRequest) -> SetLogFilterResponse;
+}
+
+released! {
+    key_value_server::KeyValue;
+    put(PutRequest) -> PutResponse;
+    get(GetRequest) -> GetResponse;
+    scan(ScanRequest) -> ScanResponse;
+}
+
+released! {
+    operations_server::Operations;
+    migrate_region(MigrateRegionRequest) -> MigrateRegionResponse;
+    drop_region(DropRegionRequest) -> DropRegionResponse;
+    explain_region(ExplainRegionRequest) -> ExplainRegionResponse;
+    cordon_node(CordonNodeRequest) -> CordonNodeResponse;
+    drain_node(DrainNodeRequest) -> DrainNodeResponse;
+    decommission_node(DecommissionNodeRequest) -> DecommissionNodeResponse;
+    announce_restart(AnnounceRestartRequest) -> AnnounceRestartResponse;
+    get_failover(GetFailoverRequest) -> GetFailoverResponse;
+    set_failover(SetFailoverRequest) -> GetFailoverResponse;
+    set_maintenance(SetMaintenanceRequest) -> GetFailoverResponse;
+    rebalance(RebalanceRequest) -> RebalanceResponse;
+    list_procedures(ListProceduresRequest) -> ListProceduresResponse;
+    cancel_procedure(CancelProcedureRequest) -> CancelProcedureResponse;
+    list_events(ListEventsRequest) -> ListEventsResponse;
+    check_store(CheckStoreRequest) -> CheckStoreResponse;
+}
+
+released! {
+    replica_server::Replica;
+    suspects(SuspectsRequest) -> SuspectsResponse;
+    r#yield(YieldRequest) -> YieldResponse;
+}
+
+released! {
+    routes_server::Routes;
+    watch(WatchRoutesRequest) -> Self::WatchStream, WatchStream of WatchRoutesResponse;
+}
+
+/// The code of an error that comes at once.
+fn refusal<T>(call: impl Future<Output = Result<T, Status>>) -> Option<Code> {
+    match pin!(call).poll(&mut Context::from_waker(Waker::noop())) {
+        Poll::Ready(Err(status)) => Some(status.code()),
+        _ => None,
+    }
+}
+
+fn empty<T: Default>() -> Request<T> {
+    Request::new(T::default())
+}
+
+/// Goal: built anew, it answers later calls as it did before. Method: each of them is made.
+#[test]
+fn later_calls_are_unimplemented() {
+    let codes = [
+        refusal(inspection_server::Inspection::read_log(&Released, empty())),
+        refusal(key_value_server::KeyValue::status(&Released, empty())),
+        refusal(operations_server::Operations::accept_loss(&Released, empty())),
+        refusal(operations_server::Operations::fencing(&Released, empty())),
+        refusal(supervisor_server::Supervisor::leave(&Released, empty())),
+    ];
+    assert_eq!(codes, [Some(Code::Unimplemented); 5]);
+}
