@@ -157,6 +157,7 @@ impl Assessor {
     /// Looks for as long as the replica runs.
     pub async fn watch(self: Arc<Assessor>) {
         let (mut count_at, mut logged_at, mut told) = (BootTime::ZERO, None, Term(0));
+        let mut view = self.shared.view.clone();
         loop {
             let now = self.shared.clock.now();
             self.log_silence(&mut logged_at, now);
@@ -171,7 +172,13 @@ impl Assessor {
                 count_at = now + COUNT;
                 self.assess().await;
             }
-            tokio::time::sleep(LOOK).await;
+            // The first leader is noted at once. If it ended before the next look, the history would say that there was none.
+            let knows_none = self.known().led.is_none();
+            tokio::select! {
+                biased;
+                () = tokio::time::sleep(LOOK) => {}
+                Ok(()) = view.changed(), if knows_none => {}
+            }
         }
     }
 
