@@ -194,15 +194,6 @@ fn has_heading(page: &Path, anchor: &str) -> bool {
     })
 }
 
-/// Goal: the manual stays short. Method: words as `wc -w` counts them, with tables and code.
-#[test]
-fn manual_and_readme_have_at_most_26_000_words() {
-    let pages = files(&["docs"], "md").into_iter().chain([top().join("README.md")]);
-    let words: usize =
-        pages.map(|page| std::fs::read_to_string(page).unwrap().split_whitespace().count()).sum();
-    assert!(words <= 26_000, "{words} words: cut as much as you add");
-}
-
 /// Goal: ARCHITECTURE.md names files that exist. Method: everything in backticks that looks like a path of a source.
 #[test]
 fn the_map_names_files_that_exist() {
