@@ -3,7 +3,7 @@
 .DEFAULT_GOAL := help
 .PHONY: help run test test-current-etcd test-export test-compose test-upgrade lint fmt build bench scale chaos sim model sharding mutations mutations-of-model \
 	mutations-of-sim mutations-of-tests mutants coverage etcd zookeeper deploy-tools promtool dashboard-picture \
-	python-example package test-package crates test-kubernetes helm chromium page-tools lint-page fmt-page
+	python-example package test-package crates test-kubernetes helm chromium page-tools lint-page fmt-page lint-tools lint-python
 
 CARGO ?= cargo
 TARGET := $(abspath $(or $(CARGO_TARGET_DIR),target))
@@ -22,7 +22,7 @@ help:
 	@echo 'make package  a Debian package and a tar archive, in target/dist'
 	@echo 'make test-package   installs both in containers without a toolchain, and kills a datanode under a writer'
 	@echo 'make crates   cargo package of every public crate'
-	@echo 'make lint     formatting and clippy'
+	@echo 'make lint     formatting and clippy for Rust, ruff and mypy for Python; make lint-python for Python alone'
 	@echo 'make lint-page  the same for the page of the web console; make fmt-page formats it'
 	@echo 'make bench    figures, side by side with a bare echo, etcd and ZooKeeper; ARGS="--only steady,storm" for parts of it,'
 	@echo '              ARGS="--nodes 1000" for fewer nodes, ARGS="--quick" for whether it works'
@@ -30,6 +30,7 @@ help:
 	@echo 'make chaos    real faults and what they cost, three hours; FAULT=leader-kill or FAULT=etcd- for some, ROUNDS=3, ARGS="--quick"'
 	@echo '              FAULT=region- for those of regions: datanodes lost, regions moved, nodes drained'
 	@echo '              FAULT=keyspace- for regions that are split and merged under writers'
+	@echo '              FAULT=mixed for overlapping faults from a seed, with a check that the history of each key is linearizable'
 	@echo 'make sim      whole clusters in virtual time, a seed each; SEEDS=2000 for more, SEED=7 for one, ARGS="--trace" for its lines'
 	@echo 'make model    searches every state of leases and moves within bounds, then removes each rule; ARGS="--steps" for the traces'
 	@echo 'make sharding what splits, moves and merges make of uneven loads, in virtual time; a minute; ARGS="--seeds 3" for less'
@@ -79,14 +80,19 @@ test-current-etcd: etcd
 		echo "etcd versions: $$(version etcd) (the system's, for make test)," \
 			"$${current:-MISSING: no current one is to be had, so nothing was tested on it} (make test-current-etcd)"
 
-lint:
+lint: lint-python
 	@if $(CARGO) fmt --version >/dev/null 2>&1; then set -x; $(CARGO) fmt --all --check; \
 	else echo 'note: rustfmt is not installed (rustup component add rustfmt): formatting is not checked'; fi
 	@if $(CARGO) clippy --version >/dev/null 2>&1; then set -x; $(CARGO) clippy --workspace --all-targets -- -D warnings; \
 	else echo 'note: clippy is not installed (rustup component add clippy): lints are not checked'; fi
 
-fmt:
+LINT_PYTHON := $(TARGET)/lint-tools/bin/python tools/lint-python.py
+lint-python: lint-tools
+	$(LINT_PYTHON)
+
+fmt: lint-tools
 	$(CARGO) fmt --all
+	$(LINT_PYTHON) --format
 
 PAGE := metasrv/src/console/ui
 DENO := DENO_NO_UPDATE_CHECK=1 DENO_DIR=$(TARGET)/page-tools/cache $(TARGET)/page-tools/bin/deno
@@ -205,6 +211,9 @@ etcd:
 
 chromium:
 	@sh tools/install-chromium.sh
+
+lint-tools:
+	@sh tools/install-python.sh $(TARGET)/lint-tools tools/lint-tools.txt
 
 page-tools:
 	@sh tools/install-python.sh $(TARGET)/page-tools tools/page-tools.txt
