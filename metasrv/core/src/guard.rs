@@ -105,6 +105,23 @@ rules! {
         LaneRefusesRepeats = "a repeated or overtaken datagram renews nothing",
         LaneAsksFirst = "silence on the lane is a suspicion only after a question on the stream",
     }
+    /// Rules that the interruption test (`sim/src/interruptions`) checks on a real storage.
+    INTERRUPTIONS {
+        FailedOpenCloses = "the SDK closes a region whose take-over failed",
+        WriterChecksEpoch = "the reference storage trusts a writer's memory only while its epoch is the newest",
+        MarkNamesEpoch = "a take-over mark names the source region and the epoch of the take-over",
+        TakerFencesEndedRegion = "a taker fences a merged-away region whose last claim was never sealed",
+        DropFencesSource = "dropping a keyspace also fences the source of an unfinished take-over",
+        RestoreAdoptsRanges = "after a restore the leader adopts newer ranges from the storage",
+        RestoreFencesRegions = "after a restore the leader fences stored regions that the snapshot does not know",
+        TakeOverNeedsLease = "a region with a pending take-over does not write before its first lease",
+    }
+}
+
+/// Whether the code that implements a rule runs. Always true without the feature `mutations`.
+#[inline(always)]
+pub fn enabled(rule: Rule) -> bool {
+    carried(rule, true, || false)
 }
 
 /// Whether a condition holds that a rule demands.
@@ -131,9 +148,10 @@ pub const fn drift_percent(percent: u32) -> u32 {
 #[cfg(feature = "mutations")]
 pub use removed::{carried, drift_percent, exercised, holds, remove, set_drift_percent};
 
-/// One rule at a time is removed, for the whole program: by [`remove`], or by the variable `METASRV_WITHOUT`.
+/// Rules are removed for the whole program: one by [`remove`], or those that the variable `METASRV_WITHOUT` lists, separated by commas.
 #[cfg(feature = "mutations")]
 mod removed {
+    use std::sync::LazyLock;
     use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
     use super::Rule;
@@ -141,9 +159,13 @@ mod removed {
     /// No rule has this number.
     const NONE: u32 = u32::MAX;
 
-    /// Not asked yet whether the environment names one.
+    /// [`remove`] was not called, so the environment decides.
     const UNKNOWN: u32 = u32::MAX - 1;
 
+    static NAMED: LazyLock<Vec<Rule>> = LazyLock::new(|| {
+        let names = std::env::var("METASRV_WITHOUT").unwrap_or_default();
+        Rule::ALL.iter().copied().filter(|rule| names.split(',').any(|name| name == rule.name())).collect()
+    });
     static REMOVED: AtomicU32 = AtomicU32::new(UNKNOWN);
     static DRIFT_PERCENT: AtomicU32 = AtomicU32::new(0);
     static EXERCISED: [AtomicBool; Rule::ALL.len()] = [const { AtomicBool::new(false) }; Rule::ALL.len()];
@@ -195,13 +217,7 @@ mod removed {
 
     fn is_removed(rule: Rule) -> bool {
         match REMOVED.load(Ordering::Relaxed) {
-            UNKNOWN => {
-                // Tests cannot be told otherwise.
-                let named = std::env::var("METASRV_WITHOUT").ok();
-                let removed = Rule::ALL.iter().find(|rule| named.as_deref() == Some(rule.name()));
-                REMOVED.store(removed.map_or(NONE, |rule| *rule as u32), Ordering::SeqCst);
-                removed == Some(&rule)
-            }
+            UNKNOWN => NAMED.contains(&rule),
             removed => removed == rule as u32,
         }
     }
