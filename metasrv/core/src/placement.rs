@@ -54,6 +54,8 @@ pub struct Candidate {
     pub storage: String,
     /// It checks the key of each write, and so may have regions of keyspaces.
     pub takes_ranges: bool,
+    /// The keyspaces and groups that it serves. Empty: it serves every region.
+    pub keyspaces: Vec<String>,
 }
 
 /// What a region needs of its node.
@@ -65,6 +67,13 @@ pub struct Needs<'a> {
     pub range: bool,
     /// The zones that its keyspace allows. Empty: any.
     pub zones: &'a [String],
+}
+
+impl<'a> Needs<'a> {
+    /// The needs of a region in `group`, which is the name of its keyspace if it has one. An empty `group` is none.
+    pub fn new(storage: &'a str, _group: &'a str, range: bool, zones: &'a [String]) -> Needs<'a> {
+        Needs { storage, range, zones }
+    }
 }
 
 impl<'a> From<&'a str> for Needs<'a> {
@@ -130,6 +139,8 @@ pub enum Exclusion {
     TakesNoRanges,
     /// The region's keyspace does not allow its zone.
     OtherZone,
+    /// It names the keyspaces and groups that it serves, and the region belongs to none of them.
+    OtherKeyspace,
 }
 
 /// How good a node is for a region. The lower, the better; the order of the fields is the policy.
@@ -184,6 +195,7 @@ impl Candidate {
             fails_to_open: false,
             storage: String::new(),
             takes_ranges: true,
+            keyspaces: Vec::new(),
         }
     }
 
@@ -245,6 +257,11 @@ impl Candidate {
 /// Whether a keyspace with these zones allows this one.
 pub fn is_allowed(zones: &[String], zone: &str) -> bool {
     zones.is_empty() || zones.iter().any(|allowed| allowed == zone)
+}
+
+/// Whether a node that names these keyspaces and groups serves a region of `group`. A node that names none serves every region.
+pub fn serves(keyspaces: &[String], group: &str) -> bool {
+    keyspaces.is_empty() || (!group.is_empty() && keyspaces.iter().any(|served| served == group))
 }
 
 /// The storage that a node has to name to get a region whose data is in this one: the same; or none, where no node that names it can

@@ -117,6 +117,7 @@ impl fmt::Display for Exclusion {
             Exclusion::NoCapacity => "its weight is 0",
             Exclusion::OtherStorage => "it does not have the region's data",
             Exclusion::OtherZone => "the keyspace does not allow its zone (metactl keyspace set --zones)",
+            Exclusion::OtherKeyspace => "it serves only other keyspaces (datanode run --keyspaces)",
             Exclusion::TakesNoRanges => {
                 "it does not check the keys of writes, so it takes no regions of keyspaces"
             }
