@@ -44,7 +44,7 @@ impl DataDirectory {
     pub fn open(path: impl AsRef<Path>) -> Result<DataDirectory> {
         let path = path.as_ref();
         let named = |error: Error| Error::new(error.kind(), format!("{}: {error}", path.display()));
-        std::fs::create_dir_all(path).map_err(named)?;
+        create_durably(path).map_err(named)?;
         // Never unlinked: a lock on a file that somebody replaced excludes nobody.
         let lock = OpenOptions::new()
             .create(true)
@@ -81,10 +81,8 @@ impl DataDirectory {
             return None;
         }
         let file = self.lock.metadata().ok()?;
-        let boot_id = std::fs::read_to_string(BOOT_ID).ok()?.trim().to_owned();
-        let lock =
-            DirectoryLock { directory_id: self.identity, device: file.dev(), inode: file.ino(), boot_id };
-        (!lock.boot_id.is_empty()).then_some(lock)
+        let boot_id = boot_id()?;
+        Some(DirectoryLock { directory_id: self.identity, device: file.dev(), inode: file.ino(), boot_id })
     }
 
     /// Where it is. Other files than those of the table above are its user's.
@@ -153,6 +151,28 @@ impl DataDirectory {
         std::fs::rename(&next, self.path.join(name))?;
         File::open(&self.path)?.sync_all()
     }
+}
+
+/// Creates a directory and its parents, and syncs their names. It also syncs those that exist: their creator may have died before its sync.
+pub(crate) fn create_durably(path: &Path) -> Result<()> {
+    std::fs::create_dir_all(path)?;
+    let path = path.canonicalize()?;
+    let device = path.metadata()?.dev();
+    let is_on_device = |parent: &&Path| parent.metadata().is_ok_and(|found| found.dev() == device);
+    for parent in path.ancestors().skip(1).take_while(is_on_device) {
+        match File::open(parent).and_then(|opened| opened.sync_all()) {
+            // This process may not read the parent, or the file system cannot sync directories.
+            Err(error) if matches!(error.kind(), ErrorKind::PermissionDenied | ErrorKind::InvalidInput) => {}
+            synced => synced?,
+        }
+    }
+    Ok(())
+}
+
+/// Returns the id of the running kernel, which changes with each boot.
+pub(crate) fn boot_id() -> Option<String> {
+    let id = std::fs::read_to_string(BOOT_ID).ok()?.trim().to_owned();
+    (!id.is_empty()).then_some(id)
 }
 
 /// Whether this is on a file system that the kernel of this machine keeps by itself.
