@@ -17,12 +17,12 @@ use std::time::Duration;
 use metasrv_proto::admin::operations_client::OperationsClient as Stub;
 use metasrv_proto::admin::{
     AcceptLossRequest, AcceptLossResponse, AnnounceRestartRequest, AnnounceRestartResponse,
-    CancelProcedureRequest, CheckStoreRequest, CheckStoreResponse, CordonNodeRequest,
-    DecommissionNodeRequest, DrainNodeRequest, DrainNodeResponse, DropRegionRequest, DropRegionResponse,
-    Event, ExplainRegionRequest, ExplainRegionResponse, FencingRequest, FencingResponse, GetFailoverRequest,
-    GetFailoverResponse, ListEventsRequest, ListProceduresRequest, ListProceduresResponse,
-    MigrateRegionRequest, MigrateRegionResponse, RebalanceRequest, RebalanceResponse, SetFailoverRequest,
-    SetMaintenanceRequest,
+    CancelProcedureRequest, CheckStoreRequest, CheckStoreResponse, ConfirmRestoreRequest,
+    ConfirmRestoreResponse, CordonNodeRequest, DecommissionNodeRequest, DrainNodeRequest, DrainNodeResponse,
+    DropRegionRequest, DropRegionResponse, Event, ExplainRegionRequest, ExplainRegionResponse,
+    FencingRequest, FencingResponse, GetFailoverRequest, GetFailoverResponse, ListEventsRequest,
+    ListProceduresRequest, ListProceduresResponse, MigrateRegionRequest, MigrateRegionResponse,
+    RebalanceRequest, RebalanceResponse, SetFailoverRequest, SetMaintenanceRequest,
 };
 use tonic::transport::Channel;
 use tonic::{Response, Status};
@@ -127,6 +127,15 @@ impl OperationsClient {
     pub async fn fencing(&self, request: FencingRequest) -> Result<FencingResponse, ClientError> {
         let call = async |mut stub: Stub<Carried>| stub.fencing(request.clone()).await;
         self.leader("set fencing", Repeat::Harmless, call).await
+    }
+
+    /// After a restore: releases the keys that the leader holds, and clears its warnings.
+    pub async fn confirm_restore(
+        &self,
+        request: ConfirmRestoreRequest,
+    ) -> Result<ConfirmRestoreResponse, ClientError> {
+        let call = async |mut stub: Stub<Carried>| stub.confirm_restore(request.clone()).await;
+        self.leader("confirm restore", Repeat::Harmless, call).await
     }
 
     /// Switches maintenance mode.

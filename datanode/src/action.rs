@@ -93,7 +93,9 @@ pub(crate) fn of(instruction: &Instruction) -> Option<(Action, Vec<RegionTarget>
         instruction::Action::CatchUpRegions(catch_up) => (Action::CatchUp, &catch_up.regions),
         instruction::Action::UpgradeRegions(up) => (Action::Upgrade, &up.regions),
         // Answered at once, without work on the region.
-        instruction::Action::FindBound(_) => return None,
+        instruction::Action::FindBound(_)
+        | instruction::Action::CheckTakeOver(_)
+        | instruction::Action::ListStoredRegions(_) => return None,
     };
     Some((action, distinct(targets).into_values().collect()))
 }

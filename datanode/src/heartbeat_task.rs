@@ -208,7 +208,12 @@ impl HeartbeatTask {
             node_epoch: AtomicU64::new(incarnation.epoch),
             nonce: incarnation.nonce,
             directory_lock,
-            storage: storage.map(|Storage { id, fences }| RegionStorage { id, fences }),
+            storage: storage.map(|Storage { id, fences }| RegionStorage {
+                id,
+                fences,
+                instance: String::new(),
+                writes_until_refused: None,
+            }),
             capabilities: [Capability::RegionSets].into_iter().chain(ranges).map(i32::from).collect(),
             leases_notifier,
             executor: HandlerGroupExecutor::new(chain),

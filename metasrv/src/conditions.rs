@@ -112,6 +112,36 @@ kinds! {
     /// No more connections can be accepted.
     ConnectionsExhausted = "connections_exhausted" Bad
         "Raise the limit of open files of this process (ulimit -n, LimitNOFILE), or find who opens so many connections.";
+    /// The configured endpoints belong to different etcd clusters.
+    EtcdClusterMismatch = "etcd_cluster_mismatch" Bad
+        "List only the members of one etcd cluster in --etcd-endpoints, and restart the replica.";
+    /// Two live datanodes report one storage id on different file systems.
+    StorageCopied = "storage_copied" Warning
+        "Mount the original storage on this datanode and restart it. To use the copy as a separate storage, start with an empty directory.";
+    /// The regions of one keyspace are in several storages.
+    KeyspaceSpansStorages = "keyspace_spans_storages" Warning
+        "If the datanodes run different services, let each name its keyspaces (`datanode run --keyspaces NAME`), and create the keyspace again.";
+    /// No other datanode could take these regions in a failover.
+    NoSuccessor = "no_successor" Warning
+        "Start another datanode with the same storage, or correct the zones: `metactl keyspace set NAME --zones ZONES`.";
+    /// Regions are on datanodes outside their keyspace's zones.
+    OutsideZones = "outside_zones" Warning
+        "Correct the zones with `metactl keyspace set NAME --zones ZONES`, or move the regions with `metactl region migrate REGION`.";
+    /// The leader cannot connect to the port of a datanode that sends heartbeats.
+    PortUnreachable = "port_unreachable" Warning
+        "Allow connections from every replica to the datanode's advertised address. Until then, its failure is detected only by missing heartbeats.";
+    /// Fencing is on, but some datanodes stop writing when their leases expire.
+    LeaseBoundDatanodes = "lease_bound_datanodes" Warning
+        "Return true from RegionServer::writes_until_refused in the embedder, once its storage passes fencing::test.";
+    /// An automatic split, merge or move keeps failing.
+    ShardingFails = "sharding_fails" Warning
+        "`metactl keyspace advise` shows the error.";
+    /// After a restore, keys are held because the storage does not show which region has their newest values.
+    RestoreHeld = "restore_held" Bad
+        "Put the missing regions back into the storage, or serve the values that are left: `metactl snapshot confirm`.";
+    /// A restore may have hidden writes that are newer than the snapshot.
+    RestoreUnconfirmed = "restore_unconfirmed" Warning
+        "Check the data as docs/backup.md describes, then run `metactl snapshot confirm`.";
 }
 
 /// One thing that is wrong.

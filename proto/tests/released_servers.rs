@@ -117,3 +117,110 @@ fn later_calls_are_unimplemented() {
     ];
     assert_eq!(codes, [Some(Code::Unimplemented); 5]);
 }
+
+/// The same for commit 4e1560b, which has more services and methods.
+mod of_4e1560b {
+    use super::*;
+
+    struct Released;
+
+    released! {
+        heartbeat_server::Heartbeat;
+        heartbeat(Streaming<HeartbeatRequest>) -> Self::HeartbeatStream, HeartbeatStream of HeartbeatResponse;
+        ask_leader(AskLeaderRequest) -> AskLeaderResponse;
+    }
+
+    released! {
+        admin_server::Admin;
+        create_regions(CreateRegionsRequest) -> CreateRegionsResponse;
+        list_regions(ListRegionsRequest) -> Self::ListRegionsStream, ListRegionsStream of ListRegionsResponse;
+        list_nodes(ListNodesRequest) -> Self::ListNodesStream, ListNodesStream of ListNodesResponse;
+        list_members(ListMembersRequest) -> ListMembersResponse;
+        transfer_leadership(TransferLeadershipRequest) -> TransferLeadershipResponse;
+        get_status(GetStatusRequest) -> GetStatusResponse;
+    }
+
+    released! {
+        supervisor_server::Supervisor;
+        certify_end(CertifyEndRequest) -> CertifyEndResponse;
+        leave(LeaveRequest) -> LeaveResponse;
+    }
+
+    released! {
+        inspection_server::Inspection;
+        inspect_replica(InspectReplicaRequest) -> InspectReplicaResponse;
+        set_log_filter(SetLogFilterRequest) -> SetLogFilterResponse;
+        read_log(ReadLogRequest) -> ReadLogResponse;
+    }
+
+    released! {
+        key_value_server::KeyValue;
+        put(PutRequest) -> PutResponse;
+        get(GetRequest) -> GetResponse;
+        scan(ScanRequest) -> ScanResponse;
+        status(DatanodeStatusRequest) -> DatanodeStatusResponse;
+    }
+
+    released! {
+        key_value_stream_server::KeyValueStream;
+        put(Streaming<StreamedPut>) -> Self::PutStream, PutStream of PutOutcome;
+    }
+
+    released! {
+        keyspaces_server::Keyspaces;
+        create(CreateKeyspaceRequest) -> CreateKeyspaceResponse;
+        drop(DropKeyspaceRequest) -> DropKeyspaceResponse;
+        split(SplitRequest) -> SplitResponse;
+        merge(MergeRequest) -> MergeResponse;
+        configure(ConfigureKeyspaceRequest) -> ConfigureKeyspaceResponse;
+        advise(AdviseRequest) -> AdviseResponse;
+        list(ListKeyspacesRequest) -> ListKeyspacesResponse;
+        locate(LocateRequest) -> LocateResponse;
+    }
+
+    released! {
+        operations_server::Operations;
+        migrate_region(MigrateRegionRequest) -> MigrateRegionResponse;
+        drop_region(DropRegionRequest) -> DropRegionResponse;
+        accept_loss(AcceptLossRequest) -> AcceptLossResponse;
+        explain_region(ExplainRegionRequest) -> ExplainRegionResponse;
+        cordon_node(CordonNodeRequest) -> CordonNodeResponse;
+        drain_node(DrainNodeRequest) -> DrainNodeResponse;
+        decommission_node(DecommissionNodeRequest) -> DecommissionNodeResponse;
+        announce_restart(AnnounceRestartRequest) -> AnnounceRestartResponse;
+        get_failover(GetFailoverRequest) -> GetFailoverResponse;
+        set_failover(SetFailoverRequest) -> GetFailoverResponse;
+        set_maintenance(SetMaintenanceRequest) -> GetFailoverResponse;
+        rebalance(RebalanceRequest) -> RebalanceResponse;
+        list_procedures(ListProceduresRequest) -> ListProceduresResponse;
+        cancel_procedure(CancelProcedureRequest) -> CancelProcedureResponse;
+        list_events(ListEventsRequest) -> ListEventsResponse;
+        check_store(CheckStoreRequest) -> CheckStoreResponse;
+        fencing(FencingRequest) -> FencingResponse;
+    }
+
+    released! {
+        overview_server::Overview;
+        watch(WatchOverviewRequest) -> Self::WatchStream, WatchStream of WatchOverviewResponse;
+        find_regions(FindRegionsRequest) -> FindRegionsResponse;
+        list_busiest_regions(ListBusiestRegionsRequest) -> ListBusiestRegionsResponse;
+    }
+
+    released! {
+        replica_server::Replica;
+        suspects(SuspectsRequest) -> SuspectsResponse;
+        r#yield(YieldRequest) -> YieldResponse;
+    }
+
+    released! {
+        routes_server::Routes;
+        watch(WatchRoutesRequest) -> Self::WatchStream, WatchStream of WatchRoutesResponse;
+    }
+
+    /// Goal: a method that has a default is still the server's own where the server implements it.
+    #[test]
+    fn its_own_methods_answer() {
+        let code = refusal(operations_server::Operations::fencing(&Released, empty()));
+        assert_eq!(code, Some(Code::Unavailable));
+    }
+}

@@ -152,6 +152,7 @@ fn crates_depend_in_one_direction() {
             "datanode-reference",
             &[
                 "metasrv-proto",
+                "metasrv-core",
                 "metasrv-client",
                 "metasrv-tls",
                 "metasrv-trace",
@@ -185,7 +186,15 @@ fn crates_depend_in_one_direction() {
         ),
         (
             "metasrv-sim",
-            &["metasrv-proto", "metasrv-core", "metasrv-client", "metasrv-tls", "metasrv", "datanode"][..],
+            &[
+                "metasrv-proto",
+                "metasrv-core",
+                "metasrv-client",
+                "metasrv-tls",
+                "metasrv",
+                "datanode",
+                "datanode-reference",
+            ][..],
         ),
         ("embed", &["datanode"]),
         ("queue", &["datanode"]),

@@ -29,7 +29,7 @@ async fn each_change_makes_its_request_and_prints_what_holds() {
         }
         "rebalance" => {
             let moved = PlannedMove { region_id: 7, from_node: 3, to_node: 1 };
-            Does::answer(RebalanceResponse { moves: vec![moved] })
+            Does::answer(RebalanceResponse { moves: vec![moved], left_out: Vec::new() })
         }
         _ => Does::Nothing,
     })

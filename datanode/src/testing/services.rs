@@ -93,7 +93,12 @@ impl Shared {
             let mut routes: Vec<_> = leader.routes().filter(is_of_it).collect();
             routes.sort_by_cached_key(|route| route.range.clone().map(|range| range.start));
             let keyspaces = vec![wire::Keyspace { regions: routes.len() as u64, ..found.clone() }];
-            Ok(wire::ListKeyspacesResponse { revision: *leader.revision.borrow(), keyspaces, routes })
+            Ok(wire::ListKeyspacesResponse {
+                revision: *leader.revision.borrow(),
+                keyspaces,
+                routes,
+                age_ms: 0,
+            })
         })
     }
 }
@@ -233,7 +238,10 @@ impl Keyspaces for Shared {
         let name = request.get_ref().name.clone();
         self.with(|leader| leader.create_keyspace(request.into_inner()))
             .map_err(Status::failed_precondition)?;
-        Ok(Response::new(wire::CreateKeyspaceResponse { keyspace: self.keyspace(&name)?.keyspaces.pop() }))
+        Ok(Response::new(wire::CreateKeyspaceResponse {
+            keyspace: self.keyspace(&name)?.keyspaces.pop(),
+            warnings: Vec::new(),
+        }))
     }
 
     async fn list(
@@ -245,7 +253,7 @@ impl Keyspaces for Shared {
         }
         let (revision, all) = self.with(|leader| (*leader.revision.borrow(), leader.keyspaces.clone()));
         let keyspaces = all.keys().flat_map(|name| self.keyspace(name)).flat_map(|it| it.keyspaces).collect();
-        Ok(Response::new(wire::ListKeyspacesResponse { revision, keyspaces, routes: Vec::new() }))
+        Ok(Response::new(wire::ListKeyspacesResponse { revision, keyspaces, routes: Vec::new(), age_ms: 0 }))
     }
 
     async fn locate(&self, request: Request<wire::LocateRequest>) -> Answer<wire::LocateResponse> {
@@ -255,7 +263,7 @@ impl Keyspaces for Shared {
             routes.iter().find(|it| it.range.as_ref().is_some_and(|range| range.has_key(key)))
         };
         let routes = request.get_ref().keys.iter().filter_map(find).cloned().collect();
-        Ok(Response::new(wire::LocateResponse { revision, routes }))
+        Ok(Response::new(wire::LocateResponse { revision, routes, age_ms: 0 }))
     }
 
     async fn drop(&self, _: Request<wire::DropKeyspaceRequest>) -> Answer<wire::DropKeyspaceResponse> {

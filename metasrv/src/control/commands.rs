@@ -213,7 +213,7 @@ pub fn rebalance(
     // What the limits leave out is moved by the next call; where they leave out everything, say so.
     match refusal.filter(|_| planned.is_empty()) {
         Some(why) => Err(why),
-        None => Ok(RebalanceResponse { moves: planned }),
+        None => Ok(RebalanceResponse { moves: planned, left_out: Vec::new() }),
     }
 }
 

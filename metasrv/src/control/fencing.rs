@@ -97,7 +97,12 @@ fn describe(leader: &Leader, connected: &Pushers) -> FencingResponse {
         Reliance::Ends => writing_on(leader, connected),
         Reliance::Begins | Reliance::On => Vec::new(),
     };
-    FencingResponse { state: fencing.state().name().to_owned(), term: leader.term().0, waits_for }
+    FencingResponse {
+        state: fencing.state().name().to_owned(),
+        term: leader.term().0,
+        waits_for,
+        lease_bound_nodes: Vec::new(),
+    }
 }
 
 /// Datanodes that do not say that their storage refuses older writers, or say nothing. Whoever is away without regions is asked when it comes.

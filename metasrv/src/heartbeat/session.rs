@@ -43,6 +43,10 @@ pub struct Session {
     pub fences: bool,
     /// It checks the key of each write.
     pub takes_ranges: bool,
+    /// The node can decline a split or merge.
+    pub checks_take_overs: bool,
+    /// The node can list the regions in its storage.
+    pub lists_stored_regions: bool,
     /// Its registration, and what tells that another stream took its place.
     pub pusher: Option<(PusherId, Replaced)>,
     /// The term is over. Not to be polled again after that.
@@ -73,6 +77,8 @@ impl Session {
             storage: Box::default(),
             fences: false,
             takes_ranges: false,
+            checks_take_overs: false,
+            lists_stored_regions: false,
             pusher: None,
             answered,
         }

@@ -287,7 +287,10 @@ impl Stream {
                 session.lock.clone_from(&request.directory_lock);
             }
             session.make_way(process, &peer.addr).await?;
-            session.takes_ranges |= request.capabilities.contains(&i32::from(Capability::KeyRanges));
+            let has = |capability: Capability| request.capabilities.contains(&i32::from(capability));
+            session.takes_ranges |= has(Capability::KeyRanges);
+            session.checks_take_overs |= has(Capability::ChecksTakeOvers);
+            session.lists_stored_regions |= has(Capability::ListsStoredRegions);
             if let Some(storage) = &request.storage {
                 session.storage = storage.id.as_str().into();
                 session.fences = storage.fences && !storage.id.is_empty();
@@ -303,6 +306,8 @@ impl Stream {
                 storage: &session.storage,
                 fences: session.fences,
                 takes_ranges: session.takes_ranges,
+                checks_take_overs: session.checks_take_overs,
+                lists_stored_regions: session.lists_stored_regions,
             };
             match session.leader.identify(&node, process, &peer.addr, said, RECORD_PATIENCE).await {
                 Identity::Current => session.was_current = true,

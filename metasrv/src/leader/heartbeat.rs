@@ -48,6 +48,20 @@ pub struct Handshake<'a> {
     pub fences: bool,
     /// It checks the key of each write.
     pub takes_ranges: bool,
+    /// The process can decline a split or merge.
+    pub checks_take_overs: bool,
+    /// The process can list the regions in its storage.
+    pub lists_stored_regions: bool,
+}
+
+impl Handshake<'_> {
+    /// Copies the abilities of the node's current process to its entry.
+    fn apply_to(&self, node: &mut Node) {
+        node.fences = self.fences;
+        node.takes_ranges = self.takes_ranges;
+        node.checks_take_overs = self.checks_take_overs;
+        node.lists_stored_regions = self.lists_stored_regions;
+    }
 }
 
 /// The end of a process could not be recorded now.
@@ -104,7 +118,7 @@ impl Leader {
                 now,
             ) {
                 Standing::Current => {
-                    (entry.fences, entry.takes_ranges) = (said.fences, said.takes_ranges);
+                    said.apply_to(&mut entry);
                     return Identity::Current;
                 }
                 Standing::Stale(known) => return Identity::Stale(known),
@@ -134,7 +148,7 @@ impl Leader {
         match tokio::time::timeout(patience, recorded).await {
             Ok(Ok(())) => {
                 if let Some(mut entry) = self.nodes.get_mut(node) {
-                    (entry.fences, entry.takes_ranges) = (said.fences, said.takes_ranges);
+                    said.apply_to(&mut entry);
                 }
                 Identity::Current
             }
@@ -169,6 +183,7 @@ impl Leader {
             entry.zone.clone_from(&info.zone);
             entry.host.clone_from(&info.host);
             entry.weight = info.weight;
+            entry.keyspaces.clone_from(&info.keyspaces);
         }
         if node.role == Role::Datanode {
             let listening = self.nodes.listening();

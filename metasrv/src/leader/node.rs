@@ -125,6 +125,12 @@ pub struct Node {
     pub fences: bool,
     /// It checks the key of each write, as its process says.
     pub takes_ranges: bool,
+    /// Its process can decline a split or merge.
+    pub checks_take_overs: bool,
+    /// Its process can list the regions in its storage.
+    pub lists_stored_regions: bool,
+    /// Names of the keyspaces that it serves. Empty: any.
+    pub keyspaces: Vec<String>,
 }
 
 // One byte more takes the allocator's next size, which is a quarter larger.
@@ -160,6 +166,7 @@ impl Node {
             host: self.host.clone(),
             weight: self.weight,
             port_answers: self.port != Port::Unknown,
+            keyspaces: self.keyspaces.clone(),
         }
     }
 

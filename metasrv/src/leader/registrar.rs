@@ -262,6 +262,7 @@ impl Leader {
                         directory_lock: lock.clone(),
                         ended: String::new(),
                         storage: storage.to_string(),
+                        storage_instance: String::new(),
                     }),
                 },
                 expected_mod_revision: self.nodes.get(node).map_or(0, |entry| entry.record_revision),
@@ -332,6 +333,7 @@ impl Leader {
                 directory_lock: entry.directory_lock.as_deref().cloned(),
                 ended: how.to_owned(),
                 storage: entry.storage.to_string(),
+                storage_instance: String::new(),
             };
             Write {
                 change: Change::Put { key: self.writer.keys.node(node), value: record::encode(&record) },
@@ -375,6 +377,7 @@ impl Leader {
             range: region.range().map(|range| range.unpack()),
             takes_over: region.about.takes_over.as_deref().cloned(),
             bound_is_kept: region.about.bound_is_kept,
+            restored_epoch: region.about.restored.0,
         }
     }
 }

@@ -460,6 +460,7 @@ pub fn inherit(keys: &Keys, state: State) -> Result<LoadedState, TakeoverError> 
         node.zone = held.value.zone;
         node.host = held.value.host;
         node.weight = held.value.weight;
+        node.keyspaces.clone_from(&held.value.keyspaces);
         node.port = if held.value.port_answers { Port::Accepts } else { Port::Unknown };
         node.last_activity_ms = held.value.last_activity_ms;
         node.offered_term = Term(held.value.term);

@@ -44,7 +44,7 @@ pub async fn run(session: &Session, command: FencingCommand) -> Result<(), Failu
     };
     let operations = session.operations();
     let answer = operations.fencing(FencingRequest { on, reason });
-    let FencingResponse { state, term, waits_for } = match on {
+    let FencingResponse { state, term, waits_for, .. } = match on {
         None => answer.await?,
         Some(_) => session.change(answer, LOOK).await?,
     };

@@ -176,6 +176,7 @@ impl Table {
             complete: false,
             changed,
             dropped_region_ids: dropped,
+            age_ms: 0,
         }
     }
 
@@ -218,6 +219,7 @@ impl Table {
             complete,
             changed: told.changed,
             dropped_region_ids: told.dropped,
+            age_ms: 0,
         })
     }
 }

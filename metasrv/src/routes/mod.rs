@@ -186,7 +186,7 @@ impl RouteTable {
                 routes.extend(regions.into_iter().filter_map(|region| board.route_of(region)));
             }
         }
-        Ok(ListKeyspacesResponse { revision: unsigned(board.revision), keyspaces, routes })
+        Ok(ListKeyspacesResponse { revision: unsigned(board.revision), keyspaces, routes, age_ms: 0 })
     }
 
     /// Who leads the region of each key; `None`: there is no such keyspace. A key whose region is not there, because the keyspace is not whole, has
@@ -202,7 +202,7 @@ impl RouteTable {
         let find = |key: &Vec<u8>| board.by_key.find(*id, &place(key, *hashed)).map(RegionId);
         let routes =
             keys.iter().map(|key| find(key).and_then(|region| board.route_of(region)).unwrap_or_default());
-        Ok(Some(LocateResponse { revision: unsigned(board.revision), routes: routes.collect() }))
+        Ok(Some(LocateResponse { revision: unsigned(board.revision), routes: routes.collect(), age_ms: 0 }))
     }
 
     /// Waits a moment for the first reading of the store: a replica may lead before it has read its routes.

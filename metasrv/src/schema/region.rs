@@ -64,6 +64,8 @@ pub struct Common {
     pub takes_over: Option<Arc<RegionPart>>,
     /// A person set the first key of its range.
     pub bound_is_kept: bool,
+    /// The epoch that a restored snapshot had for the region, until its range was compared with the storage. 0: nothing to compare.
+    pub restored: Epoch,
 }
 
 impl Common {
@@ -86,6 +88,7 @@ impl About {
             loss_accepted: Epoch(route.loss_accepted_epoch),
             takes_over: route.takes_over.clone().map(Arc::new),
             bound_is_kept: route.bound_is_kept,
+            restored: Epoch(route.restored_epoch),
             ..Common::new(&route.reason, &route.group)
         };
         About { common: Arc::new(common), range: route.range.as_ref().map(PackedRange::from) }

@@ -87,7 +87,7 @@ impl KeyspacesService {
         let changed = tokio::spawn(actor::inherit(changing).in_current_span()).await;
         let changed =
             changed.map_err(|error| Status::internal(format!("changing a keyspace ended badly: {error}")))?;
-        Ok(ConfigureKeyspaceResponse { keyspace: Some(changed.map_err(not_done)?) })
+        Ok(ConfigureKeyspaceResponse { keyspace: Some(changed.map_err(not_done)?), warnings: Vec::new() })
     }
 
     async fn advise_on(&self, request: AdviseRequest) -> Result<AdviseResponse, Status> {
@@ -238,7 +238,7 @@ async fn create_and_announce(
             leader.tell_to_open(shared.group.mailbox(), &node, chunk);
         }
     }
-    Ok(CreateKeyspaceResponse { keyspace: Some(keyspace) })
+    Ok(CreateKeyspaceResponse { keyspace: Some(keyspace), warnings: Vec::new() })
 }
 
 fn not_done(error: KeyspaceError) -> Status {

@@ -107,6 +107,7 @@ pub async fn nodes(
                 rcus_per_second,
                 wcus_per_second,
                 approximate_bytes,
+                keyspaces: Vec::new(),
             };
             (key, node)
         })

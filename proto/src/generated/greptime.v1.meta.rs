@@ -250,6 +250,9 @@ pub struct NodeInfo {
     /// Capacity relative to the other nodes: one of 2 is given twice as many regions as one of 1. 0: not said, taken for 1.
     #[prost(uint32, tag = "102")]
     pub weight: u32,
+    /// Names of the keyspaces that this datanode serves. It gets no other regions. Empty: any.
+    #[prost(string, repeated, tag = "103")]
+    pub keyspaces: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// Sent by public peers, not used here; what is in them is skipped.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]

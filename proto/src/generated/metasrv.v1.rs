@@ -72,6 +72,12 @@ pub struct RegionStorage {
     /// The storage refuses a writer of an older epoch once a newer one has opened the region.
     #[prost(bool, tag = "2")]
     pub fences: bool,
+    /// Boot id and device of a local file system. Live datanodes with one id and different instances have copies. Empty: not local.
+    #[prost(string, tag = "3")]
+    pub instance: ::prost::alloc::string::String,
+    /// Whether the datanode can write past its leases while fencing is on. Absent: an older version.
+    #[prost(bool, optional, tag = "4")]
+    pub writes_until_refused: ::core::option::Option<bool>,
 }
 /// A region that its datanode cannot lead any more: its disk failed, say. The process has ended its writes, and refuses every grant
 /// for this epoch and older ones.
@@ -507,6 +513,9 @@ pub struct WatchRoutesResponse {
     pub changed: ::prost::alloc::vec::Vec<Route>,
     #[prost(uint64, repeated, tag = "6")]
     pub dropped_region_ids: ::prost::alloc::vec::Vec<u64>,
+    /// Milliseconds since the replica last knew these routes to be current. 0: they are current, or the replica is of an older version.
+    #[prost(uint64, tag = "7")]
+    pub age_ms: u64,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Route {
@@ -921,7 +930,10 @@ pub struct Instruction {
     /// The process it is meant for: any other one refuses it, because it knows nothing of what was done before. 0: any.
     #[prost(fixed64, tag = "2")]
     pub incarnation_nonce: u64,
-    #[prost(oneof = "instruction::Action", tags = "10, 11, 12, 13, 14, 15, 16, 17")]
+    #[prost(
+        oneof = "instruction::Action",
+        tags = "10, 11, 12, 13, 14, 15, 16, 17, 18, 19"
+    )]
     pub action: ::core::option::Option<instruction::Action>,
 }
 /// Nested message and enum types in `Instruction`.
@@ -944,6 +956,10 @@ pub mod instruction {
         FindBound(super::FindBound),
         #[prost(message, tag = "17")]
         PauseRegions(super::PauseRegions),
+        #[prost(message, tag = "18")]
+        CheckTakeOver(super::CheckTakeOver),
+        #[prost(message, tag = "19")]
+        ListStoredRegions(super::ListStoredRegions),
     }
 }
 /// Open these regions, or raise their epoch where they are open already. Gives no right to write: a lease does.
@@ -999,6 +1015,34 @@ pub struct FindBound {
     #[prost(bool, tag = "2")]
     pub by_bytes: bool,
 }
+/// Asks whether the datanode can carry out a split or merge, before that is stored. Changes nothing. The reply has one outcome, whose
+/// error declines the change.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CheckTakeOver {
+    /// The region that would receive the keys. 0 for a split: the new region has no id yet.
+    #[prost(uint64, tag = "1")]
+    pub region_id: u64,
+    #[prost(message, optional, tag = "2")]
+    pub part: ::core::option::Option<RegionPart>,
+    #[prost(bool, tag = "3")]
+    pub merge: bool,
+}
+/// Lists the regions in the datanode's storage, whether they are open or not. The reply is one page: an outcome for each region, in the
+/// order of their ids. An empty page ends the list, and an outcome with an error fails it.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListStoredRegions {
+    #[prost(uint64, tag = "1")]
+    pub after_region_id: u64,
+}
+/// A range that a region had as a leader, after any take-over was complete.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct StoredRange {
+    /// The highest epoch under which the region had this range.
+    #[prost(uint64, tag = "1")]
+    pub epoch: u64,
+    #[prost(message, optional, tag = "2")]
+    pub range: ::core::option::Option<KeyRange>,
+}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RegionTarget {
     #[prost(uint64, tag = "1")]
@@ -1032,7 +1076,7 @@ pub struct InstructionReply {
     #[prost(message, repeated, tag = "1")]
     pub outcomes: ::prost::alloc::vec::Vec<RegionOutcome>,
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct RegionOutcome {
     #[prost(uint64, tag = "1")]
     pub region_id: u64,
@@ -1054,6 +1098,12 @@ pub struct RegionOutcome {
     /// FindBound: so much of what was written and read lately is left of it. Where no key helps, the share of the one key that has most.
     #[prost(uint32, tag = "7")]
     pub percent: u32,
+    /// ListStoredRegions: the ranges that the region has had. Its newest epoch is in storage_epoch.
+    #[prost(message, repeated, tag = "8")]
+    pub stored_ranges: ::prost::alloc::vec::Vec<StoredRange>,
+    /// ListStoredRegions: the region has writes under an epoch above that of its newest range.
+    #[prost(bool, tag = "9")]
+    pub unrecorded_writes: bool,
 }
 /// Lets a datanode renew by UDP, at the address of this stream and for as long as it lasts. docs/api.md has the datagram.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -1126,6 +1176,10 @@ pub enum Capability {
     KeyRanges = 2,
     /// A datanode: it can renew its leases by datagrams. The leader agrees by a LaneOffer.
     RenewalLane = 3,
+    /// A datanode: it answers CheckTakeOver.
+    ChecksTakeOvers = 4,
+    /// A datanode: it answers ListStoredRegions.
+    ListsStoredRegions = 5,
 }
 impl Capability {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -1138,6 +1192,8 @@ impl Capability {
             Self::RegionSets => "CAPABILITY_REGION_SETS",
             Self::KeyRanges => "CAPABILITY_KEY_RANGES",
             Self::RenewalLane => "CAPABILITY_RENEWAL_LANE",
+            Self::ChecksTakeOvers => "CAPABILITY_CHECKS_TAKE_OVERS",
+            Self::ListsStoredRegions => "CAPABILITY_LISTS_STORED_REGIONS",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -1147,6 +1203,8 @@ impl Capability {
             "CAPABILITY_REGION_SETS" => Some(Self::RegionSets),
             "CAPABILITY_KEY_RANGES" => Some(Self::KeyRanges),
             "CAPABILITY_RENEWAL_LANE" => Some(Self::RenewalLane),
+            "CAPABILITY_CHECKS_TAKE_OVERS" => Some(Self::ChecksTakeOvers),
+            "CAPABILITY_LISTS_STORED_REGIONS" => Some(Self::ListsStoredRegions),
             _ => None,
         }
     }
@@ -1213,6 +1271,9 @@ pub struct CreateKeyspaceRequest {
 pub struct CreateKeyspaceResponse {
     #[prost(message, optional, tag = "1")]
     pub keyspace: ::core::option::Option<Keyspace>,
+    /// Problems with the settings that did not prevent the change, for people.
+    #[prost(string, repeated, tag = "2")]
+    pub warnings: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DropKeyspaceRequest {
@@ -1300,6 +1361,9 @@ pub struct Zones {
 pub struct ConfigureKeyspaceResponse {
     #[prost(message, optional, tag = "1")]
     pub keyspace: ::core::option::Option<Keyspace>,
+    /// Problems with the settings that did not prevent the change, for people.
+    #[prost(string, repeated, tag = "2")]
+    pub warnings: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AdviseRequest {
@@ -1355,6 +1419,9 @@ pub struct ListKeyspacesResponse {
     /// In the order of their keys.
     #[prost(message, repeated, tag = "3")]
     pub routes: ::prost::alloc::vec::Vec<Route>,
+    /// Milliseconds since the replica last knew these routes to be current. 0: they are current, or the replica is of an older version.
+    #[prost(uint64, tag = "4")]
+    pub age_ms: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct LocateRequest {
@@ -1371,6 +1438,9 @@ pub struct LocateResponse {
     /// One for each key, in their order.
     #[prost(message, repeated, tag = "2")]
     pub routes: ::prost::alloc::vec::Vec<Route>,
+    /// Milliseconds since the replica last knew these routes to be current. 0: they are current, or the replica is of an older version.
+    #[prost(uint64, tag = "3")]
+    pub age_ms: u64,
 }
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
@@ -2312,6 +2382,21 @@ pub struct RestoreFloors {
     #[prost(uint64, tag = "3")]
     pub region_id: u64,
 }
+/// Written by a restore. Tracks the comparison of the restored routes with the storages.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RecoveryRecord {
+    /// The last region id that the snapshot knew. Regions above it, up to floor_region_id, were created after the snapshot.
+    #[prost(uint64, tag = "1")]
+    pub saved_region_id: u64,
+    #[prost(uint64, tag = "2")]
+    pub floor_region_id: u64,
+    /// Ids of the storages that a leader has compared.
+    #[prost(string, repeated, tag = "3")]
+    pub compared_storages: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Doubts that remain until an operator confirms them, for people.
+    #[prost(string, repeated, tag = "4")]
+    pub warnings: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct InstallationRecord {
     #[prost(fixed64, tag = "1")]
@@ -2342,6 +2427,9 @@ pub struct NodeRecord {
     /// Id of the storage that this process has its regions in. Empty: it did not say.
     #[prost(string, tag = "7")]
     pub storage: ::prost::alloc::string::String,
+    /// RegionStorage.instance of this process.
+    #[prost(string, tag = "8")]
+    pub storage_instance: ::prost::alloc::string::String,
 }
 /// When a node was last heard of; written behind.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2369,6 +2457,9 @@ pub struct NodeLeaseRecord {
     /// A leader has connected to its address: once that refuses, the datanode has ended.
     #[prost(bool, tag = "10")]
     pub port_answers: bool,
+    /// NodeInfo.keyspaces.
+    #[prost(string, repeated, tag = "11")]
+    pub keyspaces: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 /// A drained batch of a datanode's stats; written behind.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -2448,6 +2539,10 @@ pub struct RouteRecord {
     /// A person set the first key of its range: sharding by load does not merge it with the region before.
     #[prost(bool, tag = "12")]
     pub bound_is_kept: bool,
+    /// Set by a restore: the epoch that the snapshot had. The region is not opened until a leader has compared its range with the
+    /// storage and cleared this field.
+    #[prost(uint64, tag = "13")]
+    pub restored_epoch: u64,
 }
 /// A named map from keys to regions, whose routes have the ranges.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2930,6 +3025,9 @@ pub struct Node {
     pub wcus_per_second: ::core::option::Option<u64>,
     #[prost(uint64, optional, tag = "25")]
     pub approximate_bytes: ::core::option::Option<u64>,
+    /// Names of the keyspaces that it serves. Empty: any.
+    #[prost(string, repeated, tag = "26")]
+    pub keyspaces: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListMembersRequest {}
@@ -5674,6 +5772,11 @@ pub struct RegionLoss {
     /// Why nothing is given up: its data is there, say. Empty: it is given up, or with dry_run would be.
     #[prost(string, tag = "8")]
     pub refusal: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "9")]
+    pub cluster_id: u64,
+    /// The refusal ends by itself: repeat the call. The leader holds the failover of the region meanwhile.
+    #[prost(bool, tag = "10")]
+    pub retry: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ExplainRegionRequest {
@@ -5887,6 +5990,9 @@ pub struct RebalanceRequest {
 pub struct RebalanceResponse {
     #[prost(message, repeated, tag = "1")]
     pub moves: ::prost::alloc::vec::Vec<PlannedMove>,
+    /// Regions and datanodes that the plan does not consider, each with the reason.
+    #[prost(string, repeated, tag = "2")]
+    pub left_out: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListProceduresRequest {}
@@ -5933,6 +6039,9 @@ pub struct ProcedureView {
     /// Drains: regions that wait, and why.
     #[prost(message, repeated, tag = "15")]
     pub stuck: ::prost::alloc::vec::Vec<StuckRegion>,
+    /// The last error that a datanode returned for this procedure. Empty: none.
+    #[prost(string, tag = "16")]
+    pub last_error: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CancelProcedureRequest {
@@ -6034,6 +6143,28 @@ pub struct FencingResponse {
     /// off: what keeps it from being switched on. ends: datanodes that may write past their leases still.
     #[prost(string, repeated, tag = "3")]
     pub waits_for: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Datanodes that stop writing when their leases expire, even while fencing is on.
+    #[prost(string, repeated, tag = "4")]
+    pub lease_bound_nodes: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ConfirmRestoreRequest {
+    #[prost(string, tag = "1")]
+    pub reason: ::prost::alloc::string::String,
+    #[prost(bool, tag = "2")]
+    pub dry_run: bool,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ConfirmRestoreResponse {
+    /// The held regions that are released, each with the reason for the hold.
+    #[prost(message, repeated, tag = "1")]
+    pub released: ::prost::alloc::vec::Vec<StuckRegion>,
+    /// The warnings that are cleared.
+    #[prost(string, repeated, tag = "2")]
+    pub warnings: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Regions that the leader has not compared with their storage yet. They stay closed.
+    #[prost(uint64, tag = "3")]
+    pub pending_regions: u64,
 }
 /// Generated client implementations.
 pub mod operations_client {
@@ -6548,6 +6679,31 @@ pub mod operations_client {
                 .insert(GrpcMethod::new("metasrv.v1.Operations", "Fencing"));
             self.inner.unary(req, path, codec).await
         }
+        /// After a restore: releases the keys that the leader holds, and clears its warnings. With dry_run it only lists them.
+        pub async fn confirm_restore(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ConfirmRestoreRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ConfirmRestoreResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::QuietCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/metasrv.v1.Operations/ConfirmRestore",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("metasrv.v1.Operations", "ConfirmRestore"));
+            self.inner.unary(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -6696,6 +6852,16 @@ pub mod operations_server {
             request: tonic::Request<super::FencingRequest>,
         ) -> std::result::Result<tonic::Response<super::FencingResponse>, tonic::Status> {
             Err(tonic::Status::unimplemented("Operations::fencing is not implemented"))
+        }
+        /// After a restore: releases the keys that the leader holds, and clears its warnings. With dry_run it only lists them.
+        async fn confirm_restore(
+            &self,
+            request: tonic::Request<super::ConfirmRestoreRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ConfirmRestoreResponse>,
+            tonic::Status,
+        > {
+            Err(tonic::Status::unimplemented("Operations::confirm_restore is not implemented"))
         }
     }
     #[derive(Debug)]
@@ -7524,6 +7690,51 @@ pub mod operations_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = FencingSvc(inner);
+                        let codec = crate::codec::QuietCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/metasrv.v1.Operations/ConfirmRestore" => {
+                    #[allow(non_camel_case_types)]
+                    struct ConfirmRestoreSvc<T: Operations>(pub Arc<T>);
+                    impl<
+                        T: Operations,
+                    > tonic::server::UnaryService<super::ConfirmRestoreRequest>
+                    for ConfirmRestoreSvc<T> {
+                        type Response = super::ConfirmRestoreResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ConfirmRestoreRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Operations>::confirm_restore(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ConfirmRestoreSvc(inner);
                         let codec = crate::codec::QuietCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

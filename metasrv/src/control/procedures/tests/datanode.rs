@@ -96,7 +96,7 @@ impl Datanode {
             Action::CatchUpRegions(catch_up) => ("catch_up", &catch_up.regions),
             Action::UpgradeRegions(upgrade) => ("upgrade", &upgrade.regions),
             Action::PauseRegions(pause) => ("pause", &pause.regions),
-            Action::FindBound(_) => return None,
+            Action::FindBound(_) | Action::CheckTakeOver(_) | Action::ListStoredRegions(_) => return None,
         };
         self.told.extend(targets.iter().map(|target| (now, name, RegionId(target.region_id))));
         if self.is_silent || self.ignores.contains(name) {

@@ -1,0 +1,1 @@
+//! The mixed chaos run and its checker.

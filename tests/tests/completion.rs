@@ -1,0 +1,1 @@
+//! Commands succeed only when their effect is durable and visible.

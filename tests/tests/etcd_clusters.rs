@@ -1,0 +1,1 @@
+//! Endpoints of different etcd clusters.

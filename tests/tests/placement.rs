@@ -1,0 +1,1 @@
+//! Placement by keyspace, storage and zone.

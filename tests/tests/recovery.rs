@@ -1,0 +1,1 @@
+//! A restore across splits and merges.
