@@ -29,6 +29,7 @@
 //! | [`placement`] | which node a region goes to and why to no other, and which moves even loads out |
 //! | [`failover`] | when a region may be taken from a node, and which go where now |
 //! | [`keyspace`] | how the keys of a keyspace are divided among its regions |
+//! | [`recovery`] | which region has each key after a restore |
 //! | [`procedure`] | what takes several steps over several nodes: [`procedure::migrate`], [`procedure::drain`] |
 //! | [`sharding`] | which regions of keyspaces are split, moved and merged, so that loads are even |
 //! | [`stats`] | the epoch cache in front of the persisted stats |
@@ -56,6 +57,7 @@ pub mod out_of_space;
 pub mod pacing;
 pub mod placement;
 pub mod procedure;
+pub mod recovery;
 pub mod region_map;
 pub mod sharding;
 pub mod stats;

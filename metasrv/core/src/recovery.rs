@@ -1,0 +1,196 @@
+//! Compares the ranges of a restored snapshot with the ranges that the storage has recorded.
+//!
+//! Splits and merges after a snapshot move keys to regions that the snapshot does not name. A storage records each range of a region,
+//! with its epoch, before the region accepts a write in it. Epochs rise along the history of a key, so the record with the highest
+//! epoch names the region that has the key's last acknowledged value.
+//!
+//! | the newest record of a key | the key goes to |
+//! | --- | --- |
+//! | is older than the snapshot's route, or there is none | the snapshot's region |
+//! | is the present range of its region | that region |
+//! | is a range that its region has given up | nobody: the region that received the key is missing, so the key is held |
+//!
+//! A region keeps its first key for life. Two divisions of a keyspace therefore differ only in which regions exist, and [`steps`] turns
+//! one into the other without a gap or an overlap in between.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::id::{Epoch, RegionId};
+
+/// The keys from `start` up to, but not including, `end`. An empty bound is no limit.
+#[derive(Clone, PartialEq, Eq, Hash, Debug)]
+#[non_exhaustive]
+pub struct Span {
+    /// The first key.
+    pub start: Vec<u8>,
+    /// The first key after the span.
+    pub end: Vec<u8>,
+}
+
+impl Span {
+    /// Creates a span from its bounds.
+    pub fn new(start: &[u8], end: &[u8]) -> Span {
+        Span { start: start.to_vec(), end: end.to_vec() }
+    }
+
+    fn contains(&self, key: &[u8]) -> bool {
+        self.start.as_slice() <= key && (self.end.is_empty() || key < self.end.as_slice())
+    }
+}
+
+/// A region with its keys under one epoch: a route of the snapshot, or a record of the storage.
+#[derive(Clone, PartialEq, Eq, Hash, Debug)]
+#[non_exhaustive]
+pub struct Claim {
+    /// The region.
+    pub region: RegionId,
+    /// The epoch under which the region had the keys.
+    pub epoch: Epoch,
+    /// The keys.
+    pub span: Span,
+}
+
+impl Claim {
+    /// Creates a claim.
+    pub fn new(region: RegionId, epoch: Epoch, span: Span) -> Claim {
+        Claim { region, epoch, span }
+    }
+}
+
+/// The outcome of the comparison for a span of keys.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub enum Owner {
+    /// The storage knows nothing newer than the snapshot's route of this region.
+    Saved(RegionId),
+    /// The storage shows that this region has the keys, and has completed any take-over.
+    Stored(RegionId),
+    /// This region had the keys and gave them up, and the storage has no record of their next region.
+    GivenUpBy(RegionId),
+}
+
+impl Owner {
+    /// Returns the region that serves the keys, or `None` if they are held.
+    pub fn region(self) -> Option<RegionId> {
+        match self {
+            Owner::Saved(region) | Owner::Stored(region) => Some(region),
+            Owner::GivenUpBy(_) => None,
+        }
+    }
+
+    /// Returns the region that has the newest known values of the keys.
+    pub fn source(self) -> RegionId {
+        let (Owner::Saved(region) | Owner::Stored(region) | Owner::GivenUpBy(region)) = self;
+        region
+    }
+}
+
+/// A span of keys with its owner.
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct Part {
+    /// The keys.
+    pub span: Span,
+    /// Their owner.
+    pub owner: Owner,
+}
+
+/// Decides the owner of every key that `saved` covers. Returns the parts in key order.
+///
+/// `saved` has routes of one keyspace in key order; it may have gaps, where routes were compared before. `stored` has the storage's
+/// records for that keyspace. Takes O(n log n) for n claims.
+pub fn plan(saved: &[Claim], stored: &[Claim]) -> Vec<Part> {
+    let mut newest: BTreeMap<RegionId, &Claim> = BTreeMap::new();
+    for claim in stored {
+        let known = newest.entry(claim.region).or_insert(claim);
+        if claim.epoch > known.epoch {
+            *known = claim;
+        }
+    }
+    let bounds = saved.iter().chain(stored).flat_map(|claim| [&claim.span.start, &claim.span.end]);
+    let bounds: BTreeSet<&[u8]> = bounds.map(Vec::as_slice).collect();
+    let ends = bounds.iter().copied().skip(1).chain([&[][..]]);
+
+    let mut by_start: Vec<&Claim> = stored.iter().collect();
+    by_start.sort_by(|one, other| one.span.start.cmp(&other.span.start));
+    let mut upcoming = by_start.into_iter().enumerate().peekable();
+    let mut begun: BTreeMap<(Epoch, usize), &Claim> = BTreeMap::new();
+    let mut routes = saved.iter().peekable();
+    let mut parts: Vec<Part> = Vec::new();
+
+    for (start, end) in bounds.iter().copied().zip(ends) {
+        while let Some((index, claim)) = upcoming.next_if(|(_, claim)| claim.span.start.as_slice() <= start) {
+            begun.insert((claim.epoch, index), claim);
+        }
+        while begun.last_key_value().is_some_and(|(_, claim)| !claim.span.contains(start)) {
+            begun.pop_last();
+        }
+        let has_ended = |route: &&Claim| !route.span.end.is_empty() && route.span.end.as_slice() <= start;
+        while routes.next_if(has_ended).is_some() {}
+        let Some(route) = routes.peek().filter(|route| route.span.contains(start)) else { continue };
+        let (owner, first_key) = owner(start, route, begun.values().next_back().copied(), &newest);
+
+        let previous = parts.last_mut().filter(|previous| previous.span.end == start);
+        match previous {
+            Some(previous) if owner.region().is_some() && previous.owner.region() == owner.region() => {
+                previous.span.end = end.to_vec();
+                if matches!(owner, Owner::Stored(_)) {
+                    previous.owner = owner;
+                }
+            }
+            previous => {
+                // A region cannot begin at another key than its own.
+                let owner = if first_key == start { owner } else { Owner::GivenUpBy(owner.source()) };
+                match previous.filter(|previous| previous.owner == owner) {
+                    Some(previous) => previous.span.end = end.to_vec(),
+                    None => parts.push(Part { span: Span::new(start, end), owner }),
+                }
+            }
+        }
+    }
+    parts
+}
+
+/// Returns the owner of `key`, and the first key of that region. `best` is the record with the highest epoch that has the key.
+fn owner<'a>(
+    key: &[u8],
+    route: &'a Claim,
+    best: Option<&'a Claim>,
+    newest: &BTreeMap<RegionId, &Claim>,
+) -> (Owner, &'a [u8]) {
+    let claim = best.filter(|best| best.epoch >= route.epoch);
+    let Claim { region, epoch, span } = claim.unwrap_or(route);
+    let gave_up =
+        newest.get(region).is_some_and(|newest| newest.epoch > *epoch && !newest.span.contains(key));
+    let owner = match claim {
+        _ if gave_up => Owner::GivenUpBy(*region),
+        Some(_) => Owner::Stored(*region),
+        None => Owner::Saved(*region),
+    };
+    (owner, &span.start)
+}
+
+/// One change to the division of a keyspace. Each key has exactly one region before and after it.
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub enum Step {
+    /// The region begins at this key. It replaces the region that began there, or else cuts the one that had the key.
+    Insert(Vec<u8>, RegionId),
+    /// The region that begins at this key ends, and the region before it receives its keys.
+    Remove(Vec<u8>),
+}
+
+/// Returns the steps from one division to another. Each maps first keys to regions.
+///
+/// Inserts come first. Then no region ever has keys that belong to a third one, so a comparison that starts again half way has the
+/// same result.
+pub fn steps(from: &BTreeMap<Vec<u8>, RegionId>, to: &BTreeMap<Vec<u8>, RegionId>) -> Vec<Step> {
+    let inserts = to.iter().filter(|(start, region)| from.get(*start) != Some(region));
+    let removes = from.keys().filter(|start| !to.contains_key(*start));
+    let inserts = inserts.map(|(start, region)| Step::Insert(start.clone(), *region));
+    inserts.chain(removes.map(|start| Step::Remove(start.clone()))).collect()
+}
+
+#[cfg(test)]
+#[path = "recovery_tests.rs"]
+mod tests;
