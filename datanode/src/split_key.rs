@@ -3,7 +3,7 @@
 //! | split by | evidence, in order of preference |
 //! | --- | --- |
 //! | load | sampled keys of reads and writes; if they cover too little of the load, as by size |
-//! | size | [`RegionServer::halves`]; [`RegionServer::middle`]; in a hash keyspace, the midpoint of the region's hashes |
+//! | size | [`RegionSizes::halves`](crate::RegionSizes::halves); [`RegionServer::middle`]; in a hash keyspace, the midpoint of the region's hashes |
 //!
 //! Every bound returned here is one that metasrv accepts: a hash in a hash keyspace, otherwise at most 256 bytes of a key.
 //!
@@ -25,7 +25,7 @@ use crate::region_server::{RegionServer, RegionStat};
 /// No split helps if one key has a larger share of a region's load or size, in percent.
 const MAX_KEY_PERCENT: u32 = 90;
 
-/// How a region's data divides into two parts of equal size. Returned by [`RegionServer::halves`].
+/// How a region's data divides into two parts of equal size. Returned by [`RegionSizes::halves`](crate::RegionSizes::halves).
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Halves {
     /// The best bound, and the percentage that lies below it. `None` if no bound separates any two keys.
@@ -133,7 +133,11 @@ async fn bound_of_data(
     range: &KeyRange,
     must_help: bool,
 ) -> Result<(Vec<u8>, u32), String> {
-    let found = match server.halves(region, range).await {
+    let halves = match server.abilities().sizes {
+        Some(sizes) => sizes.halves(region, range).await,
+        None => None,
+    };
+    let found = match halves {
         Some(halves) => match halves.obstacle(region, "bytes").filter(|_| must_help) {
             Some(obstacle) => return Err(obstacle),
             None => halves.bound,
@@ -305,6 +309,7 @@ mod tests {
     use metasrv_core::keyspace::check_bound;
 
     use super::*;
+    use crate::abilities::{Abilities, RegionSizes};
     use crate::clock::ManualClock;
     use crate::region_server::{OpenOptions, RegionError, RegionRole, RegionServerEvent};
 
@@ -336,6 +341,13 @@ mod tests {
         async fn middle(&self, _: RegionId) -> Option<Vec<u8>> {
             self.middle.clone()
         }
+        fn abilities(&self) -> Abilities<'_> {
+            Abilities::default().with_sizes(self)
+        }
+    }
+
+    #[async_trait]
+    impl RegionSizes for Embedder {
         async fn halves(&self, _: RegionId, range: &KeyRange) -> Option<Halves> {
             Some(Halves::of(range, self.sizes.as_ref()?.iter().map(|(key, bytes)| (key.as_slice(), *bytes))))
         }
