@@ -34,7 +34,9 @@ def ask(prometheus, path, **what):
 
 
 def expression(target, job):
-    return target["expr"].replace("$job", job).replace("$__rate_interval", RATE_INTERVAL)
+    query = target["expr"].replace("$job", job).replace("$__rate_interval", RATE_INTERVAL)
+    # The targets have no other label of an installation, so those variables are empty.
+    return re.sub(r'"\$\w+"', '""', query)
 
 
 def legend(template, labels):

@@ -1,11 +1,22 @@
 # When to call somebody. docs/runbook.md has a section for each alert: `runbook_url` is its path in this repository.
 # deploy/prometheus/metasrv.test.yaml fires each of them. The same groups stand in
-# deploy/kubernetes/overlays/observe/prometheusrule.yaml: after a change, UPDATE_GOLDEN=1 cargo test -p metasrv-tests --test observe
+# deploy/kubernetes/overlays/observe/prometheusrule.yaml: after a change, UPDATE_GOLDEN=1 cargo test --workspace --test system observe::
+#
+# Every rule is evaluated for each installation. Two replicas belong to one installation if they agree in the target labels job,
+# namespace, cluster, env and installation; any of these may be absent. See docs/metrics.md, "Several installations".
 groups:
   - name: metasrv
     rules:
       - alert: MetasrvNoLeader
-        expr: '(sum(metasrv_leader) or vector(0)) < 1'
+        # A replica that is down exports nothing. It counts as 0 through `up`, or for an hour after its target is gone.
+        # The last line fires if no installation is known at all.
+        expr: |-
+          max by (job, namespace, cluster, env, installation) (
+            metasrv_leader
+            or 0 * (up{job="metasrv"} or (up and on (job, namespace, cluster, env, installation, instance) max_over_time(metasrv_leader[1d])))
+            or 0 * max_over_time(metasrv_leader[1h])
+          ) < 1
+          or on () absent(metasrv_leader)
         for: 15s
         labels: {severity: critical}
         annotations:
@@ -13,7 +24,7 @@ groups:
           description: 'Leases are not renewed, and regions are read-only once theirs are over.'
           runbook_url: docs/runbook.md#metasrvnoleader
       - alert: MetasrvLeaderChanges
-        expr: 'max(metasrv_term) - max(metasrv_term offset 15m) > 4'
+        expr: 'max by (job, namespace, cluster, env, installation) (metasrv_term) - max by (job, namespace, cluster, env, installation) (metasrv_term offset 15m) > 4'
         for: 1m
         labels: {severity: warning}
         annotations:
@@ -29,7 +40,8 @@ groups:
           description: 'It withholds renewals of its own lease, because its probe heartbeats do not come back. It is overloaded, or paused now and then.'
           runbook_url: docs/runbook.md#metasrvrenewalswithheld
       - alert: MetasrvReplicaDown
-        expr: 'up{job="metasrv"} == 0'
+        # Under another job name, a target counts as a replica if it has exported metasrv_leader within a day.
+        expr: '(up{job="metasrv"} or (up and on (job, namespace, cluster, env, installation, instance) max_over_time(metasrv_leader[1d]))) == 0'
         for: 1m
         labels: {severity: warning}
         annotations:
@@ -45,7 +57,7 @@ groups:
           description: 'It runs, and cannot take over: it does not reach etcd, has not read the state, or knows no leader.'
           runbook_url: docs/runbook.md#metasrvreplicanotready
       - alert: MetasrvMirrorOld
-        expr: 'metasrv_mirror_age_seconds > 10 and on (job, instance) metasrv_leader == 0'
+        expr: 'metasrv_mirror_age_seconds > 10 and on (job, namespace, cluster, env, installation, instance) metasrv_leader == 0'
         for: 1m
         labels: {severity: warning}
         annotations:
@@ -53,7 +65,7 @@ groups:
           description: 'What it knows is {{ $value }} s old. A takeover by it has to read the state first.'
           runbook_url: docs/runbook.md#metasrvmirrorold
       - alert: MetasrvVersionsMixed
-        expr: 'count(count by (version) (metasrv_build_info)) > 1'
+        expr: 'count by (job, namespace, cluster, env, installation) (count by (job, namespace, cluster, env, installation, version) (metasrv_build_info)) > 1'
         for: 1h
         labels: {severity: warning}
         annotations:
@@ -61,7 +73,7 @@ groups:
           description: 'An upgrade was begun and not ended.'
           runbook_url: docs/runbook.md#metasrvversionsmixed
       - alert: MetasrvNodesLost
-        expr: 'max(metasrv_nodes{health="lost"}) > 0'
+        expr: 'max by (job, namespace, cluster, env, installation) (metasrv_nodes{health="lost"}) > 0'
         for: 1m
         labels: {severity: warning}
         annotations:
@@ -69,7 +81,7 @@ groups:
           description: 'They are silent for longer than their lease, and still have regions.'
           runbook_url: docs/runbook.md#metasrvnodeslost
       - alert: MetasrvRegionsWaiting
-        expr: 'max(metasrv_regions_waiting) > 0'
+        expr: 'max by (job, namespace, cluster, env, installation) (metasrv_regions_waiting) > 0'
         for: 30s
         labels: {severity: critical}
         annotations:
@@ -77,7 +89,7 @@ groups:
           description: 'Their datanode is gone, and no other has taken them.'
           runbook_url: docs/runbook.md#metasrvregionswaiting
       - alert: MetasrvFailoversHeld
-        expr: 'max(metasrv_failovers_held{why=~"too_many_silent|calming_down|stalled"}) == 1'
+        expr: 'max by (job, namespace, cluster, env, installation) (metasrv_failovers_held{why=~"too_many_silent|calming_down|stalled"}) == 1'
         for: 1m
         labels: {severity: critical}
         annotations:
@@ -85,7 +97,7 @@ groups:
           description: 'So many datanodes are silent at once that the network or the leader is the more likely cause.'
           runbook_url: docs/runbook.md#metasrvfailoversheld
       - alert: MetasrvFailoversPaused
-        expr: 'max by (why) (metasrv_failovers_held{why=~"paused|maintenance"}) == 1'
+        expr: 'max by (job, namespace, cluster, env, installation, why) (metasrv_failovers_held{why=~"paused|maintenance"}) == 1'
         for: 1h
         labels: {severity: warning}
         annotations:
@@ -93,7 +105,7 @@ groups:
           description: 'Regions of a datanode that dies meanwhile stay without a writer.'
           runbook_url: docs/runbook.md#metasrvfailoverspaused
       - alert: MetasrvConditionBad
-        expr: 'max by (condition) (metasrv_conditions{condition!~"duplicate_replica_name|replica_too_old|storage_not_named|etcd_version"}) > 0'
+        expr: 'max by (job, namespace, cluster, env, installation, condition) (metasrv_conditions{condition!~"duplicate_replica_name|replica_too_old|storage_not_named|etcd_version|storage_copied|keyspace_spans_storages|no_successor|outside_zones|port_unreachable|lease_bound_datanodes|sharding_fails|restore_unconfirmed"}) > 0'
         for: 1m
         labels: {severity: critical}
         annotations:
@@ -101,7 +113,7 @@ groups:
           description: 'metactl status names what it is about, and what to do.'
           runbook_url: docs/runbook.md#metasrvconditionbad
       - alert: MetasrvHeartbeatsRefused
-        expr: 'sum by (reason) (rate(metasrv_heartbeat_refused_total[5m])) > 0.1'
+        expr: 'sum by (job, namespace, cluster, env, installation, reason) (rate(metasrv_heartbeat_refused_total[5m])) > 0.1'
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -109,7 +121,7 @@ groups:
           description: 'Nodes send what metasrv does not take, or do not read its answers.'
           runbook_url: docs/runbook.md#metasrvheartbeatsrefused
       - alert: MetasrvHeartbeatsSlow
-        expr: 'histogram_quantile(0.99, sum by (le) (rate(metasrv_heartbeat_duration_seconds_bucket[5m]))) > 0.05'
+        expr: 'histogram_quantile(0.99, sum by (job, namespace, cluster, env, installation, le) (rate(metasrv_heartbeat_duration_seconds_bucket[5m]))) > 0.05'
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -117,7 +129,7 @@ groups:
           description: 'One of a hundred takes {{ $value }} s and more. Nodes suspect a leader after 0.3 s.'
           runbook_url: docs/runbook.md#metasrvheartbeatsslow
       - alert: MetasrvStoreOutOfSpace
-        expr: 'max(metasrv_store_out_of_space) == 1'
+        expr: 'max by (job, namespace, cluster, env, installation) (metasrv_store_out_of_space) == 1'
         for: 1m
         labels: {severity: critical}
         annotations:
@@ -125,7 +137,7 @@ groups:
           description: 'Leases go on, and regions are neither created nor moved.'
           runbook_url: docs/runbook.md#metasrvstoreoutofspace
       - alert: MetasrvEtcdSlow
-        expr: 'histogram_quantile(0.99, sum by (le, operation) (rate(metasrv_etcd_request_duration_seconds_bucket{operation=~"commit|keep_a_lease_alive"}[5m]))) > 0.5'
+        expr: 'histogram_quantile(0.99, sum by (job, namespace, cluster, env, installation, le, operation) (rate(metasrv_etcd_request_duration_seconds_bucket{operation=~"commit|keep_a_lease_alive"}[5m]))) > 0.5'
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -133,7 +145,9 @@ groups:
           description: 'One of a hundred takes {{ $value }} s and more. Without an answer for most of a TTL, the leader steps down.'
           runbook_url: docs/runbook.md#metasrvetcdslow
       - alert: MetasrvEtcdFails
-        expr: 'sum(rate(metasrv_etcd_requests_total{outcome!="ok"}[2m])) / sum(rate(metasrv_etcd_requests_total[2m])) > 0.05'
+        expr: |-
+          sum by (job, namespace, cluster, env, installation) (rate(metasrv_etcd_requests_total{outcome!="ok"}[2m]))
+          / sum by (job, namespace, cluster, env, installation) (rate(metasrv_etcd_requests_total[2m])) > 0.05
         for: 2m
         labels: {severity: critical}
         annotations:
@@ -141,7 +155,7 @@ groups:
           description: '{{ $value | humanizePercentage }} of them. Without etcd nobody can lead for long.'
           runbook_url: docs/runbook.md#metasrvetcdfails
       - alert: MetasrvWriteBehindLags
-        expr: 'histogram_quantile(0.99, sum by (le) (rate(metasrv_write_behind_lag_seconds_bucket[5m]))) > 2.5'
+        expr: 'histogram_quantile(0.99, sum by (job, namespace, cluster, env, installation, le) (rate(metasrv_write_behind_lag_seconds_bucket[5m]))) > 2.5'
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -164,7 +178,7 @@ groups:
           description: 'Within a week. Then nobody can connect to it anew.'
           runbook_url: docs/runbook.md#metasrvcertificateexpires
       - alert: MetasrvCallersRefused
-        expr: 'sum by (reason) (rate(metasrv_tls_refused_total[5m])) > 0.1'
+        expr: 'sum by (job, namespace, cluster, env, installation, reason) (rate(metasrv_tls_refused_total[5m])) > 0.1'
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -172,14 +186,17 @@ groups:
           description: 'Nodes, replicas or operators try again and again with a certificate that is not accepted.'
           runbook_url: docs/runbook.md#metasrvcallersrefused
       - alert: MetasrvMigrationsUndone
-        expr: 'sum(increase(metasrv_migrations_total{outcome="undone"}[30m])) > 5'
+        expr: 'sum by (job, namespace, cluster, env, installation) (increase(metasrv_migrations_total{outcome="undone"}[30m])) > 5'
         labels: {severity: warning}
         annotations:
           summary: 'Migrations do not succeed.'
           description: '{{ $value | humanize }} were undone within half an hour. Their regions stay where they were.'
           runbook_url: docs/runbook.md#metasrvmigrationsundone
       - alert: MetasrvProceduresStuck
-        expr: 'max by (kind) (metasrv_procedures) > 0 and on () (sum(increase(metasrv_migrations_total[30m])) or vector(0)) == 0'
+        expr: |-
+          max by (job, namespace, cluster, env, installation, kind) (metasrv_procedures) > 0
+          unless on (job, namespace, cluster, env, installation)
+          sum by (job, namespace, cluster, env, installation) (increase(metasrv_migrations_total[30m])) > 0
         for: 30m
         labels: {severity: warning}
         annotations:
@@ -188,7 +205,12 @@ groups:
           runbook_url: docs/runbook.md#metasrvproceduresstuck
       - alert: MetasrvUnhealthy
         # A replica that is cut off knows little: the leader's verdict counts, and without a leader the best one.
-        expr: 'max(metasrv_verdict{verdict="unhealthy"} and ignoring (verdict) metasrv_leader == 1) == 1 or (max(metasrv_verdict{verdict="unhealthy"}) == 1 unless max(metasrv_verdict{verdict!="unhealthy"}) == 1)'
+        expr: |-
+          max by (job, namespace, cluster, env, installation) (metasrv_verdict{verdict="unhealthy"} and ignoring (verdict) metasrv_leader == 1) == 1
+          or (
+            max by (job, namespace, cluster, env, installation) (metasrv_verdict{verdict="unhealthy"}) == 1
+            unless max by (job, namespace, cluster, env, installation) (metasrv_verdict{verdict!="unhealthy"}) == 1
+          )
         for: 30s
         labels: {severity: critical}
         annotations:
@@ -196,7 +218,7 @@ groups:
           description: 'Regions have no writer, or the leader has found a fault. metactl status names the cause and what to type.'
           runbook_url: docs/runbook.md#metasrvunhealthy
       - alert: MetasrvShardingRefused
-        expr: 'sum by (step) (increase(metasrv_sharding_steps_total{outcome="refused"}[1h])) > 4'
+        expr: 'sum by (job, namespace, cluster, env, installation, step) (increase(metasrv_sharding_steps_total{outcome="refused"}[1h])) > 4'
         labels: {severity: warning}
         annotations:
           summary: 'Load cannot be spread: {{ $labels.step }}.'

@@ -451,3 +451,91 @@ tests:
       - expr: 'count by (alertname) (ALERTS{alertstate="firing"})'
         eval_time: 8m
         exp_samples: [{labels: '{alertname="MetasrvUnhealthy"}', value: 1}]
+  - name: two installations, and one has no leader and is unhealthy
+    interval: 15s
+    input_series:
+      - {series: 'metasrv_leader{job="metasrv",namespace="production",instance="a:3003"}', values: '0x20'}
+      - {series: 'metasrv_verdict{job="metasrv",namespace="production",instance="a:3003",verdict="unhealthy"}', values: '1x20'}
+      - {series: 'metasrv_leader{job="metasrv",namespace="staging",instance="a:3003"}', values: '1x20'}
+      - {series: 'metasrv_verdict{job="metasrv",namespace="staging",instance="a:3003",verdict="healthy"}', values: '1x20'}
+      - {series: 'metasrv_verdict{job="metasrv",namespace="staging",instance="a:3003",verdict="unhealthy"}', values: '0x20'}
+    promql_expr_test:
+      - expr: 'count by (alertname, namespace) (ALERTS{alertstate="firing"})'
+        eval_time: 2m
+        exp_samples:
+          - {labels: '{alertname="MetasrvNoLeader",namespace="production"}', value: 1}
+          - {labels: '{alertname="MetasrvUnhealthy",namespace="production"}', value: 1}
+  - name: two installations, and no replica of one has ever answered
+    interval: 15s
+    input_series:
+      - {series: 'up{job="metasrv",namespace="production",instance="a:3003"}', values: '0x20'}
+      - {series: 'up{job="metasrv",namespace="staging",instance="a:3003"}', values: '1x20'}
+      - {series: 'metasrv_leader{job="metasrv",namespace="staging",instance="a:3003"}', values: '1x20'}
+    promql_expr_test:
+      - expr: 'count by (alertname, namespace) (ALERTS{alertstate="firing"})'
+        eval_time: 2m
+        exp_samples:
+          - {labels: '{alertname="MetasrvNoLeader",namespace="production"}', value: 1}
+          - {labels: '{alertname="MetasrvReplicaDown",namespace="production"}', value: 1}
+  - name: two installations, and the targets of one are removed
+    interval: 15s
+    input_series:
+      - {series: 'up{job="metasrv",namespace="production",instance="a:3003"}', values: '1x4 stale'}
+      - {series: 'metasrv_leader{job="metasrv",namespace="production",instance="a:3003"}', values: '1x4 stale'}
+      - {series: 'up{job="metasrv",namespace="staging",instance="a:3003"}', values: '1x300'}
+      - {series: 'metasrv_leader{job="metasrv",namespace="staging",instance="a:3003"}', values: '1x300'}
+    promql_expr_test:
+      - expr: 'count by (alertname, namespace) (ALERTS{alertstate="firing"})'
+        eval_time: 1m
+        exp_samples: []
+      - expr: 'count by (alertname, namespace) (ALERTS{alertstate="firing"})'
+        eval_time: 2m
+        exp_samples:
+          - {labels: '{alertname="MetasrvNoLeader",namespace="production"}', value: 1}
+      - expr: 'count by (alertname, namespace) (ALERTS{alertstate="firing"})'
+        eval_time: 1h5m
+        exp_samples: []
+  - name: two installations in two jobs, and one is down for long, as is another service
+    interval: 15s
+    input_series:
+      - {series: 'up{job="orders",instance="a:3003"}', values: '1x4 0x300'}
+      - {series: 'metasrv_leader{job="orders",instance="a:3003"}', values: '1x4 stale'}
+      - {series: 'up{job="metasrv",instance="b:3003"}', values: '1x300'}
+      - {series: 'metasrv_leader{job="metasrv",instance="b:3003"}', values: '1x300'}
+      - {series: 'up{job="etcd",instance="a:2379"}', values: '0x300'}
+    promql_expr_test:
+      - expr: 'count by (alertname, job) (ALERTS{alertstate="firing"})'
+        eval_time: 1m
+        exp_samples: []
+      - expr: 'count by (alertname, job) (ALERTS{alertstate="firing"})'
+        eval_time: 1h5m
+        exp_samples:
+          - {labels: '{alertname="MetasrvNoLeader",job="orders"}', value: 1}
+          - {labels: '{alertname="MetasrvReplicaDown",job="orders"}', value: 1}
+  - name: two installations with different versions and terms are healthy
+    interval: 15s
+    input_series:
+      - {series: 'metasrv_leader{job="metasrv",namespace="production",instance="a:3003"}', values: '1x300'}
+      - {series: 'metasrv_build_info{job="metasrv",namespace="production",instance="a:3003",version="0.1.0"}', values: '1x300'}
+      - {series: 'metasrv_term{job="metasrv",namespace="production",instance="a:3003"}', values: '3x300'}
+      - {series: 'metasrv_leader{job="metasrv",namespace="staging",instance="a:3003"}', values: '1x300'}
+      - {series: 'metasrv_build_info{job="metasrv",namespace="staging",instance="a:3003",version="0.2.0"}', values: '1x300'}
+      - {series: 'metasrv_term{job="metasrv",namespace="staging",instance="a:3003"}', values: '_x100 90x200'}
+    promql_expr_test:
+      - expr: 'count by (alertname, namespace) (ALERTS{alertstate="firing"})'
+        eval_time: 30m
+        exp_samples: []
+      - expr: 'count by (alertname, namespace) (ALERTS{alertstate="firing"})'
+        eval_time: 1h5m
+        exp_samples: []
+  - name: two replicas of one installation differ in pod and zone
+    interval: 15s
+    input_series:
+      - {series: 'up{job="metasrv",namespace="production",instance="a:3003",pod="metasrv-a",zone="a"}', values: '1x20'}
+      - {series: 'metasrv_leader{job="metasrv",namespace="production",instance="a:3003",pod="metasrv-a",zone="a"}', values: '1x20'}
+      - {series: 'up{job="metasrv",namespace="production",instance="b:3003",pod="metasrv-b",zone="b"}', values: '1x20'}
+      - {series: 'metasrv_leader{job="metasrv",namespace="production",instance="b:3003",pod="metasrv-b",zone="b"}', values: '0x20'}
+    promql_expr_test:
+      - expr: 'count by (alertname, namespace) (ALERTS{alertstate="firing"})'
+        eval_time: 2m
+        exp_samples: []

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::process::Command;
 use std::time::Duration;
 
+use metasrv::conditions::{Kind, Severity};
 use metasrv::metrics::FAMILIES;
 use metasrv_tests::binaries::binary;
 use metasrv_tests::cluster::Cluster;
@@ -14,7 +15,7 @@ use metasrv_tests::observe::panels::ROWS;
 use metasrv_tests::observe::prometheus::{Prometheus, promtool};
 use metasrv_tests::observe::{queries, runbook};
 use metasrv_tests::wait::eventually;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 const RULES: &str = "deploy/prometheus/metasrv.rules.yaml";
 const RULE_TESTS: &str = "deploy/prometheus/metasrv.test.yaml";
@@ -67,6 +68,74 @@ fn every_alert_fires_in_a_test_and_is_silent_in_a_healthy_cluster() {
         list(&tests, "/tests").iter().find(|test| text(test, "/name").starts_with("a healthy cluster"));
     let checks = list(healthy.unwrap(), "/promql_expr_test");
     assert!(checks.len() >= 3 && checks.iter().all(|check| list(check, "/exp_samples").is_empty()));
+}
+
+/// Goal: a healthy installation neither silences nor shares the alerts of another. Method: each case of the rule tests that has one
+/// installation is run again beside a healthy one with the same addresses. The cases take turns in the label that tells the two apart.
+#[test]
+fn every_alert_fires_for_its_installation_beside_a_healthy_one() {
+    let tests = parse(&read(RULE_TESTS)).unwrap().remove(0);
+    let [healthy, cases @ ..] = list(&tests, "/tests") else { panic!("there are no rule tests") };
+    let is_single =
+        |case: &&Value| !case["input_series"].is_null() && !case.to_string().contains("alertname, ");
+    let mut paired = Vec::new();
+    for (case, label) in cases.iter().filter(is_single).zip(queries::INSTALLATION[1..].iter().cycle()) {
+        let labelled = |case: &Value, value: &str| {
+            let mut inputs = list(case, "/input_series").to_vec();
+            for input in &mut inputs {
+                input["series"] =
+                    text(input, "/series").replace('}', &format!(",{label}=\"{value}\"}}")).into();
+            }
+            inputs
+        };
+        let mut case = case.clone();
+        case["input_series"] = [labelled(&case, "production"), labelled(healthy, "staging")].concat().into();
+        for check in case["promql_expr_test"].as_array_mut().unwrap() {
+            check["expr"] =
+                text(check, "/expr").replace("(alertname)", &format!("(alertname, {label})")).into();
+            for sample in check["exp_samples"].as_array_mut().unwrap() {
+                sample["labels"] =
+                    text(sample, "/labels").replace('}', &format!(",{label}=\"production\"}}")).into();
+            }
+        }
+        paired.push(case);
+    }
+    assert!(paired.len() >= alerts().len(), "only {} cases", paired.len());
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let tests = json!({"rule_files": [top().join(RULES)], "evaluation_interval": "15s", "tests": paired});
+    std::fs::write(file.path(), tests.to_string()).unwrap();
+    promtool(&["test", "rules", file.path().to_str().unwrap()], "").unwrap();
+}
+
+/// Goal: no rule or panel mixes installations that differ in any one label. Method: the text of each aggregation and selector.
+#[test]
+fn every_query_keeps_installations_apart() {
+    let labels = queries::INSTALLATION.join(", ");
+    for alert in alerts() {
+        let rest = text(&alert, "/expr").replace("on () absent(", "");
+        let rest = rest.replace(&format!("by ({labels}"), "").replace(&format!("on ({labels}"), "");
+        for mixing in ["sum(", "max(", "min(", "count(", "avg(", "by (", "on ("] {
+            assert!(!rest.contains(mixing), "{}: `{mixing}` needs the labels {labels}", alert["alert"]);
+        }
+    }
+    let dashboard = shipped_dashboard();
+    for label in queries::INSTALLATION {
+        assert!(list(&dashboard, "/templating/list").iter().any(|variable| variable["name"] == label));
+        for (panel, query) in dashboard::expressions(&dashboard) {
+            let selected = query.matches(&format!("{label}=\"${label}\"")).count();
+            assert_eq!(selected, query.matches("metasrv_").count(), "{panel}: {query} ignores {label}");
+        }
+    }
+}
+
+/// Goal: a condition that is only a warning raises no critical alert, and every other one does. Method: the rule's exceptions
+/// against the list of conditions.
+#[test]
+fn only_bad_conditions_are_critical() {
+    let alert = alerts().into_iter().find(|alert| alert["alert"] == "MetasrvConditionBad").unwrap();
+    let excepted: BTreeSet<&str> = text(&alert, "/expr").split('"').nth(1).unwrap().split('|').collect();
+    let warnings = Kind::ALL.iter().filter(|kind| kind.severity() == Severity::Warning);
+    assert_eq!(excepted, warnings.map(|kind| kind.name()).collect());
 }
 
 /// Goal: the operator's own Prometheus and that of compose call for the same. Method: one file made of the other.

@@ -6,6 +6,7 @@
 use serde_json::{Value, json};
 
 use super::panels::{ROWS, Row};
+use super::queries::INSTALLATION;
 
 /// The width of a row, in Grafana's units.
 const WIDTH: u64 = 24;
@@ -39,7 +40,7 @@ pub struct Panel {
     pub unit: &'static str,
     /// What to make of it, in a sentence.
     pub about: &'static str,
-    /// What it asks, and how each line is called. `@` stands for the choice of the job, `[~]` for the interval of a rate.
+    /// What it asks, and how each line is called. `@` stands for the chosen installation, `[~]` for the interval of a rate.
     pub queries: &'static [(&'static str, &'static str)],
     /// Whether there is always an answer.
     pub seen: Seen,
@@ -47,12 +48,38 @@ pub struct Panel {
 
 /// A query as Grafana sends it, with its variables.
 pub fn expression(query: &str) -> String {
-    query.replace('@', "job=\"$job\"").replace("[~]", "[$__rate_interval]")
+    query.replace('@', &matchers(&INSTALLATION)).replace("[~]", "[$__rate_interval]")
 }
 
-/// The same as Prometheus takes it: this job, this interval.
+/// Returns matchers that compare each label with the variable of its name. An empty variable matches an absent label.
+fn matchers(labels: &[&str]) -> String {
+    labels.iter().map(|label| format!("{label}=\"${label}\"")).collect::<Vec<_>>().join(",")
+}
+
+/// Returns the data source's variable, and one for each label of an installation. Each offers the values that fit those before it.
+fn variables() -> Vec<Value> {
+    let mut variables = vec![json!({
+        "name": "datasource", "label": "Data source", "type": "datasource", "query": "prometheus",
+        "hide": 0, "includeAll": false, "multi": false,
+    })];
+    for (index, label) in INSTALLATION.into_iter().enumerate() {
+        let query =
+            format!("label_values(metasrv_build_info{{{}}}, {label})", matchers(&INSTALLATION[..index]));
+        let initial = if label == "job" { "metasrv" } else { "" };
+        variables.push(json!({
+            "name": label, "label": label[..1].to_uppercase() + &label[1..], "type": "query", "datasource": source(),
+            "query": {"query": query, "refId": label},
+            "current": {"text": initial, "value": initial},
+            "refresh": 2, "sort": 1, "hide": 0, "includeAll": false, "multi": false,
+        }));
+    }
+    variables
+}
+
+/// Replaces the variables of an expression as Grafana does, for a job whose targets have no other label of an installation.
 pub fn resolved(expression: &str, job: &str, interval: &str) -> String {
-    expression.replace("$job", job).replace("$__rate_interval", interval)
+    let expression = expression.replace("$job", job).replace("$__rate_interval", interval);
+    INSTALLATION.iter().fold(expression, |expression, label| expression.replace(&format!("${label}"), ""))
 }
 
 /// The whole dashboard.
@@ -93,18 +120,7 @@ pub fn dashboard() -> Value {
         "timezone": "browser",
         "refresh": "10s",
         "time": {"from": "now-1h", "to": "now"},
-        "templating": {"list": [
-            {
-                "name": "datasource", "label": "Data source", "type": "datasource", "query": "prometheus",
-                "hide": 0, "includeAll": false, "multi": false,
-            },
-            {
-                "name": "job", "label": "Job", "type": "query", "datasource": source(),
-                "query": {"query": "label_values(metasrv_build_info, job)", "refId": "job"},
-                "current": {"text": "metasrv", "value": "metasrv"},
-                "refresh": 2, "sort": 1, "hide": 0, "includeAll": false, "multi": false,
-            },
-        ]},
+        "templating": {"list": variables()},
         "annotations": {"list": [{
             "name": "New terms", "datasource": source(), "enable": true, "iconColor": "orange",
             "expr": expression("changes(max(metasrv_term{@})[1m:10s]) > 0"), "titleFormat": "a new term",

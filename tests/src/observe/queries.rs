@@ -2,8 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-/// What Prometheus itself adds, and what only a histogram's buckets have.
-const ADDED: [&str; 3] = ["job", "instance", "le"];
+/// The target labels that tell installations apart. Alerts group by all of them, and the dashboard has a variable for each.
+pub const INSTALLATION: [&str; 5] = ["job", "namespace", "cluster", "env", "installation"];
+
+/// The label that Prometheus adds for each replica, and that of a histogram's buckets.
+const ADDED: [&str; 2] = ["instance", "le"];
 
 /// The metrics that replicas announce: name and type, off a page of `/metrics`.
 pub fn announced(page: &str) -> BTreeMap<String, String> {
@@ -22,7 +25,7 @@ pub fn findings(
     labels: &BTreeMap<String, BTreeSet<String>>,
 ) -> Vec<String> {
     let mut found = Vec::new();
-    let mut has: BTreeSet<&str> = ADDED.into();
+    let mut has: BTreeSet<&str> = ADDED.into_iter().chain(INSTALLATION).collect();
     for word in words(query).filter(|word| word.starts_with("metasrv_")) {
         let name = match family(word, announced) {
             Ok(name) => name,

@@ -10,7 +10,15 @@ spec:
     - name: metasrv
       rules:
         - alert: MetasrvNoLeader
-          expr: '(sum(metasrv_leader) or vector(0)) < 1'
+          # A replica that is down exports nothing. It counts as 0 through `up`, or for an hour after its target is gone.
+          # The last line fires if no installation is known at all.
+          expr: |-
+            max by (job, namespace, cluster, env, installation) (
+              metasrv_leader
+              or 0 * (up{job="metasrv"} or (up and on (job, namespace, cluster, env, installation, instance) max_over_time(metasrv_leader[1d])))
+              or 0 * max_over_time(metasrv_leader[1h])
+            ) < 1
+            or on () absent(metasrv_leader)
           for: 15s
           labels: {severity: critical}
           annotations:
@@ -18,7 +26,7 @@ spec:
             description: 'Leases are not renewed, and regions are read-only once theirs are over.'
             runbook_url: docs/runbook.md#metasrvnoleader
         - alert: MetasrvLeaderChanges
-          expr: 'max(metasrv_term) - max(metasrv_term offset 15m) > 4'
+          expr: 'max by (job, namespace, cluster, env, installation) (metasrv_term) - max by (job, namespace, cluster, env, installation) (metasrv_term offset 15m) > 4'
           for: 1m
           labels: {severity: warning}
           annotations:
@@ -34,7 +42,8 @@ spec:
             description: 'It withholds renewals of its own lease, because its probe heartbeats do not come back. It is overloaded, or paused now and then.'
             runbook_url: docs/runbook.md#metasrvrenewalswithheld
         - alert: MetasrvReplicaDown
-          expr: 'up{job="metasrv"} == 0'
+          # Under another job name, a target counts as a replica if it has exported metasrv_leader within a day.
+          expr: '(up{job="metasrv"} or (up and on (job, namespace, cluster, env, installation, instance) max_over_time(metasrv_leader[1d]))) == 0'
           for: 1m
           labels: {severity: warning}
           annotations:
@@ -50,7 +59,7 @@ spec:
             description: 'It runs, and cannot take over: it does not reach etcd, has not read the state, or knows no leader.'
             runbook_url: docs/runbook.md#metasrvreplicanotready
         - alert: MetasrvMirrorOld
-          expr: 'metasrv_mirror_age_seconds > 10 and on (job, instance) metasrv_leader == 0'
+          expr: 'metasrv_mirror_age_seconds > 10 and on (job, namespace, cluster, env, installation, instance) metasrv_leader == 0'
           for: 1m
           labels: {severity: warning}
           annotations:
@@ -58,7 +67,7 @@ spec:
             description: 'What it knows is {{ $value }} s old. A takeover by it has to read the state first.'
             runbook_url: docs/runbook.md#metasrvmirrorold
         - alert: MetasrvVersionsMixed
-          expr: 'count(count by (version) (metasrv_build_info)) > 1'
+          expr: 'count by (job, namespace, cluster, env, installation) (count by (job, namespace, cluster, env, installation, version) (metasrv_build_info)) > 1'
           for: 1h
           labels: {severity: warning}
           annotations:
@@ -66,7 +75,7 @@ spec:
             description: 'An upgrade was begun and not ended.'
             runbook_url: docs/runbook.md#metasrvversionsmixed
         - alert: MetasrvNodesLost
-          expr: 'max(metasrv_nodes{health="lost"}) > 0'
+          expr: 'max by (job, namespace, cluster, env, installation) (metasrv_nodes{health="lost"}) > 0'
           for: 1m
           labels: {severity: warning}
           annotations:
@@ -74,7 +83,7 @@ spec:
             description: 'They are silent for longer than their lease, and still have regions.'
             runbook_url: docs/runbook.md#metasrvnodeslost
         - alert: MetasrvRegionsWaiting
-          expr: 'max(metasrv_regions_waiting) > 0'
+          expr: 'max by (job, namespace, cluster, env, installation) (metasrv_regions_waiting) > 0'
           for: 30s
           labels: {severity: critical}
           annotations:
@@ -82,7 +91,7 @@ spec:
             description: 'Their datanode is gone, and no other has taken them.'
             runbook_url: docs/runbook.md#metasrvregionswaiting
         - alert: MetasrvFailoversHeld
-          expr: 'max(metasrv_failovers_held{why=~"too_many_silent|calming_down|stalled"}) == 1'
+          expr: 'max by (job, namespace, cluster, env, installation) (metasrv_failovers_held{why=~"too_many_silent|calming_down|stalled"}) == 1'
           for: 1m
           labels: {severity: critical}
           annotations:
@@ -90,7 +99,7 @@ spec:
             description: 'So many datanodes are silent at once that the network or the leader is the more likely cause.'
             runbook_url: docs/runbook.md#metasrvfailoversheld
         - alert: MetasrvFailoversPaused
-          expr: 'max by (why) (metasrv_failovers_held{why=~"paused|maintenance"}) == 1'
+          expr: 'max by (job, namespace, cluster, env, installation, why) (metasrv_failovers_held{why=~"paused|maintenance"}) == 1'
           for: 1h
           labels: {severity: warning}
           annotations:
@@ -98,7 +107,7 @@ spec:
             description: 'Regions of a datanode that dies meanwhile stay without a writer.'
             runbook_url: docs/runbook.md#metasrvfailoverspaused
         - alert: MetasrvConditionBad
-          expr: 'max by (condition) (metasrv_conditions{condition!~"duplicate_replica_name|replica_too_old|storage_not_named|etcd_version"}) > 0'
+          expr: 'max by (job, namespace, cluster, env, installation, condition) (metasrv_conditions{condition!~"duplicate_replica_name|replica_too_old|storage_not_named|etcd_version|storage_copied|keyspace_spans_storages|no_successor|outside_zones|port_unreachable|lease_bound_datanodes|sharding_fails|restore_unconfirmed"}) > 0'
           for: 1m
           labels: {severity: critical}
           annotations:
@@ -106,7 +115,7 @@ spec:
             description: 'metactl status names what it is about, and what to do.'
             runbook_url: docs/runbook.md#metasrvconditionbad
         - alert: MetasrvHeartbeatsRefused
-          expr: 'sum by (reason) (rate(metasrv_heartbeat_refused_total[5m])) > 0.1'
+          expr: 'sum by (job, namespace, cluster, env, installation, reason) (rate(metasrv_heartbeat_refused_total[5m])) > 0.1'
           for: 5m
           labels: {severity: warning}
           annotations:
@@ -114,7 +123,7 @@ spec:
             description: 'Nodes send what metasrv does not take, or do not read its answers.'
             runbook_url: docs/runbook.md#metasrvheartbeatsrefused
         - alert: MetasrvHeartbeatsSlow
-          expr: 'histogram_quantile(0.99, sum by (le) (rate(metasrv_heartbeat_duration_seconds_bucket[5m]))) > 0.05'
+          expr: 'histogram_quantile(0.99, sum by (job, namespace, cluster, env, installation, le) (rate(metasrv_heartbeat_duration_seconds_bucket[5m]))) > 0.05'
           for: 5m
           labels: {severity: warning}
           annotations:
@@ -122,7 +131,7 @@ spec:
             description: 'One of a hundred takes {{ $value }} s and more. Nodes suspect a leader after 0.3 s.'
             runbook_url: docs/runbook.md#metasrvheartbeatsslow
         - alert: MetasrvStoreOutOfSpace
-          expr: 'max(metasrv_store_out_of_space) == 1'
+          expr: 'max by (job, namespace, cluster, env, installation) (metasrv_store_out_of_space) == 1'
           for: 1m
           labels: {severity: critical}
           annotations:
@@ -130,7 +139,7 @@ spec:
             description: 'Leases go on, and regions are neither created nor moved.'
             runbook_url: docs/runbook.md#metasrvstoreoutofspace
         - alert: MetasrvEtcdSlow
-          expr: 'histogram_quantile(0.99, sum by (le, operation) (rate(metasrv_etcd_request_duration_seconds_bucket{operation=~"commit|keep_a_lease_alive"}[5m]))) > 0.5'
+          expr: 'histogram_quantile(0.99, sum by (job, namespace, cluster, env, installation, le, operation) (rate(metasrv_etcd_request_duration_seconds_bucket{operation=~"commit|keep_a_lease_alive"}[5m]))) > 0.5'
           for: 5m
           labels: {severity: warning}
           annotations:
@@ -138,7 +147,9 @@ spec:
             description: 'One of a hundred takes {{ $value }} s and more. Without an answer for most of a TTL, the leader steps down.'
             runbook_url: docs/runbook.md#metasrvetcdslow
         - alert: MetasrvEtcdFails
-          expr: 'sum(rate(metasrv_etcd_requests_total{outcome!="ok"}[2m])) / sum(rate(metasrv_etcd_requests_total[2m])) > 0.05'
+          expr: |-
+            sum by (job, namespace, cluster, env, installation) (rate(metasrv_etcd_requests_total{outcome!="ok"}[2m]))
+            / sum by (job, namespace, cluster, env, installation) (rate(metasrv_etcd_requests_total[2m])) > 0.05
           for: 2m
           labels: {severity: critical}
           annotations:
@@ -146,7 +157,7 @@ spec:
             description: '{{ $value | humanizePercentage }} of them. Without etcd nobody can lead for long.'
             runbook_url: docs/runbook.md#metasrvetcdfails
         - alert: MetasrvWriteBehindLags
-          expr: 'histogram_quantile(0.99, sum by (le) (rate(metasrv_write_behind_lag_seconds_bucket[5m]))) > 2.5'
+          expr: 'histogram_quantile(0.99, sum by (job, namespace, cluster, env, installation, le) (rate(metasrv_write_behind_lag_seconds_bucket[5m]))) > 2.5'
           for: 5m
           labels: {severity: warning}
           annotations:
@@ -169,7 +180,7 @@ spec:
             description: 'Within a week. Then nobody can connect to it anew.'
             runbook_url: docs/runbook.md#metasrvcertificateexpires
         - alert: MetasrvCallersRefused
-          expr: 'sum by (reason) (rate(metasrv_tls_refused_total[5m])) > 0.1'
+          expr: 'sum by (job, namespace, cluster, env, installation, reason) (rate(metasrv_tls_refused_total[5m])) > 0.1'
           for: 5m
           labels: {severity: warning}
           annotations:
@@ -177,14 +188,17 @@ spec:
             description: 'Nodes, replicas or operators try again and again with a certificate that is not accepted.'
             runbook_url: docs/runbook.md#metasrvcallersrefused
         - alert: MetasrvMigrationsUndone
-          expr: 'sum(increase(metasrv_migrations_total{outcome="undone"}[30m])) > 5'
+          expr: 'sum by (job, namespace, cluster, env, installation) (increase(metasrv_migrations_total{outcome="undone"}[30m])) > 5'
           labels: {severity: warning}
           annotations:
             summary: 'Migrations do not succeed.'
             description: '{{ $value | humanize }} were undone within half an hour. Their regions stay where they were.'
             runbook_url: docs/runbook.md#metasrvmigrationsundone
         - alert: MetasrvProceduresStuck
-          expr: 'max by (kind) (metasrv_procedures) > 0 and on () (sum(increase(metasrv_migrations_total[30m])) or vector(0)) == 0'
+          expr: |-
+            max by (job, namespace, cluster, env, installation, kind) (metasrv_procedures) > 0
+            unless on (job, namespace, cluster, env, installation)
+            sum by (job, namespace, cluster, env, installation) (increase(metasrv_migrations_total[30m])) > 0
           for: 30m
           labels: {severity: warning}
           annotations:
@@ -193,7 +207,12 @@ spec:
             runbook_url: docs/runbook.md#metasrvproceduresstuck
         - alert: MetasrvUnhealthy
           # A replica that is cut off knows little: the leader's verdict counts, and without a leader the best one.
-          expr: 'max(metasrv_verdict{verdict="unhealthy"} and ignoring (verdict) metasrv_leader == 1) == 1 or (max(metasrv_verdict{verdict="unhealthy"}) == 1 unless max(metasrv_verdict{verdict!="unhealthy"}) == 1)'
+          expr: |-
+            max by (job, namespace, cluster, env, installation) (metasrv_verdict{verdict="unhealthy"} and ignoring (verdict) metasrv_leader == 1) == 1
+            or (
+              max by (job, namespace, cluster, env, installation) (metasrv_verdict{verdict="unhealthy"}) == 1
+              unless max by (job, namespace, cluster, env, installation) (metasrv_verdict{verdict!="unhealthy"}) == 1
+            )
           for: 30s
           labels: {severity: critical}
           annotations:
@@ -201,7 +220,7 @@ spec:
             description: 'Regions have no writer, or the leader has found a fault. metactl status names the cause and what to type.'
             runbook_url: docs/runbook.md#metasrvunhealthy
         - alert: MetasrvShardingRefused
-          expr: 'sum by (step) (increase(metasrv_sharding_steps_total{outcome="refused"}[1h])) > 4'
+          expr: 'sum by (job, namespace, cluster, env, installation, step) (increase(metasrv_sharding_steps_total{outcome="refused"}[1h])) > 4'
           labels: {severity: warning}
           annotations:
             summary: 'Load cannot be spread: {{ $labels.step }}.'
