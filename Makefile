@@ -17,7 +17,7 @@ help:
 	@echo 'make test-export    the export of spans, which is built by a feature of its own'
 	@echo 'make test-compose   deploy/compose in real containers: needs a Docker engine with docker compose or docker-compose;'
 	@echo '              ARGS="--tool docker-compose" for one of them; images are built here, from Debian packages'
-	@echo 'make test-upgrade   this build and the released version in one cluster, then a rolling upgrade under load; BASE=COMMIT for another'
+	@echo 'make test-upgrade   this build beside each released commit in one cluster, and a rolling upgrade under load; BASE=COMMIT for one'
 	@echo 'make test-kubernetes  overlays and chart on real clusters, under a writer; ARGS="dev" for one case'
 	@echo 'make package  a Debian package and a tar archive, in target/dist'
 	@echo 'make test-package   installs both in containers without a toolchain, and kills a datanode under a writer'
@@ -30,7 +30,7 @@ help:
 	@echo 'make chaos    real faults and what they cost, three hours; FAULT=leader-kill or FAULT=etcd- for some, ROUNDS=3, ARGS="--quick"'
 	@echo '              FAULT=region- for those of regions: datanodes lost, regions moved, nodes drained'
 	@echo '              FAULT=keyspace- for regions that are split and merged under writers'
-	@echo '              FAULT=mixed for overlapping faults from a seed, with a check that the history of each key is linearizable'
+	@echo '              FAULT=mixed for overlapping faults and a linearizability check, four minutes; ARGS="--seed 7" repeats a schedule'
 	@echo 'make sim      whole clusters in virtual time, a seed each; SEEDS=2000 for more, SEED=7 for one, ARGS="--trace" for its lines'
 	@echo 'make model    searches every state of leases and moves within bounds, then removes each rule; ARGS="--steps" for the traces'
 	@echo 'make sharding what splits, moves and merges make of uneven loads, in virtual time; a minute; ARGS="--seeds 3" for less'
@@ -148,16 +148,19 @@ test-package: package
 crates:
 	$(CARGO) package --locked $(addprefix -p metasrv-,proto core client tls trace settings) -p datanode -p datanode-reference -p metasrv $(ARGS)
 
-# Programs of the base stand in target/upgrade/debug: their dependencies are compiled there once. Then tests of clusters are run
-# in which every second process is of the other version, in both orders.
-BASE ?= 2e0ff25
+# For each released commit: a rolling upgrade, then cluster tests in which every second process is of that commit, in both orders.
+# Its programs and figures are in target/upgrade/COMMIT. The first failure ends the run.
+BASE ?= 4e1560b 2e0ff25
 UPGRADE := $(TARGET)/upgrade
 MIXED ?= election failover handover standby deposition regions datanode region_sets terms
 test-upgrade: etcd
-	@sh tools/build-base.sh "$(BASE)" "$(UPGRADE)"
+	@set -e; for base in $(BASE); do CARGO=$(CARGO) sh tools/build-base.sh "$$base" "$(UPGRADE)/$$base" "$(UPGRADE)/build"; done
 	$(CARGO) build $(EVERYTHING)
-	$(TARGET)/debug/upgrade --old $(UPGRADE)/debug --new $(TARGET)/debug
-	METASRV_BIN_DIR=$(TARGET)/debug CARGO=$(CARGO) sh tools/test-mixed.sh $(UPGRADE) $(MIXED)
+	@set -ex; for base in $(BASE); do \
+		$(TARGET)/debug/upgrade --old "$(UPGRADE)/$$base/debug" --new $(TARGET)/debug; \
+		cp $(TARGET)/figures/upgrade.json "$(UPGRADE)/$$base/figures.json"; \
+		METASRV_BIN_DIR=$(TARGET)/debug CARGO=$(CARGO) sh tools/test-mixed.sh "$(UPGRADE)/$$base" $(MIXED); \
+	done
 
 SEEDS ?= 200
 sim:

@@ -1,12 +1,13 @@
 #!/bin/sh
-# Has the programs of the released commit write again what is kept here of them: lists/ and stored/.
+# Runs the programs of a released commit to write its lists/ and stored/.
 #
-#   tests/compat/write.sh DIRECTORY
+#   tests/compat/write.sh DIRECTORY [INTO]
 #
-# DIRECTORY is what `tools/build-base.sh 2e0ff25 DIRECTORY` made. It takes two minutes, and an etcd.
+# DIRECTORY is what `tools/build-base.sh COMMIT DIRECTORY` made. INTO is the release's directory, from the top of the
+# repository: tests/compat for 2e0ff25, which is the default. It takes a few minutes, and needs etcd.
 set -eu
 
 directory=${1:?the directory of tools/build-base.sh}
 cd "$(dirname "$0")/../.."
 cargo build --workspace --bins
-"${CARGO_TARGET_DIR:-target}/debug/upgrade" --old "$directory/debug" --sources "$directory/source" --keep tests/compat
+"${CARGO_TARGET_DIR:-target}/debug/upgrade" --old "$directory/debug" --sources "$directory/source" --keep "${2:-tests/compat}"

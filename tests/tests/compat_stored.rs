@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use metasrv_proto::admin::{EventsRecord, NodeOrderRecord, RouteRecord};
-use metasrv_tests::binaries::binary;
+use metasrv_tests::binaries::{Programs, binary};
 use metasrv_tests::etcd::Etcd;
 use metasrv_tests::metactl::{self, Run};
 use metasrv_tests::ports::free_port;
@@ -14,8 +14,10 @@ use metasrv_tests::process::Process;
 use metasrv_tests::replica::Replica;
 use metasrv_tests::upgrade::stored::disk::{get, put, puts, unpack};
 use metasrv_tests::upgrade::stored::etcd::states;
+use metasrv_tests::upgrade::stored::keyspaces::PUTS;
 use metasrv_tests::upgrade::stored::nodes::Nodes;
 use metasrv_tests::upgrade::stored::{Records, disk::Put};
+use metasrv_tests::upgrade::user::User;
 use metasrv_tests::wait::eventually;
 use serde_json::Value;
 use tempfile::TempDir;
@@ -23,8 +25,14 @@ use tempfile::TempDir;
 /// What earlier terms granted ends, procedures end; room for a loaded machine.
 const LONG: Duration = Duration::from_secs(60);
 
-fn kept(name: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("compat/stored").join(name)
+/// The data of commit 2e0ff25.
+const FIRST: &str = "compat/stored";
+
+/// The data of commit 4e1560b.
+const SECOND: &str = "compat/4e1560b/stored";
+
+fn kept(release: &str, name: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join(release).join(name)
 }
 
 /// A replica of today on a store of then.
@@ -94,9 +102,12 @@ async fn etcd_with(records: &Records) -> (Etcd, TempDir) {
     (etcd, directory)
 }
 
+/// The states of the procedures in `at-work.txt`.
+const AT_WORK: [&str; 5] = ["preparing", "undoing", "downgrading", "upgrading", "drain"];
+
 /// Takes over an installation whose replicas have ended in the middle of their work.
-async fn take_over(name: &str, at_work: &[&str]) {
-    let records = Records::read(&kept(name));
+async fn take_over(release: &str, name: &str, at_work: &[&str]) {
+    let records = Records::read(&kept(release, name));
     let found = states(&records);
     assert!(at_work.iter().all(|state| found.contains(*state)), "{name} has {found:?}");
     let (etcd, directory) = etcd_with(&records).await;
@@ -106,8 +117,10 @@ async fn take_over(name: &str, at_work: &[&str]) {
     let nodes = today.rows("node list").await;
     for (key, order) in &orders {
         let id: u64 = key.rsplit('/').next().unwrap().parse().unwrap();
-        let node = nodes.iter().find(|node| node["role"] == "datanode" && node["node_id"] == id).unwrap();
-        assert_eq!(node["duty"] != "open", order.cordoned, "{node}");
+        match nodes.iter().find(|node| node["role"] == "datanode" && node["node_id"] == id) {
+            Some(node) => assert_eq!(node["duty"] != "open", order.cordoned, "{node}"),
+            None => assert!(order.decommissioned, "datanode {id} is not listed: {order:?}"),
+        }
     }
     assert!(
         ["frontend", "flownode"].iter().all(|role| nodes.iter().any(|node| node["role"] == *role)),
@@ -152,22 +165,26 @@ async fn take_over(name: &str, at_work: &[&str]) {
 /// of an etcd with every kind of record, written down at a moment at which migrations stood in each state that is stored.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_etcd_of_the_released_version_at_work_is_taken_over() {
-    take_over("at-work.txt", &["preparing", "undoing", "downgrading", "upgrading", "drain"]).await;
+    take_over(FIRST, "at-work.txt", &AT_WORK).await;
 }
 
 /// Goal: the same of a migration that is undone, and whose source still has to get its region back.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_migration_that_the_released_version_was_undoing_is_undone() {
-    take_over("half-undone.txt", &["undoing, owes an epoch"]).await;
+    take_over(FIRST, "half-undone.txt", &["undoing, owes an epoch"]).await;
 }
 
 /// Goal: a snapshot of the released version is whole, and today's `metactl` finishes a restore that the released one had begun.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restore_that_the_released_version_began_is_finished() {
-    let snapshot = kept("metasrv.snapshot").display().to_string();
+    finish_restore(FIRST).await;
+}
+
+async fn finish_restore(release: &str) {
+    let snapshot = kept(release, "metasrv.snapshot").display().to_string();
     let shown = metactl::bare(&format!("snapshot show {snapshot} -o json")).await.json();
     assert_eq!(shown["findings"], Value::Array(Vec::new()), "{shown}");
-    let (etcd, directory) = etcd_with(&Records::read(&kept("half-restored.txt"))).await;
+    let (etcd, directory) = etcd_with(&Records::read(&kept(release, "half-restored.txt"))).await;
     let store = format!("--etcd-endpoints {}", etcd.endpoints().join(","));
     let found = metactl::bare(&format!("fsck {store}")).await;
     assert!(found.code == 10 && found.data.contains("a restore was begun and is not finished"), "{found:?}");
@@ -184,8 +201,12 @@ async fn a_restore_that_the_released_version_began_is_finished() {
 /// with a shared directory and without. Every put that was acknowledged is found, and regions are written to again.
 #[tokio::test(flavor = "multi_thread")]
 async fn what_was_on_the_disks_of_a_released_cluster_opens() {
+    open_disks(FIRST).await;
+}
+
+async fn open_disks(release: &str) {
     let directory = tempfile::tempdir().unwrap();
-    unpack(&kept("embedded.tar.gz"), directory.path()).await;
+    unpack(&kept(release, "embedded.tar.gz"), directory.path()).await;
     let acknowledged: Vec<Put> = puts(directory.path());
     assert!(acknowledged.len() > 30, "{} puts only", acknowledged.len());
     let today = Today::start(&["--embedded", "embedded"], directory);
@@ -221,4 +242,115 @@ async fn what_was_on_the_disks_of_a_released_cluster_opens() {
         .output();
     assert!(inspected.unwrap().status.success());
     today.is_sound().await;
+}
+
+/// Goal and method: as for the etcd of 2e0ff25.
+#[tokio::test(flavor = "multi_thread")]
+async fn an_etcd_of_4e1560b_at_work_is_taken_over() {
+    take_over(SECOND, "at-work.txt", &AT_WORK).await;
+}
+
+/// Goal and method: as for the migration of 2e0ff25.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_migration_that_4e1560b_was_undoing_is_undone() {
+    take_over(SECOND, "half-undone.txt", &["undoing, owes an epoch"]).await;
+}
+
+/// Goal and method: as for the restore of 2e0ff25.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restore_that_4e1560b_began_is_finished() {
+    finish_restore(SECOND).await;
+}
+
+/// Goal and method: as for the disks of 2e0ff25.
+#[tokio::test(flavor = "multi_thread")]
+async fn what_was_on_the_disks_of_4e1560b_opens() {
+    open_disks(SECOND).await;
+}
+
+async fn unpack_keyspaces(archive: &str) -> TempDir {
+    let directory = tempfile::tempdir().unwrap();
+    unpack(&kept(SECOND, archive), directory.path()).await;
+    directory
+}
+
+/// Starts the three datanodes of an archive with keyspaces.
+fn start_datanodes(today: &Today) -> [Process; 3] {
+    [1, 2, 3].map(|id| {
+        let (data, metasrv, port) = (format!("datanode-{id}"), today.replica.addr(), free_port());
+        let line = format!(
+            "run --node-id {id} --metasrv {metasrv} --grpc-addr 127.0.0.1:{port} --data {data} --shared regions"
+        );
+        Process::start(&data, &binary("datanode"), line.split(' '), today.directory.path())
+    })
+}
+
+/// Returns a user who expects the puts that 4e1560b has acknowledged.
+fn user_of(today: &Today) -> User {
+    let mut user = User::new(&Programs::default(), &[today.replica.addr()]);
+    user.load(&today.directory.path().join(PUTS));
+    assert!(user.acknowledged.values().map(BTreeMap::len).sum::<usize>() > 100);
+    user
+}
+
+/// Checks the settings and every key of an archive with keyspaces. Then merges and splits across the old boundaries, restarts the
+/// datanodes so that they read files with frames of both versions, and checks every key again.
+async fn reshape_keyspaces(today: Today) {
+    today.leads().await;
+    let datanodes = start_datanodes(&today);
+    today.settled().await;
+    let mut user = user_of(&today);
+    let fencing = user.metactl("fencing show").await;
+    assert_eq!(fencing["state"], "on", "{fencing}");
+    let keyspaces = today.rows("keyspace list").await;
+    assert_eq!(keyspaces.len(), 2, "{keyspaces:?}");
+    let users = keyspaces.iter().find(|keyspace| keyspace["name"] == "users").unwrap();
+    assert!(
+        users["auto"] == "advise" && users["weight"] == 150 && users["max_bytes"] == 10_u64 << 30,
+        "{users}"
+    );
+    let starts: Vec<Value> =
+        today.rows("keyspace show users").await.iter().map(|row| row["start"].clone()).collect();
+    assert_eq!(starts, [Value::Null, "d".into(), "j".into()]);
+    user.check().await;
+    user.write("opened").await;
+    user.move_all_to(3).await;
+    user.reshape("merge", "j", 0x60).await;
+    user.reshape("split", "m", 0x80).await;
+    user.reshape("merge", "d", 0x30).await;
+    drop(datanodes);
+    let _datanodes = start_datanodes(&today);
+    user.check().await;
+    today.is_sound().await;
+}
+
+/// Goal: the keyspaces in an embedded store of 4e1560b open whole, with their unfinished splits and merges, and can be split and
+/// merged again. Method: [`reshape_keyspaces`].
+#[tokio::test(flavor = "multi_thread")]
+async fn keyspaces_in_an_embedded_store_of_4e1560b_open_and_can_be_reshaped() {
+    let directory = unpack_keyspaces("keyspaces-embedded.tar.gz").await;
+    reshape_keyspaces(Today::start(&["--embedded", "embedded"], directory)).await;
+}
+
+/// Goal and method: the same for the records of an etcd.
+#[tokio::test(flavor = "multi_thread")]
+async fn keyspaces_in_an_etcd_of_4e1560b_open_and_can_be_reshaped() {
+    let directory = unpack_keyspaces("keyspaces-etcd.tar.gz").await;
+    let (etcd, _etcd_directory) = etcd_with(&Records::read(&directory.path().join("records.txt"))).await;
+    reshape_keyspaces(Today::start(&["--etcd-endpoints", &etcd.endpoints().join(",")], directory)).await;
+}
+
+/// Restores a snapshot of `keyspaces-etcd.tar.gz` into an embedded store, and starts a replica on it.
+async fn restore_keyspaces(snapshot: &str) -> Today {
+    let directory = unpack_keyspaces("keyspaces-etcd.tar.gz").await;
+    let top = directory.path().display();
+    let line = format!("snapshot restore {top}/{snapshot} --embedded {top}/embedded --yes --wait 2s -o json");
+    metactl::bare(&line).await.json();
+    Today::start(&["--embedded", "embedded"], directory)
+}
+
+/// Goal and method: the same for a snapshot that has the latest ranges.
+#[tokio::test(flavor = "multi_thread")]
+async fn keyspaces_in_a_snapshot_of_4e1560b_are_restored_and_can_be_reshaped() {
+    reshape_keyspaces(restore_keyspaces("latest.snapshot").await).await;
 }

@@ -2,9 +2,12 @@
 
 use std::path::Path;
 
-use super::stored::{disk, etcd};
+use super::stored::{disk, etcd, keyspaces};
 use super::surface;
 use crate::binaries::Programs;
+
+/// Number of times that the lists are made. An item that is missing in one run depends on timing, and is not pinned.
+const RUNS: usize = 3;
 
 /// Has the programs of `old` write it all into `into`. They were built from `sources`.
 pub async fn keep(old: &Path, sources: &Path, into: &Path) {
@@ -15,11 +18,20 @@ pub async fn keep(old: &Path, sources: &Path, into: &Path) {
         std::fs::create_dir_all(directory).unwrap_or_else(|error| panic!("{}: {error}", directory.display()));
     }
     let (programs, sources, stored) = (Programs::at(&absolute(old)), absolute(sources), absolute(&stored));
-    for (name, items) in surface::lists(&programs, &sources).await {
+    let mut stable = surface::lists(&programs, &sources).await;
+    for _ in 1..RUNS {
+        for (name, items) in surface::lists(&programs, &sources).await {
+            stable.entry(name).or_default().retain(|item| items.contains(item));
+        }
+    }
+    for (name, items) in &stable {
         let text: String = items.iter().map(|item| format!("{item}\n")).collect();
         std::fs::write(lists.join(name), text).unwrap_or_else(|error| panic!("{name}: {error}"));
         println!("{name}: {} items", items.len());
     }
     disk::write(&programs, &stored.join("embedded.tar.gz")).await;
-    etcd::write(&programs, &surface::events(&sources), &stored).await;
+    if stable["commands.txt"].contains(surface::KEYSPACES) {
+        keyspaces::write(&programs, &stored).await;
+    }
+    etcd::write(&programs, &stored).await;
 }

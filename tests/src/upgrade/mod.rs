@@ -11,6 +11,8 @@
 //! | `rolling.rs` | one replica, one member of etcd, one datanode after the other |
 //! | `mixed.rs` | what a cluster of two versions has to be able to do |
 //! | `keyspaces.rs` | keyspaces beside a version that does not know them |
+//! | `ranges.rs` | splits and merges beside a version that has keyspaces |
+//! | `user.rs` | a client that writes to keyspaces and checks every acknowledged put |
 //! | `run.rs` | the command |
 //! | `keep.rs` | writes what `tests/compat` keeps of a release |
 //! | `stored/` | what the released version has stored, written by its own programs |
@@ -23,7 +25,9 @@ pub mod keyspaces;
 pub mod load;
 pub mod mixed;
 pub mod newer;
+pub mod ranges;
 pub mod rolling;
 pub mod run;
 pub mod stored;
 pub mod surface;
+pub mod user;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::calls::Calls;
 use super::load::{Load, Met, PROCESSES};
-use super::{keyspaces, mixed, rolling};
+use super::{keyspaces, mixed, ranges, rolling};
 use crate::binaries::Programs;
 use crate::cluster::Cluster;
 use crate::figures::Figures;
@@ -18,6 +18,8 @@ pub async fn run(old: &Programs, new: &Programs, figures: &mut Figures) {
     println!("keyspaces beside the old version");
     if let Some(took) = keyspaces::run(old, new).await {
         figures.add("keyspace_leader_beside_older_ms", (took.as_secs_f64() * 1e3).round(), "ms");
+    } else {
+        ranges::run(old, new).await;
     }
     println!("a leader of the old version, followers of the new one");
     tally.calls(&mixed::run(old, new).await);

@@ -2,9 +2,10 @@
 //! regions. A region was moved, a datanode restarted, and a migration was under way.
 
 use std::fmt::Write as _;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::process::Stdio;
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use metasrv_proto::admin::key_value_client::KeyValueClient;
 use metasrv_proto::admin::{GetRequest, PutRequest};
@@ -74,9 +75,30 @@ pub async fn get(addr: &str, region_id: u64, key: &str) -> Result<Option<String>
     Ok(found.map(|value| String::from_utf8_lossy(&value).into_owned()))
 }
 
-/// Unpacks what [`write`] has written.
+/// Packs these files of a directory.
+pub async fn pack(archive: &Path, directory: &Path, files: &[&str]) {
+    let (archive, top) = (archive.display().to_string(), directory.display().to_string());
+    tar(&[&["--sort=name", "--owner=0", "--group=0", "-czf", &archive, "-C", &top][..], files].concat())
+        .await;
+}
+
+/// Unpacks an archive as if its files had never moved.
 pub async fn unpack(archive: &Path, directory: &Path) {
     tar(&["-xzf", &archive.display().to_string(), "-C", &directory.display().to_string()]).await;
+    for storage in ["regions/storage", "datanode-3/regions/storage"] {
+        restamp(&directory.join(storage));
+    }
+}
+
+/// Since 4e1560b, a storage's identity file names its own inode and creation time, so that a datanode can detect a copy. Replaces
+/// both with those of the unpacked file, in the released format.
+fn restamp(file: &Path) {
+    let Ok(text) = std::fs::read_to_string(file) else { return };
+    let [id, _stamp] = text.lines().collect::<Vec<_>>()[..] else { return };
+    let metadata = file.metadata().expect("the file exists");
+    let born = metadata.created().ok().and_then(|born| born.duration_since(UNIX_EPOCH).ok());
+    let stamped = format!("{id}\n{}-{}\n", metadata.ino(), born.unwrap_or_default().as_nanos());
+    std::fs::write(file, stamped).expect("the file is writable");
 }
 
 async fn tar(arguments: &[&str]) {
@@ -128,9 +150,7 @@ pub async fn write(programs: &Programs, archive: &Path) {
         let _ = writeln!(list, "{region} {key} {value}");
     }
     std::fs::write(directory.join("puts.txt"), list).expect("the directory is writable");
-    let (archive, top) = (archive.display().to_string(), directory.display().to_string());
-    tar(&[&["--sort=name", "--owner=0", "--group=0", "-czf", &archive, "-C", &top][..], &FILES].concat())
-        .await;
+    pack(archive, &directory, &FILES).await;
 }
 
 async fn write_all(addrs: &[(u64, String)], key: &str, acknowledged: &mut Vec<Put>) {

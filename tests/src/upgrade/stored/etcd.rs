@@ -23,8 +23,11 @@ use crate::wait::{eventually, now};
 /// The kinds of `docs/events.md` that leave no event in the store: one is logged only, one is said of what cannot be read.
 const NOT_STORED: [&str; 2] = ["restart_over", "unreadable"];
 
-/// Writes all that is kept of an etcd. `kinds` are those that the history knows.
-pub async fn write(programs: &Programs, kinds: &BTreeSet<String>, into: &Path) {
+/// The kinds of events of the first release, a line each. The installation produces all of them.
+const KINDS: &str = include_str!("../../../compat/lists/events.txt");
+
+/// Writes all that is kept of an etcd.
+pub async fn write(programs: &Programs, into: &Path) {
     let builder = Cluster::builder().replicas(2).timing("2s", "2s", "200ms");
     let cluster = builder.programs(std::slice::from_ref(programs)).start().await;
     let nodes = Nodes::start(&cluster.addrs(), 1..=6);
@@ -36,8 +39,8 @@ pub async fn write(programs: &Programs, kinds: &BTreeSet<String>, into: &Path) {
     let told = Records::read(&into.join("at-work.txt")).messages::<EventsRecord>("timeline/");
     let told: BTreeSet<String> =
         told.into_iter().flat_map(|(_, record)| record.events).map(|event| event.kind).collect();
-    let missing: Vec<&String> =
-        kinds.iter().filter(|kind| !told.contains(*kind) && !NOT_STORED.contains(&kind.as_str())).collect();
+    let missing: Vec<&str> =
+        KINDS.lines().filter(|kind| !told.contains(*kind) && !NOT_STORED.contains(kind)).collect();
     assert!(missing.is_empty(), "these events did not happen: {missing:?}");
 }
 

@@ -7,9 +7,11 @@
 //! | `nodes.rs` | datanodes on the SDK that can be made to stand still in the middle of a migration |
 //! | `etcd.rs` | writes `at-work.txt`, `half-undone.txt`, `half-restored.txt` and `metasrv.snapshot` |
 //! | `disk.rs` | writes `embedded.tar.gz`: an embedded store, and the directories of its datanodes |
+//! | `keyspaces.rs` | writes `keyspaces-*.tar.gz`: stores and datanode directories after splits and merges |
 
 pub mod disk;
 pub mod etcd;
+pub mod keyspaces;
 pub mod nodes;
 
 use std::fmt::Write as _;

@@ -77,6 +77,55 @@ const REFUSED: [&str; 14] = [
     "status {--metasrv 127.0.0.1:1}",
 ];
 
+/// Commands that 4e1560b added, in an order in which each succeeds. Region 1 stays on datanode 1.
+const WITH_KEYSPACES: [&str; 24] = [
+    "region create {--count 1 --on 1 --wait}",
+    "fencing show",
+    "fencing on",
+    "keyspace create {users --range --auto advise --wait --yes}",
+    "keyspace create {orders --hash --regions 2 --wait --yes}",
+    "keyspace split {users --at m --dry-run}",
+    "keyspace split {users --at m --wait}",
+    "keyspace split {users --at t --wait}",
+    "keyspace merge {users --at t --dry-run}",
+    "keyspace merge {users --at t --wait}",
+    "keyspace set {users --weight 150 --max-bytes 10GiB}",
+    "keyspace list",
+    "keyspace show {users}",
+    "keyspace locate {users alice}",
+    "keyspace advise {users}",
+    "keyspace drop {orders --yes}",
+    "region show {2}",
+    "route list",
+    "events {--each}",
+    "logs",
+    "nodes",
+    "why {1}",
+    "wait {--for healthy}",
+    "completions {bash}",
+];
+
+/// Commands that 4e1560b added, with arguments that are rejected.
+const REFUSED_WITH_KEYSPACES: [&str; 8] = [
+    "keyspace show {absent}",
+    "keyspace locate {absent alice}",
+    "keyspace create {users --hash --yes}",
+    "keyspace create {7 --hash --yes}",
+    "keyspace split {users --at m}",
+    "keyspace merge {users --at q}",
+    "keyspace drop {users}",
+    "region accept-loss {1 --reason a-test}",
+];
+
+/// Command lines of the other programs that need no cluster.
+const OTHER_PROGRAMS: [&str; 5] = [
+    "metasrv config show --embedded store -o json",
+    "metasrv config check --region-lease never",
+    "metasrv nonsense",
+    "datanode inspect regions",
+    "datanode nonsense",
+];
+
 /// Asks a cluster of one replica in embedded mode and two datanodes. Its replica has ended afterwards.
 pub async fn of(programs: &Programs, cluster: &mut Cluster) -> Asked {
     let mut asked = Asked::default();
@@ -108,6 +157,23 @@ pub async fn of(programs: &Programs, cluster: &mut Cluster) -> Asked {
 }
 
 impl Asked {
+    /// Adds the commands of keyspaces and fencing, on a new cluster with two datanodes. Leaves the keyspace `users` behind.
+    pub async fn keyspaces(&mut self, programs: &Programs, cluster: &Cluster) {
+        for line in WITH_KEYSPACES.iter().chain(&REFUSED_WITH_KEYSPACES).chain(&["fencing off"]) {
+            self.run(programs, cluster, line).await;
+        }
+        for line in OTHER_PROGRAMS {
+            let (program, arguments) = line.split_once(' ').expect("a program and its arguments");
+            let mut command = Command::new(programs.path(program));
+            command.args(arguments.split(' ')).current_dir(cluster.directory());
+            let ended = run(command).await;
+            self.exits.insert(format!("{} {line}", ended.code));
+            if let Ok(document) = serde_json::from_str(&ended.data) {
+                fields(&document, &format!("{line}: "), &mut self.fields);
+            }
+        }
+    }
+
     async fn run(&mut self, programs: &Programs, cluster: &Cluster, line: &str) -> Run {
         let name = line.split('{').next().unwrap_or_default().trim();
         let words = line.replace(['{', '}'], "");
@@ -129,10 +195,13 @@ impl Asked {
 }
 
 /// The fields of a document, with what they hold.
-fn fields(value: &Value, path: &str, found: &mut BTreeSet<String>) {
+pub fn fields(value: &Value, path: &str, found: &mut BTreeSet<String>) {
     let kind = match value {
         Value::Object(members) => {
             for (name, value) in members {
+                // The console's stream has objects whose keys are ids.
+                let name =
+                    if name.contains(|c: char| c.is_ascii_digit()) && value.is_object() { "*" } else { name };
                 fields(value, &format!("{path}.{name}"), found);
             }
             return;

@@ -5,8 +5,10 @@
 //! | --- | --- |
 //! | `help.rs` | `commands.txt`: commands, arguments, flags, values that a flag takes, variables |
 //! | `documents.rs` | `documents.txt`: fields of the JSON documents that commands print; `exits.txt`: exit codes |
+//! | `console.rs` | `console.txt`: the console's JSON API |
 //! | here | `metrics.txt`, `events.txt`, `http.txt` |
 
+mod console;
 mod documents;
 mod help;
 
@@ -22,6 +24,9 @@ pub type Lists = BTreeMap<&'static str, BTreeSet<String>>;
 /// What the HTTP port answers, in builds that inject no faults.
 const PAGES: [&str; 3] = ["/livez", "/readyz", "/metrics"];
 
+/// The item of `commands.txt` that marks a version with keyspaces, fencing and the console.
+pub const KEYSPACES: &str = "metactl keyspace";
+
 /// Makes all lists of these programs. What a cluster has to be asked for is asked of a small one. `sources` is the top of the
 /// repository that they were built from: its book has the kinds of events, and the labels of metrics.
 pub async fn lists(programs: &Programs, sources: &Path) -> Lists {
@@ -35,19 +40,29 @@ pub async fn lists(programs: &Programs, sources: &Path) -> Lists {
         http.insert(format!("GET {page} {}", answer.split(' ').nth(1).unwrap_or_default()));
     }
     let served = cluster.replicas[0].http("/metrics").await.unwrap_or_else(|why| panic!("/metrics: {why}"));
-    let asked = documents::of(programs, &mut cluster).await;
-    Lists::from([
+    let mut asked = documents::of(programs, &mut cluster).await;
+    drop(cluster);
+    let mut lists = Lists::new();
+    if commands.contains(KEYSPACES) {
+        let builder = Cluster::builder().etcd(0).datanodes(2).timing("2s", "5s", "200ms");
+        let cluster = builder.programs(std::slice::from_ref(programs)).start().await;
+        cluster.connected(&[1, 2]).await;
+        asked.keyspaces(programs, &cluster).await;
+        lists.insert("console.txt", console::items(programs, &cluster).await);
+    }
+    lists.extend([
         ("commands.txt", commands),
         ("documents.txt", asked.fields),
         ("exits.txt", asked.exits),
         ("http.txt", http),
         ("metrics.txt", metrics(&served, &table(sources, "docs/metrics.md"))),
         ("events.txt", events(sources)),
-    ])
+    ]);
+    lists
 }
 
 /// The kinds of events that the book lists and the server tells.
-pub fn events(sources: &Path) -> BTreeSet<String> {
+fn events(sources: &Path) -> BTreeSet<String> {
     let (mut text, mut pending) = (String::new(), vec![sources.join("metasrv/src")]);
     while let Some(directory) = pending.pop() {
         for entry in std::fs::read_dir(&directory).expect("sources are there").flatten() {
