@@ -6,6 +6,7 @@
 
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use metasrv_proto::admin::supervisor_client::SupervisorClient;
 use metasrv_proto::admin::{CertifyEndRequest, CertifyEndResponse, LeaveRequest, LeaveResponse};
 use tonic::transport::Channel;
@@ -30,6 +31,8 @@ struct Call<F> {
     what: &'static str,
     limit: Duration,
     send: F,
+    /// Whether to send it to every replica if the first attempt fails.
+    relayed: bool,
 }
 
 impl MetaClient {
@@ -47,19 +50,20 @@ impl MetaClient {
     ) -> Result<CertifyEndResponse, ClientError> {
         let request = *request;
         let send = move |mut stub: SupervisorClient<Channel>| async move { stub.certify_end(request).await };
-        let call = Call { what: "certify the end of a process", limit, send };
+        let call = Call { what: "certify the end of a process", limit, send, relayed: false };
         self.until_taken(&call, |response| response.term).await
     }
 
     /// Tells the leader that a process of this node is about to end, so that its regions move to other datanodes; or that it has
-    /// ended its writes. Tries again as [`MetaClient::certify_end`] does.
+    /// ended its writes. Tries again as [`MetaClient::certify_end`] does. If the first attempt fails, every replica gets
+    /// the request too, and relays it to the next leader.
     ///
     /// # Errors
     /// As there.
     pub async fn leave(&self, request: &LeaveRequest, limit: Duration) -> Result<LeaveResponse, ClientError> {
         let request = *request;
         let send = move |mut stub: SupervisorClient<Channel>| async move { stub.leave(request).await };
-        let call = Call { what: "say that a process is about to end", limit, send };
+        let call = Call { what: "say that a process is about to end", limit, send, relayed: true };
         self.until_taken(&call, |response| response.term).await
     }
 
@@ -70,12 +74,16 @@ impl MetaClient {
     {
         let mut waits = self.config().back_off.start();
         let mut last = None;
+        let mut relayed = call.relayed;
         let attempts = async {
             loop {
                 match self.tell_once(call, term).await {
                     Ok(response) => return Ok(response),
                     Err(Failure::Final(error)) => return Err(error),
                     Err(Failure::Again(error)) => last = Some(error),
+                }
+                if std::mem::take(&mut relayed) {
+                    self.tell_all(call).await;
                 }
                 waits.wait().await;
             }
@@ -85,6 +93,18 @@ impl MetaClient {
             let why = last.map_or_else(|| "no answer in time".to_owned(), |error| error.to_string());
             Err(ClientError::TimedOut { what: call.what, after: call.limit, why })
         })
+    }
+
+    /// Sends the call to all replicas at once, and ignores their answers.
+    async fn tell_all<R, F, S>(&self, call: &Call<S>)
+    where
+        S: Fn(SupervisorClient<Channel>) -> F,
+        F: Future<Output = Result<Response<R>, Status>>,
+    {
+        let channels = self.peers().iter().filter_map(|peer| self.channels().get(peer).ok());
+        let sent: Vec<F> = channels.map(|lent| (call.send)(SupervisorClient::new(lent.channel))).collect();
+        // The leader's answer counts, and the caller retries for it.
+        let _ = tokio::time::timeout(self.config().timeouts.ask, join_all(sent)).await;
     }
 
     async fn tell_once<R, F, S>(&self, call: &Call<S>, term: fn(&R) -> u64) -> Result<R, Failure>

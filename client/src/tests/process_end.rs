@@ -42,7 +42,8 @@ impl Supervisor for Clerk {
     }
 
     async fn leave(&self, _: Request<LeaveRequest>) -> Result<Response<LeaveResponse>, Status> {
-        Err(Status::unimplemented("nobody leaves"))
+        self.calls.fetch_add(1, Ordering::SeqCst);
+        Err(Status::new(self.code, "said by the fake"))
     }
 }
 
@@ -113,4 +114,19 @@ async fn what_no_attempt_would_change_is_not_repeated() {
     let late = within("it gives up", client([&past.addr[..]]).certify_end(&certificate(), limit)).await;
     assert!(matches!(late, Err(ClientError::TimedOut { .. })), "{late:?}");
     assert!(calls.load(Ordering::SeqCst) > 1);
+}
+
+/// Goal: every replica learns of an orderly stop while none leads. Method: two replicas that know no leader.
+#[tokio::test]
+async fn a_leave_goes_to_every_replica_once_if_there_is_no_leader() {
+    let (one, one_calls) = replica(0, Code::FailedPrecondition, None, 0).await;
+    let (other, other_calls) = replica(0, Code::FailedPrecondition, None, 0).await;
+    one.names(None);
+    other.names(None);
+    let (client, request) = (client([&one.addr[..], &other.addr]), LeaveRequest::default());
+    let calls = || [&one_calls, &other_calls].map(|calls| calls.load(Ordering::SeqCst));
+    tokio::select! {
+        result = client.leave(&request, LONG) => panic!("no leader took it: {result:?}"),
+        () = crate::fake::eventually("both replicas got it", || calls() == [1, 1]) => {}
+    }
 }
