@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use tonic::{Code, Status};
 
 use crate::route_table::Route;
-use crate::router::{CallError, Router};
+use crate::router::{CallError, Position, Router};
 use crate::routes::RouteCache;
 
 /// Requests that wait for one region. Where each holds a value of a mebibyte, they hold a quarter of a gibibyte.
@@ -23,6 +23,9 @@ const FIRST: Duration = Duration::from_millis(5);
 
 /// The longest one.
 const LONGEST: Duration = Duration::from_millis(100);
+
+/// How long a request waits for a keyspace that has no known region. The watch may lag behind a keyspace that was just created.
+const KEYSPACE_GRACE: Duration = Duration::from_millis(200);
 
 /// Which answers say that a request may be sent again.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -46,8 +49,8 @@ impl Again {
 /// What a request is for.
 #[derive(Clone, Copy)]
 pub(crate) enum Target<'a> {
-    /// Keys of one region, as ranges compare them.
-    Keys(&'a Router, &'a [&'a [u8]]),
+    /// Keys of one region.
+    Keys(&'a Router, &'a [Position<'a>]),
     /// A region, by its id.
     Region(&'a RouteCache, u64),
 }
@@ -63,7 +66,7 @@ impl Target<'_> {
     /// Whether another route than this one is known by now.
     fn has_left(&self, route: Option<&Route>) -> bool {
         match self {
-            Target::Keys(router, places) => places.iter().any(|place| !router.is_at(place, route)),
+            Target::Keys(router, positions) => positions.iter().any(|at| !router.is_at(*at, route)),
             Target::Region(routes, id) => {
                 routes.get(*id).map(|now| now.epoch) != route.map(|then| then.epoch)
             }
@@ -142,6 +145,11 @@ impl Attempts {
         if is_other() {
             return if Instant::now() < self.ends { Ok(None) } else { Err(self.timed_out(target)) };
         }
+        if let (Target::Keys(router, _), None) = (target, route)
+            && router.keyspace().is_none()
+        {
+            return self.await_keyspace(router).await.map(|()| None);
+        }
         if let Some(&Route { region_id, .. }) = route
             && self.place.as_ref().is_none_or(|place| place.region_id != region_id)
         {
@@ -157,6 +165,20 @@ impl Attempts {
         target.routes().until(pause, is_other).await;
         self.pause = (self.pause * 2).min(LONGEST);
         Ok(None)
+    }
+
+    /// Waits briefly for the router's keyspace to appear, and fails if it does not.
+    async fn await_keyspace(&mut self, router: &Router) -> Result<(), CallError> {
+        self.place = None;
+        let grace = KEYSPACE_GRACE.min(self.ends.saturating_duration_since(Instant::now()));
+        router.routes.until(grace, || router.keyspace().is_some()).await;
+        if router.keyspace().is_some() {
+            return Ok(());
+        }
+        let (name, standing) = (router.name(), router.routes.standing());
+        let why = format!("there is no keyspace {name} ({standing}); see `metactl keyspace list`");
+        let limit = self.limit.saturating_sub(self.ends.saturating_duration_since(Instant::now()));
+        Err(self.ended(CallError::TimedOut { limit, why }))
     }
 
     fn refused_by(&mut self, target: Target<'_>, route: &Route, status: Status) {

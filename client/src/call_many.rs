@@ -1,17 +1,15 @@
 //! [`Router::call_many`]: many keys, and one request for each of their regions.
 
-use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
-use metasrv_proto::key::place;
 use tonic::Status;
 
 use crate::attempts::{Again, Attempts, Target};
 use crate::route_table::Route;
-use crate::router::{CallError, Router};
+use crate::router::{CallError, Position, Router};
 
 /// What became of some of the keys of a [`Router::call_many`]: of those that one request was for.
 #[derive(Debug)]
@@ -76,7 +74,7 @@ impl Router {
         attempts: Attempts,
         call: impl Fn(Route, Vec<K>) -> A,
     ) -> Vec<Part<K, T>> {
-        let places: Vec<Cow<'_, [u8]>> = keys.iter().map(|key| place(key.as_ref(), self.hashed)).collect();
+        let places: Vec<Position<'_>> = keys.iter().map(|key| Position::Key(key.as_ref())).collect();
         let all = Group { keys: (0..keys.len()).collect(), route: None, attempts };
         let mut asked = FuturesUnordered::new();
         asked.extend(self.grouped(all, &places).map(|group| self.ask_group(keys, &places, group, &call)));
@@ -99,21 +97,21 @@ impl Router {
     async fn ask_group<K: Clone, T, A: Future<Output = Result<T, Status>>>(
         &self,
         keys: &[K],
-        places: &[Cow<'_, [u8]>],
+        places: &[Position<'_>],
         mut group: Group,
         call: &impl Fn(Route, Vec<K>) -> A,
     ) -> (Group, Result<Option<T>, CallError>) {
-        let places: Vec<&[u8]> = group.keys.iter().filter_map(|at| Some(&**places.get(*at)?)).collect();
+        let places: Vec<Position<'_>> = group.keys.iter().filter_map(|at| places.get(*at).copied()).collect();
         let answer = group.route.clone().map(|route| call(route, group.keys_of(keys)));
         let asked = group.attempts.ask(Target::Keys(self, &places), group.route.as_ref(), answer).await;
         (group, asked)
     }
 
     /// Puts keys together that are in one region, as far as is known.
-    fn grouped(&self, group: Group, places: &[Cow<'_, [u8]>]) -> impl Iterator<Item = Group> + use<> {
+    fn grouped(&self, group: Group, places: &[Position<'_>]) -> impl Iterator<Item = Group> + use<> {
         let mut groups: BTreeMap<Option<(u64, u64)>, Group> = BTreeMap::new();
         for at in group.keys {
-            let route = places.get(at).and_then(|place| self.find(place));
+            let route = places.get(at).and_then(|place| self.find(*place));
             let region = route.as_ref().map(|route| (route.region_id, route.epoch));
             let new = || Group { keys: Vec::new(), route, attempts: group.attempts.of_a_part() };
             groups.entry(region).or_insert_with(new).keys.push(at);

@@ -50,7 +50,7 @@ impl Hints {
         let kept = self.kept.read().unwrap_or_else(PoisonError::into_inner);
         let (start, hint) = kept.find(place)?;
         if kept.set_backs == table.set_backs() {
-            if hint.route.epoch > told.epoch {
+            if hint.route.epoch > told.epoch && table.has_keyspace(hint.keyspace) {
                 return Some(hint.route.clone());
             }
             if !is_told(table, start, hint) {
@@ -78,6 +78,10 @@ impl Hints {
     pub(crate) fn hear(&self, range: &KeyRange, route: &Route, table: &RouteTable) {
         let mut kept = self.kept.write().unwrap_or_else(PoisonError::into_inner);
         kept.begin(table);
+        // The epochs of a dropped keyspace say nothing about its successor.
+        if kept.ranges.values().next().is_some_and(|hint| hint.keyspace != range.keyspace_id) {
+            kept.ranges.clear();
+        }
         if kept.ranges.len() >= KEPT {
             kept.ranges.retain(|start, hint| !is_told(table, start, hint));
             // A quarter at once, or each of the next ones would look at all of them. Whoever needs it is refused once more, and hears it again.

@@ -114,6 +114,7 @@ pub(crate) struct RouteTable {
     /// The replica knows our revision: it may tell us of a lower one.
     informed: bool,
     by_key: KeyIndex,
+    names: Names,
     texts: HashSet<Arc<str>>,
     /// So many texts were in use when it was looked.
     in_use: usize,
@@ -131,7 +132,17 @@ impl RouteTable {
         self.get(self.by_key.find(keyspace, place)?)
     }
 
-    /// The same, with all keys of that region.
+    /// Whether any region of the keyspace with this id is known.
+    pub(crate) fn has_keyspace(&self, keyspace: u64) -> bool {
+        self.by_key.regions(keyspace).next().is_some()
+    }
+
+    /// The keyspace that has this name now; `None` if none of its regions is known.
+    pub(crate) fn keyspace(&self, name: &str) -> Option<Keyspace> {
+        self.names.0.get(name).copied().filter(|keyspace| self.has_keyspace(keyspace.id))
+    }
+
+    /// Like [`RouteTable::find`], with all keys of that region.
     pub(crate) fn range_at(&self, keyspace: u64, place: &[u8]) -> Option<(&Route, &PackedRange)> {
         let region_id = self.by_key.find(keyspace, place)?;
         Some((self.get(region_id)?, self.by_key.range(region_id)?))
@@ -175,6 +186,7 @@ impl RouteTable {
         let mut staged = self.staged.take().unwrap_or_default();
         for route in changed {
             staged.by_key.hear(route.region_id, route.range.as_ref());
+            staged.names.insert(&route);
             let route = self.route(route);
             staged.routes.insert(route.region_id, route);
         }
@@ -214,13 +226,17 @@ impl RouteTable {
         let mut told = Vec::with_capacity(changed.len().saturating_add(dropped.len()));
         for route in changed {
             self.by_key.hear(route.region_id, route.range.as_ref());
+            self.names.insert(&route);
             let route = self.route(route);
             self.routes.insert(route.region_id, route.clone());
             told.push(RouteChange::Changed(route));
         }
         for region_id in dropped {
             self.by_key.hear(region_id, None);
-            if self.routes.remove(&region_id).is_some() {
+            if let Some(route) = self.routes.remove(&region_id) {
+                if self.keyspace(&route.group).is_none() {
+                    self.names.0.remove(&*route.group);
+                }
                 told.push(RouteChange::Dropped { region_id });
             }
         }
@@ -232,7 +248,7 @@ impl RouteTable {
     fn replace(
         &mut self,
         revision: u64,
-        Staged { routes: staged, by_key }: Staged,
+        Staged { routes: staged, by_key, names }: Staged,
     ) -> Result<Vec<RouteChange>, Refusal> {
         if revision < self.revision && !self.informed {
             return Err(Refusal::LowerSnapshot { ours: self.revision, theirs: revision });
@@ -249,7 +265,7 @@ impl RouteTable {
         if told.len() > TOLD_ONE_BY_ONE {
             told = vec![RouteChange::Replaced];
         }
-        (self.routes, self.by_key) = (staged, by_key);
+        (self.routes, self.by_key, self.names) = (staged, by_key, names);
         self.revision = revision;
         self.informed = true;
         self.snapshots = self.snapshots.saturating_add(1);
@@ -300,6 +316,28 @@ impl RouteTable {
 struct Staged {
     routes: HashMap<u64, Route>,
     by_key: KeyIndex,
+    names: Names,
+}
+
+/// One keyspace. A keyspace that is dropped and created again keeps only its name.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct Keyspace {
+    pub(crate) id: u64,
+    pub(crate) hashed: bool,
+}
+
+/// Keyspaces by name. The group of a route with a range is the name of its keyspace.
+#[derive(Default)]
+struct Names(HashMap<String, Keyspace>);
+
+impl Names {
+    fn insert(&mut self, route: &admin::Route) {
+        let Some(range) = &route.range else { return };
+        let keyspace = Keyspace { id: range.keyspace_id, hashed: range.hashed };
+        if self.0.get(&route.group) != Some(&keyspace) {
+            self.0.insert(route.group.clone(), keyspace);
+        }
+    }
 }
 
 #[cfg(test)]

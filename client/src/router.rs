@@ -12,6 +12,9 @@
 //! the watch does not know of that region. Of two routes of a key the one with the higher epoch counts, whoever told it. Without a better route a request
 //! is sent again as soon as the watch has one, and else after pauses of 5 to 100 ms. At most 256 requests wait for one region; one more is told so at once,
 //! and those for other regions do not wait for it.
+//!
+//! A router follows the name of its keyspace. If the keyspace is dropped and created again, calls go to the new one, also those in flight. While there is
+//! none, calls fail with [`CallError::TimedOut`] after 200 ms at most.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,17 +28,26 @@ use crate::attempts::{Again, Attempts, Target, WAITING};
 use crate::client::MetaClient;
 use crate::error::ClientError;
 use crate::hints::Hints;
-use crate::route_table::Route;
+use crate::route_table::{Keyspace, Route, RouteTable};
 use crate::routes::RouteCache;
 
 /// Finds the region of each key of one keyspace. Clones are cheap and share what is known.
 #[derive(Clone)]
 pub struct Router {
     name: Arc<str>,
-    pub(crate) id: u64,
-    pub(crate) hashed: bool,
+    /// The keyspace that had the name when the router was created.
+    pub(crate) first: Keyspace,
     pub(crate) routes: RouteCache,
     hints: Arc<Hints>,
+}
+
+/// What a request is routed by.
+#[derive(Clone, Copy)]
+pub(crate) enum Position<'a> {
+    /// A key.
+    Key(&'a [u8]),
+    /// A place in one keyspace: see [`place`].
+    Place(Keyspace, &'a [u8]),
 }
 
 /// Why a call did not succeed.
@@ -44,7 +56,7 @@ pub enum CallError {
     /// What the datanode said, or what became of the connection to it.
     #[error("{}", .0.message())]
     Failed(Status),
-    /// The time was over before any datanode had taken it. Nothing was done; the last refusal, if there was one.
+    /// The time was over before any datanode had taken it, or the keyspace does not exist. Nothing was done; the last refusal, if there was one.
     #[error("no datanode took it within {limit:?}: {why}")]
     TimedOut {
         /// How long it was tried.
@@ -169,7 +181,8 @@ impl MetaClient {
 
 impl Router {
     pub(crate) fn new(name: &str, id: u64, hashed: bool, routes: &RouteCache) -> Router {
-        Router { name: Arc::from(name), id, hashed, routes: routes.clone(), hints: Arc::default() }
+        let first = Keyspace { id, hashed };
+        Router { name: Arc::from(name), first, routes: routes.clone(), hints: Arc::default() }
     }
 
     /// The keyspace's name.
@@ -179,7 +192,7 @@ impl Router {
 
     /// Who leads the region of a key, as far as is known; `None`: nobody is, or the keyspace was dropped.
     pub fn locate(&self, key: &[u8]) -> Option<Route> {
-        self.find(&place(key, self.hashed))
+        self.find(Position::Key(key))
     }
 
     /// Lets `call` send a request to the datanode of a key, again where that was refused because another one leads by then.
@@ -194,7 +207,7 @@ impl Router {
         limit: Duration,
         call: impl FnMut(Route) -> A,
     ) -> Result<T, CallError> {
-        self.ask_until(&place(key, self.hashed), Attempts::new(limit, Again::IfNothingWasDone), call).await
+        self.ask_until(key, Attempts::new(limit, Again::IfNothingWasDone), call).await
     }
 
     /// The same for what may be done twice: also tried again where it is not known whether it was done.
@@ -207,43 +220,66 @@ impl Router {
         limit: Duration,
         call: impl FnMut(Route) -> A,
     ) -> Result<T, CallError> {
-        self.ask_until(&place(key, self.hashed), Attempts::new(limit, Again::IfPassing), call).await
+        self.ask_until(key, Attempts::new(limit, Again::IfPassing), call).await
     }
 
-    /// Sends a request to the region that has what stands here, until something has come of it.
-    pub(crate) async fn ask_until<T, A: Future<Output = Result<T, Status>>>(
+    /// Sends a request to the region of a key until it succeeds or fails for good.
+    async fn ask_until<T, A: Future<Output = Result<T, Status>>>(
         &self,
-        place: &[u8],
+        key: &[u8],
         mut attempts: Attempts,
         mut call: impl FnMut(Route) -> A,
     ) -> Result<T, CallError> {
+        let at = [Position::Key(key)];
         loop {
-            let route = self.find(place);
+            let route = self.locate(key);
             let answer = route.clone().map(&mut call);
-            if let Some(done) = attempts.ask(Target::Keys(self, &[place]), route.as_ref(), answer).await? {
+            if let Some(done) = attempts.ask(Target::Keys(self, &at), route.as_ref(), answer).await? {
                 return Ok(done);
             }
         }
     }
 
-    /// Who leads the region that has what stands here: [`place`].
-    pub(crate) fn find(&self, place: &[u8]) -> Option<Route> {
+    /// The keyspace that has the router's name now; `None` if none of its regions is known.
+    pub(crate) fn keyspace(&self) -> Option<Keyspace> {
         self.routes.look(|table| {
-            let told = table.find(self.id, place)?;
-            Some(self.hints.newer(place, told, table).unwrap_or_else(|| told.clone()))
+            if table.has_keyspace(self.first.id) { Some(self.first) } else { table.keyspace(&self.name) }
         })
     }
 
-    /// Whether what stands here is at this route, as far as is known.
-    pub(crate) fn is_at(&self, place: &[u8], route: Option<&Route>) -> bool {
+    /// The route of the region at this position.
+    pub(crate) fn find(&self, position: Position<'_>) -> Option<Route> {
+        self.routes.look(|table| match position {
+            Position::Place(keyspace, place) => self.find_in(table, keyspace, place),
+            Position::Key(key) => {
+                let find = |keyspace: Keyspace| self.find_in(table, keyspace, &place(key, keyspace.hashed));
+                // Trying the first keyspace spares nearly every lookup the hash of the name.
+                find(self.first).or_else(|| find(table.keyspace(&self.name)?))
+            }
+        })
+    }
+
+    fn find_in(&self, table: &RouteTable, keyspace: Keyspace, place: &[u8]) -> Option<Route> {
+        let told = table.find(keyspace.id, place)?;
+        Some(self.hints.newer(place, told, table).unwrap_or_else(|| told.clone()))
+    }
+
+    /// Whether this is still the route of the position, as far as is known.
+    pub(crate) fn is_at(&self, position: Position<'_>, route: Option<&Route>) -> bool {
+        if let Position::Place(keyspace, _) = position
+            && self.keyspace().is_some_and(|now| now != keyspace)
+        {
+            return false;
+        }
         let epoch = |route: &Route| (route.region_id, route.epoch);
-        self.find(place).as_ref().map(epoch) == route.map(epoch)
+        self.find(position).as_ref().map(epoch) == route.map(epoch)
     }
 
     /// The datanode of this route refused a key. It may have said which region has it.
     pub(crate) fn hear(&self, asked: &Route, refused: &Status) {
         let Some(named) = route_in(refused).filter(|named| named.epoch > asked.epoch) else { return };
-        let Some(range) = named.range.filter(|range| range.keyspace_id == self.id) else { return };
+        let id = self.keyspace().map(|keyspace| keyspace.id);
+        let Some(range) = named.range.filter(|range| Some(range.keyspace_id) == id) else { return };
         let mut route =
             Route { region_id: named.region_id, epoch: named.epoch, followers: Vec::new(), ..asked.clone() };
         if !named.node_addr.is_empty() {

@@ -6,8 +6,8 @@ use metasrv_proto::admin::KeyRange;
 use tonic::Status;
 
 use crate::attempts::{Again, Attempts, Target};
-use crate::route_table::Route;
-use crate::router::{CallError, Router};
+use crate::route_table::{Keyspace, Route};
+use crate::router::{CallError, Position, Router};
 
 /// A way through a range of keys, in their order: [`Router::scan`]. Holds nothing but where it stands.
 #[derive(Clone)]
@@ -51,8 +51,8 @@ impl Router {
     /// # }
     /// ```
     pub fn scan(&self, start: &[u8], end: &[u8]) -> Scan {
-        let range =
-            KeyRange { keyspace_id: self.id, start: start.to_vec(), end: end.to_vec(), hashed: self.hashed };
+        let Keyspace { id, hashed } = self.keyspace().unwrap_or(self.first);
+        let range = KeyRange { keyspace_id: id, start: start.to_vec(), end: end.to_vec(), hashed };
         Scan { router: self.clone(), rest: Some(range).filter(|range| range.has(start)) }
     }
 }
@@ -65,6 +65,9 @@ impl Scan {
     /// during the read has served what it had before and after it. Where it does not have the first key, its datanode refuses with `FAILED_PRECONDITION`. A read
     /// that failed in passing is sent again: see [`Router::call_idempotent`].
     ///
+    /// If the keyspace is dropped and created again, the scan continues at the same position in the new one. If only one of the two is a hash keyspace,
+    /// positions cannot be compared: a scan that has advanced, or has bounds, fails with `ABORTED`.
+    ///
     /// # Errors
     /// [`CallError`]. The scan stays where it is: the next call asks for the same keys again.
     pub async fn next<T, A: Future<Output = Result<Served<T>, Status>>>(
@@ -72,13 +75,14 @@ impl Scan {
         limit: Duration,
         mut call: impl FnMut(Route, KeyRange) -> A,
     ) -> Result<Option<T>, CallError> {
-        let Some(rest) = &self.rest else { return Ok(None) };
+        let Some(rest) = &mut self.rest else { return Ok(None) };
         let mut attempts = Attempts::new(limit, Again::IfPassing);
         let Served { found, end } = loop {
-            let route = self.router.find(&rest.start);
+            let at = [Position::Place(follow(&self.router, rest)?, &rest.start)];
+            let route = self.router.find(at[0]);
             let answer = route.clone().map(|route| served(route.region_id, rest, call(route, rest.clone())));
             if let Some(served) =
-                attempts.ask(Target::Keys(&self.router, &[&rest.start]), route.as_ref(), answer).await?
+                attempts.ask(Target::Keys(&self.router, &at), route.as_ref(), answer).await?
             {
                 break served;
             }
@@ -92,6 +96,18 @@ impl Scan {
     pub fn rest(&self) -> Option<&KeyRange> {
         self.rest.as_ref()
     }
+}
+
+/// Moves the rest of a scan to the keyspace that has the router's name now, and returns that keyspace.
+fn follow(router: &Router, rest: &mut KeyRange) -> Result<Keyspace, CallError> {
+    let now = router.keyspace().unwrap_or(Keyspace { id: rest.keyspace_id, hashed: rest.hashed });
+    if now.hashed != rest.hashed && !(rest.start.is_empty() && rest.end.is_empty()) {
+        let name = router.name();
+        let why = format!("keyspace {name} was created again with another order of keys; start a new scan");
+        return Err(CallError::Failed(Status::aborted(why)));
+    }
+    (rest.keyspace_id, rest.hashed) = (now.id, now.hashed);
+    Ok(now)
 }
 
 /// What a region has served of what is left. A datanode that does not have the first key, and does not refuse, has served nothing.

@@ -59,22 +59,7 @@ impl Regions {
     pub fn new(hashed: bool, bounds: &[&[u8]]) -> (Regions, Router) {
         let (cache, watch) = RouteCache::of_a_test();
         let mut state = State::default();
-        let starts = [&b""[..]].into_iter().chain(bounds.iter().copied());
-        let ends = bounds.iter().copied().chain([&b""[..]]);
-        for (start, end) in starts.zip(ends) {
-            state.last_id += 1;
-            let range = KeyRange { keyspace_id: KEYSPACE, start: start.to_vec(), end: end.to_vec(), hashed };
-            let node_id = state.last_id % 2 + 1;
-            let route = WireRoute {
-                region_id: state.last_id,
-                node_id,
-                node_addr: format!("n{node_id}:1"),
-                epoch: 1,
-                range: Some(range),
-                ..WireRoute::default()
-            };
-            state.regions.insert(start.to_vec(), route);
-        }
+        state.regions = state.create(KEYSPACE, hashed, bounds);
         state.revision = 1;
         let all = state.regions.values().cloned().collect();
         let snapshot = WatchRoutesResponse {
@@ -97,6 +82,26 @@ impl Regions {
     pub fn tell(&self) {
         let untold = std::mem::take(&mut self.state().untold);
         untold.into_iter().for_each(|message| self.watch.take(message).unwrap());
+    }
+
+    /// Drops the keyspace, and tells the watch.
+    pub fn drop_keyspace(&self) {
+        let mut state = self.state();
+        let all = state.regions.values().map(|region| region.region_id).collect();
+        state.change(vec![], all);
+        state.puts.clear();
+        drop(state);
+        self.tell();
+    }
+
+    /// Creates the keyspace again with another id, and tells the watch.
+    pub fn create_keyspace(&self, hashed: bool) {
+        let mut state = self.state();
+        let id = KEYSPACE + state.revision;
+        let created = state.create(id, hashed, &bounds(hashed));
+        state.change(created.into_values().collect(), vec![]);
+        drop(state);
+        self.tell();
     }
 
     /// Splits the region that has this place there; not where it begins there already.
@@ -169,6 +174,29 @@ impl Regions {
 }
 
 impl State {
+    /// New regions for a keyspace, by their first places.
+    fn create(&mut self, keyspace_id: u64, hashed: bool, bounds: &[&[u8]]) -> BTreeMap<Vec<u8>, WireRoute> {
+        let mut regions = BTreeMap::new();
+        let starts = [&b""[..]].into_iter().chain(bounds.iter().copied());
+        let ends = bounds.iter().copied().chain([&b""[..]]);
+        for (start, end) in starts.zip(ends) {
+            self.last_id += 1;
+            let range = KeyRange { keyspace_id, start: start.to_vec(), end: end.to_vec(), hashed };
+            let node_id = self.last_id % 2 + 1;
+            let route = WireRoute {
+                region_id: self.last_id,
+                node_id,
+                node_addr: format!("n{node_id}:1"),
+                epoch: 1,
+                group: "orders".to_owned(),
+                range: Some(range),
+                ..WireRoute::default()
+            };
+            regions.insert(start.to_vec(), route);
+        }
+        regions
+    }
+
     fn change(&mut self, changed: Vec<WireRoute>, dropped_region_ids: Vec<u64>) {
         self.regions.retain(|_, region| !dropped_region_ids.contains(&region.region_id));
         for route in &changed {

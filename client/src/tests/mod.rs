@@ -8,6 +8,7 @@ mod frontend;
 mod heartbeat;
 mod operations;
 mod process_end;
+mod recreated;
 mod router;
 mod routes;
 mod scan;

@@ -62,7 +62,7 @@ async fn the_higher_epoch_counts_whoever_tells_it() {
     assert_eq!((at(b"02"), at(b"00")), ((1, 3, 2), (1, 3, 2)));
     // An answer from before the merge arrives late.
     let range =
-        KeyRange { keyspace_id: router.id, start: b"01".to_vec(), end: b"25".to_vec(), hashed: false };
+        KeyRange { keyspace_id: router.first.id, start: b"01".to_vec(), end: b"25".to_vec(), hashed: false };
     let late = |epoch, keyspace_id| metasrv_proto::admin::Route {
         region_id: 5,
         epoch,
@@ -70,7 +70,7 @@ async fn the_higher_epoch_counts_whoever_tells_it() {
         ..Default::default()
     };
     let asked = Route { epoch: 1, ..router.locate(b"02").unwrap() };
-    for named in [late(2, router.id), late(9, router.id + 1)] {
+    for named in [late(2, router.first.id), late(9, router.first.id + 1)] {
         router.hear(&asked, &metasrv_proto::key::refusal(String::new(), &named));
         assert_eq!(at(b"02"), (1, 3, 2), "{named:?}");
     }
