@@ -91,7 +91,21 @@ impl Caller {
     where
         F: Future<Output = Result<T, Status>>,
     {
+        self.on_freshest(what, call, |_| 0).await
+    }
+
+    /// Like [`Caller::on_any`], but an answer with an age above 0 counts only if no other replica has a younger one.
+    pub(crate) async fn on_freshest<T, F>(
+        &self,
+        what: &'static str,
+        call: impl Fn(Channel) -> F,
+        age: impl Fn(&T) -> u64,
+    ) -> Result<T, ClientError>
+    where
+        F: Future<Output = Result<T, Status>>,
+    {
         let started = Instant::now();
+        let mut stale: Option<T> = None;
         let call = &call;
         let ask = |addr| async move {
             let left = self.limit.saturating_sub(started.elapsed());
@@ -103,17 +117,22 @@ impl Caller {
         loop {
             let next = peers.next().map(|addr| asked.push(ask(addr)));
             // Each but the last has a head start. The last ones have all the time that is left.
-            let patience = if next.is_some() { self.first_answer() } else { self.limit };
+            let patience = if next.is_some() || stale.is_some() { self.first_answer() } else { self.limit };
             match tokio::time::timeout(patience, asked.next()).await {
-                Ok(Some((_, Ok(answer)))) => return Ok(answer),
+                Ok(Some((_, Ok(answer)))) if age(&answer) == 0 => return Ok(answer),
+                Ok(Some((_, Ok(answer)))) => stale = stale.into_iter().chain([answer]).min_by_key(&age),
                 Ok(Some((addr, Err(Missed::Said(status))))) => match final_word(&status) {
                     Some(word) => return Err(word),
                     None => said.push(format!("{addr}: {}", describe(&status))),
                 },
                 Ok(Some((_, Err(Missed::Lost(error))))) => lost.push(error.to_string()),
                 Ok(None) if next.is_none() => break,
+                Err(_) if next.is_none() && stale.is_some() => break,
                 Ok(None) | Err(_) => {}
             }
+        }
+        if let Some(answer) = stale {
+            return Ok(answer);
         }
         // Who answers and cannot is a better reason than who does not answer.
         Err(match said.is_empty() {

@@ -2,15 +2,17 @@
 //! already, or none any more.
 //!
 //! Any replica says where keys are, and may be a little behind the store. One that does not know a keyspace is asked again for a moment: it may have been
-//! created just now.
+//! created just now. A replica that is cut off from etcd answers with the age of its routes in `age_ms`; the other replicas are asked then, and the
+//! youngest answer counts.
 
 use std::time::Duration;
 
 use metasrv_proto::admin::keyspaces_client::KeyspacesClient as Stub;
 use metasrv_proto::admin::{
-    AdviseRequest, AdviseResponse, ConfigureKeyspaceRequest, CreateKeyspaceRequest, DropKeyspaceRequest,
-    Keyspace, ListKeyspacesRequest, ListKeyspacesResponse, LocateRequest, LocateResponse, MergeRequest,
-    MergeResponse, SplitRequest, SplitResponse,
+    AdviseRequest, AdviseResponse, ConfigureKeyspaceRequest, ConfigureKeyspaceResponse,
+    CreateKeyspaceRequest, CreateKeyspaceResponse, DropKeyspaceRequest, Keyspace, ListKeyspacesRequest,
+    ListKeyspacesResponse, LocateRequest, LocateResponse, MergeRequest, MergeResponse, SplitRequest,
+    SplitResponse,
 };
 use tokio::time::Instant;
 use tonic::transport::Channel;
@@ -60,10 +62,21 @@ impl KeyspacesClient {
     /// # Errors
     /// [`ClientError::Refused`] where there is one of this name, or no datanode can have its regions.
     pub async fn create(&self, request: CreateKeyspaceRequest) -> Result<Keyspace, ClientError> {
+        Ok(self.create_with_warnings(request).await?.keyspace.unwrap_or_default())
+    }
+
+    /// Like [`KeyspacesClient::create`], and also returns the leader's warnings about the keyspace's placement.
+    ///
+    /// # Errors
+    /// As for [`KeyspacesClient::create`].
+    pub async fn create_with_warnings(
+        &self,
+        request: CreateKeyspaceRequest,
+    ) -> Result<CreateKeyspaceResponse, ClientError> {
         let call = |channel| {
             let mut stub = self.stub(channel);
             let request = request.clone();
-            async move { Ok(stub.create(request).await?.into_inner().keyspace.unwrap_or_default()) }
+            async move { Ok(stub.create(request).await?.into_inner()) }
         };
         self.caller.on_leader("create a keyspace", Repeat::Never, call).await
     }
@@ -73,10 +86,21 @@ impl KeyspacesClient {
     /// # Errors
     /// [`ClientError::NotFound`].
     pub async fn configure(&self, request: ConfigureKeyspaceRequest) -> Result<Keyspace, ClientError> {
+        Ok(self.configure_with_warnings(request).await?.keyspace.unwrap_or_default())
+    }
+
+    /// Like [`KeyspacesClient::configure`], and also returns the leader's warnings about the keyspace's zones.
+    ///
+    /// # Errors
+    /// [`ClientError::NotFound`].
+    pub async fn configure_with_warnings(
+        &self,
+        request: ConfigureKeyspaceRequest,
+    ) -> Result<ConfigureKeyspaceResponse, ClientError> {
         let call = |channel| {
             let mut stub = self.stub(channel);
             let request = request.clone();
-            async move { Ok(stub.configure(request).await?.into_inner().keyspace.unwrap_or_default()) }
+            async move { Ok(stub.configure(request).await?.into_inner()) }
         };
         self.caller.on_leader("configure a keyspace", Repeat::Never, call).await
     }
@@ -157,7 +181,8 @@ impl KeyspacesClient {
             let request = request.clone();
             async move { Ok(stub.locate(request).await?.into_inner()) }
         };
-        until_known(|| self.caller.on_any("locate keys", &call)).await
+        until_known(|| self.caller.on_freshest("locate keys", &call, |found: &LocateResponse| found.age_ms))
+            .await
     }
 
     async fn listed(&self, name: String) -> Result<ListKeyspacesResponse, ClientError> {
@@ -166,7 +191,8 @@ impl KeyspacesClient {
             let request = ListKeyspacesRequest { name: name.clone() };
             async move { Ok(stub.list(request).await?.into_inner()) }
         };
-        until_known(|| self.caller.on_any("list keyspaces", &call)).await
+        let age = |found: &ListKeyspacesResponse| found.age_ms;
+        until_known(|| self.caller.on_freshest("list keyspaces", &call, age)).await
     }
 
     fn stub(&self, channel: Channel) -> Stub<Carried> {

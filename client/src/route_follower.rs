@@ -10,6 +10,9 @@
 //!
 //! A cache that heard nothing for thirty seconds begins anew as well: in that time the store may have been set back to a
 //! backup, and have come to the same revisions by other changes.
+//!
+//! A replica that is cut off from the store sends its last routes with their age, and ends the stream. After such a message the
+//! cache resumes whatever its age, or it would load a whole snapshot at each attempt. It begins anew when a replica is current again.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -76,7 +79,7 @@ impl Follower {
             going_on = match end {
                 End::Failed(_) => GoingOn::IfFresh,
                 End::Refused(Refusal::LowerSnapshot { .. }) => GoingOn::Always,
-                End::Refused(_) => GoingOn::Never,
+                End::Refused(_) | End::Outdated => GoingOn::Never,
             };
             debug!(peer, %end, "a stream of routes ended; asking another replica");
             if began.elapsed() >= LASTING {
@@ -105,7 +108,7 @@ impl Follower {
     }
 
     async fn listen_on(&self, peer: &str, lent: &Lent, going_on: GoingOn) -> End {
-        let after_revision = self.begin(going_on);
+        let (after_revision, is_outdated) = self.begin(going_on);
         let request = WatchRoutesRequest {
             cluster_id: self.cluster_id,
             after_revision,
@@ -129,7 +132,12 @@ impl Follower {
                 return End::Failed(error);
             }
             if std::mem::take(&mut first) {
+                if is_outdated && !message.snapshot && message.age_ms == 0 {
+                    self.shared.update(|known| known.got_stale = false);
+                    return End::Outdated;
+                }
                 self.shared.update(|known| {
+                    known.got_stale = message.age_ms > 0;
                     known.streams = known.streams.saturating_add(1);
                     known.replica = Some(peer.to_owned());
                 });
@@ -141,13 +149,15 @@ impl Follower {
         }
     }
 
-    /// Begins a stream; returns the revision to go on from.
-    fn begin(&self, going_on: GoingOn) -> u64 {
-        let mut after = 0;
+    /// Begins a stream. Returns the revision to resume from, and whether the routes are too old to resume from a current replica.
+    fn begin(&self, going_on: GoingOn) -> (u64, bool) {
+        let (mut after, mut is_outdated) = (0, false);
         self.shared.update(|known| {
+            let is_fresh = known.current_at.is_some_and(|at| at.elapsed() < RESUMABLE);
+            is_outdated = going_on == GoingOn::IfFresh && !is_fresh && known.got_stale;
             let goes_on = match going_on {
                 GoingOn::Always => true,
-                GoingOn::IfFresh => known.current_at.is_some_and(|at| at.elapsed() < RESUMABLE),
+                GoingOn::IfFresh => is_fresh || known.got_stale,
                 GoingOn::Never => false,
             };
             if goes_on {
@@ -155,7 +165,7 @@ impl Follower {
             }
             known.table.begin(after);
         });
-        after
+        (after, is_outdated)
     }
 }
 
@@ -183,6 +193,8 @@ enum End {
     Failed(ClientError),
     #[error("{0}")]
     Refused(Refusal),
+    #[error("the routes are too old to resume from")]
+    Outdated,
 }
 
 impl End {

@@ -85,7 +85,7 @@ impl Shared {
 
     /// Takes a message of a replica; readers see all of it at once.
     pub(crate) fn take(&self, message: WatchRoutesResponse) -> Result<(), Refusal> {
-        let complete = message.complete;
+        let (complete, age) = (message.complete, Duration::from_millis(message.age_ms));
         let mut taken = Ok(());
         self.update(|known| match known.table.take(message) {
             Ok(changes) => {
@@ -94,7 +94,7 @@ impl Shared {
                     let _ = self.changes.send(change);
                 }
                 if complete {
-                    known.current_at = Some(Instant::now());
+                    known.current_at = known.current_at.max(Instant::now().checked_sub(age));
                 }
             }
             Err(refusal) => {
@@ -115,8 +115,10 @@ impl Shared {
 #[derive(Default)]
 pub(crate) struct Known {
     pub(crate) table: RouteTable,
-    /// When a replica said last that this is all it knows.
+    /// When the routes were last known to be current.
     pub(crate) current_at: Option<Instant>,
+    /// The last stream came from a replica that was cut off from the store.
+    pub(crate) got_stale: bool,
     /// The replica that is listened to.
     pub(crate) replica: Option<String>,
     pub(crate) streams: u64,
@@ -181,8 +183,8 @@ impl RouteCache {
         self.known().table.revision()
     }
 
-    /// How long ago a replica that keeps its routes current said that this is all. It is a second where all is well.
-    /// `None`: none has said so yet.
+    /// How long ago the routes were last known to be current: at most about a second if all is well. It includes the age of
+    /// routes that a replica served while it was cut off from etcd. `None`: no routes were received yet.
     pub fn age(&self) -> Option<Duration> {
         self.known().current_at.map(|at| at.elapsed())
     }

@@ -217,3 +217,24 @@ async fn a_cache_that_is_dropped_ends_its_stream() {
     drop(clone);
     within("the stream ends", watched.updates.closed()).await;
 }
+
+/// Goal: stale routes are used with their age, are loaded only once, and are replaced when etcd is back. Method: a replica whose routes
+/// are a minute old ends two streams, and is current at the third.
+#[tokio::test]
+async fn stale_routes_are_loaded_once_and_replaced_when_a_replica_is_current() {
+    let mut replica = Replica::start().await;
+    let cache = client([replica.fake.addr.as_str()]).route_cache(0);
+    let stale = WatchRoutesResponse { age_ms: 60_000, ..snapshot(5, vec![route(1, 1, 1)]) };
+    replica.watched().await.tell(stale).await;
+    cache.ready(LIMIT).await.unwrap();
+    assert!(cache.age().is_some_and(|age| age >= Duration::from_secs(60)), "{:?}", cache.age());
+    assert_eq!(replica.watched().await.request.after_revision, 5);
+    let watched = replica.watched().await;
+    assert_eq!(watched.request.after_revision, 5);
+    watched.tell(changes(5, vec![])).await;
+    let watched = replica.watched().await;
+    assert_eq!(watched.request.after_revision, 0, "the store may have been restored meanwhile");
+    watched.tell(snapshot(6, vec![route(1, 2, 2)])).await;
+    cache.wait_for_revision(6, LIMIT).await.unwrap();
+    assert!(cache.age().is_some_and(|age| age < Duration::from_secs(30)), "{:?}", cache.age());
+}
