@@ -19,6 +19,7 @@
 //! | `health.rs` | a probe for images without a shell |
 //! | `inspect.rs` | what the regions' files say about who wrote what |
 //! | `write_intervals.rs` | a witness for tests: when was written, by whom |
+//! | `interception.rs` | hooks before file operations, for the interruption test |
 //! | `kept_rights.rs` | a node that breaks the rule, for a test of the tests |
 //! | `service.rs` | the gRPC service `KeyValue` |
 //! | `put_stream.rs` | the gRPC service `KeyValueStream`: many puts on one call |
@@ -30,6 +31,8 @@ mod error;
 mod flags;
 mod health;
 mod inspect;
+#[doc(hidden)]
+pub mod interception;
 mod kept_rights;
 mod logging;
 mod marker;

@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 
 use datanode::{Epoch, RegionId};
 
+use super::interception::before;
 use super::segment::readable;
 
 /// The folder of the markers.
@@ -34,6 +35,7 @@ impl Marker {
     /// # Errors
     /// It cannot be read.
     pub fn newest(&self) -> Result<Option<Epoch>> {
+        before("read the marker", &self.path)?;
         let mut text = String::new();
         match readable(&self.path).and_then(|file| file.take(64).read_to_string(&mut text)) {
             // A marker that was torn is one all the same.
@@ -49,6 +51,7 @@ impl Marker {
     /// # Errors
     /// That is not noted durably.
     pub fn note(&self, epoch: Epoch) -> Result<()> {
+        before("write the marker", &self.path)?;
         let named = |error: Error| Error::new(error.kind(), format!("{}: {error}", self.path.display()));
         // Over what is there, in the same few bytes: neither the file's length nor its name changes, so that one sync is enough.
         let text = format!("{:020}\n", epoch.0);

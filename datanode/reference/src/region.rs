@@ -33,6 +33,7 @@ use datanode::{
 
 use super::content::{Content, Pairs, Scanned};
 use super::error::{KeyValueError, is_full, storage};
+use super::interception::before;
 use super::marker::Marker;
 use super::record::{Header, Owner, Put, Record, Seal, Taking};
 use super::segment::Segments;
@@ -317,7 +318,8 @@ impl RegionStore {
             frames.extend(Record::Put(put.borrowed()).frame());
             puts.push(put);
         }
-        if let Err(error) = writer.segment.write_all(&frames) {
+        let folder = self.segments.folder();
+        if let Err(error) = before("append", folder).and_then(|()| writer.segment.write_all(&frames)) {
             // A part of a frame is not whole, so it counts nowhere; but nothing may follow it.
             match self.segments.writable(writer.epoch, writer.end) {
                 Ok(segment) if is_full(&error) => {
@@ -329,7 +331,7 @@ impl RegionStore {
             }
             return Err(storage(error));
         }
-        if let Err(error) = writer.segment.sync_data() {
+        if let Err(error) = before("sync the append", folder).and_then(|()| writer.segment.sync_data()) {
             log.failed = Some((writer.epoch, format!("a write may not have reached the disk: {error}")));
             return Err(storage(error));
         }

@@ -227,7 +227,7 @@ async fn blocking<T: Send + 'static>(
         let _place = place;
         work()
     };
-    tokio::task::spawn_blocking(work).await.map_err(|error| failed(&error))?
+    super::interception::spawn_blocking(work).await.map_err(|error| failed(&error))?
 }
 
 impl Files {

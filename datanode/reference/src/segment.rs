@@ -21,6 +21,7 @@ use datanode::{Epoch, RegionId};
 use rustix::fs::{Mode, OFlags, RawDir};
 use rustix::io::Errno;
 
+use super::interception::before;
 use super::record::{self, Header, Put, Record, Seal};
 
 /// Bytes of a directory that are read at a time: the names of 680 segments.
@@ -110,6 +111,7 @@ impl Segments {
 
     /// Hands out the epoch of each segment, in any order. It allocates nothing, because every put does this and every move adds a name.
     fn list(&self, mut take: impl FnMut(Epoch)) -> Result<()> {
+        before("list", &self.directory)?;
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
         let directory = match rustix::fs::open(&self.directory, flags, Mode::empty()) {
             Err(Errno::NOENT) => return Ok(()),
@@ -137,6 +139,7 @@ impl Segments {
     /// The file cannot be made.
     pub fn claim(&self, header: Header) -> Result<Header> {
         let path = self.path(header.epoch);
+        before("claim", &path)?;
         if !path.exists() {
             self.make_directory()?;
             let own = format!("{:020}.{:016x}.new", header.epoch.0, header.owner.directory);
@@ -152,6 +155,7 @@ impl Segments {
                 Ok(()) | Err(_) => removed?,
             }
         }
+        before("sync the claim", &path)?;
         // Also where it was there: its maker may have ended before this line.
         File::open(&self.directory)?.sync_all()?;
         Ok(self.beginning(header.epoch)?.header)
@@ -181,7 +185,12 @@ impl Segments {
     /// # Errors
     /// It is not on the disk.
     pub fn sync(&self, epoch: Epoch) -> Result<()> {
-        if epoch == Epoch(0) { Ok(()) } else { readable(&self.path(epoch))?.sync_data() }
+        if epoch == Epoch(0) {
+            return Ok(());
+        }
+        let path = self.path(epoch);
+        before("sync", &path)?;
+        readable(&path)?.sync_data()
     }
 
     /// The second step, by the claimant only.
@@ -192,7 +201,9 @@ impl Segments {
         let header_bytes = self.beginning(epoch)?.header_bytes;
         let mut file = self.writable(epoch, header_bytes)?;
         let frame = Record::Seal(seal).frame();
+        before("seal", &self.directory)?;
         file.write_all(&frame)?;
+        before("sync the seal", &self.directory)?;
         file.sync_all()?;
         Ok((file, header_bytes + u64::try_from(frame.len()).unwrap_or(u64::MAX)))
     }
@@ -202,6 +213,7 @@ impl Segments {
     /// # Errors
     /// It cannot be opened or cut.
     pub fn writable(&self, epoch: Epoch, bytes: u64) -> Result<File> {
+        before("truncate", &self.directory)?;
         let mut file = OpenOptions::new().write(true).open(self.path(epoch))?;
         file.set_len(bytes)?;
         file.seek(SeekFrom::Start(bytes))?;
@@ -214,6 +226,7 @@ impl Segments {
     /// It cannot be read, or is no segment of this region.
     pub fn beginning(&self, epoch: Epoch) -> Result<Beginning> {
         let path = self.path(epoch);
+        before("read the header", &path)?;
         // Header and seal have 74 bytes together.
         let mut bytes = Vec::with_capacity(128);
         readable(&path)?.take(128).read_to_end(&mut bytes)?;
@@ -260,14 +273,14 @@ impl Segments {
     fn follow(&self, mut seal: Seal, parts: &mut Vec<Part>) -> Result<()> {
         while seal.previous != Epoch(0) {
             let epoch = seal.previous;
-            let Some((before, begin)) = self.beginning(epoch)?.seal else {
+            let Some((earlier, begin)) = self.beginning(epoch)?.seal else {
                 return Err(damaged(&self.path(epoch), "a later segment counts it, but it was never sealed"));
             };
-            if before.previous >= epoch {
+            if earlier.previous >= epoch {
                 return Err(damaged(&self.path(epoch), "it follows a segment that is not older"));
             }
-            parts.push(Part { epoch, begin, end: Some(seal.counted), position: before.position });
-            seal = before;
+            parts.push(Part { epoch, begin, end: Some(seal.counted), position: earlier.position });
+            seal = earlier;
         }
         Ok(())
     }
@@ -278,6 +291,7 @@ impl Segments {
     /// The segment cannot be read; it is not whole up to where a later one counts it; a put in it is not its own.
     pub fn puts(&self, part: &Part, from: u64, position: u64, mut take: impl FnMut(Put<'_>)) -> Result<Puts> {
         let path = self.path(part.epoch);
+        before("read the puts", &path)?;
         let mut file = readable(&path)?;
         file.seek(SeekFrom::Start(from))?;
         let mut bytes = Vec::new();

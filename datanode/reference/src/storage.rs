@@ -91,6 +91,7 @@ impl StorageDirectory {
     /// # Errors
     /// It is not; or nobody can tell.
     pub fn is_there(&self) -> Result<()> {
+        super::interception::before("read the storage id", &self.path)?;
         let found = identity(&self.path)?.map(|found| found.id);
         if found.as_ref() == Some(&self.id) {
             return Ok(());

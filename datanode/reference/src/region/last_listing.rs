@@ -28,6 +28,10 @@ pub struct LastListing {
 impl LastListing {
     /// As [`Segments::newest`], errors included.
     pub fn newest(&mut self, segments: &Segments, now: BootTime) -> Result<Epoch> {
+        // The cache depends on real time, and the interruption test must be repeatable.
+        if crate::interception::is_installed() {
+            return segments.newest();
+        }
         let Ok(folder) = segments.folder().metadata() else { return segments.newest() };
         let stamp = (folder.ino(), folder.ctime(), folder.ctime_nsec());
         match self.stamp {
