@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use metasrv_core::id::{Epoch, RegionId};
 use metasrv_proto::admin::{Instruction, RegionTarget, instruction};
 
 use crate::region_work::Places;
@@ -43,6 +44,8 @@ pub(crate) enum What {
     Obey(u64, Action, RegionTarget),
     /// No route gives it to this node.
     CloseUnrouted,
+    /// The take-over by this region, under this epoch, may have left it open.
+    CloseSource(RegionId, Epoch),
 }
 
 /// What is done with each region of an instruction.

@@ -220,6 +220,7 @@ impl RegionAliveKeeper {
         let duration_ms = self.duration_since_epoch_ms();
         let wanted = self.list_wanted.swap(false, Ordering::AcqRel);
         let mut open = self.regions.write().unwrap_or_else(PoisonError::into_inner);
+        crate::split_key::record_units(&open, &stats, duration_ms);
         let (stats, mut set) = if handshake || wanted || !knows_sets {
             self.listed_at_ms.store(duration_ms, Ordering::Release);
             reports.complete(&mut open, stats, duration_ms)

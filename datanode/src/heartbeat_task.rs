@@ -17,6 +17,7 @@ use std::time::Duration;
 
 use metasrv_client::{MetaClient, NodeSession, Violation, parse_address, wall_clock_ms};
 use metasrv_core::id::Incarnation;
+use metasrv_core::keyspace;
 use metasrv_core::time::Clock;
 use metasrv_proto::admin::{Capability, DirectoryLock, RegionStorage};
 use metasrv_proto::meta::{NodeInfo, Role};
@@ -51,7 +52,7 @@ pub struct HeartbeatTaskOptions {
     pub events: (RegionEventSender, RegionEventReceiver),
     /// Woken after each response was handled: leases may have been renewed.
     pub leases_notifier: Option<Arc<Notify>>,
-    /// Its version; and `zone`, `host` and `weight`, by which regions are placed.
+    /// Its version; and `zone`, `host`, `weight` and [`keyspaces`](Self::with_keyspaces), by which regions are placed.
     pub info: NodeInfo,
     /// Handlers of the embedder's, which run after ours.
     pub handlers: Vec<Arc<dyn HeartbeatResponseHandler>>,
@@ -63,6 +64,9 @@ pub struct HeartbeatTaskOptions {
 }
 
 impl HeartbeatTaskOptions {
+    /// Keyspaces that one datanode can name. The names travel in each handshake and in the node's stored record.
+    pub const MAX_KEYSPACES: usize = 64;
+
     /// With a heartbeat every second and nothing that is optional.
     pub fn new(
         client: MetaClient,
@@ -82,6 +86,15 @@ impl HeartbeatTaskOptions {
             incarnation: None,
             directory_lock: None,
         }
+    }
+
+    /// Names the keyspaces that this datanode serves, at most 64. metasrv then places no other regions on it. Use this when different
+    /// programs share one metasrv. Without names, the datanode serves every region. This sets `info.keyspaces`, so call it after
+    /// assigning `info`.
+    #[must_use]
+    pub fn with_keyspaces(mut self, names: impl IntoIterator<Item = impl Into<String>>) -> Self {
+        self.info.keyspaces = names.into_iter().map(Into::into).collect();
+        self
     }
 }
 
@@ -176,7 +189,13 @@ impl HeartbeatTask {
             directory_lock,
         } = options;
         let incarnation = incarnation.unwrap_or_else(new_incarnation);
-        let ranges = region_server.takes_ranges().then_some(Capability::KeyRanges);
+        let capabilities = capabilities(&*region_server);
+        let storage = storage.map(|Storage { id, fences }| RegionStorage {
+            id,
+            fences,
+            instance: region_server.abilities().storage_instance.unwrap_or_default().to_owned(),
+            writes_until_refused: Some(fences && region_server.writes_until_refused()),
+        });
         let keeper =
             Arc::new(RegionAliveKeeper::new(Arc::clone(&region_server), clock, full_report_interval));
         let (event_sender, events) = events;
@@ -208,13 +227,8 @@ impl HeartbeatTask {
             node_epoch: AtomicU64::new(incarnation.epoch),
             nonce: incarnation.nonce,
             directory_lock,
-            storage: storage.map(|Storage { id, fences }| RegionStorage {
-                id,
-                fences,
-                instance: String::new(),
-                writes_until_refused: None,
-            }),
-            capabilities: [Capability::RegionSets].into_iter().chain(ranges).map(i32::from).collect(),
+            storage,
+            capabilities,
             leases_notifier,
             executor: HandlerGroupExecutor::new(chain),
             streams: AtomicU64::new(0),
@@ -332,6 +346,18 @@ pub fn new_incarnation() -> Incarnation {
     Incarnation { epoch: wall_clock_ms(), nonce: rand::random::<u64>().max(1) }
 }
 
+/// Returns the capabilities that each handshake announces.
+fn capabilities(server: &dyn RegionServer) -> Vec<i32> {
+    let abilities = server.abilities();
+    let offered = [
+        Some(Capability::RegionSets),
+        server.takes_ranges().then_some(Capability::KeyRanges),
+        abilities.take_over_check.map(|_| Capability::ChecksTakeOvers),
+        abilities.recovery.map(|_| Capability::ListsStoredRegions),
+    ];
+    offered.into_iter().flatten().map(i32::from).collect()
+}
+
 fn check(options: &HeartbeatTaskOptions, storage: Option<&Storage>) -> Result<(), InvalidOptions> {
     let mut violations = Vec::new();
     if options.client.config().role != Role::Datanode {
@@ -350,6 +376,19 @@ fn check(options: &HeartbeatTaskOptions, storage: Option<&Storage>) -> Result<()
     }
     if let Some(rule) = storage.and_then(Storage::violation) {
         violations.push(Violation { field: "region_server.storage", rule });
+    }
+    let instance = options.region_server.abilities().storage_instance;
+    if instance.is_some_and(|it| Storage { id: it.to_owned(), fences: false }.violation().is_some()) {
+        let rule = "a storage instance must have 1 to 256 bytes of printable ASCII".to_owned();
+        violations.push(Violation { field: "region_server.abilities", rule });
+    }
+    let (keyspaces, most) = (&options.info.keyspaces, HeartbeatTaskOptions::MAX_KEYSPACES);
+    if keyspaces.len() > most {
+        let rule = format!("must have at most {most} names, not {}", keyspaces.len());
+        violations.push(Violation { field: "info.keyspaces", rule });
+    }
+    if let Some(unfit) = keyspaces.iter().find_map(|name| keyspace::check_name(name).err()) {
+        violations.push(Violation { field: "info.keyspaces", rule: unfit.to_string() });
     }
     if violations.is_empty() { Ok(()) } else { Err(InvalidOptions { violations }) }
 }

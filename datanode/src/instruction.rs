@@ -14,6 +14,8 @@
 //! What an instruction changed is reported with a heartbeat at once, after its reply: for a region that moves, that
 //! heartbeat's answer is the lease. Where the storage refuses older writers and the instruction says so, a region is written to before that.
 
+mod opening;
+
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,7 +26,7 @@ use metasrv_client::MetaClient;
 use metasrv_core::id::{Epoch, RegionId};
 use metasrv_core::procedure::instruction::PAUSE;
 use metasrv_core::time::BootTime;
-use metasrv_proto::admin::{self, InstructionReply, RegionOutcome, RegionTarget, instruction};
+use metasrv_proto::admin::{InstructionReply, RegionOutcome, RegionTarget};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -34,11 +36,10 @@ use tracing::field::Empty;
 use crate::action::{self, Action, Lanes, What};
 use crate::alive_keeper::RegionAliveKeeper;
 use crate::instruction_queue::{Order, OrderReceiver};
-use crate::key_admission::Bound;
 use crate::mailbox::{HeartbeatMailbox, IncomingMessage};
+use crate::queries;
 use crate::region_server::{
-    OpenAs, OpenOptions, Position, RegionError, RegionEventSender, RegionPart, RegionServer,
-    RegionServerEvent,
+    OpenAs, OpenOptions, Position, RegionError, RegionEventSender, RegionServer, RegionServerEvent,
 };
 use crate::region_work::{Asked, Done, Works};
 
@@ -132,9 +133,10 @@ impl InstructionExecutor {
 
     /// Returns what was done with its regions, if anything, and the reply.
     async fn carry_out(self: &Arc<Self>, message: &IncomingMessage) -> (Option<Action>, InstructionReply) {
-        if let Some(instruction::Action::FindBound(asked)) = &message.instruction.action {
-            let outcome = self.find_bound(RegionId(asked.region_id), asked.by_bytes).await;
-            return (None, InstructionReply { outcomes: vec![outcome] });
+        if let Some(action) = &message.instruction.action
+            && let Some(outcomes) = queries::answer(&*self.server, &self.keeper, action).await
+        {
+            return (None, InstructionReply { outcomes });
         }
         let Some((action, targets)) = action::of(&message.instruction) else {
             tracing::warn!(
@@ -174,9 +176,9 @@ impl InstructionExecutor {
         let region = RegionId(target.region_id);
         let held = self.keeper.region(region).map_or(Epoch(0), |open| open.epoch());
         let epoch = if done.is_ok() { held.max(Epoch(target.epoch)) } else { held };
-        let (position, RegionError { message: error, storage_epoch }) = match done {
-            Ok(position) => (position, RegionError::new("")),
-            Err(error) => (0, error),
+        let (position, storage_epoch, error) = match done {
+            Ok(position) => (position, None, String::new()),
+            Err(error) => (0, error.storage_epoch, error.into_message()),
         };
         if !error.is_empty() {
             tracing::warn!(term, %region, %epoch, ?action, error, "an instruction was not carried out");
@@ -219,24 +221,14 @@ impl InstructionExecutor {
     }
 
     /// Does it; returns the position, where there is one.
-    async fn on_region(&self, action: Action, term: u64, target: RegionTarget) -> Done {
+    async fn on_region(self: &Arc<Self>, action: Action, term: u64, target: RegionTarget) -> Done {
         let (region, epoch) = (RegionId(target.region_id), Epoch(target.epoch));
         // Something else may have been done meanwhile.
         self.is_meant(term, 0)?;
         let held = self.not_older(region, epoch)?;
         match action {
-            Action::Open => {
-                let kind = if target.candidate { OpenAs::Candidate } else { OpenAs::Leader };
-                if target.loss_accepted
-                    && kind == OpenAs::Leader
-                    && held.is_none_or(|held| held.epoch < epoch)
-                {
-                    self.not_stopped(region, epoch)?;
-                    tracing::warn!(%region, %epoch, "an operator has accepted that data of this region is lost");
-                    self.server.accept_loss(region, epoch).await?;
-                }
-                self.open(region, held, OpenOptions { epoch, kind }, &target).await.map(|()| 0)
-            }
+            Action::Open if target.candidate => self.open_candidate(held, &target).await.map(|()| 0),
+            Action::Open => self.open_for_writing(held, &target, false).await.map(|()| 0),
             Action::Close => self.close(region).await.map(|()| 0),
             Action::Flush => self.server.flush(region).await.map(|()| 0),
             Action::Downgrade => self.downgrade(region, epoch).await,
@@ -247,7 +239,8 @@ impl InstructionExecutor {
             Action::CatchUp => Err(RegionError::new(format!(
                 "it is not open as a candidate beside the leader of epoch {epoch}"
             ))),
-            Action::Upgrade => self.upgrade(region, held, epoch, &target).await.map(|()| 0),
+            // If the region was closed meanwhile, an ordinary open has the same effect.
+            Action::Upgrade => self.open_for_writing(held, &target, held.is_some()).await.map(|()| 0),
         }
     }
 
@@ -261,121 +254,6 @@ impl InstructionExecutor {
             ))),
             held => Ok(held),
         }
-    }
-
-    async fn open(
-        &self,
-        region: RegionId,
-        held: Option<OpenOptions>,
-        options: OpenOptions,
-        target: &RegionTarget,
-    ) -> Result<(), RegionError> {
-        let OpenOptions { epoch, kind } = options;
-        let event = match kind {
-            OpenAs::Leader => {
-                self.not_stopped(region, epoch)?;
-                RegionServerEvent::Registered(region, epoch)
-            }
-            OpenAs::Candidate => RegionServerEvent::RegisteredCandidate(region, epoch),
-        };
-        match held {
-            Some(held) if held == options => return Ok(()),
-            Some(OpenOptions { epoch: same, kind }) if same == epoch => {
-                return Err(RegionError::new(format!("it is open as a {kind:?} under the same epoch")));
-            }
-            _ => {}
-        }
-        let is_split = kind == OpenAs::Leader && target.range.is_some();
-        if is_split && held.is_some() {
-            // What is under way ends well: the storage would refuse it from the next line on.
-            self.end_writes_below(region, epoch).await?;
-        }
-        self.server.open(region, options).await?;
-        if is_split {
-            self.take_range(region, epoch, target).await?;
-        }
-        self.hold(event, target);
-        Ok(())
-    }
-
-    /// The region is open as the instruction wanted it.
-    fn hold(&self, event: RegionServerEvent, target: &RegionTarget) {
-        self.keeper.take_with(event, target.range.clone());
-        if target.until_refused && !target.candidate {
-            self.keeper.write_until_refused(RegionId(target.region_id), Epoch(target.epoch));
-        }
-    }
-
-    /// A region that belongs to a keyspace is open as a leader: it takes over what it has to, and learns its keys.
-    async fn take_range(
-        &self,
-        region: RegionId,
-        epoch: Epoch,
-        target: &RegionTarget,
-    ) -> Result<(), RegionError> {
-        let Some(range) = &target.range else { return Ok(()) };
-        if let Some(admin::RegionPart { region_id, epoch: above, range: Some(keys) }) = &target.takes_over {
-            let part = RegionPart { from: RegionId(*region_id), epoch: Epoch(*above), range: keys.clone() };
-            self.end_writes_below(part.from, part.epoch).await?;
-            self.server.take_over(region, epoch, &part).await?;
-        }
-        self.server.set_range(region, epoch, range).await;
-        Ok(())
-    }
-
-    /// Writes nothing to this region under lower epochs any more, and waits for what is under way.
-    async fn end_writes_below(&self, region: RegionId, epoch: Epoch) -> Result<(), RegionError> {
-        let is_above = || self.keeper.region(region).is_some_and(|open| open.epoch() >= epoch);
-        if is_above() {
-            return Ok(());
-        }
-        self.keeper.stop(region, Epoch(epoch.0.saturating_sub(1)));
-        if let Some(writes) = self.keeper.writes(region)
-            && tokio::time::timeout(WRITES_END, writes.ended()).await.is_err()
-            // Those that are under way may be of the next epoch already.
-            && !is_above()
-            && !self.keeper.is_fenced()
-        {
-            return Err(RegionError::new(format!(
-                "writes to region {region} have not ended within {WRITES_END:?}"
-            )));
-        }
-        Ok(())
-    }
-
-    /// Where a region should be split.
-    async fn find_bound(&self, region: RegionId, by_bytes: bool) -> RegionOutcome {
-        let outcome = RegionOutcome { region_id: region.0, ..RegionOutcome::default() };
-        let Some((open, range)) =
-            self.keeper.region(region).and_then(|open| Some((open.clone(), open.range()?)))
-        else {
-            return RegionOutcome { error: format!("region {region} is not open here with keys"), ..outcome };
-        };
-        // What was asked for lately says nothing of where the bytes are.
-        let sampled = if by_bytes { Bound::Unknown } else { open.samples().bound(&range) };
-        let bound = match sampled {
-            Bound::Unknown => match self.server.middle(region).await.filter(|middle| range.has(middle)) {
-                Some(middle) => Bound::At(middle, 50),
-                None => range.middle_of_hashes().map_or(Bound::Unknown, |middle| Bound::At(middle, 50)),
-            },
-            bound => bound,
-        };
-        match bound {
-            Bound::At(bound, percent) if bound != range.start => RegionOutcome { bound, percent, ..outcome },
-            Bound::OneKey(percent) => RegionOutcome { percent, ..outcome },
-            Bound::At(..) | Bound::Unknown => RegionOutcome {
-                error: format!("too little was written to region {region} to tell where it should be split"),
-                ..outcome
-            },
-        }
-    }
-
-    fn not_stopped(&self, region: RegionId, epoch: Epoch) -> Result<(), RegionError> {
-        let stopped = self.keeper.stopped(region);
-        if epoch <= stopped {
-            return Err(RegionError::new(format!("this process has stopped writing under epoch {stopped}")));
-        }
-        Ok(())
     }
 
     /// The keeper refuses the epoch already.
@@ -410,26 +288,6 @@ impl InstructionExecutor {
             return Err(RegionError::new(format!("it was read up to {reached}, and not to {position}")));
         }
         Ok(reached)
-    }
-
-    async fn upgrade(
-        &self,
-        region: RegionId,
-        held: Option<OpenOptions>,
-        epoch: Epoch,
-        target: &RegionTarget,
-    ) -> Result<(), RegionError> {
-        match held {
-            Some(held) if held.epoch < epoch => {
-                self.not_stopped(region, epoch)?;
-                self.server.upgrade(region, epoch).await?;
-                self.take_range(region, epoch, target).await?;
-                self.hold(RegionServerEvent::Registered(region, epoch), target);
-                Ok(())
-            }
-            // Where it was closed meanwhile, opening it does the same, and more slowly.
-            held => self.open(region, held, OpenOptions::leader(epoch), target).await,
-        }
     }
 
     fn close_unrouted(self: &Arc<Self>, regions: &[RegionId], sent_at: BootTime) {

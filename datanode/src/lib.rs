@@ -58,8 +58,12 @@
 //! that cannot be written to any more, because its disk failed, say, is given up by [`RegionAliveKeeper::give_up`], and goes to another
 //! datanode.
 //!
+//! A storage with files for each region implements [`RegionServer::open_for_writing`], which gets the epoch, the range and the take-over
+//! in one call. [`Abilities`] lists the optional traits: recovery after a restore, declining a split, and measuring a region.
+//!
 //! [`fencing::test()`] tests a storage. With the feature `testing`, the module `testing` has a metasrv for unit tests.
 
+mod abilities;
 mod action;
 mod alive_keeper;
 mod clock;
@@ -73,7 +77,9 @@ mod key_admission;
 mod lane;
 mod mailbox;
 mod open_regions;
+mod open_request;
 mod orderly_stop;
+mod queries;
 mod read_guard;
 mod region_lease;
 mod region_report;
@@ -81,6 +87,8 @@ mod region_server;
 mod region_work;
 mod response;
 mod session;
+mod split_key;
+mod storage_id;
 mod supervisor;
 #[cfg(feature = "testing")]
 pub mod testing;
@@ -89,6 +97,7 @@ mod write_guard;
 #[cfg(test)]
 mod tests;
 
+pub use abilities::{Abilities, Recovery, RegionSizes, StoredRegion, TakeOverCheck, TakeOverProposal};
 pub use alive_keeper::RegionAliveKeeper;
 pub use clock::SystemClock;
 pub use directory::{DataDirectory, is_local};
@@ -101,6 +110,7 @@ pub use metasrv_client::{
 pub use metasrv_core::id::{Epoch, Incarnation, RegionId};
 pub use metasrv_core::time::{BootTime, Clock};
 pub use metasrv_proto::admin::{DirectoryLock, KeyRange};
+pub use open_request::OpenRequest;
 pub use orderly_stop::NotMoved;
 pub use read_guard::{NotConfirmed, ReadGuard};
 pub use region_lease::RegionLeaseHandle;
@@ -109,6 +119,8 @@ pub use region_server::{
     RegionRole, RegionServer, RegionServerEvent, RegionStat, Storage, region_events,
 };
 pub use response::{HandleControl, HandlerError, HeartbeatResponseHandler, ResponseContext};
+pub use split_key::Halves;
+pub use storage_id::StorageId;
 pub use supervisor::{Supervisor, end_with_parent, supervise};
 pub use write_guard::{NotWritable, WriteGuard};
 
@@ -121,7 +133,7 @@ pub mod prelude {
         CallError, ClientError, DataDirectory, Epoch, HeartbeatTask, HeartbeatTaskOptions, KeyRange,
         MetaClient, MetaClientConfig, NotWritable, OpenAs, OpenOptions, Position, RegionAliveKeeper,
         RegionError, RegionId, RegionPart, RegionRole, RegionServer, RegionStat, Role, Route, RouteCache,
-        Router, Storage, TaskEnd, WriteGuard,
+        Router, Storage, StorageId, TaskEnd, WriteGuard,
     };
 }
 

@@ -12,9 +12,10 @@ use metasrv_core::time::{BootTime, Clock};
 use metasrv_proto::admin::KeyRange;
 
 use crate::common_lease::CommonLease;
-use crate::key_admission::{KeySamples, is_admitted};
+use crate::key_admission::is_admitted;
 use crate::read_guard::Confirmations;
 use crate::region_server::{OpenAs, OpenOptions, RegionRole};
+use crate::split_key::KeySamples;
 use crate::write_guard::{NotWritable, WriteGuard, Writes};
 
 /// The state of one open region. There is no timer in it: whoever asks compares its deadline with the clock, and
@@ -183,7 +184,7 @@ impl RegionLeaseHandle {
         self.locked().range.clone()
     }
 
-    /// Which keys were written lately.
+    /// The sampled keys of recent reads and writes.
     pub(crate) fn samples(&self) -> &KeySamples {
         &self.samples
     }

@@ -2,8 +2,11 @@
 
 use async_trait::async_trait;
 use metasrv_core::id::{Epoch, RegionId};
-use metasrv_proto::admin::KeyRange;
+use metasrv_proto::admin::{self, KeyRange};
 use tokio::sync::mpsc;
+
+use crate::abilities::Abilities;
+use crate::open_request::OpenRequest;
 
 /// Openings and closings that the keeper has not taken note of yet. It takes them at once; a burst is one instruction
 /// of up to a thousand regions, and its sender waits for room.
@@ -104,6 +107,11 @@ impl RegionError {
             storage_epoch: Some(newest),
         }
     }
+
+    /// Returns the text for a reply. It is never empty, because metasrv reads an empty error as success.
+    pub(crate) fn into_message(self) -> String {
+        if self.message.is_empty() { "the region server gave no reason".to_owned() } else { self.message }
+    }
 }
 
 impl From<std::io::Error> for RegionError {
@@ -117,10 +125,21 @@ impl From<std::io::Error> for RegionError {
 pub struct RegionPart {
     /// Whose they were.
     pub from: RegionId,
-    /// Nobody may write to that region under a lower epoch any more when they are read.
+    /// The epoch of the split or merge. Writers of `from` under lower epochs must be refused before the pairs are read. Together with
+    /// `from`, it identifies the take-over.
     pub epoch: Epoch,
     /// Their keys.
     pub range: KeyRange,
+}
+
+impl RegionPart {
+    pub(crate) fn from_wire(part: &admin::RegionPart) -> Option<RegionPart> {
+        Some(RegionPart {
+            from: RegionId(part.region_id),
+            epoch: Epoch(part.epoch),
+            range: part.range.clone()?,
+        })
+    }
 }
 
 /// The storage that a datanode's regions are in.
@@ -180,12 +199,55 @@ pub trait RegionServer: Send + Sync + 'static {
     /// Where a region was led before and its data is missing, this should fail: an empty region would hide the loss.
     ///
     /// # Errors
-    /// The region is not open then; metasrv repeats the instruction.
+    /// The SDK closes the region, and metasrv repeats the instruction.
     async fn open(&self, region: RegionId, options: OpenOptions) -> Result<(), RegionError>;
+
+    /// Opens a region for writing, or raises the epoch of an open one. The SDK makes no other call to do so, and admits no write under
+    /// the request's epoch before this returns. The steps, in order:
+    ///
+    /// 1. Raise the storage's epoch and read to its end, as described for [`open`](RegionServer::open).
+    /// 2. If the request has a take-over, fence its source under [`OpenRequest::source_epoch`], and take the pairs over as described for
+    ///    [`take_over`](RegionServer::take_over).
+    /// 3. Adopt the range. With [`Recovery`](crate::Recovery), record it.
+    ///
+    /// The default calls `accept_loss` if a loss was accepted, then `open` or `upgrade`, `take_over` and `set_range`. An override
+    /// replaces those calls; `open` still opens candidates.
+    ///
+    /// # Errors
+    /// After an error or a panic the SDK calls [`close`](RegionServer::close), also if the region was open before, and metasrv repeats
+    /// the instruction.
+    async fn open_for_writing(&self, request: &OpenRequest) -> Result<(), RegionError> {
+        let (region, epoch) = (request.region, request.epoch);
+        if request.loss_accepted {
+            self.accept_loss(region, epoch).await?;
+        }
+        if request.is_upgrade {
+            self.upgrade(region, epoch).await?;
+        } else {
+            self.open(region, OpenOptions::leader(epoch)).await?;
+        }
+        if let Some(part) = &request.take_over {
+            // The source of a merge has no route, so an operator cannot accept its loss separately.
+            if request.loss_accepted && request.is_merge {
+                self.accept_loss(part.from, part.epoch).await?;
+            }
+            self.take_over(region, epoch, part).await?;
+        }
+        if let Some(range) = &request.range {
+            self.set_range(region, epoch, range).await;
+        }
+        Ok(())
+    }
+
+    /// Returns the optional abilities of this server. The result must be the same on every call.
+    fn abilities(&self) -> Abilities<'_> {
+        Abilities::default()
+    }
 
     /// An operator has accepted that what was written to this region before this epoch is lost (`metactl region accept-loss`).
     /// Called before the `open` as a leader that follows. Where the region's data is missing, that `open` may begin with what is
-    /// left of it; without this call it should fail. What is there must not be deleted.
+    /// left of it; without this call it should fail. What is there must not be deleted. If the region has a merge to finish, this is
+    /// also called for the merged region, before `take_over`.
     ///
     /// # Errors
     /// The region is not opened then; metasrv repeats the instruction.
@@ -227,21 +289,26 @@ pub trait RegionServer: Send + Sync + 'static {
     /// them count for nothing here, but may still have to be taken over by another region.
     async fn set_range(&self, _region: RegionId, _epoch: Epoch, _range: &KeyRange) {}
 
-    /// A region was split, or merged with this one, which is open as a leader under this epoch and can be written to when this returns. Then its
-    /// storage must have, durably, exactly those pairs in `part.range` that the region `part.from` has, and still have its own outside of it.
+    /// Moves the pairs of a split or merge into a region that is open as a leader under `epoch`. Afterwards the region must durably have
+    /// exactly the pairs of `part.from` within `part.range`, and its own pairs outside of it. The steps, in order:
     ///
-    /// In this order: refuse writers of `part.from` under epochs lower than `part.epoch`, where the storage refuses any; read it to the end; write all of it
-    /// or nothing, together with a mark that names `part.from`. Where the mark is there already, change nothing: the region may have been written to since.
-    /// The step that writes has to look for the mark itself, so that an attempt that timed out and lands late changes nothing either.
+    /// 1. If the region has a mark for this take-over, return: clients may have written to it since.
+    /// 2. Refuse writers of `part.from` below `part.epoch`, if the storage fences.
+    /// 3. Read `part.from` to its end, from the storage. A copy in memory is stale if another process has led that region since.
+    /// 4. Replace the region's pairs in `part.range`, atomically and together with a mark that names `part.from` **and `part.epoch`**.
+    ///    This step must check the mark again, so that a delayed attempt changes nothing.
     ///
-    /// The region `from` may be open here, on another datanode, or nowhere. Never delete what a region has outside of its range, nor what a merged region
-    /// had, before it was taken over.
+    /// A mark with a lower epoch belongs to an earlier take-over and does not count: after a restore or an undo, a region can take
+    /// over from the same source twice.
     ///
-    /// Leave it as it is where one storage has the pairs of all regions, under keys that do not name their region: then there is nothing to move, and only
-    /// `from` is opened under `part.epoch`, if the storage fences, so that its older writers are refused.
+    /// The region `part.from` may be open here, on another datanode, or nowhere. Never delete pairs outside a region's range, or those of a
+    /// merged region, before they were taken over.
+    ///
+    /// Keep the default if one storage has the pairs of all regions, under keys that do not name their region. Nothing moves then, and
+    /// the default only opens `part.from` under `part.epoch` to fence it. The SDK closes `part.from` afterwards, unless this datanode holds it.
     ///
     /// # Errors
-    /// The region cannot be written to; metasrv repeats the instruction.
+    /// The SDK closes the region, and metasrv repeats the instruction.
     async fn take_over(
         &self,
         _region: RegionId,
@@ -258,8 +325,9 @@ pub trait RegionServer: Send + Sync + 'static {
         }
     }
 
-    /// A key that halves the bytes of a region, as its range compares keys. Asked where too little was written lately to tell what halves the load.
-    /// `None`: there is none.
+    /// Returns a key that halves the bytes of a region, or `None` if there is none. The SDK shortens a long key to a bound. In a hash
+    /// keyspace, return a hash; given a key, the SDK splits at the midpoint of the region's hashes. Prefer [`RegionSizes`](crate::RegionSizes), which
+    /// also detects a region that no split makes smaller.
     async fn middle(&self, _region: RegionId) -> Option<Vec<u8>> {
         None
     }
@@ -328,7 +396,7 @@ pub trait RegionServer: Send + Sync + 'static {
     /// `open` as a leader holds here: raise the storage's epoch, durably; then read to its end; then return.
     ///
     /// # Errors
-    /// It is still what it was; metasrv repeats the instruction.
+    /// The SDK closes the region, and metasrv repeats the instruction.
     async fn upgrade(&self, region: RegionId, epoch: Epoch) -> Result<(), RegionError> {
         self.open(region, OpenOptions::leader(epoch)).await
     }

@@ -6,10 +6,12 @@
 //!   many do so: where a storage hangs, its regions must not pile up.
 
 use std::collections::HashMap;
+use std::panic::AssertUnwindSafe;
 use std::pin::pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use metasrv_core::id::RegionId;
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
@@ -27,8 +29,23 @@ const MOST_REGIONS: usize = 20_000;
 /// Different things that wait for one region. metasrv asks for one after the other, and gives up what takes too long.
 const MOST_FOR_ONE: usize = 16;
 
+/// Longest part of a panic's message that a reply quotes. One reply can carry a thousand errors.
+const PANIC_CHARS: usize = 512;
+
 /// How a piece of work has ended: with a position, where there is one.
 pub(crate) type Done = Result<u64, RegionError>;
+
+/// Runs a call into the embedder, and turns a panic into an error with the panic's message.
+pub(crate) async fn catch_panic<T>(
+    work: impl Future<Output = Result<T, RegionError>>,
+) -> Result<T, RegionError> {
+    AssertUnwindSafe(work).catch_unwind().await.unwrap_or_else(|panic| {
+        let text = panic.downcast_ref::<String>().map(String::as_str);
+        let text = text.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("see the datanode's log");
+        let text: String = text.chars().take(PANIC_CHARS).collect();
+        Err(RegionError::new(format!("the region server panicked: {text}")))
+    })
+}
 
 /// How many regions are worked on at a time.
 #[derive(Clone)]
@@ -154,7 +171,7 @@ impl<K: PartialEq + Send + 'static> Works<K> {
                 // Whatever became of it.
                 let _ = previous.done.clone().wait_for(Option::is_some).await;
             }
-            let done = places.give(work).await;
+            let done = places.give(catch_panic(work)).await;
             drop(leaving);
             sender.send_replace(Some(done));
         };

@@ -34,8 +34,9 @@
 //! # }
 //! ```
 //!
-//! It has one leader that never changes, and one cluster id. It has no renewal lane, no failover brake, no automatic sharding and no operator calls, and a
-//! directory lock proves nothing to it. Calls that it does not serve fail with `UNIMPLEMENTED`.
+//! It has one leader that never changes, and one cluster id. It has no renewal lane, no failover brake, no automatic sharding and no operator calls.
+//! It does not check or undo take-overs, and a directory lock proves nothing to it.
+//! Calls that it does not serve fail with `UNIMPLEMENTED`.
 
 mod heartbeat;
 mod leader;

@@ -1,9 +1,10 @@
 //! What a region holds: its pairs, in memory and in the order of keys.
 
 use std::borrow::Cow;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
-use datanode::{KeyRange, RegionId};
+use datanode::{KeyRange, RegionPart};
+use metasrv_core::guard::{self, Rule};
 
 use super::record::{Put, Taking};
 
@@ -21,9 +22,8 @@ pub struct Content {
     range: Option<KeyRange>,
     /// Of the pairs within.
     bytes: u64,
-    /// What is being taken over, and how many pairs of it are still to come.
-    taking: Option<(RegionId, u64)>,
-    taken: BTreeSet<RegionId>,
+    /// The completed take-overs, each with the epoch under which this region wrote it.
+    taken: Vec<RegionPart>,
 }
 
 /// A part of a region, in the order of keys.
@@ -36,17 +36,14 @@ pub struct Scanned {
 }
 
 impl Content {
-    /// Takes a pair that was put.
+    /// Applies a put. The frames of a take-over must be applied all together, or not at all.
     pub fn apply(&mut self, put: Put<'_>) {
-        if let Some(Taking { from, pairs, hashed }) = put.taking {
+        if let Some(Taking { from, hashed, .. }) = put.taking {
             let range = KeyRange { keyspace_id: 0, start: put.key.into(), end: put.value.into(), hashed };
             self.pairs.retain(|key, _| !range.has_key(key));
             self.count();
-            self.takes(from, pairs);
+            self.taken.push(RegionPart { from, epoch: put.epoch, range });
             return;
-        }
-        if let Some((from, left)) = self.taking {
-            self.takes(from, left.saturating_sub(1));
         }
         let counts = self.has(&put.key);
         let added = put.key.len() + put.value.len();
@@ -71,16 +68,16 @@ impl Content {
         }
     }
 
-    fn takes(&mut self, from: RegionId, left: u64) {
-        self.taking = (left > 0).then_some((from, left));
-        if left == 0 {
-            self.taken.insert(from);
-        }
-    }
-
-    /// Whether all that was to be taken over of this region is here.
-    pub fn has_taken(&self, from: RegionId) -> bool {
-        self.taken.contains(&from)
+    /// Whether this take-over is complete. A mark from before the part's epoch belongs to an earlier take-over.
+    pub fn has_taken(&self, part: &RegionPart) -> bool {
+        let is_same = |mark: &RegionPart| {
+            mark.epoch >= part.epoch
+                && mark.range.start == part.range.start
+                && mark.range.end == part.range.end
+        };
+        self.taken
+            .iter()
+            .any(|mark| mark.from == part.from && (is_same(mark) || !guard::enabled(Rule::MarkNamesEpoch)))
     }
 
     /// The region has these keys from now on.
@@ -91,20 +88,18 @@ impl Content {
 
     /// All pairs in this range, whether they are the region's or not.
     pub fn part(&self, range: &KeyRange) -> Pairs {
-        let within = self.pairs.iter().filter(|(key, _)| range.has_key(key));
-        within.map(|(key, value)| (key.clone(), value.clone())).collect()
+        self.within(range).map(|(key, value)| (key.clone(), value.clone())).collect()
     }
 
-    /// A key that has half of the bytes before it.
-    pub fn middle(&self) -> Option<Vec<u8>> {
-        let mut before = 0_u64;
-        let own = self.pairs.iter().filter(|(key, _)| self.has(key));
-        let middle = own.into_iter().find(|(key, value)| {
-            let is_half = before > 0 && before >= self.bytes / 2;
-            before = before.saturating_add((key.len() + value.len()) as u64);
-            is_half
-        });
-        middle.map(|(key, _)| key.clone())
+    /// The same, without a copy.
+    pub fn within(&self, range: &KeyRange) -> impl Iterator<Item = (&Vec<u8>, &Vec<u8>)> {
+        self.pairs.iter().filter(|(key, _)| range.has_key(key))
+    }
+
+    /// Divides the pairs in `range` into two parts of equal size.
+    pub fn halves(&self, range: &KeyRange) -> datanode::Halves {
+        let sizes = self.pairs.iter().map(|(key, value)| (key.as_slice(), (key.len() + value.len()) as u64));
+        datanode::Halves::of(range, sizes)
     }
 
     fn has(&self, key: &[u8]) -> bool {

@@ -42,6 +42,38 @@ pub enum KeyValueError {
         /// What is missing.
         why: String,
     },
+    /// The region cannot finish a split or merge, because files of the source are missing.
+    #[error(
+        "region {region} takes over keys of region {from}, whose files are missing or damaged: {why}. Restore {folder} from a backup, and \
+         the region opens by itself; or go on with what is left: metactl region accept-loss {region}"
+    )]
+    SourceMissing {
+        /// The region that takes over.
+        region: RegionId,
+        /// The source.
+        from: RegionId,
+        /// The source's folder.
+        folder: String,
+        /// What is missing.
+        why: String,
+    },
+    /// The copy of a split or merge does not fit on the disk. Nothing was written.
+    #[error(
+        "copying the keys of region {from} needs {bytes} bytes and a reserve of {reserve}, but {path} has {free} bytes free. Free some \
+         space, or enlarge the file system"
+    )]
+    NoRoomForCopy {
+        /// The source.
+        from: RegionId,
+        /// The size of the copy.
+        bytes: u64,
+        /// The bytes that must stay free.
+        reserve: u64,
+        /// The bytes that are free.
+        free: u64,
+        /// The shared directory.
+        path: String,
+    },
     /// The files do not work.
     #[error("the region's files: {0}")]
     Storage(String),

@@ -10,9 +10,11 @@
 //! | `segment.rs` | the files of one region: a segment for each epoch, claimed, then sealed |
 //! | `region.rs` | one region: a key-value store whose older writers are fenced; the argument why nothing is lost |
 //! | `region/reading.rs` | reading it from its segments, and noticing that some are missing |
+//! | `region/take_over.rs` | copying the pairs of a split or merge |
 //! | `region/last_listing.rs` | its newest epoch, without listing a directory that has not changed |
 //! | `content.rs`, `error.rs` | its pairs; why it does not do what is asked |
 //! | `marker.rs` | what tells a new region from one whose files are missing |
+//! | `range_log.rs`, `listing.rs` | the ranges that regions have had, and the list of stored regions |
 //! | `regions.rs` | all open regions, as the SDK's `RegionServer` |
 //! | `logging.rs` | what is logged, and spans where they are exported |
 //! | `worker.rs` | `--supervised`: how the worker is started, and what it is told |
@@ -34,11 +36,13 @@ mod inspect;
 #[doc(hidden)]
 pub mod interception;
 mod kept_rights;
+mod listing;
 mod logging;
 mod marker;
 mod options;
 mod port;
 mod put_stream;
+mod range_log;
 mod record;
 mod region;
 mod regions;
@@ -288,6 +292,7 @@ async fn run(settings: Settings, incarnation: Option<Incarnation>) -> Result<(),
     options.interval = settings.heartbeat_interval;
     options.info = NodeInfo { zone: settings.zone, weight: settings.weight, ..describe_this_process() };
     options.info.host = settings.host.unwrap_or_else(|| options.info.hostname.clone());
+    options = options.with_keyspaces(settings.keyspaces);
     options.directory_lock = directory.evidence();
     options.incarnation = incarnation;
     let task = Arc::new(HeartbeatTask::try_new(options).map_err(|error| error.to_string())?);

@@ -6,7 +6,9 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
+use datanode::HeartbeatTaskOptions;
 use metasrv_client::{MetaClientConfig, parse_address};
+use metasrv_core::keyspace;
 use metasrv_proto::meta::Role;
 use metasrv_settings::{address, log_filter, value};
 use metasrv_tls::ServerTls;
@@ -52,6 +54,8 @@ pub struct Settings {
     pub host: Option<String>,
     /// Capacity relative to other nodes; not 0.
     pub weight: u32,
+    /// The keyspaces that it serves; empty: all regions.
+    pub keyspaces: Vec<String>,
     /// Where acknowledged writes are noted.
     pub write_intervals: Option<PathBuf>,
     /// Breaks the rule, for a test of the tests.
@@ -87,6 +91,15 @@ fn label(text: &str) -> Result<String, String> {
         return Err(format!("must have at most {LABEL_BYTES} bytes"));
     }
     Ok(text.to_owned())
+}
+
+fn keyspaces(text: &str) -> Result<Vec<String>, String> {
+    let mut names: Vec<String> = value::list(text).into_iter().map(str::to_owned).collect();
+    names.iter().try_for_each(|name| keyspace::check_name(name)).map_err(|unfit| unfit.to_string())?;
+    names.sort_unstable();
+    names.dedup();
+    let most = HeartbeatTaskOptions::MAX_KEYSPACES;
+    if (1..=most).contains(&names.len()) { Ok(names) } else { Err(format!("must have 1 to {most} names")) }
 }
 
 fn path(text: &str) -> Result<PathBuf, String> {
@@ -140,6 +153,7 @@ impl Options {
         };
         let data = reader.must("data", path);
         let (zone, host) = (reader.get("zone", label), reader.get("host", label));
+        let keyspaces = reader.get("keyspaces", keyspaces).unwrap_or_default();
         let supervised = reader.get("supervised", value::boolean).unwrap_or(false);
         let renewal_lane = reader.get("renewal-lane", value::auto_or_off).unwrap_or(true);
         let cluster_id = reader.get("cluster-id", value::number);
@@ -189,6 +203,7 @@ impl Options {
             zone: zone.unwrap_or_default(),
             host,
             weight,
+            keyspaces,
             write_intervals: reader.text("write-intervals").map(PathBuf::from),
             write_without_right: self.write_without_right,
             supervised,
@@ -299,6 +314,19 @@ mod tests {
             problems.err().unwrap(),
             ["--weight = \"much\" (environment DATANODE_WEIGHT): must be a whole number"]
         );
+    }
+
+    #[test]
+    fn keyspaces_are_a_list_of_valid_names() {
+        let arguments = ["--data", "d", "--node-id", "3", "--metasrv", "a:1"];
+        let read =
+            |text: &str| check_with(&arguments, &[("DATANODE_KEYSPACES", text)]).map(|it| it.keyspaces);
+        assert_eq!(read("users, orders,users\r").unwrap(), ["orders", "users"]);
+        assert!(read("").unwrap().is_empty());
+        let many: Vec<String> = (0..65).map(|number| format!("k{number}")).collect();
+        for wrong in ["Orders", ",", &many.join(",")] {
+            assert!(read(wrong).unwrap_err()[0].starts_with("--keyspaces"), "{wrong}");
+        }
     }
 
     #[test]

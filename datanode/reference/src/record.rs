@@ -15,12 +15,16 @@
 //! is not looked at. Every put names its epoch and its node, so that a reader of the bare files can tell who wrote what.
 
 use std::borrow::Cow;
+use std::io::Read;
 
 use crc32fast::hash as checksum;
 use datanode::{Epoch, RegionId};
 
 /// Bytes of a frame before its payload.
 const HEAD: usize = 8;
+
+/// Bytes of a put's frame besides its key and value: the head, the kind, three numbers and the key's length.
+pub const PUT_OVERHEAD: usize = HEAD + 1 + 3 * 8 + 4;
 
 /// Bytes of a payload: the largest pair that the service takes, and room. What claims to be longer is torn.
 const LARGEST: usize = 2 << 20;
@@ -182,6 +186,18 @@ pub fn next<'a>(bytes: &mut &'a [u8]) -> Option<(Record<'a>, u64)> {
     let record = Record::decode(payload).filter(|_| checksum(payload) == expected)?;
     *bytes = rest.0;
     Some((record, u64::try_from(HEAD + length).ok()?))
+}
+
+/// Reads the next frame of a file into `buffer`, and decodes it. Returns `None` if no whole frame follows.
+///
+/// # Errors
+/// The file cannot be read.
+pub fn read<'a>(file: &mut impl Read, buffer: &'a mut Vec<u8>) -> std::io::Result<Option<Record<'a>>> {
+    buffer.clear();
+    file.by_ref().take(HEAD as u64).read_to_end(buffer)?;
+    let length = buffer.first_chunk().map_or(0, |length| u32::from_le_bytes(*length));
+    file.by_ref().take(u64::from(length).min(LARGEST as u64)).read_to_end(buffer)?;
+    Ok(next(&mut &buffer[..]).map(|(record, _)| record))
 }
 
 impl Taking {

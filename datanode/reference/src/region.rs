@@ -21,25 +21,26 @@
 
 use std::fs::File;
 use std::io::Write as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
 use std::time::Duration;
 
 use datanode::fencing::{Pauses, Point};
-use datanode::{
-    BootTime, Clock as _, Epoch, KeyRange, NotWritable, RegionId, RegionPart, SystemClock, WriteGuard,
-};
+use datanode::{BootTime, Clock as _, Epoch, KeyRange, NotWritable, RegionId, SystemClock, WriteGuard};
+use metasrv_core::guard::{self, Rule};
 
-use super::content::{Content, Pairs, Scanned};
+use super::content::{Content, Scanned};
 use super::error::{KeyValueError, is_full, storage};
 use super::interception::before;
 use super::marker::Marker;
+use super::range_log::RangeLog;
 use super::record::{Header, Owner, Put, Record, Seal, Taking};
 use super::segment::Segments;
 
 mod last_listing;
 mod reading;
+mod take_over;
 
 use last_listing::LastListing;
 
@@ -50,8 +51,10 @@ const FULL: Duration = Duration::from_secs(300);
 /// An open region. Its calls block: they belong on a thread of their own.
 #[derive(Debug)]
 pub struct RegionStore {
+    shared: PathBuf,
     segments: Segments,
     marker: Marker,
+    ranges: RangeLog,
     region: RegionId,
     owner: Owner,
     log: Mutex<Log>,
@@ -60,6 +63,8 @@ pub struct RegionStore {
     bytes: AtomicU64,
     /// Where the contract test of storages that fence holds its requests.
     pauses: Pauses,
+    /// Returns the free bytes of a file system. Tests replace it.
+    free_space: fn(&Path) -> std::io::Result<Option<u64>>,
 }
 
 /// What is to be written.
@@ -82,6 +87,8 @@ struct Log {
     read: Vec<(Epoch, u64)>,
     /// The last position that was read or written.
     position: u64,
+    /// An unfinished take-over follows the last part that was read.
+    has_torn_copy: bool,
     writer: Option<Writer>,
     /// A write under this epoch failed so that nobody knows what is on the disk: nothing is appended to its segment. And why.
     failed: Option<(Epoch, String)>,
@@ -103,14 +110,17 @@ impl RegionStore {
     pub fn new(shared: &Path, region: RegionId, owner: Owner) -> RegionStore {
         let (segments, marker) = (Segments::of(shared, region), Marker::of(shared, region));
         RegionStore {
+            shared: shared.to_owned(),
             segments,
             marker,
+            ranges: RangeLog::of(shared, region),
             region,
             owner,
             log: Mutex::default(),
             content: RwLock::default(),
             bytes: AtomicU64::new(0),
             pauses: Pauses::default(),
+            free_space: take_over::free_space,
         }
     }
 
@@ -203,6 +213,13 @@ impl RegionStore {
             (segment, end)
         };
         self.not_newer(epoch)?;
+        // Only now is the cut safe: every later claimant finds this seal, and counts the same bytes.
+        if std::mem::take(&mut log.has_torn_copy)
+            && previous != epoch
+            && let Err(error) = self.segments.writable(previous, counted)
+        {
+            tracing::warn!(region = %self.region, epoch = %previous, %error, "an unfinished copy stays on the disk");
+        }
         self.marker.note(epoch).map_err(storage)?;
         log.writer = Some(Writer { epoch, segment, end });
         Ok(())
@@ -222,7 +239,13 @@ impl RegionStore {
     /// As of [`RegionStore::follow`].
     pub fn refresh(&self) -> Result<(u64, bool), KeyValueError> {
         let mut log = self.log();
-        // What it writes itself it knows.
+        // A writer's memory is up to date only until another process claims a higher epoch.
+        if let Some(epoch) = log.writer.as_ref().map(|writer| writer.epoch)
+            && guard::enabled(Rule::WriterChecksEpoch)
+            && self.newest()? != epoch
+        {
+            log.writer = None;
+        }
         let is_whole = log.writer.is_some() || {
             self.is_there()?;
             self.read_beside(&mut log)?
@@ -345,61 +368,14 @@ impl RegionStore {
         Ok(puts)
     }
 
-    /// Takes over what another region has in a range, and has its own no more there. Changes nothing where that was done before. It must lead under
-    /// this epoch, and be written to by nobody yet.
-    ///
-    /// # Errors
-    /// [`KeyValueError`]: it is to be done again.
-    pub fn take_over(
-        &self,
-        epoch: Epoch,
-        from: &RegionStore,
-        part: &RegionPart,
-    ) -> Result<(), KeyValueError> {
-        if self.content().has_taken(part.from) {
-            return Ok(());
-        }
-        let RegionPart { range, .. } = part;
-        let pairs = from.part(part)?;
-        let count = u64::try_from(pairs.len()).unwrap_or(u64::MAX);
-        let taking = Some(Taking { from: part.from, pairs: count, hashed: range.hashed });
-        let mut all = vec![Pair { key: range.start.clone(), value: range.end.clone(), taking }];
-        all.extend(pairs.into_iter().map(|(key, value)| Pair { key, value, taking: None }));
-        let mut log = self.log();
-        self.admit(&mut log, epoch)?;
-        // An earlier attempt may have ended meanwhile.
-        if self.content().has_taken(part.from) {
-            return Ok(());
-        }
-        let puts = self.write(&mut log, all)?;
-        self.confirm(&mut log, epoch)?;
-        self.apply(puts);
-        Ok(())
-    }
-
-    /// What it has in a range, once no writer of a lower epoch than the part's is accepted any more.
-    fn part(&self, part: &RegionPart) -> Result<Pairs, KeyValueError> {
-        match self.lead(part.epoch) {
-            Ok(()) => {}
-            // Somebody leads it under this epoch or a higher one: older writers are refused already.
-            Err(KeyValueError::Fenced { .. }) => {
-                if !self.refresh()?.1 {
-                    return Err(KeyValueError::BetweenLeaders);
-                }
-            }
-            Err(error) => return Err(error),
-        }
-        Ok(self.content().part(&part.range))
-    }
-
     /// It has these keys from now on.
     pub fn set_range(&self, range: &KeyRange) {
         self.change(|content| content.set_range(range));
     }
 
-    /// A key that halves its bytes.
-    pub fn middle(&self) -> Option<Vec<u8>> {
-        self.content().middle()
+    /// Divides the pairs in `range` into two parts of equal size.
+    pub fn halves(&self, range: &KeyRange) -> datanode::Halves {
+        self.content().halves(range)
     }
 
     /// (3). Its own epoch is still the newest: a segment that somebody removed is found by nobody.

@@ -1,5 +1,7 @@
 //! A region takes over pairs of another one: after a split, and in a merge.
 
+use datanode::RegionPart;
+
 use super::*;
 
 fn keys(start: &str, end: &str) -> KeyRange {

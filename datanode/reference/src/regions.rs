@@ -7,13 +7,15 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use datanode::{
-    BootTime, Clock as _, Epoch, KeyRange, NotWritable, OpenAs, OpenOptions, Position, RegionError, RegionId,
-    RegionPart, RegionRole, RegionServer, RegionStat, Storage, SystemClock, WriteGuard,
+    Abilities, BootTime, Clock as _, Epoch, Halves, KeyRange, NotWritable, OpenAs, OpenOptions, OpenRequest,
+    Position, Recovery, RegionError, RegionId, RegionRole, RegionServer, RegionSizes, RegionStat, Storage,
+    StoredRegion, SystemClock, TakeOverCheck, TakeOverProposal, WriteGuard,
 };
 use tokio::sync::{Mutex as AsyncMutex, Semaphore};
 
-use super::error::KeyValueError;
+use super::error::{KeyValueError, storage};
 use super::kept_rights::KeptRights;
+use super::listing;
 use super::record::Owner;
 use super::region::RegionStore;
 use super::storage::StorageDirectory;
@@ -25,12 +27,6 @@ pub const AT_WORK: usize = 16;
 
 /// The same for regions that are opened. Files that hang keep their threads, and none of those that puts need.
 pub const OPENING: usize = 16;
-
-/// Another datanode that is about to lead a region has so long to open it, before whoever takes pairs of it over gives up.
-const BETWEEN_LEADERS: Duration = Duration::from_secs(1);
-
-/// Between two looks whether it has.
-const AGAIN: Duration = Duration::from_millis(5);
 
 /// Name of the engine, as the heartbeat reports it.
 const ENGINE: &str = "kv";
@@ -233,14 +229,9 @@ async fn blocking<T: Send + 'static>(
 impl Files {
     /// The region's store, opened as it is asked for.
     fn open(&self, region: RegionId, options: OpenOptions) -> Result<Arc<RegionStore>, KeyValueError> {
-        self.storage.is_there().map_err(|error| KeyValueError::Storage(error.to_string()))?;
-        if let (OpenAs::Leader, None, installation @ 1..) =
-            (options.kind, self.is_ours.get(), (self.installation)())
-        {
-            self.storage
-                .belong_to(installation)
-                .map_err(|error| KeyValueError::Storage(error.to_string()))?;
-            self.is_ours.get_or_init(|| ());
+        self.storage.is_there().map_err(storage)?;
+        if options.kind == OpenAs::Leader {
+            self.bind_installation()?;
         }
         let store = self.store(region);
         match options.kind {
@@ -255,6 +246,21 @@ impl Files {
             }
         }
         Ok(store)
+    }
+
+    /// Fails if the storage has the regions of another installation.
+    fn bind_installation(&self) -> Result<(), KeyValueError> {
+        if let (None, installation @ 1..) = (self.is_ours.get(), (self.installation)()) {
+            self.storage.belong_to(installation).map_err(storage)?;
+            self.is_ours.get_or_init(|| ());
+        }
+        Ok(())
+    }
+
+    /// Fails if the storage was exchanged, or belongs to another installation.
+    fn verify(&self) -> Result<(), KeyValueError> {
+        self.storage.is_there().map_err(storage)?;
+        self.bind_installation()
     }
 
     fn accepted(&self) -> MutexGuard<'_, HashMap<RegionId, Epoch>> {
@@ -333,36 +339,36 @@ impl RegionServer for Regions {
         true
     }
 
-    async fn set_range(&self, region: RegionId, _: Epoch, range: &KeyRange) {
-        let range = range.clone();
-        let Ok(region) = self.region(region) else { return };
-        // Pairs are counted anew, which takes a while where there are many. It fails only where the process ends.
-        let counted = self.on_store(&region, move |store| {
-            store.set_range(&range);
-            Ok(())
-        });
-        let _ = counted.await;
-    }
-
-    async fn take_over(&self, region: RegionId, epoch: Epoch, part: &RegionPart) -> Result<(), RegionError> {
-        let (into, from, part) =
-            (self.region(region).map_err(refused)?, self.files.store(part.from), part.clone());
-        let ends = tokio::time::Instant::now() + BETWEEN_LEADERS;
-        loop {
-            let (from, part) = (Arc::clone(&from), part.clone());
-            match self.on_store(&into, move |store| store.take_over(epoch, &from, &part)).await {
-                // After a failover both regions are opened at the same time, perhaps by two datanodes.
-                Err(KeyValueError::BetweenLeaders) if tokio::time::Instant::now() < ends => {
-                    tokio::time::sleep(AGAIN).await;
-                }
-                done => return done.map_err(refused),
+    async fn open_for_writing(&self, request: &OpenRequest) -> Result<(), RegionError> {
+        let (id, epoch) = (request.region, request.epoch);
+        // A migrating region has no writer meanwhile, so it does not queue behind opens whose files hang.
+        let threads = if request.is_upgrade { &self.at_work } else { &self.opening };
+        let source = request.take_over.as_ref().map(|part| self.files.store(part.from));
+        if request.loss_accepted {
+            if let Some(source) = source.clone() {
+                let (files, request) = (Arc::clone(&self.files), request.clone());
+                let record = move || {
+                    files.verify()?;
+                    files.store(id).record_older_take_over(&request, &source)
+                };
+                blocking(threads, record).await.map_err(refused)?;
             }
+            self.accept_loss(id, epoch).await?;
         }
+        self.open_on(threads, id, OpenOptions::leader(epoch)).await?;
+        if request.range.is_none() {
+            return Ok(());
+        }
+        let (store, request) = (self.files.store(id), request.clone());
+        blocking(threads, move || store.finish_open(&request, source.as_deref())).await.map_err(refused)
     }
 
-    async fn middle(&self, region: RegionId) -> Option<Vec<u8>> {
-        let region = self.region(region).ok()?;
-        self.on_store(&region, |store| Ok(store.middle())).await.ok()?
+    fn abilities(&self) -> Abilities<'_> {
+        Abilities::default()
+            .with_recovery(self)
+            .with_take_over_check(self)
+            .with_sizes(self)
+            .with_storage_instance(self.files.storage.instance())
     }
 
     fn stats(&self) -> Vec<RegionStat> {
@@ -389,6 +395,35 @@ impl RegionServer for Regions {
     async fn newest_epoch(&self, region: RegionId) -> Result<Epoch, RegionError> {
         let store = self.files.store(region);
         self.on_thread(move || store.newest()).await.map_err(refused)
+    }
+}
+
+#[async_trait]
+impl Recovery for Regions {
+    async fn stored_regions(&self, after: RegionId, limit: usize) -> Result<Vec<StoredRegion>, RegionError> {
+        let files = Arc::clone(&self.files);
+        let list = move || {
+            files.verify()?;
+            listing::stored_regions(files.storage.path(), after, limit).map_err(storage)
+        };
+        blocking(&self.opening, list).await.map_err(refused)
+    }
+}
+
+#[async_trait]
+impl TakeOverCheck for Regions {
+    async fn check_take_over(&self, proposal: &TakeOverProposal) -> Result<(), RegionError> {
+        let (source, range) =
+            (self.region(proposal.part.from).map_err(refused)?, proposal.part.range.clone());
+        self.on_store(&source, move |store| store.check_copy(&range)).await.map_err(refused)
+    }
+}
+
+#[async_trait]
+impl RegionSizes for Regions {
+    async fn halves(&self, region: RegionId, range: &KeyRange) -> Option<Halves> {
+        let (region, range) = (self.region(region).ok()?, range.clone());
+        self.on_store(&region, move |store| Ok(store.halves(&range))).await.ok()
     }
 }
 

@@ -10,9 +10,12 @@
 //!
 //! A region is what the chain of seals says, from the newest sealed segment back to the first. A segment that was claimed
 //! and never sealed is in nobody's chain: its claimant died, and had acknowledged nothing.
+//!
+//! A take-over counts as a whole or not at all, so a seal never counts an unfinished one. Its writer can therefore cut it off after a
+//! failed write, and the next leader after a crash. That cut is the only change that a node makes to another node's segment.
 
 use std::fs::{File, OpenOptions};
-use std::io::{Error, ErrorKind, Read as _, Result, Seek as _, SeekFrom, Write as _};
+use std::io::{BufReader, Error, ErrorKind, Read as _, Result, Seek as _, SeekFrom, Write as _};
 use std::mem::MaybeUninit;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
@@ -65,6 +68,8 @@ pub struct Puts {
     pub count: u64,
     /// Where the last whole one ends.
     pub end: u64,
+    /// An unfinished take-over begins at `end`.
+    pub has_torn_copy: bool,
 }
 
 /// Opens a file to read it. What is no file, a fifo say, may let its reader wait for ever.
@@ -80,6 +85,28 @@ pub fn readable(path: &Path) -> Result<File> {
 
 fn damaged(path: &Path, why: &str) -> Error {
     Error::new(ErrorKind::InvalidData, format!("{}: {why}", path.display()))
+}
+
+/// How much of a take-over is in a segment.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum CopyState {
+    Complete,
+    /// The segment ends before the last pair.
+    Torn,
+    /// Another take-over begins before the last pair.
+    Restarted,
+}
+
+/// Checks the frames that follow the first frame of a take-over of so many pairs.
+fn copy_state(mut rest: &[u8], pairs: u64) -> CopyState {
+    for _ in 0..pairs {
+        match record::next(&mut rest) {
+            Some((Record::Put(Put { taking: None, .. }), _)) => {}
+            Some(_) => return CopyState::Restarted,
+            None => return CopyState::Torn,
+        }
+    }
+    CopyState::Complete
 }
 
 impl Segments {
@@ -297,13 +324,26 @@ impl Segments {
         let mut bytes = Vec::new();
         file.take(part.end.map_or(u64::MAX, |end| end.saturating_sub(from))).read_to_end(&mut bytes)?;
         let (mut rest, mut end, mut count) = (&bytes[..], from, 0);
+        let (mut is_skipped, mut has_torn_copy) = (false, false);
         while let Some((record, length)) = record::next(&mut rest) {
-            count += 1;
-            let expected = position + count;
-            match record {
-                Record::Put(put) if put.epoch == part.epoch && put.position == expected => take(put),
+            let expected = position + count + 1;
+            let put = match record {
+                Record::Put(put) if put.epoch == part.epoch && put.position == expected => put,
                 other => return Err(damaged(&path, &format!("byte {end}: not put {expected}: {other:?}"))),
+            };
+            if let Some(taking) = put.taking {
+                let copy = copy_state(rest, taking.pairs);
+                if copy == CopyState::Torn && part.end.is_none() {
+                    has_torn_copy = true;
+                    break;
+                }
+                // Earlier versions counted the frames of an unfinished take-over. They keep their positions, and have no effect.
+                is_skipped = copy != CopyState::Complete;
             }
+            if !is_skipped {
+                take(put);
+            }
+            count += 1;
             end += length;
         }
         if part.end.is_some_and(|counted| counted != end) {
@@ -312,7 +352,28 @@ impl Segments {
                 &format!("it is whole up to byte {end} only: {:?} are counted", part.end),
             ));
         }
-        Ok(Puts { count, end })
+        Ok(Puts { count, end, has_torn_copy })
+    }
+
+    /// Returns whether a segment has a put that is not part of a take-over. Holds one frame in memory at a time.
+    ///
+    /// # Errors
+    /// The segment cannot be read.
+    pub fn has_client_puts(&self, epoch: Epoch) -> Result<bool> {
+        let Some((_, begin)) = self.beginning(epoch)?.seal else { return Ok(false) };
+        let path = self.path(epoch);
+        before("read the puts", &path)?;
+        let mut file = BufReader::new(readable(&path)?);
+        file.seek(SeekFrom::Start(begin))?;
+        let (mut buffer, mut copied) = (Vec::new(), 0);
+        while let Some(Record::Put(put)) = record::read(&mut file, &mut buffer)? {
+            copied = match put.taking {
+                Some(taking) => taking.pairs,
+                None if copied == 0 => return Ok(true),
+                None => copied - 1,
+            };
+        }
+        Ok(false)
     }
 
     fn path(&self, epoch: Epoch) -> PathBuf {

@@ -117,11 +117,11 @@ fn status(error: KeyValueError) -> Status {
         KeyValueError::NotWritable(_) | KeyValueError::Fenced { .. } => Status::failed_precondition(text),
         KeyValueError::BetweenLeaders => Status::unavailable(text),
         KeyValueError::Unknown => Status::unknown(text),
-        KeyValueError::Full(_) => {
+        KeyValueError::Full(_) | KeyValueError::NoRoomForCopy { .. } => {
             tracing::warn!(error = text, "a put was refused");
             Status::resource_exhausted(text)
         }
-        KeyValueError::Missing { .. } | KeyValueError::Storage(_) => {
+        KeyValueError::Missing { .. } | KeyValueError::SourceMissing { .. } | KeyValueError::Storage(_) => {
             tracing::error!(error = text, "the storage failed");
             Status::internal(text)
         }

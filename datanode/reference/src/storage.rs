@@ -6,6 +6,7 @@
 //! | `installation` | the installation whose regions are here: sixteen hexadecimal digits, written by the first datanode that opened one. Others are refused: their regions have the same numbers |
 //! | `REGION/` | the segments of a region |
 //! | `led/REGION` | the newest epoch under which it was led: `marker.rs` |
+//! | `ranges/REGION` | the key ranges that it has had: `range_log.rs` |
 //!
 //! A copy of the directory is another storage: what is written to the one is missing in the other. It is known by its file `storage`, which
 //! is another file than the one that was written, and has an identity of its own that follows from both.
@@ -14,16 +15,12 @@
 //! directory, which storage it used last and where that was mounted. Without that, a mount point that is not mounted would
 //! be taken for a new storage.
 
-use std::fs::{File, Metadata};
-use std::io::{Error, ErrorKind, Read as _, Result, Write as _};
+use std::fs::File;
+use std::io::{Error, ErrorKind, Result, Write as _};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
-use std::time::UNIX_EPOCH;
 
-use datanode::Storage;
-
-use super::segment::readable;
-use datanode::{DataDirectory, is_local};
+use datanode::{DataDirectory, Storage, StorageId, is_local};
 
 /// Name of the file that has the identity.
 const IDENTITY: &str = "storage";
@@ -36,6 +33,7 @@ const INSTALLATION: &str = "installation";
 pub struct StorageDirectory {
     path: PathBuf,
     id: String,
+    instance: Option<String>,
 }
 
 impl StorageDirectory {
@@ -59,9 +57,9 @@ impl StorageDirectory {
             );
             return Err(Error::new(ErrorKind::NotFound, why));
         }
-        let Identity { id, copy_of } = match known {
+        let StorageId { id, copy_of, instance, .. } = match known {
             Some(known) => known,
-            None => make(path)?,
+            None => StorageId::open(path)?,
         };
         if let Some(original) = copy_of {
             tracing::warn!(
@@ -82,7 +80,7 @@ impl StorageDirectory {
             );
         }
         data.remember_storage(&id, &mount_point(path))?;
-        Ok(StorageDirectory { path: path.to_owned(), id })
+        Ok(StorageDirectory { path: path.to_owned(), id, instance })
     }
 
     /// Whether this is still the storage that it was. A file system may be unmounted while a datanode runs, and a directory emptied: what
@@ -139,6 +137,11 @@ impl StorageDirectory {
         &self.path
     }
 
+    /// The boot id and device of the file system, if it is local.
+    pub fn instance(&self) -> Option<&str> {
+        self.instance.as_deref()
+    }
+
     /// What metasrv is told. Segments fence an older writer where every process sees a new name at once: names that another
     /// machine made may be seen late.
     pub fn describe(&self) -> Storage {
@@ -146,85 +149,16 @@ impl StorageDirectory {
     }
 }
 
-/// Which storage it is.
-#[derive(PartialEq, Eq, Debug)]
-struct Identity {
-    id: String,
-    /// The identity of what it was copied from.
-    copy_of: Option<String>,
-}
-
-/// The identity of the storage at this path; `None` where it has none yet.
-fn identity(path: &Path) -> Result<Option<Identity>> {
-    let file = path.join(IDENTITY);
-    let mut text = String::new();
-    let metadata = match readable(&file) {
-        Ok(mut opened) => {
-            opened.read_to_string(&mut text)?;
-            opened.metadata()?
+/// Returns the identity of the storage at this path, or `None` if it has none yet.
+fn identity(path: &Path) -> Result<Option<StorageId>> {
+    StorageId::read(path).map_err(|error| match error.kind() {
+        ErrorKind::InvalidData => {
+            let why =
+                format!("{error}. The file last-storage of a datanode that used this directory has the id");
+            Error::new(ErrorKind::InvalidData, why)
         }
-        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
-        Err(error) => return Err(error),
-    };
-    let mut words = text.split_whitespace();
-    let id = words.next().unwrap_or_default();
-    let number = u128::from_str_radix(id, 16).ok().filter(|_| id.len() == 32);
-    let Some(number) = number else {
-        let why = format!(
-            "{}: {id:?} is not thirty-two hexadecimal digits. The file last-storage of a datanode that used this directory has the \
-             right ones",
-            file.display()
-        );
-        return Err(Error::new(ErrorKind::InvalidData, why));
-    };
-    // Whoever wrote it by hand vouches for it. Elsewhere a file may change its number.
-    let written = words.next().filter(|_| is_local(path)).and_then(FileName::parse);
-    let found = FileName::of(&metadata);
-    if written.is_none_or(|written| written.may_be(found)) {
-        return Ok(Some(Identity { id: id.to_owned(), copy_of: None }));
-    }
-    // The same for all who look, without anything being written.
-    let own = number ^ (u128::from(found.inode) << 64) ^ u128::from(found.born);
-    Ok(Some(Identity { id: format!("{own:032x}"), copy_of: Some(id.to_owned()) }))
-}
-
-/// What a copy of a file has not in common with it.
-#[derive(Clone, Copy)]
-struct FileName {
-    inode: u64,
-    /// When it was created, in nanoseconds since 1970; 0: the file system does not say.
-    born: u64,
-}
-
-impl FileName {
-    fn of(metadata: &Metadata) -> FileName {
-        let born = metadata.created().ok().and_then(|born| born.duration_since(UNIX_EPOCH).ok());
-        let born = born.and_then(|born| u64::try_from(born.as_nanos()).ok()).unwrap_or(0);
-        FileName { inode: metadata.ino(), born }
-    }
-
-    fn parse(text: &str) -> Option<FileName> {
-        let (inode, born) = text.split_once('-')?;
-        Some(FileName { inode: inode.parse().ok()?, born: born.parse().ok()? })
-    }
-
-    fn may_be(self, other: FileName) -> bool {
-        self.inode == other.inode && (self.born == other.born || self.born == 0 || other.born == 0)
-    }
-}
-
-/// Makes a storage, unless another process does so at the same moment; says which identity it has.
-fn make(path: &Path) -> Result<Identity> {
-    std::fs::create_dir_all(path)?;
-    publish(path, IDENTITY, |file| {
-        let FileName { inode, born } = FileName::of(&file.metadata()?);
-        writeln!(file, "{:032x}\n{inode}-{born}", rand::random::<u128>())
-    })?;
-    if let Some(parent) = path.parent().filter(|parent| !parent.as_os_str().is_empty()) {
-        File::open(parent)?.sync_all()?;
-    }
-    identity(path)?
-        .ok_or_else(|| Error::new(ErrorKind::NotFound, "its identity was deleted while it was made"))
+        _ => error,
+    })
 }
 
 /// Writes a file of this name, unless there is one: for all who look it is there whole, from its first moment on.
@@ -265,6 +199,10 @@ fn mount_point(path: &Path) -> PathBuf {
 mod tests {
     use super::*;
 
+    fn make(path: &Path) -> Result<StorageId> {
+        StorageId::open(path)
+    }
+
     /// Goal: datanodes that begin at the same moment on one new directory agree on its identity. Method: eight threads, again and
     /// again.
     #[test]
@@ -272,7 +210,7 @@ mod tests {
         for _ in 0..20 {
             let place = tempfile::tempdir().unwrap();
             let shared = place.path().join("shared");
-            let ids: Vec<Identity> = std::thread::scope(|scope| {
+            let ids: Vec<StorageId> = std::thread::scope(|scope| {
                 let threads: Vec<_> = (0..8).map(|_| scope.spawn(|| make(&shared).unwrap())).collect();
                 threads.into_iter().map(|thread| thread.join().unwrap()).collect()
             });

@@ -47,6 +47,7 @@ pub(super) struct Node {
     pub addr: String,
     pub storage: RegionStorage,
     pub takes_ranges: bool,
+    pub keyspaces: Vec<String>,
     pub is_leaving: bool,
     pub holder: Holder,
     pub certificate: Option<Certificate>,
@@ -139,6 +140,7 @@ impl Leader {
             node.stream = Some(stream.clone());
             node.addr = request.peer.clone().unwrap_or_default().addr;
             node.storage = request.storage.as_deref().cloned().unwrap_or_default();
+            node.keyspaces = request.info.as_ref().map(|info| info.keyspaces.clone()).unwrap_or_default();
             node.takes_ranges = request.capabilities.contains(&Capability::KeyRanges.into());
         }
         if standing == Standing::Admissible {

@@ -29,6 +29,8 @@ pub(super) struct Region {
     pub takes_over: Option<RegionPart>,
     /// Id of the storage that has its data.
     pub storage: String,
+    /// Name of its keyspace. Empty: none.
+    pub keyspace: String,
 }
 
 pub(super) struct Leader {
@@ -170,6 +172,7 @@ impl Leader {
             },
             storage: node.storage.id.clone(),
             takes_ranges: node.takes_ranges,
+            keyspaces: node.keyspaces.clone(),
             ..Candidate::new(*id, node.regions.len())
         };
         self.nodes.iter().map(candidate).collect()
@@ -177,7 +180,7 @@ impl Leader {
 
     pub fn create_regions(&mut self, count: u32, on: Option<u64>) -> Result<Vec<RegionId>, String> {
         match usize::try_from(count) {
-            Ok(count @ 1..=keyspace::MOST_REGIONS) => self.create(vec![None; count], on),
+            Ok(count @ 1..=keyspace::MOST_REGIONS) => self.create("", vec![None; count], on),
             _ => Err(format!("create 1 to {} regions at a time", keyspace::MOST_REGIONS)),
         }
     }
@@ -195,20 +198,26 @@ impl Leader {
         let bounds = keyspace::check_name(&name).and(bounds).map_err(|unfit| unfit.to_string())?;
         let id = self.next_id();
         let range = |(start, end)| Some(KeyRange { keyspace_id: id, start, end, hashed });
-        let created = self.create(keyspace::ranges(&bounds).into_iter().map(range).collect(), None)?;
+        let created = self.create(&name, keyspace::ranges(&bounds).into_iter().map(range).collect(), None)?;
         self.keyspaces.insert(name.clone(), Keyspace { name, id, hashed, ..Keyspace::default() });
         Ok(created)
     }
 
-    fn create(&mut self, ranges: Vec<Option<KeyRange>>, on: Option<u64>) -> Result<Vec<RegionId>, String> {
+    fn create(
+        &mut self,
+        keyspace: &str,
+        ranges: Vec<Option<KeyRange>>,
+        on: Option<u64>,
+    ) -> Result<Vec<RegionId>, String> {
         let mut candidates = self.candidates();
         candidates.retain(|it| on.is_none_or(|on| it.node.0 == on));
         let mut placer = Placer::new(&candidates);
         let create = |range: Option<KeyRange>| {
-            let needs = Needs { range: range.is_some(), ..Needs::default() };
+            let needs = Needs::new("", keyspace, range.is_some(), &[]);
             let node = placer.place_in_group(&mut Group::new(), None, needs)?;
             let storage = self.nodes.get(&node)?.storage.id.clone();
-            Some(self.add(Region { led: Led { node, epoch: Epoch(1) }, range, takes_over: None, storage }))
+            let (led, keyspace) = (Led { node, epoch: Epoch(1) }, keyspace.to_owned());
+            Some(self.add(Region { led, range, takes_over: None, storage, keyspace }))
         };
         let created: Option<_> = ranges.into_iter().map(create).collect();
         created.ok_or(
@@ -296,6 +305,7 @@ impl Leader {
             epoch: region.led.epoch.0,
             state: RouteState::Serving.into(),
             range: region.range.clone(),
+            group: region.keyspace.clone(),
             ..Route::default()
         })
     }
@@ -303,6 +313,6 @@ impl Leader {
 
 impl Region {
     pub fn needs(&self) -> Needs<'_> {
-        Needs { storage: &self.storage, range: self.range.is_some(), zones: &[] }
+        Needs::new(&self.storage, &self.keyspace, self.range.is_some(), &[])
     }
 }

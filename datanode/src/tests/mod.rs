@@ -8,6 +8,7 @@ mod given_up;
 mod hanging;
 mod instruction;
 mod migration;
+mod opening;
 mod orderly_stop;
 mod silence;
 mod stream;

@@ -19,6 +19,7 @@ struct Found {
     /// See [`Log`].
     read: Vec<(Epoch, u64)>,
     position: u64,
+    has_torn_copy: bool,
 }
 
 impl RegionStore {
@@ -36,7 +37,7 @@ impl RegionStore {
         }
     }
 
-    fn missing(&self, why: &str) -> KeyValueError {
+    pub(super) fn missing(&self, why: &str) -> KeyValueError {
         let folder = self.segments.folder().display().to_string();
         KeyValueError::Missing { region: self.region, folder, why: why.to_owned() }
     }
@@ -101,6 +102,7 @@ impl RegionStore {
         };
         let done = read.len().saturating_sub(1);
         let (mut whole, mut added) = (anew.then(Content::default), Vec::new());
+        let mut has_torn_copy = false;
         for (index, part) in parts.iter().enumerate().skip(done) {
             let from = read.get(index).map_or(part.begin, |(_, end)| *end);
             if index >= read.len() && part.position != position {
@@ -112,20 +114,21 @@ impl RegionStore {
                 None => added.push(put.into_owned()),
             })?;
             position += puts.count;
+            has_torn_copy = puts.has_torn_copy;
             read.truncate(index);
             read.push((part.epoch, puts.end));
         }
-        Ok(Found { whole, puts: added, read, position })
+        Ok(Found { whole, puts: added, read, position, has_torn_copy })
     }
 
-    fn show(&self, log: &mut Log, Found { whole, puts, read, position }: Found) {
+    fn show(&self, log: &mut Log, Found { whole, puts, read, position, has_torn_copy }: Found) {
         self.change(|content| {
             if let Some(whole) = whole {
                 *content = whole;
             }
             puts.into_iter().for_each(|put| content.apply(put));
         });
-        (log.read, log.position) = (read, position);
+        (log.read, log.position, log.has_torn_copy) = (read, position, has_torn_copy);
     }
 }
 

@@ -1,0 +1,166 @@
+//! `SHARED/ranges/REGION`: the key ranges that a region has had as a leader.
+//!
+//! Each open with a range appends one line, after its take-over is complete. The file lies outside the region's folder, so it outlives
+//! the loss of that folder. Versions that record no ranges never read it.
+//!
+//! ```text
+//! VERSION EPOCH KEYSPACE key|hash xSTART xEND CRC        bounds and CRC-32 in hexadecimal; the CRC covers the text before it
+//! ```
+//!
+//! Several processes may append at once, and a crash may tear a line. So each append begins with a newline, and a reader skips lines
+//! with a wrong checksum.
+
+use std::fs::{File, OpenOptions};
+use std::io::{BufRead as _, BufReader, Error, ErrorKind, Result, Write as _};
+use std::path::{Path, PathBuf};
+
+use datanode::{Epoch, KeyRange, RegionId};
+
+use super::interception::before;
+use super::segment::readable;
+
+/// The folder of these files, below the shared directory.
+pub const FOLDER: &str = "ranges";
+
+/// The format of a line.
+const VERSION: &str = "1";
+
+/// The range records of one region.
+#[derive(Clone, Debug)]
+pub struct RangeLog {
+    shared: PathBuf,
+    path: PathBuf,
+}
+
+impl RangeLog {
+    /// The records of `region` below the shared directory. Reads and creates nothing.
+    pub fn of(shared: &Path, region: RegionId) -> RangeLog {
+        RangeLog { shared: shared.to_owned(), path: shared.join(FOLDER).join(region.to_string()) }
+    }
+
+    /// Records durably that the region has `range` under `epoch`. This costs one sync, and two more for a region's first record.
+    ///
+    /// # Errors
+    /// The record is not durable. It may be visible.
+    pub fn append(&self, epoch: Epoch, range: &KeyRange) -> Result<()> {
+        let append = || {
+            before("record the range", &self.path)?;
+            let folder = self.shared.join(FOLDER);
+            match std::fs::create_dir(&folder) {
+                Err(error) if error.kind() != ErrorKind::AlreadyExists => return Err(error),
+                Ok(()) | Err(_) => {}
+            }
+            let mut file = OpenOptions::new().create(true).append(true).open(&self.path)?;
+            // The names are synced before the first line, so a file with content is known to have a durable name.
+            if file.metadata()?.len() == 0 {
+                File::open(&folder)?.sync_all()?;
+                File::open(&self.shared)?.sync_all()?;
+            }
+            file.write_all(format!("\n{}\n", encode(epoch, range)).as_bytes())?;
+            before("sync the range", &self.path)?;
+            file.sync_data()
+        };
+        append().map_err(|error| Error::new(error.kind(), format!("{}: {error}", self.path.display())))
+    }
+
+    /// Returns all records, in the order in which they were written.
+    ///
+    /// # Errors
+    /// The file cannot be read, or has a line of a newer format.
+    pub fn read(&self) -> Result<Vec<(Epoch, KeyRange)>> {
+        before("read the ranges", &self.path)?;
+        let file = match readable(&self.path) {
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
+            opened => opened?,
+        };
+        let mut records = Vec::new();
+        for line in BufReader::new(file).split(b'\n') {
+            let line = line?;
+            let Some(text) = verified(&line) else { continue };
+            records.push(decode(text).ok_or_else(|| {
+                let path = self.path.display();
+                Error::other(format!(
+                    "{path}: {text:?} is not a record of version {VERSION}; upgrade this datanode"
+                ))
+            })?);
+        }
+        Ok(records)
+    }
+}
+
+fn encode(epoch: Epoch, range: &KeyRange) -> String {
+    let bound = |bytes: &[u8]| bytes.iter().fold("x".to_owned(), |text, byte| text + &format!("{byte:02x}"));
+    let kind = if range.hashed { "hash" } else { "key" };
+    let (keyspace, start, end) = (range.keyspace_id, bound(&range.start), bound(&range.end));
+    let text = format!("{VERSION} {epoch} {keyspace} {kind} {start} {end}");
+    format!("{text} {:08x}", crc32fast::hash(text.as_bytes()))
+}
+
+/// Returns a line without its checksum, if that is right.
+fn verified(line: &[u8]) -> Option<&str> {
+    let (text, checksum) = std::str::from_utf8(line).ok()?.trim_end().rsplit_once(' ')?;
+    (checksum == format!("{:08x}", crc32fast::hash(text.as_bytes()))).then_some(text)
+}
+
+fn decode(text: &str) -> Option<(Epoch, KeyRange)> {
+    let bound = |word: &str| -> Option<Vec<u8>> {
+        let digits = word.strip_prefix('x')?;
+        (0..digits.len()).step_by(2).map(|at| u8::from_str_radix(digits.get(at..at + 2)?, 16).ok()).collect()
+    };
+    let words: Vec<&str> = text.split(' ').collect();
+    let [VERSION, epoch, keyspace, kind @ ("key" | "hash"), start, end] = words[..] else { return None };
+    let (keyspace_id, hashed) = (keyspace.parse().ok()?, kind == "hash");
+    Some((
+        Epoch(epoch.parse().ok()?),
+        KeyRange { keyspace_id, start: bound(start)?, end: bound(end)?, hashed },
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn range(end: &[u8]) -> KeyRange {
+        KeyRange { keyspace_id: 7, start: Vec::new(), end: end.to_vec(), hashed: false }
+    }
+
+    #[test]
+    fn the_stored_format_is_stable() {
+        let line = encode(Epoch(3), &range(b"m\n"));
+        assert_eq!(verified(line.as_bytes()), Some("1 3 7 key x x6d0a"));
+        assert_eq!(
+            decode("1 3 7 hash x x6d0a"),
+            Some((Epoch(3), KeyRange { hashed: true, ..range(b"m\n") }))
+        );
+    }
+
+    /// Goal: a torn record is skipped and hides no later one. Method: a record cut at each length, between two whole ones.
+    #[test]
+    fn a_torn_record_hides_no_other() {
+        let place = tempfile::tempdir().unwrap();
+        let torn = format!("\n{}", encode(Epoch(2), &range(b"f")));
+        for cut in 0..torn.len() {
+            let log = RangeLog::of(place.path(), RegionId(cut as u64));
+            log.append(Epoch(1), &range(b"")).unwrap();
+            let mut file = OpenOptions::new().append(true).open(&log.path).unwrap();
+            file.write_all(&torn.as_bytes()[..cut]).unwrap();
+            log.append(Epoch(3), &range(b"m")).unwrap();
+            assert_eq!(
+                log.read().unwrap(),
+                [(Epoch(1), range(b"")), (Epoch(3), range(b"m"))],
+                "cut at {cut}"
+            );
+        }
+    }
+
+    #[test]
+    fn a_record_of_a_newer_format_is_an_error() {
+        let place = tempfile::tempdir().unwrap();
+        let log = RangeLog::of(place.path(), RegionId(1));
+        log.append(Epoch(1), &range(b"")).unwrap();
+        let text = "2 3 7 key x x";
+        std::fs::write(&log.path, format!("{text} {:08x}\n", crc32fast::hash(text.as_bytes()))).unwrap();
+        let error = log.read().unwrap_err().to_string();
+        assert!(error.contains("ranges/1") && error.contains("upgrade"), "{error}");
+    }
+}

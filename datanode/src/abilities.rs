@@ -1,0 +1,142 @@
+//! Optional abilities of a [`RegionServer`](crate::RegionServer). Each is a small trait, offered through [`Abilities`].
+
+use async_trait::async_trait;
+use metasrv_core::id::{Epoch, RegionId};
+use metasrv_proto::admin::KeyRange;
+
+use crate::region_server::{RegionError, RegionPart};
+use crate::split_key::Halves;
+
+/// The optional abilities of a region server. Returned by [`RegionServer::abilities`](crate::RegionServer::abilities).
+///
+/// ```
+/// # use datanode::{Abilities, Recovery, StorageId};
+/// fn abilities<'a>(store: &'a impl Recovery, id: &'a StorageId) -> Abilities<'a> {
+///     Abilities::default().with_recovery(store).with_storage_instance(id.instance.as_deref())
+/// }
+/// ```
+#[derive(Clone, Copy, Default)]
+#[non_exhaustive]
+pub struct Abilities<'a> {
+    /// Lists the stored regions.
+    pub recovery: Option<&'a dyn Recovery>,
+    /// Declines splits and merges.
+    pub take_over_check: Option<&'a dyn TakeOverCheck>,
+    /// Measures regions for a split.
+    pub sizes: Option<&'a dyn RegionSizes>,
+    /// Distinguishes a local file system from its snapshots.
+    pub storage_instance: Option<&'a str>,
+}
+
+impl<'a> Abilities<'a> {
+    /// Offers [`Recovery`].
+    #[must_use]
+    pub fn with_recovery(self, recovery: &'a dyn Recovery) -> Self {
+        Abilities { recovery: Some(recovery), ..self }
+    }
+
+    /// Offers [`TakeOverCheck`].
+    #[must_use]
+    pub fn with_take_over_check(self, check: &'a dyn TakeOverCheck) -> Self {
+        Abilities { take_over_check: Some(check), ..self }
+    }
+
+    /// Offers [`RegionSizes`].
+    #[must_use]
+    pub fn with_sizes(self, sizes: &'a dyn RegionSizes) -> Self {
+        Abilities { sizes: Some(sizes), ..self }
+    }
+
+    /// Reports [`StorageId::instance`](crate::StorageId::instance). If two live datanodes report one storage id and different
+    /// instances, metasrv treats their storages as copies, and moves no region between them. Report none for a storage that several
+    /// machines share.
+    #[must_use]
+    pub fn with_storage_instance(self, storage_instance: Option<&'a str>) -> Self {
+        Abilities { storage_instance, ..self }
+    }
+}
+
+/// Lists the regions in a storage.
+///
+/// metasrv uses the list to recover splits and merges that a restored snapshot lacks, and to undo a take-over that cannot finish. For
+/// each key, it takes the range with the highest epoch as the owner. The storage must follow these rules in
+/// [`open_for_writing`](crate::RegionServer::open_for_writing):
+///
+/// 1. Record the request's epoch and range durably, after the take-over is complete.
+/// 2. Fail the open if a higher epoch has opened the region by the time the record is durable.
+/// 3. An open without a range records nothing and erases nothing.
+/// 4. An open with a wider range and no take-over undoes a split. The region then serves its former pairs in that range again.
+#[async_trait]
+pub trait Recovery: Send + Sync {
+    /// Returns up to `limit` regions with ids above `after`, in ascending order. An empty result ends the list. Include regions that
+    /// are closed, dropped or merged away. The call must not open them.
+    ///
+    /// # Errors
+    /// The storage cannot be read. metasrv retries.
+    async fn stored_regions(&self, after: RegionId, limit: usize) -> Result<Vec<StoredRegion>, RegionError>;
+}
+
+/// One region, as its storage records it.
+#[derive(Clone, PartialEq, Debug)]
+#[non_exhaustive]
+pub struct StoredRegion {
+    /// The region.
+    pub region: RegionId,
+    /// The highest epoch under which any process has opened the region for writing.
+    pub epoch: Epoch,
+    /// The ranges that the region has had, each with the highest epoch under which it had that range. Order and repetitions do not
+    /// matter. A range may be omitted only if each of its keys lies in a listed range with a higher epoch.
+    pub ranges: Vec<(Epoch, KeyRange)>,
+    /// Whether clients wrote to the region under an epoch above that of its newest range. This is the case for a region outside any
+    /// keyspace, and after writes by a version that recorded no ranges.
+    pub unrecorded_writes: bool,
+}
+
+impl StoredRegion {
+    /// A region without ranges or writes.
+    pub fn new(region: RegionId, epoch: Epoch) -> StoredRegion {
+        StoredRegion { region, epoch, ranges: Vec::new(), unrecorded_writes: false }
+    }
+}
+
+/// Lets a datanode decline a split or merge before metasrv stores it.
+#[async_trait]
+pub trait TakeOverCheck: Send + Sync {
+    /// Checks that the take-over can finish, for example that a copy fits on the disk. It must change nothing, and return within two
+    /// seconds. The regions keep serving meanwhile.
+    ///
+    /// # Errors
+    /// Declines the change. The operator sees the message, so name the cause and the cure.
+    async fn check_take_over(&self, proposal: &TakeOverProposal) -> Result<(), RegionError>;
+}
+
+/// A split or merge that metasrv is about to store. Its regions are open on this datanode.
+#[derive(Clone, PartialEq, Debug)]
+#[non_exhaustive]
+pub struct TakeOverProposal {
+    /// The region that receives the pairs in a merge. `None` for a split, whose new region has no id yet.
+    pub merge_into: Option<RegionId>,
+    /// The pairs that would move.
+    pub part: RegionPart,
+}
+
+impl TakeOverProposal {
+    /// A split that moves `part` to a new region.
+    pub fn split(part: RegionPart) -> TakeOverProposal {
+        TakeOverProposal { merge_into: None, part }
+    }
+
+    /// A merge that moves `part` to `region`.
+    pub fn merge(region: RegionId, part: RegionPart) -> TakeOverProposal {
+        TakeOverProposal { merge_into: Some(region), part }
+    }
+}
+
+/// Measures where a region's bytes are.
+#[async_trait]
+pub trait RegionSizes: Send + Sync {
+    /// Divides a region's data into two parts of equal size: pass its keys and their sizes to [`Halves::of`]. Called for a split by
+    /// size, and for a split by load if too few requests were sampled. With `None`, the SDK calls
+    /// [`RegionServer::middle`](crate::RegionServer::middle).
+    async fn halves(&self, region: RegionId, range: &KeyRange) -> Option<Halves>;
+}

@@ -1,0 +1,275 @@
+//! The open for writing, the take-over check and the listing, as metasrv orders them.
+
+use metasrv_proto::admin::instruction::Action;
+use metasrv_proto::admin::{
+    self, Capability, CheckTakeOver, KeyRange, ListStoredRegions, OpenRegions, RegionOutcome, RegionTarget,
+    UpgradeRegions,
+};
+
+use super::fake::eventually;
+use super::instruction::push;
+use super::migration::outcome;
+use super::*;
+use crate::{Abilities, OpenRequest, Recovery, RegionPart, StoredRegion, TakeOverCheck, TakeOverProposal};
+
+/// Records its calls. It keeps the default `open_for_writing`.
+#[derive(Default)]
+struct Recorder {
+    calls: Mutex<Vec<String>>,
+    /// The call that fails, and the call that panics.
+    faults: Mutex<(&'static str, &'static str)>,
+}
+
+impl Recorder {
+    fn note(&self, call: String) -> Result<(), RegionError> {
+        self.calls.lock().unwrap().push(call.clone());
+        let (fails, panics) = *self.faults.lock().unwrap();
+        assert!(call != panics, "a bug in {call}");
+        if call == fails { Err(RegionError::new("")) } else { Ok(()) }
+    }
+
+    async fn expect(&self, calls: &[&str]) {
+        eventually("all calls are made", || self.calls.lock().unwrap().len() >= calls.len()).await;
+        assert_eq!(std::mem::take(&mut *self.calls.lock().unwrap()), calls);
+    }
+}
+
+#[async_trait]
+impl RegionServer for Recorder {
+    async fn open(&self, region: RegionId, options: OpenOptions) -> Result<(), RegionError> {
+        self.note(format!("open {region} at {}", options.epoch))
+    }
+    async fn upgrade(&self, region: RegionId, epoch: Epoch) -> Result<(), RegionError> {
+        self.note(format!("upgrade {region} at {epoch}"))
+    }
+    async fn accept_loss(&self, region: RegionId, _: Epoch) -> Result<(), RegionError> {
+        self.note(format!("accept loss {region}"))
+    }
+    async fn take_over(&self, _: RegionId, _: Epoch, part: &RegionPart) -> Result<(), RegionError> {
+        self.note(format!("take over {} at {}", part.from, part.epoch))
+    }
+    async fn set_range(&self, _: RegionId, _: Epoch, _: &KeyRange) {
+        self.note("set range".to_owned()).unwrap();
+    }
+    async fn close(&self, region: RegionId) -> Result<(), RegionError> {
+        self.note(format!("close {region}"))
+    }
+    async fn set_role(&self, _: RegionId, _: Epoch, _: RegionRole) {}
+    async fn flush(&self, _: RegionId) -> Result<(), RegionError> {
+        Ok(())
+    }
+    fn stats(&self) -> Vec<RegionStat> {
+        Vec::new()
+    }
+}
+
+/// Overrides the open for writing, and has every ability that metasrv hears of.
+#[derive(Default)]
+struct Able(Mutex<Vec<OpenRequest>>);
+
+#[async_trait]
+impl RegionServer for Able {
+    async fn open(&self, _: RegionId, _: OpenOptions) -> Result<(), RegionError> {
+        Ok(())
+    }
+    async fn open_for_writing(&self, request: &OpenRequest) -> Result<(), RegionError> {
+        self.0.lock().unwrap().push(request.clone());
+        Ok(())
+    }
+    async fn close(&self, _: RegionId) -> Result<(), RegionError> {
+        Ok(())
+    }
+    async fn set_role(&self, _: RegionId, _: Epoch, _: RegionRole) {}
+    async fn flush(&self, _: RegionId) -> Result<(), RegionError> {
+        Ok(())
+    }
+    fn stats(&self) -> Vec<RegionStat> {
+        Vec::new()
+    }
+    fn storage(&self) -> Option<Storage> {
+        Some(Storage { id: "disk".to_owned(), fences: true })
+    }
+    fn abilities(&self) -> Abilities<'_> {
+        Abilities::default()
+            .with_recovery(self)
+            .with_take_over_check(self)
+            .with_storage_instance(Some("boot/8"))
+    }
+}
+
+#[async_trait]
+impl TakeOverCheck for Able {
+    async fn check_take_over(&self, proposal: &TakeOverProposal) -> Result<(), RegionError> {
+        proposal
+            .merge_into
+            .map_or(Ok(()), |region| Err(RegionError::new(format!("{region} has not compacted"))))
+    }
+}
+
+#[async_trait]
+impl Recovery for Able {
+    async fn stored_regions(&self, after: RegionId, _: usize) -> Result<Vec<StoredRegion>, RegionError> {
+        assert_eq!(after, RegionId(0), "a bug in the listing");
+        let ranges = vec![(Epoch(1), keys("m")), (Epoch(2), keys("m"))];
+        Ok(vec![StoredRegion { region: RegionId(4), epoch: Epoch(3), ranges, unrecorded_writes: true }])
+    }
+}
+
+struct Instructed {
+    node: Node,
+    stream: FakeStream,
+    handshake: HeartbeatRequest,
+    last_id: u64,
+}
+
+impl Instructed {
+    async fn start(server: Arc<dyn RegionServer>) -> Instructed {
+        let mut node = Node::start(|options| options.region_server = server).await;
+        let (handshake, stream) = node.stream().await;
+        Instructed { node, stream, handshake, last_id: 0 }
+    }
+
+    async fn send(&mut self, action: Action) -> RegionOutcome {
+        self.last_id += 1;
+        push(&self.stream, 1, self.last_id, 1, action).await;
+        outcome(&mut self.stream, self.last_id).await
+    }
+
+    async fn open(&mut self, target: RegionTarget) -> String {
+        self.send(Action::OpenRegions(OpenRegions { regions: vec![target] })).await.error
+    }
+}
+
+fn keys(start: &str) -> KeyRange {
+    KeyRange { keyspace_id: 1, start: start.into(), ..KeyRange::default() }
+}
+
+fn plain(region_id: u64, epoch: u64) -> RegionTarget {
+    RegionTarget { region_id, epoch, ..RegionTarget::default() }
+}
+
+/// A region with the keys from `start` on, which takes over those from `m` on. With `start` at `m`, that is a split.
+fn taker(region: u64, epoch: u64, start: &str, from: u64) -> RegionTarget {
+    let part = admin::RegionPart { region_id: from, epoch: 2, range: Some(keys("m")) };
+    RegionTarget { range: Some(keys(start)), takes_over: Some(part), ..plain(region, epoch) }
+}
+
+/// Goal: a server that does not override the open for writing gets the separate calls, and a source that it opened is closed unless this
+/// datanode holds it.
+#[tokio::test]
+async fn the_default_open_for_writing_makes_the_separate_calls() {
+    let server = Arc::new(Recorder::default());
+    let mut node = Instructed::start(server.clone()).await;
+    assert_eq!(node.open(plain(1, 2)).await, "");
+    assert_eq!(node.open(taker(2, 2, "m", 1)).await, "");
+    server.expect(&["open 1 at 2", "open 2 at 2", "take over 1 at 2", "set range"]).await;
+    node.send(Action::UpgradeRegions(UpgradeRegions { regions: vec![taker(2, 3, "m", 9)] })).await;
+    server.expect(&["upgrade 2 at 3", "take over 9 at 2", "set range", "close 9"]).await;
+    assert_eq!(node.open(RegionTarget { loss_accepted: true, ..taker(5, 4, "", 6) }).await, "");
+    server
+        .expect(&[
+            "accept loss 5",
+            "open 5 at 4",
+            "accept loss 6",
+            "take over 6 at 2",
+            "set range",
+            "close 6",
+        ])
+        .await;
+}
+
+/// Goal: a failed take-over leaves the region closed, in the embedder and in the keeper. Method: an error without a text, and a panic, for a
+/// new region and for one that is held under a lower epoch.
+#[tokio::test]
+async fn a_failed_open_closes_the_region() {
+    let server = Arc::new(Recorder::default());
+    let mut node = Instructed::start(server.clone()).await;
+    let call = "take over 1 at 2";
+    node.open(plain(1, 2)).await;
+    server.expect(&["open 1 at 2"]).await;
+    for (region, faults, reason) in
+        [(2, (call, ""), "no reason"), (3, ("", call), "panicked: a bug in take over")]
+    {
+        *server.faults.lock().unwrap() = faults;
+        let (open, close) = (|epoch| format!("open {region} at {epoch}"), format!("close {region}"));
+        let error = node.open(taker(region, 2, "m", 1)).await;
+        assert!(error.contains(reason), "{error}");
+        server.expect(&[&open(2), call, &close]).await;
+        assert_eq!(node.open(plain(region, 3)).await, "");
+        assert_ne!(node.open(taker(region, 4, "", 1)).await, "");
+        server.expect(&[&open(3), &open(4), call, &close]).await;
+        assert!(node.node.task.keeper().region(RegionId(region)).is_none());
+    }
+    *server.faults.lock().unwrap() = ("", "open 7 at 1");
+    let error = node.open(RegionTarget { candidate: true, ..plain(7, 1) }).await;
+    assert!(error.contains("a bug in open 7"), "{error}");
+    server.expect(&["open 7 at 1", "close 7"]).await;
+}
+
+#[tokio::test]
+async fn an_override_gets_everything_in_one_call() {
+    let server = Arc::new(Able::default());
+    let mut node = Instructed::start(server.clone()).await;
+    node.open(RegionTarget { candidate: true, ..plain(1, 4) }).await;
+    node.send(Action::UpgradeRegions(UpgradeRegions { regions: vec![taker(1, 5, "", 2)] })).await;
+    node.open(taker(3, 6, "m", 1)).await;
+    let requests = server.0.lock().unwrap().clone();
+    let seen = |it: &OpenRequest| (it.region.0, it.epoch.0, it.is_upgrade, it.is_merge, it.source_epoch());
+    assert_eq!(
+        requests.iter().map(seen).collect::<Vec<_>>(),
+        [(1, 5, true, true, Some(Epoch(5))), (3, 6, false, false, Some(Epoch(2)))]
+    );
+    assert_eq!(requests[0].range, Some(keys("")));
+    assert_eq!(requests[0].installation, super::fake::header(1).installation);
+}
+
+#[tokio::test]
+async fn a_fenced_region_gets_its_range_under_the_same_epoch() {
+    let server = Arc::new(Able::default());
+    let mut node = Instructed::start(server.clone()).await;
+    let ranged = RegionTarget { range: Some(keys("m")), ..plain(1, 4) };
+    for target in [plain(1, 4), ranged.clone(), ranged, plain(1, 4)] {
+        assert_eq!(node.open(target).await, "");
+    }
+    assert_eq!(node.node.task.keeper().range(RegionId(1)), Some(keys("m")));
+    assert_eq!(server.0.lock().unwrap().len(), 2);
+}
+
+#[tokio::test]
+async fn abilities_are_announced_and_answer() {
+    let offers = |node: &Instructed| {
+        [Capability::ChecksTakeOvers, Capability::ListsStoredRegions]
+            .map(|capability| node.handshake.capabilities.contains(&capability.into()))
+    };
+    let list = |after_region_id| Action::ListStoredRegions(ListStoredRegions { after_region_id });
+    let mut without = Instructed::start(Arc::new(Recorder::default())).await;
+    assert_eq!(offers(&without), [false, false]);
+    assert!(without.send(list(0)).await.error.contains("cannot list"));
+
+    let mut node = Instructed::start(Arc::new(Able::default())).await;
+    assert_eq!(offers(&node), [true, true]);
+    let storage = node.handshake.storage.clone().unwrap();
+    assert_eq!((storage.instance.as_str(), storage.writes_until_refused), ("boot/8", Some(false)));
+    let part = taker(1, 2, "", 2).takes_over;
+    let check =
+        |region_id, merge| Action::CheckTakeOver(CheckTakeOver { region_id, part: part.clone(), merge });
+    assert_eq!(node.send(check(0, false)).await.error, "");
+    assert_eq!(node.send(check(1, true)).await.error, "1 has not compacted");
+    let listed = node.send(list(0)).await;
+    assert_eq!((listed.region_id, listed.storage_epoch, listed.unrecorded_writes), (4, 3, true));
+    assert_eq!(listed.stored_ranges, [admin::StoredRange { epoch: 2, range: Some(keys("m")) }]);
+    assert!(node.send(list(4)).await.error.contains("a bug in the listing"));
+}
+
+#[tokio::test]
+async fn keyspaces_are_checked_and_announced() {
+    let mut node = Node::start(|options| options.info.keyspaces = vec!["orders".to_owned()]).await;
+    assert_eq!(node.stream().await.0.info.unwrap().keyspaces, ["orders"]);
+    let many = (0..=HeartbeatTaskOptions::MAX_KEYSPACES).map(|number| format!("k{number}")).collect();
+    for names in [vec!["Orders".to_owned()], many] {
+        let client = MetaClient::datanode([node.fake.addr.clone()], 1).unwrap();
+        let options = HeartbeatTaskOptions::new(client, "127.0.0.1:1", node.server.clone());
+        let invalid = HeartbeatTask::try_new(options.with_keyspaces(names)).err().unwrap();
+        assert_eq!(invalid.violations[0].field, "info.keyspaces");
+    }
+}
