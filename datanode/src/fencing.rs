@@ -13,6 +13,10 @@
 //! 5. **After a refusal** drop the region's cache and its unsent writes. Never send them again.
 //! 6. **Background work writes too.** Delete only files that an accepted manifest no longer names.
 //! 7. **Keep the epoch for good**, beside the id of the installation. Refuse every other installation.
+//! 8. **An open waits for no writer.** It finishes while an older writer is paused or busy. An open that was overtaken by a higher one has no
+//!    effect, at whichever step it resumes.
+//! 9. **Take over** in this order: fence the source below `part.epoch`, read it to the end, and write its records together with a mark that
+//!    names `part.from` and `part.epoch`. A repeat with the same `part.epoch` changes nothing; a later one copies again.
 //!
 //! `docs/fencing.md` says how to get that on shared file systems, object storage and databases. [`test()`] tries it, case by case ([`Case`]). A
 //! storage tells it through [`Pauses`] where a request can be held.
@@ -20,10 +24,13 @@
 //! | file | what |
 //! | --- | --- |
 //! | `connection.rs` | [`Connection`], which an embedder implements for the test |
+//! | `server.rs` | [`ServerConnection`], a `Connection` that drives a [`RegionServer`](crate::RegionServer) |
 //! | `pauses.rs` | [`Pauses`] and the points at which requests are held |
 //! | `report.rs` | the cases by name, [`Report`] and [`Violation`] |
 //! | `side.rs` | a process in a region: calls with time limits, which can be held |
 //! | `cases.rs` | the first twelve cases |
+//! | `overlap.rs` | an open that is overtaken by a higher one, and an open under many writers |
+//! | `take_over.rs` | splits and merges, and their repeats |
 //! | `history.rs` | the last one: many opens beside writers and readers |
 
 use std::future::Future;
@@ -34,18 +41,22 @@ use metasrv_core::id::RegionId;
 mod cases;
 mod connection;
 mod history;
+mod overlap;
 mod pauses;
 mod report;
+mod server;
 mod side;
+mod take_over;
 
 #[cfg(test)]
 mod memory;
 #[cfg(test)]
 mod tests;
 
-pub use connection::{Connection, Failure, Process, Record};
+pub use connection::{Connection, Failure, Part, Process, Record};
 pub use pauses::{Pauses, Point};
 pub use report::{Case, Report, Untried, Violation};
+pub use server::{ServerConnection, TestedServer};
 
 use cases::{Trial, try_case};
 use side::{Side, Wrong};
@@ -55,7 +66,8 @@ use side::{Side, Wrong};
 pub struct TestOptions {
     /// How many times regions are opened in the last case; 1,000 by default.
     pub opens: usize,
-    /// How long a call may take before the storage counts as hanging; 30 s by default.
+    /// How long a call may take before the storage counts as hanging; 30 s by default. An open that writers keep overtaking gets a
+    /// sixth of this time.
     pub limit: Duration,
     /// How long to wait until a write that is held times out, before it is given up, and for the one behind it; 5 s by default.
     pub patience: Duration,
@@ -179,17 +191,22 @@ pub async fn test_with<C: Connection, F: Future<Output = C>>(
     }
     // Unlike those of other runs on the same storage, and within a signed number of 64 bits.
     let region = RegionId(u64::from(rand::random::<u32>()) << 20);
-    let mut trial = Trial { processes, region, patience: options.patience, untried: Vec::new() };
+    let mut trial =
+        Trial { processes, region, patience: options.patience, limit: options.limit, untried: Vec::new() };
     let mut report = Report::default();
     for case in Case::ALL {
-        let tried = match case {
-            Case::History => history::history(&mut trial, options.opens, &mut report).await,
-            _ => try_case(case, &mut trial).await,
-        };
-        tried.map_err(|wrong| violation(case, wrong))?;
+        try_case(case, &mut trial).await.map_err(|wrong| violation(case, wrong))?;
         let untried = trial.untried.drain(..).map(|reason| Untried { case, reason });
         report.untried.extend(untried);
     }
+    // These checks combine several rules, so they run after the cases that test one rule each. `Case` is exhaustive and cannot grow:
+    // each check reports under the case that it extends.
+    let under = |case| move |wrong| violation(case, wrong);
+    overlap::overtaken_open(&mut trial).await.map_err(under(Case::RepeatedOpen))?;
+    take_over::take_over(&mut trial).await.map_err(under(Case::NextOpen))?;
+    take_over::repeated_take_over(&mut trial).await.map_err(under(Case::RepeatedOpen))?;
+    overlap::open_under_writers(&mut trial).await.map_err(under(Case::History))?;
+    history::history(&mut trial, options.opens, &mut report).await.map_err(under(Case::History))?;
     Ok(report)
 }
 

@@ -20,6 +20,8 @@ pub(super) struct Trial<C> {
     pub region: RegionId,
     /// How long a write that is held may take to time out.
     pub patience: Duration,
+    /// Time limit of one call.
+    pub limit: Duration,
     /// What this case could not try, and why.
     pub untried: Vec<String>,
 }
@@ -27,11 +29,13 @@ pub(super) struct Trial<C> {
 impl<C: Connection> Trial<C> {
     /// The processes in a region that nobody has opened yet.
     pub fn in_new_region(&mut self) -> Vec<Side<C>> {
-        self.region = RegionId(self.region.0.saturating_add(1));
+        // Odd ids are left for `Side::in_sibling_region`.
+        self.region = RegionId(self.region.0.saturating_add(2));
         self.processes.iter().map(|side| side.in_region(self.region)).collect()
     }
 
-    fn three(&mut self) -> Result<[Side<C>; 3], Wrong> {
+    /// Processes A, B and C in a new region.
+    pub fn three(&mut self) -> Result<[Side<C>; 3], Wrong> {
         let sides = self.in_new_region().into_iter().take(3).collect::<Vec<_>>();
         sides.try_into().map_err(|_| Wrong {
             expected: "three processes are connected".to_owned(),
@@ -73,7 +77,7 @@ pub(super) async fn try_case<C: Connection>(case: Case, trial: &mut Trial<C>) ->
 }
 
 /// Every one of these acknowledged records is there.
-fn has_all(shown: &Shown, keys: impl IntoIterator<Item = u64>, by: &str) -> Result<(), Wrong> {
+pub(super) fn has_all(shown: &Shown, keys: impl IntoIterator<Item = u64>, by: &str) -> Result<(), Wrong> {
     for key in keys {
         expect(
             shown.has(key),

@@ -1,5 +1,7 @@
 //! What an embedder implements for the contract test: [`Connection`], the storage as one process sees it.
 
+use std::ops::Range;
+
 use async_trait::async_trait;
 use metasrv_core::id::{Epoch, RegionId};
 
@@ -21,6 +23,18 @@ pub struct Record {
     pub key: u64,
     /// Its value.
     pub value: u64,
+}
+
+/// Records that a region takes over from another one: a [`RegionPart`](crate::RegionPart) with the test's keys.
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct Part {
+    /// The region that has the records.
+    pub from: RegionId,
+    /// Writers of `from` under lower epochs must be refused before the records are read.
+    pub epoch: Epoch,
+    /// The keys to take over.
+    pub keys: Range<u64>,
 }
 
 /// Why a call did not do what was asked.
@@ -69,6 +83,23 @@ pub trait Connection: Send + Sync + 'static {
     /// # Errors
     /// [`Failure::Unknown`].
     async fn newest_epoch(&self, region: RegionId) -> Result<Epoch, Failure>;
+
+    /// Opens the region under this epoch with these keys, and takes over `part` as
+    /// [`RegionServer::take_over`](crate::RegionServer::take_over) does. Returns the region's records.
+    ///
+    /// Implement this method if the storage takes ranges. Without it, splits and merges are not checked.
+    ///
+    /// # Errors
+    /// As for [`Connection::open`]. [`Failure::Unsupported`] if the storage takes no ranges.
+    async fn open_range(
+        &self,
+        _region: RegionId,
+        _epoch: Epoch,
+        _keys: Range<u64>,
+        _part: Option<Part>,
+    ) -> Result<Vec<Record>, Failure> {
+        Err(Failure::Unsupported("Connection::open_range is not implemented".to_owned()))
+    }
 
     /// Restarts the storage as a power failure would, and returns when it answers again.
     ///

@@ -4,17 +4,21 @@
 //! where nobody waits for them any more.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use async_trait::async_trait;
 use metasrv_core::id::{Epoch, RegionId};
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
-use super::{Case, Connection, Failure, Pauses, Point, Process, Record};
+use super::{Case, Connection, Failure, Part, Pauses, Point, Process, Record};
 
 /// How long a process waits for an answer. In the time of the tests, which passes only where nobody has anything to do.
 const REQUEST: Duration = Duration::from_secs(1);
+
+/// How long a write holds its shared lock under [`Flaw::StarvesOpen`].
+const SHARED_LOCK: Duration = Duration::from_millis(400);
 
 /// A mistake of the storage.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -47,7 +51,41 @@ pub enum Flaw {
     SharesInstallation,
     /// A strict read is answered from what the process knows.
     ReadsUnconfirmed,
+    /// An open compares the epoch in one step, and stores it in another.
+    RaisesUnconditionally,
+    /// After the raise, an open starts an engine that accepts writes only from its last opener.
+    LastOpenerWins,
+    /// A raise waits until no write holds a shared lock, and new writes pass it.
+    StarvesOpen,
+    /// A take-over does not raise the epoch of its source.
+    TakesWithoutFence,
+    /// A take-over reads its source before it raises the source's epoch.
+    TakesBeforeFence,
+    /// A take-over uses the records that the process had cached for the source.
+    TakesFromCache,
+    /// A take-over does not replace records that the region already has in the range.
+    KeepsStaleRecords,
+    /// A take-over stores no mark.
+    TakesTwice,
+    /// The mark of a take-over is kept in the process.
+    KeepsMarkInMemory,
+    /// The mark of a take-over names the source, and not its epoch.
+    MarksRegionOnly,
 }
+
+/// Mistakes in overlapping opens and in take-overs, each with its case and the situation that the violation has to name.
+pub const COMBINED_FLAWS: [(Flaw, Case, &str); 10] = [
+    (Flaw::RaisesUnconditionally, Case::RepeatedOpen, "held at Point::BeforeRaise while epoch 3"),
+    (Flaw::LastOpenerWins, Case::RepeatedOpen, "held at Point::AfterRaise while epoch 3"),
+    (Flaw::StarvesOpen, Case::History, "with 16 overlapping writers"),
+    (Flaw::TakesWithoutFence, Case::NextOpen, "in a take-over, process A writes under epoch 1"),
+    (Flaw::TakesBeforeFence, Case::NextOpen, "in a take-over that is held at Point::BeforeRaise"),
+    (Flaw::TakesFromCache, Case::NextOpen, "in a take-over, the merged region"),
+    (Flaw::KeepsStaleRecords, Case::NextOpen, "in a take-over, the merged region"),
+    (Flaw::TakesTwice, Case::RepeatedOpen, "same part.epoch, the same process"),
+    (Flaw::KeepsMarkInMemory, Case::RepeatedOpen, "same part.epoch, the next owner"),
+    (Flaw::MarksRegionOnly, Case::RepeatedOpen, "later part.epoch"),
+];
 
 /// Every mistake, and the case that has to find it.
 pub const FLAWS: [(Flaw, Case); 14] = [
@@ -81,6 +119,12 @@ struct Region {
     /// The files that count, in their order.
     manifest: Vec<u64>,
     last_file: u64,
+    /// The highest `part.epoch` that was taken over from each region.
+    marks: BTreeMap<RegionId, Epoch>,
+    /// The process whose open ended last.
+    last_opener: u64,
+    /// Writes that hold a shared lock.
+    shared_locks: u32,
 }
 
 impl Region {
@@ -137,6 +181,7 @@ struct Known {
     records: Vec<Record>,
     buffer: Vec<Record>,
     newest: Option<Epoch>,
+    marks: BTreeMap<RegionId, Epoch>,
 }
 
 impl Memory {
@@ -152,7 +197,54 @@ impl Memory {
     fn is_accepted(&self, region: &Region, epoch: Epoch) -> Result<(), Failure> {
         let is_newest = region.led == (epoch, self.number)
             || (self.is(Flaw::ComparesOwnerOnly) && region.led.1 == self.number);
-        if is_newest { Ok(()) } else { Err(region.refused()) }
+        let is_displaced = self.is(Flaw::LastOpenerWins) && region.last_opener != self.number;
+        if is_newest && !is_displaced { Ok(()) } else { Err(region.refused()) }
+    }
+
+    /// Holds a shared lock for a time that differs between writers, so that their locks overlap.
+    async fn hold_shared_lock(&self, id: RegionId) {
+        let others = self.storage.with(id, |region| {
+            region.shared_locks += 1;
+            region.shared_locks
+        });
+        sleep(SHARED_LOCK + Duration::from_millis(7) * others).await;
+        self.storage.with(id, |region| region.shared_locks -= 1);
+    }
+
+    /// Copies `part` into a region that this process has opened under `epoch`.
+    async fn take_over(&self, id: RegionId, epoch: Epoch, part: Part) -> Result<(), Failure> {
+        let before = self.storage.with(part.from, |source| source.records());
+        self.pauses.reach(Point::BeforeRaise).await;
+        let after = self.storage.with(part.from, |source| {
+            if source.led.0 < part.epoch && !self.is(Flaw::TakesWithoutFence) {
+                (source.led, source.led_on_disk) = ((part.epoch, 0), (part.epoch, 0));
+            }
+            source.records()
+        });
+        let cached = self.know(part.from, |known| known.records.clone());
+        let mut records = match self.flaw {
+            Some(Flaw::TakesBeforeFence) => before,
+            Some(Flaw::TakesFromCache) if !cached.is_empty() => cached,
+            _ => after,
+        };
+        let remembered = self.know(id, |known| known.marks.insert(part.from, part.epoch));
+        self.storage.with(id, |region| {
+            self.is_accepted(region, epoch)?;
+            let mark = match self.flaw {
+                Some(Flaw::TakesTwice) => None,
+                Some(Flaw::KeepsMarkInMemory) => remembered,
+                _ => region.marks.get(&part.from).copied(),
+            };
+            if mark.is_some_and(|mark| mark >= part.epoch || self.is(Flaw::MarksRegionOnly)) {
+                return Ok(());
+            }
+            let is_kept = |key| self.is(Flaw::KeepsStaleRecords) && region.value(key).is_some();
+            records.retain(|record| part.keys.contains(&record.key) && !is_kept(record.key));
+            let file = region.add_file(records);
+            region.manifest.push(file);
+            region.marks.insert(part.from, part.epoch);
+            Ok(())
+        })
     }
 
     /// The way of a batch to the storage, and what happens there. Each record comes with the value that it replaces.
@@ -165,6 +257,9 @@ impl Memory {
         let compares_before = self.is(Flaw::ComparesBeforeSending);
         if compares_before {
             self.storage.with(id, |region| self.is_accepted(region, epoch))?;
+        }
+        if self.is(Flaw::StarvesOpen) {
+            self.hold_shared_lock(id).await;
         }
         let size = if self.is(Flaw::ComparesOncePerBatch) { 1 } else { batch.len().max(1) };
         for (index, part) in batch.chunks(size).enumerate() {
@@ -191,9 +286,14 @@ impl Memory {
 impl Connection for Memory {
     async fn open(&self, region: RegionId, epoch: Epoch) -> Result<Vec<Record>, Failure> {
         let before = self.storage.with(region, |region| region.records());
+        let led_before = self.storage.with(region, |region| region.led);
         self.pauses.reach(Point::BeforeRaise).await;
+        // A lone writer does not delay the open, so that only the check with many writers finds this flaw.
+        while self.storage.with(region, |region| region.shared_locks > 2) {
+            sleep(SHARED_LOCK).await;
+        }
         self.storage.with(region, |region| {
-            let (newest, owner) = region.led;
+            let (newest, owner) = if self.is(Flaw::RaisesUnconditionally) { led_before } else { region.led };
             let is_older = epoch < newest && !self.is(Flaw::OpensLower);
             let is_taken = epoch == newest
                 && (self.is(Flaw::RefusesRepeatedOpen)
@@ -208,7 +308,10 @@ impl Connection for Memory {
             Ok(())
         })?;
         self.pauses.reach(Point::AfterRaise).await;
-        let after = self.storage.with(region, |region| region.records());
+        let after = self.storage.with(region, |region| {
+            region.last_opener = self.number;
+            region.records()
+        });
         let records = if self.is(Flaw::ReadsBeforeRaise) { before } else { after };
         self.know(region, |known| (known.epoch, known.records) = (epoch, records.clone()));
         Ok(records)
@@ -246,6 +349,20 @@ impl Connection for Memory {
         let newest = self.storage.with(region, |region| region.led.0);
         let first = self.know(region, |known| *known.newest.get_or_insert(newest));
         Ok(if self.is(Flaw::KeepsNewestEpoch) { first } else { newest })
+    }
+
+    async fn open_range(
+        &self,
+        region: RegionId,
+        epoch: Epoch,
+        _keys: Range<u64>,
+        part: Option<Part>,
+    ) -> Result<Vec<Record>, Failure> {
+        self.open(region, epoch).await?;
+        if let Some(part) = part {
+            self.take_over(region, epoch, part).await?;
+        }
+        Ok(self.storage.with(region, |region| region.records()))
     }
 
     async fn restart_storage(&self) -> Result<(), Failure> {

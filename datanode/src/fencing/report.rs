@@ -5,7 +5,7 @@ use std::fmt;
 /// One case of the contract test.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Case {
-    /// An acknowledged write is found by the next open.
+    /// An acknowledged write is found by the next open. If the storage takes ranges, that includes the open of a split or merge.
     NextOpen = 1,
     /// A writer is held before it sends, before its write lands, and before it is confirmed, while another process opens the region.
     HeldWriter,
@@ -13,7 +13,8 @@ pub enum Case {
     LowerEpoch,
     /// An epoch belongs to one process.
     SameEpoch,
-    /// An open is repeated, and cut off after it has raised the epoch.
+    /// An open is repeated, cut off after it has raised the epoch, or held while a higher one completes. If the storage takes ranges, a
+    /// take-over is repeated under the same epoch and under a later one.
     RepeatedOpen,
     /// The storage restarts right after an epoch was raised.
     Restart,
@@ -29,7 +30,7 @@ pub enum Case {
     HeldCompaction,
     /// A second installation uses the same storage.
     OtherInstallation,
-    /// Many opens beside writers and strict readers, whose history is checked.
+    /// An open gets past many overlapping writers. Then many opens run beside writers and strict readers, and their history is checked.
     History,
 }
 
@@ -72,7 +73,7 @@ impl Case {
                 "Store the number of the process beside the epoch, and compare both.",
             ),
             Case::RepeatedOpen => (
-                "an open that is repeated, or cut off after its raise",
+                "an open that is repeated, cut off after its raise, or overtaken",
                 "Let the process that owns an epoch open the region under it again, and read to the end each time.",
             ),
             Case::Restart => (
@@ -177,6 +178,10 @@ impl fmt::Display for Report {
         for Untried { case, reason } in &self.untried {
             writeln!(f, "not tried  {case}: {reason}")?;
         }
+        writeln!(
+            f,
+            "cases 1 and 5 include take-overs only if the storage takes ranges (Connection::open_range)"
+        )?;
         write!(f, "{} opens beside {} writes and {} strict reads", self.opens, self.writes, self.reads)
     }
 }

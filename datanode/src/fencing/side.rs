@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 use std::future::Future;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,7 +11,7 @@ use metasrv_core::id::{Epoch, RegionId};
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
-use super::connection::{Connection, Failure, Process, Record};
+use super::connection::{Connection, Failure, Part, Process, Record};
 use super::pauses::{Hold, Pauses, Point};
 
 /// What a case found. The test adds which case it was.
@@ -20,6 +21,13 @@ pub(super) struct Wrong {
     pub happened: String,
     /// Instead of the case's own.
     pub advice: Option<&'static str>,
+}
+
+impl Wrong {
+    /// Adds the situation in which the violation was found, and the advice for that situation.
+    pub fn during(self, situation: &str, advice: &'static str) -> Wrong {
+        Wrong { expected: format!("{situation}, {}", self.expected), advice: Some(advice), ..self }
+    }
 }
 
 /// A violation, unless this holds.
@@ -87,6 +95,16 @@ impl<C: Connection> Side<C> {
         Side { region, connection, pauses, ..*self }
     }
 
+    /// The same process in the other region of this region's keyspace.
+    pub fn in_sibling_region(&self) -> Side<C> {
+        self.in_region(RegionId(self.region.0 ^ 1))
+    }
+
+    /// Describes a take-over of these keys from this region.
+    pub fn part(&self, epoch: u64, keys: Range<u64>) -> Part {
+        Part { from: self.region, epoch: Epoch(epoch), keys }
+    }
+
     fn begin<T: Send + 'static, F: Future<Output = Result<T, Failure>> + Send + 'static>(
         &self,
         verb: &'static str,
@@ -102,6 +120,13 @@ impl<C: Connection> Side<C> {
         let region = self.region;
         self.begin("opens the region", epoch, async move |connection: Arc<C>| {
             connection.open(region, Epoch(epoch)).await
+        })
+    }
+
+    pub fn begin_open_range(&self, epoch: u64, keys: Range<u64>, part: Option<Part>) -> Call<Vec<Record>> {
+        let region = self.region;
+        self.begin("opens a range", epoch, async move |connection: Arc<C>| {
+            connection.open_range(region, Epoch(epoch), keys, part).await
         })
     }
 
@@ -122,6 +147,16 @@ impl<C: Connection> Side<C> {
     /// An open that has to succeed.
     pub async fn open(&self, epoch: u64) -> Result<Shown, Wrong> {
         self.begin_open(epoch).succeeds().await.map(Shown::new)
+    }
+
+    /// Opens the region with these keys. The open must succeed.
+    pub async fn open_range(&self, epoch: u64, keys: Range<u64>, part: Option<Part>) -> Result<Shown, Wrong> {
+        self.begin_open_range(epoch, keys, part).succeeds().await.map(Shown::new)
+    }
+
+    /// Writes one value. The write must be acknowledged.
+    pub async fn put(&self, epoch: u64, key: u64, value: u64) -> Result<(), Wrong> {
+        self.begin_append(epoch, vec![Record { key, value }]).succeeds().await
     }
 
     /// An open that may be refused.

@@ -8,7 +8,7 @@ use async_trait::async_trait;
 use metasrv_core::id::Epoch;
 use tokio::sync::Mutex;
 
-use super::memory::{FLAWS, Flaw, Memory, Storage};
+use super::memory::{COMBINED_FLAWS, FLAWS, Flaw, Memory, Storage};
 use super::*;
 
 async fn try_memory(flaw: Option<Flaw>, opens: usize) -> Result<Report, Violation> {
@@ -35,6 +35,16 @@ async fn each_mistake_of_a_storage_is_found_by_its_case() {
         println!("{flaw:?}: {violation}\n");
     }
     assert!(Case::ALL.iter().all(|case| FLAWS.iter().any(|(_, finds)| finds == case)));
+}
+
+/// Goal: mistakes in overlapping opens and in take-overs are found, each by the check that is meant for it. Method: one store for each.
+#[tokio::test(start_paused = true)]
+async fn mistakes_in_overlapping_opens_and_take_overs_are_found() {
+    for (flaw, case, situation) in COMBINED_FLAWS {
+        let violation = try_memory(Some(flaw), 25).await.expect_err(&format!("{flaw:?} is not found"));
+        assert!(violation.case == case && violation.expected.contains(situation), "{flaw:?}: {violation}");
+        println!("{flaw:?}: {violation}\n");
+    }
 }
 
 /// What an embedder begins with: the methods that have no default.
