@@ -1,24 +1,24 @@
-"""A datanode without the SDK: regions of pairs in a SQLite file that all datanodes share."""
+"""A datanode without the SDK: regions of pairs in a directory that all datanodes share."""
 
 import argparse
 import contextlib
 import itertools
 import logging
-import os
 import queue
 import secrets
-import sqlite3
 import sys
 import threading
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
+from pathlib import Path
 
 import grpc
 from greptime.v1.meta import heartbeat_pb2 as meta
 from greptime.v1.meta.heartbeat_pb2_grpc import HeartbeatStub
 from metasrv.v1 import instruction_pb2, key_value_pb2, key_value_pb2_grpc
+from storage import FencedError, Log, Owner, storage_id
 
 STALE_INCARNATION, SUPERSEDED = 100, 101
 
@@ -32,49 +32,40 @@ def now_ms() -> int:
 class Region:
     epoch: int
     candidate: bool
+    log: Log
     lease_ends_ms: float = 0
 
 
 class Regions(key_value_pb2_grpc.KeyValueServicer):
     """The open regions. One lock covers writes and instructions, so no write is under way when a region stops."""
 
-    def __init__(self, path: str) -> None:
-        self.path = os.path.realpath(path)
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
+        self.storage_id = storage_id(directory)
         self.nonce = secrets.randbits(62) + 1
         self.lock = threading.Lock()
         self.open: dict[int, Region] = {}
         self.stopped: dict[int, int] = {}  # Up to this epoch a region is never written to again.
-        self.db = sqlite3.connect(path, check_same_thread=False)
-        self.db.executescript(
-            """CREATE TABLE IF NOT EXISTS owners (region PRIMARY KEY, epoch, process);
-            CREATE TABLE IF NOT EXISTS pairs (region, key, value, PRIMARY KEY (region, key));"""
-        )
-
-    def begin(self, region_id: int) -> tuple[int, int]:
-        """Begins a transaction, and returns the epoch and the process that own the region."""
-        self.db.execute("BEGIN IMMEDIATE")
-        return self.db.execute("SELECT epoch, process FROM owners WHERE region = ?", [region_id]).fetchone() or (0, 0)
 
     @contextlib.contextmanager
-    def leading(self, region_id: int, context: grpc.ServicerContext) -> Iterator[None]:
-        """A transaction that checks the lease, and the fence: a lease alone cannot stop a paused thread."""
-        with self.lock, self.db:
-            owner, region = self.begin(region_id), self.open.get(region_id)
-            leased = region and now_ms() < region.lease_ends_ms and region.epoch > self.stopped.get(region_id, 0)
-            if not leased or owner != (region.epoch, self.nonce):
-                context.abort(grpc.StatusCode.FAILED_PRECONDITION, f"region {region_id} is not led here")
-            yield
+    def leading(self, region_id: int, context: grpc.ServicerContext) -> Iterator[tuple[Log, Owner]]:
+        """Checks the lease. The log then checks the owner, because a lease cannot stop a paused thread."""
+        with self.lock:
+            region = self.open.get(region_id)
+            if region and now_ms() < region.lease_ends_ms and region.epoch > self.stopped.get(region_id, 0):
+                with contextlib.suppress(FencedError):
+                    yield region.log, Owner(region.epoch, self.nonce)
+                    return
+        context.abort(grpc.StatusCode.FAILED_PRECONDITION, f"region {region_id} is not led here")
 
     def Put(self, request: key_value_pb2.PutRequest, context: grpc.ServicerContext) -> key_value_pb2.PutResponse:
-        with self.leading(request.region_id, context):
-            self.db.execute("REPLACE INTO pairs VALUES (?, ?, ?)", [request.region_id, request.key, request.value])
+        with self.leading(request.region_id, context) as (log, owner):
+            log.put(owner, request.key, request.value)
         return key_value_pb2.PutResponse()
 
     def Get(self, request: key_value_pb2.GetRequest, context: grpc.ServicerContext) -> key_value_pb2.GetResponse:
-        with self.leading(request.region_id, context):
-            query = "SELECT value FROM pairs WHERE region = ? AND key = ?"
-            row = self.db.execute(query, [request.region_id, request.key]).fetchone()
-        return key_value_pb2.GetResponse(value=row and row[0])
+        with self.leading(request.region_id, context) as (log, owner):
+            return key_value_pb2.GetResponse(value=log.get(owner, request.key))
 
     def report(self) -> list[meta.RegionStat]:
         def stat(region_id: int, region: Region) -> meta.RegionStat:
@@ -99,24 +90,27 @@ class Regions(key_value_pb2_grpc.KeyValueServicer):
         """One instruction for one region. It may come twice, or late."""
         region_id, epoch = target.region_id, target.epoch
         outcome = instruction_pb2.RegionOutcome(region_id=region_id, epoch=epoch)
-        with self.lock, self.db:
+        with self.lock:
             held = self.open.get(region_id)
             if held and held.epoch > epoch:
                 outcome.epoch, outcome.error = held.epoch, "it is open under a newer epoch"
             elif action in ("open_regions", "upgrade_regions"):
-                owner = self.begin(region_id)
-                if target.candidate:
-                    self.open[region_id] = Region(epoch, candidate=True)
-                elif owner[0] < epoch or owner == (epoch, self.nonce):
-                    self.db.execute("REPLACE INTO owners VALUES (?, ?, ?)", [region_id, epoch, self.nonce])
-                    self.open[region_id] = Region(epoch, candidate=False)
-                else:
-                    outcome.storage_epoch, outcome.error = owner[0], "another process has opened it"
+                log = held.log if held else Log(self.directory, region_id)
+                try:
+                    if target.candidate:
+                        log.catch_up()
+                    else:
+                        log.lead(Owner(epoch, self.nonce))
+                    self.open[region_id] = Region(epoch, target.candidate, log)
+                except FencedError as error:
+                    outcome.storage_epoch, outcome.error = error.epoch, str(error)
+                except OSError as error:
+                    outcome.error = str(error)
             elif action == "downgrade_regions":
                 self.stopped[region_id] = max(epoch, self.stopped.get(region_id, 0))
             elif action == "close_regions":
                 self.open.pop(region_id, None)
-            elif action not in ("flush_regions", "catch_up_regions"):  # Nothing is kept in memory.
+            elif action not in ("flush_regions", "catch_up_regions"):  # Puts are durable, and an upgrade reads the rest.
                 outcome.error = f"{action} is not supported"
         return outcome
 
@@ -132,7 +126,7 @@ class Heartbeats:
             peer={"id": node_id, "addr": addr},
             node_epoch=time.time_ns() // 1_000_000,
             incarnation_nonce=regions.nonce,
-            storage={"id": regions.path},
+            storage={"id": regions.storage_id},
         )
 
     def run(self, replicas: list[str]) -> None:
@@ -143,7 +137,7 @@ class Heartbeats:
                     leader = HeartbeatStub(channel).AskLeader(question, timeout=1).leader.addr
                 if leader:
                     self.stream(leader)
-            except (grpc.RpcError, ConnectionError, queue.Full, sqlite3.OperationalError) as error:
+            except (grpc.RpcError, ConnectionError, queue.Full) as error:
                 logging.warning("no heartbeat stream: %s", error.details() if isinstance(error, grpc.Call) else error)
             time.sleep(0.2)
 
@@ -188,9 +182,12 @@ def main() -> None:
     parser.add_argument("id", type=int)
     parser.add_argument("addr", help="HOST:PORT to listen on")
     parser.add_argument("metasrv", help="replicas, separated by commas")
-    parser.add_argument("database")
+    parser.add_argument("directory", type=Path, help="shared by all datanodes")
     arguments = parser.parse_args()
-    regions = Regions(arguments.database)
+    try:
+        regions = Regions(arguments.directory)
+    except OSError as error:
+        sys.exit(f"error: {error}")
     server = grpc.server(ThreadPoolExecutor(4), maximum_concurrent_rpcs=256)
     key_value_pb2_grpc.add_KeyValueServicer_to_server(regions, server)
     server.add_insecure_port(arguments.addr)
