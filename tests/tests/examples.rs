@@ -1,7 +1,9 @@
 //! `examples/`: whoever copies one has a sharded service that loses nothing.
 
+mod faults;
+
 use std::collections::BTreeMap;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use metasrv_tests::binaries::{binary, target_directory};
@@ -121,22 +123,28 @@ async fn the_queue_keeps_its_order() {
     push("after a stop").await;
 }
 
-/// Goal: the protobuf files suffice for a datanode and a frontend. Method: the Python example under a migration, a change of leader and a kill.
-#[tokio::test(flavor = "multi_thread")]
-async fn python_needs_only_the_protobuf_files() {
+/// Copies the Python example into `place`, generates its gRPC code there, and returns the interpreter.
+async fn install_python(place: &Path) -> PathBuf {
     let top = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap().to_str().unwrap();
-    let (place, python) =
-        (tempfile::tempdir().unwrap(), target_directory().join("python-example/bin/python3"));
+    let python = target_directory().join("python-example/bin/python3");
     assert!(python.exists(), "type: make python-example");
-    let here = place.path().to_str().unwrap();
+    let here = place.to_str().unwrap();
     let generate = r#"cp "$1"/examples/python/*.py "$2" && cd "$1/proto/proto" &&
         "$0" -m grpc_tools.protoc -I . --python_out="$2" --grpc_python_out="$2" $(find . -name '*.proto')"#;
     output(Path::new("sh"), &["-c", generate, python.to_str().unwrap(), top, here]).await;
+    python
+}
+
+/// Goal: the protobuf files suffice for a datanode and a frontend. Method: the Python example under a migration, a change of leader and a kill.
+#[tokio::test(flavor = "multi_thread")]
+async fn python_needs_only_the_protobuf_files() {
+    let place = tempfile::tempdir().unwrap();
+    let (python, here) = (install_python(place.path()).await, place.path().to_str().unwrap());
     let cluster = Cluster::builder().replicas(2).timing("2s", "2s", "200ms").start().await;
     let metasrv = cluster.addrs().join(",");
     let [_first, second] = ["1", "2"].map(|id| {
         let addr = format!("127.0.0.1:{}", free_port());
-        let arguments = [&format!("{here}/datanode.py"), id, &addr, &metasrv, &format!("{here}/pairs.db")];
+        let arguments = [&format!("{here}/datanode.py"), id, &addr, &metasrv, &format!("{here}/pairs")];
         Process::start(&format!("python-{id}"), &python, arguments, place.path())
     });
     cluster.connected(&[1, 2]).await;

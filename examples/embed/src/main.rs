@@ -5,9 +5,15 @@
 //! metactl keyspace create pairs --hash --wait
 //! embed ask 127.0.0.1:7001 put user-17 hello             or send that line over TCP
 //! ```
+//!
+//! This file has the server and the routing, `store.rs` implements `RegionServer`, and `log.rs` fences the files.
 
-use std::fs::{self, File};
-use std::io::{Read as _, Result as Io, Write as _};
+mod log;
+mod store;
+#[cfg(test)]
+mod tests;
+
+use std::io::Result as Io;
 use std::{path::PathBuf, process::ExitCode, sync::Arc, time::Duration};
 
 use datanode::prelude::*;
@@ -15,81 +21,15 @@ use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::{net::TcpListener, net::TcpStream, sync::OnceCell};
 
+use store::Store;
+
+const KEYSPACE: &str = "pairs";
+
+/// Time limit of a client's request, and of an orderly stop.
 const LIMIT: Duration = Duration::from_secs(10);
 
-/// All pairs, one file each, and beside them the newest epoch of each region. One storage serves all regions, so a split or a merge moves nothing.
-struct Store {
-    directory: PathBuf,
-    /// Two processes of one node are two owners.
-    process: u64,
-}
-
-impl Store {
-    /// Does something while nobody else can raise the region's epoch; `work` gets what the storage has: "EPOCH PROCESS".
-    fn locked<T>(&self, region: RegionId, work: impl FnOnce(&mut File, &str) -> Io<T>) -> Io<T> {
-        let path = self.directory.join("epochs").join(region.to_string());
-        let mut file = File::options().read(true).append(true).create(true).open(path)?;
-        file.lock()?;
-        let mut all = String::new();
-        file.read_to_string(&mut all)?;
-        // What was torn by a crash has no end of line, and counts for nothing.
-        let whole = all.rsplit_once('\n').map_or("", |(whole, _)| whole);
-        work(&mut file, whole.lines().rfind(|line| !line.is_empty()).unwrap_or_default())
-    }
-
-    /// Reads or writes a pair, if the region still has this epoch and this process.
-    fn at<T>(&self, region: RegionId, epoch: Epoch, work: impl FnOnce() -> Io<T>) -> Result<T, Status> {
-        let own = format!("{epoch} {}", self.process);
-        let done = self.locked(region, |_, newest| (newest == own).then(work).transpose());
-        let done = done.map_err(|error| Status::internal(error.to_string()))?;
-        done.ok_or_else(|| Status::failed_precondition("another process leads the region"))
-    }
-
-    fn put(&self, key: &str, value: &str) -> Io<()> {
-        let (new, path) = (self.path(key).with_extension("new"), self.path(key));
-        fs::write(&new, value)?;
-        File::open(&new)?.sync_all()?;
-        fs::rename(new, path)?;
-        File::open(&self.directory)?.sync_all()
-    }
-
-    fn path(&self, key: &str) -> PathBuf {
-        self.directory.join(key.bytes().map(|byte| format!("{byte:02x}")).collect::<String>())
-    }
-}
-
-#[async_trait]
-impl RegionServer for Store {
-    /// Older writers are refused from here on; or this one is, and hears of the newer epoch.
-    async fn open(&self, region: RegionId, options: OpenOptions) -> Result<(), RegionError> {
-        let OpenOptions { kind: OpenAs::Leader, epoch } = options else { return Ok(()) };
-        let own = format!("{epoch} {}", self.process);
-        self.locked(region, |file, newest| {
-            let stored = Epoch(newest.split(' ').next().and_then(|epoch| epoch.parse().ok()).unwrap_or(0));
-            if stored >= epoch && newest != own {
-                return Ok(Err(RegionError::fenced(stored)));
-            }
-            file.write_all(format!("\n{own}\n").as_bytes())?;
-            file.sync_all().map(Ok)
-        })?
-    }
-    async fn close(&self, _: RegionId) -> Result<(), RegionError> {
-        Ok(())
-    }
-    async fn set_role(&self, _: RegionId, _: Epoch, _: RegionRole) {}
-    async fn flush(&self, _: RegionId) -> Result<(), RegionError> {
-        Ok(()) // Every put is on the disk before it is acknowledged.
-    }
-    fn stats(&self) -> Vec<RegionStat> {
-        Vec::new()
-    }
-    fn takes_ranges(&self) -> bool {
-        true // Each put is admitted by its key.
-    }
-    fn storage(&self) -> Option<Storage> {
-        Some(Storage { id: self.directory.display().to_string(), fences: true })
-    }
-}
+/// Time limit of one attempt at another process. A paused process accepts connections and never answers.
+const ATTEMPT: Duration = Duration::from_secs(2);
 
 struct Service {
     store: Arc<Store>,
@@ -99,29 +39,37 @@ struct Service {
 }
 
 impl Service {
+    async fn router(&self) -> Result<&Router, ClientError> {
+        self.router.get_or_try_init(|| self.client.keyspace(KEYSPACE, LIMIT)).await
+    }
+
     async fn answer(&self, line: &str) -> Result<String, Status> {
         let id = |region: &str| RegionId(region.parse().unwrap_or(0));
         match line.split(' ').collect::<Vec<_>>()[..] {
             // From a client: it goes to whoever leads the region of its key.
             ["put", key, _] | ["get", key] if (1..=120).contains(&key.len()) => {
-                let router = self.router.get_or_try_init(|| self.client.keyspace("pairs", LIMIT)).await;
+                let router = self.router().await;
                 let router = router.map_err(|why| Status::unavailable(format!("{why}. {}", why.advice())))?;
-                let call = async |to: Route| ask(&to.node_addr, &format!("at {} {line}", to.region_id)).await;
+                let call = async |to: Route| {
+                    let request = format!("at {} {line}", to.region_id);
+                    let answer = tokio::time::timeout(ATTEMPT, ask(&to.node_addr, &request)).await;
+                    answer.map_err(|_| Status::unavailable(format!("{} did not answer", to.node_addr)))?
+                };
                 Ok(router.call_idempotent(key.as_bytes(), LIMIT, call).await?)
             }
             // From another process: this one leads the region, or refuses.
             ["at", region, "put", key, value] => {
-                let guard = self.keeper.admit(id(region), key.as_bytes(), LIMIT).await?;
-                self.store.at(id(region), guard.epoch(), || self.store.put(key, value))?;
+                let guard = self.keeper.admit(id(region), key.as_bytes(), ATTEMPT / 2).await?;
+                self.store.put(id(region), guard.epoch(), &[(key, value)]).await?;
                 guard.check().map_err(NotWritable::outcome_unknown)?;
                 Ok("ok".to_owned())
             }
             ["at", region, "get", key] => {
-                let leads = self.keeper.read_guard(id(region)).map_err(NotWritable::refusal)?;
+                let guard = self.keeper.read_guard(id(region)).map_err(NotWritable::refusal)?;
                 self.keeper.covers(id(region), key.as_bytes())?;
-                let path = self.store.path(key);
-                let read = || if path.try_exists()? { fs::read_to_string(&path) } else { Ok(String::new()) };
-                self.store.at(id(region), leads.epoch(), read)
+                let value = self.store.get(id(region), key).await?;
+                guard.confirm().await?;
+                Ok(value.unwrap_or_default())
             }
             _ => Err(Status::invalid_argument("put KEY VALUE, or get KEY; a key has 1 to 120 bytes")),
         }
@@ -163,14 +111,19 @@ async fn run(arguments: Vec<String>) -> Result<String, Box<dyn std::error::Error
         _ => return Err("type: embed ID ADDR METASRV DIRECTORY, or embed ask ADDR put KEY VALUE".into()),
     };
     let mut terminate = signal(SignalKind::terminate())?;
-    fs::create_dir_all(directory.join("epochs"))?;
-    let process = datanode::new_incarnation().nonce;
-    let store = Arc::new(Store { directory: directory.canonicalize()?, process });
+    let store = Arc::new(tokio::task::spawn_blocking(move || Store::new(&directory)).await??);
     let client = MetaClient::datanode(metasrv.split(','), id)?;
-    let options = HeartbeatTaskOptions::new(client.clone(), addr, store.clone());
+    let options = HeartbeatTaskOptions::new(client.clone(), addr, store.clone()).with_keyspaces([KEYSPACE]);
     let task = Arc::new(HeartbeatTask::try_new(options)?);
     task.start();
     let service = Arc::new(Service { store, keeper: task.keeper().clone(), client, router: OnceCell::new() });
+    // Fetch the routes as soon as the keyspace exists: the first request may come while metasrv is down.
+    let early = service.clone();
+    tokio::spawn(async move {
+        while early.router().await.is_err() {
+            tokio::time::sleep(Duration::from_millis(250)).await;
+        }
+    });
     let (heartbeats, port) = (task.clone(), addr.clone());
     let serving = tokio::spawn(async move {
         // An open port means "ready for regions", to Kubernetes for example. So metasrv has to answer first.
