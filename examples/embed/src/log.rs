@@ -158,11 +158,6 @@ impl<S: State> Log<S> {
         }
     }
 
-    /// Returns the number of entries that this process has read or written.
-    pub fn entries(&self) -> u64 {
-        self.entries
-    }
-
     /// Makes this process the owner. On return, older writers are refused and `state` has all that they were acknowledged.
     pub fn lead(&mut self, request: &OpenRequest) -> Result<(), Error> {
         self.raise(request, request.epoch, self.process.number)

@@ -89,7 +89,7 @@ impl RegionServer for Partitions {
         region: RegionId,
         _: Option<Position>,
     ) -> Result<Option<Position>, RegionError> {
-        Ok(self.0.with(region, |log| log.catch_up().map(|_| Position::new(log.entries()))).await?)
+        Ok(self.0.with(region, |log| log.catch_up().map(|_| Position::new(log.state.0.len() as u64))).await?)
     }
 
     async fn newest_epoch(&self, region: RegionId) -> Result<Epoch, RegionError> {
