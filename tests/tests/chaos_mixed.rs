@@ -1,1 +1,224 @@
-//! The mixed chaos run and its checker.
+//! `make chaos FAULT=mixed`: the checker, the schedule, the verdict, and one short round with real processes.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::time::Duration;
+
+use metasrv_tests::chaos::mixed::checker::{Verdict, check};
+use metasrv_tests::chaos::mixed::history::Action::{Get, Put, Scan};
+use metasrv_tests::chaos::mixed::history::Outcome::{Acknowledged, Refused, Unknown};
+use metasrv_tests::chaos::mixed::history::{Action, Destination, Operation};
+use metasrv_tests::chaos::mixed::run::{FaultCount, Options, Totals};
+use metasrv_tests::chaos::mixed::schedule::{FULL_LENGTH, KINDS, Schedule, Step};
+use metasrv_tests::chaos::mixed::storage::StorageKind;
+use metasrv_tests::chaos::network;
+use metasrv_tests::process::Process;
+use proptest::prelude::*;
+
+const LIMIT: Duration = Duration::from_secs(30);
+
+/// An operation with its start and end in seconds.
+type Timed = (u64, u64, Action);
+
+fn history(operations: &[Timed]) -> Vec<Operation> {
+    let operation = |&(start, end, action): &Timed| Operation {
+        start: Duration::from_secs(start),
+        end: Duration::from_secs(end),
+        action,
+        destination: Destination::default(),
+    };
+    operations.iter().map(operation).collect()
+}
+
+#[track_caller]
+fn assert_accepted(operations: &[Timed]) {
+    assert_eq!(check(&history(operations), LIMIT), Verdict::Linearizable);
+}
+
+/// Asserts that the history is rejected, with an explanation that contains all `parts`.
+#[track_caller]
+fn assert_rejected(operations: &[Timed], parts: &[&str]) {
+    let verdict = check(&history(operations), LIMIT);
+    let Verdict::NotLinearizable(why) = verdict else { panic!("{verdict:?}") };
+    assert!(parts.iter().all(|part| why.contains(part)), "{why}");
+}
+
+/// Goal: an acknowledged put must not disappear. Method: a later read finds nothing, or the previous value.
+#[test]
+fn the_checker_rejects_a_lost_write() {
+    let first = (0, 1, Put(1, Acknowledged));
+    assert_rejected(&[first, (2, 3, Get(None))], &["get absent", "put 1"]);
+    assert_rejected(&[first, (2, 3, Put(2, Acknowledged)), (4, 5, Get(Some(1)))], &["get 1", "put 2"]);
+}
+
+/// Goal: reads do not go back in time. Method: two reads in the wrong order, during a put that allows either result alone.
+#[test]
+fn the_checker_rejects_a_stale_read() {
+    for outcome in [Acknowledged, Unknown] {
+        let (old, new) = ((0, 1, Put(1, Acknowledged)), (2, 9, Put(2, outcome)));
+        assert_accepted(&[old, new, (3, 4, Get(Some(1))), (5, 6, Get(Some(2)))]);
+        assert_rejected(&[old, new, (3, 4, Get(Some(2))), (5, 6, Get(Some(1)))], &["get 1"]);
+    }
+}
+
+/// Goal: a refused put is never visible. Method: the same history with and without a read of its value.
+#[test]
+fn the_checker_rejects_a_refused_put_that_is_seen() {
+    assert_accepted(&[(0, 1, Put(1, Refused)), (2, 3, Get(None))]);
+    assert_rejected(&[(0, 1, Put(1, Refused)), (2, 3, Get(Some(1)))], &["refused put", "get 1"]);
+}
+
+/// Goal: a scan is a read of each key that it covers. Method: a scan omits a key during its first put, and after it.
+#[test]
+fn the_checker_rejects_a_scan_that_misses_a_key() {
+    let (put, get) = ((0, 2, Put(1, Acknowledged)), (5, 6, Get(Some(1))));
+    assert_accepted(&[put, (1, 4, Scan(None)), get]);
+    assert_rejected(&[put, (3, 4, Scan(None)), get], &["scan absent", "put 1"]);
+}
+
+/// Goal: a read returns only a value that was put before the read ended. Method: a foreign value, and one from the future.
+#[test]
+fn the_checker_rejects_a_value_that_nobody_had_put() {
+    assert_rejected(&[(0, 1, Put(1, Acknowledged)), (2, 3, Get(Some(7)))], &["never put"]);
+    assert_rejected(&[(0, 1, Get(Some(1))), (2, 3, Put(1, Unknown))], &["later put"]);
+}
+
+/// Goal: an unknown put takes effect late or never, but not twice. Method: reads long after its client gave up.
+#[test]
+fn an_unknown_put_takes_effect_at_most_once_at_any_later_time() {
+    let (unknown, next) = ((0, 1, Put(1, Unknown)), (4, 5, Put(2, Acknowledged)));
+    assert_accepted(&[]);
+    assert_accepted(&[unknown, (2, 3, Get(None)), next, (6, 7, Get(Some(2)))]);
+    assert_accepted(&[unknown, (2, 3, Get(None)), next, (6, 7, Get(Some(2))), (8, 9, Scan(Some(1)))]);
+    assert_rejected(&[unknown, (2, 3, Get(Some(1))), next, (8, 9, Get(Some(1)))], &["get 1"]);
+}
+
+/// Goal: a history of a real round's size is decided, however many puts are unknown. Method: 1,000 unknown puts, half of them read.
+#[test]
+fn many_unknown_puts_do_not_exhaust_the_search() {
+    let mut operations = Vec::new();
+    for value in 0..1_000 {
+        operations.push((10 * value, 10 * value + 1, Put(value, Unknown)));
+        operations.push((10 * value + 2, 10 * value + 3, Get(Some(value - value % 2))));
+    }
+    assert_accepted(&operations);
+    operations.push((20_000, 20_001, Get(Some(500))));
+    assert_rejected(&operations, &["get 500"]);
+}
+
+/// Goal: the search ends at its limit, and does not report a pass. Method: a violation behind 60 concurrent puts.
+#[test]
+fn a_search_that_reaches_its_limit_is_undecided() {
+    let mut operations: Vec<Timed> = (0..60).map(|value| (0, 1, Put(value, Acknowledged))).collect();
+    operations.extend([(2, 3, Put(60, Acknowledged)), (4, 5, Put(61, Acknowledged)), (6, 7, Get(Some(60)))]);
+    assert_eq!(check(&history(&operations), Duration::from_millis(100)), Verdict::Undecided);
+}
+
+/// The definition of linearizability, by trying every order.
+fn has_valid_order(value: Option<u64>, rest: &[Timed]) -> bool {
+    let is_required = |(_, _, action): &Timed| !matches!(action, Put(_, Refused | Unknown));
+    !rest.iter().any(is_required)
+        || rest.iter().enumerate().any(|(index, &(start, _, action))| {
+            let others = [&rest[..index], &rest[index + 1..]].concat();
+            let can_be_next = !others.iter().any(|other| is_required(other) && other.1 < start);
+            can_be_next
+                && match action {
+                    Put(_, Refused) => false,
+                    Put(next, _) => has_valid_order(Some(next), &others),
+                    Get(read) | Scan(read) => read == value && has_valid_order(value, &others),
+                }
+        })
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(2_000))]
+
+    /// Goal: the checker's reductions do not change a verdict. Method: small random histories, compared with the definition.
+    #[test]
+    fn the_checker_agrees_with_an_exhaustive_search(
+        puts in prop::collection::vec((0..8_u64, 0..4_u64, 0..5_usize), 3),
+        reads in prop::collection::vec((0..12_u64, 0..4_u64, prop::option::weighted(0.8, 0..3_u64)), 0..5),
+    ) {
+        let outcomes = [Acknowledged, Acknowledged, Unknown, Unknown, Refused];
+        let puts = (0..).zip(puts).map(|(value, (at, took, outcome))| (at, at + took, Put(value, outcomes[outcome])));
+        let reads = reads.into_iter().map(|(at, took, value)| (at, at + took, Get(value)));
+        let operations: Vec<Timed> = puts.chain(reads).collect();
+        let verdict = check(&history(&operations), LIMIT);
+        prop_assert_eq!(verdict == Verdict::Linearizable, has_valid_order(None, &operations), "{:?}", verdict);
+    }
+}
+
+/// Goal: a seed reproduces its schedule. Method: draw each of several seeds twice.
+#[test]
+fn the_schedule_is_a_function_of_the_seed() {
+    let mut distinct = BTreeSet::new();
+    for seed in 0..20 {
+        let schedule = Schedule::draw(seed, FULL_LENGTH);
+        assert_eq!(schedule, Schedule::draw(seed, FULL_LENGTH));
+        assert!(distinct.insert(schedule.to_string()), "seed {seed} repeats another seed's schedule");
+    }
+}
+
+/// Goal: every schedule has every kind of fault, and most faults start during another one. Method: many seeds, at two lengths.
+#[test]
+fn every_schedule_overlaps_all_kinds_of_faults() {
+    for (seed, length) in (0..100).flat_map(|seed| [(seed, FULL_LENGTH), (seed, FULL_LENGTH / 5)]) {
+        let steps: Vec<Step> = Schedule::draw(seed, length).lanes.concat();
+        let kinds: BTreeSet<&str> = steps.iter().map(|step| step.fault.kind()).collect();
+        assert_eq!(kinds, BTreeSet::from(KINDS), "seed {seed}");
+        let active = |at| steps.iter().filter(|other| other.at < at && at < other.at + other.hold).count();
+        let overlapping = steps.iter().filter(|step| active(step.at) > 0).count();
+        assert!(overlapping * 4 > steps.len() * 3, "seed {seed}: {overlapping} of {}", steps.len());
+        assert!(steps.iter().any(|step| active(step.at) >= 3), "seed {seed} never has four faults at once");
+    }
+}
+
+/// Goal: each target alone fails a run. Method: totals that just pass, changed in one field at a time.
+#[test]
+fn a_run_fails_on_any_miss() {
+    let options = Options { rounds: 5, seed: 0, storage: StorageKind::Directory, quick: false, keep: false };
+    let each_kind = |overlapped| KINDS.map(|kind| (kind, FaultCount { took_effect: 1, overlapped })).into();
+    let passing = Totals { operations: 50_000, faults: each_kind(1), ..Totals::default() };
+    assert_eq!(passing.misses(&options), Vec::<String>::new());
+    let mut without_drain = passing.clone();
+    without_drain.faults.remove("drain");
+    let line = || vec!["a line".to_owned()];
+    for (totals, miss) in [
+        (Totals { operations: 49_999, ..passing.clone() }, "50000 are needed"),
+        (Totals { not_linearizable: line(), ..passing.clone() }, "a line"),
+        (Totals { without_writer: line(), ..passing.clone() }, "a line"),
+        (Totals { problems: line(), ..passing.clone() }, "a line"),
+        (Totals { faults: each_kind(0), ..passing.clone() }, "no two faults overlapped"),
+        (without_drain, "no drain took effect"),
+    ] {
+        let misses = totals.misses(&options);
+        assert!(matches!(&misses[..], [only] if only.contains(miss)), "{misses:?}");
+    }
+}
+
+/// Goal: real processes keep every key linearizable and writable under all kinds of faults. Method: one quick round of the command.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_short_round_passes() {
+    if let Err(missing) = network::check_tools() {
+        eprintln!("skipped, because network namespaces are not available: {missing}");
+        return;
+    }
+    // Builds the programs if they are missing, so that the command does not.
+    metasrv_tests::binaries::binary("metasrv");
+    let directory = tempfile::tempdir().unwrap();
+    let arguments = ["--quick", "--fault", "mixed", "--seed", "1", "--storage", "directory"];
+    let mut process =
+        Process::start("chaos", Path::new(env!("CARGO_BIN_EXE_chaos")), arguments, directory.path());
+    let status = process.ended(Duration::from_secs(110)).await;
+    let printed = process.log();
+    assert!(status.success(), "{printed}");
+    for line in [
+        "--seed 1 ",
+        "figure mixed_operations ",
+        "figure mixed_keys_not_linearizable 0 ",
+        "figure mixed_keys_without_writer 0 ",
+        "mixed passed",
+    ] {
+        assert!(printed.contains(line), "{line:?} is missing:\n{printed}");
+    }
+}

@@ -2,7 +2,7 @@
 //!
 //! Those of leaders and of etcd have one world, with a thousand datanodes (`tests/src/chaos/`), those whose names begin with
 //! `region-` another one, with regions that are written to (`tests/src/chaos/region/`), and `keyspace-` a third one, whose regions are split and merged
-//! (`tests/src/chaos/keyspace/`).
+//! (`tests/src/chaos/keyspace/`). `mixed` overlaps all kinds of faults, and checks each key for linearizability (`tests/src/chaos/mixed/`).
 //!
 //! Prints a line for each round, the figures, and a table for each world; writes `figures/chaos.json` in the target directory,
 //! and after all faults of a world its page: docs/fault-matrix.md, docs/fault-matrix-regions.md. The exit code says whether
@@ -13,10 +13,11 @@ use std::process::ExitCode;
 use clap::Parser;
 use metasrv_tests::chaos::fault::Fault;
 use metasrv_tests::chaos::keyspace::fault::KeyspaceFault;
+use metasrv_tests::chaos::mixed::storage::StorageKind;
 use metasrv_tests::chaos::order::{Kind, Order};
 use metasrv_tests::chaos::region::fault::RegionFault;
 use metasrv_tests::chaos::world::Scale;
-use metasrv_tests::chaos::{keyspace, network, region, run};
+use metasrv_tests::chaos::{keyspace, mixed, network, region, run};
 use metasrv_tests::figures::Figures;
 use metasrv_tests::machine;
 use tokio::signal::unix::{SignalKind, signal};
@@ -40,7 +41,7 @@ const FILES_PER_NODE: u64 = 8;
 #[derive(Parser)]
 #[command(about = "Real faults, and what they cost")]
 struct Options {
-    /// A fault, or how several begin, such as `leader-`, `etcd-`, `region-` or `keyspace-`. All where nothing is named
+    /// A fault, or how several begin, such as `leader-`, `etcd-`, `region-` or `keyspace-`; or `mixed`. All where nothing is named
     #[arg(long, default_value = "")]
     fault: String,
     /// Rounds of each fault
@@ -52,6 +53,15 @@ struct Options {
     /// Write the pages in docs/ also after a run of less than everything
     #[arg(long)]
     write: bool,
+    /// For `mixed`: the seed of the first round's schedule [default: random]
+    #[arg(long)]
+    seed: Option<u64>,
+    /// For `mixed`: the storage that the datanodes share [default: directory]
+    #[arg(long)]
+    storage: Option<StorageKind>,
+    /// For `mixed`: keep the histories and logs of passing rounds too
+    #[arg(long)]
+    keep: bool,
 }
 
 #[tokio::main]
@@ -89,18 +99,33 @@ struct Asked {
     servers: Option<Order<Fault>>,
     regions: Option<Order<RegionFault>>,
     keyspaces: Option<Order<KeyspaceFault>>,
+    mixed: Option<mixed::run::Options>,
 }
 
 impl Options {
     fn asked(&self) -> Result<Asked, String> {
-        let Options { rounds, quick, write, ref fault } = *self;
+        let Options { rounds, quick, write, seed, storage, keep, ref fault } = *self;
         let of_regions = fault.is_empty() || fault.starts_with(region::fault::PREFIX);
         let of_keyspaces = fault.is_empty() || fault.starts_with(keyspace::fault::PREFIX);
-        let of_servers = fault.is_empty() || !(of_regions || of_keyspaces);
+        let of_mixed = fault.is_empty() || fault == mixed::run::NAME;
+        let of_servers = fault.is_empty() || !(of_regions || of_keyspaces || of_mixed);
+        if !of_mixed && (seed.is_some() || storage.is_some() || keep) {
+            return Err("--seed, --storage and --keep apply only to --fault mixed".to_owned());
+        }
+        if of_mixed && rounds == Some(0) {
+            return Err("--rounds must be at least 1".to_owned());
+        }
         let servers = of_servers.then(|| Fault::select(fault)).transpose()?;
         let regions = of_regions.then(|| RegionFault::select(fault)).transpose()?;
         let keyspaces = of_keyspaces.then(|| KeyspaceFault::select(fault)).transpose()?;
         Ok(Asked {
+            mixed: of_mixed.then(|| mixed::run::Options {
+                rounds: rounds.unwrap_or(if quick { 1 } else { mixed::run::ROUNDS }),
+                seed: seed.unwrap_or_else(|| rand::random::<u32>().into()),
+                storage: storage.unwrap_or_default(),
+                quick,
+                keep,
+            }),
             keyspaces: keyspaces.map(|faults| Order { faults, rounds, quick, write }),
             servers: servers.map(|faults| Order { faults, rounds, quick, write }),
             regions: regions.map(|faults| Order { faults, rounds, quick, write }),
@@ -124,6 +149,11 @@ async fn run_asked(asked: &Asked) -> ExitCode {
         let (measured, well) = keyspace::run::run(order).await;
         figures.extend(measured);
         held &= well;
+    }
+    if let Some(options) = &asked.mixed {
+        let (measured, passed) = mixed::run::run(options).await;
+        figures.extend(measured);
+        held &= passed;
     }
     match figures.write("chaos") {
         Ok(path) => eprintln!("written to {}", path.display()),

@@ -20,12 +20,14 @@
 //! | `summary.rs` | rounds as figures and as rows, with their targets |
 //! | `page.rs` | docs/fault-matrix.md |
 //! | `keyspace/` | regions are split and merged under writers |
+//! | `mixed/` | overlapping faults, and a linearizability check of each key |
 //! | `region/` | the faults of regions, with datanodes as processes |
 
 pub mod fault;
 pub mod gateway;
 pub mod keyspace;
 pub mod ledger;
+pub mod mixed;
 pub mod network;
 pub mod nodes;
 pub mod order;

@@ -138,6 +138,27 @@ impl Network {
         Ok(())
     }
 
+    /// Drops all packets between this place and `peers`, in both directions. Other hosts still reach the place.
+    ///
+    /// # Errors
+    /// As above.
+    pub fn partition(&self, place: &Place, peers: &[Place]) -> Result<(), String> {
+        let hosts = peers.iter().map(|peer| peer.host.as_str()).collect::<Vec<_>>().join(",");
+        filter(place, &["-A", "INPUT", "-s", &hosts, "-j", "DROP"])?;
+        filter(place, &["-A", "OUTPUT", "-d", &hosts, "-j", "DROP"])
+    }
+
+    /// Returns the number of packets that this place has dropped since it was last healed.
+    ///
+    /// # Errors
+    /// As above.
+    pub fn dropped_packets(&self, place: &Place) -> Result<u64, String> {
+        let namespace = place.namespace.as_deref().ok_or("this place has no namespace of its own")?;
+        let rules = run("ip", &["netns", "exec", namespace, "iptables", "-w", "-L", "-n", "-v", "-x"])?;
+        // Only the lines of rules begin with a number, which is their packet count.
+        Ok(rules.lines().filter_map(|line| line.split_whitespace().next()?.parse::<u64>().ok()).sum())
+    }
+
     /// Ends every connection to a port of this place, as a balancer does that is started anew; returns how many there were.
     /// Both ends are told.
     ///

@@ -33,25 +33,39 @@ impl Datanode {
         directory: &Path,
         shared: &Path,
     ) -> Datanode {
+        let storage = vec!["--shared".to_owned(), shared.display().to_string()];
+        let mut datanode =
+            Datanode { supervised, ..Datanode::on_storage(id, place, metasrv, directory, storage) };
+        if supervised {
+            datanode.arguments.push("--supervised".to_owned());
+        }
+        datanode
+    }
+
+    /// Returns an unsupervised datanode that is not started yet. `storage` has the arguments that select its storage.
+    pub fn on_storage(
+        id: u64,
+        place: Place,
+        metasrv: &[String],
+        directory: &Path,
+        storage: Vec<String>,
+    ) -> Datanode {
         let port = free_port();
         let intervals = directory.join(format!("datanode-{id}.intervals"));
         let data = directory.join(format!("datanode-{id}.data"));
-        let mut arguments: Vec<String> = [
+        let arguments: Vec<String> = [
             ("--node-id", id.to_string()),
             ("--metasrv", metasrv.join(",")),
             ("--grpc-addr", format!("{}:{port}", place.host)),
             ("--host", format!("host-{id}")),
             ("--data", data.display().to_string()),
-            ("--shared", shared.display().to_string()),
             ("--write-intervals", intervals.display().to_string()),
         ]
         .into_iter()
         .flat_map(|(flag, value)| [flag.to_owned(), value])
+        .chain(storage)
         .collect();
-        if supervised {
-            arguments.push("--supervised".to_owned());
-        }
-        Datanode { id, place, port, arguments, intervals, supervised, process: None }
+        Datanode { id, place, port, arguments, intervals, supervised: false, process: None }
     }
 
     /// Its gRPC address.
@@ -67,6 +81,11 @@ impl Datanode {
     /// Whether it was started and not killed since.
     pub fn is_started(&self) -> bool {
         self.process.is_some()
+    }
+
+    /// Returns whether the process has exited without being killed.
+    pub fn has_exited(&mut self) -> bool {
+        self.process.as_mut().is_some_and(|process| !process.is_running())
     }
 
     /// Starts its process, again or for the first time.
@@ -99,7 +118,8 @@ impl Datanode {
         self.signal(Signal::TERM);
     }
 
-    fn signal(&self, signal: Signal) {
+    /// Sends a signal to the process, if it was started.
+    pub fn signal(&self, signal: Signal) {
         if let Some(process) = &self.process {
             process.signal(signal);
         }
