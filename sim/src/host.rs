@@ -142,6 +142,13 @@ impl Host {
         Ok(())
     }
 
+    /// Adds a task to the process, if there is one. The task first runs in the next tick.
+    pub fn spawn(&self, task: impl Future<Output = ()> + 'static) {
+        if let Some(process) = &self.process {
+            process.local.spawn_local(task);
+        }
+    }
+
     /// The process ends at once, without a word.
     pub fn kill(&mut self) {
         let Some(process) = self.process.take() else { return };

@@ -23,6 +23,7 @@
 //! | `plant.rs`, `mutation.rs` | mistakes that it has to find, and rules that it has to miss |
 //! | `seeds.rs` | many runs, each in a process of its own |
 //! | `report.rs` | what many runs say together |
+//! | `interruptions/` | a separate test on the same machines: a real storage, interrupted before each of its operations |
 
 pub mod datanode;
 pub mod entropy;
@@ -30,6 +31,7 @@ pub mod etcd;
 pub mod fault;
 pub mod frontend;
 pub mod host;
+pub mod interruptions;
 pub mod invariant;
 pub mod key_value;
 pub mod mutation;

@@ -93,7 +93,12 @@ thread_local! {
     static PANIC: RefCell<Option<String>> = const { RefCell::new(None) };
 }
 
-fn note_panics() {
+/// Returns the panic of a simulated process on this thread, if one happened since the last call.
+pub(crate) fn take_panic() -> Option<String> {
+    PANIC.take()
+}
+
+pub(crate) fn note_panics() {
     static ONCE: Once = Once::new();
     ONCE.call_once(|| {
         let usual = std::panic::take_hook();
@@ -338,7 +343,7 @@ impl Run {
 
     fn tick(&mut self) -> Result<(), Broken> {
         self.world.tick();
-        if let Some(what) = PANIC.take() {
+        if let Some(what) = take_panic() {
             return Err(broken("a process panicked", what));
         }
         let (commits, grants) = self.world.news();

@@ -390,12 +390,12 @@ impl World {
     }
 }
 
-fn nanos(duration: Duration) -> u64 {
+pub(crate) fn nanos(duration: Duration) -> u64 {
     u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)
 }
 
 /// etcd's members, in one process: they are one state.
-async fn serve_etcd(etcd: ModelEtcd, net: Net) {
+pub(crate) async fn serve_etcd(etcd: ModelEtcd, net: Net) {
     let mut members = tokio::task::JoinSet::new();
     for member in 0..MEMBERS {
         let incoming = net.of(&format!("e{member}")).listen(ETCD_PORT);

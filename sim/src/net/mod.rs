@@ -177,6 +177,12 @@ impl Net {
         self.end(|pipe| pipe.from == host || pipe.to == host, End::Reset);
     }
 
+    /// Whether nothing is due to arrive within the next few milliseconds.
+    pub fn is_idle(&self) -> bool {
+        let state = self.locked();
+        state.events.first_key_value().is_none_or(|((at, _), _)| *at > state.now + 10 * MILLI)
+    }
+
     /// Bytes of all that was sent, for figures.
     pub fn open_pipes(&self) -> usize {
         self.locked().pipes.len()
