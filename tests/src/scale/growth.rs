@@ -1,7 +1,7 @@
 //! What must not cost more than it is: four times the regions of a dead node, the terms of years, one large message. Where a figure is a
 //! time, a smaller one of the same run stands beside it: what counts is their ratio, not the machine.
 //!
-//! | figures | wanted |
+//! | figures | bound; `make scale` fails if one is missed |
 //! | --- | --- |
 //! | `failover_seconds_200k` to `failover_seconds_50k` | at most 5 |
 //! | `takeover_ms_after_300k_terms` to `takeover_ms_new_store` | at most 2 |
@@ -63,15 +63,44 @@ const EMPTY_REGION: [u8; 2] = [0x22, 0];
 /// The names that the figures have, whatever the size is that they are taken at.
 const FAILOVERS: [&str; 2] = ["failover_seconds_50k", "failover_seconds_200k"];
 
-/// All of it.
-pub async fn measure(growth: Growth, figures: &mut Figures) {
-    for (name, regions) in FAILOVERS.into_iter().zip(growth.regions) {
-        figures.add(name, failover(regions).await.as_secs_f64(), "s");
+/// The measured figures of the table above.
+#[derive(Clone, Copy, PartialEq, Debug)]
+pub struct Measured {
+    failover_seconds: [f64; 2],
+    takeover_ms: [f64; 2],
+    message_mib: f64,
+}
+
+impl Measured {
+    /// Returns one line for each bound that is missed.
+    pub fn missed_bounds(&self) -> Vec<String> {
+        let ratio = |[small, large]: [f64; 2]| large / small;
+        let bounds = [
+            ("failover_seconds_200k to failover_seconds_50k", ratio(self.failover_seconds), 5.0),
+            ("takeover_ms_after_300k_terms to takeover_ms_new_store", ratio(self.takeover_ms), 2.0),
+            ("rss_growth_mib_of_largest_message", self.message_mib, 64.0),
+        ];
+        let missed = bounds.into_iter().filter(|(_, value, bound)| value.is_nan() || value > bound);
+        missed
+            .map(|(name, value, bound)| format!("{name} is {value:.2}, and must be at most {bound}"))
+            .collect()
+    }
+}
+
+/// Measures all figures of the table above.
+pub async fn measure(growth: Growth, figures: &mut Figures) -> Measured {
+    let mut failover_seconds = [0.0; 2];
+    for ((name, regions), seconds) in FAILOVERS.into_iter().zip(growth.regions).zip(&mut failover_seconds) {
+        *seconds = failover(regions).await.as_secs_f64();
+        figures.add(name, *seconds, "s");
     }
     let (new, later) = takeovers(growth.terms).await;
-    figures.add("takeover_ms_new_store", new.as_secs_f64() * 1e3, "ms");
-    figures.add("takeover_ms_after_300k_terms", later.as_secs_f64() * 1e3, "ms");
-    figures.add("rss_growth_mib_of_largest_message", largest_message().await, "MiB");
+    let takeover_ms = [new, later].map(|took| took.as_secs_f64() * 1e3);
+    figures.add("takeover_ms_new_store", takeover_ms[0], "ms");
+    figures.add("takeover_ms_after_300k_terms", takeover_ms[1], "ms");
+    let message_mib = largest_message().await;
+    figures.add("rss_growth_mib_of_largest_message", message_mib, "MiB");
+    Measured { failover_seconds, takeover_ms, message_mib }
 }
 
 /// From the first to the last region that has another node, where the one of six that had them all does not come back.
@@ -208,4 +237,21 @@ fn directory() -> tempfile::TempDir {
         .prefix("metasrv-test-")
         .tempdir()
         .unwrap_or_else(|error| panic!("no directory: {error}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_missed_bound_is_named() {
+        let met = Measured { failover_seconds: [1.5, 7.5], takeover_ms: [50.0, 100.0], message_mib: 64.0 };
+        assert_eq!(met.missed_bounds(), Vec::<String>::new());
+        assert_eq!(
+            Measured { failover_seconds: [1.6, 16.0], ..met }.missed_bounds(),
+            ["failover_seconds_200k to failover_seconds_50k is 10.00, and must be at most 5"]
+        );
+        let missed = Measured { failover_seconds: [0.0, 0.0], takeover_ms: [50.0, 101.0], message_mib: 65.0 };
+        assert_eq!(missed.missed_bounds().len(), 3);
+    }
 }

@@ -22,6 +22,7 @@ use std::time::Duration;
 
 use crate::figures::Figures;
 use growth::Growth;
+pub use growth::measure as measure_growth;
 use memory::Memory;
 use world::World;
 
@@ -61,7 +62,7 @@ pub const QUICK: Size = Size {
     growth: Growth { regions: [2_500, 10_000], terms: 2_000 },
 };
 
-/// All of it, with its figures. Panics with what does not hold.
+/// Measures everything but growth. Panics with what does not hold.
 pub async fn run(size: Size, figures: &mut Figures) {
     println!(
         "{} regions on {} datanodes of this process, three replicas, etcd of one member:",
@@ -106,7 +107,4 @@ pub async fn run(size: Size, figures: &mut Figures) {
     tokio::time::sleep(CLOSED).await;
     let known = Memory::of_replicas(&cluster, size.look / 4).await;
     figures.add("leader_without_streams_bytes_per_region", empty.leader(last, &known) / regions, "bytes");
-    drop(cluster);
-
-    growth::measure(size.growth, figures).await;
 }
