@@ -255,6 +255,11 @@ impl<R: Route> NodeRegions<R> {
         holds
     }
 
+    /// The number of routed regions that the process has not opened yet. 0 if it is not known what the process holds.
+    pub fn unopened(&self) -> usize {
+        self.known.as_ref().map_or(0, |known| known.missing.len())
+    }
+
     /// How the process holds a region, as far as it is known.
     pub fn holds(&self, region: RegionId) -> Option<Held> {
         let known = self.known.as_ref()?;

@@ -13,28 +13,38 @@ use crate::time::BootTime;
 /// Regions named by one instruction.
 const MOST: usize = 1_000;
 
+/// After a reroute, up to this many missing regions are named again at once: the regions of one transaction.
+const MOST_REPEATED: usize = 128;
+
 /// See the module.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct Openings {
     /// When the node was last told.
     told_at: Option<BootTime>,
-    /// The last region of the last part, where further ones were left out of it.
-    told_up_to: Option<RegionId>,
+    /// The last part left further regions out.
+    has_more: bool,
+    /// The last region of that part. An `Option` would make each node's entry larger.
+    told_up_to: RegionId,
+    /// The node got a region since its last heartbeat.
+    is_rerouted: bool,
 }
 
 impl Openings {
     /// The part of `wanted` (in the order of ids) that the node is to be told now. `patience` is the time that it has
     /// to open what it was told.
     pub fn next(&mut self, wanted: Vec<Reported>, patience: Duration, now: BootTime) -> Vec<Reported> {
+        if std::mem::take(&mut self.is_rerouted) && wanted.len() <= MOST_REPEATED {
+            self.begin_anew();
+        }
         let waits = self.told_at.is_some_and(|told| now.since(told) < patience);
-        let mut part = match self.told_up_to {
-            Some(last) => wanted.into_iter().filter(|region| region.region > last).collect(),
-            None if waits => return Vec::new(),
-            None => wanted,
+        let mut part = match self.has_more {
+            true => wanted.into_iter().filter(|region| region.region > self.told_up_to).collect(),
+            false if waits => return Vec::new(),
+            false => wanted,
         };
-        let more = part.len() > MOST;
+        self.has_more = part.len() > MOST;
         part.truncate(MOST);
-        self.told_up_to = part.last().map(|last| last.region).filter(|_| more);
+        self.told_up_to = part.last().map(|last| last.region).filter(|_| self.has_more).unwrap_or_default();
         if !part.is_empty() {
             self.told_at = Some(now);
         }
@@ -49,6 +59,12 @@ impl Openings {
     /// Everything is to be told at once, whatever was told before: epochs were raised.
     pub fn begin_anew(&mut self) {
         *self = Openings::default();
+    }
+
+    /// Records that a route now gives the node a region. The next heartbeat names it, unless the node has a long backlog. Naming the
+    /// backlog again after each transaction of a large failover would slow the node down, and so lengthen the backlog.
+    pub fn rerouted(&mut self) {
+        self.is_rerouted = true;
     }
 
     /// Whether the node was told anything.
@@ -98,6 +114,23 @@ mod tests {
         openings.begin_anew();
         assert_eq!(openings.next(regions(1..=3), PATIENCE, at(3_002)), regions(1..=3));
         assert!(openings.were_told());
+    }
+
+    #[test]
+    fn a_rerouted_region_is_named_at_once_but_a_backlog_is_not_repeated() {
+        let mut openings = Openings::default();
+        openings.announced(at(0));
+        openings.rerouted();
+        assert_eq!(openings.next(regions(1..=3), PATIENCE, at(1)), regions(1..=3));
+        // A failover gives the node 25 regions per millisecond, and the node opens half of them.
+        let named: usize = (1..=1_000)
+            .map(|step| {
+                openings.rerouted();
+                openings.next(regions(step * 25 / 2..=step * 25), PATIENCE, at(step)).len()
+            })
+            .sum();
+        assert!(named < 1_000, "{named}");
+        assert_eq!(openings.next(regions(1..=500), PATIENCE, at(4_000)), regions(1..=500));
     }
 
     #[test]
