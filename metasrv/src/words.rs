@@ -29,6 +29,30 @@ pub fn listed<T: Display>(items: impl IntoIterator<Item = T>) -> String {
     if named.is_empty() { last } else { format!("{} and {last}", named.join(", ")) }
 }
 
+/// Returns a warning if some of the `wanted` zones are not among the zones of the datanodes. It lists the zones that exist.
+pub fn unknown_zones(wanted: &[String], existing: impl IntoIterator<Item = String>) -> Option<String> {
+    const MAX_LISTED: usize = 32;
+    let existing: std::collections::BTreeSet<String> =
+        existing.into_iter().filter(|zone| !zone.is_empty()).collect();
+    let unknown: Vec<&str> =
+        wanted.iter().filter(|zone| !existing.contains(*zone)).map(String::as_str).collect();
+    if unknown.is_empty() {
+        return None;
+    }
+    let named: Vec<&str> = existing.iter().take(MAX_LISTED).map(String::as_str).collect();
+    let existing = match existing.len() {
+        0 => "no datanode has a zone".to_owned(),
+        1..=MAX_LISTED => format!("existing zones: {}", named.join(", ")),
+        all => format!("existing zones: {} and {} more", named.join(", "), all.saturating_sub(MAX_LISTED)),
+    };
+    let effect = if unknown.len() == wanted.len() {
+        ", so regions of the keyspace have nowhere to go, even in a failover"
+    } else {
+        ""
+    };
+    Some(format!("no datanode is in zone {}{effect} ({existing})", unknown.join(", ")))
+}
+
 /// `0x00ff`, as `metactl` takes keys.
 pub fn hexadecimal(bytes: &[u8]) -> String {
     bytes.iter().fold("0x".to_owned(), |text, byte| format!("{text}{byte:02x}"))

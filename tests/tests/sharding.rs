@@ -91,3 +91,53 @@ async fn a_hot_region_is_split_once_that_is_wanted() {
     }
     assert_eq!(run("fsck").await.code, 0);
 }
+
+/// Starts one datanode, and a leader that plans twice a second. Creates the keyspace `data` with these flags, and writes the pairs.
+async fn filled(flags: &str, pairs: impl Iterator<Item = (String, usize)>) -> Cluster {
+    let cluster =
+        Cluster::builder().replicas(1).datanodes(1).argument("--sharding-round", "500ms").start().await;
+    cluster.connected(&[1]).await;
+    metactl::on(&cluster, &format!("keyspace create data {flags} --wait -o json")).await.json();
+    let client = MetaClient::try_new(MetaClientConfig::new(cluster.addrs(), Role::Frontend, 0)).unwrap();
+    let router = client.keyspace("data", LIMIT).await.unwrap();
+    let datanode = KeyValueClient::new(channel(&cluster.datanodes[0].addr()));
+    for (key, bytes) in pairs {
+        let put = async |route: metasrv_client::Route| {
+            let request =
+                PutRequest { region_id: route.region_id, key: key.clone().into(), value: vec![7; bytes] };
+            datanode.clone().put(request).await
+        };
+        router.call_idempotent(key.as_bytes(), LIMIT, put).await.unwrap();
+    }
+    cluster
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn large_regions_are_split_in_a_hash_keyspace_and_between_long_keys() {
+    for (kind, padding) in [("--hash --regions 1", 0), ("--range", 400)] {
+        let pairs = (0..30).map(|number| (format!("customer-{number}{}", "x".repeat(padding)), 50_000));
+        let cluster = filled(kind, pairs).await;
+        metactl::on(&cluster, "keyspace set data --auto on --max-bytes 1MiB -o json").await.json();
+        eventually(LONG, "the region is split", async || {
+            let regions = metactl::on(&cluster, "keyspace show data -o json").await.rows().len();
+            if regions == 2 { Ok(()) } else { Err(format!("{regions} regions")) }
+        })
+        .await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn one_large_value_causes_no_split_and_is_reported() {
+    let pairs = [("large".to_owned(), 1 << 20)].into_iter();
+    let cluster = filled("--hash --regions 1 --auto on --max-bytes 512KiB", pairs).await;
+    for (command, expected) in
+        [("keyspace advise data", "one key has 100 % of the bytes"), ("status", "sharding_fails")]
+    {
+        eventually(LONG, "the failure is reported", async || {
+            let run = metactl::on(&cluster, command).await;
+            if run.code == 0 && run.data.contains(expected) { Ok(()) } else { Err(format!("{run:?}")) }
+        })
+        .await;
+    }
+    assert_eq!(metactl::on(&cluster, "keyspace show data -o json").await.rows().len(), 1);
+}

@@ -8,6 +8,8 @@
 //!
 //! A region goes only where its data is: to a node that names the region's storage. Where no such node can be chosen, one may be that
 //! names no storage, as embedders of older versions do; one that names another never is.
+//!
+//! A node that names keyspaces gets only their regions, and plain regions of a group with one of these names.
 
 mod balance;
 mod explain;
@@ -15,7 +17,7 @@ mod explain;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
 
-pub use balance::{Limits, Move, rebalance};
+pub use balance::{Limits, Move, Rebalanced, Shortfall, rebalance, rebalance_with};
 pub use explain::{Explanation, Outcome, Rule, explain};
 
 use crate::detector::Health;
@@ -63,6 +65,8 @@ pub struct Candidate {
 pub struct Needs<'a> {
     /// Id of the storage that its data is in. Empty: not known, or it has none yet.
     pub storage: &'a str,
+    /// Its group, which is the name of its keyspace if it has one. Empty: none.
+    pub group: &'a str,
     /// It belongs to a keyspace: each write is admitted by its key.
     pub range: bool,
     /// The zones that its keyspace allows. Empty: any.
@@ -71,8 +75,8 @@ pub struct Needs<'a> {
 
 impl<'a> Needs<'a> {
     /// The needs of a region in `group`, which is the name of its keyspace if it has one. An empty `group` is none.
-    pub fn new(storage: &'a str, _group: &'a str, range: bool, zones: &'a [String]) -> Needs<'a> {
-        Needs { storage, range, zones }
+    pub fn new(storage: &'a str, group: &'a str, range: bool, zones: &'a [String]) -> Needs<'a> {
+        Needs { storage, group, range, zones }
     }
 }
 
@@ -232,6 +236,7 @@ impl Candidate {
         needs: Needs<'_>,
     ) -> Option<Exclusion> {
         self.exclusion_from(except, suitable)
+            .or((!serves(&self.keyspaces, needs.group)).then_some(Exclusion::OtherKeyspace))
             .or((needs.range && !self.takes_ranges).then_some(Exclusion::TakesNoRanges))
             .or((!is_allowed(needs.zones, &self.zone)).then_some(Exclusion::OtherZone))
     }
@@ -332,7 +337,8 @@ impl<'a> Placer<'a> {
     fn ranked(&self, counts: impl Fn(&Candidate) -> bool) -> Best {
         let eligible = self.candidates.iter().zip(&self.placed).enumerate();
         eligible
-            .filter(|(_, (candidate, _))| counts(candidate) && candidate.exclusion(None).is_none())
+            .filter(|(_, (candidate, _))| counts(candidate) && serves(&candidate.keyspaces, ""))
+            .filter(|(_, (candidate, _))| candidate.exclusion(None).is_none())
             .map(|(index, (candidate, placed))| {
                 Reverse((candidate.score(*placed, &Spread::default()), index))
             })

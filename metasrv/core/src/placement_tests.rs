@@ -361,3 +361,37 @@ proptest! {
         }
     }
 }
+
+fn serving(node: u64, regions: usize, keyspaces: &[&str]) -> Candidate {
+    let keyspaces = keyspaces.iter().map(|name| (*name).to_owned()).collect();
+    Candidate { keyspaces, ..Candidate::new(NodeId(node), regions) }
+}
+
+#[test]
+fn a_node_that_names_keyspaces_gets_no_other_region() {
+    let candidates = [serving(1, 0, &["orders"]), serving(2, 0, &["queue", "logs"]), serving(3, 100, &[])];
+    let mut placer = Placer::new(&candidates);
+    for (group, range, node) in
+        [("orders", true, 1), ("queue", true, 2), ("logs", false, 2), ("names", true, 3), ("", false, 3)]
+    {
+        let placed = placer.place_in_group(&mut Group::new(), None, Needs::new("", group, range, &[]));
+        assert_eq!(placed, Some(NodeId(node)), "{group:?}");
+    }
+    assert_eq!(placer.place(None, ""), Some(NodeId(3)));
+    assert_eq!(placer.place(Some(NodeId(3)), ""), None);
+    assert_eq!(placer.place(Some(NodeId(3)), "disk"), None);
+}
+
+#[test]
+fn nodes_between_which_nothing_can_move_hold_up_no_others() {
+    let candidates =
+        [serving(1, 50, &["a"]), serving(2, 0, &["b"]), serving(3, 12, &["c"]), serving(4, 2, &["c"])];
+    let same_keyspace = |from: NodeId, to: &Candidate| {
+        candidates.iter().any(|it| it.node == from && it.keyspaces == to.keyspaces)
+    };
+    let limits = Limits { tolerance_percent: 0, ..Limits::default() };
+    let Rebalanced { moves, shortfalls } = rebalance_with(&candidates, &limits, same_keyspace);
+    assert_eq!(moves, [Move { from: NodeId(3), to: NodeId(4) }; 5]);
+    let short: Vec<_> = shortfalls.iter().map(|it| (it.node.0, it.holds, it.fullest.0)).collect();
+    assert_eq!(short, [(2, 0, 1), (3, 7, 1), (4, 7, 1)]);
+}

@@ -2,14 +2,16 @@
 //!
 //! Once a [`ROUND`] a leader tells [`Sharding`] what it sees, and is told what to do. Splits come first, since a region is the least that
 //! can move; then moves; and merges only where loads are even, for what a dip of load has merged would have to be split when it ends.
-//! Nothing needs to be reported back but the answer of a datanode that was asked for a bound ([`Sharding::found_bound`]): whether a region
-//! was split, moved or merged shows in the next round, whoever did it.
+//! The leader reports back a datanode's answer about a bound ([`Sharding::found_bound`]), and the steps that failed ([`Failures`]). A split,
+//! move or merge that succeeded shows in the next round's view, also if an operator made it.
 //!
 //! | file | what |
 //! | --- | --- |
 //! | `view.rs` | what a leader sees |
 //! | `advice.rs` | what it is told, in words too |
 //! | `memory.rs` | what is remembered of each region: its load over time, its last changes |
+//! | `failures.rs` | steps that failed, and when they are retried |
+//! | `sizes.rs` | whether a split by size made the region smaller |
 //! | `plan.rs` | the rules |
 //! | `node.rs` | datanodes by their load |
 //! | `budget.rs` | how much may be done |
@@ -20,16 +22,19 @@
 mod advice;
 mod bound;
 mod budget;
+mod failures;
 mod memory;
 mod node;
 mod plan;
+mod sizes;
 mod view;
 
 use std::time::Duration;
 
 pub use advice::{Advice, LeftAlone, Planned, Reason, Step, Still, Why};
 pub use bound::{Found, halve};
-pub use view::{Auto, Datanode, Keyspace, Region, View};
+pub use failures::{Failure, Failures};
+pub use view::{Auto, Constraints, Datanode, Keyspace, Region, View};
 
 use crate::id::RegionId;
 use crate::time::BootTime;
@@ -72,6 +77,11 @@ impl Sharding {
     ///
     /// [`Advice::steps`] count as begun. One that is not done, for whatever reason, is found again where it is still worth it.
     pub fn round(&mut self, view: &View<'_>, now: BootTime) -> Advice {
+        self.round_within(view, &Constraints::default(), now)
+    }
+
+    /// Like [`Sharding::round`], without the steps that `constraints` rule out.
+    pub fn round_within(&mut self, view: &View<'_>, constraints: &Constraints, now: BootTime) -> Advice {
         let elapsed = self.memory.last_round().map_or(Duration::ZERO, |last| now.since(last));
         let regions = self.memory.observe(view.keyspaces, now);
         self.budget.give_back(self.memory.take_undone());
@@ -81,12 +91,18 @@ impl Sharding {
         if still.is_some() {
             return Advice { still, ..Advice::default() };
         }
-        let mut plan = Plan::new(view, &mut self.memory, regions, self.budget.allowance(), now);
+        let mut plan = Plan::new(view, constraints, &mut self.memory, regions, self.budget.allowance(), now);
         let steps = plan.steps(Auto::On);
         let advised = plan.steps(Auto::Advise);
-        let advice = Advice { still: plan.quiet(), left_alone: plan.left_alone(), steps, advised };
+        let advice = Advice {
+            still: plan.quiet(),
+            left_alone: plan.left_alone(),
+            still_to_split: plan.still_to_split(),
+            steps,
+            advised,
+        };
         for planned in &advice.steps {
-            self.memory.begin(planned.step, now);
+            self.memory.begin(planned, now);
             if let Step::Move { .. } = planned.step {
                 self.budget.spend();
             }

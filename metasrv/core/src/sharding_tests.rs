@@ -10,6 +10,7 @@ struct Leader {
     sharding: Sharding,
     datanodes: Vec<Datanode<'static>>,
     keyspaces: Vec<Keyspace>,
+    constraints: Constraints,
     now: BootTime,
 }
 
@@ -41,6 +42,7 @@ impl Leader {
             sharding: Sharding::new(BootTime::ZERO),
             datanodes: (0..datanodes).map(datanode).collect(),
             keyspaces: vec![keyspace],
+            constraints: Constraints::default(),
             now: BootTime::ZERO,
         };
         leader.look(Some(Still::Maintenance));
@@ -51,7 +53,9 @@ impl Leader {
 
     fn look(&mut self, still: Option<Still>) -> Advice {
         let view = View { datanodes: &self.datanodes, keyspaces: &self.keyspaces, still };
-        self.sharding.round(&view, self.now)
+        let advice = self.sharding.round_within(&view, &self.constraints, self.now);
+        self.constraints.failures.forget_unneeded(&advice, self.now);
+        advice
     }
 
     /// The next round.
@@ -449,4 +453,92 @@ fn a_region_moves_within_the_zones_of_its_keyspace() {
     let steps = leader.steps();
     assert_eq!(steps.len(), 3, "{steps:?}");
     assert!(steps.iter().all(|step| matches!(step, Step::Move { to: NodeId(2), .. })), "{steps:?}");
+}
+
+/// A region of 2,000 bytes, where 1,000 are allowed, is split by size into parts of these sizes.
+fn after_a_split_by_size(left: u64, right: u64) -> Leader {
+    let mut leader = Leader::new(1, keyspace([Region { bytes: 2_000, ..region(0, 0, 0) }]));
+    leader.keyspaces[0].max_bytes = 1_000;
+    assert_eq!(leader.steps(), [split(0)]);
+    leader.sharding.found_bound(RegionId(0), Found::Bound { left_percent: 50 }, leader.now);
+    leader.region(0).bytes = left;
+    leader.split(0, Region { bytes: right, ..region(1, 0, 0) });
+    leader
+}
+
+#[test]
+fn a_split_by_size_that_did_not_help_is_not_repeated_until_the_size_changes() {
+    for (left, right, large) in [(2_000, 0, 0), (0, 2_000, 1), (100, 1_900, 1)] {
+        let mut leader = after_a_split_by_size(left, right);
+        for _ in 0..500 {
+            let advice = leader.round();
+            let unreduced = Reason::Unreduced { bytes: left.max(right) };
+            assert_eq!((advice.steps.len(), leader.reason(&advice, large)), (0, Some(unreduced)));
+        }
+        leader.region(large).bytes = 2_600;
+        assert_eq!(leader.steps(), [split(large)]);
+    }
+    assert_eq!(after_a_split_by_size(2_000, 2_000).steps(), [], "both parts report the old size");
+    assert_eq!(after_a_split_by_size(1_500, 500).steps(), [split(0)]);
+    assert_eq!(after_a_split_by_size(1_000, 30_000).steps(), [split(1)], "one part has grown since");
+    let mut late = after_a_split_by_size(2_000, 0);
+    assert_eq!(late.steps(), []);
+    (late.region(0).bytes, late.region(1).bytes) = (1_200, 800);
+    assert_eq!(late.steps(), [split(0)], "the new sizes were reported a round late");
+}
+
+#[test]
+fn a_split_by_size_is_no_evidence_that_keys_ascend() {
+    let mut leader = after_a_split_by_size(1_000, 1_000);
+    leader.region(1).load = 1_000;
+    assert_eq!(leader.steps(), [split(1)]);
+}
+
+#[test]
+fn a_failed_step_is_retried_after_a_pause_that_doubles() {
+    let mut leader = Leader::new(1, keyspace([Region { bytes: 2_000, ..region(0, 0, 0) }]));
+    leader.keyspaces[0].max_bytes = 1_000;
+    let mut attempts = Vec::new();
+    for round in 0..190 {
+        for planned in leader.round().steps {
+            attempts.push(round / 2);
+            leader.constraints.failures.failed(planned, "the disk is full".to_owned(), leader.now);
+        }
+        assert!(leader.constraints.failures.contains(split(0)));
+    }
+    assert_eq!(attempts, [0, 1, 3, 7, 15, 31, 61, 91], "in minutes");
+    let words = leader.constraints.failures.iter().next().unwrap().describe(leader.now);
+    assert_eq!(words, "the split of region 0 failed 8 times: the disk is full; not retried for 27 min");
+    leader.region(0).bytes = 900;
+    leader.round();
+    assert_eq!(leader.constraints.failures.iter().count(), 0, "the split is not needed any more");
+}
+
+#[test]
+fn failed_moves_and_merges_give_way_to_others() {
+    let load = |id| if id % 20 < 3 { 340 } else { 1 };
+    let uneven = Leader::new(2, keyspace((0..16).map(|id| region(id, 0, 100))));
+    let idle = Leader::new(2, keyspace((0..40).map(|id| region(id, id / 20, load(id)))));
+    for mut leader in [uneven, idle] {
+        let first = leader.round().steps;
+        for planned in &first {
+            leader.constraints.failures.failed(*planned, "declined".to_owned(), leader.now);
+        }
+        let second = leader.steps();
+        assert!(
+            !second.is_empty() && first.iter().all(|planned| !second.contains(&planned.step)),
+            "{second:?}"
+        );
+    }
+}
+
+#[test]
+fn a_region_moves_only_to_a_datanode_that_serves_its_keyspace() {
+    let mut leader = Leader::new(3, keyspace((0..12).map(|id| region(id, if id < 11 { 0 } else { 2 }, 100))));
+    leader.constraints.served = [(NodeId(1), [8].into()), (NodeId(2), [7, 8].into())].into();
+    let steps = leader.steps();
+    assert!(
+        !steps.is_empty() && steps.iter().all(|step| matches!(step, Step::Move { to: NodeId(2), .. })),
+        "{steps:?}"
+    );
 }

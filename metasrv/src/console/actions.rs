@@ -248,9 +248,11 @@ impl Action {
             }
             Action::Rebalance(it) => {
                 let plan = leader.operations().rebalance(RebalanceRequest { dry_run: true, ..it }).await?;
-                let moves = moves(plan.into_inner().moves);
+                let plan = plan.into_inner();
+                let moves = moves(plan.moves);
                 details = json!({ "moves": moves });
-                format!("move {} towards an even load", counted(moves.len(), "region"))
+                let left_out: String = plan.left_out.iter().map(|why| format!(". Left out: {why}")).collect();
+                format!("move {} towards an even load{left_out}", counted(moves.len(), "region"))
             }
             Action::Cancel(it) => {
                 let at_work = leader.operations().list_procedures(ListProceduresRequest {}).await?;

@@ -2,8 +2,9 @@
 //!
 //! | command | carried out by |
 //! | --- | --- |
-//! | cordon, announced restart, decommission, drain, rebalance, drop a region, pause and resume failovers | this file |
+//! | cordon, announced restart, decommission, drain, drop a region, pause and resume failovers | this file |
 //! | give up what is lost | `commands/loss.rs` |
+//! | rebalance | `commands/rebalance.rs` |
 //! | where a region is, and why | `explain.rs` |
 //! | what sharding by load does next | `sharding.rs` |
 //! | migrate, list, cancel | `procedures/` |
@@ -11,30 +12,29 @@
 //! A command is checked against what the loop knows, and refused with the reason where a safety check fails. What is to be
 //! written goes to the store on a task; the operator is answered when that is certain.
 //!
-//! A drain is checked and cordoned here, and planned and carried out by a procedure. To even loads out,
-//! [`metasrv_core::placement::rebalance`] says from which node to which, and here the region is chosen that costs its group the least.
+//! A drain is checked and cordoned here, and planned and carried out by a procedure.
 
 mod loss;
+mod rebalance;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use metasrv_core::failover_brake::Verdict;
 use metasrv_core::id::{ClusterId, Epoch, NodeId, NodeKey, RegionId, Role};
-use metasrv_core::placement::{Candidate, Group, Limits, Move, rebalance as even_out, suitable};
+use metasrv_core::placement::{Candidate, Needs, suitable};
 use metasrv_core::time::BootTime;
 use metasrv_proto::admin::set_failover_request::Order;
 use metasrv_proto::admin::{
-    AnnounceRestartRequest, AnnounceRestartResponse, AutoSharding, CordonNodeRequest, CordonNodeResponse,
+    AnnounceRestartRequest, AnnounceRestartResponse, CordonNodeRequest, CordonNodeResponse,
     DecommissionNodeRequest, DecommissionNodeResponse, DrainNodeRequest, DrainNodeResponse,
     DropRegionRequest, DropRegionResponse, GetFailoverResponse, LeaveRequest, ListProceduresResponse,
-    PlannedMove, RebalanceRequest, RebalanceResponse, SetFailoverRequest, SetMaintenanceRequest, StuckRegion,
+    SetFailoverRequest, SetMaintenanceRequest, StuckRegion,
 };
 
-use super::explain::leave;
 use super::operator_settings::{Answer, Given, LONGEST_PAUSE, Subject, Told};
-use super::procedures::{CompanionWrite, Wanted, begin_migration};
+use super::procedures::CompanionWrite;
 use super::{
     Control, Done, assessment, causes, dropped, explain, failover, fencing, operator_settings, procedures,
     sharding,
@@ -43,7 +43,6 @@ use crate::actor;
 use crate::clock::wall_clock_ms;
 use crate::leader::{Command, ControlError, RelocateError, Reply, no_candidate_reason};
 use crate::schema::event;
-use crate::schema::region::Region;
 
 /// Carries it out.
 pub(super) fn handle(control: &mut Control, command: Command) {
@@ -70,7 +69,7 @@ pub(super) fn handle(control: &mut Control, command: Command) {
         Command::SetFailover(request, reply) => set_failover(control, &request, reply, now),
         Command::SetMaintenance(request, reply) => maintain(control, &request, reply, now),
         Command::Fencing(request, reply) => fencing::handle(control, &request, reply),
-        Command::Rebalance(request, reply) => answer(reply, rebalance(control, &request, now)),
+        Command::Rebalance(request, reply) => answer(reply, rebalance::rebalance(control, &request, now)),
         Command::Advise(request, reply) => answer(reply, sharding::advise(control, &request, now)),
         Command::Split(request, reply) => procedures::split(control, request, reply, now),
         Command::Merge(request, reply) => procedures::merge(control, request, reply, now),
@@ -187,104 +186,6 @@ pub(super) fn not_done(error: RelocateError) -> ControlError {
     }
 }
 
-/// Moves regions, or says which it would move.
-pub fn rebalance(
-    control: &mut Control,
-    request: &RebalanceRequest,
-    now: BootTime,
-) -> Result<RebalanceResponse, ControlError> {
-    if control.orders.maintenance() && !request.dry_run {
-        let why = "maintenance is on: nothing is moved to even loads out".to_owned();
-        return Err(ControlError::Refused(why));
-    }
-    let cluster = ClusterId(request.cluster_id);
-    let candidates = failover::candidates(control, cluster, now);
-    let moves = even_out(&candidates, &Limits::default());
-    let mut planned = choose(control, cluster, &moves, &candidates);
-    let mut refusal = None;
-    if !request.dry_run {
-        planned.retain(|planned| {
-            let (region, to) = (RegionId(planned.region_id), Some(NodeId(planned.to_node)));
-            let wanted = Wanted { region, to, reason: &request.reason, drain: None };
-            let begun = begin_migration(control, wanted, now);
-            begun.map_err(|why| refusal.get_or_insert(why).clone()).is_ok()
-        });
-    }
-    // What the limits leave out is moved by the next call; where they leave out everything, say so.
-    match refusal.filter(|_| planned.is_empty()) {
-        Some(why) => Err(why),
-        None => Ok(RebalanceResponse { moves: planned, left_out: Vec::new() }),
-    }
-}
-
-/// A region for each move; a move for which there is none is left out.
-fn choose(
-    control: &Control,
-    cluster: ClusterId,
-    moves: &[Move],
-    candidates: &[Candidate],
-) -> Vec<PlannedMove> {
-    let mut movable: BTreeMap<NodeId, Vec<(RegionId, Option<String>)>> = BTreeMap::new();
-    for from in moves.iter().map(|planned| planned.from).collect::<BTreeSet<_>>() {
-        movable.insert(from, free_regions(control, NodeKey::datanode(cluster, from)));
-    }
-    let labels: BTreeSet<&str> =
-        movable.values().flatten().filter_map(|(_, group)| group.as_deref()).collect();
-    let mut groups = failover::groups(control, cluster, &labels);
-    let mut planned = Vec::with_capacity(moves.len());
-    for Move { from, to } in moves {
-        let Some(regions) = movable.get_mut(from) else { continue };
-        let Some(target) = candidates.iter().find(|candidate| candidate.node == *to) else { continue };
-        let fits = |region| {
-            let copied = failover::Copied::on(&control.leader, &NodeKey::datanode(cluster, *from), region);
-            target.exclusion_for(None, None, copied.needs()).is_none()
-        };
-        let Some(index) = cheapest(regions, &groups, *to, fits) else { continue };
-        let (region, group) = regions.swap_remove(index);
-        if let Some(group) = group.and_then(|label| groups.get_mut(&label)) {
-            leave(group, *from);
-            let held = group.entry(*to).or_default();
-            *held = held.saturating_add(1);
-        }
-        planned.push(PlannedMove { region_id: region.0, from_node: from.0, to_node: to.0 });
-    }
-    planned
-}
-
-/// The region of whose group the target has the fewest; none has none.
-fn cheapest(
-    regions: &[(RegionId, Option<String>)],
-    groups: &BTreeMap<String, Group>,
-    to: NodeId,
-    fits: impl Fn(RegionId) -> bool,
-) -> Option<usize> {
-    let held = |label: &String| groups.get(label).and_then(|group| group.get(&to)).copied();
-    // Only regions of keyspaces can be unfit, and each of them has a group.
-    let costs =
-        regions.iter().enumerate().filter(|(_, (region, label))| label.is_none() || fits(*region)).map(
-            |(index, (region, label))| {
-                let cost = label.as_ref().and_then(held).unwrap_or_default();
-                (cost, *region, index)
-            },
-        );
-    costs.min().map(|(.., index)| index)
-}
-
-/// Regions of a node that nothing is at work on, and that sharding by load does not move.
-fn free_regions(control: &Control, node: NodeKey) -> Vec<(RegionId, Option<String>)> {
-    let keyspaces = control.leader.whole_keyspaces();
-    let moves_by_load = |region: &Region| {
-        let keyspace = region.range().and_then(|range| keyspaces.get(&range.keyspace_id()));
-        keyspace.is_some_and(|keyspace| keyspace.settings.auto() == AutoSharding::On)
-    };
-    let Some(entry) = control.leader.nodes().get(&node) else { return Vec::new() };
-    let is_free = |region: &RegionId| {
-        control.procedures.busy(*region).is_none() && !control.failover.is_in_flight(*region)
-    };
-    let free = entry.regions.iter().filter(|(id, region)| is_free(id) && !moves_by_load(region));
-    free.map(|(id, region)| (*id, region.group().map(|group| (**group).to_owned()))).collect()
-}
-
 /// Begins to drain a node, or says what that would do. The node is cordoned in the transaction that stores the drain: between
 /// the two it could get new regions.
 pub fn drain(
@@ -315,16 +216,18 @@ fn check_drain(control: &Control, request: &DrainNodeRequest, now: BootTime) -> 
 
 /// Refused where no region of a node could go anywhere.
 fn can_be_emptied(control: &Control, node: NodeKey, now: BootTime) -> Result<(), ControlError> {
-    let is_empty = control.leader.nodes().get(&node).is_none_or(|entry| entry.regions.is_empty());
     let candidates = failover::candidates(control, node.cluster, now);
+    let Some(entry) = control.leader.nodes().get(&node) else { return Ok(()) };
+    let groups: BTreeSet<&str> =
+        entry.regions.values().map(|region| region.group().map_or("", |group| &**group)).collect();
     // Its regions are where its own storage is.
-    let storage =
-        control.leader.nodes().get(&node).map(|entry| entry.storage.to_string()).unwrap_or_default();
-    let suitable = suitable(&candidates, Some(node.id), &storage);
-    let takes =
-        candidates.iter().any(|candidate| candidate.exclusion_from(Some(node.id), suitable).is_none());
-    if !takes && !is_empty {
-        let reason = no_candidate_reason(&candidates, node.cluster, Some(node.id), storage.as_str());
+    let needs = |group| Needs::new(&entry.storage, group, false, &[]);
+    let suitable = suitable(&candidates, Some(node.id), &entry.storage);
+    let takes = |candidate: &Candidate| {
+        groups.iter().any(|group| candidate.exclusion_for(Some(node.id), suitable, needs(group)).is_none())
+    };
+    if let Some(group) = groups.first().filter(|_| !candidates.iter().any(takes)) {
+        let reason = no_candidate_reason(&candidates, node.cluster, Some(node.id), needs(group));
         return Err(ControlError::Refused(format!("{node} cannot be drained: {reason}")));
     }
     Ok(())

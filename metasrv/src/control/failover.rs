@@ -15,7 +15,7 @@ use metasrv_core::failover::{
 use metasrv_core::failover_brake::Verdict;
 use metasrv_core::grant::Reported;
 use metasrv_core::guard::{Rule, carried};
-use metasrv_core::id::{ClusterId, Epoch, Incarnation, NodeKey, RegionId};
+use metasrv_core::id::{ClusterId, Epoch, Incarnation, NodeId, NodeKey, RegionId};
 use metasrv_core::placement::{Candidate, Group, Needs};
 use metasrv_core::time::BootTime;
 use metasrv_proto::admin::StoredEvent;
@@ -47,6 +47,19 @@ const REPORT: Duration = Duration::from_secs(5);
 /// A region that its node gave up, and that no other can have, is led there again after so long: the disk may be well by then.
 const RETRY: Duration = Duration::from_secs(30);
 
+/// A batch waits while one of its targets has more regions than this still to open. Each heartbeat of a datanode costs the leader time in
+/// proportion to that backlog, and a datanode drops instructions that overflow its queue.
+const MAX_BACKLOG: usize = 1_000;
+
+/// The longest wait of a batch for its targets. A datanode that opens nothing slows a failover down, and does not stop it.
+const BACKLOG_TIMEOUT: Duration = Duration::from_millis(100);
+
+/// Interval between two checks of the backlog.
+const BACKLOG_POLL: Duration = Duration::from_millis(2);
+
+/// The lifetime of a count of groups, for each region that was counted. Counting takes a few thousandths of that.
+const GROUPS_KEPT_PER_REGION: Duration = Duration::from_micros(20);
+
 /// Failovers under way, and what the last plan could not do.
 #[derive(Default)]
 pub struct Failover {
@@ -65,8 +78,37 @@ pub struct Failover {
     report_at: BootTime,
     /// Storages that were reported as missing, until no region waits any more.
     missing: BTreeSet<String>,
+    /// For each cluster, where the regions of its groups are. Counting them for each plan would make a failover quadratic.
+    groups: BTreeMap<ClusterId, CountedGroups>,
     /// Why regions of lost nodes wait; not all of them where there are many.
     pub(super) waiting: Vec<(RegionId, String)>,
+}
+
+/// The regions of each group by node, including the takeovers that began since they were counted.
+struct CountedGroups {
+    groups: BTreeMap<String, Group>,
+    expires_at: BootTime,
+}
+
+impl CountedGroups {
+    /// Takes the cluster's count out of the loop's state, or counts again if it has expired.
+    fn take(control: &mut Control, cluster: ClusterId, now: BootTime) -> CountedGroups {
+        if let Some(counted) =
+            control.failover.groups.remove(&cluster).filter(|counted| now < counted.expires_at)
+        {
+            return counted;
+        }
+        let regions: usize = control.leader.nodes().iter().map(|entry| entry.regions.len()).sum();
+        let lifetime = GROUPS_KEPT_PER_REGION.saturating_mul(u32::try_from(regions).unwrap_or(u32::MAX));
+        CountedGroups { groups: count_groups(control, cluster, |_| true), expires_at: now + lifetime }
+    }
+
+    fn moved(&mut self, label: &str, change: &RouteChange) {
+        let Some(group) = self.groups.get_mut(label) else { return };
+        super::explain::leave(group, change.from.id);
+        let held = group.entry(change.to.id).or_default();
+        *held = held.saturating_add(1);
+    }
 }
 
 impl Failover {
@@ -130,6 +172,7 @@ pub(super) fn turn(control: &mut Control, now: BootTime) {
         control.failover.waiting.clear();
         (control.failover.begun_with, control.failover.looked_at) = (None, None);
         control.failover.apart.clear();
+        control.failover.groups.clear();
         for storage in std::mem::take(&mut control.failover.missing) {
             control.leader.metrics().found.clear(Kind::StorageMissing, &storage);
         }
@@ -200,9 +243,9 @@ fn in_cluster(control: &mut Control, cluster: ClusterId, lost: &[Lost], verdict:
         })
         .collect();
     let candidates = candidates(control, cluster, now);
-    let labels: BTreeSet<&str> =
-        lost.iter().flat_map(|lost| &lost.regions).filter_map(|region| region.group.as_deref()).collect();
-    let groups = groups(control, cluster, &labels);
+    let has_groups = lost.iter().flat_map(|lost| &lost.regions).any(|region| region.group.is_some());
+    let mut counted = has_groups.then(|| CountedGroups::take(control, cluster, now));
+    let no_groups = BTreeMap::new();
     let restarting = control.orders.restarting(cluster, now);
     let situation = Situation {
         gone: &gone,
@@ -212,7 +255,7 @@ fn in_cluster(control: &mut Control, cluster: ClusterId, lost: &[Lost], verdict:
         verdict,
         restarting: &restarting,
         candidates: &candidates,
-        groups: &groups,
+        groups: counted.as_ref().map_or(&no_groups, |counted| &counted.groups),
     };
     let Plan { mut takeovers, stays } = plan(&situation, now);
     for stay in &stays {
@@ -234,6 +277,16 @@ fn in_cluster(control: &mut Control, cluster: ClusterId, lost: &[Lost], verdict:
     }
     let begun: Vec<(RouteChange, String)> =
         takeovers.iter().filter_map(|takeover| withhold(&control.leader, cluster, lost, takeover)).collect();
+    if let Some(counted) = &mut counted {
+        for (change, _) in &begun {
+            if let Some(label) =
+                planned(lost, change.from.id, change.region).and_then(|(_, it)| it.group.as_deref())
+            {
+                counted.moved(label, change);
+            }
+        }
+    }
+    control.failover.groups.extend(counted.map(|counted| (cluster, counted)));
     let is_apart = |change: &(RouteChange, String)| control.failover.apart.contains_key(&change.0.region);
     let (apart, together): (Vec<_>, Vec<_>) = begun.into_iter().partition(is_apart);
     for batch in together.chunks(BATCH).chain(apart.chunks(1)) {
@@ -260,6 +313,13 @@ fn led_again(control: &Control, cluster: ClusterId, stay: &Stay<'_>, now: BootTi
     })
 }
 
+/// Finds a region and its node as the plan saw them.
+fn planned(lost: &[Lost], node: NodeId, region: RegionId) -> Option<(&Lost, &Copied)> {
+    let lost = lost.iter().find(|lost| lost.key.id == node)?;
+    let at = lost.regions.binary_search_by_key(&region, |copied| copied.region).ok()?;
+    Some((lost, lost.regions.get(at)?))
+}
+
 /// Keeps the region from its node. `None` where it was granted since the plan looked at it, or is not there any more.
 fn withhold(
     leader: &Leader,
@@ -267,9 +327,7 @@ fn withhold(
     lost: &[Lost],
     takeover: &Takeover,
 ) -> Option<(RouteChange, String)> {
-    let lost = lost.iter().find(|lost| lost.key.id == takeover.from)?;
-    let at = lost.regions.binary_search_by_key(&takeover.region, |copied| copied.region).ok()?;
-    let planned = lost.regions.get(at)?;
+    let (lost, planned) = planned(lost, takeover.from, takeover.region)?;
     let mut entry = leader.nodes().get_mut(&lost.key)?;
     let present = Copied::of(leader, &entry, takeover.region, entry.regions.get(&takeover.region)?);
     if present != *planned || entry.holder.current() != lost.holder {
@@ -327,8 +385,22 @@ fn begin(control: &mut Control, batch: &[(RouteChange, String)]) {
         if outcome.is_ok() && !too_early {
             announce(&leader, &mailbox, &batch);
         }
+        if outcome.is_ok() {
+            wait_for_targets(&leader, &batch).await;
+        }
         super::Done::Failover(Done { batch, outcome })
     });
+}
+
+/// Waits until the targets of a batch keep up. The batch stays in flight meanwhile, which holds back the next ones.
+async fn wait_for_targets(leader: &Leader, batch: &[RouteChange]) {
+    let targets: BTreeSet<NodeKey> = batch.iter().map(|change| change.to).collect();
+    let lags =
+        |node: &NodeKey| leader.nodes().get(node).is_some_and(|entry| entry.regions.unopened() > MAX_BACKLOG);
+    let deadline = tokio::time::Instant::now() + BACKLOG_TIMEOUT;
+    while targets.iter().any(lags) && tokio::time::Instant::now() < deadline {
+        tokio::time::sleep(BACKLOG_POLL).await;
+    }
 }
 
 /// Tells the nodes what they have got; whatever is lost here is repeated with a heartbeat.
@@ -365,6 +437,7 @@ pub(super) fn done(control: &mut Control, done: Done) {
         }
         Err(error) => {
             tracing::warn!(term = %control.leader.term(), %error, regions = batch.len(), "a failover was not done; it is planned anew");
+            control.failover.groups.clear();
             for change in &batch {
                 control.leader.nodes().withhold(&change.from, change.region, false);
             }
@@ -440,7 +513,7 @@ impl Copied {
 
     /// What it needs of its next node.
     pub fn needs(&self) -> Needs<'_> {
-        Needs { storage: &self.storage, range: self.range, zones: &self.zones }
+        Needs::new(&self.storage, self.group.as_deref().unwrap_or_default(), self.range, &self.zones)
     }
 
     /// As [`plan`] takes it.
@@ -511,17 +584,37 @@ pub fn candidates(control: &Control, cluster: ClusterId, now: BootTime) -> Vec<C
 
 /// Where the regions of these groups are.
 pub fn groups(control: &Control, cluster: ClusterId, labels: &BTreeSet<&str>) -> BTreeMap<String, Group> {
-    let mut groups: BTreeMap<String, Group> = BTreeMap::new();
     if labels.is_empty() {
-        return groups;
+        return BTreeMap::new();
     }
+    count_groups(control, cluster, |label| labels.contains(label))
+}
+
+/// Walks all regions of a cluster, and counts those of the wanted groups by node.
+pub fn count_groups(
+    control: &Control,
+    cluster: ClusterId,
+    is_wanted: impl Fn(&str) -> bool,
+) -> BTreeMap<String, Group> {
+    let mut groups: BTreeMap<String, Group> = BTreeMap::new();
     for entry in control.leader.nodes().iter().filter(|entry| entry.key().cluster == cluster) {
-        for label in entry.regions.values().filter_map(|region| region.group().map(|group| &**group)) {
-            if labels.contains(label) {
-                let held = groups.entry(label.to_owned()).or_default().entry(entry.key().id).or_default();
-                *held = held.saturating_add(1);
-            }
+        #[cfg(test)]
+        WALKED.set(WALKED.get() + entry.regions.len());
+        let mut on_node: BTreeMap<&str, usize> = BTreeMap::new();
+        let labels = entry.regions.values().filter_map(|region| region.group().map(|group| &**group));
+        for label in labels.filter(|label| is_wanted(label)) {
+            let held = on_node.entry(label).or_default();
+            *held = held.saturating_add(1);
+        }
+        for (label, held) in on_node {
+            groups.entry(label.to_owned()).or_default().insert(entry.key().id, held);
         }
     }
     groups
+}
+
+#[cfg(test)]
+thread_local! {
+    /// The regions that [`count_groups`] has walked on this thread.
+    pub(super) static WALKED: std::cell::Cell<usize> = const { std::cell::Cell::new(0) };
 }

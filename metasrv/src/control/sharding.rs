@@ -6,8 +6,12 @@
 //! | then | loads of regions are put in the order of their keys, and steps are chosen (`sharding/view.rs`) | beside it |
 //! | then | steps are begun as if an operator had asked for them | in the loop |
 //!
+//! A step that fails is shown by `advise`, raises `sharding_fails`, and is retried after a pause (`sharding/outcomes.rs`).
+//!
 //! Nothing is stored, and a later leader begins anew: it looks on for two minutes before it does anything.
 
+mod audit;
+mod outcomes;
 mod view;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,7 +20,7 @@ use std::time::Duration;
 
 use metasrv_core::failover_brake::Verdict;
 use metasrv_core::id::{ClusterId, NodeId, RegionId};
-use metasrv_core::sharding::{self as rules, Found, LeftAlone, Planned, ROUND, Step, Still, Why};
+use metasrv_core::sharding::{self as rules, Failures, Found, LeftAlone, Planned, ROUND, Step, Still, Why};
 use metasrv_core::time::BootTime;
 use metasrv_proto::admin::{Advice, AdviseRequest, AdviseResponse, AutoSharding};
 use tokio::sync::oneshot;
@@ -24,6 +28,8 @@ use tokio::sync::oneshot;
 use super::procedures::{self, At, Cut, Wanted, begin_migration};
 use super::{Control, failover};
 use crate::leader::{ControlError, KnownKeyspace, Piece, SetBy};
+use audit::Audit;
+use outcomes::Outcomes;
 use view::{Cluster, Ground, look};
 
 /// With more regions than this, a look takes longer than a thread of the streams should be kept from them.
@@ -42,6 +48,8 @@ pub struct Sharding {
     /// What datanodes said meanwhile.
     found: Vec<(ClusterId, RegionId, Found, BootTime)>,
     latest: Latest,
+    outcomes: Outcomes,
+    audit: Audit,
 }
 
 type Memory = BTreeMap<ClusterId, rules::Sharding>;
@@ -54,9 +62,27 @@ pub struct Latest {
     advice: BTreeMap<ClusterId, rules::Advice>,
 }
 
-/// A look has ended.
+/// The result of a background task of sharding.
 #[derive(Debug)]
-pub struct Done {
+pub struct Done(Ended);
+
+#[derive(Debug)]
+enum Ended {
+    Round(Round),
+    /// A split or merge.
+    Step(ClusterId, Planned, Result<(), ControlError>),
+    Audit(audit::Findings),
+}
+
+impl From<Ended> for super::Done {
+    fn from(ended: Ended) -> super::Done {
+        super::Done::Sharding(Box::new(Done(ended)))
+    }
+}
+
+/// The result of a round.
+#[derive(Debug)]
+struct Round {
     memory: Memory,
     latest: Latest,
     to_do: Vec<ToDo>,
@@ -67,7 +93,7 @@ pub struct Done {
 struct ToDo {
     cluster: ClusterId,
     what: What,
-    why: String,
+    planned: Planned,
 }
 
 #[derive(Debug)]
@@ -89,6 +115,8 @@ impl Sharding {
             memory: Memory::new(),
             found: Vec::new(),
             latest: Latest::default(),
+            outcomes: Outcomes::default(),
+            audit: Audit::default(),
         }
     }
 
@@ -118,6 +146,8 @@ fn time_of_rules(round: Duration, now: BootTime) -> BootTime {
 
 /// Begins a look when it is time.
 pub(super) fn turn(control: &mut Control, now: BootTime) {
+    audit::turn(control, now);
+    outcomes::turn(control, now);
     if control.sharding.is_looking || now < control.sharding.look_at {
         return;
     }
@@ -131,7 +161,7 @@ pub(super) fn turn(control: &mut Control, now: BootTime) {
     control.sharding.is_looking = true;
     let ground = ground(control, keyspaces, now);
     let regions: usize = control.leader.nodes().iter().map(|entry| entry.regions.len()).sum();
-    let looked = move || super::Done::Sharding(Box::new(look(ground)));
+    let looked = move || super::Done::from(Ended::Round(look(ground)));
     if regions > MANY {
         control.work.spawn_blocking(looked);
     } else {
@@ -150,6 +180,7 @@ fn ground(control: &mut Control, keyspaces: Arc<BTreeMap<u64, KnownKeyspace>>, n
         let known = Cluster {
             candidates: failover::candidates(control, cluster, now),
             still: still(control, cluster, now),
+            failures: control.sharding.outcomes.failures(cluster).cloned().unwrap_or_default(),
             memory: memory.remove(&cluster).unwrap_or_else(|| rules::Sharding::new(since)),
         };
         (cluster, known)
@@ -179,9 +210,23 @@ fn still(control: &Control, cluster: ClusterId, now: BootTime) -> Option<Still> 
     }
 }
 
-/// A look has ended: its steps begin.
-pub(super) fn done(control: &mut Control, done: Done) {
-    let Done { memory, latest, to_do } = done;
+/// Takes up the result of a background task.
+pub(super) fn done(control: &mut Control, Done(ended): Done) {
+    let now = control.leader.clock().now();
+    match ended {
+        Ended::Round(round) => begin_round(control, round, now),
+        Ended::Step(cluster, planned, result) => {
+            let outcome = if result.is_ok() { "done" } else { "refused" };
+            control.leader.count_sharding(name(planned.step), outcome);
+            outcomes::record(control, cluster, planned, result.map_err(|why| why.to_string()), now);
+        }
+        Ended::Audit(findings) => audit::done(control, findings, now),
+    }
+}
+
+/// Begins the steps that a round has chosen.
+fn begin_round(control: &mut Control, round: Round, now: BootTime) {
+    let Round { memory, latest, to_do } = round;
     control.sharding.is_looking = false;
     control.sharding.memory = memory;
     control.sharding.remember_found();
@@ -189,7 +234,7 @@ pub(super) fn done(control: &mut Control, done: Done) {
         control.leader.count_sharding(name(advised.step), "advised");
     }
     control.sharding.latest = latest;
-    let now = control.leader.clock().now();
+    outcomes::forget_unneeded(control, now);
     for step in to_do {
         // An operator may have said something since.
         if still(control, step.cluster, now).is_none() {
@@ -198,50 +243,46 @@ pub(super) fn done(control: &mut Control, done: Done) {
     }
 }
 
-fn begin(control: &mut Control, step: ToDo, now: BootTime) {
-    let reason = format!("by load: {}", step.why);
-    match step.what {
+fn begin(control: &mut Control, ToDo { cluster, what, planned }: ToDo, now: BootTime) {
+    let reason = format!("by load: {}", planned.why);
+    match what {
         What::Split(piece, at) => {
             let (reply, answer) = oneshot::channel();
             procedures::split_piece(control, piece, Cut { at, by: SetBy::Load, reason }, reply, now);
-            count(control, "split", answer);
+            await_answer(control, cluster, planned, answer);
         }
         What::Merge(left, right) => {
             let (reply, answer) = oneshot::channel();
             procedures::merge_pieces(control, (left, right), reason, reply, now);
-            count(control, "merge", answer);
+            await_answer(control, cluster, planned, answer);
         }
         What::Move(region, to) => {
             let wanted = Wanted { region, to: Some(to), reason: &reason, drain: None };
-            let outcome = match begin_migration(control, wanted, now) {
-                Ok(_) => "begun",
-                Err(why) => refused("move", &why),
-            };
-            control.leader.count_sharding("move", outcome);
+            match begin_migration(control, wanted, now) {
+                Ok(id) => {
+                    control.leader.count_sharding("move", "begun");
+                    control.sharding.outcomes.follow_move(id, cluster, planned);
+                }
+                Err(why) => {
+                    control.leader.count_sharding("move", "refused");
+                    outcomes::record(control, cluster, planned, Err(why.to_string()), now);
+                }
+            }
         }
     }
 }
 
-/// Counts a step once it has an answer.
-fn count<T: Send + 'static>(
+/// Passes the answer to a split or merge back to the loop.
+fn await_answer<T: Send + 'static>(
     control: &mut Control,
-    step: &'static str,
+    cluster: ClusterId,
+    planned: Planned,
     answer: oneshot::Receiver<Result<T, ControlError>>,
 ) {
-    let leader = Arc::clone(&control.leader);
     control.work.spawn(async move {
-        let outcome = match answer.await.unwrap_or(Err(ControlError::Ended)) {
-            Ok(_) => "done",
-            Err(why) => refused(step, &why),
-        };
-        leader.count_sharding(step, outcome);
-        super::Done::Nothing
+        let result = answer.await.unwrap_or(Err(ControlError::Ended));
+        Ended::Step(cluster, planned, result.map(drop)).into()
     });
-}
-
-fn refused(step: &str, why: &ControlError) -> &'static str {
-    tracing::info!(step, %why, "a step of sharding was not done; where it is still worth it, it is found again");
-    "refused"
 }
 
 fn name(step: Step) -> &'static str {
@@ -268,13 +309,15 @@ pub fn advise(
         return Err(ControlError::NotFound(format!("there is no keyspace {}", request.keyspace)));
     }
     asked.sort_unstable_by_key(|(_, keyspace)| &keyspace.name);
-    let Sharding { latest, round, .. } = &control.sharding;
+    let Sharding { latest, round, outcomes, .. } = &control.sharding;
     let now = time_of_rules(*round, now);
     let advice = asked.into_iter().flat_map(|(id, keyspace)| {
-        let known = latest.keyspaces.get(id).and_then(|cluster| latest.advice.get(cluster));
+        let cluster = latest.keyspaces.get(id);
+        let failures = cluster.and_then(|cluster| outcomes.failures(*cluster));
+        let known = cluster.and_then(|cluster| latest.advice.get(cluster));
         let known = known.filter(|_| keyspace.settings.auto() != AutoSharding::Off);
         match known {
-            Some(known) => of_keyspace(*id, &keyspace.name, known, now),
+            Some(known) => of_keyspace(*id, &keyspace.name, known, failures, now),
             None if keyspace.settings.auto() == AutoSharding::Off => {
                 vec![stands_still(&keyspace.name, "auto is off".to_owned())]
             }
@@ -292,9 +335,24 @@ fn stands_still(keyspace: &str, why: String) -> Advice {
     Advice { keyspace: keyspace.to_owned(), action: "stands_still".to_owned(), why, ..Advice::default() }
 }
 
-fn of_keyspace(id: u64, keyspace: &str, advice: &rules::Advice, now: BootTime) -> Vec<Advice> {
+fn of_keyspace(
+    id: u64,
+    keyspace: &str,
+    advice: &rules::Advice,
+    failures: Option<&Failures>,
+    now: BootTime,
+) -> Vec<Advice> {
     let still = advice.still.iter().map(|still| stands_still(keyspace, still.describe(now)));
-    let taken = advice.steps.iter().map(|step| (step, true));
+    let failed =
+        failures.into_iter().flat_map(Failures::iter).filter(|failure| failure.planned.keyspace == id);
+    let failed = failed.map(|failure| Advice {
+        action: "failed".to_owned(),
+        why: failure.describe(now),
+        ..of_step(keyspace, &failure.planned)
+    });
+    // A step counts as failed until an attempt succeeds.
+    let has_failed = |planned: &Planned| failures.is_some_and(|failures| failures.contains(planned.step));
+    let taken = advice.steps.iter().filter(|step| !has_failed(step)).map(|step| (step, true));
     let steps = taken.chain(advice.advised.iter().map(|step| (step, false)));
     let steps = steps.filter(|(step, _)| step.keyspace == id);
     let steps = steps.map(|(step, is_taken)| Advice { is_taken, ..of_step(keyspace, step) });
@@ -305,7 +363,7 @@ fn of_keyspace(id: u64, keyspace: &str, advice: &rules::Advice, now: BootTime) -
         let keyspace = keyspace.to_owned();
         Advice { keyspace, action, region_id: region.0, load: *load, why, ..Advice::default() }
     });
-    still.chain(steps).chain(left_alone).collect()
+    failed.chain(still).chain(steps).chain(left_alone).collect()
 }
 
 fn of_step(keyspace: &str, planned: &Planned) -> Advice {

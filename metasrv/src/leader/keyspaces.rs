@@ -8,7 +8,7 @@
 //!
 //! One keyspace is created or dropped at a time.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
@@ -16,6 +16,7 @@ use std::time::Duration;
 use metasrv_core::grant::Reported;
 use metasrv_core::id::{ClusterId, Epoch, NodeKey, RegionId, Role};
 use metasrv_core::keyspace::{even_bounds, ranges};
+use metasrv_core::placement::{is_allowed, serves};
 use metasrv_proto::admin::{
     ConfigureKeyspaceRequest, KeyRange, Keyspace, KeyspaceRecord, KeyspaceSettings, KeyspaceState,
     StoredEvent,
@@ -23,7 +24,7 @@ use metasrv_proto::admin::{
 use tokio::sync::Mutex;
 
 use super::regions::{CreateError, Wanted};
-use super::{Leader, MOST_FORGOTTEN, RelocateError};
+use super::{Leader, MOST_FORGOTTEN, Node, RelocateError};
 use crate::clock::wall_clock_ms;
 use crate::mailbox::Pushers;
 use crate::schema::event;
@@ -32,6 +33,7 @@ use crate::schema::record::{self, Versioned};
 use crate::schema::region::Region;
 use crate::store::Change;
 use crate::store::fenced::{CommitError, Write};
+use crate::words::{listed, unknown_zones};
 
 /// Keyspaces of one installation.
 const MOST: usize = 1_000;
@@ -163,8 +165,10 @@ impl Leader {
         }
         let bounds = match hashed {
             None => bounds,
-            Some(regions) => even_bounds(if regions == 0 { self.usual_regions(cluster) } else { regions })
-                .unwrap_or_default(),
+            Some(regions) => {
+                even_bounds(if regions == 0 { self.usual_regions(cluster, &name) } else { regions })
+                    .unwrap_or_default()
+            }
         };
         let id = self.writer.new_id();
         let range = |(start, end)| KeyRange { keyspace_id: id, start, end, hashed: hashed.is_some() };
@@ -182,7 +186,12 @@ impl Leader {
         };
         // Where no datanode can have them, nothing is written.
         self.expect_nodes(pushers, &wanted).await;
-        self.place(pushers, &wanted).await?;
+        self.place(pushers, &wanted).await.map_err(|error| {
+            match (error, self.zone_warning(cluster, &zones)) {
+                (CreateError::Excluded(why), Some(zones)) => CreateError::Excluded(format!("{why}; {zones}")),
+                (error, _) => error,
+            }
+        })?;
         let mut record = KeyspaceRecord {
             id,
             hashed: hashed.is_some(),
@@ -211,6 +220,46 @@ impl Leader {
                 Err(error)
             }
         }
+    }
+
+    /// Returns warnings about the placement of a keyspace: zones that no datanode has, and datanodes with different storages that all
+    /// may get its regions.
+    pub fn keyspace_warnings(&self, name: &str) -> Vec<String> {
+        let keyspaces = self.whole_keyspaces();
+        let Some((id, keyspace)) = keyspaces.iter().find(|(_, keyspace)| keyspace.name == name) else {
+            return Vec::new();
+        };
+        let Some((NodeKey { cluster, .. }, ..)) = self.regions_of(*id).first().copied() else {
+            return Vec::new();
+        };
+        let zones = &keyspace.settings.zones;
+        let mut storages: BTreeMap<Arc<str>, BTreeSet<u64>> = BTreeMap::new();
+        for entry in self.nodes.iter().filter(|entry| entry.key().cluster == cluster && !entry.is_dead()) {
+            let may_get =
+                entry.takes_ranges && serves(&entry.keyspaces, name) && is_allowed(zones, &entry.zone);
+            if may_get && !entry.storage.is_empty() {
+                storages.entry(Arc::clone(&entry.storage)).or_default().insert(entry.key().id.0);
+            }
+        }
+        let spans = (storages.len() > 1).then(|| {
+            let each = storages.iter().map(|(storage, nodes)| format!("{storage} (datanode {})", listed(nodes)));
+            format!(
+                "datanodes with {} different storages may get regions of keyspace {name}: {}. A region never leaves its storage. If \
+                 these are different services, start each datanode with the keyspaces that it serves (datanode run --keyspaces), then \
+                 drop the keyspace and create it again before you write to it",
+                storages.len(),
+                listed(each)
+            )
+        });
+        self.zone_warning(cluster, zones).into_iter().chain(spans).collect()
+    }
+
+    fn zone_warning(&self, cluster: ClusterId, zones: &[String]) -> Option<String> {
+        let datanodes = self
+            .nodes
+            .iter()
+            .filter(|entry| entry.key().role == Role::Datanode && entry.key().cluster == cluster);
+        unknown_zones(zones, datanodes.filter(|entry| !entry.has_left()).map(|entry| entry.zone.clone()))
     }
 
     /// The keyspaces that are whole, by their ids.
@@ -307,9 +356,10 @@ impl Leader {
         }
     }
 
-    fn usual_regions(&self, cluster: ClusterId) -> usize {
+    fn usual_regions(&self, cluster: ClusterId, name: &str) -> usize {
         let of_cluster = |node: &NodeKey| node.role == Role::Datanode && node.cluster == cluster;
-        let nodes = self.nodes.iter().filter(|entry| of_cluster(entry.key()) && !entry.is_dead()).count();
+        let counts = |node: &Node| !node.is_dead() && serves(&node.keyspaces, name);
+        let nodes = self.nodes.iter().filter(|entry| of_cluster(entry.key()) && counts(entry)).count();
         nodes.max(1).saturating_mul(FOR_EACH_NODE).min(metasrv_core::keyspace::MOST_REGIONS)
     }
 

@@ -16,7 +16,7 @@ use crate::exit::{Exit, Failure};
 /// # Errors
 /// Wrong usage where nobody can be asked; failed where the answer is no.
 pub fn ask(command: &Command) -> Result<(), Failure> {
-    let can_be_asked = std::io::stdin().is_terminal() && std::io::stderr().is_terminal();
+    let can_be_asked = can_be_asked();
     let question = match (question(command), consequence(command)) {
         (Some(question), _) if can_be_asked => question,
         (Some(question), _) => return Err(unasked(&question)),
@@ -28,6 +28,19 @@ pub fn ask(command: &Command) -> Result<(), Failure> {
         }
         (None, None) => return Ok(()),
     };
+    prompt(&question)
+}
+
+/// Whether a person is at the terminal.
+pub fn can_be_asked() -> bool {
+    std::io::stdin().is_terminal() && std::io::stderr().is_terminal()
+}
+
+/// Asks a question at the terminal, and blocks until it is answered.
+///
+/// # Errors
+/// Failed unless the answer is yes.
+pub fn prompt(question: &str) -> Result<(), Failure> {
     // Whoever closed the terminal has not said yes.
     let _ = write!(std::io::stderr(), "{question} [y/N] ");
     let mut answer = String::new();

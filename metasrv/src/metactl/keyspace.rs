@@ -4,10 +4,11 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use metasrv::report::keyspace::{AdviceRow, KeyspaceRow, RangeRow, written};
+use metasrv::words::unknown_zones;
 use metasrv_client::ClientError;
 use metasrv_proto::admin::{
-    AutoSharding, ConfigureKeyspaceRequest, CreateKeyspaceRequest, KeyspaceSettings, MergeRequest, Route,
-    SplitRequest, Zones,
+    AutoSharding, ConfigureKeyspaceRequest, CreateKeyspaceRequest, KeyspaceSettings, MergeRequest, Region,
+    Route, SplitRequest, Zones,
 };
 use serde::Serialize;
 
@@ -15,8 +16,9 @@ use crate::cli::{
     Auto, CreateKeyspace, DropKeyspace, Key, KeyspaceCommand, MergeRegions, SetKeyspace, Settings,
     SplitRegion,
 };
+use crate::confirm;
 use crate::exit::{Exit, Failure};
-use crate::output::{Column, Row, Shown, listed, print_list, print_one};
+use crate::output::{Column, Row, Shown, listed, print_list, print_one, say};
 use crate::session::{Look, Session, Waited};
 use crate::text::{cell, yes_or_no};
 use crate::watch;
@@ -127,19 +129,35 @@ async fn advise(session: &Session, name: &str) -> Result<String, Failure> {
 }
 
 async fn set(session: &Session, wanted: SetKeyspace) -> Result<(), Failure> {
-    let SetKeyspace { name, settings: Settings { auto, weight, max_bytes, zones }, why } = wanted;
+    let SetKeyspace { name, settings: Settings { auto, weight, max_bytes, zones }, why, yes } = wanted;
+    let zones = zones.map(allowed);
+    let confirmed = confirm_zones(session, zones.as_ref().map_or(&[], |zones| &zones.names), yes).await?;
+    let session = confirmed.as_ref().unwrap_or(session);
     let auto = auto.map(|auto| on_wire(auto).into());
-    let request = ConfigureKeyspaceRequest {
-        name,
-        auto,
-        weight,
-        max_bytes,
-        zones: zones.map(allowed),
-        reason: why.reason,
-    };
+    let request = ConfigureKeyspaceRequest { name, auto, weight, max_bytes, zones, reason: why.reason };
     let look = "`metactl keyspace list -o wide` shows its settings; it does no harm to repeat it.";
-    let changed = session.change(session.keyspaces().configure(request), look).await?;
-    print_one(&KeyspaceRow::from(changed), session.format)
+    let changed = session.change(session.keyspaces().configure_with_warnings(request), look).await?;
+    warn(&changed.warnings);
+    print_one(&KeyspaceRow::from(changed.keyspace.unwrap_or_default()), session.format)
+}
+
+/// At a terminal, asks before a zone is used that no datanode has. A script is not asked, because the zone may be yet to come. After a
+/// question, returns a session with a new deadline.
+async fn confirm_zones(session: &Session, zones: &[String], yes: bool) -> Result<Option<Session>, Failure> {
+    if yes || zones.is_empty() || !confirm::can_be_asked() {
+        return Ok(None);
+    }
+    let nodes = session.admin().list_live_nodes().await?.nodes;
+    let existing = nodes.into_iter().filter(|node| node.role == "datanode").map(|node| node.zone);
+    let Some(warning) = unknown_zones(zones, existing) else { return Ok(None) };
+    confirm::prompt(&format!("warning: {}. Continue?", cell(&warning)))?;
+    Ok(Some(session.again()))
+}
+
+fn warn(warnings: &[String]) {
+    for warning in warnings {
+        say(&format!("warning: {}", cell(warning)));
+    }
 }
 
 fn allowed(zones: Vec<String>) -> Zones {
@@ -175,7 +193,10 @@ async fn locate(session: &Session, name: &str, keys: Vec<Key>) -> Result<(), Fai
 }
 
 async fn create(session: &Session, wanted: CreateKeyspace) -> Result<(), Failure> {
-    let CreateKeyspace { name, hash, regions, at, settings, why, wait, .. } = wanted;
+    let CreateKeyspace { name, hash, regions, at, settings, why, wait, yes, .. } = wanted;
+    let zones = settings.zones.map(allowed).unwrap_or_default().names;
+    let confirmed = confirm_zones(session, &zones, yes).await?;
+    let session = confirmed.as_ref().unwrap_or(session);
     let request = CreateKeyspaceRequest {
         name: name.clone(),
         hashed: hash,
@@ -187,15 +208,17 @@ async fn create(session: &Session, wanted: CreateKeyspace) -> Result<(), Failure
             auto: settings.auto.map_or(AutoSharding::Unspecified, on_wire).into(),
             weight: settings.weight.unwrap_or_default(),
             max_bytes: settings.max_bytes.unwrap_or_default(),
-            zones: settings.zones.map(allowed).unwrap_or_default().names,
+            zones,
         }),
     };
     let look = "`metactl keyspace list` shows whether it is there; look before you repeat it.";
-    let created = session.change(session.keyspaces().create(request), look).await?;
+    let created = session.change(session.keyspaces().create_with_warnings(request), look).await?;
+    warn(&created.warnings);
+    let created = created.keyspace.unwrap_or_default();
     let regions = created.regions;
     // Printed at once: it is there, however the waiting ends.
     print_one(&KeyspaceRow::from(created), session.format)?;
-    if wait { wait_for(session, &name, Some(regions)).await } else { Ok(()) }
+    if wait { wait_for(session, &name, Awaited::Regions(regions)).await } else { Ok(()) }
 }
 
 async fn split(session: &Session, wanted: SplitRegion) -> Result<(), Failure> {
@@ -217,7 +240,8 @@ async fn split(session: &Session, wanted: SplitRegion) -> Result<(), Failure> {
         epoch: done.epoch,
     };
     print_one(&row, session.format)?;
-    if wait { wait_for(session, &name, None).await } else { Ok(()) }
+    let changed = Awaited::Changed(&[done.left_region_id, done.right_region_id], done.epoch);
+    if wait { wait_for(session, &name, changed).await } else { Ok(()) }
 }
 
 async fn merge(session: &Session, wanted: MergeRegions) -> Result<(), Failure> {
@@ -234,16 +258,26 @@ async fn merge(session: &Session, wanted: MergeRegions) -> Result<(), Failure> {
         epoch: done.epoch,
     };
     print_one(&row, session.format)?;
-    if wait { wait_for(session, &name, None).await } else { Ok(()) }
+    let changed = Awaited::Changed(&[done.region_id], done.epoch);
+    if wait { wait_for(session, &name, changed).await } else { Ok(()) }
 }
 
-/// Until each region of a keyspace is writable, and there are so many.
-async fn wait_for(session: &Session, name: &str, regions: Option<u64>) -> Result<(), Failure> {
+/// The change that `--wait` waits for. A replica's list of a keyspace's regions may be older than the change.
+#[derive(Clone, Copy)]
+enum Awaited<'a> {
+    /// A new keyspace with this number of regions.
+    Regions(u64),
+    /// A split or merge that gave these regions this epoch.
+    Changed(&'a [u64], u64),
+}
+
+/// Waits until each region of a keyspace is writable.
+async fn wait_for(session: &Session, name: &str, awaited: Awaited<'_>) -> Result<(), Failure> {
     let unfinished = |exit: Exit, what: String| {
         let follow = format!("It is there, and its regions go on opening: `metactl keyspace show {name}`.");
         Err(Failure::new(exit, what).advise(follow))
     };
-    match session.wait(async || writable(session, name, regions).await).await? {
+    match session.wait(async || writable(session, name, awaited).await).await? {
         Waited::Done(()) => Ok(()),
         Waited::TimedOut(so_far) => unfinished(
             Exit::TimedOut,
@@ -253,17 +287,33 @@ async fn wait_for(session: &Session, name: &str, regions: Option<u64>) -> Result
     }
 }
 
-async fn writable(session: &Session, name: &str, regions: Option<u64>) -> Result<Look<()>, ClientError> {
+async fn writable(session: &Session, name: &str, awaited: Awaited<'_>) -> Result<Look<()>, ClientError> {
     let routes = session.keyspaces().show(name).await?.routes;
-    let regions = regions.unwrap_or_else(|| u64::try_from(routes.len()).unwrap_or(u64::MAX));
-    let of_it: BTreeSet<u64> = routes.iter().map(|route| route.region_id).collect();
     let all = session.admin().list_regions(None).await?.regions;
-    let writable = all.iter().filter(|region| region.writable && of_it.contains(&region.region_id)).count();
-    let writable = u64::try_from(writable).unwrap_or(u64::MAX);
-    Ok(match writable == regions {
-        true => Look::Done(()),
-        false => Look::NotYet(format!("{writable} of {regions} are writable")),
-    })
+    Ok(progress(&routes, &all, awaited))
+}
+
+/// Compares a replica's routes of the keyspace with the leader's list of all regions.
+fn progress(routes: &[Route], all: &[Region], awaited: Awaited<'_>) -> Look<()> {
+    let count = |number: usize| u64::try_from(number).unwrap_or(u64::MAX);
+    let mut ids: BTreeSet<u64> = routes.iter().map(|route| route.region_id).collect();
+    let (regions, changed, epoch) = match awaited {
+        Awaited::Regions(regions) => (regions, &[][..], 0),
+        Awaited::Changed(changed, epoch) => {
+            // A region that the leader does not list was merged away since.
+            ids.extend(all.iter().map(|region| region.region_id).filter(|id| changed.contains(id)));
+            (count(ids.len()), changed, epoch)
+        }
+    };
+    let is_ready = |region: &&Region| {
+        region.writable
+            && ids.contains(&region.region_id)
+            && (region.epoch >= epoch || !changed.contains(&region.region_id))
+    };
+    match count(all.iter().filter(is_ready).count()) {
+        writable if writable == regions => Look::Done(()),
+        writable => Look::NotYet(format!("{writable} of {regions} are writable")),
+    }
 }
 
 async fn drop_whole(session: &Session, wanted: DropKeyspace) -> Result<(), Failure> {
@@ -324,6 +374,19 @@ mod tests {
             of(document(&row, Format::Jsonl)),
             "{\"name\":\"orders\",\"regions\":48,\"dropped\":true}\n"
         );
+    }
+
+    #[test]
+    fn a_split_is_awaited_also_if_a_replica_lists_the_old_regions() {
+        let stale = [Route { region_id: 1, ..Route::default() }];
+        let is_done = |regions: [(u64, bool); 2]| {
+            let region =
+                |(region_id, (epoch, writable))| Region { region_id, epoch, writable, ..Region::default() };
+            let all: Vec<Region> = (1..).zip(regions).map(region).collect();
+            matches!(progress(&stale, &all, Awaited::Changed(&[1, 2], 5)), Look::Done(()))
+        };
+        assert!(is_done([(5, true), (6, true)]));
+        assert!(!is_done([(5, true), (5, false)]) && !is_done([(4, true), (5, true)]));
     }
 
     #[test]

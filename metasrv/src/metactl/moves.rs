@@ -7,6 +7,7 @@ use crate::cli::Rebalance;
 use crate::exit::Failure;
 use crate::output::{print_list, say};
 use crate::session::Session;
+use crate::text::cell;
 
 /// Evens out loads, or says which regions that would move.
 pub async fn rebalance(session: &Session, rebalance: Rebalance) -> Result<(), Failure> {
@@ -17,7 +18,14 @@ pub async fn rebalance(session: &Session, rebalance: Rebalance) -> Result<(), Fa
     let answer = session.change(operations.rebalance(request), look).await?;
     let moves = moves(answer.moves);
     print_list(&moves, session.format)?;
-    say(&sentence(moves.len(), dry_run));
+    if moves.is_empty() && !answer.left_out.is_empty() {
+        say("nothing moves, although the datanodes have different numbers of regions");
+    } else {
+        say(&sentence(moves.len(), dry_run));
+    }
+    for why in &answer.left_out {
+        say(&format!("left out: {}", cell(why)));
+    }
     Ok(())
 }
 

@@ -288,11 +288,8 @@ fn place_in_group(
     if let Some(held) = group.get_mut(&from) {
         *held = held.saturating_sub(1);
     }
-    placer.place_in_group(
-        group,
-        Some(from),
-        Needs { storage: held.storage, range: held.range, zones: held.zones },
-    )
+    let needs = Needs::new(held.storage, held.group.unwrap_or_default(), held.range, held.zones);
+    placer.place_in_group(group, Some(from), needs)
 }
 
 #[cfg(test)]

@@ -4,8 +4,11 @@
 //! the one would still be lower than the other by more than the tolerance. Each move lowers the sum over all nodes of the
 //! loads that their regions found when they came, so it ends, and what it has done it never undoes: asked again, with these
 //! moves done or under way, it finds none.
+//!
+//! Not every region may go to every node. A node none of whose regions can move is passed over, so that it does not hold up the others.
 
-use std::collections::BTreeSet;
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Candidate, Load, Reach, SchedulingState};
 use crate::id::NodeId;
@@ -39,6 +42,28 @@ pub struct Move {
     pub to: NodeId,
 }
 
+/// A node that stays well below the most loaded node after all planned moves.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Shortfall {
+    /// The node with less.
+    pub node: NodeId,
+    /// The regions that it will hold.
+    pub holds: usize,
+    /// The most loaded node of its storage; of all storages if its own is even.
+    pub fullest: NodeId,
+    /// The regions that the most loaded node will hold.
+    pub fullest_holds: usize,
+}
+
+/// The result of [`rebalance_with`].
+#[derive(Clone, PartialEq, Eq, Default, Debug)]
+pub struct Rebalanced {
+    /// The planned moves.
+    pub moves: Vec<Move>,
+    /// The differences that remain. Empty: loads are even afterwards.
+    pub shortfalls: Vec<Shortfall>,
+}
+
 /// A node with what it will hold.
 struct Pan<'a> {
     candidate: &'a Candidate,
@@ -67,45 +92,97 @@ impl Pan<'_> {
 
 /// The moves that make the loads of these nodes more even. Each storage is balanced by itself: a region does not leave its data.
 pub fn rebalance(candidates: &[Candidate], limits: &Limits) -> Vec<Move> {
-    let storages: BTreeSet<&str> = candidates.iter().map(|candidate| candidate.storage.as_str()).collect();
+    rebalance_with(candidates, limits, |_, _| true).moves
+}
+
+/// Like [`rebalance`], for regions that may not go everywhere. `take(from, to)` reserves a region of `from` that `to` may have, and returns
+/// false if there is none. Its result may depend on the zone, keyspaces and `takes_ranges` of `to`, and on nothing else of it.
+pub fn rebalance_with(
+    candidates: &[Candidate],
+    limits: &Limits,
+    mut take: impl FnMut(NodeId, &Candidate) -> bool,
+) -> Rebalanced {
+    let mut storages: BTreeMap<&str, Vec<Pan<'_>>> = BTreeMap::new();
+    for candidate in candidates {
+        let movable = candidate.regions.saturating_sub(candidate.outgoing);
+        storages.entry(&candidate.storage).or_default().push(Pan {
+            candidate,
+            holds: candidate.expected(),
+            movable,
+        });
+    }
+    let mut done = Rebalanced::default();
+    for pans in storages.values_mut() {
+        let room = Limits { at_most: limits.at_most.saturating_sub(done.moves.len()), ..*limits };
+        done.moves.extend(within(pans, &room, &mut take));
+        done.shortfalls.extend(shortfalls(pans, limits));
+    }
+    let uneven: BTreeSet<NodeId> = done.shortfalls.iter().map(|short| short.node).collect();
+    let all: Vec<Pan<'_>> = storages.into_values().flatten().collect();
+    done.shortfalls
+        .extend(shortfalls(&all, limits).into_iter().filter(|short| !uneven.contains(&short.node)));
+    done
+}
+
+fn within(
+    pans: &mut [Pan<'_>],
+    limits: &Limits,
+    take: &mut impl FnMut(NodeId, &Candidate) -> bool,
+) -> Vec<Move> {
+    let tolerance = tolerance(pans, limits.tolerance_percent);
     let mut moves = Vec::new();
-    for storage in storages {
-        let room = Limits { at_most: limits.at_most.saturating_sub(moves.len()), ..*limits };
-        moves.extend(within(candidates.iter().filter(|candidate| candidate.storage == storage), &room));
+    let mut stuck = BTreeSet::new();
+    while moves.len() < limits.at_most {
+        let givers = pans.iter().enumerate().filter(|(index, pan)| pan.may_give() && !stuck.contains(index));
+        let mut givers: Vec<_> = givers.map(|(index, pan)| (Reverse(pan.load()), index)).collect();
+        givers.sort_unstable();
+        let takers = takers(pans);
+        let found = givers.into_iter().find_map(|(Reverse(high), from)| {
+            let mut lower = takers.iter().take_while(|(low, _)| high.0 > low.0.saturating_add(tolerance));
+            let to = lower.find(|(_, to)| take(pans[from].candidate.node, pans[*to].candidate));
+            if to.is_none() {
+                stuck.insert(from);
+            }
+            to.map(|(_, to)| (from, *to))
+        });
+        let Some((from, to)) = found else { break };
+        moves.push(Move { from: transfer(pans, from, Way::Out), to: transfer(pans, to, Way::In) });
     }
     moves
 }
 
-fn within<'a>(candidates: impl Iterator<Item = &'a Candidate>, limits: &Limits) -> Vec<Move> {
-    let mut pans: Vec<Pan<'_>> = candidates
-        .map(|candidate| Pan {
-            candidate,
-            holds: candidate.expected(),
-            movable: candidate.regions.saturating_sub(candidate.outgoing),
-        })
-        .collect();
-    let tolerance = tolerance(&pans, limits.tolerance_percent);
-    let mut moves = Vec::new();
-    while moves.len() < limits.at_most {
-        let from = pans
-            .iter()
-            .enumerate()
-            .filter(|(_, pan)| pan.may_give())
-            .map(|(index, pan)| (pan.load(), index))
-            .max_by_key(|(load, index)| (*load, std::cmp::Reverse(*index)));
-        let to = pans
-            .iter()
-            .enumerate()
-            .filter(|(_, pan)| pan.candidate.exclusion(None).is_none())
-            .map(|(index, pan)| (pan.load_with_one_more(), index))
-            .min();
-        let (Some((high, from)), Some((low, to))) = (from, to) else { break };
-        if high.0 <= low.0.saturating_add(tolerance) {
-            break;
-        }
-        moves.push(Move { from: transfer(&mut pans, from, Way::Out), to: transfer(&mut pans, to, Way::In) });
+/// Returns the least loaded node of each kind that takes regions, with the load that one more would give it; the lowest first.
+fn takers(pans: &[Pan<'_>]) -> Vec<(Load, usize)> {
+    let mut kinds = BTreeMap::new();
+    for (index, pan) in pans.iter().enumerate().filter(|(_, pan)| pan.candidate.exclusion(None).is_none()) {
+        let Candidate { zone, keyspaces, takes_ranges, .. } = pan.candidate;
+        let taker = (pan.load_with_one_more(), index);
+        let lowest = kinds.entry((zone, keyspaces, takes_ranges)).or_insert(taker);
+        *lowest = taker.min(*lowest);
     }
-    moves
+    let mut takers: Vec<_> = kinds.into_values().collect();
+    takers.sort_unstable();
+    takers
+}
+
+/// Returns the nodes that would get a region of the most loaded one if nothing were in the way. Lost nodes are not part of the fleet.
+fn shortfalls(pans: &[Pan<'_>], limits: &Limits) -> Vec<Shortfall> {
+    let tolerance = tolerance(pans, limits.tolerance_percent);
+    let givers = pans.iter().filter(|pan| pan.may_give());
+    let Some(fullest) = givers.max_by_key(|pan| (pan.load(), Reverse(pan.candidate.node))) else {
+        return Vec::new();
+    };
+    let is_short = |pan: &&Pan<'_>| {
+        pan.candidate.reach != Reach::Lost
+            && fullest.load().0 > pan.load_with_one_more().0.saturating_add(tolerance)
+    };
+    let shortfall = |pan: &Pan<'_>| Shortfall {
+        node: pan.candidate.node,
+        holds: pan.holds,
+        fullest: fullest.candidate.node,
+        fullest_holds: fullest.holds,
+    };
+    pans.iter().filter(is_short).map(shortfall).collect()
 }
 
 enum Way {

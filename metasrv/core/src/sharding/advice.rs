@@ -1,5 +1,6 @@
 //! What a leader is told in a round: steps, the figures that speak for them, and why there are not more.
 
+use std::collections::BTreeSet;
 use std::fmt;
 
 use super::bound::Found;
@@ -15,8 +16,10 @@ pub struct Advice {
     pub steps: Vec<Planned>,
     /// What would be done besides in those that are on `advise`.
     pub advised: Vec<Planned>,
-    /// The hottest regions of each keyspace that no step is about, and why not.
+    /// The hottest regions of each keyspace that no step is about, a few that are too large, and why they stay as they are.
     pub left_alone: Vec<LeftAlone>,
+    /// Regions whose split has failed, and that are still hot or large.
+    pub still_to_split: BTreeSet<RegionId>,
 }
 
 /// A step with its reason.
@@ -118,7 +121,7 @@ pub enum Still {
     },
 }
 
-/// A hot region that no step is about.
+/// A hot or large region that no step is about.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct LeftAlone {
     /// The keyspace.
@@ -152,6 +155,16 @@ pub enum Reason {
         /// The share of this half.
         percent: u64,
         /// When it may be split again.
+        until: BootTime,
+    },
+    /// It is too large, and its last split did not make it smaller.
+    Unreduced {
+        /// Its size.
+        bytes: u64,
+    },
+    /// Its last split or move failed.
+    Failed {
+        /// When the step may be retried.
         until: BootTime,
     },
     /// Its range has just changed.
@@ -229,6 +242,9 @@ impl LeftAlone {
     /// The reason as a sentence, at this instant.
     pub fn describe(&self, now: BootTime) -> String {
         let LeftAlone { region, load, mean, reason, .. } = self;
+        if let Reason::Unreduced { .. } = reason {
+            return format!("region {region} exceeds max-bytes: {}", reason.describe(now));
+        }
         let stays = if load > mean { "; it stays where it is, and its neighbours leave" } else { "" };
         let why = reason.describe(now);
         format!("region {region} has {load} units a second, and a datanode {mean} on average: {why}{stays}")
@@ -253,6 +269,13 @@ impl Reason {
                  looked at again in {} min",
                 left(until)
             ),
+            Reason::Unreduced { bytes } => format!(
+                "its last split did not help and left it at {bytes} bytes, as when one value fills a region; it is not split again \
+                 until its size changes"
+            ),
+            Reason::Failed { until } => {
+                format!("its last step failed, and is not retried for {} min", left(until))
+            }
             Reason::Changed => "its range has just changed".to_owned(),
             Reason::Full { regions } => format!("its keyspace has {regions} regions, and may have no more"),
             Reason::Rests { until } => format!("it moved lately, and stays for another {} min", left(until)),

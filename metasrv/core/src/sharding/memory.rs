@@ -6,8 +6,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::advice::{Reason, Step};
+use super::advice::{Planned, Reason, Step, Why};
 use super::bound::{Found, MOST_OF_ONE};
+use super::sizes::SizeSplits;
 use super::view::Keyspace;
 use super::{WHOLE, scaled};
 use crate::id::{NodeId, RegionId};
@@ -79,6 +80,7 @@ pub struct Memory {
     halved: BTreeMap<RegionId, Halved>,
     /// Regions that no split helps, until when, and why.
     hopeless: BTreeMap<RegionId, (BootTime, Reason)>,
+    sizes: SizeSplits,
     undone: u32,
 }
 
@@ -122,6 +124,9 @@ impl Memory {
                         if let Some(halved) = halved {
                             halved.child.get_or_insert(region.region);
                         }
+                        if let Some(parent) = parent {
+                            self.sizes.saw_child(parent.region, region.region);
+                        }
                         Known { changed: parent.map_or(now, |parent| parent.changed), ..fresh }
                     }
                 };
@@ -132,6 +137,7 @@ impl Memory {
         }
         self.known.clone_from(&seen);
         self.known.sort_unstable_by_key(|known| known.region);
+        self.sizes.observe(keyspaces, now);
         self.forget(now);
         seen
     }
@@ -168,12 +174,14 @@ impl Memory {
     }
 
     /// A step is being taken.
-    pub fn begin(&mut self, step: Step, now: BootTime) {
-        match step {
+    pub fn begin(&mut self, planned: &Planned, now: BootTime) {
+        match planned.step {
             Step::Move { region, to } => {
                 self.moved.insert(region, Moved { at: now, asked: Some(to) });
             }
             Step::Split { region } => {
+                let bytes = if let Why::Large { bytes, .. } = planned.why { Some(bytes) } else { None };
+                self.sizes.begin(region, bytes, now);
                 let at = self.known.binary_search_by_key(&region, |known| known.region);
                 if let Some(known) = at.ok().and_then(|at| self.known.get_mut(at)) {
                     known.changed = now;
@@ -187,7 +195,12 @@ impl Memory {
     /// See [`super::Sharding::found_bound`].
     pub fn found_bound(&mut self, region: RegionId, found: Found, now: BootTime) {
         if let Found::Bound { left_percent } = found {
-            self.halved.insert(region, Halved { at: now, child: None, left_percent });
+            // A bound that halves the bytes promises nothing about the load.
+            if self.sizes.is_pending(region) {
+                self.halved.remove(&region);
+            } else {
+                self.halved.insert(region, Halved { at: now, child: None, left_percent });
+            }
         } else {
             let until = now + ASKS_AGAIN;
             self.hopeless.insert(region, (until, Reason::NoBound { found, until }));
@@ -220,6 +233,11 @@ impl Memory {
     /// Why no split helps this region, if that is known.
     pub fn hopeless(&self, region: RegionId) -> Option<Reason> {
         self.hopeless.get(&region).map(|(_, reason)| *reason)
+    }
+
+    /// Whether the region's last split by size did not make it smaller.
+    pub fn is_unreduced(&self, region: RegionId) -> bool {
+        self.sizes.is_unreduced(region)
     }
 
     /// Until when it stays where it is, if it moved lately.

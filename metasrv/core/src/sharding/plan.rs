@@ -7,16 +7,17 @@
 //! | merge | two idle neighbours on one datanode, while no datanode has more than 1.15 of the mean | the most idle |
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::advice::{LeftAlone, Planned, Reason, Step, Still, Why};
 use super::budget::{Allowance, take};
+use super::failures::Kind;
 use super::memory::{Known, Memory};
 use super::node::{Node, Ranks, UNIT, weigh};
-use super::view::{Auto, Keyspace, Region, View};
+use super::view::{Auto, Constraints, Keyspace, Region, View};
 use super::{LEAST_LOAD, ROUND, WHOLE, scaled};
-use crate::id::NodeId;
+use crate::id::{NodeId, RegionId};
 use crate::placement::is_allowed;
 use crate::time::BootTime;
 
@@ -48,10 +49,17 @@ struct Spot<'a> {
     is_planned: bool,
 }
 
+impl Spot<'_> {
+    fn is_large(&self) -> bool {
+        self.keyspace.max_bytes > 0 && self.region.bytes > self.keyspace.max_bytes
+    }
+}
+
 /// See the module.
 pub struct Plan<'a> {
     now: BootTime,
     memory: &'a Memory,
+    constraints: &'a Constraints,
     room: Allowance,
     nodes: Vec<Node<'a>>,
     /// In the order of keyspaces and ranges.
@@ -67,6 +75,7 @@ impl<'a> Plan<'a> {
     /// For what is seen now, and what is known of its regions in the same order.
     pub fn new(
         view: &View<'a>,
+        constraints: &'a Constraints,
         memory: &'a mut Memory,
         known: Vec<Known>,
         room: Allowance,
@@ -99,7 +108,7 @@ impl<'a> Plan<'a> {
         let quiet = (mean < LEAST_LOAD).then_some(Still::Quiet { mean, least: LEAST_LOAD });
         let is_even = !nodes.iter().any(Node::is_high);
         let regions = view.keyspaces.iter().map(|keyspace| (keyspace.id, keyspace.regions.len())).collect();
-        Plan { now, memory, room, nodes, spots, regions, quiet, is_even }
+        Plan { now, memory, constraints, room, nodes, spots, regions, quiet, is_even }
     }
 
     /// Whether there is too little load to be evened out.
@@ -149,9 +158,12 @@ impl<'a> Plan<'a> {
         let mean = self.nodes.get(spot.node?)?.mean;
         let Keyspace { max_bytes, .. } = *spot.keyspace;
         let is_hot = self.quiet.is_none() && is_hot(spot.known.heat, mean);
-        let is_large = max_bytes > 0 && spot.region.bytes > max_bytes;
-        if !is_hot && !is_large {
+        if !is_hot && !spot.is_large() {
             return None;
+        }
+        let is_large = spot.is_large() && !self.memory.is_unreduced(spot.known.region);
+        if !is_hot && !is_large {
+            return Some(Err(Reason::Unreduced { bytes: spot.region.bytes }));
         }
         if self.now.since(spot.known.changed) < ROUND {
             return Some(Err(Reason::Changed));
@@ -161,17 +173,30 @@ impl<'a> Plan<'a> {
             return Some(Err(Reason::Full { regions }));
         }
         let large = Why::Large { bytes: spot.region.bytes, max_bytes };
-        Some(match self.memory.hopeless(spot.known.region) {
-            None if is_hot => Ok(Why::Hot { load: spot.known.heat / UNIT, mean: mean / UNIT }),
-            None => Ok(large),
-            // What is in the way of halving the load is not in the way of halving the bytes.
-            Some(Reason::NoBound { found: super::Found::OneKey { .. }, .. } | Reason::KeysAscend { .. })
-                if is_large =>
-            {
-                Ok(large)
-            }
-            Some(reason) => Err(reason),
-        })
+        let why =
+            match self.memory.hopeless(spot.known.region) {
+                None if is_hot => Ok(Why::Hot { load: spot.known.heat / UNIT, mean: mean / UNIT }),
+                None => Ok(large),
+                // What is in the way of halving the load is not in the way of halving the bytes.
+                Some(
+                    Reason::NoBound { found: super::Found::OneKey { .. }, .. } | Reason::KeysAscend { .. },
+                ) if is_large => Ok(large),
+                Some(reason) => Err(reason),
+            };
+        let paused = self.paused_until(Kind::Split, spot);
+        Some(why.and_then(|why| paused.map_or(Ok(why), |until| Err(Reason::Failed { until }))))
+    }
+
+    fn paused_until(&self, kind: Kind, spot: &Spot<'_>) -> Option<BootTime> {
+        self.constraints.failures.paused_until(kind, spot.known.region, self.now)
+    }
+
+    /// Returns the regions whose split has failed, and that are still hot or large.
+    pub fn still_to_split(&self) -> BTreeSet<RegionId> {
+        let has_failed =
+            |spot: &&Spot<'_>| self.constraints.failures.contains(Step::Split { region: spot.known.region });
+        let wanted = self.spots.iter().filter(has_failed).filter(|spot| self.splits(spot).is_some());
+        wanted.map(|spot| spot.known.region).collect()
     }
 
     fn even_out(&mut self, auto: Auto, steps: &mut Vec<Planned>) {
@@ -181,12 +206,12 @@ impl<'a> Plan<'a> {
         let movable = self.movable(auto);
         let mut ranks = Ranks::default();
         self.nodes.iter().enumerate().for_each(|(at, node)| ranks.insert(at, node));
-        // Where the coolest datanode is in the wrong zone, the coolest of another zone may help.
+        // The coolest datanode may be in the wrong zone, or serve other keyspaces. The coolest one of another kind may help then.
         let is_zoned = self.spots.iter().any(|spot| !spot.keyspace.zones.is_empty());
-        let zones = if is_zoned { usize::MAX } else { 1 };
+        let kinds = if is_zoned || !self.constraints.served.is_empty() { usize::MAX } else { 1 };
         while let Some(&(level, Reverse(from))) = ranks.high.last() {
             let best =
-                self.coolest(&ranks, from).take(zones).find_map(|to| self.best_move(&movable, from, to));
+                self.coolest(&ranks, from).take(kinds).find_map(|to| self.best_move(&movable, from, to));
             let Some((at, to, target, why)) = best else {
                 // The others are not to wait for one that nothing helps.
                 ranks.high.remove(&(level, Reverse(from)));
@@ -218,6 +243,7 @@ impl<'a> Plan<'a> {
             let may = spot.keyspace.auto == auto
                 && self.is_free(spot)
                 && spot.known.heat <= node.mean
+                && self.paused_until(Kind::Move, spot).is_none()
                 && self.memory.rests_until(spot.known.region).is_none();
             may.then_some((spot.node?, spot.known.heat, at))
         };
@@ -226,12 +252,14 @@ impl<'a> Plan<'a> {
         movable
     }
 
-    /// Of each zone the coolest datanode that may get regions of this one; the coolest of all first.
+    /// For each zone and set of keyspaces, the coolest datanode that may get regions of this one; the coolest of all first.
     fn coolest(&self, ranks: &Ranks<'_>, from: usize) -> impl Iterator<Item = usize> {
         let open = self.nodes.get(from).and_then(|source| ranks.open.get(source.storage));
-        let mut zones = std::collections::BTreeSet::new();
-        let is_first =
-            move |at: &usize| *at != from && self.nodes.get(*at).is_some_and(|node| zones.insert(node.zone));
+        let mut kinds = BTreeSet::new();
+        let is_first = move |at: &usize| {
+            let kind = self.nodes.get(*at).map(|node| (node.zone, self.constraints.served.get(&node.id)));
+            *at != from && kind.is_some_and(|kind| kinds.insert(kind))
+        };
         open.into_iter().flatten().map(|(_, at)| *at).filter(is_first)
     }
 
@@ -251,10 +279,13 @@ impl<'a> Plan<'a> {
         let begin = movable.partition_point(|(node, ..)| *node < from);
         let middle = movable.partition_point(|(node, heat, _)| (*node, *heat) <= (from, ideal));
         let end = movable.partition_point(|(node, ..)| *node <= from);
+        let served = self.constraints.served.get(&target.id);
         let is_there = |(_, _, at): &&(usize, u64, usize)| {
-            self.spots
-                .get(*at)
-                .is_some_and(|spot| !spot.is_planned && is_allowed(&spot.keyspace.zones, target.zone))
+            self.spots.get(*at).is_some_and(|spot| {
+                !spot.is_planned
+                    && is_allowed(&spot.keyspace.zones, target.zone)
+                    && served.is_none_or(|served| served.contains(&spot.keyspace.id))
+            })
         };
         let below = movable.get(begin..middle)?.iter().rev().find(is_there);
         let above = movable.get(middle..end)?.iter().find(is_there);
@@ -320,6 +351,7 @@ impl<'a> Plan<'a> {
         let may = left.keyspace.id == right.keyspace.id
             && left.node == right.node
             && !right.region.bound_is_kept
+            && self.paused_until(Kind::Merge, right).is_none()
             && peak < scaled(mean, IDLE_PERCENT, 100)
             && [left, right].into_iter().all(|spot| self.is_free(spot) && is_unchanged(spot))
             // Or it would soon be split again.
@@ -331,7 +363,7 @@ impl<'a> Plan<'a> {
         !spot.is_planned && !spot.region.is_at_work
     }
 
-    /// The hottest regions of each keyspace that no step is about.
+    /// The hottest regions of each keyspace that no step is about, and a few that are too large.
     pub fn left_alone(&self) -> Vec<LeftAlone> {
         let mut left = Vec::new();
         for spots in self.spots.chunk_by(|a, b| a.keyspace.id == b.keyspace.id) {
@@ -343,7 +375,9 @@ impl<'a> Plan<'a> {
                     hottest.truncate(EXPLAINED);
                 }
             }
-            left.extend(hottest.into_iter().map(|spot| LeftAlone {
+            let is_listed = |spot: &Spot<'_>| hottest.iter().any(|hot| hot.known.region == spot.known.region);
+            let large = spots.iter().filter(|spot| !spot.is_planned && spot.is_large() && !is_listed(spot));
+            left.extend(hottest.iter().copied().chain(large.take(EXPLAINED)).map(|spot| LeftAlone {
                 keyspace: spot.keyspace.id,
                 region: spot.known.region,
                 load: spot.known.heat / UNIT,
@@ -361,10 +395,11 @@ impl<'a> Plan<'a> {
             Some(Err(reason)) => reason,
             Some(Ok(_)) => Reason::Budget,
             None if self.quiet.is_some() || !node.is_high() => Reason::Fits,
-            None => match self.memory.rests_until(spot.known.region) {
-                Some(until) => Reason::Rests { until },
-                None if self.room.moves == 0 => Reason::Budget,
-                None => Reason::NoGain,
+            None => match (self.paused_until(Kind::Move, spot), self.memory.rests_until(spot.known.region)) {
+                (Some(until), _) => Reason::Failed { until },
+                (None, Some(until)) => Reason::Rests { until },
+                (None, None) if self.room.moves == 0 => Reason::Budget,
+                (None, None) => Reason::NoGain,
             },
         }
     }

@@ -1,6 +1,9 @@
 //! What a leader sees of its cluster in a round.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use super::advice::Still;
+use super::failures::Failures;
 use crate::id::{NodeId, RegionId};
 
 /// All that a round is decided by.
@@ -12,6 +15,15 @@ pub struct View<'a> {
     pub keyspaces: &'a [Keyspace],
     /// Why the leader wants nothing to be done, if it does.
     pub still: Option<Still>,
+}
+
+/// Steps that a round must not plan.
+#[derive(Clone, Default, Debug)]
+pub struct Constraints {
+    /// For each datanode that names its keyspaces, their ids. Any other datanode serves all keyspaces.
+    pub served: BTreeMap<NodeId, BTreeSet<u64>>,
+    /// Steps that failed, and pause before their next attempt.
+    pub failures: Failures,
 }
 
 /// A datanode.

@@ -8,16 +8,18 @@ use std::sync::Arc;
 
 use metasrv_core::id::{ClusterId, Epoch, NodeId, NodeKey, RegionId, Role};
 use metasrv_core::placement::{Candidate, Reach};
-use metasrv_core::sharding::{Advice, Auto, Datanode, Keyspace, Region, Sharding, Step, Still, View, Why};
+use metasrv_core::sharding::{
+    Advice, Auto, Constraints, Datanode, Failures, Keyspace, Region, Sharding, Step, Still, View, Why,
+};
 use metasrv_core::time::BootTime;
 use metasrv_proto::admin::AutoSharding;
 use metasrv_proto::key::PackedRange;
 
-use super::{At, Done, Latest, Memory, ToDo, What};
+use super::{At, Latest, Memory, Round, ToDo, What};
 use crate::leader::{KnownKeyspace, Leader, Node, Piece};
 
 /// Regions of a datanode that are looked at while it is locked.
-const CHUNK: usize = 4_096;
+pub(super) const CHUNK: usize = 4_096;
 
 /// Times that all is looked at, where routes change meanwhile.
 const TRIES: usize = 3;
@@ -42,6 +44,8 @@ pub struct Cluster {
     pub candidates: Vec<Candidate>,
     /// Why nothing is to be done.
     pub still: Option<Still>,
+    /// Its steps that failed.
+    pub failures: Failures,
     /// What is remembered of it.
     pub memory: Sharding,
 }
@@ -66,7 +70,7 @@ struct Seen {
 }
 
 /// Looks at all regions of keyspaces, and says what to do.
-pub fn look(ground: Ground) -> Done {
+pub(super) fn look(ground: Ground) -> Round {
     let Ground { leader, keyspaces, clusters, at_work, now } = ground;
     let mut seen = BTreeMap::new();
     for _ in 0..TRIES {
@@ -77,26 +81,39 @@ pub fn look(ground: Ground) -> Done {
     }
     let (mut memory, mut latest, mut to_do) = (Memory::new(), Latest::default(), Vec::new());
     for (id, cluster) in clusters {
-        let Cluster { candidates, still, memory: mut rules } = cluster;
+        let Cluster { candidates, still, failures, memory: mut rules } = cluster;
         let Some(seen) = seen.remove(&id) else { continue };
-        let advice = advise(&mut rules, &seen, &keyspaces, (&candidates, still), now);
+        let constraints = Constraints { served: served(&candidates, &keyspaces), failures };
+        let advice = advise(&mut rules, &seen, &keyspaces, (&candidates, still, &constraints), now);
         let firsts = seen.spots.chunk_by(|a, b| a.keyspace == b.keyspace).filter_map(<[Spot]>::first);
         latest.keyspaces.extend(firsts.map(|spot| (spot.keyspace, id)));
         to_do.extend(advice.steps.iter().filter_map(|planned| {
             let what = what(planned.step, &planned.why, id, &seen.spots)?;
-            Some(ToDo { cluster: id, what, why: planned.why.to_string() })
+            Some(ToDo { cluster: id, what, planned: *planned })
         }));
         latest.advice.insert(id, advice);
         memory.insert(id, rules);
     }
-    Done { memory, latest, to_do }
+    Round { memory, latest, to_do }
+}
+
+/// Returns the ids of the keyspaces of each datanode that names some.
+fn served(
+    candidates: &[Candidate],
+    keyspaces: &BTreeMap<u64, KnownKeyspace>,
+) -> BTreeMap<NodeId, BTreeSet<u64>> {
+    let ids: BTreeMap<&String, u64> = keyspaces.iter().map(|(id, keyspace)| (&keyspace.name, *id)).collect();
+    let naming = candidates.iter().filter(|candidate| !candidate.keyspaces.is_empty());
+    naming
+        .map(|it| (it.node, it.keyspaces.iter().filter_map(|name| ids.get(name).copied()).collect()))
+        .collect()
 }
 
 fn advise(
     rules: &mut Sharding,
     seen: &Seen,
     known: &BTreeMap<u64, KnownKeyspace>,
-    (candidates, still): (&[Candidate], Option<Still>),
+    (candidates, still, constraints): (&[Candidate], Option<Still>, &Constraints),
     now: BootTime,
 ) -> Advice {
     let heard = candidates.iter().filter(|candidate| candidate.reach == Reach::Heard);
@@ -125,7 +142,7 @@ fn advise(
     };
     let keyspaces: Vec<Keyspace> =
         seen.spots.chunk_by(|a, b| a.keyspace == b.keyspace).filter_map(of_keyspace).collect();
-    rules.round(&View { datanodes: &datanodes, keyspaces: &keyspaces, still }, now)
+    rules.round_within(&View { datanodes: &datanodes, keyspaces: &keyspaces, still }, constraints, now)
 }
 
 /// The regions of each cluster that take part, in the order of their keys.

@@ -150,6 +150,9 @@ pub struct SetKeyspace {
     /// For the record.
     #[command(flatten)]
     pub why: Why,
+    /// Do not ask about a zone that no datanode has
+    #[arg(long)]
+    pub yes: bool,
 }
 
 /// Where to split.

@@ -1,6 +1,7 @@
 //! Regions of keyspaces are split, moved and merged by load. What the rules themselves decide, `metasrv_core::sharding` tests.
 
 use super::*;
+use crate::conditions::Kind;
 use crate::leader::NewKeyspace;
 use metasrv_core::grant::Reported;
 use metasrv_core::id::Epoch;
@@ -59,6 +60,27 @@ impl World {
     async fn advice(&self) -> Vec<Advice> {
         let request = AdviseRequest { keyspace: "orders".to_owned() };
         self.leader.control().ask(|reply| Command::Advise(request, reply)).await.unwrap().advice
+    }
+
+    /// The text of the first condition of a kind.
+    fn condition(&self, kind: Kind) -> Option<String> {
+        let current = self.leader.metrics().found.current(self.clock.now());
+        current.into_iter().find(|condition| condition.kind == kind).map(|condition| condition.what)
+    }
+
+    fn serves_only(&self, id: u64, keyspaces: &[&str]) {
+        let keyspaces = keyspaces.iter().map(|name| (*name).to_owned()).collect();
+        self.leader.nodes().get_mut(&node(id)).unwrap().keyspaces = keyspaces;
+    }
+
+    async fn configure(&self, change: ConfigureKeyspaceRequest) {
+        let change = ConfigureKeyspaceRequest { name: "orders".to_owned(), ..change };
+        self.leader.configure_keyspace(&change).await.unwrap();
+    }
+
+    async fn planned_rebalance(&self) -> metasrv_proto::admin::RebalanceResponse {
+        let request = RebalanceRequest { dry_run: true, ..Default::default() };
+        self.leader.control().ask(|reply| Command::Rebalance(request, reply)).await.unwrap()
     }
 
     async fn stands_still(&self, because: &str) {
@@ -262,4 +284,192 @@ async fn keyspaces_have_a_million_regions_at_most() {
     world.keyspace(Some(3), &[], AutoSharding::Off).await;
     assert!(world.leader.has_room_for(999_997).is_ok());
     assert!(world.leader.has_room_for(999_998).unwrap_err().to_string().contains("and have 3"));
+}
+
+#[track_caller]
+fn says(text: Option<impl AsRef<str>>, part: &str) {
+    let text = text.as_ref().map(AsRef::as_ref);
+    assert!(text.is_some_and(|text| text.contains(part)), "{text:?} does not say {part:?}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_datanode_that_names_keyspaces_gets_no_other_region_by_any_path() {
+    let world = World::new(4, 0).await;
+    world.serves_only(1, &["orders"]);
+    world.serves_only(2, &["orders", "logs"]);
+    world.serves_only(3, &["queue"]);
+    world.serves_only(4, &["queue"]);
+    world.keyspace(Some(0), &[], AutoSharding::Advise).await;
+    let spread = || [1, 2, 3, 4].map(|id| world.regions_of(id).len());
+    assert_eq!(spread(), [16, 16, 0, 0]);
+    for plain in
+        [wanted(1), Wanted { on: Some(NodeId(3)), ..wanted(1) }, Wanted { group: "other", ..wanted(1) }]
+    {
+        says(world.create(plain).await.err().map(|error| error.to_string()), "only other keyspaces");
+    }
+    assert_eq!(world.create(Wanted { group: "logs", ..wanted(1) }).await.unwrap(), [node(2)]);
+    refused(world.migrate(world.regions_of(1)[0].0.0, Some(3)).await, "only other keyspaces");
+    let planned = world.planned_rebalance().await;
+    assert_eq!(planned.moves, []);
+    says(
+        planned.left_out.first(),
+        "datanode 3 stays at 0 regions while datanode 2 has 17: it serves only other",
+    );
+    let drain = DrainNodeRequest { node_id: 1, dry_run: true, ..Default::default() };
+    let drain = world.leader.control().ask(|reply| Command::DrainNode(drain, reply)).await.unwrap();
+    assert!(drain.moves.len() == 16 && drain.moves.iter().all(|planned| planned.to_node == 2), "{drain:?}");
+
+    world.load(1, &world.regions_of(1), 100);
+    world.serve(LEARNT + 30, 1..=4).await;
+    let advice = world.advice().await;
+    let targets: Vec<u64> = advice.iter().filter(|it| it.action == "move").map(|it| it.to_node).collect();
+    assert!(!targets.is_empty() && targets.iter().all(|to| *to == 2), "{advice:?}");
+
+    world.pass(20, 2..=4).await;
+    assert_eq!(spread(), [0, 33, 0, 0]);
+    says(world.condition(Kind::NoSuccessor), "datanode-3: it serves only other keyspaces");
+    let drain = DrainNodeRequest { node_id: 2, ..Default::default() };
+    refused(
+        world.leader.control().ask(|reply| Command::DrainNode(drain, reply)).await,
+        "only other keyspaces",
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_mistyped_zone_is_reported_before_a_datanode_fails() {
+    let world = World::new(3, 0).await;
+    for (id, zone) in [(1, "eu-west-1a"), (2, "eu-west-1a"), (3, "eu-west-1b")] {
+        world.leader.nodes().get_mut(&node(id)).unwrap().zone = zone.to_owned();
+    }
+    world.keyspace(Some(6), &[], AutoSharding::Off).await;
+    let allow = async |zones: &[&str]| {
+        let names = zones.iter().map(|zone| (*zone).to_owned()).collect();
+        let zones = Some(metasrv_proto::admin::Zones { names });
+        world.configure(ConfigureKeyspaceRequest { zones, ..Default::default() }).await;
+        world.pass(1, 1..=3).await;
+        let warning = world.leader.keyspace_warnings("orders").pop();
+        (warning, world.condition(Kind::NoSuccessor), world.condition(Kind::OutsideZones))
+    };
+    let (warning, stranded, outside) = allow(&["eu-west1a"]).await;
+    says(warning.as_ref(), "no datanode is in zone eu-west1a");
+    says(warning, "existing zones: eu-west-1a, eu-west-1b");
+    says(stranded, "6 regions (1, 2, 3, 4, 5, ...) cannot fail over");
+    says(outside, "has 6 regions");
+    let (warning, stranded, outside) = allow(&["eu-west-1b"]).await;
+    assert_eq!(warning, None);
+    says(stranded, "for datanode 3, no other datanode");
+    says(outside, "on datanode 1 and 2");
+    assert_eq!(allow(&[]).await, (None, None, None));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_keyspace_on_several_storages_causes_a_warning() {
+    let world = World::new(3, 0).await;
+    for (id, storage) in [(1, "red"), (2, "red"), (3, "blue")] {
+        world.leader.nodes().get_mut(&node(id)).unwrap().storage = storage.into();
+    }
+    world.keyspace(Some(6), &[], AutoSharding::Off).await;
+    world.pass(1, 1..=3).await;
+    let storages = "blue (datanode 3) and red (datanode 1 and 2)";
+    says(world.leader.keyspace_warnings("orders").first(), storages);
+    says(world.condition(Kind::KeyspaceSpansStorages), storages);
+    world.leader.drop_keyspace("orders", "").await.unwrap();
+    world.serves_only(3, &["queue"]);
+    world.keyspace(Some(6), &[], AutoSharding::Off).await;
+    world.pass(1, 1..=3).await;
+    assert!(world.leader.keyspace_warnings("orders").is_empty());
+    assert_eq!(world.condition(Kind::KeyspaceSpansStorages), None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn rebalance_names_what_it_leaves_out() {
+    let world = World::new(3, 0).await;
+    world.cordon(3, true).await.unwrap();
+    world.keyspace(Some(16), &[], AutoSharding::On).await;
+    let left_out = async |why: &str| {
+        let planned = world.planned_rebalance().await;
+        assert_eq!((planned.moves.len(), planned.left_out.len()), (0, 1), "{planned:?}");
+        says(
+            planned.left_out.first(),
+            &format!("datanode 3 stays at 0 regions while datanode 1 has 8: {why}"),
+        );
+    };
+    left_out("it is cordoned").await;
+    world.cordon(3, false).await.unwrap();
+    left_out("keyspace orders has --auto on").await;
+    let auto = Some(AutoSharding::Advise.into());
+    world.configure(ConfigureKeyspaceRequest { auto, ..Default::default() }).await;
+    let planned = world.planned_rebalance().await;
+    assert_eq!((planned.moves.len(), planned.left_out.len()), (5, 0));
+    world.leader.nodes().get_mut(&node(3)).unwrap().storage = "blue".into();
+    left_out("it has another storage").await;
+}
+
+/// The datanodes of these tests answer no instruction, so every split and every migration fails.
+#[tokio::test(start_paused = true)]
+async fn a_failed_step_is_reported_and_retried_less_and_less_often() {
+    let world = World::new(1, 0).await;
+    world.keyspace(Some(1), &[], AutoSharding::On).await;
+    world.configure(ConfigureKeyspaceRequest { max_bytes: Some(1_000), ..Default::default() }).await;
+    let stat = RegionStat { region_id: 1, approximate_bytes: 2_000, ..RegionStat::default() };
+    world.leader.hear_loads(&node(1), world.process(1), 0, &[stat], world.clock.now());
+    world.serve(LEARNT + 5, [1]).await;
+    for _ in 0..60 {
+        let advice = world.advice().await;
+        assert!(advice[0].action == "failed" && advice.iter().all(|it| !it.is_taken), "{advice:?}");
+        says(world.condition(Kind::ShardingFails), "the split of region 1 failed");
+        world.serve(10, [1]).await;
+    }
+    says(world.condition(Kind::ShardingFails), "failed 4 times");
+    world.configure(ConfigureKeyspaceRequest { max_bytes: Some(0), ..Default::default() }).await;
+    world.serve(31, [1]).await;
+    assert_eq!(world.condition(Kind::ShardingFails), None);
+    assert!(world.advice().await.iter().all(|advice| advice.action != "failed"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_move_that_is_undone_is_reported_as_failed() {
+    let world = World::new(2, 0).await;
+    world.keyspace(Some(8), &[], AutoSharding::On).await;
+    world.load(1, &world.regions_of(1), 100);
+    world.serve(LEARNT, [1, 2]).await;
+    let list = |reply| Command::ListProcedures(Default::default(), reply);
+    let moving = world.leader.control().ask(list).await.unwrap().procedures.remove(0);
+    let cancel = metasrv_proto::admin::CancelProcedureRequest { id: moving.id, ..Default::default() };
+    world.leader.control().ask(|reply| Command::CancelProcedure(cancel, reply)).await.unwrap();
+    world.serve(20, [1, 2]).await;
+    let failed =
+        world.advice().await.into_iter().find(|it| it.action == "failed" && it.region_id == moving.region_id);
+    says(failed.map(|failed| failed.why), "was undone");
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_failover_walks_the_regions_of_groups_once() {
+    let world = World::new(4, 0).await;
+    world.create(Wanted { on: Some(NodeId(1)), group: "logs", ..wanted(6_000) }).await.unwrap();
+    world.pass(20, 2..=4).await;
+    assert_eq!([1, 2, 3, 4].map(|id| world.regions_of(id).len()), [0, 2_000, 2_000, 2_000]);
+    let walked = crate::control::failover::WALKED.get();
+    assert!(walked <= 3 * 6_000, "{walked}");
+}
+
+/// The targets state their regions by digest and open nothing, so their backlog only grows.
+#[tokio::test(start_paused = true)]
+async fn a_failover_slows_down_while_its_targets_lag_and_still_ends() {
+    let world = World::new(4, 0).await;
+    world.create(Wanted { on: Some(NodeId(1)), ..wanted(9_000) }).await.unwrap();
+    for id in 2..=4 {
+        let nothing = metasrv_proto::admin::RegionSet { complete: true, ..Default::default() };
+        world.leader.grant_set(&node(id), world.process(id), &nothing, &[], world.clock.now());
+    }
+    let left = || world.leader.nodes().get(&node(1)).unwrap().regions.len();
+    let began = world.clock.now();
+    while left() == 9_000 {
+        assert!(world.clock.now().since(began) < Duration::from_secs(60));
+        tokio::time::sleep(Duration::from_millis(50)).await;
+        world.hear(2..=4).await;
+    }
+    assert!(left() > 4_000, "{}", left());
+    world.pass(5, 2..=4).await;
+    assert_eq!(left(), 0);
 }
