@@ -1,11 +1,8 @@
-//! The right to write one key, in regions that belong to a keyspace; and which keys are written.
+//! The right to write one key, in regions that belong to a keyspace.
 //!
 //! A region's keys change only together with its epoch. So an admission compares the key with the keys that the region has under the very
 //! epoch of the guard that it gives.
 
-use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use metasrv_core::guard::{Rule, holds};
@@ -21,18 +18,6 @@ use crate::write_guard::{NotWritable, WriteGuard};
 
 /// Between two looks whether a region can be written to again. It is split or merged in some milliseconds.
 const LOOK: Duration = Duration::from_millis(1);
-
-/// One of so many admissions is remembered.
-const SAMPLED: u32 = 64;
-
-/// So many are remembered.
-const SAMPLES: usize = 64;
-
-/// Fewer say nothing about where a region's load is.
-const ENOUGH: usize = 16;
-
-/// A key with more percent of a region's load than this is the load: no bound helps.
-const ONE_KEY: u32 = 90;
 
 /// Why a key may not be written, or read, here. Nothing was written.
 #[derive(Clone, PartialEq, Debug, thiserror::Error)]
@@ -97,21 +82,28 @@ impl RegionAliveKeeper {
         }
     }
 
-    /// Whether a region has a key, for reads. Ask again after the read: the region may have been split meanwhile.
+    /// Whether a region has a key, for reads. Ask again after the read: the region may have been split meanwhile. The key is sampled, to find
+    /// where a region that is hot with reads should be split.
     ///
     /// # Errors
     /// [`NotAdmitted::OtherRegion`]; [`NotWritable::NotOpen`].
     pub fn covers(&self, region: RegionId, key: &[u8]) -> Result<(), NotAdmitted> {
         let open = self.region(region).ok_or(NotWritable::NotOpen(region))?;
-        match open.range() {
-            Some(range) if !range.has_key(key) => Err(self.elsewhere(region, key)),
-            _ => Ok(()),
+        let Some(range) = open.range() else { return Ok(()) };
+        if !range.has_key(key) {
+            return Err(self.elsewhere(region, key));
         }
+        open.samples().read(&range, Some(key));
+        Ok(())
     }
 
-    /// The keys that a region has at present. `None`: it is not open, or belongs to no keyspace.
+    /// The keys that a region has at present. `None`: it is not open, or belongs to no keyspace. A call counts as a scan, whose
+    /// load is not attributed to any key.
     pub fn range(&self, region: RegionId) -> Option<KeyRange> {
-        self.region(region)?.range().map(|range| (*range).clone())
+        let open = self.region(region)?;
+        let range = open.range()?;
+        open.samples().read(&range, None);
+        Some((*range).clone())
     }
 
     fn elsewhere(&self, region: RegionId, key: &[u8]) -> NotAdmitted {
@@ -137,113 +129,4 @@ impl RegionAliveKeeper {
 /// Whether a key may be written to a region that has these keys.
 pub(crate) fn is_admitted(range: Option<&KeyRange>, key: &[u8]) -> bool {
     holds(Rule::KeyIsCheckedAtWrite, range.is_none_or(|range| range.has_key(key)))
-}
-
-/// Which keys of a region were written lately: a few of them, as its ranges compare them.
-#[derive(Default, Debug)]
-pub(crate) struct KeySamples {
-    admitted: AtomicU32,
-    places: Mutex<Vec<Vec<u8>>>,
-}
-
-/// Where a region should be split.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) enum Bound {
-    /// Here: so many percent of the load are left of it.
-    At(Vec<u8>, u32),
-    /// No bound helps: one key has so many percent.
-    OneKey(u32),
-    /// Too little was written.
-    Unknown,
-}
-
-impl KeySamples {
-    /// A key was admitted.
-    pub(crate) fn admitted(&self, range: &KeyRange, key: &[u8]) {
-        let number = self.admitted.fetch_add(1, Ordering::Relaxed);
-        if !number.is_multiple_of(SAMPLED) {
-            return;
-        }
-        let place = range.place(key).into_owned();
-        let mut places = self.places.lock().unwrap_or_else(PoisonError::into_inner);
-        let at = usize::try_from(number / SAMPLED).unwrap_or_default() % SAMPLES;
-        match places.get_mut(at) {
-            Some(oldest) => *oldest = place,
-            None => places.push(place),
-        }
-    }
-
-    /// The bound that halves the load of a region with these keys, as well as any does.
-    pub(crate) fn bound(&self, range: &KeyRange) -> Bound {
-        let mut counts: BTreeMap<Vec<u8>, usize> = BTreeMap::new();
-        for place in self.places.lock().unwrap_or_else(PoisonError::into_inner).iter() {
-            if range.has(place) {
-                let count = counts.entry(place.clone()).or_default();
-                *count = count.saturating_add(1);
-            }
-        }
-        let all: usize = counts.values().sum();
-        if all < ENOUGH {
-            return Bound::Unknown;
-        }
-        let percent = |part: usize| u32::try_from(part.saturating_mul(100) / all).unwrap_or(100);
-        let most = percent(counts.values().copied().max().unwrap_or_default());
-        if most > ONE_KEY {
-            return Bound::OneKey(most);
-        }
-        let mut left = 0_usize;
-        let mut best: Option<(usize, Vec<u8>, usize)> = None;
-        for (place, count) in &counts {
-            let off = (left.saturating_mul(2)).abs_diff(all);
-            if left > 0 && best.as_ref().is_none_or(|(known, ..)| off < *known) {
-                best = Some((off, place.clone(), left));
-            }
-            left = left.saturating_add(*count);
-        }
-        match best {
-            Some((_, place, left)) => Bound::At(place, percent(left)),
-            None => Bound::Unknown,
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn keys() -> KeyRange {
-        KeyRange { keyspace_id: 1, start: b"b".to_vec(), end: b"y".to_vec(), hashed: false }
-    }
-
-    fn samples(keys_and_times: &[(&str, usize)]) -> KeySamples {
-        let samples = KeySamples::default();
-        let mut written: Vec<&str> =
-            keys_and_times.iter().flat_map(|(key, times)| std::iter::repeat_n(*key, *times)).collect();
-        written.sort_unstable_by_key(|key| key.len());
-        for key in written {
-            (0..SAMPLED).for_each(|_| samples.admitted(&keys(), key.as_bytes()));
-        }
-        samples
-    }
-
-    /// Goal: the bound halves what was written, lies within the region, and is not made up where none helps. Method: loads that are even, steep, and of
-    /// one key.
-    #[test]
-    fn a_bound_halves_the_load() {
-        let even: Vec<(String, usize)> = (b'c'..=b'w').map(|key| ((key as char).to_string(), 3)).collect();
-        let even: Vec<(&str, usize)> = even.iter().map(|(key, times)| (key.as_str(), *times)).collect();
-        let Bound::At(place, left) = samples(&even).bound(&keys()) else { panic!("there is a bound") };
-        assert!(
-            (b"k".to_vec()..=b"o".to_vec()).contains(&place) && (40..=60).contains(&left),
-            "{place:?} {left}"
-        );
-        assert_eq!(samples(&[("c", 10), ("h", 30)]).bound(&keys()), Bound::At(b"h".to_vec(), 25));
-        assert_eq!(samples(&[("c", 40)]).bound(&keys()), Bound::OneKey(100));
-        assert_eq!(samples(&[("c", 4), ("d", 4)]).bound(&keys()), Bound::Unknown);
-        assert_eq!(
-            samples(&[("a", 40)]).bound(&keys()),
-            Bound::Unknown,
-            "it was the region's before it was split"
-        );
-    }
 }
