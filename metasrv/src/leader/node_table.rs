@@ -162,6 +162,7 @@ impl NodeTable {
                 fails_to_open: entry.fails_to_open(),
                 storage: entry.storage.to_string(),
                 takes_ranges: entry.takes_ranges,
+                keyspaces: entry.keyspaces.clone(),
                 weight: entry.capacity(),
                 zone: entry.zone.clone(),
                 host: entry.host.clone(),

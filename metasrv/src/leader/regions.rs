@@ -18,7 +18,7 @@ use std::time::Duration;
 use metasrv_core::detector::Health;
 use metasrv_core::grant::Reported;
 use metasrv_core::id::{ClusterId, Epoch, NodeId, NodeKey, RegionId, Role};
-use metasrv_core::placement::{Candidate, Exclusion, Needs, Placer, SchedulingState, suitable};
+use metasrv_core::placement::{Candidate, Exclusion, Needs, Placer, SchedulingState, serves, suitable};
 use metasrv_proto::admin::{CounterRecord, KeyRange, StoredEvent};
 use metasrv_proto::meta::mailbox_message;
 
@@ -253,7 +253,7 @@ pub struct Wanted<'a> {
 
 impl Wanted<'_> {
     fn needs(&self) -> Needs<'_> {
-        Needs { storage: "", range: !self.ranges.is_empty(), zones: self.zones }
+        Needs::new("", self.group, !self.ranges.is_empty(), self.zones)
     }
 }
 
@@ -309,6 +309,11 @@ impl Leader {
                     if known.is_some_and(|known| known.restarting_until.is_some()) =>
                 {
                     Exclusion::Restarting
+                }
+                SchedulingState::Schedulable
+                    if self.nodes.get(&node).is_some_and(|entry| !serves(&entry.keyspaces, wanted.group)) =>
+                {
+                    Exclusion::OtherKeyspace
                 }
                 SchedulingState::Schedulable => return Ok(vec![node; wanted.count]),
             };
@@ -447,8 +452,7 @@ impl Leader {
             } else {
                 entry.unwritten.remove(&id);
             }
-            // The new epoch is to be told with the next heartbeat at the latest.
-            entry.openings.begin_anew();
+            entry.openings.rerouted();
         }
         if from != to
             && let Some(mut entry) = self.nodes.get_mut(&from)

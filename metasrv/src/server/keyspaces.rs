@@ -83,11 +83,14 @@ impl KeyspacesService {
         check_zones(request.zones.as_ref().map_or(&[], |zones| &zones.names))?;
         status::reason(&request.reason)?;
         let leader = status::leader(&self.shared)?;
-        let changing = async move { leader.configure_keyspace(&request).await };
+        let changing = async move {
+            let keyspace = leader.configure_keyspace(&request).await.map_err(not_done)?;
+            let warnings =
+                request.zones.map(|_| leader.keyspace_warnings(&keyspace.name)).unwrap_or_default();
+            Ok(ConfigureKeyspaceResponse { keyspace: Some(keyspace), warnings })
+        };
         let changed = tokio::spawn(actor::inherit(changing).in_current_span()).await;
-        let changed =
-            changed.map_err(|error| Status::internal(format!("changing a keyspace ended badly: {error}")))?;
-        Ok(ConfigureKeyspaceResponse { keyspace: Some(changed.map_err(not_done)?), warnings: Vec::new() })
+        changed.map_err(|error| Status::internal(format!("changing a keyspace ended badly: {error}")))?
     }
 
     async fn advise_on(&self, request: AdviseRequest) -> Result<AdviseResponse, Status> {
@@ -238,7 +241,10 @@ async fn create_and_announce(
             leader.tell_to_open(shared.group.mailbox(), &node, chunk);
         }
     }
-    Ok(CreateKeyspaceResponse { keyspace: Some(keyspace), warnings: Vec::new() })
+    Ok(CreateKeyspaceResponse {
+        warnings: leader.keyspace_warnings(&keyspace.name),
+        keyspace: Some(keyspace),
+    })
 }
 
 fn not_done(error: KeyspaceError) -> Status {
