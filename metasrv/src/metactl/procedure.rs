@@ -80,7 +80,8 @@ pub enum Work {
 
 /// How a procedure ended.
 enum Ended {
-    Done,
+    /// Its routes are committed. The text says why the target does not lead the region, or is empty.
+    Done(String),
     /// It was cancelled, or could not be done; why, in words.
     Undone(String),
     /// The history does not go back so far.
@@ -120,7 +121,8 @@ impl Work {
     fn end(self, events: &[Event]) -> Ended {
         let mine = events.iter().rev().filter(|event| event.procedure_id == self.id());
         mine.filter_map(|event| match event.kind.as_str() {
-            "migration_done" | "drain_done" => Some(Ended::Done),
+            "migration_done" => Some(Ended::Done(event.why.clone())),
+            "drain_done" => Some(Ended::Done(String::new())),
             "migration_undone" | "drain_cancelled" => Some(Ended::Undone(event.why.clone())),
             _ => None,
         })
@@ -129,26 +131,14 @@ impl Work {
     }
 }
 
-/// Waits until it has ended, or only says how to follow it.
-///
-/// # Errors
-/// As [`wait_for_end`].
-pub async fn follow_or_leave(session: &Session, work: Work, wait: bool) -> Result<(), Failure> {
-    if wait {
-        return wait_for_end(session, work).await;
-    }
-    say(&work.advice());
-    Ok(())
-}
-
-/// Waits until it has ended, and says meanwhile how far it is.
+/// Waits until the procedure has ended, and prints its progress. Returns why a migration's target does not lead the region, if so.
 ///
 /// # Errors
 /// Failed if it was undone; timed out if it goes on.
-async fn wait_for_end(session: &Session, work: Work) -> Result<(), Failure> {
+pub async fn wait_for_end(session: &Session, work: Work) -> Result<Option<String>, Failure> {
     let goes_on = |exit: Exit, what: String| Err(Failure::new(exit, what).advise(work.advice()));
     match session.wait(async || look_for_end(session, work).await).await? {
-        Waited::Done(Ended::Done) => Ok(()),
+        Waited::Done(Ended::Done(why)) => Ok(Some(why).filter(|why| !why.is_empty())),
         Waited::Done(Ended::Undone(why)) => {
             let why = if why.is_empty() { "the history does not say why".to_owned() } else { cell(&why) };
             Err(Failure::new(Exit::Failed, format!("{} has ended undone: {why}", work.name())))
@@ -167,6 +157,24 @@ async fn wait_for_end(session: &Session, work: Work) -> Result<(), Failure> {
             format!("interrupted: {} goes on without this command: {so_far}", work.name()),
         ),
     }
+}
+
+/// Waits until `look` finds that the regions which a procedure has moved are writable.
+///
+/// # Errors
+/// Timed out if they are not.
+pub async fn wait_for_writers<T>(
+    session: &Session,
+    work: Work,
+    look: impl AsyncFnMut() -> Result<Look<T>, ClientError>,
+) -> Result<T, Failure> {
+    let (exit, so_far) = match session.wait(look).await? {
+        Waited::Done(found) => return Ok(found),
+        Waited::TimedOut(so_far) => (Exit::TimedOut, format!("after {}, {so_far}", session.limit())),
+        Waited::Interrupted(so_far) => (Exit::Failed, format!("waiting was interrupted: {so_far}")),
+    };
+    Err(Failure::new(exit, format!("{} has ended, but {so_far}", work.name()))
+        .advise("`metactl why region REGION` shows why a region has no writer."))
 }
 
 async fn look_for_end(session: &Session, work: Work) -> Result<Look<Ended>, ClientError> {
@@ -208,7 +216,7 @@ mod tests {
             Ok(concat!(
                 r#"{"procedure_id":9,"kind":"drain","cluster_id":0,"region_id":null,"from_node_id":3,"#,
                 r#""to_node_id":null,"state":"moving","started_at":null,"reason":"","drain_id":null,"#,
-                r#""done":12,"left":38,"in_flight":2,"eta_ms":21000,"stuck":[]}"#,
+                r#""done":12,"left":38,"in_flight":2,"eta_ms":21000,"stuck":[],"last_error":null}"#,
                 "\n"
             ))
         );
@@ -230,6 +238,13 @@ mod tests {
         );
     }
 
+    #[test]
+    fn progress_of_a_migration_includes_its_last_error() {
+        let (state, last_error) = ("preparing".to_owned(), "disk full".to_owned());
+        let view = ProcedureView { state, last_error, ..ProcedureView::default() };
+        assert_eq!(progress(&view), "preparing; last error: disk full");
+    }
+
     /// Goal: how it ended is read from its own last event. Method: events of others around it, and its earlier ones.
     #[test]
     fn how_it_ended_is_in_its_own_last_event() {
@@ -241,10 +256,12 @@ mod tests {
         };
         let work = Work::Migration { id: 9, region: 7 };
         let events = [event(8, "migration_done"), event(9, "region_migrated"), event(9, "migration_done")];
-        assert!(matches!(work.end(&events), Ended::Done));
+        assert!(matches!(work.end(&events), Ended::Done(why) if why.is_empty()));
         let events = [event(9, "migration_begun"), event(9, "migration_undone"), event(10, "migration_done")];
         assert!(matches!(work.end(&events), Ended::Undone(why) if why == "cancelled"));
         assert!(matches!(work.end(&[event(8, "migration_done")]), Ended::Somehow));
-        assert!(matches!(Work::Drain { id: 9 }.end(&[event(9, "drain_done")]), Ended::Done));
+        assert!(
+            matches!(Work::Drain { id: 9 }.end(&[event(9, "drain_done")]), Ended::Done(why) if why.is_empty())
+        );
     }
 }

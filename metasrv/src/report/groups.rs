@@ -64,7 +64,7 @@ pub fn grouped<E: Borrow<Event>>(events: &[E]) -> Vec<Vec<&E>> {
         let keys = match event.kind.as_str() {
             "node_lost" => vec![Key::Loss(event.id, event.node_id), ended(event.node_id)],
             "process_ended" => vec![ended(event.node_id)],
-            "region_failed_over" => {
+            "region_failed_over" | "regions_writable" => {
                 vec![Key::Loss(event.cause_id, event.from_node_id), ended(event.from_node_id)]
             }
             "migration_begun" if event.cause_id == 0 => vec![Key::Id(event.procedure_id), sort],
@@ -85,7 +85,9 @@ pub fn grouped<E: Borrow<Event>>(events: &[E]) -> Vec<Vec<&E>> {
         let found = keys().find_map(|key| {
             let place = *places.get(&key)?;
             let is_close = event.at_ms.abs_diff(E::borrow(groups.get(place)?.last()?).at_ms) <= CLOSE_MS;
-            (is_close || matches!(key, Key::Id(_) | Key::Loss(..))).then_some(place)
+            // Opening a region can take any time.
+            let may_be_late = event.kind == "regions_writable";
+            (is_close || may_be_late || matches!(key, Key::Id(_) | Key::Loss(..))).then_some(place)
         });
         let place = found.unwrap_or(groups.len());
         match groups.get_mut(place) {
@@ -138,10 +140,13 @@ pub fn row(group: &[&Event]) -> Option<GroupRow> {
     };
     let mut details =
         vec![if why.is_empty() { "no reason given" } else { why.trim_end_matches([':', ' ']) }.to_owned()];
-    if let Some(last) = moved.last() {
-        let took = lasting(Duration::from_millis(last.at_ms.saturating_sub(head.at_ms)));
+    if !moved.is_empty() {
         let to = named("datanode", &moved, |it| it.node_id);
-        details.push(format!("{} moved to {to} in {took}", counted(moved.len(), "region")));
+        let took = match writable_at_ms(group) {
+            Some(at_ms) => format!("in {}", lasting(Duration::from_millis(at_ms.saturating_sub(head.at_ms)))),
+            None => "(not confirmed writable)".to_owned(),
+        };
+        details.push(format!("{} moved to {to} {took}", counted(moved.len(), "region")));
     }
     details
         .extend(undone.last().map(|last| format!("{} undone: {}", counted(undone.len(), "move"), last.why)));
@@ -158,6 +163,26 @@ pub fn row(group: &[&Event]) -> Option<GroupRow> {
         regions: touched.len(),
         events: group.len(),
     })
+}
+
+/// Returns the time at which all moved regions of a group were writable. `None`: the events do not show that.
+fn writable_at_ms(group: &[&Event]) -> Option<u64> {
+    let (mut migrating, mut failing_over, mut at_ms) = (BTreeSet::new(), false, None);
+    for event in group {
+        match event.kind.as_str() {
+            "region_migrated" => {
+                migrating.insert(event.procedure_id);
+            }
+            "migration_done" if event.why.is_empty() => {
+                migrating.remove(&event.procedure_id);
+                at_ms = Some(event.at_ms);
+            }
+            "region_failed_over" => failing_over = true,
+            "regions_writable" => (failing_over, at_ms) = (false, Some(event.at_ms)),
+            _ => {}
+        }
+    }
+    at_ms.filter(|_| migrating.is_empty() && !failing_over)
 }
 
 /// `region 7`, `regions 1, 2 and 3`, `222 regions`.
@@ -194,7 +219,10 @@ mod tests {
             node_id: 10 + region_id % 16,
             ..Event::default()
         };
-        let events: Vec<Event> = [lost(1), lost(2)].into_iter().chain((1..=444).map(moved)).collect();
+        let writable =
+            |node: u64| Event { kind: "regions_writable".into(), region_id: 0, ..moved(node + 445) };
+        let mut events: Vec<Event> = [lost(1), lost(2)].into_iter().chain((1..=444).map(moved)).collect();
+        events.extend([1, 2].map(writable));
         let said: Vec<String> =
             lines(&events, |_| true).iter().map(|line| format!("{}: {}", line[1], line[3])).collect();
         assert_eq!(
@@ -204,5 +232,26 @@ mod tests {
             ))
         );
         assert_eq!(lines(&events, |event| event.region_id == 7).len(), 1);
+    }
+
+    #[test]
+    fn a_move_is_timed_until_its_regions_are_writable() {
+        let failover = ["process_ended", "region_failed_over", "regions_writable"];
+        let migration = ["migration_begun", "region_migrated", "migration_done"];
+        for (kinds, procedure_id) in [(failover, 0), (migration, 9)] {
+            let event = |(kind, (at_ms, node_id)): (&str, (u64, u64))| Event {
+                kind: kind.into(),
+                at_ms,
+                node_id,
+                from_node_id: 1,
+                procedure_id,
+                ..Event::default()
+            };
+            let events: Vec<Event> =
+                kinds.into_iter().zip([(0, 1), (10, 2), (20_000, 2)]).map(event).collect();
+            let summary = |events: &[Event]| lines(events, |_| true).remove(0).remove(3);
+            assert!(summary(&events[..2]).ends_with("moved to datanode 2 (not confirmed writable)"));
+            assert!(summary(&events).ends_with("moved to datanode 2 in 20.0 s"), "{}", summary(&events));
+        }
     }
 }

@@ -31,6 +31,8 @@ pub struct ProcedureRow {
     eta_ms: Option<u64>,
     /// Regions that wait.
     pub stuck: Vec<StuckRow>,
+    /// The last step that failed. Null: none.
+    last_error: Option<String>,
 }
 
 impl Row for ProcedureRow {
@@ -54,6 +56,11 @@ impl Row for ProcedureRow {
         Column { title: "ON THEIR WAY", shown: Shown::Wide, cell: |row, _| count(row.in_flight) },
         Column { title: "OF DRAIN", shown: Shown::Wide, cell: |row, _| count(row.drain_id) },
         Column { title: "REASON", shown: Shown::Wide, cell: |row, _| cell(&row.reason) },
+        Column {
+            title: "LAST ERROR",
+            shown: Shown::Always,
+            cell: |row, _| cell(row.last_error.as_deref().unwrap_or_default()),
+        },
     ];
 }
 
@@ -76,6 +83,7 @@ impl From<ProcedureView> for ProcedureRow {
             in_flight: drains.then_some(view.in_flight),
             eta_ms: view.eta_ms,
             stuck: stuck(view.stuck),
+            last_error: Some(view.last_error).filter(|error| !error.is_empty()),
         }
     }
 }
@@ -83,7 +91,10 @@ impl From<ProcedureView> for ProcedureRow {
 /// How far it is, in words. An estimate changes in steps, so that it is not said anew at every look.
 pub fn progress(view: &ProcedureView) -> String {
     if view.kind != "drain" {
-        return cell(&view.state);
+        return match view.last_error.as_str() {
+            "" => cell(&view.state),
+            error => format!("{}; last error: {}", cell(&view.state), cell(error)),
+        };
     }
     let all = view.done.saturating_add(view.left);
     let mut text = format!("{} of {all} regions have left, {} are on their way", view.done, view.in_flight);

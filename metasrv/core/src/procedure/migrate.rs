@@ -23,12 +23,14 @@
 //! the gap a region waits for the store once.
 //!
 //! Before the commit, each of these leads to Undoing: an operator's cancel; the route changed; `to` is lost, restarted,
-//! without the region, or too slow; and before Downgrading `from` is lost or restarted (failover takes over, and `to` is a
-//! good target). After the commit nothing is undone. In the gap a lost `from` is no reason: the region is free soon, and `to` is ready.
+//! without the region, too slow, or unable to open it ([`Attempt`]); and before Downgrading `from` is lost or restarted (failover
+//! takes over, and `to` is a good target). After the commit nothing is undone. In the gap a lost `from` is no reason: the region is
+//! free soon, and `to` is ready.
 //!
 //! A commit of unknown outcome and an undoing exclude each other: both change this record and compare its revision. On a
 //! conflict the shell reads the record again and hands it to [`Migrating::persisted`].
 
+mod attempts;
 mod step;
 
 use std::fmt;
@@ -39,6 +41,9 @@ use super::{Claim, InFlight, Kind, Procedure, ProcedureId};
 use crate::guard::{Rule, carried};
 use crate::id::{Epoch, Incarnation, NodeId, RegionId};
 use crate::time::BootTime;
+
+pub use attempts::Attempt;
+use attempts::Attempts;
 
 /// What is stored of a migration.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -113,7 +118,7 @@ pub enum Why {
     TargetSlow,
     /// `to` did not catch up in time.
     TargetBehind,
-    /// `to` said that it cannot catch up.
+    /// `to` reported that it cannot open the region, or cannot catch up.
     TargetFailed,
 }
 
@@ -150,7 +155,7 @@ pub enum End {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Patience {
     /// From the begin to the end of Flushing, or of Following; and each state of the gap when `from` is lost, since undoing would give no
-    /// writer back.
+    /// writer back. Also Upgrading, unless `to` returns an error.
     pub overall: Duration,
     /// Flushing.
     pub flush: Duration,
@@ -158,7 +163,7 @@ pub struct Patience {
     pub gap: Duration,
     /// Pausing. Shorter than the pause itself.
     pub pause: Duration,
-    /// Upgrading, Closing, and closing `to` in Undoing. After it the heartbeats go on with what is left.
+    /// Upgrading after an error, Closing, and closing `to` in Undoing. After it the heartbeats go on with what is left.
     pub cleanup: Duration,
     /// Between two tellings of one instruction, outside the gap.
     pub repeat: Duration,
@@ -288,6 +293,17 @@ impl Migration {
         }
     }
 
+    /// Describes why this migration is undone, for people.
+    pub fn describe(&self, why: &Why) -> String {
+        match why {
+            // Both failures are stored under one name, which older leaders know.
+            Why::TargetFailed if self.candidate.is_none() => {
+                "the target failed to open the region".to_owned()
+            }
+            why => why.to_string(),
+        }
+    }
+
     fn claim(&self) -> Claim {
         match self.state {
             State::Closing | State::Undoing { owes_epoch: false, .. } => Claim::Remains(self.region),
@@ -363,6 +379,8 @@ pub struct Migrating {
     gap_begun: BootTime,
     /// When the instruction of this state was last told, and over which stream.
     told: Option<(BootTime, Option<u64>)>,
+    /// The target's attempts to open or upgrade the region in this state.
+    attempts: Attempts,
 }
 
 impl Procedure for Migrating {
@@ -371,7 +389,8 @@ impl Procedure for Migrating {
     const KIND: Kind = Kind::Migration;
 
     fn on_leader_change(stored: Migration, patience: Patience, now: BootTime) -> Migrating {
-        Migrating { stored, patience, begun: now, entered: now, gap_begun: now, told: None }
+        let attempts = Attempts::default();
+        Migrating { stored, patience, begun: now, entered: now, gap_begun: now, told: None, attempts }
     }
 
     fn stored(&self) -> &Migration {

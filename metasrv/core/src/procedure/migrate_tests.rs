@@ -7,7 +7,9 @@ mod telling;
 use std::time::Duration;
 
 use super::instruction::{Answer, Held, HeldAs, Instruction, Led, NodeView, Presence, Reply, Report, Tell};
-use super::migrate::{CannotCancel, End, Migrating, Migration, Next, Observed, Patience, State, Why};
+use super::migrate::{
+    Attempt, CannotCancel, End, Migrating, Migration, Next, Observed, Patience, State, Why,
+};
 use super::{Claim, Procedure, ProcedureId};
 use crate::id::{Epoch, Incarnation, NodeId, RegionId};
 use crate::time::BootTime;
@@ -281,7 +283,12 @@ fn upgrading_tells_only_the_candidate_and_only_while_the_route_is_the_committed_
         assert_eq!(gone_on(next(&State::Upgrading, &over)), State::Closing, "{over:?}");
     }
     let slow = step(&State::Upgrading, &after_commit(), patience().cleanup);
-    assert_eq!(gone_on(slow), State::Closing, "heartbeats go on with it");
+    assert_eq!(told(slow), Some((TO, CANDIDATE, upgrade)), "a slow target is waited for");
+    let too_slow = step(&State::Upgrading, &after_commit(), patience().overall);
+    assert_eq!(gone_on(too_slow), State::Closing, "heartbeats go on with it");
+    let mut failing = migrating(State::Upgrading);
+    failing.attempted(Attempt::Failed, BEGIN, BEGIN);
+    assert_eq!(gone_on(failing.step(&after_commit(), BEGIN + patience().cleanup)), State::Closing);
 }
 
 #[test]

@@ -49,6 +49,8 @@ pub(super) struct Emptying {
     /// What the last look found.
     pub(super) progress: Progress,
     pub(super) blocked: Vec<Blocked>,
+    /// Why the last of its migrations that failed did so. Empty: none has.
+    pub(super) last_error: String,
     /// Its node is lost, and has regions still.
     is_waiting: bool,
     /// An operator wants it to end.
@@ -77,6 +79,7 @@ impl Emptying {
             pause: Pause::default(),
             look_at: BootTime::ZERO,
             blocked: Vec::new(),
+            last_error: String::new(),
             is_waiting: false,
             cancel: None,
             asked: None,
@@ -106,6 +109,7 @@ impl Emptying {
     /// A migration has ended: there may be room. `failed`: it was this drain's, and the region did not move.
     pub(super) fn migration_ended(&mut self, region: RegionId, failed: Option<&str>, now: BootTime) {
         if let Some(why) = failed {
+            self.last_error = format!("region {region}: {why}");
             self.work.failed(region, why.to_owned(), now);
         }
         self.look_at = BootTime::ZERO;

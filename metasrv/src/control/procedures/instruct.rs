@@ -2,12 +2,13 @@
 //!
 //! | instruction | the reply is waited for | a success says | a failure says |
 //! | --- | --- | --- | --- |
-//! | open as a candidate | as long as it is not repeated | nothing: the node's report does | nothing |
+//! | open as a candidate | until a slow node has reported progress | nothing: the node's report does | the attempt failed |
 //! | flush | as long as flushing may take | flushed | nothing: it is repeated |
 //! | downgrade | as long as the gap may last | stopped, and at which position | nothing: it is repeated |
 //! | pause | as long as it is worth it | paused | nothing |
 //! | catch up | as long as the gap may last | caught up | it cannot catch up |
-//! | upgrade, close | as long as it is not repeated | nothing: the node's report does | nothing |
+//! | upgrade | as long as it is not repeated | nothing: the node's report does | the attempt failed |
+//! | close | as long as it is not repeated | nothing: the node's report does | nothing |
 //!
 //! All that is done for a procedure is one trace, whichever leaders do it: the installation and the procedure's id are its name.
 //!
@@ -19,7 +20,7 @@ use metasrv_core::grant::Reported;
 use metasrv_core::id::{Epoch, NodeKey, RegionId};
 use metasrv_core::procedure::ProcedureId;
 use metasrv_core::procedure::instruction::{Answer, Instruction, Reply, Tell};
-use metasrv_core::procedure::migrate::Patience;
+use metasrv_core::procedure::migrate::{Attempt, Patience};
 use metasrv_proto::admin::{
     self, CatchUpRegions, CloseRegions, DowngradeRegions, FlushRegions, InstructionReply, OpenRegions,
     PauseRegions, RegionTarget, UpgradeRegions, instruction,
@@ -34,7 +35,59 @@ use crate::leader::Leader;
 use crate::mailbox::{HeartbeatMailbox, MailboxError};
 use crate::wire;
 
-/// Sends an instruction of a procedure and waits for its reply. `None`: there is none that says anything.
+/// Timeout of an instruction to open a candidate. A datanode replies within 5 s, also while the open is still running.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(7);
+
+/// Characters of a datanode's error that are kept.
+const MAX_ERROR_CHARS: usize = 512;
+
+/// Prefix of the error with which a datanode reports work that is slow but still running.
+const STILL_WORKING: &str = "still ";
+
+/// The result of one instruction.
+#[derive(Default, Debug)]
+pub(super) struct Delivery {
+    /// The answer for the core, if the reply has one.
+    pub reply: Option<Reply>,
+    /// Set for an instruction to open or upgrade the region.
+    pub attempt: Option<Attempt>,
+    /// The failure, for people.
+    pub error: Option<String>,
+}
+
+impl Delivery {
+    fn replied(tell: &Tell, reply: &InstructionReply) -> Delivery {
+        let (region, _) = named(&tell.instruction);
+        let outcome = reply.outcomes.iter().find(|outcome| outcome.region_id == region.0);
+        let error = outcome.map(|outcome| outcome.error.as_str()).filter(|error| !error.is_empty());
+        let attempt = match error {
+            Some(error) if !error.starts_with(STILL_WORKING) => Attempt::Failed,
+            _ => Attempt::Progressing,
+        };
+        let opens =
+            matches!(tell.instruction, Instruction::OpenCandidate { .. } | Instruction::Upgrade { .. });
+        let describe = |error: &str| {
+            let error: String = error.chars().take(MAX_ERROR_CHARS).collect();
+            format!("datanode {}, {}: {error}", tell.node, name(&tell.instruction))
+        };
+        Delivery {
+            reply: understand(tell, reply),
+            attempt: opens.then_some(attempt),
+            error: error.map(describe),
+        }
+    }
+
+    fn timed_out(tell: &Tell) -> Delivery {
+        if !matches!(tell.instruction, Instruction::OpenCandidate { .. }) {
+            return Delivery::default();
+        }
+        let error =
+            format!("datanode {}, {}: no reply within {OPEN_TIMEOUT:?}", tell.node, name(&tell.instruction));
+        Delivery { reply: None, attempt: Some(Attempt::Unanswered), error: Some(error) }
+    }
+}
+
+/// Sends an instruction of a procedure and waits for its reply.
 pub(super) async fn send(
     leader: &Leader,
     mailbox: &HeartbeatMailbox,
@@ -42,7 +95,7 @@ pub(super) async fn send(
     node: &NodeKey,
     tell: &Tell,
     patience: &Patience,
-) -> Option<Reply> {
+) -> Delivery {
     let trace = Context::of_numbers(leader.installation(), id.0, metasrv_trace::export::is_on());
     let span = tracing::info_span!(
         "instruction", trace_id = Empty, procedure = %id, %node, subject = name(&tell.instruction)
@@ -61,7 +114,7 @@ async fn deliver(
     tell: &Tell,
     patience: &Patience,
     trace: Option<Context>,
-) -> Option<Reply> {
+) -> Delivery {
     let subject = name(&tell.instruction);
     let instruction = on_wire(leader.term().0, tell, routed(leader, &tell.instruction));
     let mut message = mailbox.message(node, subject, Payload::Instruction(instruction));
@@ -80,15 +133,18 @@ async fn deliver(
             for outcome in reply.outcomes.iter().filter(|outcome| !outcome.error.is_empty()) {
                 leader.nodes().note_move_error(node, RegionId(outcome.region_id), &outcome.error);
             }
-            understand(tell, &reply)
+            Delivery::replied(tell, &reply)
         }
         Ok(_) => {
             tracing::warn!(%node, instruction = subject, "the reply says nothing that is known here");
-            None
+            Delivery::default()
         }
         Err(error) => {
             tracing::debug!(%error, instruction = subject, "an instruction of a procedure has no reply");
-            None
+            match error {
+                MailboxError::TimedOut { .. } => Delivery::timed_out(tell),
+                MailboxError::NotSent { .. } => Delivery::default(),
+            }
         }
     }
 }
@@ -99,9 +155,8 @@ fn wait(instruction: &Instruction, patience: &Patience) -> Duration {
         Instruction::Flush { .. } => patience.flush,
         Instruction::Pause { .. } => patience.pause,
         Instruction::Downgrade { .. } | Instruction::CatchUp { .. } => patience.gap,
-        Instruction::OpenCandidate { .. } | Instruction::Upgrade { .. } | Instruction::Close { .. } => {
-            patience.repeat
-        }
+        Instruction::OpenCandidate { .. } => OPEN_TIMEOUT,
+        Instruction::Upgrade { .. } | Instruction::Close { .. } => patience.repeat,
     }
 }
 
@@ -239,6 +294,23 @@ mod tests {
         assert_eq!(nothing, None, "a reply that does not name the region says nothing of it");
         let other = RegionOutcome { region_id: 8, ..RegionOutcome::default() };
         assert_eq!(understand(&tell(downgrade), &InstructionReply { outcomes: vec![other] }), None);
+    }
+
+    #[test]
+    fn work_that_is_still_running_is_no_failed_attempt() {
+        let open = tell(Instruction::OpenCandidate { region: REGION, epoch: EPOCH });
+        let attempt = |errors: &[&str]| {
+            let outcome = |error: &&str| RegionOutcome {
+                region_id: 7,
+                error: (*error).to_owned(),
+                ..RegionOutcome::default()
+            };
+            let outcomes = errors.iter().map(outcome).collect();
+            Delivery::replied(&open, &InstructionReply { outcomes }).attempt
+        };
+        assert_eq!(attempt(&[]), Some(Attempt::Progressing));
+        assert_eq!(attempt(&["still opening after 61 s; that goes on"]), Some(Attempt::Progressing));
+        assert_eq!(attempt(&["disk full"]), Some(Attempt::Failed));
     }
 
     #[test]

@@ -21,13 +21,16 @@ use std::sync::Arc;
 
 use metasrv_core::id::{NodeId, NodeKey, RegionId};
 use metasrv_core::placement::{Candidate, Group, Placer};
-use metasrv_core::procedure::instruction::{Led, NodeView, Reply as Said};
-use metasrv_core::procedure::migrate::{End, Migrating, Migration, Next, Observed, Patience, State, Why};
+use metasrv_core::procedure::instruction::{Held, HeldAs, Led, NodeView, Reply as Said};
+use metasrv_core::procedure::migrate::{
+    Attempt, End, Migrating, Migration, Next, Observed, Patience, State, Why,
+};
 use metasrv_core::procedure::{Gap, InFlight, Procedure, ProcedureId};
 use metasrv_core::time::BootTime;
 use metasrv_proto::admin::{CancelProcedureResponse, MigrateRegionResponse, ProcedureRecord};
 
 use super::commit::{Failure, Pause, Transaction};
+use super::instruct::Delivery;
 use super::{Done, Event, instruct, procedure_events};
 use crate::control;
 use crate::control::{Control, failover};
@@ -67,8 +70,8 @@ pub(super) fn step(control: &mut Control, id: ProcedureId, now: BootTime) -> Boo
                 let (leader, mailbox) = (Arc::clone(leader), Arc::clone(mailbox));
                 let (node, patience) = (moving.key(tell.node), procedures.patience);
                 work.spawn(async move {
-                    let said = instruct::send(&leader, &mailbox, id, &node, &tell, &patience).await;
-                    control::Done::Procedure(Done(Event::Replied { id, said }))
+                    let delivery = instruct::send(&leader, &mailbox, id, &node, &tell, &patience).await;
+                    control::Done::Procedure(Done(Event::Replied { id, sent_at: now, delivery }))
                 });
             }
             return look_at.min(next_gap.filter(|at| now < *at).unwrap_or(BootTime::MAX));
@@ -83,6 +86,10 @@ pub(super) fn step(control: &mut Control, id: ProcedureId, now: BootTime) -> Boo
                     one_of: drain.map_or(1, |drain| drain.stored().drain.total),
                 };
                 running.gap_ended(&[from, to], gap, now);
+            }
+            if moving.stored().state == State::Upgrading {
+                let leads = Held { role: HeldAs::Leader, epoch: then.epoch.next() };
+                moving.upgrade_failed = seen.to.report.and_then(|report| report.held) != Some(leads);
             }
             moving.work.goes_on(then, now);
             entered(control, id);
@@ -237,10 +244,11 @@ fn ended(control: &mut Control, id: ProcedureId, end: &End, now: BootTime) {
             control.leader.count_migration("done");
             forget(control, id, None, now);
         }
-        End::Undone(why) => {
+        End::Undone(_) => {
+            let why = moving.explain(&control.leader, end);
             tracing::warn!(%term, procedure = %id, %region, %from, %to, %why, "migration undone");
             control.leader.count_migration("undone");
-            forget(control, id, Some(&why.to_string()), now);
+            forget(control, id, Some(&why), now);
         }
     }
 }
@@ -285,6 +293,10 @@ pub(super) struct Moving {
     pub(super) commit: Option<Step>,
     pub(super) pause: Pause,
     replies: Vec<Said>,
+    /// The last instruction that failed, for people.
+    pub(super) last_error: Option<String>,
+    /// The route is committed, but the migration ends before the target leads the region.
+    upgrade_failed: bool,
     /// An operator wants it to be undone.
     pub(super) cancel: Option<(String, Reply<CancelProcedureResponse>)>,
     /// Who is told when it is stored.
@@ -331,6 +343,8 @@ impl Moving {
             commit: None,
             pause: Pause::default(),
             replies: Vec::new(),
+            last_error: None,
+            upgrade_failed: false,
             cancel: None,
             asked: None,
             withheld: false,
@@ -524,26 +538,47 @@ impl Moving {
                 Transaction { events: route.iter().map(tell).collect(), route, ..put(then) }
             }
             Step::Finish(end) => {
-                let said = |node: &NodeKey| {
-                    let entry = leader.nodes().get(node)?;
-                    Some(format!(
-                        "; datanode {} says: {:?}",
-                        node.id,
-                        entry.move_errors.get(&self.stored().region)?
-                    ))
-                };
-                let errors: String = [self.to(), self.from()].iter().filter_map(said).collect();
-                let event =
-                    procedure_events::migration_ended(&self.with(self.stored().clone()), end, &errors);
+                let why = self.explain(leader, end);
+                let event = procedure_events::migration_ended(&self.with(self.stored().clone()), end, why);
                 Transaction { events: vec![event], ..Transaction::delete(leader, id, self.revision) }
             }
         }
     }
 
-    /// Takes a reply of its instructions.
-    pub(super) fn replied(&mut self, said: Said) {
-        if self.replies.len() < MOST_REPLIES && !self.replies.contains(&said) {
-            self.replies.push(said);
+    /// Returns why the region is not writable on the target, with the datanodes' errors. Empty: the migration succeeded.
+    fn explain(&self, leader: &Leader, end: &End) -> String {
+        let why = match end {
+            End::Done if self.upgrade_failed => {
+                "the target has the route, but does not lead the region".to_owned()
+            }
+            End::Done => return String::new(),
+            End::Undone(why) => self.stored().describe(why),
+        };
+        let first_error = |node: &NodeKey| {
+            let entry = leader.nodes().get(node)?;
+            Some(format!("; datanode {} says: {:?}", node.id, entry.move_errors.get(&self.region())?))
+        };
+        let errors: String = [self.to(), self.from()].iter().filter_map(first_error).collect();
+        match &self.last_error {
+            Some(error) if errors.is_empty() => format!("{why}; {error}"),
+            _ => format!("{why}{errors}"),
+        }
+    }
+
+    /// Records the result of an instruction.
+    pub(super) fn replied(&mut self, delivery: Delivery, sent_at: BootTime, now: BootTime) {
+        let Delivery { reply, attempt, error } = delivery;
+        if let Some(attempt) = attempt {
+            self.work.attempted(attempt, sent_at, now);
+        }
+        // A repeated open can time out after an earlier one has succeeded.
+        if attempt != Some(Attempt::Unanswered) || self.stored().state == State::Preparing {
+            self.last_error = error.or(self.last_error.take());
+        }
+        if let Some(reply) = reply.filter(|reply| !self.replies.contains(reply))
+            && self.replies.len() < MOST_REPLIES
+        {
+            self.replies.push(reply);
         }
     }
 }

@@ -7,6 +7,7 @@
 //! | `drain.rs` | one drain: which migrations begin now |
 //! | `commit.rs` | fenced transactions, beside the loop; those that can wait go with the next one |
 //! | `ranges.rs` | regions of keyspaces are split and merged |
+//! | `failed_over.rs` | regions that were failed over, until they are writable |
 //! | `instruct.rs` | one instruction to a node, and what its reply says |
 //! | `procedure_events.rs` | what the history says of procedures |
 //!
@@ -16,6 +17,7 @@
 
 mod commit;
 mod drain;
+mod failed_over;
 mod instruct;
 mod migration;
 mod procedure_events;
@@ -28,10 +30,11 @@ use std::time::Duration;
 
 use commit::{Deferred, Failure};
 use drain::Emptying;
+use failed_over::FailedOver;
+use instruct::Delivery;
 use metasrv_core::id::{ClusterId, Incarnation, NodeId, NodeKey, RegionId};
 use metasrv_core::placement::suitable;
 use metasrv_core::procedure::drain::{Drain, Plan};
-use metasrv_core::procedure::instruction::Reply as Said;
 use metasrv_core::procedure::migrate::{Migration, Patience, State};
 use metasrv_core::procedure::{Claim, Limits, ProcedureId, Running};
 use metasrv_core::sharding::Found;
@@ -61,6 +64,7 @@ pub struct Procedures {
     /// What they keep others from. Ids of nodes are unique within their cluster only.
     running: BTreeMap<ClusterId, Running>,
     deferred: Deferred,
+    failed_over: FailedOver,
     measured: Measured,
     limits: Limits,
     patience: Patience,
@@ -76,8 +80,8 @@ enum Event {
     Committed(Vec<(ProcedureId, Result<i64, Failure>)>),
     /// Regions were split or merged, or could not be: others may change them again. `found`: what the datanode of one said of its halves.
     Ranged { cluster: ClusterId, claims: Vec<ProcedureId>, found: Option<(RegionId, Found)> },
-    /// An instruction. `None`: no reply that says anything.
-    Replied { id: ProcedureId, said: Option<Said> },
+    /// An instruction was answered, or timed out.
+    Replied { id: ProcedureId, sent_at: BootTime, delivery: Delivery },
 }
 
 impl Procedures {
@@ -158,6 +162,7 @@ impl Procedures {
 
 /// Looks at all; says when to look again, if nothing happens before.
 pub(super) fn turn(control: &mut Control, now: BootTime) -> BootTime {
+    control.procedures.failed_over.report_writable(&control.leader, now);
     let mut look_at = BootTime::MAX;
     // First the drains: what they begin is looked at in the same turn.
     let drains: Vec<ProcedureId> = control.procedures.drains.keys().copied().collect();
@@ -194,16 +199,17 @@ pub(super) fn done(control: &mut Control, done: Done) {
                 control.sharding.found_bound(cluster, region, found, now);
             }
         }
-        Event::Replied { id, said } => {
-            if let (Some(moving), Some(said)) = (control.procedures.migrations.get_mut(&id), said) {
-                moving.replied(said);
+        Event::Replied { id, sent_at, delivery } => {
+            if let Some(moving) = control.procedures.migrations.get_mut(&id) {
+                moving.replied(delivery, sent_at, now);
             }
         }
     }
 }
 
 /// Failovers changed these routes: a drain may have less to do.
-pub(super) fn routes_changed(control: &mut Control, _: &[RouteChange]) {
+pub(super) fn routes_changed(control: &mut Control, changes: &[RouteChange]) {
+    control.procedures.failed_over.track(&control.leader, changes);
     control.procedures.drains.values_mut().for_each(Emptying::look_now);
 }
 
@@ -484,6 +490,7 @@ fn of_migration(moving: &Moving) -> ProcedureView {
         started_at_ms,
         reason: reason.clone(),
         drain_id: drain.map_or(0, |drain| drain.0),
+        last_error: moving.last_error.clone().unwrap_or_default(),
         ..ProcedureView::default()
     }
 }
@@ -508,6 +515,7 @@ fn of_drain(emptying: &Emptying) -> ProcedureView {
         in_flight: number(progress.in_flight),
         eta_ms: progress.eta.map(millis),
         stuck: blocked.collect(),
+        last_error: emptying.last_error.clone(),
         ..ProcedureView::default()
     }
 }

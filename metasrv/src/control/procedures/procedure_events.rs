@@ -5,7 +5,7 @@
 //! | `migration_begun` | the first record | region, both nodes, the epoch it is led under; why |
 //! | `region_migrated` | the commit of the route | region, both nodes, the new epoch |
 //! | `region_epoch_raised` | the commit of the route that undoes | region, its node, the new epoch; why |
-//! | `migration_done` | the record's end | region, both nodes |
+//! | `migration_done` | the record's end | region, both nodes; why, if the target does not lead the region |
 //! | `migration_undone` | the record's end | region, both nodes; why |
 //! | `drain_begun` | the first record | node; why |
 //! | `drain_done`, `drain_cancelled` | the record's end | node; why |
@@ -37,11 +37,11 @@ pub(super) fn route_changed(of: &StoredMigration, change: &RouteChange) -> Store
     StoredEvent { node_id: change.to.id.0, ..of_migration("region_epoch_raised", of, change.epoch, why) }
 }
 
-/// A migration ends. `errors` are what its datanodes said of their instructions.
-pub(super) fn migration_ended(of: &StoredMigration, end: &End, errors: &str) -> StoredEvent {
+/// A migration ends. `why` is empty if it succeeded.
+pub(super) fn migration_ended(of: &StoredMigration, end: &End, why: String) -> StoredEvent {
     match end {
-        End::Done => of_migration("migration_done", of, of.migration.epoch.next(), String::new()),
-        End::Undone(why) => of_migration("migration_undone", of, Epoch::default(), format!("{why}{errors}")),
+        End::Done => of_migration("migration_done", of, of.migration.epoch.next(), why),
+        End::Undone(_) => of_migration("migration_undone", of, Epoch::default(), why),
     }
 }
 

@@ -1,13 +1,18 @@
 //! `metactl node drain` and `metactl plan drain`: all regions away from a datanode, and what that would come to.
 
+use std::collections::BTreeSet;
+
 use metasrv::report::procedure::DrainPlan;
+use metasrv_client::ClientError;
+use metasrv_core::verdict::Verdict;
 use metasrv_proto::admin::{DrainNodeRequest, DrainNodeResponse};
 
 use crate::cli::{Drain, Format, Which};
 use crate::exit::Failure;
 use crate::output::{print, say, shown};
-use crate::procedure::{Work, follow_or_leave};
-use crate::session::Session;
+use crate::procedure::{Work, wait_for_end, wait_for_writers};
+use crate::session::{Look, Session};
+use crate::{survey, verdict};
 
 /// Says what a drain would do.
 pub async fn plan(session: &Session, which: Which) -> Result<(), Failure> {
@@ -15,24 +20,50 @@ pub async fn plan(session: &Session, which: Which) -> Result<(), Failure> {
     show(which, answer, session.format)
 }
 
-/// Begins a drain; on request waits for its end, and says meanwhile how far it is.
+/// Begins a drain; on request waits until its regions are writable elsewhere, and prints its progress.
 pub async fn drain(session: Session, drain: Drain) -> Result<(), Failure> {
     let session = if drain.wait { session.patient() } else { session };
     let operations = session.operations();
     let begin = operations.drain_node(request(drain.which, drain.why.reason, false));
     let look = "`metactl procedure list` tells whether it began; look before you repeat it.";
     let answer = session.change(begin, look).await?;
-    let id = answer.procedure_id;
+    let work = Work::Drain { id: answer.procedure_id };
+    let planned = answer.moves.iter().map(|planned| planned.region_id);
+    let regions: BTreeSet<u64> = planned.chain(answer.stuck.iter().map(|stuck| stuck.region_id)).collect();
     // Printed at once: whoever waits in vain, or does not wait at all, needs the number.
     show(drain.which, answer, session.format)?;
-    follow_or_leave(&session, Work::Drain { id }, drain.wait).await?;
-    if drain.wait {
-        say(&format!(
-            "datanode {} is empty, and takes no regions until: metactl node uncordon {}",
-            drain.which.node, drain.which
-        ));
+    if !drain.wait {
+        say(&work.advice());
+        return Ok(());
     }
+    wait_for_end(&session, work).await?;
+    // The datanode is also empty if its regions were failed over, or if a target failed after it got the route.
+    wait_for_writers(&session, work, async || writable(&session, &regions).await).await?;
+    say(&format!(
+        "datanode {} is empty, and takes no regions until: metactl node uncordon {}",
+        drain.which.node, drain.which
+    ));
     Ok(())
+}
+
+/// Checks that those of `regions` that still exist are writable.
+async fn writable(session: &Session, regions: &BTreeSet<u64>) -> Result<Look<()>, ClientError> {
+    let listed = match session.admin().list_regions(None).await {
+        Ok(list) => list.regions,
+        // Millions of regions cannot be listed within one call's deadline.
+        Err(error) => {
+            let is_healthy =
+                Verdict::named(&verdict::of(&survey::take(session).await?).verdict) == Verdict::Healthy;
+            return if is_healthy { Ok(Look::Done(())) } else { Err(error) };
+        }
+    };
+    let waiting = listed.iter().find(|region| !region.writable && regions.contains(&region.region_id));
+    Ok(waiting.map_or(Look::Done(()), |region| {
+        Look::NotYet(format!(
+            "region {} is not writable on datanode {} yet",
+            region.region_id, region.node_id
+        ))
+    }))
 }
 
 fn show(which: Which, answer: DrainNodeResponse, format: Format) -> Result<(), Failure> {

@@ -1,14 +1,15 @@
 //! `metactl region migrate` and `metactl region drop`.
 
+use metasrv_client::ClientError;
 use metasrv_proto::admin::{DropRegionRequest, MigrateRegionRequest};
 use serde::Serialize;
 
 use crate::cli::{Drop, Migrate};
-use crate::exit::Failure;
+use crate::exit::{Exit, Failure};
 use crate::output::{Column, Row, Shown, print_one, say};
-use crate::procedure::{Work, follow_or_leave};
-use crate::session::Session;
-use crate::text::yes_or_no;
+use crate::procedure::{Work, wait_for_end, wait_for_writers};
+use crate::session::{Look, Session};
+use crate::text::{cell, yes_or_no};
 
 /// A migration that has begun.
 #[derive(Serialize)]
@@ -45,7 +46,7 @@ impl Row for DropRow {
     ];
 }
 
-/// Begins to move a region; on request waits for the end.
+/// Begins to move a region; on request waits until it is writable on its new datanode.
 pub async fn migrate(session: &Session, migrate: Migrate) -> Result<(), Failure> {
     let Migrate { region, to, why, wait } = migrate;
     let request = MigrateRegionRequest { region_id: region, to_node: to, reason: why.reason };
@@ -60,11 +61,44 @@ pub async fn migrate(session: &Session, migrate: Migrate) -> Result<(), Failure>
     };
     // Printed at once: whoever waits in vain, or does not wait at all, needs the number.
     print_one(&row, session.format)?;
-    follow_or_leave(session, Work::Migration { id: begun.procedure_id, region }, wait).await?;
-    if wait {
-        say(&format!("region {region} is on datanode {} now", begun.to_node));
+    let work = Work::Migration { id: begun.procedure_id, region };
+    if !wait {
+        say(&work.advice());
+        return Ok(());
+    }
+    let problem = wait_for_end(session, work).await?;
+    let home = wait_for_writers(session, work, async || writer(session, region).await).await?;
+    match (home, problem) {
+        (home, Some(problem)) if home != Some(begun.to_node) => {
+            let what =
+                format!("region {region} did not stay on datanode {}: {}", begun.to_node, cell(&problem));
+            return Err(Failure::new(Exit::Failed, what)
+                .advise(format!("`metactl why region {region}` shows where it is now.")));
+        }
+        (Some(home), _) => say(&format!("region {region} is on datanode {home} now")),
+        (None, _) => say(&format!("region {region} has moved, and was merged or dropped since")),
     }
     Ok(())
+}
+
+/// Returns the datanode of a region once the region is writable. `None`: the region no longer exists.
+async fn writer(session: &Session, region: u64) -> Result<Look<Option<u64>>, ClientError> {
+    let found = match session.looking_operations().explain_region(region).await {
+        Err(ClientError::NotFound(_)) => return Ok(Look::Done(None)),
+        found => found?,
+    };
+    // Older leaders leave `writer` empty.
+    let is_writable = match found.writer.as_str() {
+        "" => {
+            let regions = session.admin().list_regions(Some(found.node_id)).await?.regions;
+            regions.iter().any(|listed| listed.region_id == region && listed.writable)
+        }
+        writer => writer == "confirmed",
+    };
+    Ok(match is_writable {
+        true => Look::Done(Some(found.node_id)),
+        false => Look::NotYet(format!("region {region} is not writable on datanode {} yet", found.node_id)),
+    })
 }
 
 /// Drops a region.

@@ -1,6 +1,6 @@
 //! What a migration does next: the table of [`super`], row by row.
 
-use super::{End, Migrating, Migration, Next, Observed, State, Why};
+use super::{Attempt, Attempts, End, Migrating, Migration, Next, Observed, State, Why};
 use crate::guard::{Rule, carried, holds};
 use crate::id::{Incarnation, NodeId};
 use crate::procedure::instruction::{Answer, Held, HeldAs, Instruction, Led, NodeView, Tell};
@@ -27,6 +27,13 @@ impl Migrating {
         self.told = Some((now, stream));
     }
 
+    /// Records the result of an instruction to open or upgrade the region. One that was sent in an earlier state is ignored.
+    pub fn attempted(&mut self, attempt: Attempt, sent_at: BootTime, now: BootTime) {
+        if sent_at >= self.entered {
+            self.attempts.record(attempt, sent_at, now);
+        }
+    }
+
     /// The store has this now, as was answered or read.
     pub fn persisted(&mut self, stored: Migration, now: BootTime) {
         self.enter(stored, now);
@@ -41,6 +48,7 @@ impl Migrating {
         if then.state != self.stored.state {
             self.entered = now;
             self.told = None;
+            self.attempts = Attempts::default();
             if then.state == State::Downgrading {
                 self.gap_begun = now;
             }
@@ -56,7 +64,10 @@ impl Migrating {
         if seen.to.held_since(self.entered).is_some_and(|held| this.is_candidate(held)) {
             return Next::GoOn(Migration { candidate: seen.to.process, ..this.at(State::Flushing) });
         }
-        let until = self.begun + self.patience.overall;
+        if self.attempts.are_exhausted() {
+            return Next::Persist(this.undoing(Why::TargetFailed));
+        }
+        let until = (self.begun + self.patience.overall).min(self.attempts.silence_deadline());
         if now >= until {
             return Next::Persist(this.undoing(Why::TargetSlow));
         }
@@ -205,7 +216,9 @@ impl Migrating {
         let this = &self.stored;
         let after = this.after();
         let leads = Some(Some(Held { role: HeldAs::Leader, epoch: after.epoch }));
-        let until = self.entered + self.patience.cleanup;
+        // A slow target keeps the migration running. One that fails must release the region soon, so that failover can move it.
+        let limit = if self.attempts.any_failed() { self.patience.cleanup } else { self.patience.overall };
+        let until = self.entered + limit;
         // Another process of `to` must not be told: it gets the region as any restarted process does, under a further epoch.
         let is_over = seen.route != Some(after)
             || seen.to.is_lost()
@@ -298,7 +311,10 @@ impl Migrating {
         until: BootTime,
         now: BootTime,
     ) -> Next {
-        let pace = if self.stored.is_in_gap() { self.patience.repeat_in_gap } else { self.patience.repeat };
+        // Older datanodes queue every repetition behind a slow upgrade, and their queue is short.
+        let is_slow = self.stored.state == State::Upgrading && now >= self.entered + self.patience.gap;
+        let is_urgent = self.stored.is_in_gap() && !is_slow;
+        let pace = if is_urgent { self.patience.repeat_in_gap } else { self.patience.repeat };
         let due = match self.told {
             Some((told, over)) if over == view.stream => told + pace,
             _ => now,

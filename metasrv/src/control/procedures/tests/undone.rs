@@ -242,3 +242,29 @@ async fn a_region_that_is_being_moved_is_moved_by_nobody_else() {
     world.all_ended().await;
     world.check(2).await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_target_that_fails_to_open_the_region_is_given_up_after_a_few_attempts() {
+    let mut world = World::new(3, 2).await;
+    world.datanode(2, |node| node.refuses.insert("open_candidate"));
+    let began = world.now();
+    world.migrate().await;
+    tokio::time::sleep(millis(100)).await;
+    assert_eq!(world.listed().await[0].last_error, "datanode 2, open_candidate: refused");
+    undone(&mut world, FIRST, "failed to open the region; datanode 2 says: \"refused\"").await;
+    assert!(world.now().since(began) < millis(10_000));
+    world.check(1).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_target_that_never_replies_is_named_and_given_up_after_a_minute() {
+    let mut world = World::new(3, 2).await;
+    world.ignore("open_candidate");
+    let began = world.now();
+    world.migrate().await;
+    tokio::time::sleep(millis(55_000)).await;
+    let listed = world.listed().await.remove(0);
+    assert!(listed.state == "preparing" && listed.last_error.contains("no reply"), "{listed:?}");
+    undone(&mut world, FIRST, "no reply").await;
+    assert!(world.now().since(began) < millis(65_000));
+}
