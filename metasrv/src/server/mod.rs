@@ -289,6 +289,7 @@ fn services(
     let operations = OperationsService::new(Arc::clone(&shared), store, keys.clone());
     let inspection = InspectionService::new(name.clone(), Arc::clone(&shared), health, process);
     let supervisor = SupervisorService::new(Arc::clone(&shared));
+    parts.tasks.spawn("the relay of datanodes' notices", supervisor.relay());
     let keyspaces = KeyspacesService::new(Arc::clone(&shared), parts.routes.clone());
     let services = Routes::new(HeartbeatService::new(shared))
         .add_service(InterceptedService::new(AdminServer::from_arc(admin), admins.clone()))

@@ -5,7 +5,9 @@
 //!
 //! A certificate ends the waiting for the leases of exactly that process, told by its nonce; of any other it proves nothing. A
 //! supervisor repeats it until a leader has taken it, which is when it is stored: where that leader ends before it has moved the
-//! regions, the next one knows.
+//! regions, the next one knows. A datanode that stops cannot wait that long, so replicas pass its notice on: [`relay`].
+
+mod relay;
 
 use std::sync::Arc;
 
@@ -19,16 +21,23 @@ use super::status;
 use crate::authorization::peer;
 use crate::heartbeat::service::Shared;
 use crate::leader::{Command, ControlError, Leader};
+use relay::Relay;
 
 /// The service.
 pub struct SupervisorService {
     shared: Arc<Shared>,
+    relay: Arc<Relay>,
 }
 
 impl SupervisorService {
     /// Over what the heartbeat streams share.
     pub fn new(shared: Arc<Shared>) -> SupervisorService {
-        SupervisorService { shared }
+        SupervisorService { shared, relay: Arc::default() }
+    }
+
+    /// Returns the task that passes the notices of stopping datanodes on to the next leader. It never ends.
+    pub fn relay(&self) -> impl Future<Output = ()> + Send + 'static {
+        Arc::clone(&self.relay).run(Arc::clone(&self.shared))
     }
 
     async fn certify(&self, request: &CertifyEndRequest) -> Result<CertifyEndResponse, Status> {
@@ -36,7 +45,7 @@ impl SupervisorService {
         let Some(how) = &request.how else {
             return Err(Status::invalid_argument("how: an exit code or a signal must be set"));
         };
-        let leader = self.leader_of(request.installation)?;
+        let leader = leader_of(&self.shared, request.installation)?;
         let node = NodeKey::datanode(ClusterId(request.cluster_id), NodeId(request.node_id));
         let how = match how {
             How::ExitCode(code) => format!("exit code {code}: its supervisor has reaped it"),
@@ -54,39 +63,47 @@ impl SupervisorService {
 
     async fn take_leave(&self, request: &LeaveRequest) -> Result<LeaveResponse, Status> {
         named(request.node_id, request.incarnation_nonce)?;
-        let leader = self.leader_of(request.installation)?;
-        let node = NodeKey::datanode(ClusterId(request.cluster_id), NodeId(request.node_id));
-        let term = leader.term().0;
-        if let Some(mut entry) = leader.nodes().get_mut(&node) {
-            entry.is_leaving |=
-                entry.holder.current().is_some_and(|it| it.nonce == request.incarnation_nonce);
-        }
-        if request.writes_ended {
-            let how = "it was told to end, and writes nothing any more";
-            let ended = leader.certify_end(&node, request.incarnation_nonce, how).await;
-            ended.map_err(|error| Status::unavailable(error.to_string()))?;
-            return Ok(LeaveResponse { term, why: String::new() });
-        }
-        match leader.control().ask(|reply| Command::Leave(*request, reply)).await {
-            Ok(_) => Ok(LeaveResponse { term, why: String::new() }),
-            Err(
-                error @ (ControlError::Refused(_) | ControlError::NotFound(_) | ControlError::Exhausted(_)),
-            ) => Ok(LeaveResponse { term, why: error.to_string() }),
-            Err(error) => Err(Status::unavailable(error.to_string())),
-        }
+        // Before the first await: the caller may give up while the store does not answer.
+        self.relay.remember(request, &self.shared);
+        let response = apply_leave(&self.shared, request).await?;
+        self.relay.accepted(request, response.term);
+        Ok(response)
     }
+}
 
-    /// The leader, for a node of this installation; 0: the node does not know its own yet.
-    fn leader_of(&self, installation: u64) -> Result<Arc<Leader>, Status> {
-        let leader = status::leader(&self.shared)?;
-        if installation != 0 && installation != leader.installation() {
-            return Err(Status::invalid_argument(format!(
-                "installation: the node belongs to {installation:016x}, this is {:016x}",
-                leader.installation()
-            )));
-        }
-        Ok(leader)
+/// Applies a datanode's notice, if this replica leads.
+async fn apply_leave(shared: &Shared, request: &LeaveRequest) -> Result<LeaveResponse, Status> {
+    let leader = leader_of(shared, request.installation)?;
+    let node = NodeKey::datanode(ClusterId(request.cluster_id), NodeId(request.node_id));
+    let term = leader.term().0;
+    if let Some(mut entry) = leader.nodes().get_mut(&node) {
+        entry.is_leaving |= entry.holder.current().is_some_and(|it| it.nonce == request.incarnation_nonce);
     }
+    if request.writes_ended {
+        let how = "it was told to end, and writes nothing any more";
+        let ended = leader.certify_end(&node, request.incarnation_nonce, how).await;
+        ended.map_err(|error| Status::unavailable(error.to_string()))?;
+        return Ok(LeaveResponse { term, why: String::new() });
+    }
+    match leader.control().ask(|reply| Command::Leave(*request, reply)).await {
+        Ok(_) => Ok(LeaveResponse { term, why: String::new() }),
+        Err(error @ (ControlError::Refused(_) | ControlError::NotFound(_) | ControlError::Exhausted(_))) => {
+            Ok(LeaveResponse { term, why: error.to_string() })
+        }
+        Err(error) => Err(Status::unavailable(error.to_string())),
+    }
+}
+
+/// The leader, for a node of this installation; 0: the node does not know its own yet.
+fn leader_of(shared: &Shared, installation: u64) -> Result<Arc<Leader>, Status> {
+    let leader = status::leader(shared)?;
+    if installation != 0 && installation != leader.installation() {
+        return Err(Status::invalid_argument(format!(
+            "installation: the node belongs to {installation:016x}, this is {:016x}",
+            leader.installation()
+        )));
+    }
+    Ok(leader)
 }
 
 /// Whether a request names a process of a node.
@@ -116,7 +133,10 @@ impl Supervisor for SupervisorService {
     async fn leave(&self, request: Request<LeaveRequest>) -> Result<Response<LeaveResponse>, Status> {
         let node =
             NodeKey::datanode(ClusterId(request.get_ref().cluster_id), NodeId(request.get_ref().node_id));
-        self.shared.admission.node(&peer(&request), &node)?;
+        let caller = peer(&request);
+        if !caller.0.as_deref().is_some_and(|identity| identity.is_replica()) {
+            self.shared.admission.node(&caller, &node)?;
+        }
         let result = self.take_leave(request.get_ref()).await;
         status::counted(&self.shared, "leave", result)
     }
