@@ -155,12 +155,17 @@ pub fn body(request: &HeartbeatRequest, node: &NodeKey) -> Result<(), Status> {
         text("info.hostname", &info.hostname, NAME_BYTES)?;
         text("info.zone", &info.zone, NAME_BYTES)?;
         text("info.host", &info.host, NAME_BYTES)?;
+        if info.keyspaces.len() > MAP_ENTRIES {
+            return Err(exceeded("info.keyspaces", MAP_ENTRIES, info.keyspaces.len()));
+        }
+        info.keyspaces.iter().try_for_each(|name| text("info.keyspaces", name, NAME_BYTES))?;
     }
     if let Some(lock) = &request.directory_lock {
         text("directory_lock.boot_id", &lock.boot_id, NAME_BYTES)?;
     }
     if let Some(storage) = &request.storage {
         text("storage.id", &storage.id, NAME_BYTES)?;
+        text("storage.instance", &storage.instance, NAME_BYTES)?;
     }
     if let Some(set) = &request.region_set {
         region_set(request, set, node)?;

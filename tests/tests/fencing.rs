@@ -233,3 +233,23 @@ async fn a_datanode_without_such_a_storage_keeps_it_off_or_stays_out() {
     assert_eq!(refused.code(), Code::FailedPrecondition, "{refused:?}");
     assert!(refused.message().contains("metactl fencing off"), "{refused:?}");
 }
+
+/// Each command returns once the datanode has applied it, so the replica may die at once.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_switch_is_in_force_when_metactl_reports_it() {
+    let mut cluster = Cluster::builder().replicas(1).datanodes(1).timing("2s", "3s", "1s").start().await;
+    cluster.connected(&[1]).await;
+    let region = cluster.create_regions(1, None).await[0].region_id;
+    let addr = cluster.datanode(1).addr();
+    put_eventually(&addr, region, "before").await;
+    let on = metactl::on(&cluster, "fencing on -o json").await.json();
+    assert_eq!(on["waits_for"], serde_json::json!([]));
+    assert!(cluster.datanode(1).process().log().contains("until_refused=true"));
+    assert_eq!(metactl::on(&cluster, "fencing off -o json").await.json()["state"], "off");
+    cluster.replicas[0].kill();
+    eventually(LONG, "a put is refused", async || match put(&addr, region, "late").await {
+        Err(status) if status.code() == Code::FailedPrecondition => Ok(()),
+        other => Err(format!("{other:?}")),
+    })
+    .await;
+}

@@ -1,21 +1,33 @@
 //! An operator lets writes go on without metasrv, and takes that back: [`crate::leader::Reliance`].
 
 use std::sync::Arc;
+use std::time::Duration;
 
-use metasrv_core::id::{NodeKey, Role};
-use metasrv_proto::admin::{FencingRecord, FencingRequest, FencingResponse};
+use metasrv_core::id::{Incarnation, NodeKey, Role};
+use metasrv_core::time::BootTime;
+use metasrv_proto::admin::instruction::Action;
+use metasrv_proto::admin::{CloseRegions, FencingRecord, FencingRequest, FencingResponse, Instruction};
+use metasrv_proto::meta::mailbox_message::Payload;
 
 use super::{Control, Done};
 use crate::clock::wall_clock_ms;
+use crate::conditions::Kind;
 use crate::control::commands::{answer, not_done};
 use crate::leader::{ControlError, Leader, Node, Reliance, Reply};
-use crate::mailbox::Pushers;
+use crate::mailbox::{HeartbeatMailbox, Pushers};
 use crate::schema::{event, record};
 use crate::store::Change;
 use crate::store::fenced::Write;
+use crate::wire;
 
 /// Datanodes that an answer names at most.
 const MOST_NAMED: usize = 16;
+
+/// Maximum number of barriers in flight.
+const MAX_BARRIERS: usize = 512;
+
+/// Time for which a barrier occupies its slot if it gets no reply.
+const BARRIER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Shows how it is, or changes it. Answered when that is stored.
 pub(super) fn handle(control: &mut Control, request: &FencingRequest, reply: Reply<FencingResponse>) {
@@ -71,10 +83,11 @@ pub(super) fn handle(control: &mut Control, request: &FencingRequest, reply: Rep
 pub(super) fn turn(control: &mut Control) {
     let leader = Arc::clone(&control.leader);
     let fencing = leader.leadership().fencing();
-    if fencing.state() != Reliance::Ends
-        || !writing_on(&leader, control.mailbox.pushers()).is_empty()
-        || !fencing.begin_change()
-    {
+    if fencing.state() != Reliance::Ends {
+        return;
+    }
+    send_barriers(control);
+    if !writing_on(&leader, control.mailbox.pushers()).is_empty() || !fencing.begin_change() {
         return;
     }
     control.work.spawn(async move {
@@ -90,19 +103,88 @@ pub(super) fn turn(control: &mut Control) {
     });
 }
 
+/// Sends a barrier to each datanode whose permission to write past its leases was withdrawn.
+fn send_barriers(control: &mut Control) {
+    let (mut in_flight, mut due) = (0_usize, Vec::new());
+    for entry in control.leader.nodes().iter() {
+        in_flight = in_flight.saturating_add(usize::from(entry.past_lease.has_barrier_in_flight()));
+        let process = entry.holder.current().filter(|_| entry.past_lease.needs_barrier());
+        let connected =
+            process.filter(|process| control.mailbox.pushers().stream(entry.key(), *process).is_some());
+        due.extend(connected.map(|process| (*entry.key(), process)));
+    }
+    for (node, process) in due.into_iter().take(MAX_BARRIERS.saturating_sub(in_flight)) {
+        let entry = control.leader.nodes().get_mut(&node);
+        if !entry.is_some_and(|mut entry| {
+            entry.holder.current() == Some(process) && entry.past_lease.begin_barrier()
+        }) {
+            continue;
+        }
+        let (leader, mailbox) = (Arc::clone(&control.leader), Arc::clone(&control.mailbox));
+        control.work.spawn(async move {
+            // A peer without a nonce knows neither instructions nor writes past a lease.
+            let replied = process.nonce == 0 || barrier(&leader, &mailbox, &node, process).await;
+            if let Some(mut entry) =
+                leader.nodes().get_mut(&node).filter(|it| it.holder.current() == Some(process))
+            {
+                entry.past_lease.end_barrier(replied);
+            }
+            Done::Nothing
+        });
+    }
+}
+
+/// Sends an instruction that changes nothing, and returns whether the process replied.
+async fn barrier(leader: &Leader, mailbox: &HeartbeatMailbox, node: &NodeKey, process: Incarnation) -> bool {
+    let action = Some(Action::CloseRegions(CloseRegions::default()));
+    let instruction = Instruction { term: leader.term().0, incarnation_nonce: process.nonce, action };
+    let message = mailbox.message(node, "barrier", Payload::Instruction(instruction));
+    let header = wire::response_header(node, leader.term(), leader.installation());
+    let deadline = tokio::time::Instant::now() + BARRIER_TIMEOUT;
+    let replied = mailbox.send(node, header, message, BARRIER_TIMEOUT).await.is_ok();
+    if !replied {
+        // A full queue fails at once, and the next turn would retry without a pause.
+        tokio::time::sleep_until(deadline).await;
+    }
+    replied && mailbox.pushers().process(node) == Some(process)
+}
+
+/// Raises or clears the warning about datanodes that stop writing without metasrv although fencing is on.
+pub(super) fn report_lease_bound(leader: &Leader, now: BootTime) {
+    let nodes = if leader.leadership().fencing().lets_write_on() { lease_bound(leader) } else { Vec::new() };
+    if nodes.is_empty() {
+        leader.metrics().found.clear(Kind::LeaseBoundDatanodes, "");
+    } else {
+        let what =
+            format!("fencing is on, but without metasrv these datanodes stop writing: {}", nodes.join(", "));
+        leader.found(Kind::LeaseBoundDatanodes, "", &what, now);
+    }
+}
+
 fn describe(leader: &Leader, connected: &Pushers) -> FencingResponse {
     let fencing = leader.leadership().fencing();
     let waits_for = match fencing.state() {
         Reliance::Off => lacking(leader, connected),
         Reliance::Ends => writing_on(leader, connected),
-        Reliance::Begins | Reliance::On => Vec::new(),
+        Reliance::On => unconfirmed(leader, connected),
+        Reliance::Begins => Vec::new(),
     };
-    FencingResponse {
-        state: fencing.state().name().to_owned(),
-        term: leader.term().0,
-        waits_for,
-        lease_bound_nodes: Vec::new(),
-    }
+    let (state, lease_bound_nodes) = (fencing.state().name().to_owned(), lease_bound(leader));
+    FencingResponse { state, term: leader.term().0, waits_for, lease_bound_nodes }
+}
+
+/// Datanodes that stop writing when their leases expire, even while fencing is on.
+fn lease_bound(leader: &Leader) -> Vec<String> {
+    named(leader, |_, node| (node.past_lease.is_lease_bound() && !node.is_dead()).then_some(""))
+}
+
+/// Datanodes that have not reported yet that they write past their leases.
+fn unconfirmed(leader: &Leader, connected: &Pushers) -> Vec<String> {
+    named(leader, |key, node| {
+        let matters = !node.is_dead() && (connected.is_connected(key) || !node.regions.is_empty());
+        let is_known = node.writes_on || node.past_lease.is_lease_bound();
+        (matters && !is_known).then_some("has not confirmed that it writes past its leases")
+    })
 }
 
 /// Datanodes that do not say that their storage refuses older writers, or say nothing. Whoever is away without regions is asked when it comes.
@@ -117,10 +199,24 @@ fn lacking(leader: &Leader, connected: &Pushers) -> Vec<String> {
 
 /// Datanodes that may write past their leases.
 fn writing_on(leader: &Leader, connected: &Pushers) -> Vec<String> {
+    let now = leader.clock().now();
+    // The previous writer of a region is fenced only once the next one has opened the region.
+    let is_opening = |node: &Node| {
+        leader.regions_apart(node, now).into_iter().any(|region| {
+            node.regions.granted_at(&region).is_none()
+                && !node.is_unwritten(region)
+                && !node.regions.is_withheld(&region)
+                && node.failure(region).is_none()
+        })
+    };
     named(leader, |key, node| match connected.is_connected(key) {
         _ if node.regions.is_empty() || node.is_dead() => None,
         false => Some("is not connected, and may write past its leases"),
-        true => node.writes_on.then_some("writes past its leases still"),
+        true if node.writes_on => Some("writes past its leases still"),
+        true if !node.past_lease.is_settled() => Some("has not confirmed that it keeps to its leases"),
+        true => {
+            is_opening(node).then_some("is opening regions whose previous writer may write past its leases")
+        }
     })
 }
 
@@ -129,6 +225,8 @@ fn named(leader: &Leader, look: impl Fn(&NodeKey, &Node) -> Option<&'static str>
     let mut found: Vec<(NodeKey, &str)> =
         datanodes.filter_map(|entry| Some((*entry.key(), look(entry.key(), &entry)?))).collect();
     found.sort_unstable();
-    found.truncate(MOST_NAMED);
-    found.into_iter().map(|(node, why)| format!("{node} {why}")).collect()
+    let more = found.len().saturating_sub(MOST_NAMED);
+    let shown =
+        found.into_iter().take(MOST_NAMED).map(|(node, why)| format!("{node} {why}").trim_end().to_owned());
+    shown.chain((more > 0).then(|| format!("and {more} more"))).collect()
 }

@@ -8,6 +8,7 @@
 //! node than its silence: that its process has ended, or that its regions have gone elsewhere.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use metasrv_core::detector::Health;
 use metasrv_core::failover_brake::{self, PauseReason, Verdict};
@@ -15,9 +16,12 @@ use metasrv_core::id::{NodeKey, Role};
 use metasrv_core::incarnation::Holds;
 use metasrv_core::time::BootTime;
 
-use super::{Control, TURN, presence};
+use super::{Control, TURN, fencing, presence};
 use crate::leader::{Node, Nodes};
 use crate::schema::event;
+
+/// Interval between checks for copied storages, and for datanodes that need leases.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// What the last turn has counted.
 #[derive(Default)]
@@ -28,6 +32,8 @@ pub struct FleetHealth {
     pub counted: failover_brake::FleetHealth,
     /// When that was.
     counted_at: Option<BootTime>,
+    /// When the checks of [`CHECK_INTERVAL`] are due.
+    check_at: BootTime,
     held: bool,
     /// The history says that the brake holds.
     told: bool,
@@ -40,6 +46,11 @@ pub(super) fn turn(control: &mut Control, now: BootTime) {
     let is_due = control.fleet.counted_at.is_none_or(|at| now.since(at) >= TURN);
     if control.leader.control().takes_recount() || is_due {
         count(control, now);
+    }
+    if now >= control.fleet.check_at {
+        control.fleet.check_at = now + CHECK_INTERVAL;
+        control.leader.check_storage_copies(now);
+        fencing::report_lease_bound(&control.leader, now);
     }
     say(control, now);
 }
@@ -86,10 +97,10 @@ fn count(control: &mut Control, now: BootTime) {
     control.fleet.counted_at = Some(now);
 }
 
-/// Whether the silence of a node has a known cause: its process has certainly ended, or an operator has said that it restarts. Then it
-/// says nothing of the network, nor of this leader, and must not hold up the regions of others.
+/// Whether the silence of a node has a known cause: its process has ended or is stopping in order, or an operator has said that it
+/// restarts. Then it says nothing of the network, nor of this leader, and must not hold up the regions of others.
 fn is_expected(control: &Control, key: &NodeKey, node: &Node, now: BootTime) -> bool {
-    node.is_dead() || control.orders.restarts_until(key, now).is_some()
+    node.is_dead() || node.is_leaving || control.orders.restarts_until(key, now).is_some()
 }
 
 /// Says once that failovers stand still, and once that they go on.

@@ -11,7 +11,9 @@
 //! Both may be wrong: a firewall refuses too, and a host may be busy. So they count only where storages refuse older writers
 //! ([`crate::leader::Fencing`]): then a mistake costs a move, and no acknowledged write. [`TRUST`] keeps a fleet under load from moving the same
 //! regions again and again; a leader that is younger trusts everybody, as it does not know what the one before it has moved. That a port takes
-//! connections is stored with the datanode's address, so that a datanode and the leader may end together.
+//! connections is stored with the datanode's address, so that a datanode and the leader may end together. [`refusals`] decides which refusals to believe.
+
+mod refusals;
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
@@ -25,6 +27,7 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use super::{Control, Done as LoopDone};
 use crate::leader::{Node, Port};
 use crate::peer::Peers;
+use refusals::Refusals;
 
 /// A process that has said nothing for so long is silent.
 const PATIENCE: Duration = Duration::from_millis(400);
@@ -54,6 +57,7 @@ pub struct Asked {
     /// When a port is asked again, and whether its datanode was in doubt when it was asked last: whoever comes into doubt is asked at once.
     /// [`BootTime::MAX`]: it is being asked.
     again_at: BTreeMap<NodeKey, (BootTime, bool)>,
+    refusals: Refusals,
 }
 
 impl Asked {
@@ -92,10 +96,13 @@ pub(super) fn turn(control: &mut Control, now: BootTime) {
     }
     // Also those of datanodes that are forgotten by now.
     control.ports.again_at.retain(|_, (at, _)| *at > now);
+    control.ports.refusals.retain_current(&control.leader);
     let listening = control.leader.nodes().listening();
     let datanodes = control.leader.nodes().iter().filter(|entry| entry.key().role == Role::Datanode);
     let wanted: Vec<(NodeKey, Option<Incarnation>, String, bool)> = datanodes
-        .filter(|entry| is_worth_asking(entry, &listening, now))
+        .filter(|entry| {
+            is_worth_asking(entry, &listening, now) || control.ports.refusals.needs_probe(entry.key(), entry)
+        })
         .filter(|entry| control.ports.is_due(entry, entry.key(), &listening, now))
         .take(MOST.saturating_sub(control.ports.under_way))
         .map(|entry| {
@@ -126,7 +133,7 @@ pub(super) fn turn(control: &mut Control, now: BootTime) {
 fn is_worth_asking(node: &Node, listening: &Listening, now: BootTime) -> bool {
     let is_news = match node.port {
         Port::Unknown => has_stream(node),
-        Port::Accepts => true,
+        Port::Inherited | Port::Accepts => true,
         Port::Speaks => is_in_doubt(node, listening, now),
         Port::Refuses(_) | Port::Silent(_) => false,
     };
@@ -190,10 +197,10 @@ pub(super) fn done(control: &mut Control, Done { node, process, outcome }: Done)
     if entry.holder.current() != process {
         return;
     }
-    let next = match (outcome, entry.port) {
-        (Outcome::Speaks, Port::Unknown | Port::Accepts) => Port::Speaks,
-        (Outcome::Accepts, Port::Unknown) => Port::Accepts,
-        (Outcome::Refuses, Port::Accepts | Port::Speaks) if !has_stream(&entry) => Port::Refuses(now),
+    let refusals = &mut control.ports.refusals;
+    let next = match (outcome, refusals.judge(&control.leader, &node, &entry, outcome, now)) {
+        (Outcome::Speaks, Port::Unknown | Port::Inherited | Port::Accepts) => Port::Speaks,
+        (Outcome::Accepts, Port::Unknown | Port::Inherited) => Port::Accepts,
         (Outcome::Accepts | Outcome::Nothing, Port::Speaks)
             if may_be_taken_for_lost(&entry, &listening, now) =>
         {
@@ -202,7 +209,7 @@ pub(super) fn done(control: &mut Control, Done { node, process, outcome }: Done)
         (_, port) => port,
     };
     let before = std::mem::replace(&mut entry.port, next);
-    if before == Port::Unknown && next != before {
+    if (before == Port::Unknown) != (next == Port::Unknown) {
         // Its next heartbeat stores it.
         entry.lease_due_at = BootTime::ZERO;
     }
@@ -212,8 +219,13 @@ pub(super) fn done(control: &mut Control, Done { node, process, outcome }: Done)
     let why = match next {
         Port::Refuses(_) => "its stream has ended, and its port refuses connections",
         Port::Silent(_) => "its heartbeat is overdue, and its process says nothing on its port",
-        Port::Unknown | Port::Accepts | Port::Speaks => {
-            let pause = if is_in_doubt && next != Port::Unknown { AGAIN } else { SELDOM };
+        Port::Unknown | Port::Inherited | Port::Accepts | Port::Speaks => {
+            let is_undecided = refusals.is_undecided(&node);
+            let pause = match next {
+                Port::Inherited if is_undecided => BETWEEN,
+                _ if is_undecided || (is_in_doubt && next != Port::Unknown) => AGAIN,
+                _ => SELDOM,
+            };
             control.ports.again_at.insert(node, (now + pause, is_in_doubt));
             return;
         }

@@ -68,6 +68,6 @@ pub(super) fn state(control: &Control, node: &Node, now: BootTime) -> String {
         _ if node.is_dead() => "has ended".to_owned(),
         Port::Refuses(_) => format!("{silent}, and its port refuses connections"),
         Port::Silent(_) => format!("{silent}, also on its port"),
-        Port::Unknown | Port::Accepts | Port::Speaks => silent,
+        Port::Unknown | Port::Inherited | Port::Accepts | Port::Speaks => silent,
     }
 }

@@ -81,7 +81,7 @@ impl HeartbeatHandler for RegionLeaseHandler {
             .iter()
             .map(|stat| Reported { region: RegionId(stat.region_id), epoch: Epoch(stat.epoch) })
             .collect();
-        let Some(Granted { renewed, closeable, to_open, lease }) =
+        let Some(Granted { renewed, closeable, to_open, lease, until_refused }) =
             leader.grant(&context.node, process, reported)
         else {
             return Ok(check_leads(context, accumulator));
@@ -99,7 +99,7 @@ impl HeartbeatHandler for RegionLeaseHandler {
                 })
                 .collect(),
             closeable_region_ids: ids(&closeable),
-            ..length(request, lease, leader)
+            ..length(request, lease, until_refused)
         });
         // A peer that knows nothing of our extensions would not understand the instruction.
         if process.nonce != 0 {
@@ -119,7 +119,7 @@ impl RegionLeaseHandler {
         context: &Context,
         accumulator: &mut HeartbeatAccumulator,
     ) {
-        let SetRenewal { count, except, revision, closeable, to_open, lease } = renewal;
+        let SetRenewal { count, except, revision, closeable, to_open, lease, until_refused } = renewal;
         let set = request.region_set.as_ref().map(|set| (set.digest, set.count, set.version));
         let (digest, stated, version) = set.unwrap_or_default();
         context.metrics.region_grants.inc_by(u64::try_from(count).unwrap_or(0));
@@ -133,7 +133,7 @@ impl RegionLeaseHandler {
                 revision,
                 except_region_ids: ids(&except),
             }),
-            ..length(request, lease, leader)
+            ..length(request, lease, until_refused)
         });
         self.have_opened(&to_open, leader, context, accumulator);
     }
@@ -157,11 +157,11 @@ impl RegionLeaseHandler {
 }
 
 /// A lease of this length that grants nothing yet.
-fn length(request: &HeartbeatRequest, lease: Duration, leader: &Leader) -> RegionLease {
+fn length(request: &HeartbeatRequest, lease: Duration, until_refused: bool) -> RegionLease {
     RegionLease {
         duration_since_epoch: request.duration_since_epoch,
         lease_seconds: lease.as_secs(),
-        until_refused: leader.leadership().fencing().lets_write_on(),
+        until_refused,
         lease_ms: u64::try_from(lease.as_millis()).unwrap_or(u64::MAX),
         ..RegionLease::default()
     }

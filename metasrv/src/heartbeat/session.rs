@@ -39,6 +39,10 @@ pub struct Session {
     pub lock: Option<Box<DirectoryLock>>,
     /// Id of the storage that its regions are in, as it said when it came. Empty: it does not say.
     pub storage: Box<str>,
+    /// The boot id and device of that storage, if it is a local file system.
+    pub instance: Box<str>,
+    /// Whether the process can write past its leases. `None`: an older version.
+    pub writes_until_refused: Option<bool>,
     /// That storage refuses older writers.
     pub fences: bool,
     /// It checks the key of each write.
@@ -75,6 +79,8 @@ impl Session {
             told_interval: Duration::ZERO,
             lock: None,
             storage: Box::default(),
+            instance: Box::default(),
+            writes_until_refused: None,
             fences: false,
             takes_ranges: false,
             checks_take_overs: false,

@@ -293,6 +293,8 @@ impl Stream {
             session.lists_stored_regions |= has(Capability::ListsStoredRegions);
             if let Some(storage) = &request.storage {
                 session.storage = storage.id.as_str().into();
+                session.instance = storage.instance.as_str().into();
+                session.writes_until_refused = storage.writes_until_refused;
                 session.fences = storage.fences && !storage.id.is_empty();
             }
             if node.role == Role::Datanode
@@ -304,6 +306,8 @@ impl Stream {
             let said = Handshake {
                 lock: session.lock.as_deref(),
                 storage: &session.storage,
+                instance: &session.instance,
+                writes_until_refused: session.writes_until_refused,
                 fences: session.fences,
                 takes_ranges: session.takes_ranges,
                 checks_take_overs: session.checks_take_overs,

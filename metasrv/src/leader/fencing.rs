@@ -10,11 +10,15 @@
 //! So an outage of metasrv or etcd stops no writer. What makes it safe is that all datanodes have such storages: none other is admitted from
 //! before the first is told to write on, until the last has said that it does not any more.
 
+mod past_lease;
+
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU8, Ordering};
 
 use metasrv_proto::admin::FencingRecord;
 
 use crate::schema::record::Versioned;
+
+pub use past_lease::PastLease;
 
 /// See the module.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -44,6 +44,10 @@ pub struct Handshake<'a> {
     pub lock: Option<&'a DirectoryLock>,
     /// Id of the storage that its regions are in. Empty: it does not say.
     pub storage: &'a str,
+    /// The boot id and device of that storage, if it is a local file system.
+    pub instance: &'a str,
+    /// Whether the process can write past its leases. `None`: an older version.
+    pub writes_until_refused: Option<bool>,
     /// That storage refuses older writers.
     pub fences: bool,
     /// It checks the key of each write.
@@ -58,6 +62,11 @@ impl Handshake<'_> {
     /// Copies the abilities of the node's current process to its entry.
     fn apply_to(&self, node: &mut Node) {
         node.fences = self.fences;
+        node.past_lease.declare(self.writes_until_refused);
+        if node.storage_instance().is_empty() {
+            // An older leader has recorded the process without it.
+            node.set_storage_instance(self.instance);
+        }
         node.takes_ranges = self.takes_ranges;
         node.checks_take_overs = self.checks_take_overs;
         node.lists_stored_regions = self.lists_stored_regions;
@@ -110,21 +119,23 @@ impl Leader {
             // What the storage refuses to the earlier process is nothing to wait for.
             let is_free = entry.regions.is_empty() || self.storage_refuses(&entry);
             let holds = if is_free { Holds::Nothing } else { Holds::Regions };
-            match entry.holder.offer(
-                process,
-                holds,
-                self.leadership.old_leases_expired_at(),
-                self.leadership.timing.grant_wait(),
-                now,
-            ) {
+            let (old_leases, grant_wait) =
+                (self.leadership.old_leases_expired_at(), self.leadership.timing.grant_wait());
+            let is_new = entry.holder.newest() != Some(process);
+            let standing = entry.holder.offer(process, holds, old_leases, grant_wait, now);
+            if let (Standing::Waits(_) | Standing::Admissible, Some(instances)) =
+                (standing, &mut entry.instances)
+            {
+                said.instance.clone_into(&mut instances.successor);
+            }
+            match standing {
                 Standing::Current => {
                     said.apply_to(&mut entry);
                     return Identity::Current;
                 }
                 Standing::Stale(known) => return Identity::Stale(known),
                 Standing::Waits(until) => {
-                    if entry.waits_for.as_deref() != Some(&process) {
-                        entry.waits_for = Some(Box::new(process));
+                    if is_new {
                         tracing::info!(
                             term = %self.leadership.term, %node, node_epoch = process.epoch, wait = ?until.since(now),
                             "a restarted process waits until what its predecessor was granted is over"
@@ -136,7 +147,9 @@ impl Leader {
                 Standing::Admissible => {
                     let (done, recorded) = oneshot::channel();
                     let (addr, lock, storage) = (addr.to_owned(), lock.cloned(), said.storage.into());
-                    let request = Request::Record { node: *node, process, addr, lock, storage, done };
+                    let instance = said.instance.to_owned();
+                    let request =
+                        Request::Record { node: *node, process, addr, lock, storage, instance, done };
                     if self.writer.registrar.try_send(request).is_err() {
                         return Identity::Waiting;
                     }
@@ -191,7 +204,8 @@ impl Leader {
             let known = entry.heartbeats.get_or_insert_with(|| Heartbeats::none_yet(interval, &listening));
             known.arrived(interval, &listening, now);
             entry.port = match entry.port {
-                Port::Refuses(_) => Port::Accepts,
+                // The process is alive, so the refusal was wrong.
+                Port::Refuses(_) => Port::Unknown,
                 Port::Silent(_) => Port::Speaks,
                 port => port,
             };
@@ -299,6 +313,8 @@ pub struct Granted {
     pub to_open: Vec<Reported>,
     /// Length of the lease.
     pub lease: Duration,
+    /// The process may write past the lease.
+    pub until_refused: bool,
 }
 
 /// What one heartbeat grants that states the digest of all regions.
@@ -327,6 +343,8 @@ pub struct SetRenewal {
     pub to_open: Vec<Reported>,
     /// Length of the lease.
     pub lease: Duration,
+    /// The process may write past the lease.
+    pub until_refused: bool,
 }
 
 impl Leader {
@@ -346,6 +364,7 @@ impl Leader {
             closeable: decision.close,
             to_open,
             lease: self.leadership.timing.region_lease,
+            until_refused: self.allows_past_lease(entry),
         })
     }
 
@@ -385,6 +404,7 @@ impl Leader {
             closeable: decision.close,
             to_open: self.follow_up(node, entry, decision.open, decision.ahead, now),
             lease: self.leadership.timing.region_lease,
+            until_refused: self.allows_past_lease(entry),
         })
     }
 
@@ -420,6 +440,13 @@ impl Leader {
         let now = self.clock.now();
         (self.leadership.leads(now) && !entry.recording && entry.holder.may_be_granted(process))
             .then_some(now)
+    }
+
+    /// Returns whether a response lets the process write past its lease. Runs under the node's lock, so that `fencing off` sees every such response.
+    fn allows_past_lease(&self, entry: &mut Node) -> bool {
+        let allowed = self.leadership.fencing.lets_write_on();
+        entry.past_lease.exchange(entry.writes_on, allowed);
+        allowed
     }
 
     /// What is to be opened now; and what the node holds under higher epochs is raised.

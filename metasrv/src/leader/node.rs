@@ -19,19 +19,22 @@ use metasrv_core::placement::USUAL_WEIGHT;
 use metasrv_core::procedure::instruction::{Held, HeldAs, Report};
 use metasrv_core::stats::EpochCache;
 use metasrv_core::time::BootTime;
-use metasrv_proto::admin::{DirectoryLock, NodeLeaseRecord, StoredEvent};
+use metasrv_proto::admin::{DirectoryLock, NodeLeaseRecord, NodeOrderRecord, StoredEvent};
 use metasrv_proto::meta::{RegionRole, RegionStat};
 
+use super::fencing::PastLease;
 use super::heartbeat::note;
 use super::loads::Loads;
+use super::registrar::Instances;
 use super::sparse::Sparse;
 use super::throughput::Throughput;
 use super::unserved::Failure;
 use super::{Command, Leader, RelocateError};
 use crate::schema::event;
+use crate::schema::record::Versioned;
 use crate::schema::region::Region;
 use crate::store::fenced::{CommitError, Write};
-use crate::store::{Change, MAX_CHANGES};
+use crate::store::{Change, MAX_CHANGES, StoreError};
 
 /// One node: where it is, which process it is, which regions the routes give it.
 ///
@@ -87,8 +90,6 @@ pub struct Node {
     pub offered_term: Term,
     /// Mod revision of its [`metasrv_proto::admin::NodeRecord`]; 0: none.
     pub record_revision: i64,
-    /// The process that was last told to wait, so that it is logged once.
-    pub waits_for: Option<Box<Incarnation>>,
     /// The process that was refused last, because another one serves.
     pub refused: Option<Box<Incarnation>>,
     /// Regions that it has open though no route gives them to it: a procedure needs them.
@@ -107,6 +108,8 @@ pub struct Node {
     pub throughput: Throughput,
     /// Id of the storage that its recorded process has its regions in. Empty: it does not say.
     pub storage: Arc<str>,
+    /// The file systems on which its processes have that storage. Absent: none is reported.
+    pub instances: Option<Box<Instances>>,
     /// Until then it does not count as lost by its silence before that has lasted for a lease: it got regions of a datanode that did.
     pub trusted_until: BootTime,
     /// Regions whose data is in another storage: they are withheld from it.
@@ -129,6 +132,8 @@ pub struct Node {
     pub checks_take_overs: bool,
     /// Its process can list the regions in its storage.
     pub lists_stored_regions: bool,
+    /// Whether `writes_on` is current, and whether the process can write past its leases at all.
+    pub past_lease: PastLease,
     /// Names of the keyspaces that it serves. Empty: any.
     pub keyspaces: Vec<String>,
 }
@@ -142,6 +147,8 @@ pub enum Port {
     /// Nothing yet.
     #[default]
     Unknown,
+    /// An earlier leader has connected to it, and this one has not.
+    Inherited,
     /// It takes connections.
     Accepts,
     /// Its process does something on them.
@@ -165,7 +172,8 @@ impl Node {
             zone: self.zone.clone(),
             host: self.host.clone(),
             weight: self.weight,
-            port_answers: self.port != Port::Unknown,
+            // The record names the newest process, but the port was probed for the recorded one.
+            port_answers: self.port != Port::Unknown && self.process == self.holder.current(),
             keyspaces: self.keyspaces.clone(),
         }
     }
@@ -285,6 +293,9 @@ pub(super) fn held(stat: &RegionStat) -> Held {
     Held { role, epoch: Epoch(stat.epoch) }
 }
 
+/// Attempts to decommission a node whose lease or stats are being written at the same time. Each of the two changes at most once more.
+const DECOMMISSION_ATTEMPTS: u32 = 3;
+
 /// Nodes, or regions, that go in one transaction; one change is the history's.
 pub const MOST_FORGOTTEN: usize = MAX_CHANGES - 1;
 
@@ -366,20 +377,57 @@ impl Leader {
             let change = Change::Delete { key: self.writer.keys.node(node) };
             writes.push(Write { change, expected_mod_revision: recorded });
         }
-        let revision = match self.change_routes(&[], writes, events).await {
-            Ok(revision) => revision,
-            Err(error) => {
-                if let RelocateError::Commit(CommitError::Conflict { found }) = &error
-                    && recorded != 0
-                {
+        let mut attempts = 1;
+        let revision = loop {
+            let deletions = self.delete_written_behind(node).await.map_err(CommitError::Refused)?;
+            let all = writes.iter().cloned().chain(deletions).collect();
+            let error = match self.change_routes(&[], all, events.clone()).await {
+                Ok(revision) => break revision,
+                Err(error) => error,
+            };
+            if let RelocateError::Commit(CommitError::Conflict { found }) = &error {
+                let revisions =
+                    found.iter().map(|found| found.as_ref().map_or(0, |found| found.mod_revision));
+                let is_write_behind =
+                    writes.iter().zip(revisions).all(|(write, found)| write.expected_mod_revision == found);
+                if is_write_behind && attempts < DECOMMISSION_ATTEMPTS {
+                    attempts += 1;
+                    continue;
+                }
+                if recorded != 0 {
                     self.relearn_node(node, found.get(1).and_then(Option::as_ref));
                 }
-                return Err(error);
             }
+            return Err(error);
         };
+        // Replaces values that are still queued.
         self.writer.forget_what_is_behind(node);
         self.nodes.remove_if(node, |_, entry| entry.regions.is_empty());
         Ok(revision)
+    }
+
+    /// Returns the writes that delete a node's lease and stats. A lease that is left would show the node to every other replica.
+    async fn delete_written_behind(&self, node: &NodeKey) -> Result<Vec<Write>, StoreError> {
+        let mut writes = Vec::new();
+        for key in [self.writer.keys.lease(node), self.writer.keys.stats(node)] {
+            let expected_mod_revision =
+                self.writer.fenced.reader().get(&key).await?.map_or(0, |found| found.mod_revision);
+            writes.push(Write { change: Change::Delete { key }, expected_mod_revision });
+        }
+        Ok(writes)
+    }
+
+    /// Forgets decommissioned nodes of which only a lease is stored. Older leaders deleted the lease after the order, and could end in between.
+    pub(super) fn finish_decommissions(&self, orders: &[(NodeKey, Versioned<NodeOrderRecord>)]) {
+        for (node, _) in orders.iter().filter(|(_, order)| order.value.decommissioned) {
+            if self
+                .nodes
+                .remove_if(node, |_, entry| entry.record_revision == 0 && entry.regions.is_empty())
+                .is_some()
+            {
+                self.writer.forget_what_is_behind(node);
+            }
+        }
     }
 
     /// Forgets datanodes without regions that nobody has heard of for long, [`MOST_FORGOTTEN`] at most. Who comes back is a new node.

@@ -8,6 +8,8 @@
 //! have none: they wait in a queue, and the control loop writes them within a turn or two. They are lost if the term ends before that;
 //! no decision depends on them.
 
+mod storage_copies;
+
 use std::sync::Arc;
 
 use futures_util::StreamExt as _;
@@ -19,12 +21,16 @@ use metasrv_proto::admin::{DirectoryLock, NodeRecord, RouteRecord, StoredEvent};
 use tokio::sync::{mpsc, oneshot};
 
 use super::Leader;
-use super::node::Port;
+use super::fencing::PastLease;
+use super::node::{Node, Port};
 use super::node_table::NodeTable;
 use crate::schema::region::Region;
 use crate::schema::{event, record};
 use crate::store::fenced::{CommitError, Write};
 use crate::store::{Change, MAX_CHANGES};
+
+pub use storage_copies::Instances;
+use storage_copies::Newcomer;
 
 /// What the registrar is asked to do.
 pub enum Request {
@@ -40,8 +46,19 @@ pub enum Request {
         lock: Option<DirectoryLock>,
         /// Id of the storage that its regions are in. Empty: it does not say.
         storage: Arc<str>,
+        /// The instance of that storage. Empty: not reported.
+        instance: String,
         /// Dropped unanswered where it could not be recorded.
         done: oneshot::Sender<()>,
+    },
+    /// Give the storage of a recorded process another id. Its regions stay with it.
+    RenameStorage {
+        /// The node.
+        node: NodeKey,
+        /// Its recorded process.
+        process: Incarnation,
+        /// The new id.
+        storage: Arc<str>,
     },
     /// Record that this process has ended; `done` is told when it is.
     Ended {
@@ -69,7 +86,7 @@ impl Request {
     fn node(&self) -> Option<NodeKey> {
         match self {
             Request::Record { node, .. } | Request::RaiseAbove { node, .. } => Some(*node),
-            Request::Ended { .. } | Request::RaiseTerm(_) => None,
+            Request::Ended { .. } | Request::RenameStorage { .. } | Request::RaiseTerm(_) => None,
         }
     }
 }
@@ -109,6 +126,7 @@ struct Recording {
     addr: String,
     lock: Option<DirectoryLock>,
     storage: Arc<str>,
+    instance: String,
     done: oneshot::Sender<()>,
 }
 
@@ -159,8 +177,19 @@ impl Leader {
                     let why = "the node reported higher epochs";
                     result = result.and(self.raise(&node, &raises, None, why).await);
                 }
-                Request::Record { node, process, addr, lock, storage, done } => {
-                    restarted.push(Recording { node, process, addr, lock, storage, done });
+                Request::RenameStorage { node, process, storage } => {
+                    result = result.and(self.rename_storage(&node, process, storage).await);
+                }
+                Request::Record { node, process, addr, lock, storage, instance, done } => {
+                    // A verdict considers only recorded processes, so a possible copy of an earlier one in this batch waits for the next.
+                    let is_rival = |other: &Recording| other.storage == storage && other.instance != instance;
+                    if !instance.is_empty() && restarted.iter().any(is_rival) {
+                        continue;
+                    }
+                    let newcomer = Newcomer { node, process, storage: &storage, instance: &instance };
+                    if let Some(storage) = self.judge_storage(newcomer, self.clock.now()) {
+                        restarted.push(Recording { node, process, addr, lock, storage, instance, done });
+                    }
                 }
             }
         }
@@ -251,7 +280,7 @@ impl Leader {
         }
         let writes = records
             .iter()
-            .map(|Recording { node, process, addr, lock, storage, .. }| Write {
+            .map(|Recording { node, process, addr, lock, storage, instance, .. }| Write {
                 change: Change::Put {
                     key: self.writer.keys.node(node),
                     value: record::encode(&NodeRecord {
@@ -262,7 +291,7 @@ impl Leader {
                         directory_lock: lock.clone(),
                         ended: String::new(),
                         storage: storage.to_string(),
-                        storage_instance: String::new(),
+                        storage_instance: instance.clone(),
                     }),
                 },
                 expected_mod_revision: self.nodes.get(node).map_or(0, |entry| entry.record_revision),
@@ -279,7 +308,8 @@ impl Leader {
                 return Err(error);
             }
         };
-        for Recording { node, process, addr, lock, storage, done } in records {
+        for Recording { node, process, addr, lock, storage, instance, done } in records {
+            self.clear_copy_warning(&node, &storage);
             let mut entry = self.nodes.entry(node).or_default();
             let cause_id = entry.lost_event.take().unwrap_or_default();
             self.writer.queue_event(match entry.holder.current() {
@@ -297,6 +327,8 @@ impl Leader {
             entry.recording = false;
             entry.failures = Default::default();
             (entry.fences, entry.writes_on, entry.port) = (false, false, Port::Unknown);
+            entry.past_lease = PastLease::default();
+            entry.set_storage_instance(&instance);
             if entry.storage != storage {
                 entry.storage = storage;
             }
@@ -325,20 +357,11 @@ impl Leader {
             if entry.holder.current() != Some(ended) || entry.is_dead() {
                 return Ok(());
             }
-            let record = NodeRecord {
-                node_epoch: ended.epoch,
-                incarnation_nonce: ended.nonce,
-                addr: entry.addr.clone(),
-                term: self.leadership.term.0,
-                directory_lock: entry.directory_lock.as_deref().cloned(),
-                ended: how.to_owned(),
-                storage: entry.storage.to_string(),
-                storage_instance: String::new(),
-            };
-            Write {
-                change: Change::Put { key: self.writer.keys.node(node), value: record::encode(&record) },
-                expected_mod_revision: entry.record_revision,
-            }
+            self.node_write(
+                node,
+                &entry,
+                &NodeRecord { ended: how.to_owned(), ..self.node_record(&entry, ended) },
+            )
         };
         let told = event::process_ended(node, how);
         let revision = match self
@@ -360,6 +383,56 @@ impl Leader {
         drop(entry);
         self.control.wake();
         Ok(())
+    }
+
+    async fn rename_storage(
+        &self,
+        node: &NodeKey,
+        process: Incarnation,
+        storage: Arc<str>,
+    ) -> Result<(), CommitError> {
+        let write = {
+            let Some(entry) = self.nodes.get(node) else { return Ok(()) };
+            if entry.holder.current() != Some(process) || entry.is_dead() || entry.storage == storage {
+                return Ok(());
+            }
+            self.node_write(
+                node,
+                &entry,
+                &NodeRecord { storage: storage.to_string(), ..self.node_record(&entry, process) },
+            )
+        };
+        let revision = self.writer.commit(vec![write]).await.inspect_err(|error| {
+            if let CommitError::Conflict { found } = error {
+                self.relearn_node(node, found.first().and_then(Option::as_ref));
+            }
+        })?;
+        if let Some(mut entry) = self.nodes.get_mut(node) {
+            (entry.record_revision, entry.storage) = (revision, storage);
+            entry.sort_out_data();
+        }
+        Ok(())
+    }
+
+    /// Returns the record of a node's recorded process, while that is alive.
+    fn node_record(&self, entry: &Node, process: Incarnation) -> NodeRecord {
+        NodeRecord {
+            node_epoch: process.epoch,
+            incarnation_nonce: process.nonce,
+            addr: entry.addr.clone(),
+            term: self.leadership.term.0,
+            directory_lock: entry.directory_lock.as_deref().cloned(),
+            ended: String::new(),
+            storage: entry.storage.to_string(),
+            storage_instance: entry.storage_instance().to_owned(),
+        }
+    }
+
+    fn node_write(&self, node: &NodeKey, entry: &Node, record: &NodeRecord) -> Write {
+        Write {
+            change: Change::Put { key: self.writer.keys.node(node), value: record::encode(record) },
+            expected_mod_revision: entry.record_revision,
+        }
     }
 
     /// The route that shall be: this region's, under this epoch, to this node.

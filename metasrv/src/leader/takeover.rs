@@ -26,7 +26,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 
 use super::control_handle::{BOUND, Command, ControlHandle};
-use super::fencing::Fencing;
+use super::fencing::{Fencing, PastLease};
 use super::keyspaces::Keyspaces;
 use super::leadership::Leadership;
 use super::node::{Node, Port};
@@ -267,6 +267,7 @@ impl Prepared {
             keyspaces: Keyspaces::inherited(std::mem::take(&mut agenda.keyspaces)),
             control,
         });
+        leader.finish_decommissions(&agenda.node_orders);
         leader.metrics.heartbeat_interval.set(leader.nodes().heartbeat_interval().as_secs_f64());
         let regions: usize = leader.nodes.iter().map(|node| node.regions.len()).sum();
         leader.metrics.regions.set(i64::try_from(regions).unwrap_or(i64::MAX));
@@ -298,7 +299,18 @@ impl Prepared {
 /// turns, and report once in an interval.
 fn hold_back(inherited: &[Versioned<ProcedureRecord>], nodes: &DashMap<NodeKey, Box<Node>>) {
     for held in inherited {
-        let Ok(Stored::Migration(stored)) = Stored::from_record(&held.value) else { continue };
+        let stored = match Stored::from_record(&held.value) {
+            Ok(Stored::Migration(stored)) => stored,
+            // A datanode that stops in order asks for a drain. Its silence must not count towards the brake.
+            Ok(Stored::Drain(stored)) if stored.leaving_nonce != 0 => {
+                if let Some(mut node) = nodes.get_mut(&NodeKey::datanode(stored.cluster, stored.drain.node)) {
+                    node.is_leaving |=
+                        node.holder.current().is_some_and(|it| it.nonce == stored.leaving_nonce);
+                }
+                continue;
+            }
+            Ok(Stored::Drain(_)) | Err(_) => continue,
+        };
         let migration = &stored.migration;
         let key = |node: NodeId| NodeKey::datanode(stored.cluster, node);
         for node in [migration.from, migration.to] {
@@ -440,6 +452,8 @@ pub fn inherit(keys: &Keys, state: State) -> Result<LoadedState, TakeoverError> 
         node.addr = held.value.addr;
         node.directory_lock = held.value.directory_lock.map(Box::new);
         node.storage = held.value.storage.into();
+        node.set_storage_instance(&held.value.storage_instance);
+        node.past_lease = PastLease::inherited();
         if !held.value.ended.is_empty() {
             node.holder.certify_end(process);
             node.certificate = Some(Box::new(Certificate { ended: process, proof: Proof::Reaped }));
@@ -461,7 +475,9 @@ pub fn inherit(keys: &Keys, state: State) -> Result<LoadedState, TakeoverError> 
         node.host = held.value.host;
         node.weight = held.value.weight;
         node.keyspaces.clone_from(&held.value.keyspaces);
-        node.port = if held.value.port_answers { Port::Accepts } else { Port::Unknown };
+        // The lease is written behind, and may describe the port of an earlier process.
+        let is_current = node.holder.current().is_some_and(|process| process.epoch == held.value.node_epoch);
+        node.port = if held.value.port_answers && is_current { Port::Inherited } else { Port::Unknown };
         node.last_activity_ms = held.value.last_activity_ms;
         node.offered_term = Term(held.value.term);
         if node.process.is_none() {

@@ -50,6 +50,8 @@ struct World {
     clock: Arc<dyn Clock>,
     /// What each node says of the storage that its regions are in; the others say nothing.
     storages: BTreeMap<u64, &'static str>,
+    /// The instance that each node reports for that storage.
+    instances: BTreeMap<u64, &'static str>,
     /// How often each node was restarted.
     restarts: BTreeMap<u64, u64>,
     leader: Arc<Leader>,
@@ -90,6 +92,10 @@ async fn lead_on(
 thread_local! {
     /// Ports refuse connections from now on. A test has its thread to itself.
     static REFUSING: std::cell::Cell<bool> = const { std::cell::Cell::new(false) };
+    /// The same for the ports of these nodes alone.
+    static REFUSING_NODES: std::cell::RefCell<Vec<u64>> = const { std::cell::RefCell::new(Vec::new()) };
+    /// The mailbox of the last leader.
+    static MAILBOX: std::cell::Cell<Option<Arc<HeartbeatMailbox>>> = const { std::cell::Cell::new(None) };
 }
 
 /// The kernel of a host whose processes stand still: it takes connections, and nobody says anything on them.
@@ -97,8 +103,9 @@ struct Mute;
 
 #[async_trait]
 impl Network for Mute {
-    async fn connect(&self, _: &str) -> std::io::Result<Connection> {
-        if REFUSING.get() {
+    async fn connect(&self, addr: &str) -> std::io::Result<Connection> {
+        if REFUSING.get() || REFUSING_NODES.with_borrow(|ids| ids.iter().any(|id| addr == format!("h:{id}")))
+        {
             return Err(std::io::ErrorKind::ConnectionRefused.into());
         }
         let (here, there) = tokio::io::duplex(64);
@@ -133,6 +140,7 @@ async fn win(
         peers: Peers::new(Dialer::over(Arc::new(Mute))),
         ..Candidate::fresh(record, seen, keys())
     };
+    MAILBOX.set(Some(Arc::clone(&candidate.mailbox)));
     let lease = Arc::new(LeadershipLease::new(BootTime::MAX, Duration::from_secs(5)));
     let prepared = take_over(candidate, Fence { key, create_revision }, lease, None).await;
     prepared.unwrap_or_else(|error| panic!("{error}"))
@@ -158,9 +166,18 @@ impl World {
         let pushers = Arc::new(Pushers::default());
         let clock: Arc<dyn Clock> = Arc::new(Virtual(tokio::time::Instant::now()));
         let (leader, tasks) = lead(&store, &pushers, &clock).await;
-        let (storages, restarts) = (BTreeMap::new(), BTreeMap::new());
-        let mut world =
-            World { store, pushers, streams: Vec::new(), clock, storages, restarts, leader, _tasks: tasks };
+        let (storages, instances, restarts) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
+        let mut world = World {
+            store,
+            pushers,
+            streams: Vec::new(),
+            clock,
+            storages,
+            instances,
+            restarts,
+            leader,
+            _tasks: tasks,
+        };
         for id in 1..=nodes {
             world.connect(id);
         }
@@ -181,14 +198,16 @@ impl World {
             let said = Handshake {
                 storage: self.storages.get(&id).copied().unwrap_or_default(),
                 fences: self.storages.get(&id).is_some_and(|storage| !storage.is_empty()),
+                instance: self.instances.get(&id).copied().unwrap_or_default(),
                 takes_ranges: true,
                 ..Default::default()
             };
-            let process = self.process(id);
-            let identity = leader.identify(&node(id), process, "h:1", said, patience).await;
-            // One that was restarted waits for its predecessor.
-            assert!(identity == Identity::Current || process.epoch > 7, "{identity:?}");
-            leader.on_heartbeat(&node(id), Some(process), "h:1", None, self.clock.now(), 1);
+            let (process, addr) = (self.process(id), format!("h:{id}"));
+            let identity = leader.identify(&node(id), process, &addr, said, patience).await;
+            // One that was restarted waits for its predecessor, and one that may be a copy for its verdict.
+            let may_wait = process.epoch > 7 || !said.instance.is_empty();
+            assert!(identity == Identity::Current || may_wait, "{identity:?}");
+            leader.on_heartbeat(&node(id), Some(process), &addr, None, self.clock.now(), 1);
         }
     }
 

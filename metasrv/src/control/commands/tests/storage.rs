@@ -1,7 +1,13 @@
 //! Goal: a region never gets a writer where its data is not; it waits, says for what, and an operator can give up what is lost.
 //! Method: nodes that name their storages; ends, restarts with another storage, and openings that fail.
 
+mod completion;
+mod copies;
+mod past_lease;
+mod ports;
+
 use super::*;
+use crate::conditions::Kind;
 use crate::leader::Port;
 use metasrv_core::grant::Reported;
 use metasrv_core::id::Epoch;
@@ -38,6 +44,12 @@ impl World {
     fn routed(&self, id: u64) -> Vec<Reported> {
         let entry = self.leader.nodes().get(&node(id)).unwrap();
         entry.regions.iter().map(|(region, known)| Reported { region: *region, epoch: known.epoch }).collect()
+    }
+
+    /// Returns the texts of the current conditions of one kind, each after its subject.
+    fn conditions(&self, kind: Kind) -> Vec<String> {
+        let all = self.leader.metrics().found.current(self.clock.now()).into_iter();
+        all.filter(|it| it.kind == kind).map(|it| format!("{}: {}", it.subject, it.what)).collect()
     }
 
     fn home(&self, region: u64) -> u64 {
@@ -283,7 +295,9 @@ async fn storages_are_relied_on_by_all_or_by_none() {
     world.hear([1, 2]).await;
     assert_eq!(world.fencing(None).await.unwrap().0, "on");
     world.leader.nodes().get_mut(&node(2)).unwrap().writes_on = true;
-    let (state, waits_for) = world.fencing(Some(false)).await.unwrap();
+    assert_eq!(world.fencing(Some(false)).await.unwrap().1.len(), 2, "neither has reported to this leader");
+    (1..=2).for_each(|id| drop(world.lead_all(id)));
+    let (state, waits_for) = world.fencing(None).await.unwrap();
     assert!(state == "ends" && waits_for.len() == 1 && waits_for[0].contains("datanode-2"), "{waits_for:?}");
     world.pass(2, [1, 2]).await;
     assert_eq!(world.fencing(None).await.unwrap().0, "ends");
