@@ -214,16 +214,22 @@ impl RegionAliveKeeper {
     /// What a heartbeat of this moment says of the regions, with the time that it carries: all of them, or the digest of all
     /// and what has changed since the heartbeat before it. `handshake`: it begins a stream.
     pub(crate) fn report(&self, handshake: bool, knows_sets: bool) -> (u64, Said) {
-        let stats = self.server.stats();
+        let is_brief = !handshake && knows_sets && !self.list_wanted.load(Ordering::Acquire) && {
+            let (regions, now_ms) = (self.len(), self.duration_since_epoch_ms());
+            !self.reports.lock().unwrap_or_else(PoisonError::into_inner).is_collection_due(regions, now_ms)
+        };
+        let stats = if is_brief { Vec::new() } else { self.server.stats() };
         let mut reports = self.reports.lock().unwrap_or_else(PoisonError::into_inner);
         // Read before the regions are: a region that is opened in between is newer than this request.
         let duration_ms = self.duration_since_epoch_ms();
-        let wanted = self.list_wanted.swap(false, Ordering::AcqRel);
+        let wanted = !is_brief && self.list_wanted.swap(false, Ordering::AcqRel);
         let mut open = self.regions.write().unwrap_or_else(PoisonError::into_inner);
         crate::split_key::record_units(&open, &stats, duration_ms);
         let (stats, mut set) = if handshake || wanted || !knows_sets {
             self.listed_at_ms.store(duration_ms, Ordering::Release);
             reports.complete(&mut open, stats, duration_ms)
+        } else if is_brief {
+            reports.brief(&mut open)
         } else {
             reports.changes(&mut open, stats, duration_ms)
         };

@@ -343,3 +343,34 @@ async fn a_stopped_region_proves_no_read_by_its_lease() {
     before.confirm().await.expect("what it read was true when that began");
     assert!(bench.keeper.read_guard(RegionId(1)).unwrap().confirm().await.is_err());
 }
+
+/// A failover gives a datanode 25 regions every 5 ms, and each instruction causes a heartbeat.
+#[tokio::test(start_paused = true)]
+async fn heartbeats_of_a_large_datanode_collect_figures_only_a_few_times_a_second() {
+    let told = Arc::new(Told::default());
+    let keeper = RegionAliveKeeper::new(
+        told.clone(),
+        Arc::new(TokioClock(Instant::now())),
+        Duration::from_secs(3_600),
+    );
+    let open = |region| keeper.take(RegionServerEvent::Registered(RegionId(region), Epoch(1)));
+    (1..=3_000).for_each(open);
+    keeper.report(true, true);
+    let last = RegionStat { region: RegionId(7_975), rcus: 1, approximate_bytes: 9, ..RegionStat::default() };
+    told.1
+        .lock()
+        .unwrap()
+        .extend([RegionStat { region: RegionId(1), rcus: 1, ..RegionStat::default() }, last]);
+    let mut collections = 0;
+    for first in (3_001..7_976).step_by(25) {
+        tokio::time::advance(Duration::from_millis(5)).await;
+        (first..first + 25).for_each(open);
+        let (_, (listed, set)) = keeper.report(false, true);
+        assert!(set.count == first + 24 && listed.iter().any(|stat| stat.region_id == first));
+        collections += set.rcus;
+    }
+    assert_eq!(collections, 3);
+    tokio::time::advance(Duration::from_millis(250)).await;
+    let (_, (listed, _)) = keeper.report(false, true);
+    assert!(listed.iter().any(|stat| (stat.region_id, stat.approximate_bytes) == (7_975, 9)));
+}

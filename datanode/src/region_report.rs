@@ -8,6 +8,9 @@
 //! - its turn has come: within the full report interval each region is listed once, a few with each heartbeat.
 //!
 //! The sums over all regions are in each heartbeat, so that nothing of them is lost.
+//!
+//! Collecting the figures costs time for every open region, and each instruction causes a heartbeat. A datanode with many regions therefore
+//! sends *brief* heartbeats between two collections, which list only how regions are held. Otherwise opening n regions would cost n².
 
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, HashMap};
@@ -31,6 +34,12 @@ const LEAST_UNITS: i64 = 16;
 /// The same for bytes.
 const LEAST_BYTES: i64 = 1 << 20;
 
+/// Up to this number of open regions, every heartbeat collects their figures.
+const MAX_ALWAYS_COLLECTED: usize = 2_000;
+
+/// With more regions, the least time between two collections, in milliseconds.
+const COLLECTION_PAUSE_MS: u64 = 250;
+
 /// Which figures were listed, and whose turn it is.
 pub(crate) struct RegionReport {
     /// Each region is listed at least once in so long.
@@ -42,6 +51,10 @@ pub(crate) struct RegionReport {
     owed: u128,
     /// When regions were given their turn last, in milliseconds since the keeper's begin.
     turned_at_ms: u64,
+    /// Regions that a brief heartbeat listed with old figures. The next collection lists those again that have figures.
+    outdated: BTreeSet<RegionId>,
+    /// The bytes of all regions at the last collection.
+    bytes: i64,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
@@ -85,7 +98,37 @@ pub(crate) type Said = (Vec<meta::RegionStat>, RegionSet);
 impl RegionReport {
     /// Lists each region at least once in so long.
     pub(crate) fn new(full_interval: Duration) -> RegionReport {
-        RegionReport { full_interval, listed: HashMap::new(), turn: None, owed: 0, turned_at_ms: 0 }
+        RegionReport {
+            full_interval,
+            listed: HashMap::new(),
+            turn: None,
+            owed: 0,
+            turned_at_ms: 0,
+            outdated: BTreeSet::new(),
+            bytes: 0,
+        }
+    }
+
+    /// Whether a heartbeat at `now_ms` collects the figures of this number of regions. If not, it may be brief.
+    pub(crate) fn is_collection_due(&self, regions: usize, now_ms: u64) -> bool {
+        regions <= MAX_ALWAYS_COLLECTED || now_ms.saturating_sub(self.turned_at_ms) >= COLLECTION_PAUSE_MS
+    }
+
+    /// Lists the regions that are held differently now, with their last figures. Reads and writes count with the next collection.
+    pub(crate) fn brief(&mut self, open: &mut OpenRegions) -> Said {
+        let (mut listed, mut closed) = (Vec::new(), Vec::new());
+        for region in open.take_unsaid() {
+            let Some(handle) = open.get(region) else {
+                self.listed.remove(&region);
+                closed.push(region);
+                continue;
+            };
+            let Figures { rcus, wcus, bytes } = self.listed.get(&region).copied().unwrap_or_default();
+            let stat = RegionStat { rcus, wcus, approximate_bytes: bytes, ..RegionStat::default() };
+            listed.push(described(region, handle, &stat));
+            self.outdated.insert(region);
+        }
+        (listed, set(open, Figures { bytes: self.bytes, ..Figures::default() }, false, closed))
     }
 
     /// Says all of it.
@@ -103,6 +146,8 @@ impl RegionReport {
             self.listed.insert(*region, Figures::of(stat));
             listed.push(described(*region, handle, stat));
         }
+        self.outdated.clear();
+        self.bytes = sums.bytes;
         (listed, set(open, sums, true, Vec::new()))
     }
 
@@ -115,6 +160,7 @@ impl RegionReport {
             self.listed.remove(region);
         }
         let mut to_list: BTreeSet<RegionId> = unsaid;
+        let outdated = std::mem::take(&mut self.outdated);
         self.take_turns(open, now_ms, &mut to_list);
         let mut sums = Figures::default();
         let mut known: HashMap<RegionId, RegionStat> = HashMap::new();
@@ -126,13 +172,15 @@ impl RegionReport {
             let figures = Figures::of(&stat);
             sums = sums.plus(figures);
             let listed = self.listed.get(&stat.region).copied().unwrap_or_default();
-            if to_list.contains(&stat.region) {
+            if to_list.contains(&stat.region) || outdated.contains(&stat.region) {
+                to_list.insert(stat.region);
                 self.listed.insert(stat.region, figures);
                 known.insert(stat.region, stat);
             } else if let Some(difference) = figures.difference(listed) {
                 changed.push((Reverse(difference), stat));
             }
         }
+        self.bytes = sums.bytes;
         if changed.len() > MOST_CHANGED {
             changed.select_nth_unstable_by_key(MOST_CHANGED, |(difference, stat)| (*difference, stat.region));
             changed.truncate(MOST_CHANGED);
