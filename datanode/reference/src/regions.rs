@@ -456,6 +456,35 @@ mod tests {
         assert_eq!(regions.stats().len(), 1);
         assert_eq!(regions.stats()[0].engine, ENGINE);
     }
+
+    /// Goal: a split is checked, carried out and listed through the traits of the SDK. Method: the calls that the SDK makes, with the child
+    /// on another node; then the child loses its folder.
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_split_is_checked_carried_out_and_listed() {
+        let place = tempfile::tempdir().unwrap();
+        let (first, second) = (regions(place.path(), 1), regions(place.path(), 2));
+        let (parent, child) = (RegionId(1), RegionId(2));
+        let keys = |start: &str| KeyRange { keyspace_id: 1, start: start.into(), ..KeyRange::default() };
+        first.open_for_writing(&OpenRequest::new(parent, Epoch(1)).with_range(keys(""))).await.unwrap();
+        first.read(parent, |store| store.put_without_lease(Epoch(1), b"z", b"1")).unwrap().unwrap();
+        let part = datanode::RegionPart { from: parent, epoch: Epoch(2), range: keys("m") };
+        let check = first.abilities().take_over_check.unwrap();
+        check.check_take_over(&TakeOverProposal::split(part.clone())).await.unwrap();
+
+        let mut request = OpenRequest::new(child, Epoch(2)).with_range(keys("m")).with_take_over(part);
+        second.open_for_writing(&request).await.unwrap();
+        assert_eq!(second.read(child, |store| store.get(b"z")).unwrap().unwrap(), b"1");
+        let listed = first.abilities().recovery.unwrap().stored_regions(parent, 10).await.unwrap();
+        assert_eq!(listed[0].ranges, [(Epoch(2), keys("m"))]);
+
+        std::fs::remove_dir_all(place.path().join("shared/2")).unwrap();
+        request.epoch = Epoch(3);
+        assert!(first.open_for_writing(&request).await.unwrap_err().message.contains("accept-loss 2"));
+        request.loss_accepted = true;
+        first.open_for_writing(&request).await.unwrap();
+        assert_eq!(first.read(child, |store| store.get(b"z")).unwrap(), None);
+    }
+
     /// Goal: a region moves between two nodes on one shared directory, in the order of a migration. Method: the calls that
     /// the SDK makes, and puts without a lease, which only the storage judges.
     #[tokio::test(flavor = "multi_thread")]
