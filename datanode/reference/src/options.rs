@@ -151,9 +151,8 @@ impl Options {
             }
             (None, own) => own.map(|own| own.to_string()),
         };
-        let data = reader.must("data", path);
+        let (data, served) = (reader.must("data", path), reader.get("keyspaces", keyspaces));
         let (zone, host) = (reader.get("zone", label), reader.get("host", label));
-        let keyspaces = reader.get("keyspaces", keyspaces).unwrap_or_default();
         let supervised = reader.get("supervised", value::boolean).unwrap_or(false);
         let renewal_lane = reader.get("renewal-lane", value::auto_or_off).unwrap_or(true);
         let cluster_id = reader.get("cluster-id", value::number);
@@ -203,7 +202,7 @@ impl Options {
             zone: zone.unwrap_or_default(),
             host,
             weight,
-            keyspaces,
+            keyspaces: served.unwrap_or_default(),
             write_intervals: reader.text("write-intervals").map(PathBuf::from),
             write_without_right: self.write_without_right,
             supervised,
