@@ -1,12 +1,14 @@
 //! The region's store keeps the contract of storages that fence, as the SDK tests it.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use datanode::fencing::{self, Case, Connection, Failure, Process, Record, TestOptions};
+use datanode::fencing::{self, Case, Connection, Failure, Part, Process, Record, TestOptions};
 
 use super::*;
+use datanode::{KeyRange, OpenRequest, RegionPart};
 
 /// A process of a datanode: its stores, as `regions.rs` has them, one for each region.
 struct Node {
@@ -18,20 +20,22 @@ struct Node {
 }
 
 impl Node {
+    fn store(&self, region: RegionId) -> Arc<RegionStore> {
+        let mut stores = self.stores.lock().unwrap();
+        let new = || {
+            let owner = Owner { node: self.process.number, directory: self.process.number };
+            let pauses = self.process.pauses.clone();
+            Arc::new(RegionStore { pauses, ..RegionStore::new(self.shared.path(), region, owner) })
+        };
+        Arc::clone(stores.entry(region).or_insert_with(new))
+    }
+
     async fn on_store<T: Send + 'static>(
         &self,
         region: RegionId,
         work: impl FnOnce(&RegionStore) -> Result<T, KeyValueError> + Send + 'static,
     ) -> Result<T, Failure> {
-        let store = {
-            let mut stores = self.stores.lock().unwrap();
-            let new = || {
-                let owner = Owner { node: self.process.number, directory: self.process.number };
-                let pauses = self.process.pauses.clone();
-                Arc::new(RegionStore { pauses, ..RegionStore::new(self.shared.path(), region, owner) })
-            };
-            Arc::clone(stores.entry(region).or_insert_with(new))
-        };
+        let store = self.store(region);
         let done = tokio::task::spawn_blocking(move || work(&store)).await.unwrap();
         done.map_err(|error| match error {
             KeyValueError::Fenced { stored, .. } => Failure::Refused { newest: stored },
@@ -58,6 +62,31 @@ fn records(store: &RegionStore) -> Vec<Record> {
 impl Connection for Node {
     async fn open(&self, region: RegionId, epoch: Epoch) -> Result<Vec<Record>, Failure> {
         let found = self.on_store(region, move |store| store.lead(epoch).map(|()| records(store))).await?;
+        self.led.lock().unwrap().insert(region, epoch);
+        Ok(found)
+    }
+
+    async fn open_range(
+        &self,
+        region: RegionId,
+        epoch: Epoch,
+        keys: Range<u64>,
+        part: Option<Part>,
+    ) -> Result<Vec<Record>, Failure> {
+        let range = |keys: Range<u64>| {
+            let [start, end] = [keys.start, keys.end].map(|key| key.to_be_bytes().to_vec());
+            KeyRange { keyspace_id: 1, start, end, hashed: false }
+        };
+        let source = part.as_ref().map(|part| self.store(part.from));
+        let mut request = OpenRequest::new(region, epoch).with_range(range(keys));
+        if let Some(Part { from, epoch, keys, .. }) = part {
+            request = request.with_take_over(RegionPart { from, epoch, range: range(keys) });
+        }
+        let open = move |store: &RegionStore| {
+            store.lead(epoch)?;
+            store.finish_open(&request, source.as_deref()).map(|()| records(store))
+        };
+        let found = self.on_store(region, open).await?;
         self.led.lock().unwrap().insert(region, epoch);
         Ok(found)
     }
