@@ -131,6 +131,7 @@ fn every_key_is_documented() {
         keys.procedure(ProcedureId(0)),
         keys.timeline_entry(0),
         keys.restore_mark(),
+        keys.recovery(),
         keys.keyspace("NAME"),
     ];
     let zero = format!("{:020}", 0);

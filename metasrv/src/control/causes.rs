@@ -34,6 +34,10 @@ pub(super) fn of(
             causes.push(planned);
             continue;
         }
+        if node.regions.get(&region).is_some_and(|route| route.awaits_recovery()) && is_heard {
+            causes.push(restored(control, region));
+            continue;
+        }
         let hold = hold(control, node.is_dead(), now);
         let next = target.as_ref().ok().filter(|_| hold.is_none()).copied();
         let found = match is_heard {
@@ -181,6 +185,23 @@ fn unopened(key: &NodeKey, node: &Node, region: RegionId, next: Option<NodeId>, 
         node_id: key.id.0,
         ..cause("open_failed", format!("datanode {} cannot open region {region}: {why}", key.id), &show(key))
     }
+}
+
+/// Returns the cause for a region that waits for the recovery after a restore.
+fn restored(control: &Control, region: RegionId) -> Cause {
+    let status = control.leader.recovery();
+    if let Some(why) = status.held.get(&region) {
+        return cause(
+            "restore_held",
+            format!("region {region} is held: {why}"),
+            "metactl snapshot confirm --dry-run",
+        );
+    }
+    let why = if status.error.is_empty() { "it needs a datanode of that storage" } else { &status.error };
+    let text = format!(
+        "region {region} was restored, and the leader has not compared it with its storage yet: {why}"
+    );
+    cause("restore_pending", text, "metactl node list")
 }
 
 fn cause(code: &str, text: String, command: &str) -> Cause {

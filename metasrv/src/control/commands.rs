@@ -71,6 +71,7 @@ pub(super) fn handle(control: &mut Control, command: Command) {
         Command::Fencing(request, reply) => fencing::handle(control, &request, reply),
         Command::Rebalance(request, reply) => answer(reply, rebalance::rebalance(control, &request, now)),
         Command::Advise(request, reply) => answer(reply, sharding::advise(control, &request, now)),
+        Command::ConfirmRestore(request, reply) => super::recovery::confirm(control, request, reply),
         Command::Split(request, reply) => procedures::split(control, request, reply, now),
         Command::Merge(request, reply) => procedures::merge(control, request, reply, now),
         Command::ListProcedures(_, reply) => {
@@ -110,6 +111,7 @@ fn subject(command: &Command) -> Option<Subject> {
         | Command::Fencing(..)
         | Command::Rebalance(..)
         | Command::Advise(..)
+        | Command::ConfirmRestore(..)
         | Command::Split(..)
         | Command::Merge(..)
         | Command::ListProcedures(..)
@@ -138,6 +140,7 @@ fn refuse(command: Command, why: ControlError) {
         Command::Fencing(_, reply) => answer(reply, Err(why)),
         Command::Rebalance(_, reply) => answer(reply, Err(why)),
         Command::Advise(_, reply) => answer(reply, Err(why)),
+        Command::ConfirmRestore(_, reply) => answer(reply, Err(why)),
         Command::Split(_, reply) => answer(reply, Err(why)),
         Command::Merge(_, reply) => answer(reply, Err(why)),
         Command::ListProcedures(_, reply) => answer(reply, Err(why)),

@@ -75,6 +75,8 @@ pub struct Failover {
     pause: Pause,
     /// Regions whose route was not what it should be, each committed by itself: they must not keep others from moving.
     apart: BTreeMap<RegionId, Pause>,
+    /// Regions that are not failed over until then, because an operator is accepting their loss.
+    held: BTreeMap<RegionId, BootTime>,
     report_at: BootTime,
     /// Storages that were reported as missing, until no region waits any more.
     missing: BTreeSet<String>,
@@ -132,6 +134,12 @@ impl Failover {
         self.incoming.get(node).copied().unwrap_or_default()
     }
 
+    /// Holds the failover of a region until this time.
+    pub(super) fn hold(&mut self, region: RegionId, now: BootTime, until: BootTime) {
+        self.held.retain(|_, until| *until > now);
+        self.held.insert(region, until);
+    }
+
     /// An operator has changed what regions wait for.
     pub fn plan_anew(&mut self) {
         self.waiting.clear();
@@ -149,6 +157,7 @@ impl Failover {
     /// Whether a region may be looked at: one that failed by itself rests.
     fn is_due(&self, region: RegionId, now: BootTime) -> bool {
         self.apart.get(&region).is_none_or(|pause| pause.until() <= now)
+            && self.held.get(&region).is_none_or(|until| *until <= now)
     }
 }
 

@@ -15,6 +15,9 @@
 //! | `presence.rs` | what the history and the log say of datanodes that are lost, and return |
 //! | `fencing.rs` | whether writes go on past leases |
 //! | `dropped.rs` | the storage refuses the last writer of a region that was dropped |
+//! | `take_overs.rs` | follows splits and merges to their end, and undoes those that cannot finish |
+//! | `recovery.rs`, `recovery/` | compares restored routes with the storages |
+//! | `storage_calls.rs` | lists and fences the regions of a storage |
 //! | `lane.rs` | datanodes whose datagrams have stopped are asked on their streams |
 //! | `ports.rs` | whose process has ended or hangs, by its port |
 //!
@@ -36,7 +39,10 @@ pub mod operator_settings;
 mod ports;
 mod presence;
 pub mod procedures;
+mod recovery;
 mod sharding;
+mod storage_calls;
+mod take_overs;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -78,6 +84,10 @@ pub enum Done {
     Port(ports::Done),
     /// Loads were looked at.
     Sharding(Box<sharding::Done>),
+    /// A round of the recovery, with the time until the next one.
+    Recovery(Option<Duration>),
+    /// The removal of finished take-overs from their routes.
+    TakeOversCleared,
     /// Work on the history.
     Timeline,
     /// Nothing has to be taken up.
@@ -98,6 +108,8 @@ pub struct Control {
     pub(super) ports: ports::Asked,
     pub(super) lane: lane::Watched,
     pub(super) assessed: assessment::Last,
+    pub(super) recovery: recovery::Recovery,
+    pub(super) take_overs: take_overs::TakeOvers,
     pub(super) peers: Peers,
     /// What runs beside the loop.
     pub(super) work: JoinSet<Done>,
@@ -185,6 +197,8 @@ impl Control {
             ports: ports::Asked::default(),
             lane: lane::Watched::default(),
             assessed: assessment::Last::default(),
+            recovery: recovery::Recovery::default(),
+            take_overs: take_overs::TakeOvers::default(),
             peers,
             work: JoinSet::new(),
         }
@@ -206,6 +220,8 @@ impl Control {
         let lane_due = lane::turn(self, now);
         ports::turn(self, now);
         fleet_health::turn(self, now);
+        recovery::turn(self, now);
+        take_overs::turn(self, now);
         failover::turn(self, now);
         let look_at = procedures::turn(self, now);
         sharding::turn(self, now);
@@ -240,6 +256,8 @@ impl Control {
             Done::Order(done) => operator_settings::done(self, done),
             Done::Port(done) => ports::done(self, done),
             Done::Sharding(done) => sharding::done(self, *done),
+            Done::Recovery(next) => recovery::done(self, next),
+            Done::TakeOversCleared => self.take_overs.cleared(),
             Done::Timeline => history::done(self),
             Done::Nothing => {}
         }

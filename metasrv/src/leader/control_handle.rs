@@ -10,13 +10,14 @@ use metasrv_core::placement::SchedulingState;
 use metasrv_core::time::BootTime;
 use metasrv_proto::admin::{
     AcceptLossRequest, AcceptLossResponse, AdviseRequest, AdviseResponse, AnnounceRestartRequest,
-    AnnounceRestartResponse, Assessment, CancelProcedureRequest, CancelProcedureResponse, CordonNodeRequest,
-    CordonNodeResponse, DecommissionNodeRequest, DecommissionNodeResponse, DrainNodeRequest,
-    DrainNodeResponse, DropRegionRequest, DropRegionResponse, ExplainRegionRequest, ExplainRegionResponse,
-    FencingRequest, FencingResponse, GetFailoverRequest, GetFailoverResponse, LeaveRequest,
-    ListProceduresRequest, ListProceduresResponse, MergeRequest, MergeResponse, MigrateRegionRequest,
-    MigrateRegionResponse, RebalanceRequest, RebalanceResponse, SetFailoverRequest, SetMaintenanceRequest,
-    SplitRequest, SplitResponse,
+    AnnounceRestartResponse, Assessment, CancelProcedureRequest, CancelProcedureResponse,
+    ConfirmRestoreRequest, ConfirmRestoreResponse, CordonNodeRequest, CordonNodeResponse,
+    DecommissionNodeRequest, DecommissionNodeResponse, DrainNodeRequest, DrainNodeResponse,
+    DropRegionRequest, DropRegionResponse, ExplainRegionRequest, ExplainRegionResponse, FencingRequest,
+    FencingResponse, GetFailoverRequest, GetFailoverResponse, LeaveRequest, ListProceduresRequest,
+    ListProceduresResponse, MergeRequest, MergeResponse, MigrateRegionRequest, MigrateRegionResponse,
+    RebalanceRequest, RebalanceResponse, SetFailoverRequest, SetMaintenanceRequest, SplitRequest,
+    SplitResponse,
 };
 use tokio::sync::{Notify, mpsc, oneshot};
 
@@ -52,6 +53,7 @@ pub enum Command {
     SetFailover(SetFailoverRequest, Reply<GetFailoverResponse>),
     SetMaintenance(SetMaintenanceRequest, Reply<GetFailoverResponse>),
     Fencing(FencingRequest, Reply<FencingResponse>),
+    ConfirmRestore(ConfirmRestoreRequest, Reply<ConfirmRestoreResponse>),
     Split(SplitRequest, Reply<SplitResponse>),
     Merge(MergeRequest, Reply<MergeResponse>),
     Rebalance(RebalanceRequest, Reply<RebalanceResponse>),

@@ -12,6 +12,8 @@
 //! | `regions.rs` | regions are created and placed, routes change |
 //! | `keyspaces.rs` | keyspaces are created and dropped, with their regions |
 //! | `ranges.rs` | regions of keyspaces are split and merged |
+//! | `route_edits.rs` | ranges are set directly, to recover or to undo |
+//! | `recovery.rs` | the state of the recovery after a restore |
 //! | `loads.rs` | how much they have to do |
 //! | `sparse.rs` | collections that stay empty for most nodes |
 //! | `throughput.rs` | the load of a whole datanode, for people |
@@ -36,9 +38,11 @@ mod node;
 mod node_table;
 mod old_leases;
 mod ranges;
+mod recovery;
 mod regions;
 mod registrar;
 mod resign;
+mod route_edits;
 mod sparse;
 mod takeover;
 mod term;
@@ -68,6 +72,7 @@ pub use node_table::NodeTable;
 pub use ranges::{Piece, SetBy};
 pub use regions::{CreateError, RelocateError, Wanted, no_candidate_reason};
 pub use resign::{NextTerm, NoSuccession, Resignation, hand_over, resign};
+pub(crate) use route_edits::RouteEdit;
 pub use takeover::{
     Candidate, LoadedState, PendingWork, Prepared, Started, TakeoverError, inherit, take_over,
 };
@@ -98,6 +103,7 @@ pub struct Leader {
     /// Records that it does without.
     left_out: Vec<LeftOut>,
     keyspaces: Keyspaces,
+    recovery: recovery::Recovery,
     control: ControlHandle,
 }
 

@@ -344,6 +344,12 @@ impl Leader {
             if let Some(mut entry) = self.nodes.get_mut(node) {
                 if self.storage_refuses(&entry) && *entry.storage_of(*region) == *entry.storage {
                     written_on.push((*node, *region, *epoch));
+                    // Only the take-over fences a region that was merged away, and that may not have run.
+                    let merged = entry.regions.get(region).and_then(Region::merged_source);
+                    let merged = merged.filter(|_| {
+                        metasrv_core::guard::enabled(metasrv_core::guard::Rule::DropFencesSource)
+                    });
+                    written_on.extend(merged.map(|source| (*node, source, *epoch)));
                 }
                 entry.regions.remove(region);
                 entry.unwritten.remove(region);

@@ -422,6 +422,9 @@ impl Leader {
             Data::IsGivenUp => Arc::new(region.about.but(|common| Common {
                 storage: None,
                 loss_accepted: change.epoch,
+                restored: Epoch(0),
+                // The source of a finished take-over has values that are older than the lost ones.
+                takes_over: common.takes_over.clone().filter(|_| entry.owes_take_over(change.region)),
                 ..common
             })),
         };

@@ -265,6 +265,7 @@ impl Prepared {
             abouts: Mutex::default(),
             left_out: std::mem::take(&mut agenda.left_out),
             keyspaces: Keyspaces::inherited(std::mem::take(&mut agenda.keyspaces)),
+            recovery: super::recovery::Recovery::default(),
             control,
         });
         leader.finish_decommissions(&agenda.node_orders);

@@ -15,6 +15,7 @@ use std::sync::{Arc, PoisonError};
 
 use metasrv_core::failover::{Tenure, Unserved};
 use metasrv_core::grant::Reported;
+use metasrv_core::guard::{Rule, enabled};
 use metasrv_core::id::{Epoch, Incarnation, NodeKey, RegionId};
 use metasrv_core::time::BootTime;
 use metasrv_proto::admin::{GivenUpRegion, RegionOutcome, RegionTarget};
@@ -220,7 +221,8 @@ impl Leader {
         self.note_unserved(node);
     }
 
-    /// What a node is told to open.
+    /// Returns the targets of an instruction to open these regions. Leaves out a region of a keyspace whose epoch has changed, because
+    /// its range is that of another epoch, and a region that waits for the recovery after a restore.
     pub fn opening_targets(&self, node: &NodeKey, regions: &[Reported]) -> Vec<RegionTarget> {
         let entry = self.nodes.get(node);
         let target = |wanted: &Reported| {
@@ -232,17 +234,26 @@ impl Leader {
                 && entry.as_ref().is_some_and(|entry| {
                     !entry.storage.is_empty() && *entry.storage_of(wanted.region) == *entry.storage
                 });
-            RegionTarget {
-                until_refused: has_data && about.is_some() && self.leadership.fencing.lets_write_on(),
+            if known.is_some_and(|region| {
+                region.awaits_recovery() || (about.is_none() && region.range().is_some())
+            }) {
+                return None;
+            }
+            // The first write for keys that were taken over needs a lease. A restore and an undo rely on that: without a lease of this
+            // leader, nobody can start to write under a range that the storage has not recorded.
+            let needs_lease =
+                about.is_none_or(|about| about.takes_over.is_some() && enabled(Rule::TakeOverNeedsLease));
+            Some(RegionTarget {
+                until_refused: has_data && !needs_lease && self.leadership.fencing.lets_write_on(),
                 region_id: wanted.region.0,
                 epoch: wanted.epoch.0,
                 loss_accepted: known.is_some_and(Region::begins_anew),
                 range: about.and_then(|about| Some(about.range.as_ref()?.unpack())),
                 takes_over: about.and_then(|about| about.takes_over.as_deref().cloned()),
                 ..RegionTarget::default()
-            }
+            })
         };
-        regions.iter().map(target).collect()
+        regions.iter().filter_map(target).collect()
     }
 
     fn fails(

@@ -87,7 +87,11 @@ impl Leader {
     }
 
     fn standing(&self, node: &Node, region: RegionId, now: BootTime) -> Standing {
-        if node.lacks_data_of(region) || node.failure(region).is_some() {
+        let is_held = || {
+            node.regions.get(&region).is_some_and(|route| route.awaits_recovery())
+                && self.recovery().held.contains_key(&region)
+        };
+        if node.lacks_data_of(region) || node.failure(region).is_some() || is_held() {
             Standing::Down
         } else if node.regions.is_withheld(&region) {
             Standing::Moving

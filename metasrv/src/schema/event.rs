@@ -52,6 +52,11 @@ pub fn region_epoch_raised(node: &NodeKey, region: RegionId, epoch: Epoch, why: 
     StoredEvent { region_id: region.0, epoch: epoch.0, ..of_node("region_epoch_raised", node, why) }
 }
 
+/// Creates an event of this kind about a region, its node and its new epoch.
+pub fn of_region(kind: &str, node: &NodeKey, region: RegionId, epoch: Epoch, why: &str) -> StoredEvent {
+    StoredEvent { region_id: region.0, epoch: epoch.0, ..of_node(kind, node, why) }
+}
+
 /// A region was created on this node.
 pub fn region_created(node: &NodeKey, region: RegionId, epoch: Epoch, why: &str) -> StoredEvent {
     StoredEvent { region_id: region.0, epoch: epoch.0, ..of_node("region_created", node, why) }

@@ -92,6 +92,11 @@ impl Keys {
         format!("{}/term/restore", self.root)
     }
 
+    /// The state of the recovery after a restore. It lies outside the watched ranges.
+    pub fn recovery(&self) -> String {
+        format!("{}/backup/recovery", self.root)
+    }
+
     /// Prefix of the records of all nodes.
     pub fn nodes(&self) -> String {
         format!("{}/node/", self.root)
@@ -211,6 +216,7 @@ impl Keys {
             self.installation(),
             self.term_current(),
             self.restore_mark(),
+            self.recovery(),
             self.region_sequence(),
             self.failover_order(),
             self.fencing(),

@@ -128,6 +128,17 @@ impl Region {
         self.about.loss_accepted != Epoch(0) && self.about.loss_accepted == self.epoch
     }
 
+    /// Returns the region that was merged into this one, while the route still names that take-over.
+    pub fn merged_source(&self) -> Option<RegionId> {
+        let part = self.about.takes_over.as_ref()?;
+        (part.range.as_ref()?.start != self.range()?.start()).then_some(RegionId(part.region_id))
+    }
+
+    /// Returns whether a restore has marked the route. Such a region is not opened before its range was compared with the storage.
+    pub fn awaits_recovery(&self) -> bool {
+        self.about.restored != Epoch(0)
+    }
+
     /// Which keys of which keyspace it has.
     pub fn range(&self) -> Option<&PackedRange> {
         self.about.range.as_ref()

@@ -15,12 +15,12 @@ use metasrv_proto::admin::set_failover_request::Order;
 use metasrv_proto::admin::{
     AcceptLossRequest, AcceptLossResponse, AnnounceRestartRequest, AnnounceRestartResponse,
     CancelProcedureRequest, CancelProcedureResponse, CheckStoreRequest, CheckStoreResponse,
-    CordonNodeRequest, CordonNodeResponse, DecommissionNodeRequest, DecommissionNodeResponse,
-    DrainNodeRequest, DrainNodeResponse, DropRegionRequest, DropRegionResponse, ExplainRegionRequest,
-    ExplainRegionResponse, FencingRequest, FencingResponse, GetFailoverRequest, GetFailoverResponse,
-    ListEventsRequest, ListEventsResponse, ListProceduresRequest, ListProceduresResponse,
-    MigrateRegionRequest, MigrateRegionResponse, RebalanceRequest, RebalanceResponse, SetFailoverRequest,
-    SetMaintenanceRequest, StatsRecord,
+    ConfirmRestoreRequest, ConfirmRestoreResponse, CordonNodeRequest, CordonNodeResponse,
+    DecommissionNodeRequest, DecommissionNodeResponse, DrainNodeRequest, DrainNodeResponse,
+    DropRegionRequest, DropRegionResponse, ExplainRegionRequest, ExplainRegionResponse, FencingRequest,
+    FencingResponse, GetFailoverRequest, GetFailoverResponse, ListEventsRequest, ListEventsResponse,
+    ListProceduresRequest, ListProceduresResponse, MigrateRegionRequest, MigrateRegionResponse,
+    RebalanceRequest, RebalanceResponse, SetFailoverRequest, SetMaintenanceRequest, StatsRecord,
 };
 use tonic::{Request, Response, Status};
 
@@ -74,12 +74,13 @@ impl OperationsService {
 
     /// With the sizes that nodes said last, as far as the store has them.
     async fn sized(&self, mut response: AcceptLossResponse) -> AcceptLossResponse {
-        let mut read: BTreeMap<u64, Option<StatsRecord>> = BTreeMap::new();
+        let mut read: BTreeMap<NodeKey, Option<StatsRecord>> = BTreeMap::new();
         for loss in &mut response.regions {
-            let stats = match read.entry(loss.last_node) {
+            let node = NodeKey::datanode(ClusterId(loss.cluster_id), NodeId(loss.last_node));
+            let stats = match read.entry(node) {
                 Entry::Occupied(known) => known.into_mut(),
                 Entry::Vacant(unknown) => {
-                    let key = self.keys.stats(&NodeKey::datanode(ClusterId(0), NodeId(loss.last_node)));
+                    let key = self.keys.stats(&node);
                     let stored = self.store.get(&key).await.ok().flatten();
                     unknown.insert(stored.and_then(|stored| record::decode(&stored).ok()))
                 }
@@ -127,6 +128,14 @@ impl Operations for OperationsService {
             Err(status) => Err(status),
         };
         status::counted(&self.shared, "accept_loss", sized)
+    }
+
+    async fn confirm_restore(
+        &self,
+        request: Request<ConfirmRestoreRequest>,
+    ) -> Result<Response<ConfirmRestoreResponse>, Status> {
+        let check = |request: &ConfirmRestoreRequest| status::reason(&request.reason);
+        self.command("confirm_restore", request, check, Command::ConfirmRestore).await
     }
 
     async fn explain_region(

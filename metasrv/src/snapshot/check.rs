@@ -18,7 +18,7 @@ use metasrv_core::procedure::migrate::{Migration, State};
 use metasrv_proto::admin::{
     CandidateRecord, CheckStoreResponse, CounterRecord, EventsRecord, FailoverOrderRecord, FencingRecord,
     Finding, InstallationRecord, KeyRange, KeyspaceRecord, KeyspaceState, NodeLeaseRecord, NodeOrderRecord,
-    NodeRecord, ProcedureRecord, SpareRecord, StatsRecord, TermRecord,
+    NodeRecord, ProcedureRecord, RecoveryRecord, SpareRecord, StatsRecord, TermRecord,
 };
 use prost::Message;
 use tonic::Status;
@@ -196,6 +196,8 @@ impl<'a> Checked<'a> {
                 key,
                 "a restore was begun and is not finished: run `metactl snapshot restore` again, to its end",
             );
+        } else if key == keys.recovery() {
+            self.read::<RecoveryRecord>(stored);
         } else if key == keys.installation() {
             self.read::<InstallationRecord>(stored);
         } else if let Some(term) = keys.parse_term_record(key) {

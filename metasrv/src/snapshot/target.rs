@@ -3,10 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use metasrv_core::id::Role;
-use metasrv_proto::admin::{CounterRecord, EventsRecord, RestoreFloors, RouteRecord, StoredEvent};
+use metasrv_proto::admin::{
+    CounterRecord, EventsRecord, RecoveryRecord, RestoreFloors, RouteRecord, StoredEvent,
+};
 use prost::Message as _;
 
-use super::{ELECTION, Saved, Snapshot};
+use super::{ELECTION, Saved, Snapshot, decode, decode_route};
 use crate::schema::keys::Keys;
 use crate::schema::record;
 use crate::store::{Change, MAX_BYTES, MAX_CHANGES, Page, Record};
@@ -19,7 +21,8 @@ pub type Target = BTreeMap<String, Vec<u8>>;
 /// | records | what becomes of them |
 /// | --- | --- |
 /// | `term/current`, `sequence/region` | the floors |
-/// | `region/…` | as they were, under the epoch of the floors |
+/// | `region/…` | as they were, under the epoch of the floors. Those of keyspaces are marked: a leader compares them with the storage |
+/// | `backup/recovery` | new, with the warnings that the snapshot had |
 /// | `procedure/…` | left out: each was about an epoch that is over, and the nodes have gone on without it. Their regions stay where the routes have them |
 /// | `term/spare/…`, and the records of those terms | left out: they were reserved by candidates that are gone |
 /// | all else | as it was |
@@ -46,13 +49,21 @@ pub fn target(
             continue;
         }
         let value = match keys.parse_region(&key) {
-            Some(_) => under_epoch(value, floors.epoch),
+            Some(_) => under_epoch(&key, value, floors.epoch),
             None => value.clone(),
         };
         target.insert(key, value);
     }
     target.insert(keys.term_current(), record::encode(&CounterRecord { value: floors.term }));
     target.insert(keys.region_sequence(), record::encode(&CounterRecord { value: floors.region_id }));
+    let earlier = target.get(&keys.recovery()).and_then(|value| decode::<RecoveryRecord>("recovery", value));
+    let recovery = RecoveryRecord {
+        saved_region_id: snapshot.header.seen.region,
+        floor_region_id: floors.region_id,
+        compared_storages: Vec::new(),
+        warnings: earlier.map(|earlier| earlier.warnings).unwrap_or_default(),
+    };
+    target.insert(keys.recovery(), record::encode(&recovery));
     // No leader has this term: the next one is above it. So nobody has given this number, or will.
     let id = (floors.term << u32::BITS) | 1;
     let event = restored(snapshot, floors, procedures, reason);
@@ -63,9 +74,13 @@ pub fn target(
 
 /// The record of a route under this epoch, with all else that it says: it may be of a newer version, and have fields that
 /// are unknown here. In protobuf a message that follows another is merged into it.
-fn under_epoch(value: &[u8], epoch: u64) -> Vec<u8> {
+fn under_epoch(key: &str, value: &[u8], epoch: u64) -> Vec<u8> {
+    // A route that was saved with a mark keeps it: its own epoch is that of an earlier restore.
+    let unmarked =
+        decode_route(key, value).filter(|route| route.range.is_some() && route.restored_epoch == 0);
+    let restored_epoch = unmarked.map_or(0, |route| route.epoch);
     let mut value = value.to_vec();
-    value.extend(RouteRecord { epoch, ..RouteRecord::default() }.encode_to_vec());
+    value.extend(RouteRecord { epoch, restored_epoch, ..RouteRecord::default() }.encode_to_vec());
     value
 }
 

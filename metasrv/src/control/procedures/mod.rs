@@ -55,6 +55,7 @@ use crate::schema::record::Versioned;
 pub(in crate::control) use commit::Pause;
 pub use drain::CompanionWrite;
 pub use ranges::{At, Cut, merge, merge_pieces, split, split_piece};
+pub(in crate::control) use ranges::{claim as claim_ranges, released as ranges_done};
 
 /// Those at work.
 #[derive(Default)]
@@ -79,7 +80,13 @@ enum Event {
     /// Transactions that were sent together.
     Committed(Vec<(ProcedureId, Result<i64, Failure>)>),
     /// Regions were split or merged, or could not be: others may change them again. `found`: what the datanode of one said of its halves.
-    Ranged { cluster: ClusterId, claims: Vec<ProcedureId>, found: Option<(RegionId, Found)> },
+    /// `taker`: the region that takes keys over, with the epoch of that take-over.
+    Ranged {
+        cluster: ClusterId,
+        claims: Vec<ProcedureId>,
+        found: Option<(RegionId, Found)>,
+        taker: Option<(RegionId, metasrv_core::id::Epoch)>,
+    },
     /// An instruction was answered, or timed out.
     Replied { id: ProcedureId, sent_at: BootTime, delivery: Delivery },
 }
@@ -193,7 +200,10 @@ pub(super) fn done(control: &mut Control, done: Done) {
                 }
             }
         }
-        Event::Ranged { cluster, claims, found } => {
+        Event::Ranged { cluster, claims, found, taker } => {
+            if let Some((region, epoch)) = taker {
+                control.take_overs.stored(region, epoch);
+            }
             ranges::ended(control, cluster, &claims);
             if let Some((region, found)) = found {
                 control.sharding.found_bound(cluster, region, found, now);
@@ -348,6 +358,11 @@ pub fn begin_migration(
     if let Some(why) = leader.nodes().get(&from).and_then(|entry| entry.unserved(region)) {
         return Err(refused(format!(
             "region {region} cannot be moved from {from}, which does not lead it: {why}"
+        )));
+    }
+    if leader.routed(region).is_some_and(|(_, route)| route.awaits_recovery()) {
+        return Err(refused(format!(
+            "region {region} was restored and is not open yet: `metactl why region {region}` says why"
         )));
     }
     if leader.nodes().get(&from).is_some_and(|entry| entry.owes_take_over(region)) {

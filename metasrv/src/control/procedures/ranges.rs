@@ -5,7 +5,10 @@
 //! | something is at work on the region, or it is being failed over | each would decide from what the other is about to change |
 //! | its datanode does not write to it now | what it has to take over may not be done |
 //! | its datanode does not check the keys of writes | it would go on with keys that are another region's |
+//! | its datanode declines | the take-over would fail, for example on a full disk |
 //! | two regions that are not neighbours on one datanode | one of them is to be migrated first |
+//!
+//! A merge at the key of a failing split undoes that split, and the other way round: `control/take_overs.rs`.
 //!
 //! What is stored, and why it is safe: `leader/ranges.rs`.
 
@@ -13,13 +16,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use metasrv_core::grant::Reported;
-use metasrv_core::id::{ClusterId, RegionId};
-use metasrv_core::keyspace::check_bound;
+use metasrv_core::id::{ClusterId, Epoch, RegionId};
+use metasrv_core::keyspace::{BOUND_BYTES, HASH_BYTES, check_bound};
 use metasrv_core::procedure::{Claim, InFlight, Kind, ProcedureId};
 use metasrv_core::sharding::Found;
 use metasrv_core::time::BootTime;
 use metasrv_proto::admin::{
-    FindBound, Instruction, MergeRequest, MergeResponse, SplitRequest, SplitResponse, instruction,
+    CheckTakeOver, FindBound, Instruction, KeyRange, MergeRequest, MergeResponse, RegionPart, SplitRequest,
+    SplitResponse, instruction,
 };
 use metasrv_proto::key::PackedRange;
 use metasrv_proto::meta::mailbox_message::Payload;
@@ -27,7 +31,8 @@ use metasrv_proto::meta::mailbox_message::Payload;
 use super::{Done, Event, refused};
 use crate::actor;
 use crate::control::commands::{answer, free_route, not_done};
-use crate::control::{self, Control};
+use crate::control::take_overs::{self, Origin, Undone};
+use crate::control::{self, Control, storage_calls};
 use crate::leader::{ControlError, Leader, Piece, Reply, SetBy};
 use crate::mailbox::HeartbeatMailbox;
 use crate::schema::event;
@@ -36,6 +41,9 @@ use crate::words::hexadecimal;
 
 /// A datanode has so long to say where a region should be split.
 const FIND_BOUND: Duration = Duration::from_secs(2);
+
+/// Time limit for a datanode to decline a split or merge. The SDK answers within 2 s.
+const CHECK_TIMEOUT: Duration = Duration::from_millis(2_500);
 
 /// Where a region is to be split, and why.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -66,6 +74,18 @@ pub fn split(control: &mut Control, request: SplitRequest, reply: Reply<SplitRes
         Err(error) => return answer(reply, Err(error)),
     };
     let SplitRequest { at, reason, .. } = request;
+    if failing_take_over(control, &piece).is_some_and(|keys| keys.start == at) {
+        let left_region_id = piece.region.0;
+        let response = move |Undone { source, epoch }| SplitResponse {
+            at,
+            left_region_id,
+            right_region_id: source.0,
+            epoch: epoch.0,
+        };
+        return take_overs::undo(control, piece.region, Origin::Operator, reason, |undone| {
+            answer(reply, undone.map(response))
+        });
+    }
     let at = if at.is_empty() { At::HalfOfLoad } else { At::Key(at) };
     split_piece(control, piece, Cut { at, by: SetBy::Person, reason }, reply, now);
 }
@@ -86,9 +106,10 @@ pub fn split_piece(
     control.work.spawn(actor::inherit(async move {
         let mut found = None;
         let done = split_at(&leader, &mailbox, &piece, cut, &mut found).await;
+        let taker = done.as_ref().ok().map(|done| (RegionId(done.right_region_id), Epoch(done.epoch)));
         answer(reply, done);
         let found = found.map(|found| (piece.region, found));
-        control::Done::Procedure(Done(Event::Ranged { cluster: piece.node.cluster, claims, found }))
+        control::Done::Procedure(Done(Event::Ranged { cluster: piece.node.cluster, claims, found, taker }))
     }));
 }
 
@@ -106,6 +127,8 @@ async fn split_at(
         At::HalfOfBytes => find_bound(leader, mailbox, piece, true, found).await?,
     };
     is_within(&at, piece)?;
+    let given = Piece { range: KeyRange { start: at.clone(), ..piece.range.clone() }, ..piece.clone() };
+    check_take_over(leader, mailbox, &given, None).await?;
     let (child, epoch) = leader.split_region(piece, &at, by, &reason).await.map_err(not_done)?;
     tell(leader, mailbox, piece, &[piece.region, child], epoch);
     Ok(SplitResponse { at, left_region_id: piece.region.0, right_region_id: child.0, epoch: epoch.0 })
@@ -114,6 +137,16 @@ async fn split_at(
 /// An operator wants the keys of a region to be its left neighbour's. Answered when that is stored.
 pub fn merge(control: &mut Control, request: MergeRequest, reply: Reply<MergeResponse>, now: BootTime) {
     match to_merge(control, &request) {
+        Ok((_, right)) if failing_take_over(control, &right).is_some_and(|keys| keys == right.range) => {
+            let merged_region_id = right.region.0;
+            let response = move |Undone { source, epoch }| MergeResponse {
+                region_id: source.0,
+                epoch: epoch.0,
+                merged_region_id,
+            };
+            let done = move |undone: Result<Undone, ControlError>| answer(reply, undone.map(response));
+            take_overs::undo(control, right.region, Origin::Operator, request.reason, done);
+        }
         Ok(both) => merge_pieces(control, both, request.reason, reply, now),
         Err(error) => answer(reply, Err(error)),
     }
@@ -133,34 +166,81 @@ pub fn merge_pieces(
     let claims = claim(control, &[&left, &right]);
     let (leader, mailbox) = (Arc::clone(&control.leader), Arc::clone(&control.mailbox));
     control.work.spawn(actor::inherit(async move {
-        let merged = leader.merge_regions(&left, &right, &reason).await.map_err(not_done);
+        let merged = match check_take_over(&leader, &mailbox, &right, Some(left.region)).await {
+            Ok(()) => leader.merge_regions(&left, &right, &reason).await.map_err(not_done),
+            Err(declined) => Err(declined),
+        };
+        let taker = merged.as_ref().ok().map(|epoch| (left.region, *epoch));
         if let Ok(epoch) = merged {
             tell(&leader, &mailbox, &left, &[left.region], epoch);
         }
-        let response = |epoch: metasrv_core::id::Epoch| MergeResponse {
+        let response = |epoch: Epoch| MergeResponse {
             region_id: left.region.0,
             epoch: epoch.0,
             merged_region_id: right.region.0,
         };
         answer(reply, merged.map(response));
-        control::Done::Procedure(Done(Event::Ranged { cluster: left.node.cluster, claims, found: None }))
+        control::Done::Procedure(Done(Event::Ranged {
+            cluster: left.node.cluster,
+            claims,
+            found: None,
+            taker,
+        }))
     }));
 }
 
-/// The datanode opens them under their new epochs: nobody writes to them before.
-fn tell(
+/// Returns the keys that a region has failed to take over, if it still owes that take-over.
+fn failing_take_over(control: &Control, piece: &Piece) -> Option<KeyRange> {
+    let entry = control.leader.nodes().get(&piece.node)?;
+    let has_failed = entry.failure(piece.region).is_some() || control.take_overs.has_failed(piece.region);
+    let route =
+        entry.regions.get(&piece.region).filter(|_| has_failed && entry.owes_take_over(piece.region))?;
+    route.about.takes_over.as_ref()?.range.clone()
+}
+
+/// Lets the datanode decline that the keys of `given` go to a new region, or to `merged_into`.
+///
+/// Only an answer declines. The change is safe without one, and a take-over that then fails is undone.
+async fn check_take_over(
     leader: &Leader,
     mailbox: &HeartbeatMailbox,
-    piece: &Piece,
-    regions: &[RegionId],
-    epoch: metasrv_core::id::Epoch,
-) {
+    given: &Piece,
+    merged_into: Option<RegionId>,
+) -> Result<(), ControlError> {
+    let Piece { node, region, epoch, range } = given;
+    if !leader.nodes().get(node).is_some_and(|entry| entry.checks_take_overs) {
+        return Ok(());
+    }
+    let check = CheckTakeOver {
+        region_id: merged_into.map_or(0, |taker| taker.0),
+        part: Some(RegionPart { region_id: region.0, epoch: epoch.next().0, range: Some(range.clone()) }),
+        merge: merged_into.is_some(),
+    };
+    let action = Some(instruction::Action::CheckTakeOver(check));
+    let outcomes =
+        storage_calls::call(leader, mailbox, node, ("check_take_over", CHECK_TIMEOUT), action).await;
+    match outcomes.unwrap_or_default().into_iter().find(|outcome| !outcome.error.is_empty()) {
+        Some(declined) => {
+            let change = if merged_into.is_some() { "merge" } else { "split" };
+            Err(refused(format!("{node} declines to {change} region {region}: {}", declined.error)))
+        }
+        None => Ok(()),
+    }
+}
+
+/// Returns the result of a task that makes the control loop release these claims.
+pub(in crate::control) fn released(cluster: ClusterId, claims: Vec<ProcedureId>) -> control::Done {
+    control::Done::Procedure(Done(Event::Ranged { cluster, claims, found: None, taker: None }))
+}
+
+/// The datanode opens them under their new epochs: nobody writes to them before.
+fn tell(leader: &Leader, mailbox: &HeartbeatMailbox, piece: &Piece, regions: &[RegionId], epoch: Epoch) {
     let opened: Vec<Reported> = regions.iter().map(|region| Reported { region: *region, epoch }).collect();
     leader.tell_to_open(mailbox, &piece.node, &opened);
 }
 
 /// Nothing else may change these regions meanwhile.
-fn claim(control: &mut Control, pieces: &[&Piece]) -> Vec<ProcedureId> {
+pub(in crate::control) fn claim(control: &mut Control, pieces: &[&Piece]) -> Vec<ProcedureId> {
     let procedures = &mut control.procedures;
     let mut claims = Vec::with_capacity(pieces.len());
     for piece in pieces {
@@ -309,11 +389,20 @@ async fn find_bound(
     });
     match outcome {
         Some(outcome) if !outcome.error.is_empty() => Err(refused(outcome.error)),
-        Some(outcome) if !outcome.bound.is_empty() => Ok(outcome.bound),
+        // Datanodes of older versions may answer with a key where a hash is needed, or with a key that is too long for a bound.
+        Some(outcome)
+            if !outcome.bound.is_empty() && piece.range.hashed && outcome.bound.len() != HASH_BYTES =>
+        {
+            Ok(piece.range.middle_of_hashes().unwrap_or(outcome.bound))
+        }
+        Some(mut outcome) if !outcome.bound.is_empty() => {
+            outcome.bound.truncate(BOUND_BYTES);
+            Ok(outcome.bound)
+        }
         Some(outcome) => {
             leader.record_event(event::region_hot_key(node, *region, outcome.percent));
             Err(refused(format!(
-                "one key has {} % of what is written to region {region}: no split would spread it",
+                "one key has {} % of the load of region {region}: no split would spread it",
                 outcome.percent
             )))
         }

@@ -29,6 +29,15 @@ pub enum SnapshotCommand {
     },
     /// Bring the store to what a file holds, while no replica runs; broken off, it goes on when it is run again
     Restore(Box<Restore>),
+    /// Confirm a restore: serve held keys with the values that the storage still has, and clear the warnings
+    Confirm {
+        /// List the held keys and the warnings, and change nothing
+        #[arg(long = "dry-run")]
+        list_only: bool,
+        /// For the record.
+        #[command(flatten)]
+        why: Why,
+    },
 }
 
 /// Which file, to where, and what may be given up.

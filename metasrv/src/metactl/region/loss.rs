@@ -1,13 +1,21 @@
 //! `metactl region accept-loss`: what is lost of regions whose storage is gone, and giving it up.
 
+use std::time::{Duration, Instant};
+
 use metasrv_proto::admin::{AcceptLossRequest, RegionLoss};
 use serde::Serialize;
 
 use crate::cli::AcceptLoss;
 use crate::exit::{Exit, Failure};
-use crate::output::{Column, Row, Shown, print_list};
+use crate::output::{Column, Row, Shown, print_list, say};
 use crate::session::Session;
 use crate::text::{Moment, cell, count, unless_zero};
+
+/// Time limit for temporary refusals. It covers a default lease several times.
+const RETRY_LIMIT: Duration = Duration::from_secs(60);
+
+/// Interval between two attempts.
+const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 
 /// What is lost of a region.
 #[derive(Serialize)]
@@ -69,9 +77,28 @@ pub async fn accept(session: &Session, accept: AcceptLoss) -> Result<(), Failure
     let AcceptLoss { regions, reason, dry_run } = accept;
     let request = AcceptLossRequest { region_ids: regions, reason, dry_run };
     let look = "`metactl events` tells whether it was done; look before you repeat it.";
-    let operations = session.operations();
-    let response = session.change(operations.accept_loss(request), look).await?;
-    let rows: Vec<LossRow> = response.regions.into_iter().map(|loss| LossRow::of(loss, dry_run)).collect();
+    let mut losses = session.change(session.operations().accept_loss(request.clone()), look).await?.regions;
+    let waits = |loss: &&RegionLoss| loss.retry && !dry_run;
+    if let Some(loss) = losses.iter().find(waits) {
+        say(&format!("waiting, with the failover of region {} held: {}", loss.region_id, loss.refusal));
+    }
+    let began = Instant::now();
+    while losses.iter().any(|loss| waits(&loss)) && began.elapsed() < RETRY_LIMIT {
+        let region_ids = losses.iter().filter(waits).map(|loss| loss.region_id).collect();
+        let retry = async {
+            tokio::time::sleep(RETRY_INTERVAL).await;
+            session
+                .again()
+                .operations()
+                .accept_loss(AcceptLossRequest { region_ids, ..request.clone() })
+                .await
+        };
+        let answers = session.change(retry, look).await?.regions;
+        for (loss, answer) in losses.iter_mut().filter(|loss| loss.retry).zip(answers) {
+            *loss = answer;
+        }
+    }
+    let rows: Vec<LossRow> = losses.into_iter().map(|loss| LossRow::of(loss, dry_run)).collect();
     print_list(&rows, session.format)?;
     match rows.iter().filter(|row| row.refusal.is_some()).count() {
         0 => Ok(()),

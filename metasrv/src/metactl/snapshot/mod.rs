@@ -1,9 +1,10 @@
-//! `metactl snapshot save|show|restore`.
+//! `metactl snapshot save|show|restore|confirm`.
 //!
-//! It speaks to the store itself and asks no replica: `metasrv::snapshot` says why.
+//! All but `confirm` use the store directly, and no replica: `metasrv::snapshot` says why.
 //!
 //! The file `-` is stdout and stdin: a container's file system may be read-only.
 
+mod confirm;
 mod contents;
 pub mod restore;
 
@@ -28,6 +29,7 @@ const STDIO: &str = "-";
 pub async fn run(command: SnapshotCommand, global: &Global) -> Result<(), Failure> {
     match command {
         SnapshotCommand::Save { file, store } => save(&file, &store, global.output).await,
+        SnapshotCommand::Confirm { list_only, why } => confirm::run(global, why.reason, list_only).await,
         SnapshotCommand::Show { file } => show(&file, global.output),
         SnapshotCommand::Restore(wanted) => restore::restore(&wanted, global).await,
     }
