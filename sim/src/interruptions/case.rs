@@ -35,6 +35,8 @@ pub enum Fault {
     Drop,
     /// The process is paused, a snapshot from before the change is restored, and the process resumes while it reaches no replica.
     Restore,
+    /// Like `Restore` after the completed change, but with no put since the snapshot. The old writer is then the only danger.
+    IdleRestore,
 }
 
 /// Whether the cluster relies on the storage to refuse old writers (`metactl fencing`).
@@ -54,7 +56,9 @@ impl Fencing {
     pub fn faults(self) -> impl Iterator<Item = Fault> {
         Fault::value_variants().iter().copied().filter(move |fault| match self {
             Fencing::On => *fault != Fault::None,
-            Fencing::Off => matches!(fault, Fault::Cutoff | Fault::Drop | Fault::Restore),
+            Fencing::Off => {
+                matches!(fault, Fault::Cutoff | Fault::Drop | Fault::Restore | Fault::IdleRestore)
+            }
         })
     }
 }

@@ -70,17 +70,19 @@ pub(super) fn verify(cluster: &mut Cluster, operator: &Operator) -> Step {
 /// Requires that the last puts can be read, that no region is left open without a route, and that the store is consistent.
 pub(super) fn finish(cluster: &mut Cluster, operator: &Operator) -> Step {
     cluster.retry("no writer: a key cannot be read", |cluster| call_everywhere(cluster, Call::Get, &KEYS))?;
-    cluster.wait(
-        "region left open: a datanode does not close a region that is routed elsewhere",
-        |cluster| {
-            NODES.into_iter().all(|id| {
-                let is_routed_here =
-                    |region: &u64| cluster.routes.get(region).is_some_and(|route| route.node_id == id);
-                cluster.running(id).is_none_or(|node| node.open_regions().iter().all(is_routed_here))
-            })
-        },
-    )?;
+    await_closed(cluster)?;
     operator.check_store(cluster)
+}
+
+/// Waits until each running datanode has only its own regions open.
+pub(super) fn await_closed(cluster: &mut Cluster) -> Step {
+    cluster.wait("region left open: a datanode does not close a region that is routed elsewhere", |cluster| {
+        NODES.into_iter().all(|id| {
+            let is_routed_here =
+                |region: &u64| cluster.routes.get(region).is_some_and(|route| route.node_id == id);
+            cluster.running(id).is_none_or(|node| node.open_regions().iter().all(is_routed_here))
+        })
+    })
 }
 
 /// Whether every region has a writer.

@@ -32,6 +32,10 @@ pub const ALL: &[Mutation] = &[
     mutation(&[Rule::TakerFencesEndedRegion], "merge/death/on", "no writer"),
     mutation(&[Rule::DropFencesSource], "merge/drop/on", "put after a drop"),
     mutation(&[Rule::RestoreAdoptsRanges], "split/restore/on", "wrong value"),
-    mutation(&[Rule::RestoreFencesRegions], "*/restore/on", "deposed writer"),
-    mutation(&[Rule::TakeOverNeedsLease], "*/restore/on", "deposed writer"),
+    mutation(
+        &[Rule::RestoreAdoptsRanges, Rule::RestoreFencesRegions],
+        "split/idle-restore/on",
+        "wrong value",
+    ),
+    mutation(&[Rule::TakeOverNeedsLease], "split/restore/on", "deposed writer"),
 ];

@@ -13,7 +13,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use super::case::{Case, Change, Fault, Fencing};
-use super::checks::{all_writable, await_writers, fill, finish, probe, verify};
+use super::checks::{all_writable, await_closed, await_writers, fill, finish, probe, verify};
 use super::cluster::{Cluster, NODES, Step, TIMING};
 use super::gate::{Effect, Operation};
 use super::node::host_name;
@@ -51,11 +51,13 @@ pub(super) fn run(cluster: &mut Cluster, case: Case) -> Step<Vec<Operation>> {
         .ok_or("no datanode performs the operation")?;
     scenario.interrupt(victim, &snapshot)?;
     scenario.verify()?;
+    // Later steps reopen the regions and would hide a leak. A lost write matters more, so the leak is reported last.
+    let closed = await_closed(scenario.cluster);
     scenario.repeat_change()?;
     scenario.split_onto(victim)?;
     scenario.merge_on(victim, MIDDLE_KEY, SECOND_BOUND)?;
     finish(scenario.cluster, &scenario.operator)?;
-    Ok(operations)
+    closed.map(|()| operations)
 }
 
 struct Scenario<'a> {
@@ -106,9 +108,9 @@ impl Scenario<'_> {
         let mut last_put = Rc::new(RefCell::new(Some(false)));
         let mut write_until_triggered = |cluster: &mut Cluster| {
             let (region, id) = cluster.locate(RIGHT_KEY)?;
-            let is_idle = last_put.borrow().is_some();
+            let is_due = fault != Fault::IdleRestore && last_put.borrow().is_some();
             if let Some(node) =
-                cluster.running(id).filter(|_| is_idle && cluster.gate.is_armed()).map(Rc::clone)
+                cluster.running(id).filter(|_| is_due && cluster.gate.is_armed()).map(Rc::clone)
             {
                 last_put =
                     cluster.spawn(&host_name(id), async move { node.put(&[region], RIGHT_KEY).await })?;
@@ -121,7 +123,10 @@ impl Scenario<'_> {
             Ok(write_until_triggered(cluster)? || all_writable(cluster))
         })?;
         let operations = self.cluster.gate.disarm();
-        if point == 0 {
+        if fault == Fault::IdleRestore {
+            // The changed regions get their first lease.
+            self.cluster.sleep(TIMING.heartbeat_interval)?;
+        } else if point == 0 {
             self.verify()?;
         } else if fault != Fault::None && operations.len() != point {
             return Err(format!("the change has only {} storage operations", operations.len()));
@@ -155,7 +160,7 @@ impl Scenario<'_> {
                 self.cluster.start_node(victim)
             }
             Fault::Drop => self.drop_keyspace(victim),
-            Fault::Restore => {
+            Fault::Restore | Fault::IdleRestore => {
                 self.cluster.pause(victim)?;
                 self.cluster.set_connected(victim, false);
                 self.operator.restore(self.cluster, snapshot)?;
