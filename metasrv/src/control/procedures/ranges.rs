@@ -320,15 +320,15 @@ fn is_ready(control: &Control, piece: &Piece, now: BootTime) -> Result<(), Contr
     let Some(entry) = control.leader.nodes().get(node) else {
         return Err(ControlError::NotFound(format!("there is no {node}")));
     };
-    if !entry.takes_ranges {
-        return Err(refused(format!(
-            "{node} does not check the keys of writes (RegionServer::takes_ranges), so region {region} cannot get other keys there"
-        )));
-    }
     if !control.leader.is_writable(&entry, *region, now) {
         let why =
             format!("region {region} is not written to at present: `metactl why region {region}` says why");
         return Err(refused(why));
+    }
+    if !entry.takes_ranges {
+        return Err(refused(format!(
+            "{node} does not check the keys of writes (RegionServer::takes_ranges), so region {region} cannot get other keys there"
+        )));
     }
     if epoch.next().next() <= epoch.next() {
         return Err(refused(format!("region {region} has the highest epoch there is")));
