@@ -17,9 +17,11 @@ use super::history::{Action, Destination, Operation, Outcome};
 use super::keys::{KEYS, Key, keys_of};
 use crate::wait::now;
 
-/// Mean pause between two operations of a client. 48 clients make at most 1,900 operations a second, which leaves the servers
-/// half of two processors.
+/// Mean interval between two operations of a client. 48 clients average at most 1,920 operations a second.
 const PACE: Duration = Duration::from_millis(25);
+
+/// Most time that a client makes up for, by skipping its pauses, after it has waited for an unavailable key.
+const MAX_BACKLOG: Duration = Duration::from_millis(500);
 
 /// Operations on one key before a client picks another. A client also moves on after a failure, so that unavailable keys do not
 /// hold up the whole workload.
@@ -132,10 +134,13 @@ pub struct Client {
 
 impl Client {
     async fn run(mut self, mut rng: StdRng) -> Recording {
+        let mut due = Duration::ZERO;
         loop {
             let key = &KEYS[rng.random_range(0..KEYS.len())];
             for _ in 0..BURST {
-                tokio::time::sleep(PACE.mul_f64(rng.random_range(0.0..2.0))).await;
+                let elapsed = self.shared.elapsed();
+                due = due.max(elapsed.saturating_sub(MAX_BACKLOG)) + PACE.mul_f64(rng.random_range(0.0..2.0));
+                tokio::time::sleep(due.saturating_sub(elapsed)).await;
                 if self.shared.stopping.load(Ordering::Relaxed) {
                     return self.recording;
                 }

@@ -161,7 +161,8 @@ impl Schedule {
             };
             shuffled(CHANGES.map(interrupted), rng)
         });
-        draw.lane(1_500..5_500, 500..3_000, |rng| {
+        // Without fencing, a new leader fails nothing over for about 10 s. The rests leave time for such failovers.
+        draw.lane_with_rests(6_000..16_000, 500..3_000, 500..3_000, |rng| {
             shuffled(OUTAGES.map(Fault::Leader).into_iter().chain([Fault::Transfer]), rng)
         });
         draw.lane(6_000..16_000, 500..2_500, |rng| vec![Fault::EtcdPause(rng.random_range(0..MEMBERS))]);
@@ -174,6 +175,10 @@ impl Schedule {
         }
         draw.lane(1_000..4_000, 500..2_500, |rng| vec![Fault::Drain(any_key(rng))]);
         draw.lane(1_000..8_000, 0..1, |_| vec![Fault::Fencing(true), Fault::Fencing(false)]);
+        // `fencing on` is refused while a datanode with regions is away. The first switch comes before any outage.
+        if let Some(first) = draw.lanes.last_mut().and_then(|fencing| fencing.first_mut()) {
+            first.at = Duration::ZERO;
+        }
         Schedule { length, lanes: draw.lanes }
     }
 }
@@ -199,10 +204,22 @@ struct Draw {
 impl Draw {
     /// Adds a lane that repeats `cycle` until the schedule is full. The first cycle is always complete.
     fn lane(&mut self, gap_ms: Range<u64>, hold_ms: Range<u64>, cycle: impl Fn(&mut StdRng) -> Vec<Fault>) {
+        self.lane_with_rests(0..1, gap_ms, hold_ms, cycle);
+    }
+
+    /// Like [`Draw::lane`], with an additional pause before each cycle.
+    fn lane_with_rests(
+        &mut self,
+        rest_ms: Range<u64>,
+        gap_ms: Range<u64>,
+        hold_ms: Range<u64>,
+        cycle: impl Fn(&mut StdRng) -> Vec<Fault>,
+    ) {
         let scale = self.length.div_duration_f64(FULL_LENGTH);
         let (mut steps, mut at) = (Vec::new(), Duration::ZERO);
         while steps.is_empty() || at < self.length {
             let is_first = steps.is_empty();
+            at += Duration::from_millis(self.rng.random_range(rest_ms.clone())).mul_f64(scale);
             for fault in cycle(&mut self.rng) {
                 let [gap, hold] = [&gap_ms, &hold_ms]
                     .map(|range| Duration::from_millis(self.rng.random_range(range.clone())).mul_f64(scale));
