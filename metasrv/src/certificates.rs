@@ -194,7 +194,7 @@ pub enum SetError {
 /// # Errors
 /// [`SetError`]; some of its files may be there then.
 pub fn write(directory: &Path, set: &Set<'_>) -> Result<Written, SetError> {
-    std::fs::create_dir_all(directory).map_err(|error| failed(directory, &error))?;
+    crate::durable::create_dir_all(directory).map_err(|error| failed(directory, &error))?;
     let now = SystemTime::now();
     let start = now.checked_sub(EARLIER).unwrap_or(now);
     let until = now.checked_add(set.valid_for).ok_or(SetError::TooLong)?;
@@ -238,11 +238,11 @@ fn put(directory: &Path, name: &str, issued: &Issued) -> Result<(), SetError> {
             .write(true)
             .mode(mode)
             .open(&beside)
-            .and_then(|mut file| file.write_all(text.as_bytes()))
+            .and_then(|mut file| file.write_all(text.as_bytes()).and_then(|()| file.sync_all()))
             .and_then(|()| std::fs::rename(&beside, &path));
         written.map_err(|error| failed(&path, &error))?;
     }
-    Ok(())
+    crate::durable::sync_dir(directory).map_err(|error| failed(directory, &error))
 }
 
 fn failed(path: &Path, error: &dyn std::fmt::Display) -> SetError {

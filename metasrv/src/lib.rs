@@ -12,6 +12,7 @@ pub mod conditions;
 pub mod config;
 pub mod console;
 pub mod control;
+pub mod durable;
 pub mod election;
 pub mod etcd;
 pub mod faults;

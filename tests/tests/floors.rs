@@ -28,6 +28,7 @@ const FLOORS: &[&str] = &[
     "faults config",
     "metrics",
     "conditions certificates clock actor words",
+    "durable",
 ];
 
 /// What stands beside it.

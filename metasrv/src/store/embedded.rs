@@ -32,6 +32,7 @@ use redb::{Database, ReadableDatabase};
 use tokio::sync::{broadcast, watch};
 
 use super::{Outcome, Page, Place, Record, Store, StoreError, Txn, check_key};
+use crate::durable;
 use database::Shared;
 pub use database::Trouble;
 use file::{KeptOpen, failure};
@@ -59,8 +60,12 @@ impl EmbeddedStore {
     /// # Errors
     /// Where the directory cannot be made, another process has the store open, its disk fails, or its bytes make no sense.
     pub fn open(dir: &Path) -> Result<EmbeddedStore, StoreError> {
-        std::fs::create_dir_all(dir).map_err(|error| failure("open", redb::Error::Io(error)))?;
-        EmbeddedStore::over(KeptOpen::file(&dir.join("metadata.redb"))?)
+        let failed = |error| failure("open", redb::Error::Io(error));
+        durable::create_dir_all(dir).map_err(failed)?;
+        let file = KeptOpen::file(&dir.join("metadata.redb"))?;
+        // redb syncs only the file. Without its name, a power failure would lose every transaction.
+        durable::sync_dir(dir).map_err(failed)?;
+        EmbeddedStore::over(file)
     }
 
     fn over(file: KeptOpen) -> Result<EmbeddedStore, StoreError> {
