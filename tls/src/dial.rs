@@ -10,6 +10,7 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll};
 
 use async_trait::async_trait;
@@ -18,7 +19,7 @@ use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpStream, UdpSocket, lookup_host};
 use tokio_rustls::rustls::pki_types::DnsName;
-use tonic::codegen::Service;
+use tonic::codegen::{BoxFuture, Service, StdError};
 use tonic::transport::{Channel, Endpoint, Error, Uri};
 
 use crate::client::{ClientTls, Connector as TlsConnector};
@@ -111,6 +112,22 @@ impl Dialer {
         }
     }
 
+    /// A channel that connects when it is used, and never reconnects. After its connection has ended, every call fails without being sent.
+    ///
+    /// Use it where the peer is checked once: a second connection to the same address could reach another server.
+    pub fn single_connection(&self, endpoint: &Endpoint) -> Channel {
+        let (endpoint, close) = (&addressed(endpoint), DeferredClose::default());
+        match (&self.network, &self.tls) {
+            (None, None) => endpoint.connect_with_connector_lazy(Once::new(close.above(tcp(endpoint)))),
+            (None, Some(tls)) => {
+                endpoint.connect_with_connector_lazy(Once::new(close.above(TlsConnector(tls.clone()))))
+            }
+            (Some(network), _) => {
+                endpoint.connect_with_connector_lazy(Once::new(close.above(Connector(Arc::clone(network)))))
+            }
+        }
+    }
+
     /// A channel that is connected when this returns.
     ///
     /// # Errors
@@ -185,6 +202,39 @@ fn tcp(endpoint: &Endpoint) -> HttpConnector {
     connector.set_nodelay(true);
     connector.set_connect_timeout(endpoint.get_connect_timeout());
     connector
+}
+
+/// A connector that fails after its first successful connection.
+struct Once<C> {
+    connector: C,
+    has_connected: Arc<AtomicBool>,
+}
+
+impl<C> Once<C> {
+    fn new(connector: C) -> Once<C> {
+        Once { connector, has_connected: Arc::default() }
+    }
+}
+
+impl<C: Service<Uri, Error: Into<StdError>, Future: Send + 'static>> Service<Uri> for Once<C> {
+    type Response = C::Response;
+    type Error = StdError;
+    type Future = BoxFuture<C::Response, StdError>;
+
+    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), StdError>> {
+        self.connector.poll_ready(cx).map_err(Into::into)
+    }
+
+    fn call(&mut self, uri: Uri) -> Self::Future {
+        let has_connected = Arc::clone(&self.has_connected);
+        let connecting = (!has_connected.load(Ordering::Acquire)).then(|| self.connector.call(uri));
+        Box::pin(async move {
+            let Some(connecting) = connecting else { return Err("the connection has ended".into()) };
+            let connection = connecting.await.map_err(Into::into)?;
+            has_connected.store(true, Ordering::Release);
+            Ok(connection)
+        })
+    }
 }
 
 /// A network as gRPC's transport wants it.

@@ -8,13 +8,15 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use etcd_client::{Channel, Client, Error};
+use etcd_client::{Client, Error};
 use metasrv_core::time::Clock as _;
-use metasrv_tls::{DeferredClose, Dialer};
+use metasrv_tls::Dialer;
 use tonic::transport::Endpoint;
 
-use super::error::{classify, wants_token};
-use super::login::Login;
+use super::cluster::Cluster;
+use super::error::classify;
+use super::link::Link;
+use super::login::{self, Login};
 use crate::clock::SystemClock;
 use crate::conditions::Kind;
 use crate::metrics::Metrics;
@@ -30,18 +32,18 @@ const PING_TIMEOUT: Duration = Duration::from_secs(2);
 pub const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 /// A read that has no answer from one endpoint after this time is sent to the next.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(700);
+/// Pause between two attempts, so that endpoints that refuse at once are not called in a tight loop.
+const RETRY_DELAY: Duration = Duration::from_millis(25);
 /// Pages of a list are larger than gRPC's usual limit of 4 MiB.
 const DECODE_LIMIT: usize = 64 << 20;
 
 /// Connections to the members of one etcd cluster.
 pub struct EtcdConnection {
     endpoints: Vec<Endpoint>,
-    dialer: Dialer,
-    clients: Vec<Mutex<Option<Client>>>,
+    members: Members,
+    links: Vec<Mutex<Option<Arc<Link>>>>,
     /// The endpoint that answered last.
     current: AtomicUsize,
-    metrics: Option<Arc<Metrics>>,
-    login: Option<Arc<Login>>,
     /// What etcd has refused to do, as a condition says.
     refused: Mutex<BTreeSet<&'static str>>,
 }
@@ -52,49 +54,15 @@ impl EtcdConnection {
     /// # Errors
     /// [`StoreError::Invalid`] where an endpoint is no URL, or there is none.
     pub fn new(members: &Members) -> Result<EtcdConnection, StoreError> {
-        let parsed: Result<Vec<Endpoint>, StoreError> = members
-            .endpoints
-            .iter()
-            .map(|url| {
-                // Whoever writes a password there has written it into a log already, if this one names it.
-                if url.contains('@') {
-                    let why =
-                        "an etcd endpoint names a user: --etcd-user and --etcd-password-file are for that";
-                    return Err(StoreError::Invalid { why: why.to_owned() });
-                }
-                let endpoint = Endpoint::from_shared(url.clone()).map_err(|error| StoreError::Invalid {
-                    why: format!("etcd endpoint {url:?}: {error}"),
-                })?;
-                Ok(endpoint
-                    .connect_timeout(CONNECT_TIMEOUT)
-                    .tcp_nodelay(true)
-                    .http2_keep_alive_interval(PING_INTERVAL)
-                    .keep_alive_timeout(PING_TIMEOUT)
-                    .keep_alive_while_idle(false))
-            })
-            .collect();
-        let endpoints = parsed?;
-        if endpoints.is_empty() {
-            return Err(StoreError::Invalid { why: "there is no etcd endpoint".to_owned() });
-        }
-        let clients = endpoints.iter().map(|_| Mutex::default()).collect();
+        let endpoints = members.parsed()?;
+        let links = endpoints.iter().map(|_| Mutex::default()).collect();
         // Replicas begin with different members, so that they do not all hang on one.
         let current = AtomicUsize::new(rand::random_range(0..endpoints.len()));
-        let Members { dialer, metrics, login, .. } = members.clone();
-        let refused = Mutex::default();
-        Ok(EtcdConnection { endpoints, dialer, clients, current, metrics, login, refused })
+        Ok(EtcdConnection { endpoints, members: members.clone(), links, current, refused: Mutex::default() })
     }
 
-    fn kept(&self, index: usize) -> MutexGuard<'_, Option<Client>> {
-        self.clients[index].lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    async fn client(&self, index: usize) -> Result<Client, Error> {
-        if let Some(client) = self.kept(index).clone() {
-            return Ok(client);
-        }
-        let client = self.connect(index).await?;
-        Ok(self.kept(index).get_or_insert(client).clone())
+    fn kept(&self, index: usize) -> MutexGuard<'_, Option<Arc<Link>>> {
+        self.links[index].lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// The next call opens another connection. Calls that wait on this one go on.
@@ -102,45 +70,92 @@ impl EtcdConnection {
         *self.kept(index) = None;
     }
 
-    /// A client of one endpoint; connects when it is used.
-    async fn connect(&self, index: usize) -> Result<Client, Error> {
-        let channel = self.dialer.channel(&self.endpoints[index], &DeferredClose::default());
-        let channel = match &self.login {
-            Some(login) => login.below(channel),
-            None => Channel::Tonic(channel),
-        };
-        Client::from_channel(channel, None).await
+    async fn connect(&self, operation: &'static str, index: usize) -> Result<Link, StoreError> {
+        let link = Link::new(&self.members, index, &self.endpoints[index]).await;
+        link.map_err(|error| classify(operation, &error))
     }
 
-    /// Asks, with a token where this etcd wants one. What is refused for its token was not done, so that it can be asked again with
-    /// another one.
+    /// The index of the endpoint for the next call. Skips the endpoints of other clusters.
+    fn endpoint(&self) -> usize {
+        for _ in 0..self.endpoints.len() {
+            let index = self.current.load(Ordering::Relaxed);
+            if !self.members.cluster.is_foreign(index) {
+                return index;
+            }
+            self.rotate(index);
+        }
+        self.current.load(Ordering::Relaxed)
+    }
+
+    /// Makes one call to one endpoint, on a verified connection.
+    async fn attempt<T, F>(
+        &self,
+        operation: &'static str,
+        index: usize,
+        call: impl Fn(Client) -> F,
+    ) -> Result<T, StoreError>
+    where
+        F: Future<Output = Result<T, Error>>,
+    {
+        self.kept(index).take_if(|link| link.is_outdated());
+        let kept = self.kept(index).clone();
+        if let Some(link) = kept {
+            match self.attempt_on(operation, index, &link, &call).await {
+                // The connection had ended, so nothing was sent.
+                Err(StoreError::Unavailable { .. }) => {}
+                result => return result,
+            }
+        }
+        let link = Arc::new(self.connect(operation, index).await?);
+        let link = Arc::clone(self.kept(index).get_or_insert(link));
+        self.attempt_on(operation, index, &link, &call).await
+    }
+
+    async fn attempt_on<T, F>(
+        &self,
+        operation: &'static str,
+        index: usize,
+        link: &Arc<Link>,
+        call: impl Fn(Client) -> F,
+    ) -> Result<T, StoreError>
+    where
+        F: Future<Output = Result<T, Error>>,
+    {
+        let result = match link.verified(&self.members, operation).await {
+            Ok(client) => self.ask(client, call).await.map_err(|error| classify(operation, &error)),
+            Err(error) => Err(error),
+        };
+        if matches!(result, Err(StoreError::Unavailable { .. })) {
+            self.kept(index).take_if(|kept| Arc::ptr_eq(kept, link));
+        }
+        result
+    }
+
+    /// Makes a call on this client, with a token if etcd wants one.
     pub(super) async fn ask<T, F>(&self, client: Client, call: impl Fn(Client) -> F) -> Result<T, Error>
     where
         F: Future<Output = Result<T, Error>>,
     {
-        let Some(login) = &self.login else { return call(client).await };
-        let shown = login.begun(&client).await?;
-        match call(client.clone()).await {
-            Err(error) if wants_token(&error) => {
-                login.renew(shown, &client).await?;
-                call(client).await
-            }
-            answered => answered,
-        }
+        login::ask(self.members.login.as_ref(), client, call).await
     }
 
     /// Whether this etcd may want a token.
     pub(super) fn logs_in(&self) -> bool {
-        self.login.is_some()
+        self.members.login.is_some()
     }
 
     /// What each member says of its release and its size; nothing of those that do not say.
     pub(super) async fn statuses(&self) -> Vec<(String, etcd_client::StatusResponse)> {
         let mut statuses = Vec::new();
+        if self.members.cluster_id().await.is_err() {
+            return statuses;
+        }
         for (index, endpoint) in self.endpoints.iter().enumerate() {
+            if self.members.cluster.is_foreign(index) {
+                continue;
+            }
             let status = |client: Client| async move { client.maintenance_client().status().await };
-            let asked = async { self.ask(self.client(index).await?, status).await };
-            match tokio::time::timeout(CALL_TIMEOUT, asked).await {
+            match tokio::time::timeout(CALL_TIMEOUT, self.attempt("status", index, status)).await {
                 Ok(Ok(status)) => statuses.push((endpoint.uri().to_string(), status)),
                 Ok(Err(error)) => tracing::debug!(%error, "a member of etcd does not say its version"),
                 Err(_) => self.leave(index),
@@ -152,10 +167,15 @@ impl EtcdConnection {
     /// A client of its own on the endpoint that answered last, for a call that may take for ever.
     ///
     /// # Errors
-    /// As the client has them.
-    pub async fn dedicated(&self) -> Result<(usize, Client), Error> {
-        let index = self.current.load(Ordering::Relaxed);
-        Ok((index, self.connect(index).await?))
+    /// The endpoint could not be verified. The next call goes to another one.
+    pub async fn dedicated(&self, operation: &'static str) -> Result<(usize, Client), StoreError> {
+        self.members.cluster_id().await?;
+        let index = self.endpoint();
+        let link = self.connect(operation, index).await?;
+        let verified = tokio::time::timeout(CALL_TIMEOUT, link.verified(&self.members, operation)).await;
+        let why = || format!("no answer within {CALL_TIMEOUT:?}");
+        let verified = verified.unwrap_or_else(|_| Err(StoreError::Unavailable { operation, why: why() }));
+        Ok((index, verified.inspect_err(|_| self.rotate(index))?))
     }
 
     /// The next call goes to another endpoint, unless somebody has moved on already.
@@ -175,7 +195,7 @@ impl EtcdConnection {
     ) -> Result<T, StoreError> {
         let started = SystemClock.now();
         let result = request.await;
-        if let Some(metrics) = &self.metrics {
+        if let Some(metrics) = &self.members.metrics {
             let label = operation.replace(' ', "_");
             let outcome = match &result {
                 Ok(_) => "ok",
@@ -221,11 +241,20 @@ impl EtcdConnection {
             let mut last = StoreError::Unavailable { operation, why: "no answer in time".to_owned() };
             let attempts = async {
                 loop {
-                    let index = self.current.load(Ordering::Relaxed);
-                    let attempt = async { self.ask(self.client(index).await?, &call).await };
+                    match self.members.cluster_id().await {
+                        Ok(_) => {}
+                        Err(StoreError::Unavailable { why, .. }) => {
+                            last = StoreError::Unavailable { operation, why };
+                            tokio::time::sleep(RETRY_DELAY).await;
+                            continue;
+                        }
+                        Err(certain) => return Err(certain),
+                    }
+                    let index = self.endpoint();
+                    let attempt = self.attempt(operation, index, &call);
                     let error = match tokio::time::timeout(ATTEMPT_TIMEOUT, attempt).await {
                         Ok(Ok(value)) => return Ok(value),
-                        Ok(Err(error)) => classify(operation, &error),
+                        Ok(Err(error)) => error,
                         Err(_) => {
                             self.leave(index);
                             let why = format!("no answer within {ATTEMPT_TIMEOUT:?}");
@@ -240,8 +269,7 @@ impl EtcdConnection {
                         certain => return Err(certain),
                     };
                     self.rotate(index);
-                    // Endpoints that refuse at once are not to be asked in a tight loop.
-                    tokio::time::sleep(Duration::from_millis(25)).await;
+                    tokio::time::sleep(RETRY_DELAY).await;
                 }
             };
             match tokio::time::timeout(deadline, attempts).await {
@@ -268,11 +296,10 @@ impl EtcdConnection {
         let attempts = async {
             let mut last = StoreError::Unavailable { operation, why: "no endpoint".to_owned() };
             for _ in 0..self.endpoints.len() {
-                let index = self.current.load(Ordering::Relaxed);
-                let result = async { self.ask(self.client(index).await?, &call).await }.await;
-                let error = match result {
+                let index = self.endpoint();
+                let error = match self.attempt(operation, index, &call).await {
                     Ok(value) => return Ok(value),
-                    Err(error) => classify(operation, &error),
+                    Err(error) => error,
                 };
                 if matches!(error, StoreError::Unknown { .. } | StoreError::Unavailable { .. }) {
                     self.rotate(index);
@@ -284,8 +311,9 @@ impl EtcdConnection {
             }
             Err(last)
         };
-        let asked = self.current.load(Ordering::Relaxed);
         let limited = async {
+            self.members.cluster_id().await?;
+            let asked = self.endpoint();
             match tokio::time::timeout(deadline, attempts).await {
                 Ok(result) => result,
                 Err(_) => {
@@ -315,6 +343,43 @@ pub struct Members {
     pub metrics: Option<Arc<Metrics>>,
     /// Who this process is to an etcd that wants to know.
     pub login: Option<Arc<Login>>,
+    /// The cluster to use. Clones share the choice.
+    pub cluster: Arc<Cluster>,
+}
+
+impl Members {
+    /// Parses the endpoints.
+    ///
+    /// # Errors
+    /// [`StoreError::Invalid`] where an endpoint is no URL, or there is none.
+    pub(super) fn parsed(&self) -> Result<Vec<Endpoint>, StoreError> {
+        let parsed: Result<Vec<Endpoint>, StoreError> = self
+            .endpoints
+            .iter()
+            .map(|url| {
+                // Whoever writes a password there has written it into a log already, if this one names it.
+                if url.contains('@') {
+                    let why =
+                        "an etcd endpoint names a user: --etcd-user and --etcd-password-file are for that";
+                    return Err(StoreError::Invalid { why: why.to_owned() });
+                }
+                let endpoint = Endpoint::from_shared(url.clone()).map_err(|error| StoreError::Invalid {
+                    why: format!("etcd endpoint {url:?}: {error}"),
+                })?;
+                Ok(endpoint
+                    .connect_timeout(CONNECT_TIMEOUT)
+                    .tcp_nodelay(true)
+                    .http2_keep_alive_interval(PING_INTERVAL)
+                    .keep_alive_timeout(PING_TIMEOUT)
+                    .keep_alive_while_idle(false))
+            })
+            .collect();
+        let endpoints = parsed?;
+        if endpoints.is_empty() {
+            return Err(StoreError::Invalid { why: "there is no etcd endpoint".to_owned() });
+        }
+        Ok(endpoints)
+    }
 }
 
 impl From<&Vec<String>> for Members {

@@ -94,7 +94,7 @@ impl EtcdElection {
     /// Any error leaves open whether it was won.
     pub async fn campaign(&self, name: &str, lease: i64, value: Vec<u8>) -> Result<Fence, StoreError> {
         let unknown = |why: String| StoreError::Unknown { operation: CAMPAIGN, why };
-        let (endpoint, client) = self.leases.dedicated().await.map_err(|error| classify(CAMPAIGN, &error))?;
+        let (endpoint, client) = self.leases.dedicated(CAMPAIGN).await?;
         let campaign = |client: Client| {
             let value = value.clone();
             async move { client.election_client().campaign(name, value, lease).await }

@@ -14,7 +14,7 @@ use tonic::codegen::http::{HeaderValue, Request, Response};
 use tonic::codegen::{BoxFuture, Context, Poll, Service, StdError};
 use tower::util::BoxCloneSyncService;
 
-use super::error::is_no_auth;
+use super::error::{is_no_auth, wants_token};
 use crate::clock::SystemClock;
 use crate::config::EtcdLogin;
 
@@ -47,12 +47,17 @@ impl Login {
         Login { settings, shown: RwLock::default(), asking: tokio::sync::Mutex::default() }
     }
 
+    /// The same user with a token of its own.
+    pub(super) fn separate(&self) -> Login {
+        Login::new(self.settings.clone())
+    }
+
     fn shown(&self) -> Shown {
         self.shown.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     /// The number of the token that requests show from now on; the first one is asked for.
-    pub(super) async fn begun(self: &Arc<Login>, client: &Client) -> Result<u64, Error> {
+    async fn begun(self: &Arc<Login>, client: &Client) -> Result<u64, Error> {
         match self.shown().number {
             0 => self.renew(0, client).await,
             number => Ok(number),
@@ -61,7 +66,7 @@ impl Login {
 
     /// Gets another token than this one, unless somebody has done so; returns its number. Goes on where the request that needs it is
     /// given up: etcd may need longer for a password than that may take.
-    pub(super) async fn renew(self: &Arc<Login>, refused: u64, client: &Client) -> Result<u64, Error> {
+    async fn renew(self: &Arc<Login>, refused: u64, client: &Client) -> Result<u64, Error> {
         let (login, client) = (Arc::clone(self), client.clone());
         let asking = tokio::spawn(async move {
             let mut last = login.asking.lock().await;
@@ -107,16 +112,41 @@ impl Login {
             Err(_) => Err(Status::unavailable(format!("no token within {TIMEOUT:?}"))),
         }
     }
+}
 
-    /// The same channel, on which each request shows the token.
-    pub(super) fn below(self: &Arc<Login>, channel: tonic::transport::Channel) -> Channel {
-        Channel::Custom(BoxCloneSyncService::new(Showing { channel, login: Arc::clone(self) }))
+/// The same channel, on which each request carries the token of `login`.
+pub(super) fn below(login: Option<&Arc<Login>>, channel: Channel) -> Channel {
+    match login {
+        Some(login) => {
+            Channel::Custom(BoxCloneSyncService::new(Showing { channel, login: Arc::clone(login) }))
+        }
+        None => channel,
+    }
+}
+
+/// Makes a call, with a token if etcd wants one. A call that is refused for its token had no effect, and is repeated with a new token.
+pub(super) async fn ask<T, F>(
+    login: Option<&Arc<Login>>,
+    client: Client,
+    call: impl Fn(Client) -> F,
+) -> Result<T, Error>
+where
+    F: Future<Output = Result<T, Error>>,
+{
+    let Some(login) = login else { return call(client).await };
+    let shown = login.begun(&client).await?;
+    match call(client.clone()).await {
+        Err(error) if wants_token(&error) => {
+            login.renew(shown, &client).await?;
+            call(client).await
+        }
+        answered => answered,
     }
 }
 
 #[derive(Clone)]
 struct Showing {
-    channel: tonic::transport::Channel,
+    channel: Channel,
     login: Arc<Login>,
 }
 
@@ -126,7 +156,7 @@ impl Service<Request<tonic::body::Body>> for Showing {
     type Future = BoxFuture<Self::Response, StdError>;
 
     fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), StdError>> {
-        self.channel.poll_ready(cx).map_err(Into::into)
+        self.channel.poll_ready(cx)
     }
 
     fn call(&mut self, mut request: Request<tonic::body::Body>) -> Self::Future {
@@ -135,7 +165,6 @@ impl Service<Request<tonic::body::Body>> for Showing {
         if let Some(token) = self.login.shown().token.filter(|_| !asks_for_one) {
             request.headers_mut().insert("token", token);
         }
-        let answer = self.channel.call(request);
-        Box::pin(async move { answer.await.map_err(Into::into) })
+        Box::pin(self.channel.call(request))
     }
 }

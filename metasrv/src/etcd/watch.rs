@@ -85,7 +85,7 @@ impl Source for EtcdSource {
 
     async fn watch(&self, after: i64) -> Result<Box<dyn Watch>, StoreError> {
         let broken = |error| classify("watch", &error);
-        let (index, client) = self.connection.dedicated().await.map_err(broken)?;
+        let (index, client) = self.connection.dedicated("watch").await?;
         self.watched.store(index, Ordering::Relaxed);
         // To begin at revision 0 means to begin at the next one.
         if self.connection.logs_in() {

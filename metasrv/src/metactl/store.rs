@@ -7,17 +7,21 @@ use std::sync::Arc;
 
 use metasrv::config::setting::StoreFlags;
 use metasrv::config::{self, Purpose, StoreConfig};
+use metasrv::etcd::cluster::Cluster;
 use metasrv::etcd::connection::Members;
 use metasrv::etcd::login::Login;
 use metasrv::etcd::store::EtcdStore;
+use metasrv::etcd::watch::EtcdSource;
 use metasrv::schema::keys::Keys;
 use metasrv::snapshot::restore::Guard;
 use metasrv::store::embedded::EmbeddedStore;
+use metasrv::store::reflector::Source;
 use metasrv::store::{Store, StoreError};
 use metasrv_tls::ClientTls;
 use metasrv_tls::Dialer;
 
 use crate::exit::{Exit, Failure};
+use crate::output::say;
 
 /// A store that was opened.
 pub struct Opened {
@@ -31,6 +35,8 @@ pub struct Opened {
     pub guard: Guard,
     /// What it is, for people.
     pub source: String,
+    /// The election queue, if the store is etcd.
+    pub queue: Option<Box<dyn Source>>,
 }
 
 /// What becomes of an embedded store that is not there.
@@ -61,11 +67,23 @@ pub async fn open(flags: &StoreFlags, missing: Missing) -> Result<Opened, Failur
             let tls = tls.map_err(|error| Failure::new(Exit::Usage, format!("etcd-tls-ca: {error}")))?;
             let dialer = Dialer::default().secured(tls);
             let login = config.etcd_login.map(|login| Arc::new(Login::new(login)));
-            let members = Members { endpoints, dialer, metrics: None, login };
+            let cluster = Arc::new(Cluster::new(keys.clone()));
+            let members = Members { endpoints, dialer, metrics: None, login, cluster };
             let store = EtcdStore::new(&members).map_err(failed)?;
+            check_endpoints(&members, missing).await?;
             let cluster_id = store.cluster_id(&keys.installation()).await.map_err(failed)?;
             let source = format!("etcd {cluster_id:016x}");
-            Ok(Opened { store: Arc::new(store), prefix, keys, guard: Guard::Queue, source })
+            // `0` is the character after `/`.
+            let range = (format!("{}/", keys.election()), format!("{}0", keys.election()));
+            let queue: Box<dyn Source> = Box::new(EtcdSource::over(&members, range).map_err(failed)?);
+            Ok(Opened {
+                store: Arc::new(store),
+                prefix,
+                keys,
+                guard: Guard::Queue,
+                source,
+                queue: Some(queue),
+            })
         }
         StoreConfig::Embedded { dir } => {
             if missing == Missing::IsAnError && !dir.join("metadata.redb").exists() {
@@ -87,9 +105,27 @@ pub async fn open(flags: &StoreFlags, missing: Missing) -> Result<Opened, Failur
                 keys,
                 guard: Guard::Lock,
                 source: "embedded".to_owned(),
+                queue: None,
             })
         }
     }
+}
+
+/// Checks that all endpoints belong to one etcd cluster. A command that only reads continues with a warning if the right cluster is evident.
+async fn check_endpoints(members: &Members, missing: Missing) -> Result<(), Failure> {
+    const ADVICE: &str = "List the members of only one etcd cluster in --etcd-endpoints.";
+    // Other errors are reported by the first read, which retries.
+    let is_chosen = members.cluster_id().await.is_ok();
+    match members.mismatch() {
+        None => {}
+        Some(what) if is_chosen && missing == Missing::IsAnError => {
+            say(&format!("warning: {what}. {ADVICE}"))
+        }
+        Some(what) => {
+            return Err(Failure::new(Exit::Refused, format!("nothing was changed: {what}")).advise(ADVICE));
+        }
+    }
+    Ok(())
 }
 
 /// A store that did not do what it was asked.

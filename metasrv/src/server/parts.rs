@@ -20,6 +20,7 @@ use crate::election::advertised::Advertised;
 use crate::election::observer::{self, View};
 use crate::election::standby::Standby;
 use crate::election::{Elector, VitalSigns, older_replicas, out_of_space, probe};
+use crate::etcd::cluster::{self, Cluster};
 use crate::etcd::connection::Members;
 use crate::etcd::election::EtcdElection;
 use crate::etcd::login::Login;
@@ -174,6 +175,7 @@ impl Parts {
                     metrics: Some(Arc::clone(&self.metrics)),
                     dialer: dialer.secured(etcd),
                     login: self.config.etcd_login.clone().map(|login| Arc::new(Login::new(login))),
+                    cluster: Arc::new(Cluster::new(self.keys.clone())),
                 };
                 let joined = self.by_election(&members, lens);
                 joined.map(Some).map_err(|error| ServeError::Endpoints(error.to_string()))
@@ -189,6 +191,7 @@ impl Parts {
         let (clock, view, leader) = (Arc::clone(&self.clock), self.view.clone(), self.leader.clone());
         let (peers, keys, tasks) = (self.peers.clone(), self.keys.clone(), &mut self.tasks);
 
+        tasks.spawn("the probes of etcd's endpoints", cluster::watch(members.clone()));
         let versions = version::watch(members.clone(), Arc::clone(&clock), Arc::clone(&self.metrics));
         tasks.spawn("what looks at etcd's versions", versions);
         let (answering, answers) = watch::channel(None);

@@ -126,8 +126,11 @@ impl Assessor {
         let view = self.shared.view.borrow();
         let silence = now.since(view.read_at.unwrap_or(self.started));
         let is_silent = silence >= FAILED_FOR && (view.failure.is_some() || view.is_fresh(now).is_err());
-        let refuses =
-            || self.shared.metrics.found.current(now).iter().any(|it| it.kind == Kind::StoreRefuses);
+        // A replica that has never read etcd may be unable to choose between two clusters, both of which answer.
+        let is_cause = |kind| {
+            kind == Kind::StoreRefuses || (kind == Kind::EtcdClusterMismatch && view.read_at.is_none())
+        };
+        let refuses = || self.shared.metrics.found.current(now).iter().any(|it| is_cause(it.kind));
         (is_silent && !refuses()).then_some(silence)
     }
 
