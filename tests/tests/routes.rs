@@ -8,16 +8,20 @@ use metasrv::etcd::store::EtcdStore;
 use metasrv::schema::keys::Keys;
 use metasrv::schema::record;
 use metasrv::store::Store as _;
-use metasrv_client::{MetaClient, MetaClientConfig, RouteCache};
+use metasrv_client::{CallError, MetaClient, MetaClientConfig, Route, RouteCache, Router};
+use metasrv_proto::admin::key_value_client::KeyValueClient;
 use metasrv_proto::admin::routes_client::RoutesClient;
-use metasrv_proto::admin::{RouteRecord, WatchRoutesRequest, WatchRoutesResponse};
+use metasrv_proto::admin::{PutRequest, RouteRecord, WatchRoutesRequest, WatchRoutesResponse};
 use metasrv_proto::meta::Role;
 use metasrv_tests::binaries::binary;
 use metasrv_tests::chaos::route_watch::RouteWatch;
 use metasrv_tests::cluster::Cluster;
 use metasrv_tests::fleet::Fleet;
+use metasrv_tests::metactl;
 use metasrv_tests::node::{FakeNode, Identity};
-use metasrv_tests::replica::channel;
+use metasrv_tests::relay::Relay;
+use metasrv_tests::replica::{Replica, channel};
+use metasrv_tests::upgrade::newer::beside_older;
 use metasrv_tests::wait::{eventually, within};
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tonic::{Code, Streaming};
@@ -140,9 +144,7 @@ async fn routes_follow_the_address_of_their_node() {
     node.connect(&addr).await.unwrap();
     let region = cluster.create_regions(1, None).await[0].region_id;
     let cache = cache(&cluster.addrs());
-    let has = |addr: String| {
-        move |route: Option<&metasrv_client::Route>| route.is_some_and(|it| *it.node_addr == *addr)
-    };
+    let has = |addr: String| move |route: Option<&Route>| route.is_some_and(|it| *it.node_addr == *addr);
     cache.wait_for(region, LONG, has(node.identity.addr.clone())).await.unwrap();
     node.disconnect();
     let mut moved = FakeNode::new(Identity { addr: "127.0.0.1:4711".to_owned(), ..Identity::datanode(1) });
@@ -151,7 +153,7 @@ async fn routes_follow_the_address_of_their_node() {
     assert_eq!(route.node_id, 1);
 }
 
-/// Goal: a replica that does not hear of changes says nothing rather than something old; what is known stays known.
+/// Goal: a replica that does not hear of changes sends its watchers to other replicas; what is known stays known.
 /// Method: etcd's only member is stopped in its tracks, and goes on.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_replica_that_does_not_hear_of_changes_sends_its_watchers_away() {
@@ -204,7 +206,7 @@ async fn embedded_mode_tells_routes_as_well() {
     cluster.leader().await;
     drop(fleet);
     let _fleet = Fleet::start(1..=2, &cluster.addrs(), INTERVAL);
-    let raised = |route: Option<&metasrv_client::Route>| route.is_some_and(|route| route.epoch >= 2);
+    let raised = |route: Option<&Route>| route.is_some_and(|route| route.epoch >= 2);
     for region in 1..=200 {
         cache.wait_for(region, LONG, raised).await.unwrap();
     }
@@ -272,4 +274,124 @@ async fn metactl_lists_routes_and_watches_them() {
     assert_eq!(next().await, ("known".to_owned(), 2));
     cluster.create_regions(1, None).await;
     assert_eq!(next().await, ("changed".to_owned(), 3));
+}
+
+/// Puts a pair through a router.
+async fn put(router: &Router, key: &[u8]) -> Result<(), CallError> {
+    let put = async |route: Route| {
+        let request = PutRequest { region_id: route.region_id, key: key.to_vec(), value: b"value".to_vec() };
+        KeyValueClient::new(channel(&route.node_addr)).put(request).await.map(drop)
+    };
+    router.call_idempotent(key, LONG, put).await
+}
+
+async fn succeeds(cluster: &Cluster, line: &str) {
+    let run = metactl::on(cluster, &format!("{line} --timeout 25s")).await;
+    assert_eq!(run.code, 0, "{run:?}");
+}
+
+fn frontend(addrs: &[String]) -> MetaClient {
+    MetaClient::try_new(MetaClientConfig::new(addrs, Role::Frontend, 0)).unwrap()
+}
+
+/// Waits until this replica alone knows the keyspace, with routes that are stale or current.
+async fn serves_orders(addr: String, stale: bool) {
+    let keyspaces = frontend(&[addr]).keyspaces();
+    eventually(LONG, "the replica has the keyspace", async || match keyspaces.show("orders").await {
+        Ok(found) if found.routes.len() == 2 && (found.age_ms > 0) == stale => Ok(()),
+        other => Err(format!("{other:?}")),
+    })
+    .await;
+}
+
+/// Goal: a frontend that starts while etcd is down finds the writers. Method: fencing is on, and etcd is stopped; every replica is asked
+/// in every way; a replica that is restarted has no routes.
+#[tokio::test(flavor = "multi_thread")]
+async fn replicas_serve_their_last_routes_while_etcd_is_down() {
+    if beside_older("older replicas refuse without etcd") {
+        return;
+    }
+    let mut cluster = Cluster::builder().replicas(2).datanodes(1).timing("5s", "3s", "200ms").start().await;
+    cluster.connected(&[1]).await;
+    succeeds(&cluster, "fencing on").await;
+    succeeds(&cluster, "keyspace create orders --range --at m --wait").await;
+    for addr in cluster.addrs() {
+        serves_orders(addr, false).await;
+    }
+    cluster.etcd.as_ref().unwrap().pause_member(0);
+    for addr in cluster.addrs() {
+        serves_orders(addr.clone(), true).await;
+        let mut stream = open(&addr, 1).await.unwrap().remove(0);
+        let first = stream.message().await.unwrap().unwrap();
+        assert!(first.complete && first.changed.len() == 2 && first.age_ms >= 3_000, "{first:?}");
+        assert_eq!(stream.message().await.unwrap_err().code(), Code::Unavailable, "another may be current");
+        let listed = metactl::bare(&format!("route list -o json --metasrv {addr}")).await;
+        assert!(
+            listed.rows()[1]["age_ms"].as_u64() >= Some(3_000) && listed.said.contains(" old"),
+            "{listed:?}"
+        );
+        let located = metactl::bare(&format!("keyspace locate orders tom -o json --metasrv {addr}")).await;
+        assert_eq!(located.rows()[0]["region_id"], listed.rows()[1]["region_id"]);
+    }
+    cluster.replicas[0].kill();
+    cluster.start_replica(0);
+    cluster.replicas[0].answers().await;
+    let refused = open(&cluster.replicas[0].addr(), 1).await.unwrap().remove(0).message().await;
+    assert_eq!(refused.unwrap_err().code(), Code::Unavailable);
+    let router = frontend(&cluster.addrs()).keyspace("orders", LONG).await.unwrap();
+    put(&router, b"tom").await.unwrap();
+    cluster.etcd.as_ref().unwrap().resume_member(0);
+    serves_orders(cluster.replicas[1].addr(), false).await;
+}
+
+/// Goal: clients prefer a current replica to one that is cut off from etcd. Method: a further replica reaches etcd through a relay, which
+/// is cut; then a region is split.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_current_replica_is_preferred_to_a_stale_one() {
+    if beside_older("older replicas refuse without etcd") {
+        return;
+    }
+    let cluster = Cluster::builder().datanodes(1).timing("5s", "3s", "200ms").start().await;
+    cluster.connected(&[1]).await;
+    succeeds(&cluster, "keyspace create orders --range --at m --wait").await;
+    let relay = Relay::to(&cluster.etcd.as_ref().unwrap().addr(0)).await;
+    let mut cut_off = Replica::new("cut-off", vec!["--etcd-endpoints".to_owned(), relay.endpoint()]);
+    cut_off.start(cluster.directory());
+    serves_orders(cut_off.addr(), false).await;
+    relay.forget();
+    drop(relay);
+    serves_orders(cut_off.addr(), true).await;
+    succeeds(&cluster, "keyspace split orders --at t --wait").await;
+
+    let client = frontend(&[cut_off.addr(), cluster.replicas[0].addr()]);
+    let found = client.keyspaces().show("orders").await.unwrap();
+    assert_eq!((found.routes.len(), found.age_ms), (3, 0));
+    for _ in 0..8 {
+        client.route_cache(0).wait_for_revision(found.revision, LONG).await.unwrap();
+    }
+}
+
+/// Goal: a router follows the name of its keyspace. Method: a keyspace of ranges is dropped, and created again with hashes.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_router_finds_a_keyspace_that_was_created_again() {
+    if beside_older("keyspaces need newer programs") {
+        return;
+    }
+    let cluster = Cluster::builder().etcd(0).datanodes(1).timing("5s", "3s", "200ms").start().await;
+    cluster.connected(&[1]).await;
+    succeeds(&cluster, "keyspace create orders --range --wait").await;
+    let router = frontend(&cluster.addrs()).keyspace("orders", LONG).await.unwrap();
+    put(&router, b"tom").await.unwrap();
+    succeeds(&cluster, "keyspace drop orders --yes").await;
+    eventually(LONG, "the route is gone", async || {
+        router.locate(b"tom").map_or(Ok(()), |it| Err(it.region_id))
+    })
+    .await;
+    let error = within(LONG / 3, "the call fails early", put(&router, b"tom")).await.unwrap_err();
+    assert!(error.to_string().contains("there is no keyspace orders"), "{error}");
+    succeeds(&cluster, "keyspace create orders --hash --regions 2 --wait").await;
+    succeeds(&cluster, "keyspace split orders --at 0x4000000000000000 --wait").await;
+    for key in 0..20 {
+        put(&router, &[key]).await.unwrap();
+    }
 }

@@ -3,7 +3,10 @@
 //! What `region list` says comes from the leader, which knows who may write at this moment; this is what a frontend goes
 //! by, and needs no leader.
 
+use std::time::Duration;
+
 use metasrv::clock::wall_clock_ms;
+use metasrv::words::lasting;
 use metasrv_client::{ClientError, Route, RouteCache, RouteChange, RouteState};
 use serde::Serialize;
 
@@ -12,6 +15,15 @@ use crate::exit::{Exit, Failure};
 use crate::output::{Column, Row, Shown, document, print_list, print_on, say};
 use crate::session::Session;
 use crate::text::{Moment, cell};
+
+/// Replicas report an age only above this, and a connected cache is younger.
+const STALE_AFTER: Duration = Duration::from_secs(3);
+
+/// How long to look for a current replica after a stale one has answered.
+const SEARCH_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// Interval between checks of the cache's age during that search.
+const SEARCH_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A route. The order of the fields is the order in JSON.
 #[derive(Serialize)]
@@ -25,6 +37,9 @@ struct RouteRow {
     /// `serving`, `moving`, `leader_ended`, `unknown`.
     state: &'static str,
     followers: Vec<Follower>,
+    /// Present only if no replica reaches etcd: the age of the route.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    age_ms: Option<u64>,
 }
 
 /// A datanode that has the region open without the right to write.
@@ -70,6 +85,7 @@ impl From<Route> for RouteRow {
                     node_addr: follower.node_addr.to_string(),
                 })
                 .collect(),
+            age_ms: None,
         }
     }
 }
@@ -105,7 +121,7 @@ struct Leads {
 
 impl Told {
     fn of(at_ms: u64, change: &'static str, route: Route) -> Told {
-        let RouteRow { region_id, node_id, node_addr, epoch, group, revision, state, followers } =
+        let RouteRow { region_id, node_id, node_addr, epoch, group, revision, state, followers, .. } =
             RouteRow::from(route);
         let route = Some(Leads { node_id, node_addr, epoch, group, revision, state, followers });
         Told { at: Moment(at_ms), change, region_id, route }
@@ -135,11 +151,12 @@ impl Told {
 /// Lists all routes, or that of one region.
 pub async fn list(session: &Session, region: Option<u64>) -> Result<(), Failure> {
     let cache = ready(session).await?;
+    let age_ms = note_age(stale_age_ms(&cache));
     let rows: Vec<RouteRow> = cache
         .all()
         .into_iter()
         .filter(|route| is_wanted(region, route.region_id))
-        .map(RouteRow::from)
+        .map(|route| RouteRow { age_ms, ..RouteRow::from(route) })
         .collect();
     if let Some(region) = region.filter(|_| rows.is_empty()) {
         return Err(Failure::new(Exit::NotFound, format!("there is no region {region}"))
@@ -151,6 +168,7 @@ pub async fn list(session: &Session, region: Option<u64>) -> Result<(), Failure>
 /// Prints what is known, then every change, until Ctrl-C or until nobody reads any more.
 pub async fn watch(session: &Session, region: Option<u64>) -> Result<(), Failure> {
     let cache = ready(session).await?;
+    note_age(stale_age_ms(&cache));
     let mut changes = cache.watch();
     if matches!(session.format, Format::Table | Format::Wide) {
         let header = format!(
@@ -200,7 +218,29 @@ async fn ready(session: &Session) -> Result<RouteCache, Failure> {
     }
     let cache = session.client.route_cache(0);
     cache.ready(session.left()).await?;
+    // The cache moves on from a stale replica by itself.
+    let deadline = tokio::time::Instant::now() + SEARCH_TIMEOUT.min(session.left());
+    while stale_age_ms(&cache) > 0 && tokio::time::Instant::now() < deadline {
+        tokio::time::sleep(SEARCH_INTERVAL).await;
+    }
     Ok(cache)
+}
+
+/// The age of the cache's routes, or 0 if they are current.
+fn stale_age_ms(cache: &RouteCache) -> u64 {
+    let age = cache.age().filter(|age| *age >= STALE_AFTER);
+    age.map_or(0, |age| u64::try_from(age.as_millis()).unwrap_or(u64::MAX))
+}
+
+/// Prints a note on stderr if routes are stale, and returns their age then.
+pub fn note_age(age_ms: u64) -> Option<u64> {
+    (age_ms > 0).then(|| {
+        let age = lasting(Duration::from_millis(age_ms));
+        say(&format!(
+            "note: these are the last known routes, {age} old: etcd does not answer. See `metactl status`."
+        ));
+        age_ms
+    })
 }
 
 #[cfg(test)]

@@ -82,6 +82,11 @@ impl Table {
         (Cursor { cluster, era: self.era, stage, revision, told_complete: false, again: 0 }, beginning)
     }
 
+    /// Whether a reader lacks a snapshot or a change. A client may wait for a revision, so a later one counts as a change.
+    pub fn has_news(&self, cursor: &Cursor) -> bool {
+        cursor.stage != Stage::Live { next: self.ring.head() } || cursor.revision < self.revision
+    }
+
     fn whole_snapshot(&self) -> Stage {
         Stage::Snapshot { after: None, since: self.ring.head() }
     }

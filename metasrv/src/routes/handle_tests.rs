@@ -1,4 +1,4 @@
-//! Goal: a reader is told nothing old: it waits, gets proof, or is sent to another replica.
+//! Goal: a reader gets nothing old without its age: it waits, gets proof, or is sent to another replica.
 //! Method: a board that the test keeps by hand, in virtual time.
 
 use super::reader::{Events, INSTALLATION, keys};
@@ -74,20 +74,34 @@ async fn a_revision_that_the_store_has_not_is_a_store_that_was_set_back() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_board_that_nobody_keeps_sends_its_readers_away() {
-    let events = events();
+async fn stale_routes_are_served_with_their_age() {
+    let mut events = events();
+    events.put(keys().keyspace("orders"), &KeyspaceRecord::default());
     let never_read = board();
     assert_eq!(begin(&never_read, 0).await, Err(NotReady::Disconnected));
+    assert_eq!(never_read.keyspaces(None), Err(NotReady::Disconnected));
     let board = kept(&events);
-    assert!(!board.is_forsaken());
     board.keep(false);
-    assert!(!board.is_forsaken(), "a watch that breaks is replaced");
-    tokio::time::sleep(FORSAKEN + Duration::from_millis(1)).await;
-    assert!(board.is_forsaken());
-    assert_eq!(begin(&board, 0).await, Err(NotReady::Disconnected));
+    assert_eq!(board.age(), None, "a watch that breaks is replaced");
+    assert_eq!(board.locate("other", &[]), Ok(None));
+    tokio::time::sleep(Duration::from_secs(7)).await;
+
+    let (mut cursor, _) = board.begin(ClusterId(0), 0, 0).await.unwrap();
+    assert!(board.has_news(&cursor));
+    let Next::Message(message) = board.advance(&mut cursor) else { panic!("no snapshot") };
+    assert_eq!((message.changed.len(), message.complete, message.age_ms), (1, true, 7_000));
+    assert!(!board.has_news(&cursor));
+    assert_eq!(board.keyspaces(Some("orders")).unwrap().age_ms, 7_000);
+    assert_eq!(board.locate("orders", &[]).unwrap().unwrap().age_ms, 7_000);
+    assert_eq!(board.locate("other", &[]), Err(NotReady::Disconnected), "it may have been created since");
+    assert_eq!(begin(&board, events.revision + 1).await, Err(NotReady::Disconnected));
+
     board.install(events.page(), BootTime::ZERO);
-    assert_eq!(begin(&board, 0).await, Ok(Beginning::Snapshot));
-    assert!(!board.is_forsaken());
+    assert_eq!(board.keyspaces(None).unwrap().age_ms, 0);
+    tokio::time::sleep(STALE_AFTER).await;
+    board.confirm(events.revision, board.now());
+    tokio::time::sleep(STALE_AFTER).await;
+    assert_eq!(board.age(), None, "a store without changes only has to answer");
 }
 
 #[tokio::test(start_paused = true)]

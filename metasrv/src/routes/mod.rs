@@ -22,7 +22,7 @@
 //! | with an older one | a snapshot |
 //! | with one that the board has not reached | it waits for the board, up to 2.5 s |
 //! | with one that the store itself has not reached, read after it came | a snapshot: the store was set back |
-//! | to a board that nobody has kept current for 2 s | its stream ends: another replica knows more |
+//! | to a board that the store has not confirmed for 3 s | the routes that it lacks, with their age. Then its stream ends: another replica may know more |
 
 pub mod addresses;
 pub mod cursor;
@@ -49,9 +49,9 @@ use crate::store::reflector::{Event, OutOfOrder, Pauses, ReflectorTarget, Source
 use cursor::{Beginning, Cursor, Next};
 use table::{Table, unsigned};
 
-/// A board that nobody keeps current for so long sends its readers away. A watch that breaks is replaced within
-/// milliseconds where the store is there.
-const FORSAKEN: Duration = Duration::from_secs(2);
+/// Routes are stale if the store has not answered for this long. Its revision is read every second, and a broken watch is
+/// replaced within milliseconds.
+const STALE_AFTER: Duration = Duration::from_secs(3);
 
 /// A reader waits so long for the board to reach its revision, or for the proof that the store has not. That takes a
 /// read, of which there is one a second.
@@ -80,8 +80,8 @@ struct Shared {
 struct Standing {
     /// A watch is open that keeps it.
     kept: bool,
-    /// Since when that is so, or not so.
-    since: BootTime,
+    /// When the store last answered a list or a read of its revision.
+    answered_at: BootTime,
     /// A revision that the store had after an instant.
     store: Option<(i64, BootTime)>,
 }
@@ -100,7 +100,7 @@ pub enum NotReady {
 impl RouteTable {
     /// A board on which there is nothing yet; [`keep`] fills it.
     pub fn new(keys: Keys, clock: Arc<dyn Clock>, metrics: Arc<Metrics>) -> RouteTable {
-        let standing = Standing { kept: false, since: clock.now(), store: None };
+        let standing = Standing { kept: false, answered_at: clock.now(), store: None };
         let shared = Shared {
             keys,
             clock,
@@ -133,6 +133,9 @@ impl RouteTable {
                 if let Some(begun) = self.try_begin(cluster, after, installation, asked_at) {
                     return Ok(begun);
                 }
+                if self.age().is_some() && self.read().installation != 0 {
+                    return Err(NotReady::Disconnected);
+                }
                 // The sender is part of what `self` holds.
                 progress.changed().await.map_err(|_| NotReady::Disconnected)?;
             }
@@ -150,10 +153,10 @@ impl RouteTable {
         installation: u64,
         asked_at: BootTime,
     ) -> Option<(Cursor, Beginning)> {
-        let (kept, read) = self.standing(|standing| (standing.kept, standing.store));
+        let read = self.standing(|standing| standing.store);
         let board = self.read();
         // Before the first leader there is no installation, and nothing to tell.
-        if !kept || board.installation == 0 {
+        if board.installation == 0 {
             return None;
         }
         let is_proven_wrong = read.is_some_and(|(store, read_at)| store < after && read_at >= asked_at);
@@ -161,22 +164,36 @@ impl RouteTable {
         reached.then(|| board.begin(cluster, after, installation))
     }
 
+    /// Whether a reader lacks a snapshot or a change.
+    pub fn has_news(&self, cursor: &Cursor) -> bool {
+        self.read().has_news(cursor)
+    }
+
     /// What comes next for a reader.
     pub fn advance(&self, cursor: &mut Cursor) -> Next {
-        self.read().advance(cursor)
+        let next = self.read().advance(cursor);
+        self.with_age(next)
     }
 
     /// The same; where there is nothing, a sign of life.
     pub fn advance_or_sign(&self, cursor: &mut Cursor) -> Next {
-        self.read().advance_or_sign(cursor)
+        let next = self.read().advance_or_sign(cursor);
+        self.with_age(next)
+    }
+
+    fn with_age(&self, mut next: Next) -> Next {
+        if let Next::Message(message) = &mut next {
+            message.age_ms = self.age_ms();
+        }
+        next
     }
 
     /// The keyspaces, or the one of this name with its routes; and the revision that this is of.
     ///
     /// # Errors
-    /// [`NotReady`].
+    /// [`NotReady`]: no routes were loaded yet, or they are stale and lack the keyspace, which may be newer.
     pub fn keyspaces(&self, name: Option<&str>) -> Result<ListKeyspacesResponse, NotReady> {
-        let board = self.current()?;
+        let (board, age_ms) = self.loaded(name)?;
         let is_wanted = |of: &str| name.is_none_or(|name| name == of);
         let (mut keyspaces, mut routes) = (Vec::new(), Vec::new());
         for (of, record) in board.keyspaces.iter().filter(|(of, _)| is_wanted(of)) {
@@ -186,23 +203,23 @@ impl RouteTable {
                 routes.extend(regions.into_iter().filter_map(|region| board.route_of(region)));
             }
         }
-        Ok(ListKeyspacesResponse { revision: unsigned(board.revision), keyspaces, routes, age_ms: 0 })
+        Ok(ListKeyspacesResponse { revision: unsigned(board.revision), keyspaces, routes, age_ms })
     }
 
     /// Who leads the region of each key; `None`: there is no such keyspace. A key whose region is not there, because the keyspace is not whole, has
     /// an empty route.
     ///
     /// # Errors
-    /// [`NotReady`].
+    /// As for [`RouteTable::keyspaces`].
     pub fn locate(&self, keyspace: &str, keys: &[Vec<u8>]) -> Result<Option<LocateResponse>, NotReady> {
-        let board = self.current()?;
+        let (board, age_ms) = self.loaded(Some(keyspace))?;
         let Some(KeyspaceRecord { id, hashed, .. }) = board.keyspaces.get(keyspace) else {
             return Ok(None);
         };
         let find = |key: &Vec<u8>| board.by_key.find(*id, &place(key, *hashed)).map(RegionId);
         let routes =
             keys.iter().map(|key| find(key).and_then(|region| board.route_of(region)).unwrap_or_default());
-        Ok(Some(LocateResponse { revision: unsigned(board.revision), routes: routes.collect(), age_ms: 0 }))
+        Ok(Some(LocateResponse { revision: unsigned(board.revision), routes: routes.collect(), age_ms }))
     }
 
     /// Waits a moment for the first reading of the store: a replica may lead before it has read its routes.
@@ -214,10 +231,15 @@ impl RouteTable {
         let _ = tokio::time::timeout(PATIENCE, read).await;
     }
 
-    /// What is on the board, where somebody keeps it current.
-    fn current(&self) -> Result<RwLockReadGuard<'_, Table>, NotReady> {
-        let board = self.read();
-        if self.is_forsaken() || board.installation == 0 { Err(NotReady::Disconnected) } else { Ok(board) }
+    /// The table and its age in milliseconds, if it can answer a question about this keyspace.
+    fn loaded(&self, keyspace: Option<&str>) -> Result<(RwLockReadGuard<'_, Table>, u64), NotReady> {
+        let (age_ms, board) = (self.age_ms(), self.read());
+        let may_be_newer = age_ms > 0 && keyspace.is_some_and(|name| !board.keyspaces.contains_key(name));
+        if board.installation == 0 || may_be_newer {
+            Err(NotReady::Disconnected)
+        } else {
+            Ok((board, age_ms))
+        }
     }
 
     /// Says whenever readers may be told something new.
@@ -225,10 +247,14 @@ impl RouteTable {
         self.shared.changed.subscribe()
     }
 
-    /// Whether its readers should ask another replica.
-    pub fn is_forsaken(&self) -> bool {
-        let now = self.shared.clock.now();
-        self.standing(|standing| !standing.kept && now.since(standing.since) > FORSAKEN)
+    /// The time since the store last answered, if the routes are stale.
+    pub fn age(&self) -> Option<Duration> {
+        let age = self.shared.clock.now().since(self.standing(|standing| standing.answered_at));
+        (age > STALE_AFTER).then_some(age)
+    }
+
+    fn age_ms(&self) -> u64 {
+        self.age().map_or(0, |age| u64::try_from(age.as_millis()).unwrap_or(u64::MAX))
     }
 
     /// Counters and gauges.
@@ -237,12 +263,7 @@ impl RouteTable {
     }
 
     fn keep(&self, kept: bool) {
-        let now = self.shared.clock.now();
-        self.standing(|standing| {
-            if standing.kept != kept {
-                (standing.kept, standing.since) = (kept, now);
-            }
-        });
+        self.standing(|standing| standing.kept = kept);
     }
 
     fn standing<T>(&self, look: impl FnOnce(&mut Standing) -> T) -> T {
@@ -293,7 +314,8 @@ impl ReflectorTarget for RouteTable {
             );
         }
         tracing::debug!(revision = page.revision, regions, "the board of routes was read");
-        self.keep(true);
+        let now = self.now();
+        self.standing(|standing| (standing.kept, standing.answered_at) = (true, now));
         self.shared.changed.send_replace(());
         self.shared.progress.send_replace(());
         self.report();
@@ -319,7 +341,10 @@ impl ReflectorTarget for RouteTable {
     }
 
     fn confirm(&self, revision: i64, asked_at: BootTime) {
-        self.standing(|standing| standing.store = Some((revision, asked_at)));
+        self.standing(|standing| {
+            standing.store = Some((revision, asked_at));
+            standing.answered_at = standing.answered_at.max(asked_at);
+        });
         self.shared.progress.send_replace(());
     }
 

@@ -1,7 +1,8 @@
 //! The `Routes` service: whoever watches has a task, a place on the board, and one message under way.
 //!
 //! Nothing piles up for a reader that does not read: it loses its stream, and resumes. A sign of life every second tells
-//! it that the board is kept current; a board that is not sends it away.
+//! it that the board is kept current; a stale one sends the routes that the reader lacks, with their age, and ends the stream.
+//! A reader that ignores the age therefore still moves on to a replica that is current.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -17,6 +18,7 @@ use tonic::{Request, Response, Status};
 
 use crate::routes::RouteTable;
 use crate::routes::cursor::{Beginning, Cursor, Next};
+use crate::words::lasting;
 
 /// Watchers of one replica. With one message of 60 KB under way for each, and as much in its connection, 120 MB where
 /// nobody reads.
@@ -46,6 +48,13 @@ impl RoutesService {
 
 fn count(board: &RouteTable, began: &str) {
     board.metrics().route_watches.with_label_values(&[began]).inc();
+}
+
+fn stale(age: Duration) -> Status {
+    let age = lasting(age);
+    Status::unavailable(format!(
+        "this replica has lost its watch on the store, and its routes are {age} old; try another one"
+    ))
 }
 
 #[tonic::async_trait]
@@ -116,6 +125,15 @@ impl Watcher {
                 return Some(Status::unavailable(unready.to_string()));
             }
         };
+        if let Some(age) = self.board.age() {
+            // Readers of older versions take any complete message for current, so one without news is not sent.
+            if self.board.has_news(&cursor)
+                && let Err(end) = self.tell_all(&mut cursor).await
+            {
+                return end;
+            }
+            return Some(stale(age));
+        }
         let mut signs = interval(SIGN_OF_LIFE);
         signs.set_missed_tick_behavior(MissedTickBehavior::Delay);
         signs.reset();
@@ -127,8 +145,8 @@ impl Watcher {
             tokio::select! {
                 biased;
                 _ = signs.tick() => {
-                    if self.board.is_forsaken() {
-                        return Some(Status::unavailable(crate::routes::NotReady::Disconnected.to_string()));
+                    if let Some(age) = self.board.age() {
+                        return Some(stale(age));
                     }
                     if let Err(end) = self.tell(&mut cursor, RouteTable::advance_or_sign).await {
                         return end;
