@@ -66,6 +66,10 @@ async fn an_emptied_etcd_is_no_new_installation() {
 
     empty_etcd(&mut cluster).await;
     unhealthy(&cluster, &["installation_missing", "snapshot restore"], &[0, 1]).await;
+    // They cannot lead, so they are in the election queue only for moments.
+    on_store(&cluster, "snapshot restore a.snapshot --yes")
+        .await
+        .fails(5, &["nothing was changed", "metasrv-0", "metasrv-1", "End every replica"]);
     let saved = on_store(&cluster, "snapshot save b.snapshot").await;
     assert!(saved.said.contains("nothing is stored"), "somebody has created an installation: {saved:?}");
 

@@ -14,6 +14,7 @@ use metasrv_tests::chaos::region::storage::{inspect, missing};
 use metasrv_tests::chaos::region::writer::Writers;
 use metasrv_tests::cluster::Cluster;
 use metasrv_tests::metactl::{self, Run, fields, sorted};
+use metasrv_tests::upgrade::newer::beside_older;
 use metasrv_tests::wait::eventually;
 
 const LONG: Duration = Duration::from_secs(30);
@@ -127,7 +128,8 @@ async fn the_drill_of_the_book() {
 
     let reason = "snapshot restore first.snapshot --replace --yes --reason drill -o json";
     let restored = on_store(&cluster, reason).await;
-    let names = "file sha256 prefix records terms_above epoch region_ids_above procedures_left_out resumed";
+    let names = "file sha256 prefix records terms_above epoch region_ids_above procedures_left_out resumed \
+                 changed_keyspaces not_compared";
     assert_eq!(fields(&restored.json()), sorted(names), "{restored:?}");
     assert!(
         restored.said.contains("waiting") && restored.said.contains("start the replicas"),
@@ -245,4 +247,50 @@ async fn an_embedded_store_is_saved_and_restored_elsewhere() {
     assert_eq!(metactl::bare(&line).await.json()["prefix"], "/moved");
     let line = format!("fsck --prefix /moved --etcd-endpoints {} -o json", etcd.endpoints().join(","));
     assert!(metactl::bare(&line).await.json()["findings"].as_array().unwrap().is_empty());
+}
+
+/// Goal: a restore and its dry run name the keyspaces that changed after the snapshot. Method: five keyspaces, of which one stays as it is.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restore_names_the_keyspaces_that_changed() {
+    if beside_older("keyspaces need newer programs") {
+        return;
+    }
+    let mut cluster = Cluster::builder().datanodes(1).timing("2s", "2s", "200ms").start().await;
+    cluster.connected(&[1]).await;
+    let keyspace = async |line: &str| {
+        let run = metactl::on(&cluster, &format!("keyspace {line} --timeout 25s")).await;
+        assert_eq!(run.code, 0, "{run:?}");
+    };
+    for name in ["gone", "joined", "same", "cut"] {
+        keyspace(&format!("create {name} --range --at m --wait")).await;
+    }
+    on_store(&cluster, "snapshot save a.snapshot -o json").await.json();
+    for line in
+        ["drop gone --yes", "merge joined --at m --wait", "split cut --at t --wait", "create new --range"]
+    {
+        keyspace(line).await;
+    }
+    let expected = serde_json::json!([
+        { "name": "cut", "changes": ["split"], "regions_in_snapshot": 2, "regions_in_store": 3 },
+        { "name": "gone", "changes": ["dropped"], "regions_in_snapshot": 2, "regions_in_store": 0 },
+        { "name": "joined", "changes": ["merged"], "regions_in_snapshot": 2, "regions_in_store": 1 },
+        { "name": "new", "changes": ["created"], "regions_in_snapshot": 0, "regions_in_store": 1 },
+    ]);
+    let plan = on_store(&cluster, "snapshot restore a.snapshot --replace --dry-run -o json").await.json();
+    assert_eq!((&plan["dry_run"], &plan["changed_keyspaces"]), (&true.into(), &expected), "{plan:#}");
+    let plan = on_store(&cluster, "snapshot restore a.snapshot --replace --dry-run").await.data;
+    assert!(plan.contains("4 keyspaces changed") && plan.contains("joined    merged"), "{plan}");
+
+    let (file, absent) = (cluster.directory().join("a.snapshot"), cluster.directory().join("absent"));
+    for store in [String::new(), format!("--embedded {}", absent.display())] {
+        let line = format!("snapshot restore {} --dry-run -o json {store}", file.display());
+        let plan = metactl::bare(&line).await.json();
+        assert!(plan["changed_keyspaces"].is_null() && plan["not_compared"].is_string(), "{plan:#}");
+    }
+    assert!(!absent.exists(), "a dry run creates no store");
+
+    stop_replicas(&mut cluster).await;
+    let restored = on_store(&cluster, "snapshot restore a.snapshot --replace --yes -o json").await;
+    assert_eq!(restored.json()["changed_keyspaces"], expected);
+    assert!(restored.said.trim_end().ends_with("`metactl status` shows the result."), "{restored:?}");
 }

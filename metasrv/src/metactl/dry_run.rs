@@ -47,7 +47,7 @@ pub async fn run(command: Command, global: &Global) -> Result<(), Failure> {
             cancel(&session.operations().procedures().await?.procedures, id)?
         }
         Command::Snapshot { command: SnapshotCommand::Restore(wanted) } => {
-            crate::snapshot::restore::plan(&wanted)?
+            return crate::snapshot::restore::plan(&wanted, session.format).await;
         }
         _ => return Err(has_none()),
     };

@@ -3,9 +3,11 @@
 //! | file | what |
 //! | --- | --- |
 //! | `mod.rs` | what a snapshot is, and taking one |
+//! | `changes.rs` | which keyspaces changed between a snapshot and the store that it replaces |
 //! | `check.rs`, `check/` | whether what is stored fits together |
 //! | `file.rs` | the file: a header for people, then the records, under one checksum |
 //! | `floors.rs` | what a restore raises, so that nobody sees a term, an epoch or a region's id a second time |
+//! | `replicas.rs` | finds running replicas that cannot lead, and are therefore rarely in the election queue |
 //! | `restore.rs` | the way back, in steps that may be broken off and repeated |
 //! | `target.rs` | what the store shall hold, and how it differs from what it holds |
 //!
@@ -15,9 +17,11 @@
 //!
 //! Candidates' keys are not part of it: each hangs on a lease of one process.
 
+pub mod changes;
 pub mod check;
 pub mod file;
 pub mod floors;
+pub mod replicas;
 pub mod restore;
 mod target;
 

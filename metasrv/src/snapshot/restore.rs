@@ -14,7 +14,8 @@
 //! **Nobody leads meanwhile.** Whoever begins, reserves or hands over a term reads the terms first, and with them the mark
 //! (`crate::schema::terms`); it is refused there. One that had read them before the mark stood was in the queue before that: its key is
 //! read by the second look, which comes after the mark, or is gone by then, and so is its right to write. Replicas that are
-//! started during a restore stand in the queue and do not come to lead, however often they win.
+//! started during a restore stand in the queue and do not come to lead, however often they win. `replicas.rs` finds those
+//! that were running before and cannot lead the store.
 //!
 //! **No two writers.** The snapshot may give a region to another node than the one that holds it. The floors see to it that the
 //! storage takes the new one for newer; so that at no instant both have the right, nothing is granted before what was granted
@@ -28,7 +29,7 @@ use std::time::Duration;
 
 use metasrv_core::time::Clock;
 use metasrv_core::timing::{Timing, grant_wait, takeover_wait};
-use metasrv_proto::admin::{CandidateRecord, Finding, RestoreFloors, RestoreRecord, TermRecord};
+use metasrv_proto::admin::{Finding, RestoreFloors, RestoreRecord, TermRecord};
 
 use super::file::Digest;
 use super::floors::{Seen, TooHigh};
@@ -254,12 +255,7 @@ impl Restore<'_> {
         }
         let election = format!("{}{ELECTION}", self.keys.all());
         let queue = there.records.iter().filter(|record| record.key.starts_with(&election));
-        let alive: Vec<String> = queue
-            .map(|record| match record::decode::<CandidateRecord>(record) {
-                Ok(candidate) => format!("{} ({})", candidate.name, candidate.addr),
-                Err(_) => record.key.clone(),
-            })
-            .collect();
+        let alive: Vec<String> = queue.map(super::replicas::name).collect();
         if alive.is_empty() { Ok(()) } else { Err(RestoreError::Alive(alive)) }
     }
 

@@ -11,7 +11,8 @@ use metasrv_core::lease::LeadershipLease;
 use metasrv_core::procedure::ProcedureId;
 use metasrv_core::time::BootTime;
 use metasrv_proto::admin::{
-    CounterRecord, EventsRecord, InstallationRecord, NodeRecord, ProcedureRecord, RouteRecord, SpareRecord,
+    CandidateRecord, CounterRecord, EventsRecord, InstallationRecord, NodeRecord, ProcedureRecord,
+    RouteRecord, SpareRecord,
 };
 
 use super::*;

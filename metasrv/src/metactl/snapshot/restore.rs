@@ -4,15 +4,19 @@ use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use metasrv::clock::SystemClock;
+use metasrv::snapshot::changes::{self, ChangedKeyspace};
 use metasrv::snapshot::file::hex;
 use metasrv::snapshot::restore::{Progress, Restore, RestoreError, Restored};
+use metasrv::snapshot::{Snapshot, replicas};
+use metasrv::store::Page;
+use metasrv::words::counted;
 use serde::Serialize;
 
 use super::read;
-use crate::cli::{Global, Restore as Wanted};
+use crate::cli::{Format, Global, Restore as Wanted};
 use crate::exit::{Exit, Failure};
-use crate::output::{facts, print, say, shown};
-use crate::store::{self, Missing};
+use crate::output::{aligned, facts, print, say, shown};
+use crate::store::{self, Missing, Opened};
 use crate::text::cell;
 
 /// Waiting is told of so often.
@@ -30,33 +34,132 @@ struct Done {
     region_ids_above: u64,
     procedures_left_out: u64,
     resumed: bool,
+    #[serde(flatten)]
+    comparison: Comparison,
+}
+
+/// The result of `--dry-run`. The names of its fields are a contract.
+#[derive(Serialize)]
+struct Plan {
+    dry_run: bool,
+    would: String,
+    #[serde(flatten)]
+    comparison: Comparison,
+}
+
+/// How the store differs from the snapshot. Exactly one field is null.
+#[derive(Serialize)]
+struct Comparison {
+    changed_keyspaces: Option<Vec<KeyspaceRow>>,
+    not_compared: Option<String>,
+}
+
+/// A keyspace that changed after the snapshot was taken.
+#[derive(Serialize)]
+struct KeyspaceRow {
+    name: String,
+    changes: Vec<&'static str>,
+    regions_in_snapshot: usize,
+    regions_in_store: usize,
+}
+
+impl Comparison {
+    fn new(opened: &Opened, snapshot: &Snapshot, stored: &Page) -> Comparison {
+        let row = |ChangedKeyspace { name, changes, regions_in_snapshot, regions_in_store }| {
+            let changes = changes.into_iter().map(changes::Change::name).collect();
+            KeyspaceRow { name, changes, regions_in_snapshot, regions_in_store }
+        };
+        match changes::compare(&opened.keys, snapshot, stored) {
+            Ok(changed) => Comparison {
+                changed_keyspaces: Some(changed.into_iter().map(row).collect()),
+                not_compared: None,
+            },
+            Err(why) => Comparison::impossible(why.to_string()),
+        }
+    }
+
+    fn impossible(why: String) -> Comparison {
+        Comparison { changed_keyspaces: None, not_compared: Some(why) }
+    }
+
+    fn page(&self) -> String {
+        let Some(changed) = &self.changed_keyspaces else {
+            let why = cell(self.not_compared.as_deref().unwrap_or_default());
+            return format!("Keyspaces were not compared with the store: {why}\n");
+        };
+        if changed.is_empty() {
+            return "No keyspace was split, merged, created or dropped after the snapshot.\n".to_owned();
+        }
+        let titles = ["KEYSPACE", "CHANGE", "REGIONS IN SNAPSHOT", "REGIONS IN STORE"].map(str::to_owned);
+        let rows = changed.iter().map(|row| {
+            let (before, after) = (row.regions_in_snapshot.to_string(), row.regions_in_store.to_string());
+            vec![cell(&row.name), row.changes.join(", "), before, after]
+        });
+        let table = aligned(std::iter::once(titles.to_vec()).chain(rows));
+        format!("{} changed after the snapshot:\n{table}", counted(changed.len(), "keyspace"))
+    }
 }
 
 impl Done {
     fn page(&self) -> String {
-        facts(&[
+        let facts = facts(&[
             ("FILE", cell(&self.file)),
             ("RECORDS", self.records.to_string()),
             ("TERMS ABOVE", self.terms_above.to_string()),
             ("EPOCH OF REGIONS", self.epoch.to_string()),
             ("REGION IDS ABOVE", self.region_ids_above.to_string()),
             ("PROCEDURES LEFT OUT", self.procedures_left_out.to_string()),
-        ])
+        ]);
+        format!("{facts}\n{}", self.comparison.page())
     }
 }
 
-/// What a restore would do, by its file alone.
-pub fn plan(wanted: &Wanted) -> Result<String, Failure> {
-    let checked = read(&wanted.file)?.0.check();
+/// Prints what a restore would do. Compares the snapshot with the store if that can be read; replicas may run meanwhile.
+pub async fn plan(wanted: &Wanted, format: Format) -> Result<(), Failure> {
+    let (snapshot, _) = read(&wanted.file)?;
+    let checked = snapshot.check();
     let place = if wanted.replace {
         "in the place of all that the store holds"
     } else {
         "into a store that is empty"
     };
     let (records, findings) = (checked.records, checked.findings.len());
-    Ok(format!(
-        "write {records} records with {findings} findings {place}, if no replica runs. The store was not looked at"
-    ))
+    let would = format!("write {records} records with {findings} findings {place}, if no replica runs");
+    let compared = async {
+        let opened = store::open(&wanted.store, Missing::IsAnError).await?;
+        let stored = opened.store.list(&opened.keys.all()).await.map_err(store::failed)?;
+        Ok(Comparison::new(&opened, &snapshot, &stored))
+    };
+    let comparison = compared.await.unwrap_or_else(|failure: Failure| {
+        let text = failure.to_string();
+        let lines: Vec<&str> = text.trim_start_matches("error: ").lines().map(str::trim).collect();
+        Comparison::impossible(lines.join(". "))
+    });
+    let page = |plan: &Plan, _| {
+        format!("This would {}. Nothing was changed.\n{}", cell(&plan.would), plan.comparison.page())
+    };
+    print(&shown(&Plan { dry_run: true, would, comparison }, page, format)?)
+}
+
+/// Refuses if replicas run that the restore itself would miss, and compares the snapshot with the store. Changes nothing.
+async fn prepare(opened: &Opened, snapshot: &Snapshot) -> Result<Comparison, Failure> {
+    let stored = opened.store.list(&opened.keys.all()).await.map_err(store::failed)?;
+    if let Some(queue) = &opened.queue
+        && replicas::may_be_out_of_queue(&opened.keys, &stored)
+    {
+        say(&format!("watching the election for {}s, to find running replicas", replicas::WINDOW.as_secs()));
+        let running = replicas::campaigning(queue.as_ref()).await.map_err(store::failed)?;
+        if !running.is_empty() {
+            return Err(failed(RestoreError::Alive(running)));
+        }
+    }
+    let comparison = Comparison::new(opened, snapshot, &stored);
+    // An interrupted restore prints no result, and cannot compare when it is resumed.
+    let changed = comparison.changed_keyspaces.iter().flatten();
+    for KeyspaceRow { name, changes, .. } in changed {
+        say(&format!("keyspace {} was {} after the snapshot", cell(name), changes.join(" and ")));
+    }
+    Ok(comparison)
 }
 
 /// Restores what a file holds.
@@ -95,11 +198,15 @@ pub async fn restore(wanted: &Wanted, global: &Global) -> Result<(), Failure> {
     };
     let again =
         "It may be half done, and then nobody comes to lead: run it again, with the same file, to its end.";
-    let restored: Restored = tokio::select! {
+    let run = async {
+        let comparison = prepare(&opened, &snapshot).await?;
+        Ok::<_, Failure>((restore.run().await.map_err(failed)?, comparison))
+    };
+    let (restored, comparison): (Restored, Comparison) = tokio::select! {
         biased;
         _ = tokio::signal::ctrl_c() => return Err(Failure::new(Exit::Failed, "interrupted").advise(again)),
         () = too_long => return Err(Failure::new(Exit::TimedOut, "not done within --timeout").advise(again)),
-        result = restore.run() => result.map_err(failed)?,
+        result = run => result?,
     };
     let done = Done {
         file: wanted.file.display().to_string(),
@@ -111,9 +218,13 @@ pub async fn restore(wanted: &Wanted, global: &Global) -> Result<(), Failure> {
         region_ids_above: restored.floors.region_id,
         procedures_left_out: restored.procedures,
         resumed: restored.resumed,
+        comparison,
     };
     print(&shown(&done, |done, _| done.page(), global.output)?)?;
     say("restored: start the replicas, then `metactl wait --for healthy --timeout 60s` and `metactl fsck`");
+    say(
+        "The leader compares each keyspace with the storage before it serves the keyspace. `metactl status` shows the result.",
+    );
     Ok(())
 }
 
