@@ -230,7 +230,7 @@ pub async fn watch(members: Members) {
 
 impl Probe {
     async fn run(&mut self, members: &Members) -> Result<Answer, StoreError> {
-        let why = match tokio::time::timeout(PROBE_TIMEOUT, self.ask(members)).await {
+        let why = match tokio::time::timeout(PROBE_TIMEOUT, Box::pin(self.ask(members))).await {
             Ok(Ok(answer)) => return Ok(answer),
             Ok(Err(error)) => match classify(OPERATION, &error) {
                 StoreError::Unknown { why, .. } | StoreError::Unavailable { why, .. } => why,

@@ -70,9 +70,9 @@ impl EtcdConnection {
         *self.kept(index) = None;
     }
 
-    async fn connect(&self, operation: &'static str, index: usize) -> Result<Link, StoreError> {
-        let link = Link::new(&self.members, index, &self.endpoints[index]).await;
-        link.map_err(|error| classify(operation, &error))
+    async fn connect(&self, operation: &'static str, index: usize) -> Result<Arc<Link>, StoreError> {
+        let link = Box::pin(Link::new(&self.members, index, &self.endpoints[index])).await;
+        link.map(Arc::new).map_err(|error| classify(operation, &error))
     }
 
     /// The index of the endpoint for the next call. Skips the endpoints of other clusters.
@@ -88,6 +88,8 @@ impl EtcdConnection {
     }
 
     /// Makes one call to one endpoint, on a verified connection.
+    ///
+    /// Callers box this future. It holds several copies of the large etcd client, and unoptimized builds would overflow their stacks.
     async fn attempt<T, F>(
         &self,
         operation: &'static str,
@@ -106,7 +108,7 @@ impl EtcdConnection {
                 result => return result,
             }
         }
-        let link = Arc::new(self.connect(operation, index).await?);
+        let link = self.connect(operation, index).await?;
         let link = Arc::clone(self.kept(index).get_or_insert(link));
         self.attempt_on(operation, index, &link, &call).await
     }
@@ -122,7 +124,7 @@ impl EtcdConnection {
         F: Future<Output = Result<T, Error>>,
     {
         let result = match link.verified(&self.members, operation).await {
-            Ok(client) => self.ask(client, call).await.map_err(|error| classify(operation, &error)),
+            Ok(client) => Box::pin(self.ask(client, call)).await.map_err(|error| classify(operation, &error)),
             Err(error) => Err(error),
         };
         if matches!(result, Err(StoreError::Unavailable { .. })) {
@@ -155,7 +157,7 @@ impl EtcdConnection {
                 continue;
             }
             let status = |client: Client| async move { client.maintenance_client().status().await };
-            match tokio::time::timeout(CALL_TIMEOUT, self.attempt("status", index, status)).await {
+            match tokio::time::timeout(CALL_TIMEOUT, Box::pin(self.attempt("status", index, status))).await {
                 Ok(Ok(status)) => statuses.push((endpoint.uri().to_string(), status)),
                 Ok(Err(error)) => tracing::debug!(%error, "a member of etcd does not say its version"),
                 Err(_) => self.leave(index),
@@ -172,7 +174,8 @@ impl EtcdConnection {
         self.members.cluster_id().await?;
         let index = self.endpoint();
         let link = self.connect(operation, index).await?;
-        let verified = tokio::time::timeout(CALL_TIMEOUT, link.verified(&self.members, operation)).await;
+        let verified =
+            tokio::time::timeout(CALL_TIMEOUT, Box::pin(link.verified(&self.members, operation))).await;
         let why = || format!("no answer within {CALL_TIMEOUT:?}");
         let verified = verified.unwrap_or_else(|_| Err(StoreError::Unavailable { operation, why: why() }));
         Ok((index, verified.inspect_err(|_| self.rotate(index))?))
@@ -251,7 +254,7 @@ impl EtcdConnection {
                         Err(certain) => return Err(certain),
                     }
                     let index = self.endpoint();
-                    let attempt = self.attempt(operation, index, &call);
+                    let attempt = Box::pin(self.attempt(operation, index, &call));
                     let error = match tokio::time::timeout(ATTEMPT_TIMEOUT, attempt).await {
                         Ok(Ok(value)) => return Ok(value),
                         Ok(Err(error)) => error,
@@ -277,7 +280,7 @@ impl EtcdConnection {
                 Err(_) => Err(last),
             }
         };
-        self.measured(operation, limited).await
+        self.measured(operation, Box::pin(limited)).await
     }
 
     /// A write: sent once. Only an endpoint that was certainly not reached is followed by the next.
@@ -297,7 +300,7 @@ impl EtcdConnection {
             let mut last = StoreError::Unavailable { operation, why: "no endpoint".to_owned() };
             for _ in 0..self.endpoints.len() {
                 let index = self.endpoint();
-                let error = match self.attempt(operation, index, &call).await {
+                let error = match Box::pin(self.attempt(operation, index, &call)).await {
                     Ok(value) => return Ok(value),
                     Err(error) => error,
                 };
@@ -323,7 +326,7 @@ impl EtcdConnection {
                 }
             }
         };
-        self.measured(operation, limited).await
+        self.measured(operation, Box::pin(limited)).await
     }
 }
 

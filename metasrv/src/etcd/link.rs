@@ -107,7 +107,7 @@ impl Link {
                 chosen => Err(members.reject(self.endpoint, found, chosen)),
             }
         };
-        self.peer.verified.get_or_try_init(verify).await?;
+        self.peer.verified.get_or_try_init(|| Box::pin(verify())).await?;
         Ok(self.client.clone())
     }
 }
