@@ -57,4 +57,7 @@ try LaneAsksFirst metasrv-core lane
 
 echo "figure mutations_of_tests $tried mutations"
 echo "figure mutations_of_tests_survived $survived mutations"
+
+# The interruption test lists its own mutations: sim/src/interruptions/mutations.rs.
+"$cargo" run --quiet -p metasrv-sim --bin interruptions --features mutations -- --mutations || exit 1
 [ "$survived" -eq 0 ]

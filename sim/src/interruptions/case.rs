@@ -33,6 +33,8 @@ pub enum Fault {
     Death,
     /// The process is paused, the keyspace is dropped, and the process resumes while it reaches no replica.
     Drop,
+    /// Like `Drop`, but the process is paused as soon as the change is stored, before it receives the instruction.
+    EarlyDrop,
     /// The process is paused, a snapshot from before the change is restored, and the process resumes while it reaches no replica.
     Restore,
     /// Like `Restore` after the completed change, but with no put since the snapshot. The old writer is then the only danger.

@@ -30,7 +30,7 @@ pub const ALL: &[Mutation] = &[
     mutation(&[Rule::FailedOpenCloses, Rule::WriterChecksEpoch], "split/failover/on", "wrong value"),
     mutation(&[Rule::MarkNamesEpoch], "merge/restore/on", "wrong value"),
     mutation(&[Rule::TakerFencesEndedRegion], "merge/death/on", "no writer"),
-    mutation(&[Rule::DropFencesSource], "merge/drop/on", "put after a drop"),
+    mutation(&[Rule::DropFencesSource], "merge/early-drop/on", "put after a drop"),
     mutation(&[Rule::RestoreAdoptsRanges], "split/restore/on", "wrong value"),
     mutation(
         &[Rule::RestoreAdoptsRanges, Rule::RestoreFencesRegions],

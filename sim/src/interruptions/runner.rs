@@ -149,7 +149,11 @@ fn plan(pattern: &str, without: Option<&str>) -> Result<Vec<Planned>, String> {
             for fault in faults {
                 // An error needs an operation to fail. The other faults also strike after the last one.
                 let after = (fault != Fault::Error).then_some((0, None));
-                let during = operations.iter().filter(|_| fault != Fault::IdleRestore).cloned().map(Some);
+                let during = operations
+                    .iter()
+                    .filter(|_| !matches!(fault, Fault::IdleRestore | Fault::EarlyDrop))
+                    .cloned()
+                    .map(Some);
                 let points = after.into_iter().chain((1..).zip(during));
                 cases.extend(points.map(|(point, operation)| Planned {
                     case: Case { fault, point, ..counting },

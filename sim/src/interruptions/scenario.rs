@@ -37,6 +37,9 @@ const RIGHT_KEY: &str = "uma";
 /// A pause that is too short for a failover.
 const SHORT_PAUSE: Duration = Duration::from_millis(200);
 
+/// The loss of one datanode costs at most five leases. The leader's undo of a stuck take-over comes later, and would hide it.
+const FAILOVER_LIMIT: Duration = TIMING.region_lease.saturating_mul(5);
+
 /// Runs a case. Returns the storage operations of the change, up to the interrupted one.
 pub(super) fn run(cluster: &mut Cluster, case: Case) -> Step<Vec<Operation>> {
     let operator = Operator::connect(cluster)?;
@@ -44,11 +47,15 @@ pub(super) fn run(cluster: &mut Cluster, case: Case) -> Step<Vec<Operation>> {
     scenario.set_up()?;
     let snapshot = scenario.operator.save_snapshot(scenario.cluster)?;
     let operations = scenario.run_change()?;
-    let last = operations.last().ok_or("the change performs no storage operation")?;
-    let victim = NODES
-        .into_iter()
-        .find(|node| host_name(*node) == last.host)
-        .ok_or("no datanode performs the operation")?;
+    let victim = if case.fault == Fault::EarlyDrop {
+        1
+    } else {
+        let last = operations.last().ok_or("the change performs no storage operation")?;
+        NODES
+            .into_iter()
+            .find(|node| host_name(*node) == last.host)
+            .ok_or("no datanode performs the operation")?
+    };
     scenario.interrupt(victim, &snapshot)?;
     scenario.verify()?;
     // Later steps reopen the regions and would hide a leak. A lost write matters more, so the leak is reported last.
@@ -119,6 +126,9 @@ impl Scenario<'_> {
         };
         let command = self.command()?;
         self.operator.execute_until(self.cluster, command, &mut write_until_triggered)?;
+        if fault == Fault::EarlyDrop {
+            return Ok(self.cluster.gate.disarm());
+        }
         self.cluster.retry("no writer: the change does not complete", |cluster| {
             Ok(write_until_triggered(cluster)? || all_writable(cluster))
         })?;
@@ -159,7 +169,7 @@ impl Scenario<'_> {
                 self.await_failover()?;
                 self.cluster.start_node(victim)
             }
-            Fault::Drop => self.drop_keyspace(victim),
+            Fault::Drop | Fault::EarlyDrop => self.drop_keyspace(victim),
             Fault::Restore | Fault::IdleRestore => {
                 self.cluster.pause(victim)?;
                 self.cluster.set_connected(victim, false);
@@ -171,10 +181,15 @@ impl Scenario<'_> {
     }
 
     fn await_failover(&mut self) -> Step {
+        let began = self.cluster.now();
         probe(self.cluster)?;
         // The target of a migration leads no region yet, so writers alone do not show that the leader has noticed its loss.
         self.cluster.sleep(TIMING.grant_wait())?;
-        self.verify()
+        self.verify()?;
+        match self.cluster.now() - began {
+            took if took > FAILOVER_LIMIT => Err(format!("no writer: the failover took {took:?}")),
+            _ => Ok(()),
+        }
     }
 
     /// Clients reach the datanode as soon as it resumes, and again after it has finished the interrupted work.
@@ -210,7 +225,11 @@ impl Scenario<'_> {
         self.operator.await_procedures(self.cluster)?;
         let command = self.command()?;
         match self.case.change {
-            _ if command.is_stored(self.cluster) || self.case.fault == Fault::Drop => Ok(()),
+            _ if command.is_stored(self.cluster)
+                || matches!(self.case.fault, Fault::Drop | Fault::EarlyDrop) =>
+            {
+                Ok(())
+            }
             Change::Merge => self.merge_on(self.cluster.locate("joe")?.1, "joe", FIRST_BOUND),
             Change::Split | Change::Migration => {
                 self.operator.execute(self.cluster, command)?;

@@ -1,0 +1,69 @@
+//! Runs the interruption test on the reference storage. Each failure is printed with the command that repeats it.
+
+// A test fails by panicking.
+#![allow(clippy::unwrap_used, clippy::panic)]
+
+use std::process::Command;
+
+use metasrv_core::guard::Rule;
+use metasrv_sim::interruptions::mutations;
+
+/// Runs the program, requires success, and returns its output.
+fn interruptions(arguments: &[&str]) -> String {
+    let output = Command::new(env!("CARGO_BIN_EXE_interruptions")).args(arguments).output().unwrap();
+    let (stdout, stderr) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+    assert!(output.status.success(), "{stdout}{stderr}");
+    stdout.into_owned()
+}
+
+#[test]
+fn an_interrupted_split_loses_nothing() {
+    interruptions(&["--only", "split"]);
+}
+
+#[test]
+fn an_interrupted_merge_loses_nothing() {
+    interruptions(&["--only", "merge"]);
+}
+
+#[test]
+fn an_interrupted_migration_loses_nothing() {
+    interruptions(&["--only", "migration"]);
+}
+
+/// The hash covers every byte on the network, every storage operation of the change and every log line.
+#[test]
+fn a_case_repeats_exactly() {
+    let run = |case| interruptions(&["--json", "--case", case]);
+    for case in ["split/restore/on/20", "merge/death/off/20", "migration/cutoff/on/20"] {
+        assert_eq!(run(case), run(case), "{case}");
+    }
+    assert_ne!(run("split/pause/on/20"), run("split/failover/on/20"));
+}
+
+/// Without this test, a storage that bypassed the gate would pass with few cases.
+#[test]
+fn the_counting_runs_find_the_steps_of_a_take_over() {
+    let cases = interruptions(&["--list", "--only", "*/death/on"]);
+    let has =
+        |change: &str, step: &str| cases.lines().any(|line| line.starts_with(change) && line.contains(step));
+    for change in ["split", "merge", "migration"] {
+        for step in [": claim ", ": seal ", ": write the marker "] {
+            assert!(has(change, step), "{change} has no{step}\n{cases}");
+        }
+    }
+    assert!(has("split", ": append ") && has("merge", ": append "), "{cases}");
+    assert!(has("migration", "d2: read the puts "), "{cases}");
+}
+
+#[test]
+fn every_rule_has_a_mutation_and_the_readme_lists_it() {
+    for rule in Rule::INTERRUPTIONS {
+        assert!(mutations::ALL.iter().any(|mutation| mutation.without.contains(rule)), "{rule:?}");
+    }
+    let readme = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/README.md")).unwrap();
+    for mutation in mutations::ALL {
+        let row = format!("| `{}` | `{}` | {} |", mutation.name(), mutation.cases, mutation.failure);
+        assert!(readme.contains(&row), "sim/README.md lacks {row}");
+    }
+}
