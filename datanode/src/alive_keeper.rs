@@ -344,10 +344,10 @@ impl RegionAliveKeeper {
     pub(crate) fn take_with(&self, event: RegionServerEvent, range: Option<KeyRange>) {
         let changed = match event {
             RegionServerEvent::Registered(region, epoch) => {
-                self.register(region, OpenOptions::leader(epoch), range)
+                self.register(region, OpenOptions::leader(epoch), range, false)
             }
             RegionServerEvent::RegisteredCandidate(region, epoch) => {
-                self.register(region, OpenOptions::candidate(epoch), range)
+                self.register(region, OpenOptions::candidate(epoch), range, false)
             }
             RegionServerEvent::Deregistered(region) => self.deregister(region),
         };
@@ -356,13 +356,29 @@ impl RegionAliveKeeper {
         }
     }
 
-    fn register(&self, region: RegionId, options: OpenOptions, range: Option<KeyRange>) -> bool {
+    /// Registers a leader that has just taken keys over from another region.
+    pub(crate) fn register_taker(&self, region: RegionId, epoch: Epoch, range: Option<KeyRange>) {
+        if self.register(region, OpenOptions::leader(epoch), range, true) {
+            self.note_change();
+        }
+    }
+
+    fn register(
+        &self,
+        region: RegionId,
+        options: OpenOptions,
+        range: Option<KeyRange>,
+        took_over: bool,
+    ) -> bool {
         let range = range.map(Arc::new);
         let OpenOptions { epoch, kind } = options;
         let mut regions = self.regions.write().unwrap_or_else(PoisonError::into_inner);
         match regions.get(region) {
             Some(open) if epoch > open.epoch() => {
                 tracing::info!(%region, from = %open.epoch(), %epoch, ?kind, "region held under a higher epoch");
+                if took_over {
+                    open.note_take_over(epoch);
+                }
                 regions.change(region, |open, version| open.raise(options, range, version));
                 self.tell(region);
             }
@@ -373,7 +389,11 @@ impl RegionAliveKeeper {
                 // Read under the lock above: a stop is seen here, or it finds the region.
                 let (stopped, writes) = (self.stopped(region), self.count_writes(region, regions.len()));
                 let opening = Opening { options, range, version: regions.next_version(), stopped, writes };
-                regions.insert(region, RegionLeaseHandle::new(region, opening, all, clock));
+                let open = RegionLeaseHandle::new(region, opening, all, clock);
+                if took_over {
+                    open.note_take_over(epoch);
+                }
+                regions.insert(region, open);
             }
         }
         self.set_grants().changed(region, regions.version());

@@ -33,6 +33,8 @@ pub struct RegionLeaseState {
     paused_until: BootTime,
     /// The epoch under which it needs no first lease, where the storage refuses older writers.
     lease_waived: Option<Epoch>,
+    /// The epoch under which the region took keys over. Under that epoch it serves no strict read before it was first writable.
+    took_over: Option<Epoch>,
     /// When it was opened, or its epoch raised: an answer to an older request does not speak of it.
     held_since: BootTime,
     /// The same as the version of all that is open: an answer about an older set does not speak of it.
@@ -98,6 +100,7 @@ impl RegionLeaseHandle {
             stopped,
             paused_until: BootTime::ZERO,
             lease_waived: None,
+            took_over: None,
             held_since: clock.now(),
             since_version: version,
             leased_individually: false,
@@ -218,6 +221,12 @@ impl RegionLeaseHandle {
         match task.kind {
             _ if task.closed => Err(NotWritable::NotOpen(self.region)),
             OpenAs::Candidate => Err(NotWritable::Candidate(self.region)),
+            // A restore may have given these keys back to their source. This region's own epoch in the storage does not show that.
+            OpenAs::Leader
+                if task.took_over == Some(task.lease.epoch()) && task.until(&self.all) == BootTime::ZERO =>
+            {
+                Err(NotWritable::NotLeased(self.region))
+            }
             OpenAs::Leader => Ok((task.lease.epoch(), task.granted_until(&self.all))),
         }
     }
@@ -307,6 +316,11 @@ impl RegionLeaseHandle {
     /// Gives no guard for so long. Writes whose guards were given before may be under way.
     pub(crate) fn pause(&self, length: Duration) {
         self.locked().paused_until = self.clock.now() + length;
+    }
+
+    /// Records that the region takes keys over under this epoch.
+    pub(crate) fn note_take_over(&self, epoch: Epoch) {
+        self.locked().took_over = Some(epoch);
     }
 
     /// Under this epoch it counts as granted once.

@@ -75,7 +75,11 @@ impl InstructionExecutor {
             self.discard(region).await;
             return Err(error);
         }
-        self.keeper.take_with(RegionServerEvent::Registered(region, epoch), request.range);
+        if request.take_over.is_some() {
+            self.keeper.register_taker(region, epoch, request.range);
+        } else {
+            self.keeper.take_with(RegionServerEvent::Registered(region, epoch), request.range);
+        }
         if target.until_refused {
             self.keeper.write_until_refused(region, epoch);
         }
