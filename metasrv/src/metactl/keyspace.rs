@@ -34,6 +34,9 @@ struct LocatedRow {
     node_id: u64,
     node_addr: String,
     epoch: u64,
+    /// The age of the route. Present only if no replica reaches etcd.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    age_ms: Option<u64>,
 }
 
 impl Row for LocatedRow {
@@ -109,12 +112,16 @@ pub async fn run(session: &Session, command: KeyspaceCommand) -> Result<(), Fail
 }
 
 async fn list(session: &Session) -> Result<String, Failure> {
-    let found = session.keyspaces().list().await?.keyspaces;
+    let response = session.keyspaces().list().await?;
+    crate::route::note_age(response.age_ms);
+    let found = response.keyspaces;
     listed(&found.into_iter().map(KeyspaceRow::from).collect::<Vec<_>>(), session.format)
 }
 
 async fn show(session: &Session, name: &str) -> Result<String, Failure> {
-    let found = session.keyspaces().show(name).await?.routes;
+    let response = session.keyspaces().show(name).await?;
+    crate::route::note_age(response.age_ms);
+    let found = response.routes;
     // Ranges are shown without a leader too, and to whoever may not ask it.
     let regions =
         tokio::time::timeout(LOADS, session.admin().list_regions(None)).await.ok().and_then(Result::ok);
@@ -176,6 +183,7 @@ fn on_wire(auto: Auto) -> AutoSharding {
 async fn locate(session: &Session, name: &str, keys: Vec<Key>) -> Result<(), Failure> {
     let keys: Vec<Vec<u8>> = keys.into_iter().map(|key| key.0).collect();
     let found = session.keyspaces().locate(name, keys.clone()).await?;
+    let age_ms = crate::route::note_age(found.age_ms);
     let missing = found.routes.iter().any(|route| route.region_id == 0);
     let row = |(key, route): (&Vec<u8>, Route)| LocatedRow {
         key: written(key),
@@ -183,6 +191,7 @@ async fn locate(session: &Session, name: &str, keys: Vec<Key>) -> Result<(), Fai
         node_id: route.node_id,
         node_addr: route.node_addr,
         epoch: route.epoch,
+        age_ms,
     };
     print_list(&keys.iter().zip(found.routes).map(row).collect::<Vec<_>>(), session.format)?;
     if missing {
@@ -349,6 +358,7 @@ mod tests {
         );
         let row = LocatedRow {
             key: written(b"user-17"),
+            age_ms: None,
             region_id: 7,
             node_id: 2,
             node_addr: String::new(),
