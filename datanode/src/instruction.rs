@@ -106,7 +106,7 @@ impl InstructionExecutor {
                 Order::Instruction(message) => {
                     let this = Arc::clone(self);
                     let mut obeying: Pin<Box<dyn Future<Output = ()> + Send>> =
-                        Box::pin(async move { this.obey(message).await });
+                        Box::pin(async move { this.obey(*message).await });
                     // Its regions are in line before those of the next one.
                     if obeying.as_mut().now_or_never().is_none() {
                         working.spawn(obeying);

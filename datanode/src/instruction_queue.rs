@@ -21,7 +21,7 @@ const ORDERS: usize = 64;
 #[derive(Debug)]
 pub(crate) enum Order {
     /// An instruction, whose reply goes into the mailbox.
-    Instruction(IncomingMessage),
+    Instruction(Box<IncomingMessage>),
     /// Close these regions, unless they were opened after this instant: no route gave them to this node then.
     Close(Vec<RegionId>, BootTime),
 }
@@ -77,7 +77,7 @@ impl HeartbeatResponseHandler for InstructionHandler {
             )
         );
         let queue = if in_gap { &self.orders.in_gap } else { &self.orders.usual };
-        let taken = queue.try_send(Order::Instruction(incoming)).is_ok();
+        let taken = queue.try_send(Order::Instruction(Box::new(incoming))).is_ok();
         if !taken {
             let why = format!("no room for instruction {}", message.id);
             return Err(HandlerError { handler: self.name(), why });

@@ -251,10 +251,12 @@ mod tests {
         let event = |procedure_id, kind: &str| Event {
             procedure_id,
             kind: kind.to_owned(),
-            why: "cancelled".to_owned(),
+            why: if kind == "migration_done" { String::new() } else { "cancelled".to_owned() },
             ..Event::default()
         };
         let work = Work::Migration { id: 9, region: 7 };
+        let unopened = Event { why: "the target was lost".to_owned(), ..event(9, "migration_done") };
+        assert!(matches!(work.end(&[unopened]), Ended::Done(why) if why == "the target was lost"));
         let events = [event(8, "migration_done"), event(9, "region_migrated"), event(9, "migration_done")];
         assert!(matches!(work.end(&events), Ended::Done(why) if why.is_empty()));
         let events = [event(9, "migration_begun"), event(9, "migration_undone"), event(10, "migration_done")];

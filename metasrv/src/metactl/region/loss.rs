@@ -1,9 +1,10 @@
 //! `metactl region accept-loss`: what is lost of regions whose storage is gone, and giving it up.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use metasrv_proto::admin::{AcceptLossRequest, RegionLoss};
 use serde::Serialize;
+use tokio::time::Instant;
 
 use crate::cli::AcceptLoss;
 use crate::exit::{Exit, Failure};
