@@ -44,7 +44,9 @@ async fn reports(replica: &Replica, words: &str) {
     for command in ["status", "doctor"] {
         eventually(LONG, "the mismatch is reported", async || {
             let run = metactl::bare(&format!("{command} --metasrv {}", replica.addr())).await;
-            let is_named = run.data.contains("etcd_cluster_mismatch") && run.data.contains(words);
+            // Lines are wrapped at places that depend on the lengths of ports and cluster ids.
+            let text = run.data.split_whitespace().collect::<Vec<_>>().join(" ");
+            let is_named = text.contains("etcd_cluster_mismatch") && text.contains(words);
             if run.code != 0 && is_named { Ok(()) } else { Err(format!("{run:?}")) }
         })
         .await;
