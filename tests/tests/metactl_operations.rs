@@ -175,7 +175,7 @@ fn drain(looks: usize, end: &'static str) -> impl FnMut(&Asked) -> Does + Send +
 /// Method: drains that end after two looks.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_drain_is_waited_for_to_its_end_whatever_it_is() {
-    let leader = Leader::start(drain(2, "drain_done")).await;
+    let leader = Leader::with_writable_region(7, drain(2, "drain_done")).await;
     let done = leader.run("node drain 3 --wait").await;
     assert_eq!(done.code, 0, "{done:?}");
     for part in
@@ -237,9 +237,15 @@ async fn a_migration_that_was_undone_is_a_failure() {
             }
             "list_events" => {
                 assert!(asked.request.contains("region_id: 7"), "{asked:?}");
-                let ended = Event { why: "node 2 was lost".to_owned(), ..event(3, end, 9) };
+                let why = if end == "migration_undone" { "node 2 was lost" } else { "" };
+                let ended = Event { why: why.to_owned(), ..event(3, end, 9) };
                 Does::answer(ListEventsResponse { events: vec![ended] })
             }
+            "explain_region" => Does::answer(ExplainRegionResponse {
+                node_id: 2,
+                writer: "confirmed".to_owned(),
+                ..Default::default()
+            }),
             _ => Does::Nothing,
         }
     };

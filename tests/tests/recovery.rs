@@ -137,7 +137,13 @@ async fn a_restore_holds_keys_whose_region_is_missing() {
     assert_eq!(get(&cluster, "ann").await.as_deref(), Some("new"));
     let listed = run(&cluster, "snapshot confirm --dry-run").await;
     assert!(listed.data.contains("[m, ) of keyspace names"), "{listed:?}");
-    assert_eq!(cluster.regions(0).await.unwrap().iter().filter(|region| !region.writable).count(), 1);
+    // A read needs no lease, so the other region may not have one yet.
+    eventually(LONG, "only the held region lacks a writer", async || {
+        let regions = cluster.regions(0).await.unwrap();
+        let writable: Vec<bool> = regions.iter().map(|region| region.writable).collect();
+        if writable == [true, false] { Ok(()) } else { Err(format!("{regions:?}")) }
+    })
+    .await;
 
     run(&cluster, "snapshot confirm --reason gone").await;
     healthy(&cluster).await;

@@ -7,11 +7,13 @@
 mod fake;
 #[path = "../../../client/src/fake_operations.rs"]
 mod fake_operations;
+mod one_region;
 
 use std::path::Path;
 
 use fake::FakeMetasrv;
 use metasrv_proto::admin::Event;
+use metasrv_proto::admin::admin_server::AdminServer;
 use metasrv_tests::binaries::binary;
 use metasrv_tests::metactl::{Run, bare};
 use metasrv_tests::process::Process;
@@ -30,6 +32,20 @@ impl Leader {
         let service = operations.service();
         let fake = FakeMetasrv::start_with(|routes| {
             routes.add_service(service);
+        })
+        .await;
+        Leader { fake, operations }
+    }
+
+    /// Starts a leader that also lists one region as writable.
+    pub async fn with_writable_region(
+        region: u64,
+        plan: impl FnMut(&Asked) -> Does + Send + 'static,
+    ) -> Leader {
+        let operations = FakeOperations::new(plan);
+        let service = operations.service();
+        let fake = FakeMetasrv::start_with(|routes| {
+            routes.add_service(service).add_service(AdminServer::new(one_region::OneRegion(region)));
         })
         .await;
         Leader { fake, operations }
