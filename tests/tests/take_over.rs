@@ -55,7 +55,7 @@ async fn serves_all_keys(cluster: &Cluster, value: &str, regions: usize) {
         assert_eq!(get(cluster, key).await.as_deref(), Some(value), "{key}");
     }
     put(cluster, "tom", "new").await;
-    assert!(run(cluster, "events").await.data.contains("take_over_undone"));
+    assert!(run(cluster, "events -o json").await.data.contains("take_over_undone"));
     run(cluster, "fsck").await;
 }
 
