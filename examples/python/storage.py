@@ -1,8 +1,9 @@
 """A fenced log of pairs for each region: the "numbered files" recipe of docs/fencing.md.
 
-Entry N of a region is the file regions/REGION/N, and the writer of the last entry owns the region. To append, a process reads to the
-end, checks the owner, and links a finished file to the next number. The link fails if another process took that number first.
-Processes share no lock, so a paused one delays nobody. The log is never compacted.
+Entry N of a region is the file regions/REGION/N, and the writer of the last entry owns the region. To append, a
+process reads to the end, checks the owner, and links a finished file to the next number. The link fails if another
+process took that number first. Processes share no lock, so a paused one delays nobody.
+The log is never compacted.
 """
 
 import contextlib
@@ -49,7 +50,10 @@ def draft_in(folder: Path) -> Iterator[Path]:
 
 
 def storage_id(directory: Path) -> str:
-    """Returns the random id that is kept in the directory. A path is no id: two machines can have different disks at one path."""
+    """Returns the random id that is kept in the directory.
+
+    A path is no id: two machines can have different disks at one path.
+    """
     if directory.is_file():
         raise OSError(f"{directory} is a file, perhaps of an earlier version of this example: name a directory")
     (directory / "regions").mkdir(parents=True, exist_ok=True)
@@ -89,7 +93,10 @@ class Log:
             self.entries, self.owner = self.entries + 1, Owner(epoch, process)
 
     def lead(self, owner: Owner) -> None:
-        """Makes this process the owner. On return, older writers are refused, and all their acknowledged pairs were read."""
+        """Makes this process the owner.
+
+        On return, older writers are refused, and all their acknowledged pairs were read.
+        """
         self.folder.mkdir(exist_ok=True)
         sync(self.folder.parent)
         last = max((int(file.name) for file in self.folder.iterdir() if file.name.isdigit()), default=0)
@@ -110,7 +117,8 @@ class Log:
         return self.pairs.get(key)
 
     def append(self, writer: Owner, pairs: list[tuple[str, str]], *, opens: bool) -> None:
-        # The draft is synced once, before the race. A retry is then faster than a write, so a busy writer cannot starve an open.
+        # The draft is synced once, before the race. A retry is then faster than a write,
+        # so a busy writer cannot starve an open.
         with draft_in(self.folder) as draft:
             draft.write_text(json.dumps([*writer, pairs]))
             sync(draft)
