@@ -5,7 +5,7 @@
 //! An undo gives the keys back to the source. That is safe only if the receiving region never accepted a write for them. The region
 //! accepts one only under a lease, and is granted a lease only after its storage has recorded the new range. So the leader withholds
 //! the region and lists the storage: if the range is not recorded, no write was accepted, and none will be. For a storage that cannot
-//! be listed, an operator can undo a change that this leader stored and never granted.
+//! be listed, an operator can undo a split that this leader stored and never granted.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -218,11 +218,12 @@ impl Undo {
         let mut entry =
             leader.nodes().get_mut(&node).filter(|entry| entry.owes_take_over(id)).ok_or_else(finished)?;
         let lister = entry.lists_stored_regions.then_some(node).filter(|_| !entry.lacks_data_of(id));
-        let stored_here =
-            control.take_overs.pending.get(&id).is_some_and(|it| it.stored_here == Some(part.epoch));
+        // Undoing a merge brings back the id of the region that ended, so it needs the evidence of a listing.
+        let stored_here = parent.is_some()
+            && control.take_overs.pending.get(&id).is_some_and(|it| it.stored_here == Some(part.epoch));
         if lister.is_none() && !(stored_here && origin == Origin::Operator) {
             let cure = match stored_here {
-                true => "Merge or split at the same key to undo it".to_owned(),
+                true => "Merge at the key of the split to undo it".to_owned(),
                 false => format!("Repair the cause that `metactl why region {id}` names"),
             };
             return Err(ControlError::Refused(format!(
