@@ -52,6 +52,14 @@ impl RegionServer for Server {
     }
 }
 
+fn start_datanode(cluster: &Cluster, id: u64, mode: watch::Receiver<Opening>) -> HeartbeatTask {
+    let client = MetaClient::datanode(cluster.addrs(), id).unwrap();
+    let options = HeartbeatTaskOptions::new(client, format!("127.0.0.1:{id}"), Arc::new(Server(mode)));
+    let task = HeartbeatTask::try_new(options).unwrap();
+    task.start();
+    task
+}
+
 /// One replica and two datanodes in this process. Region 1 is writable on datanode 1.
 struct Pair {
     cluster: Cluster,
@@ -64,14 +72,8 @@ impl Pair {
     async fn start(mode: Opening) -> Pair {
         let cluster = Cluster::builder().replicas(1).timing("5s", "5s", "200ms").start().await;
         let target = watch::channel(mode).0;
-        let tasks = [(1, watch::channel(Opening::Works).1), (2, target.subscribe())].map(|(id, mode)| {
-            let client = MetaClient::datanode(cluster.addrs(), id).unwrap();
-            let options =
-                HeartbeatTaskOptions::new(client, format!("127.0.0.1:{id}"), Arc::new(Server(mode)));
-            let task = HeartbeatTask::try_new(options).unwrap();
-            task.start();
-            task
-        });
+        let modes = [(1, watch::channel(Opening::Works).1), (2, target.subscribe())];
+        let tasks = modes.map(|(id, mode)| start_datanode(&cluster, id, mode));
         cluster.connected(&[1, 2]).await;
         cluster.create_regions(1, Some(1)).await;
         cluster.all_writable(1, LONG).await;
@@ -129,6 +131,18 @@ async fn a_panic_in_the_targets_open_undoes_the_migration() {
         assert!(run.said.contains(part), "{run:?}");
     }
     pair.cluster.all_writable(1, LONG).await;
+}
+
+/// The failing datanode is the emptiest one, so placement prefers it every time.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_drain_passes_over_a_target_that_fails() {
+    let pair = Pair::start(Opening::Panics).await;
+    let _third = start_datanode(&pair.cluster, 3, watch::channel(Opening::Works).1);
+    pair.cluster.connected(&[1, 2, 3]).await;
+    pair.cluster.create_regions(2, Some(3)).await;
+    let run = metactl::on(&pair.cluster, "node drain 1 --wait --timeout 45s").await;
+    assert_eq!(run.code, 0, "{run:?}");
+    assert!(pair.cluster.regions(0).await.unwrap().iter().all(|region| region.node_id == 3));
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -4,9 +4,11 @@
 //! It is looked at when a migration of its cluster has ended, when routes were changed by a failover, and once a second.
 //! While its node is lost it begins nothing: failover takes what is left, and the drain ends when that is gone.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
-use metasrv_core::id::{NodeKey, RegionId};
+use metasrv_core::id::{NodeId, NodeKey, RegionId};
+use metasrv_core::placement::Candidate;
 use metasrv_core::procedure::drain::{
     BackOff, Blocked, Draining, End, Next, Observed, Plan, Progress, plan as planned,
 };
@@ -51,6 +53,8 @@ pub(super) struct Emptying {
     pub(super) blocked: Vec<Blocked>,
     /// Why the last of its migrations that failed did so. Empty: none has.
     pub(super) last_error: String,
+    /// The targets of its migrations that failed. Other datanodes are preferred to these.
+    failed_targets: BTreeSet<NodeId>,
     /// Its node is lost, and has regions still.
     is_waiting: bool,
     /// An operator wants it to end.
@@ -80,6 +84,7 @@ impl Emptying {
             look_at: BootTime::ZERO,
             blocked: Vec::new(),
             last_error: String::new(),
+            failed_targets: BTreeSet::new(),
             is_waiting: false,
             cancel: None,
             asked: None,
@@ -107,8 +112,15 @@ impl Emptying {
     }
 
     /// A migration has ended: there may be room. `failed`: it was this drain's, and the region did not move.
-    pub(super) fn migration_ended(&mut self, region: RegionId, failed: Option<&str>, now: BootTime) {
+    pub(super) fn migration_ended(
+        &mut self,
+        region: RegionId,
+        to: NodeId,
+        failed: Option<&str>,
+        now: BootTime,
+    ) {
         if let Some(why) = failed {
+            self.failed_targets.insert(to);
             self.last_error = format!("region {region}: {why}");
             self.work.failed(region, why.to_owned(), now);
         }
@@ -223,10 +235,21 @@ fn look(control: &mut Control, id: ProcedureId, now: BootTime) -> Option<Next> {
     }
     let running = control.procedures.running.get(&node.cluster).cloned().unwrap_or_default();
     let typical = control.procedures.measured.typical();
-    let mut targets = Targets::new(control, node, &candidates);
+    let failed = &emptying.failed_targets;
+    let has_not_failed = |candidate: &&Candidate| !failed.is_empty() && !failed.contains(&candidate.node);
+    let spare: Vec<Candidate> = candidates.iter().filter(has_not_failed).cloned().collect();
+    let (mut targets, mut spare_targets) =
+        (Targets::new(control, node, &candidates), Targets::new(control, node, &spare));
+    let storage = |id: NodeId| candidates.iter().find(|it| it.node == id).map(|it| &it.storage);
+    // A datanode that fails to open regions stays the emptiest, so placement alone would choose it for ever.
+    let choose = |region| {
+        let best = targets.choose(region)?;
+        let other = failed.contains(&best).then(|| spare_targets.choose(region).ok()).flatten();
+        Ok(other.filter(|other| storage(*other) == storage(best)).unwrap_or(best))
+    };
     let seen = Observed { regions: &regions, running: &running, typical };
     let limits = control.procedures.limits;
-    let next = emptying.work.step(&seen, &limits, |region| targets.choose(region), now);
+    let next = emptying.work.step(&seen, &limits, choose, now);
     control.procedures.drains.insert(id, emptying);
     Some(next)
 }

@@ -266,7 +266,7 @@ fn forget(control: &mut Control, id: ProcedureId, failed: Option<&str>, now: Boo
     }
     for (drain, emptying) in &mut procedures.drains {
         let failed = failed.filter(|_| moving.begun_as.drain == Some(*drain));
-        emptying.migration_ended(moving.region(), failed, now);
+        emptying.migration_ended(moving.region(), moving.to().id, failed, now);
     }
 }
 
