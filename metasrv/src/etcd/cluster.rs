@@ -63,7 +63,7 @@ struct Prober {
 struct Probe {
     endpoint: Endpoint,
     client: Option<Client>,
-    /// A token of one cluster is invalid in another, so a probe must not replace the token that requests use.
+    /// A token of one cluster is invalid in another, so each of several endpoints is probed with a token of its own.
     login: Option<Arc<Login>>,
 }
 
@@ -173,7 +173,12 @@ impl Members {
 
     async fn probe_all(&self, probes: &mut Vec<Probe>) {
         if probes.is_empty() {
-            let login = || self.login.as_ref().map(|login| Arc::new(login.separate()));
+            // Checking a password costs etcd about 100 ms, so a single endpoint is probed with the token of the requests.
+            let own = |login: &Arc<Login>| match self.endpoints.len() {
+                1 => Arc::clone(login),
+                _ => Arc::new(login.separate()),
+            };
+            let login = || self.login.as_ref().map(own);
             let endpoints = self.parsed().unwrap_or_default().into_iter();
             probes.extend(endpoints.map(|endpoint| Probe { endpoint, client: None, login: login() }));
         }
