@@ -57,7 +57,11 @@ async fn save(path: &Path, flags: &StoreFlags, format: Format) -> Result<(), Fai
 fn pour(snapshot: &Snapshot) -> Result<(), Failure> {
     let (bytes, digest) = file::encode(snapshot);
     let mut stdout = std::io::stdout().lock();
-    let poured = stdout.write_all(&bytes).and_then(|()| stdout.flush());
+    let poured = stdout.write_all(&bytes).and_then(|()| stdout.flush()).and_then(|()| {
+        // A pipe or a terminal cannot be synced.
+        let file = std::fs::File::from(std::os::fd::AsFd::as_fd(&stdout).try_clone_to_owned()?);
+        if file.metadata()?.is_file() { file.sync_all() } else { Ok(()) }
+    });
     poured.map_err(|error| Failure::new(Exit::Failed, format!("cannot write to stdout: {error}")))?;
     let length = u64::try_from(bytes.len()).unwrap_or(u64::MAX);
     let contents = Contents::of(Path::new(STDIO), snapshot, length, &digest);
