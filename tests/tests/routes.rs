@@ -245,8 +245,8 @@ async fn watchers_beyond_the_limit_are_refused_and_places_come_back() {
 #[tokio::test(flavor = "multi_thread")]
 async fn metactl_lists_routes_and_watches_them() {
     let cluster = Cluster::builder().etcd(0).timing("5s", "3s", "200ms").start().await;
-    let mut node = FakeNode::new(Identity::datanode(1));
-    node.connect(&cluster.replicas[0].addr()).await.unwrap();
+    let _fleet = Fleet::start(1..=1, &cluster.addrs(), INTERVAL);
+    cluster.connected(&[1]).await;
     cluster.create_regions(2, None).await;
     let metactl = |arguments: &[&str]| {
         let mut command = tokio::process::Command::new(binary("metactl"));
@@ -258,7 +258,7 @@ async fn metactl_lists_routes_and_watches_them() {
     let rows: serde_json::Value = serde_json::from_slice(&listed.stdout).unwrap();
     assert_eq!(rows.as_array().map(Vec::len), Some(2), "{rows}");
     assert_eq!((rows[1]["region_id"].as_u64(), rows[1]["node_id"].as_u64()), (Some(2), Some(1)));
-    assert_eq!(rows[1]["node_addr"].as_str(), Some(node.identity.addr.as_str()));
+    assert_eq!(rows[1]["node_addr"].as_str(), Some(Identity::datanode(1).addr.as_str()));
     let missing =
         within(LONG, "metactl ends", metactl(&["route", "list", "--region", "9"]).output()).await.unwrap();
     assert_eq!(missing.status.code(), Some(4), "{missing:?}");
