@@ -354,3 +354,22 @@ async fn restore_keyspaces(snapshot: &str) -> Today {
 async fn keyspaces_in_a_snapshot_of_4e1560b_are_restored_and_can_be_reshaped() {
     reshape_keyspaces(restore_keyspaces("latest.snapshot").await).await;
 }
+
+/// Goal: 4e1560b recorded no ranges, so a restore across its splits and merges cannot be checked, and must say so. Method: the snapshot
+/// that was saved after the first split.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restore_across_splits_of_4e1560b_warns_of_hidden_writes() {
+    let today = restore_keyspaces("early.snapshot").await;
+    today.leads().await;
+    let _datanodes = start_datanodes(&today);
+    today.settled().await;
+    for keyspace in ["users", "orders"] {
+        let warning = format!("keyspace {keyspace} was written by datanodes that record no ranges");
+        eventually(LONG, &warning, async || match today.say("status").await {
+            status if status.data.contains(&warning) => Ok(()),
+            status => Err(format!("{status:?}")),
+        })
+        .await;
+    }
+    today.is_sound().await;
+}

@@ -60,7 +60,7 @@ async fn start(bounds: &str) -> Cluster {
     cluster
 }
 
-async fn on_store(cluster: &Cluster, line: &str) {
+pub async fn on_store(cluster: &Cluster, line: &str) {
     let mut command = metactl::command(line);
     let endpoints = cluster.etcd.as_ref().unwrap().endpoints().join(",");
     command.current_dir(cluster.directory()).args(["--etcd-endpoints", &endpoints]);
@@ -68,7 +68,7 @@ async fn on_store(cluster: &Cluster, line: &str) {
     assert_eq!(run.code, 0, "{line}: {run:?}");
 }
 
-async fn restore(cluster: &mut Cluster) {
+pub async fn restore(cluster: &mut Cluster) {
     cluster.replicas[0].terminate(LONG).await;
     on_store(cluster, "snapshot restore saved --replace --yes").await;
     cluster.start_replica(0);
@@ -76,7 +76,7 @@ async fn restore(cluster: &mut Cluster) {
 }
 
 /// Waits until `status` names this condition.
-async fn reports(cluster: &Cluster, condition: &str) -> Run {
+pub async fn reports(cluster: &Cluster, condition: &str) -> Run {
     eventually(LONG, condition, async || {
         let status = on(cluster, "status -o json").await;
         if status.data.contains(condition) { Ok(status) } else { Err(format!("{status:?}")) }
@@ -103,6 +103,10 @@ async fn a_restore_adopts_the_ranges_of_the_storage() {
         assert_eq!(get(&cluster, key).await.as_deref(), Some("new"), "{key}");
     }
     run(&cluster, "fsck").await;
+    for region in cluster.regions(0).await.unwrap() {
+        let history = run(&cluster, &format!("history region {} -o json", region.region_id)).await.rows();
+        assert_eq!(history.last().unwrap()["epoch"], region.epoch, "{history:?}");
+    }
     assert!(
         reports(&cluster, "restore_unconfirmed").await.data.contains("1 region created after the snapshot")
     );

@@ -77,4 +77,5 @@ mod terms;
 mod tls;
 mod tls_datanode;
 mod traces;
+mod unlisted_storage;
 mod wire;

@@ -10,18 +10,20 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use metasrv_core::id::{Epoch, NodeKey, RegionId};
-use metasrv_proto::admin::{RegionOutcome, RegionTarget};
-use metasrv_proto::meta::mailbox_message::Payload;
+use metasrv_proto::admin::RegionTarget;
 
 use super::commands::answer;
+use super::storage_calls::{call, is_fenced};
 use super::{Control, Done};
 use crate::leader::{Leader, Reply};
 use crate::mailbox::HeartbeatMailbox;
 use crate::wire;
 
-/// So many datanodes are asked, one after another, each for so long.
+/// Number of datanodes that are asked, one after another.
 const TRIES: usize = 3;
-const PATIENCE: Duration = Duration::from_secs(2);
+
+/// Time limit for each of them.
+const FENCE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Has the epochs of these regions raised above those that their nodes led them under. Answered when that is done, or nobody can do it.
 pub(super) fn fence(control: &mut Control, dropped: Vec<(NodeKey, RegionId, Epoch)>, reply: Reply<()>) {
@@ -40,15 +42,10 @@ pub(super) fn fence(control: &mut Control, dropped: Vec<(NodeKey, RegionId, Epoc
 
 async fn raise(leader: &Leader, mailbox: &HeartbeatMailbox, writer: NodeKey, mut left: Vec<RegionTarget>) {
     for node in with_storage_of(leader, mailbox, writer) {
-        let order = Payload::Instruction(wire::open_regions(leader.term(), left.clone()));
-        let header = wire::response_header(&node, leader.term(), leader.installation());
-        let sent =
-            mailbox.send(&node, header, mailbox.message(&node, "fence_dropped", order), PATIENCE).await;
-        if let Ok(Some(Payload::InstructionReply(reply))) = sent.map(|message| message.payload) {
-            // A storage that refuses the epoch has it already.
-            let is_raised = |outcome: &&RegionOutcome| outcome.error.is_empty() || outcome.storage_epoch != 0;
+        let action = wire::open_regions(leader.term(), left.clone()).action;
+        if let Ok(outcomes) = call(leader, mailbox, &node, ("fence_dropped", FENCE_TIMEOUT), action).await {
             let raised: BTreeSet<u64> =
-                reply.outcomes.iter().filter(is_raised).map(|outcome| outcome.region_id).collect();
+                outcomes.into_iter().filter(is_fenced).map(|it| it.region_id).collect();
             left.retain(|target| !raised.contains(&target.region_id));
         }
         if left.is_empty() {

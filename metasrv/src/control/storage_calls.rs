@@ -87,6 +87,11 @@ pub(super) async fn list(
     }
 }
 
+/// Returns whether an open has left the storage with the offered epoch or a higher one.
+pub(super) fn is_fenced(outcome: &RegionOutcome) -> bool {
+    outcome.error.is_empty() || outcome.storage_epoch != 0
+}
+
 /// Opens regions without a route under `epoch`, so that the storage refuses their earlier writers. Returns the regions that
 /// failed, each with its error. The next heartbeat closes them again.
 pub(super) async fn fence(
@@ -108,8 +113,7 @@ pub(super) async fn fence(
         if outcomes.len() < batch.len() {
             return Err(format!("{node} is still fencing regions that have no route"));
         }
-        // A storage that refuses the epoch has a higher one already.
-        let errors = outcomes.into_iter().filter(|it| !it.error.is_empty() && it.storage_epoch == 0);
+        let errors = outcomes.into_iter().filter(|outcome| !is_fenced(outcome));
         failed.extend(errors.map(|it| (RegionId(it.region_id), it.error)));
     }
     Ok(failed)

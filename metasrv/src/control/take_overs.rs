@@ -6,6 +6,9 @@
 //! accepts one only under a lease, and is granted a lease only after its storage has recorded the new range. So the leader withholds
 //! the region and lists the storage: if the range is not recorded, no write was accepted, and none will be. For a storage that cannot
 //! be listed, an operator can undo a split that this leader stored and never granted.
+//!
+//! The undo of a merge brings back the id of the region that ended. It is the same region, with its first key and its data, under a
+//! higher epoch than it ever had.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,7 +17,7 @@ use std::time::Duration;
 use metasrv_core::grant::Reported;
 use metasrv_core::id::{Epoch, NodeKey, RegionId};
 use metasrv_core::time::BootTime;
-use metasrv_proto::admin::{KeyRange, RegionPart};
+use metasrv_proto::admin::{KeyRange, RegionPart, StoredEvent};
 
 use super::commands::{free_route, not_done};
 use super::storage_calls::{self, Listing};
@@ -67,6 +70,15 @@ impl TakeOvers {
     /// Returns whether the take-over of this region has failed at least once.
     pub(super) fn has_failed(&self, region: RegionId) -> bool {
         self.pending.get(&region).is_some_and(|pending| pending.failing.is_some())
+    }
+
+    /// Returns a region that keeps failing to take keys over from `source`.
+    pub(super) fn failing_taker(&self, leader: &Leader, source: RegionId) -> Option<RegionId> {
+        let mut failing = self.pending.iter().filter(|(_, it)| it.failing.is_some()).map(|(id, _)| *id);
+        failing.find(|id| {
+            let part = leader.routed(*id).and_then(|(_, route)| route.about.takes_over.clone());
+            part.is_some_and(|part| part.region_id == source.0)
+        })
     }
 }
 
@@ -278,14 +290,39 @@ impl Undo {
                 ]
             }
         };
-        let why = format!("region {source} has its keys back from region {}; {reason}", taker.region);
-        let told = event::of_region("take_over_undone", &taker.node, taker.region, epoch, &why);
-        leader.edit_routes(&edits, vec![told]).await.map_err(not_done)?;
+        leader.edit_routes(&edits, self.events(epoch, reason)).await.map_err(not_done)?;
         tracing::warn!(term = %leader.term(), region = %taker.region, %source, %epoch, reason, "take-over undone");
         for edit in edits.iter().filter(|edit| edit.route.is_some()) {
             leader.tell_to_open(mailbox, &edit.node, &[Reported { region: edit.region, epoch }]);
         }
         Ok(Undone { source, epoch })
+    }
+
+    /// Returns one event for each of the two routes that the undo changes.
+    fn events(&self, epoch: Epoch, reason: &str) -> Vec<StoredEvent> {
+        let (Piece { node, region: taker, epoch: last, .. }, source) =
+            (&self.taker.0, RegionId(self.part.region_id));
+        let why = format!("region {source} has its keys back from region {taker}{}", event::because(reason));
+        match &self.parent {
+            Some((parent, _)) => vec![
+                event::take_over_undone(&parent.node, source, epoch, &why),
+                event::region_dropped(
+                    node,
+                    *taker,
+                    *last,
+                    &format!("its split from region {source} was undone"),
+                ),
+            ],
+            None => vec![
+                event::take_over_undone(node, *taker, epoch, &why),
+                event::region_created(
+                    node,
+                    source,
+                    epoch,
+                    &format!("its merge into region {taker} was undone"),
+                ),
+            ],
+        }
     }
 
     /// Checks by the storage's records that the taker never served the keys, and that the source still has them.

@@ -18,7 +18,7 @@ use std::sync::Arc;
 
 use metasrv_core::id::{Epoch, NodeKey, RegionId};
 use metasrv_core::keyspace::{merged_epoch, split_epoch};
-use metasrv_proto::admin::{CounterRecord, KeyRange, RegionPart};
+use metasrv_proto::admin::{KeyRange, RegionPart};
 use metasrv_proto::key::PackedRange;
 
 use super::regions::Sequence;
@@ -126,13 +126,7 @@ impl Leader {
         let began = event::region_created(node, child, next, &format!("split off region {region}"));
         writes.extend(self.writer.timeline_entry(vec![told, began]));
         // The counter comes last: it is relearnt from there.
-        writes.push(Write {
-            change: Change::Put {
-                key: self.writer.keys.region_sequence(),
-                value: record::encode(&CounterRecord { value: child.0 }),
-            },
-            expected_mod_revision: sequence.revision,
-        });
+        writes.push(sequence.raise_to(&self.writer.keys, child.0));
         let revision = match self.writer.commit(writes).await {
             Ok(revision) => revision,
             Err(error) => {

@@ -26,6 +26,7 @@ use super::{Command, ControlError, Leader};
 use crate::clock::wall_clock_ms;
 use crate::mailbox::{HeartbeatMailbox, OPEN_REGIONS, Pushers};
 use crate::schema::event::{self, Data, RouteChange};
+use crate::schema::keys::Keys;
 use crate::schema::record;
 use crate::schema::region::{About, Common, Region};
 use crate::store::fenced::{CommitError, Write};
@@ -39,6 +40,17 @@ pub struct Sequence {
     pub last: u64,
     /// Mod revision of the counter; 0: it does not exist yet.
     pub revision: i64,
+}
+
+impl Sequence {
+    /// Returns the write that raises the stored counter to `last`, unless another write has changed it.
+    pub(super) fn raise_to(&self, keys: &Keys, last: u64) -> Write {
+        let value = record::encode(&CounterRecord { value: last });
+        Write {
+            change: Change::Put { key: keys.region_sequence(), value },
+            expected_mod_revision: self.revision,
+        }
+    }
 }
 
 /// The epoch a region begins with.
@@ -152,13 +164,7 @@ impl Leader {
         }
         // The counter comes last: it is relearnt from there.
         writes.extend(self.writer.timeline_entry(events));
-        writes.push(Write {
-            change: Change::Put {
-                key: self.writer.keys.region_sequence(),
-                value: record::encode(&CounterRecord { value: last }),
-            },
-            expected_mod_revision: sequence.revision,
-        });
+        writes.push(sequence.raise_to(&self.writer.keys, last));
         let revision = match self.writer.commit(writes).await {
             Ok(revision) => revision,
             Err(error) => {

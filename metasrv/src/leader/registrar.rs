@@ -55,7 +55,7 @@ pub enum Request {
     RenameStorage {
         /// The node.
         node: NodeKey,
-        /// Its recorded process.
+        /// The node's recorded process.
         process: Incarnation,
         /// The new id.
         storage: Arc<str>,

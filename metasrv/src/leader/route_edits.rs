@@ -5,7 +5,7 @@
 use std::sync::Arc;
 
 use metasrv_core::id::{Epoch, NodeKey, RegionId};
-use metasrv_proto::admin::{CounterRecord, StoredEvent};
+use metasrv_proto::admin::StoredEvent;
 
 use super::regions::Sequence;
 use super::{Leader, RelocateError};
@@ -26,7 +26,8 @@ pub(crate) struct RouteEdit {
 }
 
 impl Leader {
-    /// Commits all edits or none, with their events, and applies them in memory.
+    /// Commits all edits or none, and applies them in memory. `events` must name each region that is created, deleted or given another
+    /// epoch: the history of a region is read from them.
     pub(crate) async fn edit_routes(
         &self,
         edits: &[RouteEdit],
@@ -87,8 +88,7 @@ impl Leader {
             }
             (None, None) => {}
         }
-        let storage = route.as_ref().and_then(|route| route.about.storage.as_deref());
-        if storage.is_some_and(|storage| !entry.storage.is_empty() && *storage != *entry.storage) {
+        if route.as_ref().is_some_and(|route| entry.is_on_other_storage(route)) {
             entry.without_data.insert(*region);
             entry.regions.withhold(*region);
         } else {
@@ -105,10 +105,7 @@ impl Leader {
         let before = sequence.last.max(floor);
         let last = before.saturating_add(count);
         if last > sequence.last {
-            let value = record::encode(&CounterRecord { value: last });
-            let change = Change::Put { key: self.writer.keys.region_sequence(), value };
-            let committed =
-                self.writer.commit(vec![Write { change, expected_mod_revision: sequence.revision }]).await;
+            let committed = self.writer.commit(vec![sequence.raise_to(&self.writer.keys, last)]).await;
             if let Err(CommitError::Conflict { found }) = &committed {
                 self.relearn_sequence(&mut sequence, found);
             }

@@ -121,14 +121,16 @@ impl Node {
         all.filter(|region| self.unserved(*region).is_some())
     }
 
+    /// Returns whether the route names another storage than this node has.
+    pub(super) fn is_on_other_storage(&self, region: &Region) -> bool {
+        let storage = region.about.storage.as_deref();
+        !self.storage.is_empty() && storage.is_some_and(|storage| *storage != *self.storage)
+    }
+
     /// The storage of the recorded process is known: regions whose data is elsewhere are withheld from it.
     pub fn sort_out_data(&mut self) {
-        let lacks = |region: &Region| {
-            let storage = region.about.storage.as_deref();
-            !self.storage.is_empty() && storage.is_some_and(|storage| *storage != *self.storage)
-        };
-        let without: BTreeSet<RegionId> =
-            self.regions.iter().filter(|(_, region)| lacks(region)).map(|(id, _)| *id).collect();
+        let elsewhere = self.regions.iter().filter(|(_, region)| self.is_on_other_storage(region));
+        let without: BTreeSet<RegionId> = elsewhere.map(|(id, _)| *id).collect();
         for region in self.without_data.difference(&without) {
             self.regions.release(region);
         }

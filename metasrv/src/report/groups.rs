@@ -76,9 +76,11 @@ pub fn grouped<E: Borrow<Event>>(events: &[E]) -> Vec<Vec<&E>> {
             _ if event.procedure_id != 0 => vec![Key::Id(event.procedure_id), Key::Id(event.cause_id)],
             "node_returned" | "region_epoch_raised" => vec![returned],
             "node_joined" => vec![Key::Sort(&event.kind, "", "")],
-            "region_open_failed" | "node_refused" | "node_forgotten" => vec![sort],
+            "region_open_failed" | "region_recovered" | "node_refused" | "node_forgotten" => vec![sort],
             "region_created" | "region_dropped" => vec![Key::Id(event.id), sort],
-            "region_split" | "region_merged" | "node_cordoned" => vec![Key::Id(event.id)],
+            "region_split" | "region_merged" | "take_over_undone" | "node_cordoned" => {
+                vec![Key::Id(event.id)]
+            }
             _ => Vec::new(),
         };
         let keys = || keys.iter().copied().filter(|key| !matches!(key, Key::Id(0) | Key::Loss(0, _)));
@@ -129,6 +131,7 @@ pub fn row(group: &[&Event]) -> Option<GroupRow> {
         ("drain_begun", _) if !of(&["drain_cancelled"]).is_empty() => format!("drain of {nodes} cancelled"),
         ("drain_begun", _) => format!("{nodes} is being drained"),
         ("migration_begun", _) => format!("move of {regions}"),
+        ("take_over_undone", _) => format!("split or merge of {regions} undone"),
         ("region_open_failed", _) => format!("{nodes} cannot open {regions}"),
         (_, kind) => match kind.split_once(' ') {
             Some(("node" | "process", done)) => format!("{nodes} {done}"),

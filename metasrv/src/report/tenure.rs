@@ -52,6 +52,10 @@ pub fn tenures(region: u64, events: &[Event]) -> Vec<Tenure> {
             | "region_failed_over"
             | "region_migrated"
             | "region_epoch_raised"
+            | "region_loss_accepted"
+            | "region_recovered"
+            | "region_held"
+            | "take_over_undone"
             | "region_split"
             | "region_merged" => true,
             "region_dropped" => false,

@@ -49,17 +49,27 @@ pub fn region_failed_over(change: &RouteChange, why: &str) -> StoredEvent {
 
 /// A region stays on its node, and is led under a higher epoch from now on.
 pub fn region_epoch_raised(node: &NodeKey, region: RegionId, epoch: Epoch, why: &str) -> StoredEvent {
-    StoredEvent { region_id: region.0, epoch: epoch.0, ..of_node("region_epoch_raised", node, why) }
+    of_region("region_epoch_raised", node, region, epoch, why)
 }
 
-/// Creates an event of this kind about a region, its node and its new epoch.
-pub fn of_region(kind: &str, node: &NodeKey, region: RegionId, epoch: Epoch, why: &str) -> StoredEvent {
-    StoredEvent { region_id: region.0, epoch: epoch.0, ..of_node(kind, node, why) }
+/// A split or merge was undone, and this region has its former range again.
+pub fn take_over_undone(node: &NodeKey, region: RegionId, epoch: Epoch, why: &str) -> StoredEvent {
+    of_region("take_over_undone", node, region, epoch, why)
+}
+
+/// After a restore, a region got the range that the storage has, or was released for writing.
+pub fn region_recovered(node: &NodeKey, region: RegionId, epoch: Epoch, why: &str) -> StoredEvent {
+    of_region("region_recovered", node, region, epoch, why)
+}
+
+/// After a restore, a region waits for an operator.
+pub fn region_held(node: &NodeKey, region: RegionId, epoch: Epoch, why: &str) -> StoredEvent {
+    of_region("region_held", node, region, epoch, why)
 }
 
 /// A region was created on this node.
 pub fn region_created(node: &NodeKey, region: RegionId, epoch: Epoch, why: &str) -> StoredEvent {
-    StoredEvent { region_id: region.0, epoch: epoch.0, ..of_node("region_created", node, why) }
+    of_region("region_created", node, region, epoch, why)
 }
 
 /// A region's route was taken away from this node.
@@ -95,7 +105,7 @@ pub fn region_split(
     why: &str,
 ) -> StoredEvent {
     let why = format!("at {}; region {child} has the keys from there on{}", at.escape_ascii(), because(why));
-    StoredEvent { region_id: region.0, epoch: epoch.0, ..of_node("region_split", node, &why) }
+    of_region("region_split", node, region, epoch, &why)
 }
 
 /// A region has the keys of the second one as well, which began at this key and is gone.
@@ -107,7 +117,7 @@ pub fn region_merged(
     why: &str,
 ) -> StoredEvent {
     let why = format!("with region {merged}, which began at {}{}", at.escape_ascii(), because(why));
-    StoredEvent { region_id: region.0, epoch: epoch.0, ..of_node("region_merged", node, &why) }
+    of_region("region_merged", node, region, epoch, &why)
 }
 
 /// A region is not split, because one key has so many percent of its load.
@@ -118,7 +128,8 @@ pub fn region_hot_key(node: &NodeKey, region: RegionId, percent: u32) -> StoredE
     StoredEvent { region_id: region.0, ..of_node("region_hot_key", node, &why) }
 }
 
-fn because(why: &str) -> String {
+/// Returns `: why`, or nothing if no reason was given.
+pub(crate) fn because(why: &str) -> String {
     if why.is_empty() { String::new() } else { format!(": {why}") }
 }
 
@@ -268,6 +279,10 @@ pub fn brake_engaged(why: &str) -> StoredEvent {
 /// Failovers go on, or an operator overrides the brake.
 pub fn brake_released() -> StoredEvent {
     told("brake_released", "")
+}
+
+fn of_region(kind: &str, node: &NodeKey, region: RegionId, epoch: Epoch, why: &str) -> StoredEvent {
+    StoredEvent { region_id: region.0, epoch: epoch.0, ..of_node(kind, node, why) }
 }
 
 fn of_node(kind: &str, node: &NodeKey, why: &str) -> StoredEvent {

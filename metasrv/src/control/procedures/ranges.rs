@@ -4,11 +4,12 @@
 //! | --- | --- |
 //! | something is at work on the region, or it is being failed over | each would decide from what the other is about to change |
 //! | its datanode does not write to it now | what it has to take over may not be done |
+//! | a region that was split off it fails to take its keys over | the split could not be undone any more |
 //! | its datanode does not check the keys of writes | it would go on with keys that are another region's |
 //! | its datanode declines | the take-over would fail, for example on a full disk |
 //! | two regions that are not neighbours on one datanode | one of them is to be migrated first |
 //!
-//! A merge at the key of a failing split undoes that split, and the other way round: `control/take_overs.rs`.
+//! A merge at the key of a failing split undoes that split, and the other way round. `control/take_overs.rs` says on which storages.
 //!
 //! What is stored, and why it is safe: `leader/ranges.rs`.
 
@@ -22,11 +23,10 @@ use metasrv_core::procedure::{Claim, InFlight, Kind, ProcedureId};
 use metasrv_core::sharding::Found;
 use metasrv_core::time::BootTime;
 use metasrv_proto::admin::{
-    CheckTakeOver, FindBound, Instruction, KeyRange, MergeRequest, MergeResponse, RegionPart, SplitRequest,
-    SplitResponse, instruction,
+    CheckTakeOver, FindBound, KeyRange, MergeRequest, MergeResponse, RegionPart, SplitRequest, SplitResponse,
+    instruction,
 };
 use metasrv_proto::key::PackedRange;
-use metasrv_proto::meta::mailbox_message::Payload;
 
 use super::{Done, Event, refused};
 use crate::actor;
@@ -36,7 +36,6 @@ use crate::control::{self, Control, storage_calls};
 use crate::leader::{ControlError, Leader, Piece, Reply, SetBy};
 use crate::mailbox::HeartbeatMailbox;
 use crate::schema::event;
-use crate::wire;
 use crate::words::hexadecimal;
 
 /// A datanode has so long to say where a region should be split.
@@ -200,7 +199,7 @@ fn failing_take_over(control: &Control, piece: &Piece) -> Option<KeyRange> {
 
 /// Lets the datanode decline that the keys of `given` go to a new region, or to `merged_into`.
 ///
-/// Only an answer declines. The change is safe without one, and a take-over that then fails is undone.
+/// Only an answer declines. Without one the change is still safe: no write is lost if the take-over then fails.
 async fn check_take_over(
     leader: &Leader,
     mailbox: &HeartbeatMailbox,
@@ -317,6 +316,12 @@ fn find(
 fn is_ready(control: &Control, piece: &Piece, now: BootTime) -> Result<(), ControlError> {
     let Piece { node, region, epoch, .. } = piece;
     free_route(control, *region)?;
+    if let Some(taker) = control.take_overs.failing_taker(&control.leader, *region) {
+        return Err(refused(format!(
+            "region {taker} cannot take its keys over from region {region}, which must keep its range until that split is finished \
+             or undone: `metactl why region {taker}` says why"
+        )));
+    }
     let Some(entry) = control.leader.nodes().get(node) else {
         return Err(ControlError::NotFound(format!("there is no {node}")));
     };
@@ -364,17 +369,9 @@ async fn find_bound(
     found: &mut Option<Found>,
 ) -> Result<Vec<u8>, ControlError> {
     let Piece { node, region, .. } = piece;
-    let asked = Instruction {
-        term: leader.term().0,
-        action: Some(instruction::Action::FindBound(FindBound { region_id: region.0, by_bytes })),
-        ..Instruction::default()
-    };
-    let message = mailbox.message(node, "find_bound", Payload::Instruction(asked));
-    let header = wire::response_header(node, leader.term(), leader.installation());
-    let sent = mailbox.send(node, header, message, FIND_BOUND).await;
-    let outcome = match sent.map(|message| message.payload) {
-        Ok(Some(Payload::InstructionReply(reply))) => reply.outcomes.into_iter().next(),
-        Ok(_) => None,
+    let action = Some(instruction::Action::FindBound(FindBound { region_id: region.0, by_bytes }));
+    let outcome = match storage_calls::call(leader, mailbox, node, ("find_bound", FIND_BOUND), action).await {
+        Ok(outcomes) => outcomes.into_iter().next(),
         Err(error) => {
             return Err(refused(format!("{node} does not say where region {region} can be split: {error}")));
         }

@@ -200,7 +200,7 @@ async fn commit_steps(
         route.change(|common| Common { takes_over: None, ..common });
         edits.push(route.edit(Some(route.region.under(epoch, 0))));
         let why = format!("{}: {why}", describe(route));
-        events.push(event::of_region("region_recovered", &route.node, route.id, epoch, &why));
+        events.push(event::region_recovered(&route.node, route.id, epoch, &why));
     }
     leader.edit_routes(&edits, events).await?;
     for start in &changed {
@@ -229,7 +229,7 @@ async fn hold(
     let known = route.region.about.takes_over.as_deref();
     if known.is_none_or(|known| known.region_id != part.region_id || known.range != part.range) {
         route.change(|common| Common { takes_over: Some(Arc::new(part)), ..common });
-        let told = event::of_region("region_held", &route.node, route.id, epoch, &why);
+        let told = event::region_held(&route.node, route.id, epoch, &why);
         leader.edit_routes(&[route.edit(Some(route.region.under(epoch, 0)))], vec![told]).await?;
     }
     Ok((route.id, why))
@@ -248,15 +248,16 @@ pub(super) async fn release(
     epoch: Epoch,
 ) -> Result<(), RelocateError> {
     for batch in routes.chunks_mut(MAX_CHANGES - 1) {
-        let mut edits = Vec::with_capacity(batch.len());
+        let (mut edits, mut events) = (Vec::with_capacity(batch.len()), Vec::with_capacity(batch.len()));
         let mut by_node: BTreeMap<NodeKey, Vec<Reported>> = BTreeMap::new();
         for route in batch {
             route.change(|common| Common { restored: Epoch(0), ..common });
             let epoch = epoch.max(route.region.epoch.next());
             edits.push(route.edit(Some(route.region.under(epoch, 0))));
+            events.push(event::region_recovered(&route.node, route.id, epoch, "released after the restore"));
             by_node.entry(route.node).or_default().push(Reported { region: route.id, epoch });
         }
-        leader.edit_routes(&edits, Vec::new()).await?;
+        leader.edit_routes(&edits, events).await?;
         for edit in &edits {
             leader.recovery().held.remove(&edit.region);
         }

@@ -1,0 +1,108 @@
+//! Restores and failing splits on a storage that cannot list its regions.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use datanode::RegionPart;
+use datanode::prelude::*;
+use metasrv_tests::cluster::Cluster;
+use metasrv_tests::metactl::on;
+use metasrv_tests::wait::eventually;
+use serde_json::Value;
+
+use crate::recovery::{LONG, healthy, on_store, reports, restore, run};
+
+/// A server that takes ranges, stores nothing, and has none of the optional abilities.
+#[derive(Default)]
+struct Server {
+    is_full: AtomicBool,
+}
+
+#[async_trait]
+impl RegionServer for Server {
+    async fn open(&self, _: RegionId, _: OpenOptions) -> Result<(), RegionError> {
+        Ok(())
+    }
+
+    async fn close(&self, _: RegionId) -> Result<(), RegionError> {
+        Ok(())
+    }
+
+    async fn set_role(&self, _: RegionId, _: Epoch, _: RegionRole) {}
+
+    async fn flush(&self, _: RegionId) -> Result<(), RegionError> {
+        Ok(())
+    }
+
+    fn stats(&self) -> Vec<RegionStat> {
+        Vec::new()
+    }
+
+    fn takes_ranges(&self) -> bool {
+        true
+    }
+
+    async fn take_over(&self, _: RegionId, _: Epoch, _: &RegionPart) -> Result<(), RegionError> {
+        if self.is_full.load(Ordering::SeqCst) { Err(RegionError::new("the disk is full")) } else { Ok(()) }
+    }
+}
+
+/// Starts a replica and one datanode, with a keyspace of one region.
+async fn start() -> (Cluster, Arc<Server>, HeartbeatTask) {
+    let cluster = Cluster::builder().timing("2s", "2s", "200ms").start().await;
+    let (client, server) = (MetaClient::datanode(cluster.addrs(), 1).unwrap(), Arc::new(Server::default()));
+    let task =
+        HeartbeatTask::try_new(HeartbeatTaskOptions::new(client, "127.0.0.1:1", server.clone())).unwrap();
+    task.start();
+    cluster.connected(&[1]).await;
+    run(&cluster, "keyspace create names --range --wait --yes").await;
+    (cluster, server, task)
+}
+
+async fn first_keys(cluster: &Cluster) -> Vec<Value> {
+    run(cluster, "keyspace show names -o json").await.rows().iter().map(|row| row["start"].clone()).collect()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restore_serves_the_saved_ranges_and_warns_until_it_is_confirmed() {
+    let (mut cluster, _server, _task) = start().await;
+    on_store(&cluster, "snapshot save saved").await;
+    run(&cluster, "keyspace split names --at m").await;
+    healthy(&cluster).await;
+
+    restore(&mut cluster).await;
+    healthy(&cluster).await;
+    assert_eq!(first_keys(&cluster).await, [Value::Null]);
+    let status = reports(&cluster, "restore_unconfirmed").await;
+    assert!(status.data.contains("If keyspace names was split or merged after the snapshot"), "{status:?}");
+
+    // The warning is stored, so the next leader repeats it.
+    cluster.replicas[0].terminate(LONG).await;
+    cluster.start_replica(0);
+    reports(&cluster, "restore_unconfirmed").await;
+    run(&cluster, "snapshot confirm --reason checked").await;
+    assert!(!run(&cluster, "status -o json").await.data.contains("restore_unconfirmed"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_operator_undoes_a_failing_split() {
+    let (cluster, server, _task) = start().await;
+    server.is_full.store(true, Ordering::SeqCst);
+    run(&cluster, "keyspace split names --at m").await;
+    // The parent must keep its range, or the split could not be undone. This server names no key, so the command never splits.
+    eventually(LONG, "the parent is not split again", async || {
+        let refused = on(&cluster, "keyspace split names --region 1").await;
+        if refused.said.contains("region 2 cannot take its keys over") { Ok(()) } else { Err(refused.said) }
+    })
+    .await;
+
+    run(&cluster, "keyspace merge names --at m --reason full").await;
+    healthy(&cluster).await;
+    assert_eq!(first_keys(&cluster).await, [Value::Null]);
+    let parent = run(&cluster, "history region 1 -o json").await.rows();
+    let epoch = cluster.regions(0).await.unwrap()[0].epoch;
+    let last = parent.last().unwrap();
+    assert!(last["began_with"] == "take_over_undone" && last["epoch"] == epoch, "{parent:?}");
+    let child = run(&cluster, "history region 2 -o json").await.rows();
+    assert!(child.iter().all(|tenure| !tenure["until"].is_null()), "{child:?}");
+}
