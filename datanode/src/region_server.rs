@@ -292,7 +292,7 @@ pub trait RegionServer: Send + Sync + 'static {
     /// Moves the pairs of a split or merge into a region that is open as a leader under `epoch`. Afterwards the region must durably have
     /// exactly the pairs of `part.from` within `part.range`, and its own pairs outside of it. The steps, in order:
     ///
-    /// 1. If the region has a mark for this take-over, return: clients may have written to it since.
+    /// 1. If the region has a mark for this take-over, or for a later one from the same source, return: clients may have written to it since.
     /// 2. Refuse writers of `part.from` below `part.epoch`, if the storage fences.
     /// 3. Read `part.from` to its end, from the storage. A copy in memory is stale if another process has led that region since.
     /// 4. Replace the region's pairs in `part.range`, atomically and together with a mark that names `part.from` **and `part.epoch`**.

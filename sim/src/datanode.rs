@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use datanode::{
-    BootTime, Clock, Epoch, HandleControl, HandlerError, HeartbeatResponseHandler, HeartbeatTask,
-    HeartbeatTaskOptions, KeyRange, OpenAs, OpenOptions, RegionAliveKeeper, RegionError, RegionId,
-    RegionPart, RegionRole, RegionServer, RegionStat, ResponseContext,
+    Abilities, BootTime, Clock, Epoch, HandleControl, HandlerError, HeartbeatResponseHandler, HeartbeatTask,
+    HeartbeatTaskOptions, KeyRange, OpenAs, OpenOptions, OpenRequest, Recovery, RegionAliveKeeper,
+    RegionError, RegionId, RegionPart, RegionRole, RegionServer, RegionStat, ResponseContext, StoredRegion,
 };
 use metasrv_client::{MetaClient, MetaClientConfig};
 use metasrv_proto::admin::RenewedSet;
@@ -20,6 +20,7 @@ use rand::seq::IndexedRandom as _;
 use tokio::task::JoinSet;
 use tonic::transport::Server;
 
+use crate::catalog::FailingStep;
 use crate::host::HostClock;
 use crate::key_value::KeyValueService;
 use crate::net::NetworkOf;
@@ -218,7 +219,42 @@ impl Regions {
 }
 
 #[async_trait]
+impl Recovery for Regions {
+    async fn stored_regions(&self, after: RegionId, limit: usize) -> Result<Vec<StoredRegion>, RegionError> {
+        let listed = self.storage.list(after.0, limit);
+        self.takes(20).await;
+        Ok(listed)
+    }
+}
+
+#[async_trait]
 impl RegionServer for Regions {
+    async fn open_for_writing(&self, request: &OpenRequest) -> Result<(), RegionError> {
+        let (region, epoch) = (request.region, request.epoch);
+        RegionServer::open(self, region, OpenOptions::leader(epoch)).await?;
+        if let Some(part) = &request.take_over {
+            let failing = self.storage.catalog(|catalog| catalog.failing_step(region.0, part.epoch.0));
+            if failing != Some(FailingStep::Fence) {
+                self.take_over(region, epoch, part).await?;
+            }
+            if failing.is_some() {
+                return Err(RegionError::new("the disk is full"));
+            }
+        }
+        let writer = Writer { epoch: epoch.0, region: region.0, process: self.process };
+        match &request.range {
+            Some(range) if !self.storage.record(writer, range) => Err(self.refusal(region)),
+            _ => Ok(()),
+        }
+    }
+
+    fn abilities(&self) -> Abilities<'_> {
+        match self.storage.catalog(|catalog| catalog.lists()) {
+            true => Abilities::default().with_recovery(self),
+            false => Abilities::default(),
+        }
+    }
+
     async fn open(&self, region: RegionId, options: OpenOptions) -> Result<(), RegionError> {
         self.takes(20).await;
         if options.kind == OpenAs::Leader {

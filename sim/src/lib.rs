@@ -16,7 +16,7 @@
 //! | `etcd/` | the model etcd |
 //! | `replica.rs`, `datanode.rs`, `operator.rs` | the processes |
 //! | `key_value.rs`, `frontend.rs` | what datanodes serve by key, and the clients that ask for it |
-//! | `storage.rs`, `pairs.rs` | the storage that datanodes share |
+//! | `storage.rs`, `pairs.rs`, `catalog.rs` | the storage that datanodes share |
 //! | `invariant/` | the invariants, one a file |
 //! | `entropy.rs` | random bytes and clocks of a thread that simulates |
 //! | `trace.rs` | the hash of everything, and the lines for people |
@@ -25,6 +25,7 @@
 //! | `report.rs` | what many runs say together |
 //! | `interruptions/` | a separate test on the same machines: a real storage, interrupted before each of its operations |
 
+pub mod catalog;
 pub mod datanode;
 pub mod entropy;
 pub mod etcd;

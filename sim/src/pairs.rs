@@ -3,8 +3,9 @@
 //! A value is a number that rises with each put of its key, and of two the higher one counts: a put that comes late covers none that came after it.
 //! So what was acknowledged can be told from what is there. This is a witness as well: it notes what must not happen to a key.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
+use datanode::RegionPart;
 use metasrv_proto::admin::KeyRange;
 
 /// Keys that are written to, from `a` on.
@@ -36,8 +37,8 @@ pub struct Pairs {
 #[derive(Default)]
 struct Content {
     pairs: BTreeMap<u8, u64>,
-    /// The regions that it took over from.
-    taken: BTreeSet<u64>,
+    /// The epoch of the last take-over from each source.
+    taken: BTreeMap<u64, u64>,
 }
 
 /// What is known of a key, whichever region has it.
@@ -109,11 +110,13 @@ impl Pairs {
         pairs.into_iter().filter(|(key, _)| range.has_key(&[*key])).collect()
     }
 
-    /// A region has these pairs in a range from now on, and no others there, unless it took over from that region before.
-    pub fn take(&mut self, region: u64, from: u64, range: &KeyRange, pairs: BTreeMap<u8, u64>, marks: bool) {
+    /// A region has these pairs in a range from now on, and no others there, unless it has completed this take-over or a later one.
+    pub fn take(&mut self, region: u64, part: &RegionPart, pairs: BTreeMap<u8, u64>, marks: bool) {
         let content = self.regions.entry(region).or_default();
-        if content.taken.insert(from) || !marks {
-            content.pairs.retain(|key, _| !range.has_key(&[*key]));
+        let mark = content.taken.entry(part.from.0).or_default();
+        if *mark < part.epoch.0 || !marks {
+            *mark = part.epoch.0;
+            content.pairs.retain(|key, _| !part.range.has_key(&[*key]));
             content.pairs.extend(pairs);
         }
     }

@@ -30,7 +30,7 @@ pub fn line(outcome: &Outcome) -> String {
         "faults": faults,
         "matrix": matrix,
         "counts": [counts.terms, counts.failovers, counts.migrations, counts.restarts, counts.expiries,
-                   counts.writes, counts.grants, counts.commits, counts.splits, counts.merges],
+                   counts.writes, counts.grants, counts.commits, counts.splits, counts.merges, counts.undone],
     })
     .to_string()
 }
@@ -77,8 +77,19 @@ impl Report {
         self.simulated_ms += number(&run["simulated_ms"]);
         self.slowest = self.slowest.max((number(&run["healed_ms"]), seed));
         let counts: Vec<u64> = run["counts"].as_array().into_iter().flatten().map(number).collect();
-        if let [terms, failovers, migrations, restarts, expiries, writes, grants, commits, splits, merges] =
-            counts[..]
+        if let [
+            terms,
+            failovers,
+            migrations,
+            restarts,
+            expiries,
+            writes,
+            grants,
+            commits,
+            splits,
+            merges,
+            undone,
+        ] = counts[..]
         {
             self.counts.add(&Counts {
                 terms,
@@ -86,6 +97,7 @@ impl Report {
                 migrations,
                 splits,
                 merges,
+                undone,
                 restarts,
                 expiries,
                 writes,
@@ -109,6 +121,7 @@ impl Report {
             migrations,
             splits,
             merges,
+            undone,
             restarts,
             expiries,
             writes,
@@ -116,8 +129,8 @@ impl Report {
             commits,
         } = self.counts;
         format!(
-            "terms {terms}, failovers {failovers}, migrations {migrations}, splits {splits}, merges {merges}, restarts {restarts}, \
-             expired leases {expiries}, writes {writes}, grants {grants}, commits {commits}"
+            "terms {terms}, failovers {failovers}, migrations {migrations}, splits {splits}, merges {merges}, undone {undone}, \
+             restarts {restarts}, expired leases {expiries}, writes {writes}, grants {grants}, commits {commits}"
         )
     }
 
@@ -129,6 +142,7 @@ impl Report {
             ("a region was migrated", counts.migrations),
             ("a region was split", counts.splits),
             ("regions were merged", counts.merges),
+            ("a split or merge was undone", counts.undone),
             ("a region was given back to a restarted process", counts.restarts),
             ("a lease expired", counts.expiries),
             ("a second leader", counts.terms.saturating_sub(self.seeds)),

@@ -48,6 +48,8 @@ pub struct Settings {
     pub fencing: bool,
     /// The storage refuses older writers, relied on or not.
     pub refuses: bool,
+    /// The storage can list its regions, and some take-overs keep failing on it.
+    pub lists: bool,
     /// The keyspace is one of hashes.
     pub hashed: bool,
     /// A mistake that has to be found.
@@ -88,10 +90,12 @@ impl Settings {
             plant,
             fencing,
             refuses: fencing || random.random_bool(0.5),
+            lists: false,
             hashed: random.random_bool(0.3),
             idle_ms: *[300, 1_500, 5_000].choose(random).unwrap_or(&1_500),
         };
         settings.weather.blocks_udp = random.random_bool(0.25);
+        settings.lists = random.random_bool(0.5);
         settings
     }
 }

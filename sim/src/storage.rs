@@ -8,8 +8,9 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 
-use datanode::RegionPart;
+use datanode::{Epoch, KeyRange, RegionId, RegionPart, StoredRegion};
 
+use crate::catalog::Catalog;
 use crate::pairs::{Pairs, Writer};
 use crate::plant::Plant;
 
@@ -26,12 +27,24 @@ struct State {
     broken: Vec<String>,
     /// Regions and the epochs that were claimed for them, since this was asked last.
     claims: Vec<(u64, u64)>,
+    contested: Vec<Contest>,
     written: u64,
     /// It refuses writers of lower epochs than the one that was claimed last.
     refuses: bool,
     plant: Option<Plant>,
     /// What regions of the keyspace have.
     pairs: Pairs,
+    catalog: Catalog,
+}
+
+/// Two processes have opened a region under one epoch.
+pub struct Contest {
+    /// The region.
+    pub region: u64,
+    /// The epoch.
+    pub epoch: u64,
+    /// The first process and the second.
+    pub processes: [u64; 2],
 }
 
 #[derive(Default)]
@@ -45,10 +58,12 @@ struct Shelf {
 }
 
 impl Storage {
-    /// An empty one. `refuses`: it refuses older writers, unless a mistake is planted.
-    pub fn new(refuses: bool, plant: Option<Plant>) -> Storage {
+    /// An empty one. `refuses`: it refuses older writers, unless a mistake is planted. `lists`: it can list its regions.
+    pub fn new(refuses: bool, lists: bool, plant: Option<Plant>) -> Storage {
         let storage = Storage::default();
-        storage.with(|state| (state.refuses, state.plant) = (refuses, plant));
+        storage.with(|state| {
+            (state.refuses, state.catalog, state.plant) = (refuses, Catalog::new(lists), plant)
+        });
         storage
     }
 
@@ -71,10 +86,7 @@ impl Storage {
             let same = shelf.epoch == epoch && shelf.process == process;
             if shelf.epoch >= epoch && !same {
                 if shelf.epoch == epoch && !shelf.is_raised {
-                    let first = shelf.process;
-                    state.broken.push(format!(
-                        "region {region}: processes {first} and {process} both claim epoch {epoch}"
-                    ));
+                    state.contested.push(Contest { region, epoch, processes: [shelf.process, process] });
                 }
                 return if state.refuses { Err(state.shelves[&region].epoch) } else { Ok(()) };
             }
@@ -117,7 +129,7 @@ impl Storage {
             let is_taken = state.takes(writer);
             if is_taken {
                 let marks = state.plant != Some(Plant::TakesOverAgain);
-                state.pairs.take(writer.region, part.from.0, &part.range, pairs, marks);
+                state.pairs.take(writer.region, part, pairs, marks);
             }
             is_taken
         })
@@ -126,6 +138,31 @@ impl Storage {
     /// Uses what regions of the keyspace have.
     pub fn pairs<T>(&self, use_it: impl FnOnce(&mut Pairs) -> T) -> T {
         self.with(|state| use_it(&mut state.pairs))
+    }
+
+    /// Uses the recorded ranges and the failing take-overs.
+    pub fn catalog<T>(&self, use_it: impl FnOnce(&mut Catalog) -> T) -> T {
+        self.with(|state| use_it(&mut state.catalog))
+    }
+
+    /// Records the range of a region, as the last step of an open. Returns whether the storage still accepts this writer.
+    pub fn record(&self, writer: Writer, range: &KeyRange) -> bool {
+        self.with(|state| {
+            state.catalog.record(writer.region, writer.epoch, range);
+            state.takes(writer)
+        })
+    }
+
+    /// Lists up to `limit` regions with ids above `after`.
+    pub fn list(&self, after: u64, limit: usize) -> Vec<StoredRegion> {
+        self.with(|state| {
+            let stored = |(region, shelf): (&u64, &Shelf)| {
+                let mut stored = StoredRegion::new(RegionId(*region), Epoch(shelf.epoch));
+                stored.ranges = state.catalog.ranges(*region);
+                stored
+            };
+            state.shelves.range(after + 1..).take(limit).map(stored).collect()
+        })
     }
 
     /// A write by a process that has a valid right; says whether it is taken. `alone`: the storage is relied on to keep writers apart, so that
@@ -171,6 +208,11 @@ impl Storage {
     /// Regions and the epochs that were claimed for them, since this was asked last.
     pub fn take_claims(&self) -> Vec<(u64, u64)> {
         self.with(|state| std::mem::take(&mut state.claims))
+    }
+
+    /// Returns the epochs that a second process has claimed since the last call.
+    pub fn take_contested(&self) -> Vec<Contest> {
+        self.with(|state| std::mem::take(&mut state.contested))
     }
 
     /// How many writes were taken so far.

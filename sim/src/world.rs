@@ -11,6 +11,7 @@ use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 use tokio::sync::watch;
 
+use crate::catalog::Catalog;
 use crate::datanode::{Common, Grant, Process};
 use crate::etcd::{Commit, MEMBERS, ModelEtcd};
 use crate::fault::{Action, Fault, Plan};
@@ -93,7 +94,7 @@ impl World {
         let etcd = ModelEtcd::new(random.random());
         etcd.plant(plant);
         let etcd_clock = HostClock::new(0, draw_rate(&mut random), Duration::ZERO);
-        let storage = Storage::new(settings.refuses, plant);
+        let storage = Storage::new(settings.refuses, settings.lists, plant);
         let mut world = World {
             now: 0,
             settings,
@@ -238,6 +239,7 @@ impl World {
         self.schedule.clear();
         self.net.heal();
         self.etcd.heal();
+        self.storage.catalog(Catalog::heal);
         // One that was asked for while its process stood still has not begun.
         self.machines.iter().for_each(|machine| machine.faults.block_loop(Duration::ZERO));
         self.desk.calm.store(true, std::sync::atomic::Ordering::Relaxed);

@@ -1,17 +1,21 @@
 //! I2: what is offered to the storage with a valid right has epochs that never decrease, and each epoch is one process's. None
 //! is claimed before it is committed. A drop commits the epoch after the last one, which is claimed to shut the last writer out.
+//! Nobody writes under that epoch, so a second process may claim it if the reply of the first one is lost.
 //!
 //! The storage would refuse an old epoch. That it never has to is the work of the leases.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Invariant, Moment, route_changes};
+use crate::storage::Contest;
 
 /// See the module; the rest the storage remembers.
 #[derive(Default)]
 pub struct StorageEpochs {
     /// The highest epoch of each region that was committed.
     committed: BTreeMap<u64, u64>,
+    /// Each dropped region with the epoch that only fences it.
+    fences: BTreeSet<(u64, u64)>,
 }
 
 impl Invariant for StorageEpochs {
@@ -21,6 +25,9 @@ impl Invariant for StorageEpochs {
 
     fn look(&mut self, moment: &Moment<'_>) -> Result<(), String> {
         for change in moment.commits.iter().flat_map(route_changes) {
+            if let (Some(last), None) = (&change.before, &change.after) {
+                self.fences.insert((change.region, last.epoch + 1));
+            }
             if let Some(epoch) =
                 change.after.map(|after| after.epoch).or(change.before.map(|last| last.epoch + 1))
             {
@@ -31,6 +38,13 @@ impl Invariant for StorageEpochs {
         for (region, epoch) in moment.world.storage.take_claims() {
             if self.committed.get(&region).is_none_or(|committed| *committed < epoch) {
                 return Err(format!("region {region}: epoch {epoch} is claimed, and was not committed"));
+            }
+        }
+        for Contest { region, epoch, processes: [first, second] } in moment.world.storage.take_contested() {
+            if !self.fences.contains(&(region, epoch)) {
+                return Err(format!(
+                    "region {region}: processes {first} and {second} both claim epoch {epoch}"
+                ));
             }
         }
         match moment.world.storage.take_broken() {

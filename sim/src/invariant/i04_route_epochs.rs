@@ -1,7 +1,9 @@
-//! I4: each change of who leads a region raises its epoch; no epoch of a region is used twice, nor the id of one that was
-//! dropped.
+//! I4: each change of who leads a region raises its epoch, and no epoch of a region is used twice. No id is given to a second region:
+//! a route that was deleted returns only when its merge is undone, with the same first key and under a higher epoch.
 
 use std::collections::BTreeMap;
+
+use metasrv_proto::admin::RouteRecord;
 
 use super::{Invariant, Moment, route_changes};
 
@@ -10,6 +12,15 @@ use super::{Invariant, Moment, route_changes};
 pub struct RouteEpochs {
     /// The highest epoch that each region ever had.
     highest: BTreeMap<u64, u64>,
+    /// The first key of each keyspace region whose route was deleted.
+    ended: BTreeMap<u64, Vec<u8>>,
+}
+
+impl RouteEpochs {
+    fn is_undone_merge(&self, region: u64, route: &RouteRecord, highest: u64) -> bool {
+        let start = route.range.as_ref().map(|range| &range.start);
+        route.epoch > highest && start.is_some() && self.ended.get(&region) == start
+    }
 }
 
 impl Invariant for RouteEpochs {
@@ -20,10 +31,15 @@ impl Invariant for RouteEpochs {
     fn look(&mut self, moment: &Moment<'_>) -> Result<(), String> {
         for change in moment.commits.iter().flat_map(route_changes) {
             let region = change.region;
-            let Some(after) = &change.after else { continue };
+            let Some(after) = &change.after else {
+                self.ended.extend(change.before.and_then(|last| Some((region, last.range?.start))));
+                continue;
+            };
             let highest = self.highest.get(&region).copied();
             let said = match (&change.before, highest) {
-                (None, Some(highest)) => format!("is created again after epoch {highest}"),
+                (None, Some(highest)) if !self.is_undone_merge(region, after, highest) => {
+                    format!("is created again after epoch {highest}")
+                }
                 (Some(before), _) if before.node_id != after.node_id && after.epoch <= before.epoch => {
                     format!("moves under epoch {} after {}", after.epoch, before.epoch)
                 }

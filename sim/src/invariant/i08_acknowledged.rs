@@ -83,14 +83,16 @@ impl Invariant for Acknowledged {
             }
             let told: EventsRecord = decoded(change.value.as_ref()).unwrap_or_default();
             for event in told.events {
-                let operation = match event.kind.as_str() {
-                    "region_split" => Operation::Split,
-                    "region_merged" => Operation::Merge,
+                let operations: &[Operation] = match event.kind.as_str() {
+                    "region_split" => &[Operation::Split],
+                    "region_merged" => &[Operation::Merge],
+                    // Either operation can undo the other. The reason tells which one was called.
+                    "take_over_undone" => &[Operation::Split, Operation::Merge],
                     _ => continue,
                 };
                 // The operator's reason comes last.
                 let reason = event.why.rsplit(": ").next().unwrap_or_default();
-                self.begins(operation, reason.to_owned(), now);
+                operations.iter().for_each(|operation| self.begins(*operation, reason.to_owned(), now));
             }
         }
         Ok(())

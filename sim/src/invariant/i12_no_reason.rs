@@ -25,6 +25,10 @@ impl Invariant for NoReason {
             }
             let Some(told) = decoded::<EventsRecord>(change.value.as_ref()) else { continue };
             for event in told.events.iter().filter(|event| event.kind == "region_failed_over") {
+                // The leader tries a region that fails to open on another node.
+                if moment.world.storage.catalog(|catalog| catalog.has_failed(event.region_id)) {
+                    continue;
+                }
                 let host = format!("d{}", event.from_node_id);
                 let disturbed = moment.world.disturbed.get(&host).copied();
                 if disturbed.is_none_or(|until| until + LATELY < moment.world.now) {

@@ -19,6 +19,8 @@ pub struct Counts {
     pub splits: u64,
     /// Regions that went to their neighbours.
     pub merges: u64,
+    /// Splits and merges that were undone.
+    pub undone: u64,
     /// Regions that stayed with a restarted process of their node.
     pub restarts: u64,
     /// Leases of candidates that expired.
@@ -51,6 +53,7 @@ impl Counts {
                     "region_migrated" => self.migrations += 1,
                     "region_split" => self.splits += 1,
                     "region_merged" => self.merges += 1,
+                    "take_over_undone" => self.undone += 1,
                     _ => {}
                 }
             }
@@ -88,6 +91,7 @@ impl Counts {
         self.migrations += other.migrations;
         self.splits += other.splits;
         self.merges += other.merges;
+        self.undone += other.undone;
         self.restarts += other.restarts;
         self.expiries += other.expiries;
         self.writes += other.writes;
