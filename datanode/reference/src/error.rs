@@ -39,7 +39,7 @@ pub enum KeyValueError {
         region: RegionId,
         /// Its folder.
         folder: String,
-        /// What is missing.
+        /// The missing or damaged file.
         why: String,
     },
     /// The region cannot finish a split or merge, because files of the source are missing.
@@ -54,7 +54,7 @@ pub enum KeyValueError {
         from: RegionId,
         /// The source's folder.
         folder: String,
-        /// What is missing.
+        /// The missing or damaged file.
         why: String,
     },
     /// The copy of a split or merge does not fit on the disk. Nothing was written.

@@ -40,7 +40,7 @@ pub fn stored_regions(shared: &Path, after: RegionId, limit: usize) -> Result<Ve
 fn describe(shared: &Path, region: RegionId) -> Result<StoredRegion> {
     let newest =
         |ranges: &[(Epoch, KeyRange)]| ranges.iter().map(|(epoch, _)| *epoch).max().unwrap_or_default();
-    let (segments, log) = (Segments::of(shared, region), RangeLog::of(shared, region));
+    let (segments, log) = (Segments::of(shared, region), RangeLog::new(shared, region));
     let mut ranges = log.read()?;
     let epochs = segments.epochs()?;
     let written = newest_write(&segments, &epochs, newest(&ranges))?;

@@ -34,7 +34,7 @@ pub struct RangeLog {
 
 impl RangeLog {
     /// The records of `region` below the shared directory. Reads and creates nothing.
-    pub fn of(shared: &Path, region: RegionId) -> RangeLog {
+    pub fn new(shared: &Path, region: RegionId) -> RangeLog {
         RangeLog { shared: shared.to_owned(), path: shared.join(FOLDER).join(region.to_string()) }
     }
 
@@ -140,7 +140,7 @@ mod tests {
         let place = tempfile::tempdir().unwrap();
         let torn = format!("\n{}", encode(Epoch(2), &range(b"f")));
         for cut in 0..torn.len() {
-            let log = RangeLog::of(place.path(), RegionId(cut as u64));
+            let log = RangeLog::new(place.path(), RegionId(cut as u64));
             log.append(Epoch(1), &range(b"")).unwrap();
             let mut file = OpenOptions::new().append(true).open(&log.path).unwrap();
             file.write_all(&torn.as_bytes()[..cut]).unwrap();
@@ -156,7 +156,7 @@ mod tests {
     #[test]
     fn a_record_of_a_newer_format_is_an_error() {
         let place = tempfile::tempdir().unwrap();
-        let log = RangeLog::of(place.path(), RegionId(1));
+        let log = RangeLog::new(place.path(), RegionId(1));
         log.append(Epoch(1), &range(b"")).unwrap();
         let text = "2 3 7 key x x";
         std::fs::write(&log.path, format!("{text} {:08x}\n", crc32fast::hash(text.as_bytes()))).unwrap();

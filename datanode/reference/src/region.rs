@@ -113,7 +113,7 @@ impl RegionStore {
             shared: shared.to_owned(),
             segments,
             marker,
-            ranges: RangeLog::of(shared, region),
+            ranges: RangeLog::new(shared, region),
             region,
             owner,
             log: Mutex::default(),

@@ -65,7 +65,7 @@ pub struct Candidate {
 pub struct Needs<'a> {
     /// Id of the storage that its data is in. Empty: not known, or it has none yet.
     pub storage: &'a str,
-    /// Its group, which is the name of its keyspace if it has one. Empty: none.
+    /// The region's group, which is the name of its keyspace if it has one. Empty: none.
     pub group: &'a str,
     /// It belongs to a keyspace: each write is admitted by its key.
     pub range: bool,

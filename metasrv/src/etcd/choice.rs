@@ -11,7 +11,7 @@
 
 use std::collections::BTreeMap;
 
-/// What a cluster holds under the prefix. A later variant is a stronger claim to be the right cluster.
+/// The metadata that a cluster holds under the prefix. A later variant is a stronger claim to be the right cluster.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) enum Content {
     /// The cluster denies this process access.

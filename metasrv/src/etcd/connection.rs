@@ -360,7 +360,7 @@ impl Members {
             .endpoints
             .iter()
             .map(|url| {
-                // Whoever writes a password there has written it into a log already, if this one names it.
+                // The URL may contain a password, so the error must not repeat it.
                 if url.contains('@') {
                     let why =
                         "an etcd endpoint names a user: --etcd-user and --etcd-password-file are for that";

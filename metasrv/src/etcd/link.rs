@@ -38,7 +38,7 @@ pub(super) struct Link {
     peer: Arc<Peer>,
 }
 
-/// What a link knows of the other end.
+/// The endpoint that a link connects to, and the cluster that it must reach.
 struct Peer {
     cluster: Arc<Cluster>,
     /// The id of its cluster, once verified.

@@ -11,7 +11,7 @@ use super::{Saved, Snapshot, decode, decode_route, saved};
 use crate::schema::keys::Keys;
 use crate::store::Page;
 
-/// What happened to a keyspace after the snapshot was taken.
+/// A change to a keyspace after the snapshot was taken.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Change {
     /// Only the snapshot has the keyspace.
@@ -52,10 +52,10 @@ pub struct ChangedKeyspace {
 /// Why the store does not show what happened after the snapshot.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum NotComparable {
-    /// It is new, or was emptied.
+    /// The store is new, or was emptied.
     #[error("the store holds no metadata")]
     Empty,
-    /// It is a mixture of old and new records.
+    /// The store has a mixture of old and new records.
     #[error("an earlier restore has partly replaced the store")]
     HalfRestored,
 }

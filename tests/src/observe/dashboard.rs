@@ -40,7 +40,7 @@ pub struct Panel {
     pub unit: &'static str,
     /// What to make of it, in a sentence.
     pub about: &'static str,
-    /// What it asks, and how each line is called. `@` stands for the chosen installation, `[~]` for the interval of a rate.
+    /// The panel's queries, each with its legend. `@` stands for the chosen installation, `[~]` for the interval of a rate.
     pub queries: &'static [(&'static str, &'static str)],
     /// Whether there is always an answer.
     pub seen: Seen,
