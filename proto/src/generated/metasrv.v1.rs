@@ -1381,7 +1381,7 @@ pub struct AdviseResponse {
 pub struct Advice {
     #[prost(string, tag = "1")]
     pub keyspace: ::prost::alloc::string::String,
-    /// stands_still, split, move, merge, left_alone.
+    /// stands_still, split, move, merge, left_alone; failed for a step that the leader tried in vain.
     #[prost(string, tag = "2")]
     pub action: ::prost::alloc::string::String,
     /// The region; of a merge the one that gets the keys of both. 0: none.
@@ -6140,7 +6140,7 @@ pub struct FencingResponse {
     pub state: ::prost::alloc::string::String,
     #[prost(uint64, tag = "2")]
     pub term: u64,
-    /// off: what keeps it from being switched on. ends: datanodes that may write past their leases still.
+    /// off: what keeps it from being switched on. on, ends: datanodes that have not confirmed the change.
     #[prost(string, repeated, tag = "3")]
     pub waits_for: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     /// Datanodes that stop writing when their leases expire, even while fencing is on.
