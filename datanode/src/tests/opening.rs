@@ -223,6 +223,17 @@ async fn an_override_gets_everything_in_one_call() {
     assert_eq!(requests[0].installation, super::fake::header(1).installation);
 }
 
+/// A restore may have given the keys back to their source, which the taker's own epoch in the storage does not show.
+#[tokio::test]
+async fn a_taker_serves_no_read_before_its_first_lease() {
+    let mut node = Instructed::start(Arc::new(Able::default())).await;
+    assert_eq!(node.open(plain(1, 2)).await, "");
+    assert_eq!(node.open(taker(2, 2, "m", 1)).await, "");
+    let keeper = node.node.task.keeper();
+    assert!(keeper.read_guard(RegionId(1)).is_ok());
+    assert!(matches!(keeper.read_guard(RegionId(2)), Err(crate::NotWritable::NotLeased(_))));
+}
+
 #[tokio::test]
 async fn a_fenced_region_gets_its_range_under_the_same_epoch() {
     let server = Arc::new(Able::default());
