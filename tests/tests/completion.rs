@@ -52,9 +52,10 @@ impl RegionServer for Server {
     }
 }
 
-fn start_datanode(cluster: &Cluster, id: u64, mode: watch::Receiver<Opening>) -> HeartbeatTask {
+/// Starts a datanode in this process.
+pub fn start_datanode(cluster: &Cluster, id: u64, server: Arc<dyn RegionServer>) -> HeartbeatTask {
     let client = MetaClient::datanode(cluster.addrs(), id).unwrap();
-    let options = HeartbeatTaskOptions::new(client, format!("127.0.0.1:{id}"), Arc::new(Server(mode)));
+    let options = HeartbeatTaskOptions::new(client, format!("127.0.0.1:{id}"), server);
     let task = HeartbeatTask::try_new(options).unwrap();
     task.start();
     task
@@ -73,7 +74,7 @@ impl Pair {
         let cluster = Cluster::builder().replicas(1).timing("5s", "5s", "200ms").start().await;
         let target = watch::channel(mode).0;
         let modes = [(1, watch::channel(Opening::Works).1), (2, target.subscribe())];
-        let tasks = modes.map(|(id, mode)| start_datanode(&cluster, id, mode));
+        let tasks = modes.map(|(id, mode)| start_datanode(&cluster, id, Arc::new(Server(mode))));
         cluster.connected(&[1, 2]).await;
         cluster.create_regions(1, Some(1)).await;
         cluster.all_writable(1, LONG).await;
@@ -137,7 +138,7 @@ async fn a_panic_in_the_targets_open_undoes_the_migration() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_drain_passes_over_a_target_that_fails() {
     let pair = Pair::start(Opening::Panics).await;
-    let _third = start_datanode(&pair.cluster, 3, watch::channel(Opening::Works).1);
+    let _third = start_datanode(&pair.cluster, 3, Arc::new(Server(watch::channel(Opening::Works).1)));
     pair.cluster.connected(&[1, 2, 3]).await;
     pair.cluster.create_regions(2, Some(3)).await;
     let run = metactl::on(&pair.cluster, "node drain 1 --wait --timeout 45s").await;

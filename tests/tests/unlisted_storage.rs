@@ -10,6 +10,7 @@ use metasrv_tests::metactl::on;
 use metasrv_tests::wait::eventually;
 use serde_json::Value;
 
+use crate::completion::start_datanode;
 use crate::recovery::{LONG, healthy, on_store, reports, restore, run};
 
 /// A server that takes ranges, stores nothing, and has none of the optional abilities.
@@ -50,10 +51,8 @@ impl RegionServer for Server {
 /// Starts a replica and one datanode, with a keyspace of one region.
 async fn start() -> (Cluster, Arc<Server>, HeartbeatTask) {
     let cluster = Cluster::builder().timing("2s", "2s", "200ms").start().await;
-    let (client, server) = (MetaClient::datanode(cluster.addrs(), 1).unwrap(), Arc::new(Server::default()));
-    let task =
-        HeartbeatTask::try_new(HeartbeatTaskOptions::new(client, "127.0.0.1:1", server.clone())).unwrap();
-    task.start();
+    let server = Arc::new(Server::default());
+    let task = start_datanode(&cluster, 1, server.clone());
     cluster.connected(&[1]).await;
     run(&cluster, "keyspace create names --range --wait --yes").await;
     (cluster, server, task)
