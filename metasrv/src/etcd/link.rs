@@ -38,7 +38,7 @@ pub(super) struct Link {
     peer: Arc<Peer>,
 }
 
-/// The endpoint that a link connects to, and the cluster that it must reach.
+/// The etcd cluster that a link must reach, and the result of verifying it.
 struct Peer {
     cluster: Arc<Cluster>,
     /// The id of its cluster, once verified.
