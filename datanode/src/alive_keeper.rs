@@ -26,7 +26,7 @@ use crate::open_regions::OpenRegions;
 use crate::orderly_stop::EVERY_EPOCH;
 use crate::read_guard::ReadGuard;
 use crate::region_lease::{Granted, Opening, RegionLeaseHandle};
-use crate::region_report::{RegionReport, Said};
+use crate::region_report::{MAX_ALWAYS_COLLECTED, RegionReport, Said};
 use crate::region_server::{OpenOptions, RegionRole, RegionServer, RegionServerEvent};
 use crate::response::{HandleControl, HandlerError, HeartbeatResponseHandler, ResponseContext};
 use crate::write_guard::{NotWritable, WriteGuard, Writes};
@@ -214,10 +214,17 @@ impl RegionAliveKeeper {
     /// What a heartbeat of this moment says of the regions, with the time that it carries: all of them, or the digest of all
     /// and what has changed since the heartbeat before it. `handshake`: it begins a stream.
     pub(crate) fn report(&self, handshake: bool, knows_sets: bool) -> (u64, Said) {
-        let is_brief = !handshake && knows_sets && !self.list_wanted.load(Ordering::Acquire) && {
-            let (regions, now_ms) = (self.len(), self.duration_since_epoch_ms());
-            !self.reports.lock().unwrap_or_else(PoisonError::into_inner).is_collection_due(regions, now_ms)
-        };
+        self.build_report(handshake, knows_sets, false)
+    }
+
+    /// The report of a heartbeat between two scheduled ones. On a large datanode it collects no figures.
+    pub(crate) fn unscheduled_report(&self, knows_sets: bool) -> (u64, Said) {
+        let is_brief =
+            knows_sets && self.len() > MAX_ALWAYS_COLLECTED && !self.list_wanted.load(Ordering::Acquire);
+        self.build_report(false, knows_sets, is_brief)
+    }
+
+    fn build_report(&self, handshake: bool, knows_sets: bool, is_brief: bool) -> (u64, Said) {
         let stats = if is_brief { Vec::new() } else { self.server.stats() };
         let mut reports = self.reports.lock().unwrap_or_else(PoisonError::into_inner);
         // Read before the regions are: a region that is opened in between is newer than this request.

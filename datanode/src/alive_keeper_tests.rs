@@ -346,7 +346,7 @@ async fn a_stopped_region_proves_no_read_by_its_lease() {
 
 /// A failover gives a datanode 25 regions every 5 ms, and each instruction causes a heartbeat.
 #[tokio::test(start_paused = true)]
-async fn heartbeats_of_a_large_datanode_collect_figures_only_a_few_times_a_second() {
+async fn only_scheduled_heartbeats_of_a_large_datanode_collect_figures() {
     let told = Arc::new(Told::default());
     let keeper = RegionAliveKeeper::new(
         told.clone(),
@@ -365,12 +365,12 @@ async fn heartbeats_of_a_large_datanode_collect_figures_only_a_few_times_a_secon
     for first in (3_001..7_976).step_by(25) {
         tokio::time::advance(Duration::from_millis(5)).await;
         (first..first + 25).for_each(open);
-        let (_, (listed, set)) = keeper.report(false, true);
+        let (_, (listed, set)) = keeper.unscheduled_report(true);
         assert!(set.count == first + 24 && listed.iter().any(|stat| stat.region_id == first));
         collections += set.rcus;
     }
-    assert_eq!(collections, 3);
-    tokio::time::advance(Duration::from_millis(250)).await;
-    let (_, (listed, _)) = keeper.report(false, true);
+    assert_eq!(collections, 0);
+    let (_, (listed, set)) = keeper.report(false, true);
+    assert_eq!(set.rcus, 2);
     assert!(listed.iter().any(|stat| (stat.region_id, stat.approximate_bytes) == (7_975, 9)));
 }

@@ -10,7 +10,7 @@
 //! The sums over all regions are in each heartbeat, so that nothing of them is lost.
 //!
 //! Collecting the figures costs time for every open region, and each instruction causes a heartbeat. A datanode with many regions therefore
-//! sends *brief* heartbeats between two collections, which list only how regions are held. Otherwise opening n regions would cost n².
+//! sends *brief* heartbeats between two scheduled ones, which list only how regions are held. Otherwise opening n regions would cost n².
 
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, HashMap};
@@ -34,11 +34,8 @@ const LEAST_UNITS: i64 = 16;
 /// The same for bytes.
 const LEAST_BYTES: i64 = 1 << 20;
 
-/// Up to this number of open regions, every heartbeat collects their figures.
-const MAX_ALWAYS_COLLECTED: usize = 2_000;
-
-/// With more regions, the least time between two collections, in milliseconds.
-const COLLECTION_PAUSE_MS: u64 = 250;
+/// Up to this number of open regions, every heartbeat collects their figures. With more, only scheduled heartbeats do.
+pub(crate) const MAX_ALWAYS_COLLECTED: usize = 2_000;
 
 /// Which figures were listed, and whose turn it is.
 pub(crate) struct RegionReport {
@@ -107,11 +104,6 @@ impl RegionReport {
             outdated: BTreeSet::new(),
             bytes: 0,
         }
-    }
-
-    /// Whether a heartbeat at `now_ms` collects the figures of this number of regions. If not, it may be brief.
-    pub(crate) fn is_collection_due(&self, regions: usize, now_ms: u64) -> bool {
-        regions <= MAX_ALWAYS_COLLECTED || now_ms.saturating_sub(self.turned_at_ms) >= COLLECTION_PAUSE_MS
     }
 
     /// Lists the regions that are held differently now, with their last figures. Reads and writes count with the next collection.

@@ -19,6 +19,7 @@ use tokio::time::Instant;
 use crate::heartbeat_task::Shared;
 use crate::lane::Lane;
 use crate::mailbox::OutgoingMessage;
+use crate::region_report::Said;
 use crate::response::{HandleControl, HandlerError, HeartbeatResponseHandler, ResponseContext};
 
 /// Changes of regions are reported at once, but those of so long a time together: an instruction that opens a thousand
@@ -74,8 +75,16 @@ impl Datanode {
 
     /// A heartbeat of this moment: the stats of all open regions, or their digest and what has changed.
     fn report(&self, handshake: bool) -> HeartbeatRequest {
-        let (duration_since_epoch, (region_stats, region_set)) =
-            self.shared.keeper.report(handshake, self.knows_sets);
+        self.request(handshake, self.shared.keeper.report(handshake, self.knows_sets))
+    }
+
+    /// A heartbeat between two scheduled ones.
+    fn unscheduled_report(&self) -> HeartbeatRequest {
+        self.request(false, self.shared.keeper.unscheduled_report(self.knows_sets))
+    }
+
+    fn request(&self, handshake: bool, report: (u64, Said)) -> HeartbeatRequest {
+        let (duration_since_epoch, (region_stats, region_set)) = report;
         HeartbeatRequest {
             duration_since_epoch,
             region_stats,
@@ -134,14 +143,14 @@ impl SessionNode for Datanode {
                     if counts {
                         self.gathered = None;
                     }
-                    return self.report(false);
+                    return self.unscheduled_report();
                 }
                 () = self.shared.keeper.changed(), if gathered.is_none() => {
                     self.gathered = Some(Instant::now() + GATHER);
                 }
                 () = gathering => {
                     self.gathered = None;
-                    return self.report(false);
+                    return self.unscheduled_report();
                 }
             }
         }
