@@ -1,6 +1,6 @@
 //! The part of the simulated storage that lets the leader undo a take-over: recorded ranges, and take-overs that keep failing.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use datanode::{Epoch, KeyRange};
 use rand::Rng as _;
@@ -25,6 +25,8 @@ pub struct Catalog {
     ranges: BTreeMap<u64, Vec<(Epoch, KeyRange)>>,
     /// The outcome of each take-over, by the receiving region and the epoch of the split or merge.
     take_overs: BTreeMap<(u64, u64), Option<FailingStep>>,
+    /// Each region and epoch whose open failed at its take-over.
+    failed_opens: BTreeSet<(u64, u64)>,
 }
 
 impl Catalog {
@@ -60,9 +62,14 @@ impl Catalog {
         })
     }
 
-    /// Returns whether a take-over has ever kept this region from opening.
-    pub fn has_failed(&self, region: u64) -> bool {
-        self.take_overs.range((region, 0)..=(region, u64::MAX)).any(|(_, step)| step.is_some())
+    /// Records that a take-over kept a region from opening under an epoch.
+    pub fn record_failure(&mut self, region: u64, epoch: u64) {
+        self.failed_opens.insert((region, epoch));
+    }
+
+    /// Returns whether a take-over kept a region from opening under an epoch.
+    pub fn has_failed(&self, region: u64, epoch: u64) -> bool {
+        self.failed_opens.contains(&(region, epoch))
     }
 
     /// Lets every take-over succeed from now on.

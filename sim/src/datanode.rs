@@ -234,6 +234,9 @@ impl RegionServer for Regions {
         RegionServer::open(self, region, OpenOptions::leader(epoch)).await?;
         if let Some(part) = &request.take_over {
             let failing = self.storage.catalog(|catalog| catalog.failing_step(region.0, part.epoch.0));
+            if failing.is_some() {
+                self.storage.catalog(|catalog| catalog.record_failure(region.0, epoch.0));
+            }
             if failing != Some(FailingStep::Fence) {
                 self.take_over(region, epoch, part).await?;
             }

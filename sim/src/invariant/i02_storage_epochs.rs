@@ -6,7 +6,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Invariant, Moment, route_changes};
+use super::{Invariant, Moment, events, route_changes};
+use crate::etcd::Commit;
 use crate::storage::Contest;
 
 /// See the module; the rest the storage remembers.
@@ -24,10 +25,13 @@ impl Invariant for StorageEpochs {
     }
 
     fn look(&mut self, moment: &Moment<'_>) -> Result<(), String> {
-        for change in moment.commits.iter().flat_map(route_changes) {
+        let is_merge = |commit: &&Commit| events(commit).iter().any(|event| event.kind == "region_merged");
+        for change in moment.commits.iter().filter(|commit| !is_merge(commit)).flat_map(route_changes) {
             if let (Some(last), None) = (&change.before, &change.after) {
                 self.fences.insert((change.region, last.epoch + 1));
             }
+        }
+        for change in moment.commits.iter().flat_map(route_changes) {
             if let Some(epoch) =
                 change.after.map(|after| after.epoch).or(change.before.map(|last| last.epoch + 1))
             {

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use metasrv_proto::admin::RouteRecord;
 
-use super::{Invariant, Moment, route_changes};
+use super::{Invariant, Moment, events, route_changes};
 
 /// See the module.
 #[derive(Default)]
@@ -29,6 +29,7 @@ impl Invariant for RouteEpochs {
     }
 
     fn look(&mut self, moment: &Moment<'_>) -> Result<(), String> {
+        let has_undo = moment.commits.iter().flat_map(events).any(|event| event.kind == "take_over_undone");
         for change in moment.commits.iter().flat_map(route_changes) {
             let region = change.region;
             let Some(after) = &change.after else {
@@ -37,7 +38,7 @@ impl Invariant for RouteEpochs {
             };
             let highest = self.highest.get(&region).copied();
             let said = match (&change.before, highest) {
-                (None, Some(highest)) if !self.is_undone_merge(region, after, highest) => {
+                (None, Some(highest)) if !(has_undo && self.is_undone_merge(region, after, highest)) => {
                     format!("is created again after epoch {highest}")
                 }
                 (Some(before), _) if before.node_id != after.node_id && after.epoch <= before.epoch => {

@@ -3,9 +3,7 @@
 //!
 //! Links between a leader and all nodes are a leader's trouble: what I11 demands of one that is isolated is part of this.
 
-use metasrv_proto::admin::EventsRecord;
-
-use super::{Invariant, Moment, decoded, number};
+use super::{Invariant, Moment, events, route_changes};
 
 /// What was wrong with a node may show so much later: its lease, its successor's waits, and another leader's.
 const LATELY: u64 = 40_000_000_000;
@@ -19,14 +17,13 @@ impl Invariant for NoReason {
     }
 
     fn look(&mut self, moment: &Moment<'_>) -> Result<(), String> {
-        for change in moment.commits.iter().flat_map(|commit| &commit.changes) {
-            if number(&change.key, "timeline/").is_none() {
-                continue;
-            }
-            let Some(told) = decoded::<EventsRecord>(change.value.as_ref()) else { continue };
-            for event in told.events.iter().filter(|event| event.kind == "region_failed_over") {
-                // The leader tries a region that fails to open on another node.
-                if moment.world.storage.catalog(|catalog| catalog.has_failed(event.region_id)) {
+        for commit in moment.commits {
+            let changes = route_changes(commit);
+            for event in events(commit).iter().filter(|event| event.kind == "region_failed_over") {
+                // The leader tries a region on another node if it failed to open under its present epoch.
+                let change = changes.iter().find(|change| change.region == event.region_id);
+                let epoch = change.and_then(|change| change.before.as_ref()).map_or(0, |route| route.epoch);
+                if moment.world.storage.catalog(|catalog| catalog.has_failed(event.region_id, epoch)) {
                     continue;
                 }
                 let host = format!("d{}", event.from_node_id);

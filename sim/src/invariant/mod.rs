@@ -44,7 +44,7 @@ mod i19_kept;
 
 use std::collections::BTreeMap;
 
-use metasrv_proto::admin::{KeyRange, RouteRecord};
+use metasrv_proto::admin::{EventsRecord, KeyRange, RouteRecord, StoredEvent};
 
 use crate::datanode::Grant;
 use crate::etcd::{Change, Commit};
@@ -136,6 +136,15 @@ pub fn route_changes(commit: &Commit) -> Vec<RouteChange> {
         })
     };
     commit.changes.iter().filter_map(change).collect()
+}
+
+/// The events that a commit records.
+fn events(commit: &Commit) -> Vec<StoredEvent> {
+    let records = commit.changes.iter().filter(|change| number(&change.key, "timeline/").is_some());
+    records
+        .filter_map(|change| decoded::<EventsRecord>(change.value.as_ref()))
+        .flat_map(|record| record.events)
+        .collect()
 }
 
 /// The ranges of a keyspace's regions and their epochs, as commits change them.
