@@ -3,20 +3,40 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use datanode::RegionPart;
 use datanode::prelude::*;
+use datanode::{Abilities, Recovery, RegionPart, StoredRegion};
+use metasrv_proto::admin::AcceptLossRequest;
 use metasrv_tests::cluster::Cluster;
 use metasrv_tests::metactl::on;
-use metasrv_tests::wait::eventually;
+use metasrv_tests::wait::{eventually, within};
 use serde_json::Value;
+use tokio::sync::{Notify, watch};
 
 use crate::completion::start_datanode;
 use crate::recovery::{LONG, healthy, on_store, reports, restore, run};
 
-/// A server that takes ranges, stores nothing, and has none of the optional abilities.
+/// A server that takes ranges and stores nothing.
 #[derive(Default)]
 struct Server {
     is_full: AtomicBool,
+    /// `None`: the server offers no listing.
+    listing: Option<FailingListing>,
+}
+
+/// A listing that hangs until the test lets it fail.
+#[derive(Default)]
+struct FailingListing {
+    started: Notify,
+    released: watch::Sender<bool>,
+}
+
+#[async_trait]
+impl Recovery for FailingListing {
+    async fn stored_regions(&self, _: RegionId, _: usize) -> Result<Vec<StoredRegion>, RegionError> {
+        self.started.notify_one();
+        self.released.subscribe().wait_for(|released| *released).await.unwrap();
+        Err(RegionError::new("the listing failed"))
+    }
 }
 
 #[async_trait]
@@ -43,15 +63,25 @@ impl RegionServer for Server {
         true
     }
 
+    fn abilities(&self) -> Abilities<'_> {
+        let none = Abilities::default();
+        self.listing.as_ref().map_or(none, |listing| none.with_recovery(listing))
+    }
+
+    async fn accept_loss(&self, _: RegionId, _: Epoch) -> Result<(), RegionError> {
+        self.is_full.store(false, Ordering::SeqCst);
+        Ok(())
+    }
+
     async fn take_over(&self, _: RegionId, _: Epoch, _: &RegionPart) -> Result<(), RegionError> {
         if self.is_full.load(Ordering::SeqCst) { Err(RegionError::new("the disk is full")) } else { Ok(()) }
     }
 }
 
 /// Starts a replica and one datanode, with a keyspace of one region.
-async fn start() -> (Cluster, Arc<Server>, HeartbeatTask) {
+async fn start(server: Server) -> (Cluster, Arc<Server>, HeartbeatTask) {
     let cluster = Cluster::builder().timing("2s", "2s", "200ms").start().await;
-    let server = Arc::new(Server::default());
+    let server = Arc::new(server);
     let task = start_datanode(&cluster, 1, server.clone());
     cluster.connected(&[1]).await;
     run(&cluster, "keyspace create names --range --wait --yes").await;
@@ -64,7 +94,7 @@ async fn first_keys(cluster: &Cluster) -> Vec<Value> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restore_serves_the_saved_ranges_and_warns_until_it_is_confirmed() {
-    let (mut cluster, _server, _task) = start().await;
+    let (mut cluster, _server, _task) = start(Server::default()).await;
     on_store(&cluster, "snapshot save saved").await;
     run(&cluster, "keyspace split names --at m").await;
     healthy(&cluster).await;
@@ -85,7 +115,7 @@ async fn a_restore_serves_the_saved_ranges_and_warns_until_it_is_confirmed() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_operator_undoes_a_failing_split() {
-    let (cluster, server, _task) = start().await;
+    let (cluster, server, _task) = start(Server::default()).await;
     server.is_full.store(true, Ordering::SeqCst);
     run(&cluster, "keyspace split names --at m").await;
     // The parent must keep its range, or the split could not be undone. This server names no key, so the command never splits.
@@ -104,4 +134,24 @@ async fn an_operator_undoes_a_failing_split() {
     assert!(last["began_with"] == "take_over_undone" && last["epoch"] == epoch, "{parent:?}");
     let child = run(&cluster, "history region 2 -o json").await.rows();
     assert!(child.iter().all(|tenure| !tenure["until"].is_null()), "{child:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn accept_loss_waits_for_an_undo_that_is_under_way() {
+    let server = Server { listing: Some(FailingListing::default()), ..Server::default() };
+    let (cluster, server, _task) = start(server).await;
+    let listing = server.listing.as_ref().unwrap();
+    server.is_full.store(true, Ordering::SeqCst);
+    run(&cluster, "keyspace split names --at m").await;
+    // The leader begins the undo by itself, and claims the region while it lists the storage.
+    within(LONG, "the leader lists the storage", listing.started.notified()).await;
+
+    let request = AcceptLossRequest { region_ids: vec![2], reason: "gone".to_owned(), dry_run: false };
+    let loss = cluster.operations().await.accept_loss(request).await.unwrap().into_inner().regions.remove(0);
+    assert!(loss.retry && loss.refusal.contains("undone"), "{loss:?}");
+
+    listing.released.send_replace(true);
+    run(&cluster, "region accept-loss 2 --reason gone").await;
+    healthy(&cluster).await;
+    assert_eq!(first_keys(&cluster).await.len(), 2);
 }

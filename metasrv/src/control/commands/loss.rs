@@ -6,6 +6,7 @@
 //! | its node cannot open it, though it has the storage | begins anew there, where its files are missing; what is there is not deleted |
 //! | a node that can be chosen has its data | refused: it goes there by itself |
 //! | its node may still write to it, or has not tried to open it yet | refused for now; its failover is held, and the caller retries |
+//! | it is being failed over, or its split or merge is being undone | the same |
 //! | its node came with another storage | begins anew there |
 //! | its node is gone | begins anew on the node that placement chooses |
 
@@ -53,9 +54,9 @@ pub fn accept(
     let mut changes: Vec<(RouteChange, StoredEvent)> = Vec::new();
     for region in request.region_ids.iter().copied().map(RegionId) {
         // A number that is mistyped: nothing is given up then.
-        let moving =
-            control.leader.nodes().route_of(region).filter(|_| control.failover.is_in_flight(region));
-        let (node, epoch) = match moving.map_or_else(|| free_route(control, region), Ok) {
+        let claimed =
+            control.leader.nodes().route_of(region).filter(|_| brief_claim(control, region).is_some());
+        let (node, epoch) = match claimed.map_or_else(|| free_route(control, region), Ok) {
             Ok(route) => route,
             Err(error) => return answer(reply, Err(error)),
         };
@@ -112,6 +113,14 @@ pub fn accept(
     }));
 }
 
+/// Describes work on a region that ends by itself. The leader repeats both kinds while a region fails to open.
+fn brief_claim(control: &Control, region: RegionId) -> Option<&'static str> {
+    if control.failover.is_in_flight(region) {
+        return Some("it is being failed over");
+    }
+    control.procedures.is_changing_range(region).then_some("a split or merge of it is being stored or undone")
+}
+
 fn describe(control: &Control, region: RegionId, node: &NodeKey, epoch: Epoch) -> RegionLoss {
     let entry = control.leader.nodes().get(node);
     RegionLoss {
@@ -133,8 +142,8 @@ fn heir(
     epoch: Epoch,
     now: BootTime,
 ) -> Result<NodeKey, Refusal> {
-    if control.failover.is_in_flight(region) {
-        return Err(Refusal::Temporary("it is being failed over".to_owned()));
+    if let Some(why) = brief_claim(control, region) {
+        return Err(Refusal::Temporary(why.to_owned()));
     }
     let candidates = failover::candidates(control, node.cluster, now);
     let (storage, lacks_data, fails, is_gone) = {

@@ -36,7 +36,7 @@ use metasrv_core::id::{ClusterId, Incarnation, NodeId, NodeKey, RegionId};
 use metasrv_core::placement::suitable;
 use metasrv_core::procedure::drain::{Drain, Plan};
 use metasrv_core::procedure::migrate::{Migration, Patience, State};
-use metasrv_core::procedure::{Claim, Limits, ProcedureId, Running};
+use metasrv_core::procedure::{Claim, Kind, Limits, ProcedureId, Running};
 use metasrv_core::sharding::Found;
 use metasrv_core::time::BootTime;
 use metasrv_proto::admin::{
@@ -134,6 +134,12 @@ impl Procedures {
     /// The procedure that is at work on this region, cleaning up included.
     pub fn busy(&self, region: RegionId) -> Option<ProcedureId> {
         self.running.values().find_map(|running| running.of_region(region).next().map(|(id, _)| id))
+    }
+
+    /// Returns whether a split, a merge or the undo of one has claimed this region. Such a claim ends by itself, and cannot be cancelled.
+    pub fn is_changing_range(&self, region: RegionId) -> bool {
+        let mut claims = self.running.values().flat_map(|running| running.of_region(region));
+        claims.any(|(_, claim)| claim.kind == Kind::Range)
     }
 
     /// Regions on their way to this node.
