@@ -6,10 +6,10 @@
 
 use std::collections::BTreeMap;
 
+use metasrv_proto::admin::ProcedureRecord;
 use metasrv_proto::admin::procedure_record::Kind;
-use metasrv_proto::admin::{EventsRecord, ProcedureRecord};
 
-use super::{Invariant, Moment, decoded, number, route_changes, routes};
+use super::{Invariant, Moment, decoded, events, number, route_changes, routes};
 use crate::operator::{Done, Operation};
 use crate::world::World;
 
@@ -77,23 +77,17 @@ impl Invariant for Acknowledged {
                 _ => {}
             }
         }
-        for change in moment.commits.iter().flat_map(|commit| &commit.changes) {
-            if number(&change.key, "timeline/").is_none() {
-                continue;
-            }
-            let told: EventsRecord = decoded(change.value.as_ref()).unwrap_or_default();
-            for event in told.events {
-                let operations: &[Operation] = match event.kind.as_str() {
-                    "region_split" => &[Operation::Split],
-                    "region_merged" => &[Operation::Merge],
-                    // Either operation can undo the other. The reason tells which one was called.
-                    "take_over_undone" => &[Operation::Split, Operation::Merge],
-                    _ => continue,
-                };
-                // The operator's reason comes last.
-                let reason = event.why.rsplit(": ").next().unwrap_or_default();
-                operations.iter().for_each(|operation| self.begins(*operation, reason.to_owned(), now));
-            }
+        for event in moment.commits.iter().flat_map(events) {
+            let operations: &[Operation] = match event.kind.as_str() {
+                "region_split" => &[Operation::Split],
+                "region_merged" => &[Operation::Merge],
+                // Either operation can undo the other. The reason tells which one was called.
+                "take_over_undone" => &[Operation::Split, Operation::Merge],
+                _ => continue,
+            };
+            // The operator's reason comes last.
+            let reason = event.why.rsplit(": ").next().unwrap_or_default();
+            operations.iter().for_each(|operation| self.begins(*operation, reason.to_owned(), now));
         }
         Ok(())
     }

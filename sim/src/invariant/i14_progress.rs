@@ -1,8 +1,6 @@
 //! I14: a run in which nothing happens proves nothing. What happened is counted, and demanded.
 
-use metasrv_proto::admin::EventsRecord;
-
-use super::{Moment, decoded, number, routes};
+use super::{Moment, events, number, routes};
 use crate::replica::PREFIX;
 use crate::world::World;
 
@@ -42,20 +40,16 @@ impl Counts {
             if change.before.is_none() && number(&change.key, "term/record/").is_some() {
                 self.terms += 1;
             }
-            if number(&change.key, "timeline/").is_none() {
-                continue;
-            }
-            let told: EventsRecord = decoded(change.value.as_ref()).unwrap_or_default();
-            for event in told.events {
-                match event.kind.as_str() {
-                    "region_failed_over" => self.failovers += 1,
-                    "region_epoch_raised" => self.restarts += 1,
-                    "region_migrated" => self.migrations += 1,
-                    "region_split" => self.splits += 1,
-                    "region_merged" => self.merges += 1,
-                    "take_over_undone" => self.undone += 1,
-                    _ => {}
-                }
+        }
+        for event in moment.commits.iter().flat_map(events) {
+            match event.kind.as_str() {
+                "region_failed_over" => self.failovers += 1,
+                "region_epoch_raised" => self.restarts += 1,
+                "region_migrated" => self.migrations += 1,
+                "region_split" => self.splits += 1,
+                "region_merged" => self.merges += 1,
+                "take_over_undone" => self.undone += 1,
+                _ => {}
             }
         }
     }
