@@ -10,7 +10,7 @@
 //! The sums over all regions are in each heartbeat, so that nothing of them is lost.
 //!
 //! Collecting the figures costs time for every open region, and each instruction causes a heartbeat. A datanode with many regions therefore
-//! sends *brief* heartbeats between two scheduled ones, which list only how regions are held. Otherwise opening n regions would cost n².
+//! sends *brief* heartbeats between scheduled ones. A brief heartbeat lists only how regions are held. Otherwise opening n regions would cost n².
 
 use std::cmp::Reverse;
 use std::collections::{BTreeSet, HashMap};

@@ -9,9 +9,9 @@ use clap::ValueEnum;
 pub enum Plant {
     /// Datanodes' clocks are slower than ρ allows: their rights last longer than their grantors account for.
     SlowNodes,
-    /// Replicas' clocks are: leadership lasts longer than the TTL.
+    /// Replicas' clocks drift beyond the allowed bound, so a leader keeps leading after its etcd lease has expired.
     SlowReplicas,
-    /// Clocks do not count the time in which a process stands still, as CLOCK_MONOTONIC in a suspended machine.
+    /// A process's clock stops while the process is paused, as `CLOCK_MONOTONIC` does during a suspend, so its leases expire late.
     SuspendUncounted,
     /// The store does not compare the fence, as if leaders wrote without one.
     Unfenced,

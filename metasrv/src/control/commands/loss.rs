@@ -113,7 +113,7 @@ pub fn accept(
     }));
 }
 
-/// Describes work on a region that ends by itself. The leader repeats both kinds while a region fails to open.
+/// Returns the reason to retry if a failover or a range change is in progress on the region. Both end without an operator.
 fn brief_claim(control: &Control, region: RegionId) -> Option<&'static str> {
     if control.failover.is_in_flight(region) {
         return Some("it is being failed over");
