@@ -3,7 +3,7 @@
 .DEFAULT_GOAL := help
 .PHONY: help run test test-current-etcd test-export test-compose test-upgrade lint fmt build bench scale chaos sim model sharding mutations mutations-of-model \
 	mutations-of-sim mutations-of-tests mutants coverage etcd zookeeper deploy-tools promtool dashboard-picture \
-	python-example package test-package crates test-kubernetes helm chromium page-tools lint-page fmt-page lint-tools lint-python
+	python-example package test-package crates test-kubernetes helm chromium page-tools lint-page fmt-page lint-tools lint-python s3 interruptions
 
 CARGO ?= cargo
 TARGET := $(abspath $(or $(CARGO_TARGET_DIR),target))
@@ -25,12 +25,14 @@ help:
 	@echo 'make lint     formatting and clippy for Rust, ruff and mypy for Python; make lint-python for Python alone'
 	@echo 'make lint-page  the same for the page of the web console; make fmt-page formats it'
 	@echo 'make bench    figures, side by side with a bare echo, etcd and ZooKeeper; ARGS="--only steady,storm" for parts of it,'
-	@echo '              ARGS="--nodes 1000" for fewer nodes, ARGS="--quick" for whether it works'
+	@echo '              ARGS="--only object" for regions on a bucket, ARGS="--nodes 1000" for fewer nodes, ARGS="--quick" for whether it works'
 	@echo 'make scale    100,000 regions on 100 datanodes, and what they cost; ARGS="--quick" for whether it works'
 	@echo 'make chaos    real faults and what they cost, three hours; FAULT=leader-kill or FAULT=etcd- for some, ROUNDS=3, ARGS="--quick"'
 	@echo '              FAULT=region- for those of regions: datanodes lost, regions moved, nodes drained'
 	@echo '              FAULT=keyspace- for regions that are split and merged under writers'
-	@echo '              FAULT=mixed for overlapping faults and a linearizability check, four minutes; ARGS="--seed 7" repeats a schedule'
+	@echo '              FAULT=mixed for overlapping faults and a linearizability check, four minutes; ARGS="--seed 7" repeats a schedule,'
+	@echo '              ARGS="--storage s3" runs it on a bucket'
+	@echo 'make interruptions  stops a split, a merge and a migration before every storage operation, on both storages'
 	@echo 'make sim      whole clusters in virtual time, a seed each; SEEDS=2000 for more, SEED=7 for one, ARGS="--trace" for its lines'
 	@echo 'make model    searches every state of leases and moves within bounds, then removes each rule; ARGS="--steps" for the traces'
 	@echo 'make sharding what splits, moves and merges make of uneven loads, in virtual time; a minute; ARGS="--seeds 3" for less'
@@ -45,7 +47,9 @@ build:
 	$(CARGO) build -p metasrv -p datanode-reference --bins
 
 # Without etcd there is the embedded store: no reason to install anything.
-run: $(if $(findstring --embedded,$(ARGS)),,etcd) build
+# The playground keeps its regions in a directory, so this build leaves out the object storage and its hundred crates.
+run: $(if $(findstring --embedded,$(ARGS)),,etcd)
+	$(CARGO) build -p metasrv -p datanode-reference --bins --no-default-features
 	$(TARGET)/debug/metasrv playground $(ARGS)
 
 # Dependencies are compiled anew for each choice of packages, as it asks for other features of them: so one choice for all that
@@ -54,7 +58,7 @@ EVERYTHING := --workspace --all-targets
 
 # Tests that start programs find them here, built once, before any of them runs.
 test: export METASRV_BIN_DIR := $(TARGET)/debug
-test: lint lint-page etcd python-example deploy-tools promtool chromium
+test: lint lint-page etcd python-example deploy-tools promtool chromium s3
 	$(CARGO) build $(EVERYTHING)
 ifeq ($(HAS_NEXTEST),yes)
 	$(CARGO) test --workspace --doc --quiet
@@ -62,6 +66,8 @@ ifeq ($(HAS_NEXTEST),yes)
 else
 	$(CARGO) test --workspace --no-fail-fast -- --test-threads=2
 endif
+	@[ -x $(TARGET)/s3/bin/minio ] || echo 'note: no S3 server is installed, so these were skipped: the tests on a real bucket in' \
+		'object_storage::, chaos_mixed:: and bench::. The stores in memory and in a directory were tested.'
 
 # Releases of etcd differ in what is relied on, and a system's release has but one. The other one is unpacked into target/. Where none is to be had,
 # the run says so and goes on. The last line is the one to read: which versions were tested.
@@ -104,7 +110,7 @@ lint-page: page-tools
 fmt-page: page-tools
 	$(PAGE_FMT)
 
-bench: etcd zookeeper chromium
+bench: etcd zookeeper chromium s3
 	$(CARGO) build --release -p metasrv -p datanode-reference -p metasrv-tests --bins
 	METASRV_BIN_DIR=$(TARGET)/release $(TARGET)/release/bench $(ARGS)
 
@@ -113,7 +119,7 @@ scale: etcd
 	METASRV_BIN_DIR=$(TARGET)/release $(TARGET)/release/scale $(ARGS)
 
 # Network namespaces need root.
-chaos: etcd
+chaos: etcd $(if $(findstring s3,$(ARGS)),s3)
 	$(CARGO) build --release -p metasrv -p datanode-reference -p metasrv-tests --bins
 	METASRV_BIN_DIR=$(TARGET)/release $(TARGET)/release/chaos \
 		$(if $(FAULT),--fault $(FAULT)) $(if $(ROUNDS),--rounds $(ROUNDS)) $(ARGS)
@@ -124,7 +130,7 @@ test-export:
 
 # In debug where time is short: the programs are there already, and figures are those of debug builds.
 PROFILE ?= release
-test-compose:
+test-compose: s3
 	$(CARGO) build $(if $(filter debug,$(PROFILE)),$(EVERYTHING),--profile $(PROFILE) -p metasrv -p datanode-reference -p metasrv-tests \
 		--bin metasrv --bin metactl --bin datanode --bin compose)
 	METASRV_BIN_DIR=$(TARGET)/$(PROFILE) $(TARGET)/$(PROFILE)/compose $(ARGS)
@@ -146,7 +152,7 @@ test-package: package
 
 # In one call: none is published, so each finds the others only among those that are packaged with it.
 crates:
-	$(CARGO) package --locked $(addprefix -p metasrv-,proto core client tls trace settings) -p datanode -p datanode-reference -p metasrv $(ARGS)
+	$(CARGO) package --locked $(addprefix -p metasrv-,proto core client tls trace settings) -p datanode -p datanode-object -p datanode-reference -p metasrv $(ARGS)
 
 # For each released commit: a rolling upgrade, then cluster tests in which every second process is of that commit, in both orders.
 # Its programs and figures are in target/upgrade/COMMIT. The first failure ends the run.
@@ -166,6 +172,12 @@ SEEDS ?= 200
 sim:
 	$(CARGO) build --release -p metasrv-sim --bin sim
 	$(TARGET)/release/sim $(if $(SEED),--seed $(SEED),--seeds $(SEEDS)) $(ARGS)
+
+# `make test` runs all cases on the directory, and a sample on the bucket.
+interruptions:
+	$(CARGO) build --release -p metasrv-sim --bin interruptions --bin object-interruptions
+	$(TARGET)/release/interruptions $(ARGS)
+	$(TARGET)/release/object-interruptions $(ARGS)
 
 model:
 	$(CARGO) build --release -p metasrv-proof --bin model
@@ -232,6 +244,11 @@ deploy-tools: helm
 # A machine without conda-forge tests all but the chart.
 helm:
 	@sh tools/install-conda.sh $(TARGET)/helm kubernetes-helm=4.2.0 || echo 'note: Helm is missing: the chart is not tested'
+
+# MinIO, and Garage as a server that must be refused. Without conda-forge their tests are skipped, unless METASRV_REQUIRE_S3 is set.
+s3:
+	@sh tools/install-conda.sh $(TARGET)/s3 minio-server=2025.01.20.14.49.07 garage=2.2.0 || \
+		{ [ -z "$$METASRV_REQUIRE_S3" ] && echo 'note: no S3 server can be installed: the tests on a real bucket are skipped'; }
 
 # gRPC for examples/python.
 python-example:

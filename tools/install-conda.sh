@@ -1,5 +1,5 @@
 #!/bin/sh
-# Makes sure that programs of conda-forge are in DIRECTORY/bin: those of Kubernetes, of which Debian has none that is recent.
+# Makes sure that programs of conda-forge are in DIRECTORY/bin: those of Kubernetes and the S3 servers, which Debian lacks.
 #
 #   tools/install-conda.sh DIRECTORY NAME=VERSION…
 set -eu

@@ -54,6 +54,10 @@ try OlderVersionsDoNotLead metasrv schema::record
 try RefusedMeansNotWritten metasrv-client tests::router
 try LaneRefusesRepeats metasrv-core lane
 try LaneAsksFirst metasrv-core lane
+try BucketOpenExpectsEpoch datanode-object tests::races
+try BucketFlushesBeforeClone datanode-object tests::ranges
+try BucketKeepsHandOff datanode-object tests::ranges
+try BucketVerifiesConflict datanode-object tests::faults
 
 echo "figure mutations_of_tests $tried mutations"
 echo "figure mutations_of_tests_survived $survived mutations"

@@ -1,11 +1,16 @@
 //! Optional abilities of a [`RegionServer`](crate::RegionServer). Each is a small trait, offered through [`Abilities`].
 
+use std::time::Duration;
+
 use async_trait::async_trait;
 use metasrv_core::id::{Epoch, RegionId};
 use metasrv_proto::admin::KeyRange;
 
 use crate::region_server::{RegionError, RegionPart};
 use crate::split_key::Halves;
+
+/// Longer open times are cut to this, which bounds the pause of a migration whose target never arrives.
+const MAX_OPEN_TIME: Duration = Duration::from_secs(2);
 
 /// The optional abilities of a region server. Returned by [`RegionServer::abilities`](crate::RegionServer::abilities).
 ///
@@ -26,6 +31,8 @@ pub struct Abilities<'a> {
     pub sizes: Option<&'a dyn RegionSizes>,
     /// Distinguishes a local file system from its snapshots.
     pub storage_instance: Option<&'a str>,
+    /// Says how long opens wait for a remote storage.
+    pub remote_storage: Option<&'a dyn RemoteStorage>,
 }
 
 impl<'a> Abilities<'a> {
@@ -45,6 +52,17 @@ impl<'a> Abilities<'a> {
     #[must_use]
     pub fn with_sizes(self, sizes: &'a dyn RegionSizes) -> Self {
         Abilities { sizes: Some(sizes), ..self }
+    }
+
+    /// Offers [`RemoteStorage`].
+    #[must_use]
+    pub fn with_remote_storage(self, storage: &'a dyn RemoteStorage) -> Self {
+        Abilities { remote_storage: Some(storage), ..self }
+    }
+
+    /// Returns [`RemoteStorage::open_time`], within the limit that the SDK accepts. Zero for a local storage.
+    pub(crate) fn open_time(&self) -> Duration {
+        self.remote_storage.map_or(Duration::ZERO, |storage| storage.open_time().min(MAX_OPEN_TIME))
     }
 
     /// Reports [`StorageId::instance`](crate::StorageId::instance). If two live datanodes report one storage id and different
@@ -139,4 +157,18 @@ pub trait RegionSizes: Send + Sync {
     /// size, and for a split by load if too few requests were sampled. With `None`, the SDK calls
     /// [`RegionServer::middle`](crate::RegionServer::middle).
     async fn halves(&self, region: RegionId, range: &KeyRange) -> Option<Halves>;
+}
+
+/// Declares that opens mostly wait for a remote storage, so that many can run at once.
+///
+/// The SDK then opens more regions at a time and extends its waits by the open time, and metasrv moves more regions at a time. Do not
+/// offer this if opens are slow because they load data: running more of those at once only slows each of them.
+pub trait RemoteStorage: Send + Sync {
+    /// Returns the time that an open currently takes. It must not block. Values above two seconds count as two seconds.
+    fn open_time(&self) -> Duration;
+
+    /// Returns the number of regions to open, flush or close at the same time. Asked once. Without this trait it is 8.
+    fn concurrent_opens(&self) -> usize {
+        64
+    }
 }

@@ -23,14 +23,14 @@ pub(crate) struct Lanes {
     in_gap: Places,
 }
 
-impl Default for Lanes {
-    fn default() -> Lanes {
-        let places = |(quick, long)| Places::new(quick, long);
-        Lanes { usual: places(AT_ONCE), in_gap: places(IN_GAP_AT_ONCE) }
-    }
-}
-
 impl Lanes {
+    /// `concurrent_opens` replaces the default for opens, flushes and closes.
+    pub(crate) fn new(concurrent_opens: Option<usize>) -> Lanes {
+        let places = |(quick, long)| Places::new(quick, long);
+        let usual = concurrent_opens.map_or(AT_ONCE, |opens| (opens.clamp(1, MOST_TARGETS), AT_ONCE.1));
+        Lanes { usual: places(usual), in_gap: places(IN_GAP_AT_ONCE) }
+    }
+
     /// Where this is done.
     pub(crate) fn of(&self, action: Action) -> &Places {
         if action.is_in_gap() { &self.in_gap } else { &self.usual }

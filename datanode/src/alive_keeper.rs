@@ -44,7 +44,7 @@ pub struct RegionAliveKeeper {
     /// When this keeper was created. Requests carry the time since then, and answers bring it back.
     epoch: BootTime,
     clock: Arc<dyn Clock>,
-    server: Arc<dyn RegionServer>,
+    pub(crate) server: Arc<dyn RegionServer>,
     /// The embedder's regions can be written to until the storage refuses it.
     may_write_on: bool,
     /// Their storage refuses older writers, so that no lease proves a read.

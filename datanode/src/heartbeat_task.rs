@@ -209,6 +209,8 @@ impl HeartbeatTask {
             Arc::new(HeartbeatConfigHandler { interval: interval_sender }),
         ];
         chain.extend(handlers);
+        let lanes =
+            Lanes::new(region_server.abilities().remote_storage.map(|storage| storage.concurrent_opens()));
         let instructions = InstructionExecutor {
             server: region_server,
             keeper: Arc::clone(&keeper),
@@ -217,7 +219,7 @@ impl HeartbeatTask {
             client: client.clone(),
             nonce: incarnation.nonce,
             works: Works::default(),
-            lanes: Lanes::default(),
+            lanes,
         };
         let shared = Arc::new(Shared {
             client,

@@ -6,7 +6,7 @@
 //! | open as a candidate | the same | holds it, and takes no lease for it |
 //! | flush | what was written is durable | |
 //! | downgrade | no write is under way and the embedder has made all of them durable | refuses the epoch for good, from the arrival of the instruction on |
-//! | pause | no write is under way | gives no guard for 200 ms, and then again |
+//! | pause | no write is under way | gives no guard for 200 ms plus twice a remote storage's open time |
 //! | catch up | the embedder has read up to the position | |
 //! | upgrade | the embedder has raised the storage's epoch and read to the end | holds it under the epoch, without a lease |
 //! | close | the embedder has closed it | forgets it, but not the epochs that it refuses |
@@ -24,7 +24,6 @@ use futures_util::FutureExt as _;
 use futures_util::future::join_all;
 use metasrv_client::MetaClient;
 use metasrv_core::id::{Epoch, RegionId};
-use metasrv_core::procedure::instruction::PAUSE;
 use metasrv_core::time::BootTime;
 use metasrv_proto::admin::{InstructionReply, RegionOutcome, RegionTarget};
 use tokio::sync::mpsc;
@@ -184,12 +183,14 @@ impl InstructionExecutor {
             tracing::warn!(term, %region, %epoch, ?action, error, "an instruction was not carried out");
         }
         let storage_epoch = storage_epoch.unwrap_or_default().0;
+        let open_time = if target.candidate { self.server.abilities().open_time() } else { Duration::ZERO };
         RegionOutcome {
             region_id: region.0,
             epoch: epoch.0,
             error,
             position,
             storage_epoch,
+            open_time_ms: u32::try_from(open_time.as_millis()).unwrap_or(u32::MAX),
             ..RegionOutcome::default()
         }
     }
@@ -256,13 +257,19 @@ impl InstructionExecutor {
         }
     }
 
+    /// Returns the time to wait for running writes. On a remote storage a write may first have to open a database.
+    fn writes_end(&self) -> Duration {
+        WRITES_END + self.server.abilities().open_time()
+    }
+
     /// The keeper refuses the epoch already.
     async fn downgrade(&self, region: RegionId, epoch: Epoch) -> Result<u64, RegionError> {
         // Also where the region was closed since: a write may have outlived that.
+        let limit = self.writes_end();
         if let Some(writes) = self.keeper.writes(region)
-            && tokio::time::timeout(WRITES_END, writes.ended()).await.is_err()
+            && tokio::time::timeout(limit, writes.ended()).await.is_err()
         {
-            return Err(RegionError::new(format!("writes under way have not ended within {WRITES_END:?}")));
+            return Err(RegionError::new(format!("writes under way have not ended within {limit:?}")));
         }
         match self.keeper.region(region).map(|open| open.options().kind) {
             Some(OpenAs::Leader) => {
@@ -277,9 +284,10 @@ impl InstructionExecutor {
         let Some((open, writes)) = self.keeper.region(region).zip(self.keeper.writes(region)) else {
             return Ok(());
         };
-        open.pause(PAUSE);
-        let ended = tokio::time::timeout(PAUSE, writes.ended()).await;
-        ended.map_err(|_| RegionError::new(format!("writes under way have not ended within {PAUSE:?}")))
+        let pause = self.keeper.migration_pause();
+        open.pause(pause);
+        let ended = tokio::time::timeout(pause, writes.ended()).await;
+        ended.map_err(|_| RegionError::new(format!("writes under way have not ended within {pause:?}")))
     }
 
     async fn catch_up(&self, region: RegionId, position: u64) -> Result<u64, RegionError> {

@@ -51,7 +51,8 @@ impl From<NotAdmitted> for Status {
 
 impl RegionAliveKeeper {
     /// The right to write one key to a region. Where that belongs to a keyspace, it waits up to `wait` while the region is split, merged, or about to be
-    /// led here. Any region that is migrating to this node is waited for, 200 ms at most.
+    /// led here. Any region that is migrating to this node is waited for, at most 200 ms plus twice a
+    /// [`RemoteStorage`](crate::RemoteStorage)'s open time.
     ///
     /// # Errors
     /// [`NotAdmitted`].
@@ -72,7 +73,7 @@ impl RegionAliveKeeper {
             let longest = match error {
                 NotWritable::NotLeased(_) | NotWritable::Downgraded(_) if open.range().is_some() => wait,
                 // The route names this node a few milliseconds before it leads. A refusal would cost the client its pause between attempts.
-                NotWritable::Candidate(_) => wait.min(PAUSE),
+                NotWritable::Candidate(_) => wait.min(self.migration_pause()),
                 _ => Duration::ZERO,
             };
             if began.elapsed() + LOOK >= longest {
@@ -104,6 +105,11 @@ impl RegionAliveKeeper {
         let range = open.range()?;
         open.samples().read(&range, None);
         Some((*range).clone())
+    }
+
+    /// Returns the time that a migration may leave a region without a writer before its source resumes.
+    pub(crate) fn migration_pause(&self) -> Duration {
+        PAUSE + 2 * self.server.abilities().open_time()
     }
 
     fn elsewhere(&self, region: RegionId, key: &[u8]) -> NotAdmitted {

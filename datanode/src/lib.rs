@@ -59,7 +59,8 @@
 //! datanode.
 //!
 //! A storage with files for each region implements [`RegionServer::open_for_writing`], which gets the epoch, the range and the take-over
-//! in one call. [`Abilities`] lists the optional traits: recovery after a restore, declining a split, and measuring a region.
+//! in one call. [`Abilities`] lists the optional traits: recovery after a restore, declining a split, measuring a region, and pacing for a
+//! remote storage. The crate `datanode-object` is a complete storage on an S3-compatible bucket.
 //!
 //! [`fencing::test()`] tests a storage. With the feature `testing`, the module `testing` has a metasrv for unit tests.
 
@@ -97,7 +98,9 @@ mod write_guard;
 #[cfg(test)]
 mod tests;
 
-pub use abilities::{Abilities, Recovery, RegionSizes, StoredRegion, TakeOverCheck, TakeOverProposal};
+pub use abilities::{
+    Abilities, Recovery, RegionSizes, RemoteStorage, StoredRegion, TakeOverCheck, TakeOverProposal,
+};
 pub use alive_keeper::RegionAliveKeeper;
 pub use clock::SystemClock;
 pub use directory::{DataDirectory, is_local};

@@ -44,6 +44,11 @@ impl Halves {
         Halves::of_places(places.filter(|(place, _)| range.has(place)).collect(), 0)
     }
 
+    /// Returns the best bound, and the percentage of the data below it. `None` if no bound separates any two keys.
+    pub fn bound(&self) -> Option<(&[u8], u32)> {
+        self.bound.as_ref().map(|(bound, percent)| (bound.as_slice(), *percent))
+    }
+
     /// Divides weighted places. `unplaced` is weight with unknown keys: it lowers each key's share, and does not move the bound.
     fn of_places(mut places: Vec<(Cow<'_, [u8]>, u64)>, unplaced: u64) -> Halves {
         places.sort_unstable();

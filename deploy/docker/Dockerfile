@@ -3,10 +3,10 @@
 #   docker build -f deploy/docker/Dockerfile -t metasrv:dev .
 #
 # No shell is needed, nothing is written to the root file system, and nobody is root. Any base will do that has glibc 2.36
-# or newer and libgcc: --build-arg BASE=debian:bookworm-slim has a shell to look around with.
+# or newer and libgcc, and CA certificates for a bucket behind HTTPS: --build-arg BASE=debian:bookworm-slim has a shell to look around with.
 # Where no registry can be reached, deploy/docker/offline.sh builds the last stage of this file on a base made of Debian
 # packages.
-ARG BUILDER=rust:1.90-bookworm
+ARG BUILDER=rust:1.91-bookworm
 ARG BASE=gcr.io/distroless/cc-debian12:nonroot
 
 FROM ${BUILDER} AS build

@@ -3,6 +3,7 @@
 #
 #   metasrv-base:offline   libc6 and libgcc-s1 and nothing else, as distroless/cc is
 #   metasrv-etcd:offline   etcd and etcdctl on top of it
+#   metasrv-s3:offline     MinIO on top of it, if `make s3` has installed it
 #   metasrv:offline        the last stage of deploy/docker/Dockerfile on the same base
 #
 #   deploy/docker/offline.sh [DIRECTORY]     where metasrv, metactl and datanode are; target/release by default
@@ -15,6 +16,7 @@ top=$(cd "$(dirname "$0")/../.." && pwd)
 binaries=${1:-${CARGO_TARGET_DIR:-$top/target}/release}
 base=metasrv-base:offline
 etcd=metasrv-etcd:offline
+s3=metasrv-s3:offline
 image=metasrv:offline
 
 fail() {
@@ -100,6 +102,14 @@ EXPOSE 2379 2380
 CMD ["/usr/local/bin/etcd"]
 END
     build "$etcd" "$work/etcd"
+fi
+
+minio=${CARGO_TARGET_DIR:-$top/target}/s3/bin/minio
+if [ -x "$minio" ] && ! docker image inspect "$s3" >/dev/null 2>&1; then
+    mkdir "$work/s3"
+    cp "$minio" "$work/s3"
+    printf 'ARG BASE\nFROM ${BASE}\nCOPY minio /usr/local/bin/\n' >"$work/s3/Dockerfile"
+    build "$s3" "$work/s3"
 fi
 
 mkdir -p "$work/image/out/bin" "$work/image/out/lib/datanode" "$work/image/out/lib/regions"

@@ -39,8 +39,9 @@ const SELDOM: [&str; 5] = [
 
 /// Methods that a service gained after it was released, with their traits. Each has a default, so that a server of that time still compiles.
 /// The generator's own defaults are for all methods, and take the types of streams out of the traits, which such a server names.
-const LATER: [(&str, &str); 6] = [
+const LATER: [(&str, &str); 7] = [
     ("Inspection", "read_log"),
+    ("KeyValue", "delete"),
     ("KeyValue", "status"),
     ("Operations", "accept_loss"),
     ("Operations", "confirm_restore"),

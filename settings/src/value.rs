@@ -45,6 +45,45 @@ pub fn duration(text: &str) -> Result<Duration, String> {
     })
 }
 
+/// A size: bytes, or a number with a unit.
+///
+/// # Errors
+/// The text is not a size, or the size does not fit.
+pub fn bytes(text: &str) -> Result<u64, String> {
+    const HOW: &str = "write a number with KiB, MiB, GiB or TiB (or kB, MB, GB, TB), such as 10GiB";
+    let text = clean(text);
+    let (number, unit) = text.split_at(text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len()));
+    let unit = match unit.trim_start().to_lowercase().as_str() {
+        "" | "b" => 1,
+        "kb" => 1_000,
+        "mb" => 1_000_000,
+        "gb" => 1_000_000_000,
+        "tb" => 1_000_000_000_000,
+        "kib" => 1 << 10,
+        "mib" => 1 << 20,
+        "gib" => 1 << 30,
+        "tib" => 1 << 40,
+        _ => return Err(HOW.to_owned()),
+    };
+    let number: u64 = number.parse().map_err(|_| HOW.to_owned())?;
+    number.checked_mul(unit).ok_or_else(|| "is too large".to_owned())
+}
+
+/// A key on a command line: text, or `0x` and hexadecimal digits.
+///
+/// # Errors
+/// `0x` is not followed by pairs of hexadecimal digits.
+pub fn key(text: &str) -> Result<Vec<u8>, String> {
+    let Some(digits) = text.strip_prefix("0x") else { return Ok(text.as_bytes().to_vec()) };
+    let wrong = || "0x is followed by pairs of hexadecimal digits".to_owned();
+    let pairs = digits.as_bytes().chunks(2).map(|pair| {
+        let pair = std::str::from_utf8(pair).ok().filter(|pair| pair.len() == 2 && !pair.starts_with('+'));
+        pair.and_then(|pair| u8::from_str_radix(pair, 16).ok()).ok_or_else(wrong)
+    });
+    let key: Vec<u8> = pairs.collect::<Result<_, _>>()?;
+    if key.is_empty() { Err(wrong()) } else { Ok(key) }
+}
+
 /// Yes or no.
 ///
 /// # Errors

@@ -32,11 +32,18 @@ struct Running {
     /// What the machine's clock showed when the runtime's began.
     began: u64,
     runtime_began: Instant,
+    /// True time at the start of the tick, in nanoseconds.
+    true_time: u64,
 }
 
 /// The name of the process that is running; of none, where the simulation itself is.
 pub fn running() -> String {
     RUNNING.with_borrow(|running| running.as_ref().map_or_else(|| "sim".to_owned(), |host| host.name.clone()))
+}
+
+/// The true time at the start of the running process's tick.
+pub fn true_time() -> Duration {
+    RUNNING.with_borrow(|running| Duration::from_nanos(running.as_ref().map_or(0, |host| host.true_time)))
 }
 
 /// A machine's clock for durations.
@@ -185,6 +192,7 @@ impl Host {
             clock: self.clock.id,
             began: process.began,
             runtime_began: process.runtime_began,
+            true_time: self.clock.now.load(Ordering::Relaxed),
         }));
     }
 

@@ -1,4 +1,4 @@
-//! Runs the interruption test on the reference storage. Each failure is printed with the command that repeats it.
+//! Runs the interruption test on both shipped storages. Each failure is printed with the command that repeats it.
 
 // A test fails by panicking.
 #![allow(clippy::unwrap_used, clippy::panic)]
@@ -10,7 +10,11 @@ use metasrv_sim::interruptions::mutations;
 
 /// Runs the program, requires success, and returns its output.
 fn interruptions(arguments: &[&str]) -> String {
-    let output = Command::new(env!("CARGO_BIN_EXE_interruptions")).args(arguments).output().unwrap();
+    run(env!("CARGO_BIN_EXE_interruptions"), arguments)
+}
+
+fn run(program: &str, arguments: &[&str]) -> String {
+    let output = Command::new(program).args(arguments).output().unwrap();
     let (stdout, stderr) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
     assert!(output.status.success(), "{stdout}{stderr}");
     stdout.into_owned()
@@ -29,6 +33,12 @@ fn an_interrupted_merge_loses_nothing() {
 #[test]
 fn an_interrupted_migration_loses_nothing() {
     interruptions(&["--only", "migration"]);
+}
+
+/// A bucket has many more operations than a directory, so this is a sample of the cases. `make interruptions` runs all of them.
+#[test]
+fn an_interrupted_change_on_a_bucket_loses_nothing() {
+    run(env!("CARGO_BIN_EXE_object-interruptions"), &["--every", "11"]);
 }
 
 /// The hash covers every byte on the network, every storage operation of the change and every log line.

@@ -29,6 +29,7 @@ pub struct Builder {
     prefix: String,
     arguments: Vec<String>,
     datanode_arguments: Vec<String>,
+    bucket: Vec<(String, String)>,
     programs: Vec<Programs>,
 }
 
@@ -85,6 +86,12 @@ impl Builder {
     /// Any other flag of `datanode run`.
     pub fn datanode_argument(mut self, flag: &str, value: &str) -> Builder {
         self.datanode_arguments.extend([flag.to_owned(), value.to_owned()]);
+        self
+    }
+
+    /// Puts the regions of all datanodes on a bucket, with these environment variables.
+    pub fn bucket(mut self, environment: Vec<(String, String)>) -> Builder {
+        self.bucket = environment;
         self
     }
 
@@ -149,6 +156,7 @@ impl Builder {
             directory: Some(directory),
             path,
             datanode_arguments: self.datanode_arguments,
+            bucket: self.bucket,
             programs: self.programs,
         };
         for index in 0..cluster.replicas.len() {
@@ -176,6 +184,7 @@ pub struct Cluster {
     directory: Option<TempDir>,
     path: PathBuf,
     datanode_arguments: Vec<String>,
+    bucket: Vec<(String, String)>,
     /// What a new datanode is started from: each by its id, in turn.
     pub programs: Vec<Programs>,
 }
@@ -200,6 +209,7 @@ impl Cluster {
             prefix: "/metasrv".to_owned(),
             arguments: Vec::new(),
             datanode_arguments: Vec::new(),
+            bucket: Vec::new(),
             programs: Programs::in_turn(),
         }
     }
@@ -223,7 +233,10 @@ impl Cluster {
     pub fn start_datanode(&mut self, id: u64) {
         let at = self.datanodes.iter().position(|datanode| datanode.id == id).unwrap_or_else(|| {
             let programs = usize::try_from(id).unwrap_or(0) % self.programs.len();
-            self.datanodes.push(Datanode::new(id, self.programs[programs].clone()));
+            self.datanodes.push(Datanode {
+                bucket: self.bucket.clone(),
+                ..Datanode::new(id, self.programs[programs].clone())
+            });
             self.datanodes.len() - 1
         });
         let metasrv = self.addrs();

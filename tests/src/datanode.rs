@@ -18,12 +18,14 @@ pub struct Datanode {
     pub programs: Programs,
     /// Its regions are in its own data directory, and not in the one that all share.
     pub is_apart: bool,
+    /// The variables that put its regions on a bucket. Empty: they are in a directory.
+    pub bucket: Vec<(String, String)>,
 }
 
 impl Datanode {
     /// One that is not started yet.
     pub fn new(id: u64, programs: Programs) -> Datanode {
-        Datanode { id, port: free_port(), process: None, programs, is_apart: false }
+        Datanode { id, port: free_port(), process: None, programs, is_apart: false, bucket: Vec::new() }
     }
 
     /// Its gRPC address.
@@ -50,13 +52,21 @@ impl Datanode {
             self.addr(),
             "--data".to_owned(),
             path(&name),
-            "--write-intervals".to_owned(),
-            path(&format!("{name}.intervals")),
         ];
-        if !self.is_apart {
+        if self.bucket.is_empty() {
+            arguments.extend(["--write-intervals".to_owned(), path(&format!("{name}.intervals"))]);
+        }
+        if self.bucket.is_empty() && !self.is_apart {
             arguments.extend(["--shared".to_owned(), path("regions")]);
         }
         let arguments = arguments.iter().chain(further);
-        self.process = Some(Process::start(&name, &self.programs.path("datanode"), arguments, directory));
+        self.process = Some(Process::start_with(
+            None,
+            &self.bucket,
+            &name,
+            &self.programs.path("datanode"),
+            arguments,
+            directory,
+        ));
     }
 }

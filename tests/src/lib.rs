@@ -27,6 +27,7 @@
 //! | `compose/` | what `make test-compose` is made of: the cluster of deploy/compose in real containers |
 //! | `load/` | what `make bench` measures heartbeats with: ten thousand nodes in one process, and other servers beside ours |
 //! | `manifests/` | what is true of compose.yaml and of the Kubernetes manifests, and no schema sees |
+//! | `object/` | regions on a bucket: real S3 servers, a proxy that adds latency, writers, and their benchmark |
 //! | `observe/` | the dashboard, and whether it, the alert rules and the runbook are true |
 //! | `upgrade/` | what `make test-upgrade` is made of: clusters of two versions, and rolling restarts under load |
 //! | `scale/` | what `make scale` is made of: many regions on many datanodes |
@@ -50,6 +51,7 @@ pub mod machine;
 pub mod manifests;
 pub mod metactl;
 pub mod node;
+pub mod object;
 pub mod observe;
 pub mod oversized;
 pub mod place;

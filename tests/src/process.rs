@@ -43,11 +43,25 @@ impl Process {
         arguments: impl IntoIterator<Item = A>,
         directory: &Path,
     ) -> Process {
+        Process::start_with(namespace, &[], name, program, arguments, directory)
+    }
+
+    /// The same with further environment variables. No process inherits an `AWS_` variable.
+    pub fn start_with<A: AsRef<OsStr>>(
+        namespace: Option<&str>,
+        environment: &[(String, String)],
+        name: &str,
+        program: &Path,
+        arguments: impl IntoIterator<Item = A>,
+        directory: &Path,
+    ) -> Process {
         let log = directory.join(format!("{name}.log"));
         let output = File::options().create(true).append(true).open(&log).expect("the log can be written");
         // setpriv asks the kernel for the signal and then becomes the program, by way of ip where there is a namespace
         // to enter: the process id is the program's.
-        let child = Command::new("setpriv")
+        let mut command = Command::new("setpriv");
+        set_environment(&mut command, environment);
+        let child = command
             .args(["--pdeathsig", "KILL"])
             .args(namespace.iter().flat_map(|namespace| ["ip", "netns", "exec", namespace]))
             .arg(program)
@@ -184,6 +198,18 @@ impl Process {
         let start = lines.len().saturating_sub(LOG_TAIL);
         format!("--- the last lines of {}\n{}", self.log.display(), lines[start..].join("\n"))
     }
+}
+
+/// Removes the inherited `AWS_` variables from a command, and sets these.
+pub fn set_environment(command: &mut Command, environment: &[(String, String)]) {
+    for (name, _) in std::env::vars_os().filter(|(name, _)| name.as_encoded_bytes().starts_with(b"AWS_")) {
+        command.env_remove(name);
+    }
+    // An S3 client must not send its requests to a proxy of this machine.
+    if !environment.is_empty() {
+        command.env("NO_PROXY", "*");
+    }
+    command.envs(environment.iter().cloned());
 }
 
 impl Drop for Process {

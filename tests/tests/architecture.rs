@@ -148,9 +148,11 @@ fn crates_depend_in_one_direction() {
         ("metasrv-settings", &[]),
         ("metasrv-client", &["metasrv-proto", "metasrv-core", "metasrv-tls", "metasrv-trace"]),
         ("datanode", &["metasrv-proto", "metasrv-core", "metasrv-client", "metasrv-trace"]),
+        ("datanode-object", &["metasrv-proto", "metasrv-core", "datanode"]),
         (
             "datanode-reference",
             &[
+                "datanode-object",
                 "metasrv-proto",
                 "metasrv-core",
                 "metasrv-client",
@@ -180,6 +182,7 @@ fn crates_depend_in_one_direction() {
                 "metasrv-tls",
                 "metasrv",
                 "datanode",
+                "datanode-object",
                 "datanode-reference",
                 "metasrv-sim",
             ],
@@ -193,6 +196,7 @@ fn crates_depend_in_one_direction() {
                 "metasrv-tls",
                 "metasrv",
                 "datanode",
+                "datanode-object",
                 "datanode-reference",
             ][..],
         ),

@@ -17,7 +17,7 @@ async fn figures_of(parts: &str, names: impl IntoIterator<Item = &str>) -> Value
     let arguments = ["--quick", "--only", parts, "--name", &file];
     let mut process =
         Process::start("bench", Path::new(env!("CARGO_BIN_EXE_bench")), arguments, directory.path());
-    let status = process.ended(Duration::from_secs(110)).await;
+    let status = process.ended(Duration::from_secs(if parts == "object" { 220 } else { 110 })).await;
     let printed = process.log();
     assert!(status.success(), "{printed}");
     let file = metasrv_tests::binaries::target_directory().join(format!("figures/{file}.json"));
@@ -92,4 +92,21 @@ async fn held_streams_and_changes_of_leader_are_measured() {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_console_is_measured() {
     figures_of("console", ["console_leader_cpu_percent", "console_first_view_ms"]).await;
+}
+
+/// Goal: every figure of regions on a bucket is measured, and no acknowledged put is lost meanwhile.
+#[tokio::test(flavor = "multi_thread")]
+async fn regions_on_a_bucket_are_measured() {
+    if metasrv_tests::object::s3::is_missing() {
+        return;
+    }
+    let names = [
+        "object_puts_vs_bare_engine",
+        "object_failover_1gib_vs_empty",
+        "object_split_1gib_vs_empty",
+        "object_resident_mib_at_4gib",
+        "object_stored_over_live",
+        "object_idle_requests_per_region_hour",
+    ];
+    figures_of("object", names).await;
 }

@@ -199,6 +199,18 @@ fn a_run_fails_on_any_miss() {
 /// Goal: real processes keep every key linearizable and writable under all kinds of faults. Method: one quick round of the command.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_short_round_passes() {
+    run_short_round("directory").await;
+}
+
+/// Goal and method as above, on an S3 server.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_short_round_passes_on_a_bucket() {
+    if !metasrv_tests::object::s3::is_missing() {
+        run_short_round("s3").await;
+    }
+}
+
+async fn run_short_round(storage: &str) {
     if let Err(missing) = network::check_tools() {
         eprintln!("skipped, because network namespaces are not available: {missing}");
         return;
@@ -206,7 +218,7 @@ async fn a_short_round_passes() {
     // Builds the programs if they are missing, so that the command does not.
     metasrv_tests::binaries::binary("metasrv");
     let directory = tempfile::tempdir().unwrap();
-    let arguments = ["--quick", "--fault", "mixed", "--seed", "1", "--storage", "directory"];
+    let arguments = ["--quick", "--fault", "mixed", "--seed", "1", "--storage", storage];
     let mut process =
         Process::start("chaos", Path::new(env!("CARGO_BIN_EXE_chaos")), arguments, directory.path());
     let status = process.ended(Duration::from_secs(110)).await;

@@ -36,6 +36,15 @@ fn services_fit_the_programs_and_one_another() {
     assert!(found.is_empty(), "{}", found.join("\n"));
 }
 
+/// Goal: the same for the cluster on a bucket. Its S3 server is not our program, so only `make test-compose` checks that.
+#[test]
+fn services_on_a_bucket_fit_too() {
+    let mut found =
+        findings(&parse(&read("deploy/compose/compose.s3.yaml")).unwrap().remove(0), &variables());
+    found.retain(|finding| !finding.starts_with("s3:"));
+    assert!(found.is_empty(), "{}", found.join("\n"));
+}
+
 /// Goal: the same with certificates. Method: the service that makes them is run, and all others find in its volume what they are
 /// started with; and mistakes in it are found.
 #[test]

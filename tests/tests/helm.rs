@@ -49,6 +49,7 @@ fn the_chart_gives_the_objects_of_the_overlays() {
     for (overlays, set) in [
         ("dev observe", "monitoring.enabled=true"),
         ("dev-tls observe-tls", "monitoring.enabled=true,tls.enabled=true"),
+        ("s3", "datanodes.bucket.url=s3://my-bucket/metasrv"),
         ("production", PRODUCTION),
         ("production-tls", &format!("tls.enabled=true,tls.byAddress=false,tls.issuer=metasrv,{PRODUCTION}")),
     ] {
@@ -84,6 +85,16 @@ fn values_arrive_and_mistakes_are_refused() {
         ("etcd.endpoints={http://e:12379/}", "NetworkPolicy metasrv", "12379"),
         ("etcd.storage=33Gi", "StatefulSet etcd", "33Gi"),
         ("datanodes.storage=7Gi", "PersistentVolumeClaim regions", "7Gi"),
+        (
+            "datanodes.bucket.url=s3://abc,datanodes.bucket.endpoint=http://minio:9000",
+            "NetworkPolicy datanode",
+            "9000",
+        ),
+        (
+            "datanodes.bucket.url=s3://abc,datanodes.bucket.secret=keys,tls.enabled=true",
+            "StatefulSet datanode",
+            r#""secretRef":{"name":"keys"}"#,
+        ),
         ("datanodes.replicas=4", "StatefulSet datanode", r#""replicas":4"#),
         ("storageClass=fast", "StatefulSet etcd", r#""storageClassName":"fast""#),
     ] {
@@ -95,9 +106,12 @@ fn values_arrive_and_mistakes_are_refused() {
         "1.31",
     )
     .unwrap();
-    for (set, said) in
-        [("replica=5", "replica"), ("replicas=0", "replicas"), ("tls.issuer=ca", "tls.enabled")]
-    {
+    for (set, said) in [
+        ("replica=5", "replica"),
+        ("replicas=0", "replicas"),
+        ("tls.issuer=ca", "tls.enabled"),
+        ("datanodes.bucket.url=abc", "url"),
+    ] {
         assert!(chart(set).unwrap_err().contains(said), "{set}");
     }
 }

@@ -9,7 +9,7 @@ use metasrv_tests::manifests::{pods, programs, wiring};
 use metasrv_tests::replica::http_exchange;
 use serde_json::{Value, json};
 
-const OVERLAYS: [&str; 3] = ["dev", "production", "observe"];
+const OVERLAYS: [&str; 4] = ["dev", "production", "observe", "s3"];
 
 /// The oldest version that has all that we use (ordinals that begin at 1), and the newest with a published schema.
 const VERSIONS: [&str; 2] = ["1.31", "1.37"];
@@ -20,7 +20,7 @@ const SOMEBODY_ELSES: [&str; 2] = ["ServiceMonitor", "PrometheusRule"];
 /// What is applied together: `observe` refers to what the others bring.
 fn applied() -> Vec<(&'static str, Vec<Value>)> {
     let observed = [overlay("dev"), overlay("observe")].concat();
-    vec![("dev and observe", observed), ("production", overlay("production"))]
+    vec![("dev and observe", observed), ("production", overlay("production")), ("s3", overlay("s3"))]
 }
 
 fn read(path: &str) -> String {

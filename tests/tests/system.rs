@@ -47,6 +47,7 @@ mod metactl_leader;
 mod metactl_looks;
 mod metactl_operations;
 mod mirror;
+mod object_storage;
 mod observe;
 mod operations;
 mod operations_cli;

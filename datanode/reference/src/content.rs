@@ -46,6 +46,11 @@ impl Content {
             return;
         }
         let counts = self.has(&put.key);
+        if put.is_delete {
+            let removed = self.pairs.remove(&*put.key).filter(|_| counts);
+            self.bytes = self.bytes.saturating_sub(removed.map_or(0, |old| put.key.len() + old.len()) as u64);
+            return;
+        }
         let added = put.key.len() + put.value.len();
         let key_bytes = put.key.len();
         let old_bytes = match self.pairs.get_mut(&*put.key) {
@@ -163,6 +168,7 @@ mod tests {
                 key,
                 value: value.into(),
                 taking: None,
+                is_delete: false,
             });
             assert_eq!(content.get(b"key").as_deref(), Some(value));
             assert_eq!(content.bytes(), 3 + value.len() as u64);

@@ -19,6 +19,28 @@ const SETTINGS: &[Setting] = &[
         None,
         "Where the regions are, for all datanodes that may host them [default: DATA/regions]",
     ),
+    setting(
+        "storage",
+        "URL",
+        None,
+        "Keep the regions on a bucket instead: s3://BUCKET/PREFIX, with keys from the AWS_ variables; file:///DIR for trials",
+    ),
+    setting("storage-endpoint", "URL", None, "The S3 server, if it is not AWS [default: AWS_ENDPOINT_URL]"),
+    setting("storage-region", "NAME", None, "The bucket's region [default: AWS_REGION, or us-east-1]"),
+    setting(
+        "commit-interval",
+        "DURATION",
+        Some("100ms"),
+        "With --storage: the average time between two log writes of a busy region",
+    ),
+    setting("cache", "SIZE", Some("256MiB"), "With --storage: the block cache of all regions"),
+    setting("write-buffer", "SIZE", Some("256MiB"), "With --storage: the memory for writes of all regions"),
+    setting(
+        "gc-delay",
+        "DURATION",
+        Some("15m"),
+        "With --storage: how long replaced objects stay; the same on all datanodes",
+    ),
     setting("zone", "NAME", None, "Zone of this node, for placement"),
     setting("host", "NAME", None, "Machine of this node, for placement [default: the host name]"),
     setting("weight", "N", Some("1"), "Capacity relative to the other nodes"),
@@ -114,28 +136,49 @@ impl clap::FromArgMatches for Flags {
     }
 }
 
-/// The same for a probe.
-#[derive(Clone, Default, Debug)]
-pub struct ProbeFlags(pub Flags);
+/// Defines a set of flags with some of the settings.
+macro_rules! some_flags {
+    ($(#[$attribute:meta])* $name:ident, $names:expr) => {
+        $(#[$attribute])*
+        #[derive(Clone, Default, Debug)]
+        pub struct $name(pub Flags);
 
-impl clap::Args for ProbeFlags {
-    fn augment_args(command: Command) -> Command {
-        PROGRAM.augment(command, |setting| OF_PROBES.contains(&setting.name))
-    }
+        impl clap::Args for $name {
+            fn augment_args(command: Command) -> Command {
+                PROGRAM.augment(command, |setting| $names.contains(&setting.name))
+            }
 
-    fn augment_args_for_update(command: Command) -> Command {
-        ProbeFlags::augment_args(command)
-    }
+            fn augment_args_for_update(command: Command) -> Command {
+                $name::augment_args(command)
+            }
+        }
+
+        impl clap::FromArgMatches for $name {
+            fn from_arg_matches(matches: &ArgMatches) -> Result<$name, clap::Error> {
+                Flags::from_arg_matches(matches).map($name)
+            }
+
+            fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
+                self.0.update_from_arg_matches(matches)
+            }
+        }
+    };
 }
 
-impl clap::FromArgMatches for ProbeFlags {
-    fn from_arg_matches(matches: &ArgMatches) -> Result<ProbeFlags, clap::Error> {
-        Flags::from_arg_matches(matches).map(ProbeFlags)
-    }
+some_flags! {
+    /// The flags of a probe.
+    ProbeFlags, OF_PROBES
+}
 
-    fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
-        self.0.update_from_arg_matches(matches)
-    }
+some_flags! {
+    /// The flags of a command that calls metasrv.
+    ClientFlags, ["metasrv", "cluster-id", "tls-ca", "tls-certificate", "tls-key"]
+}
+
+#[cfg(feature = "object")]
+some_flags! {
+    /// The flags that locate a bucket.
+    BucketFlags, ["storage", "storage-endpoint", "storage-region"]
 }
 
 /// Takes values one by one, and collects what is wrong with them.
@@ -176,6 +219,12 @@ impl Reader {
                 .push(format!("--{name}: must be set, or {} in the environment", PROGRAM.variable(name)));
         }
         self.get(name, read)
+    }
+
+    /// Whether a flag or a variable has set this setting.
+    #[cfg(feature = "object")]
+    pub fn is_given(&self, name: &str) -> bool {
+        self.settings.get(name).is_some_and(|value| !matches!(value.source, Source::Default))
     }
 
     /// A value cannot be used.

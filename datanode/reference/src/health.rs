@@ -2,6 +2,8 @@
 //!
 //! The question is the standard one of gRPC, so a probe that speaks it can ask the same without this command. Whether
 //! regions may be written to does not decide: that is their leases' business, and restarting a node gives it none. `-v` says it.
+//!
+//! An outage of the bucket makes the answer no. A restart does not cure that either, so a liveness probe passes `--live`.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Duration;
@@ -28,6 +30,9 @@ pub struct HealthOptions {
     /// Say also how many regions are open, and which are written to without a lease because metasrv does not answer
     #[arg(long, short)]
     verbose: bool,
+    /// Succeed also during an outage of the bucket, for a probe that restarts the datanode
+    #[arg(long)]
+    live: bool,
     #[command(flatten)]
     flags: ProbeFlags,
 }
@@ -50,15 +55,23 @@ pub async fn ask(options: &HealthOptions) -> Result<String, String> {
         let request = HealthCheckRequest { service: String::new() };
         let answer = HealthClient::new(channel.clone()).check(request).await;
         let health = answer.map_err(|status| status.message().to_owned())?.into_inner().status();
-        if !options.verbose {
-            return Ok::<_, String>((health, String::new()));
+        if options.live && !options.verbose {
+            return Ok::<_, String>((health, DatanodeStatusResponse::default()));
         }
-        let status = KeyValueClient::new(channel).status(DatanodeStatusRequest {}).await;
-        let status = status.map_err(|status| format!("it does not say more: {}", status.message()))?;
-        Ok((health, describe(&status.into_inner())))
+        match KeyValueClient::new(channel).status(DatanodeStatusRequest {}).await {
+            Ok(status) => Ok((health, status.into_inner())),
+            // The first release does not have this call.
+            Err(_) if !options.verbose => Ok((health, DatanodeStatusResponse::default())),
+            Err(status) => Err(format!("it does not say more: {}", status.message())),
+        }
     };
     match tokio::time::timeout(options.timeout, answer).await {
-        Ok(Ok((ServingStatus::Serving, text))) => Ok(text),
+        Ok(Ok((_, status))) if !options.live && !status.storage_outage.is_empty() => {
+            Err(format!("{addr} cannot read or write its regions: {}", status.storage_outage))
+        }
+        Ok(Ok((ServingStatus::Serving, status))) => {
+            Ok(if options.verbose { describe(&status) } else { String::new() })
+        }
         Ok(Ok((other, _))) => Err(format!("{addr} answers {}", other.as_str_name())),
         Ok(Err(why)) => Err(because(why)),
         Err(_) => Err(because(format!("no answer within {}", humantime::format_duration(options.timeout)))),
@@ -78,6 +91,9 @@ fn describe(status: &DatanodeStatusResponse) -> String {
             status.regions_past_lease,
             named.join(", ")
         ));
+    }
+    if !status.storage_outage.is_empty() {
+        text.push_str(&format!("{}\n", status.storage_outage));
     }
     text
 }

@@ -127,7 +127,15 @@ mod tests {
         let (mut file, mut end) = segments.seal(Epoch(epoch), seal).unwrap();
         for (node, position) in puts {
             let (key, value) = (b"k".into(), b"v".into());
-            let put = Put { epoch: Epoch(epoch), node: *node, position: *position, key, value, taking: None };
+            let put = Put {
+                epoch: Epoch(epoch),
+                node: *node,
+                position: *position,
+                key,
+                value,
+                taking: None,
+                is_delete: false,
+            };
             let frame = Record::Put(put).frame();
             end += u64::try_from(frame.len()).unwrap();
             file.write_all(&frame).unwrap();
@@ -151,7 +159,7 @@ mod tests {
         let counted = segment(&segments, 1, Some(seal(0, 0, 0)), &[(1, 1), (1, 2)]);
         let mut late = segments.writable(Epoch(1), counted).unwrap();
         let (key, value) = (b"k".into(), b"late".into());
-        let put = Put { epoch: Epoch(1), node: 1, position: 3, key, value, taking: None };
+        let put = Put { epoch: Epoch(1), node: 1, position: 3, key, value, taking: None, is_delete: false };
         late.write_all(&Record::Put(put).frame()).unwrap();
         segment(&segments, 2, None, &[]);
         segment(&segments, 3, Some(seal(1, counted, 2)), &[(3, 3)]);

@@ -82,6 +82,16 @@ impl Embedded {
 
     /// The service that clients call.
     pub fn key_value(&self, keeper: Arc<RegionAliveKeeper>) -> Arc<dyn KeyValue> {
-        Arc::new(KeyValueService::new(self.node, Arc::clone(&self.regions), keeper))
+        Arc::new(KeyValueService::new(self.node, self.regions.clone(), keeper))
     }
+}
+
+/// Returns the service that clients call, over regions on a bucket.
+#[cfg(feature = "object")]
+pub fn object_key_value(
+    node: u64,
+    regions: Arc<datanode_object::ObjectRegions>,
+    keeper: Arc<RegionAliveKeeper>,
+) -> Arc<dyn KeyValue> {
+    Arc::new(KeyValueService::new(node, regions, keeper))
 }

@@ -1,5 +1,5 @@
-//! The reference datanode, `datanode run`: an embedder of the SDK like any other. Its regions are small persistent key-value stores, and a
-//! write is accepted only while the region's lease says so. This is how the world sees that leases mean something.
+//! The reference datanode, `datanode run`: an embedder of the SDK like any other. Its regions are persistent key-value stores, in a
+//! directory or on a bucket, and a write is accepted only while the region's lease says so. This is how the world sees that leases mean something.
 //!
 //! | file | what |
 //! | --- | --- |
@@ -16,6 +16,9 @@
 //! | `marker.rs` | what tells a new region from one whose files are missing |
 //! | `range_log.rs`, `listing.rs` | the ranges that regions have had, and the list of stored regions |
 //! | `regions.rs` | all open regions, as the SDK's `RegionServer` |
+//! | `backend.rs` | what the service needs of a storage |
+//! | `bucket.rs`, `bucket/` | `--storage`: regions on a bucket, through the crate `datanode-object`; `datanode storage` |
+//! | `client.rs` | `datanode put`, `get`, `delete` and `scan` |
 //! | `logging.rs` | what is logged, and spans where they are exported |
 //! | `worker.rs` | `--supervised`: how the worker is started, and what it is told |
 //! | `health.rs` | a probe for images without a shell |
@@ -28,6 +31,10 @@
 //! | `port.rs` | where they are served, plain or with TLS |
 //! | `secure.rs` | the flags of TLS |
 
+mod backend;
+#[cfg_attr(not(feature = "object"), path = "bucket/absent.rs")]
+mod bucket;
+mod client;
 mod content;
 mod error;
 mod flags;
@@ -72,6 +79,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 use tonic_health::ServingStatus;
 
+use backend::Backend;
 use health::HealthOptions;
 use inspect::InspectOptions;
 use options::{Options, Settings};
@@ -91,6 +99,9 @@ const FAILED: u8 = 1;
 
 /// A newer process with the same id took over: starting this one again would take it back, and so on for ever.
 const SUPERSEDED: u8 = 3;
+
+/// `datanode get` found no value, or the keyspace does not exist.
+const NOT_FOUND: u8 = 4;
 
 /// Requests that are under way when the regions have gone have so long.
 const REQUESTS_END: Duration = Duration::from_secs(1);
@@ -116,6 +127,18 @@ struct Cli {
 enum Command {
     /// Run a datanode until SIGTERM or SIGINT
     Run(Box<Options>),
+    /// Set the value of a key
+    Put(client::PutOptions),
+    /// Print the value of a key; exit code 4 if it has none
+    Get(client::GetOptions),
+    /// Remove a key
+    Delete(client::DeleteOptions),
+    /// Print the keys and values of a keyspace
+    Scan(client::ScanOptions),
+    /// Check a bucket, or free the space of dropped regions
+    #[cfg(feature = "object")]
+    #[command(subcommand)]
+    Storage(bucket::StorageCommand),
     /// Say what the files of all regions contain, and whether they are consistent
     Inspect(InspectOptions),
     /// Ask the datanode on this machine whether it serves: exit code 0 or 1
@@ -184,19 +207,18 @@ pub fn main() -> ExitCode {
             };
         }
         Command::Health(options) => {
-            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-            return match runtime
-                .map_err(|error| error.to_string())
-                .and_then(|it| it.block_on(health::ask(&options)))
-            {
-                Ok(text) => {
-                    // Whoever does not read it has the exit code.
-                    let _ = std::io::stdout().write_all(text.as_bytes());
-                    ExitCode::SUCCESS
-                }
-                Err(why) => failed(FAILED, &why),
-            };
+            return run_command(async {
+                // Whoever does not read it has the exit code.
+                let _ = std::io::stdout().write_all(health::ask(&options).await?.as_bytes());
+                Ok(())
+            });
         }
+        Command::Put(options) => return run_command(client::put(options)),
+        Command::Get(options) => return run_command(client::get(options)),
+        Command::Delete(options) => return run_command(client::delete(options)),
+        Command::Scan(options) => return run_command(client::scan(options)),
+        #[cfg(feature = "object")]
+        Command::Storage(command) => return run_command(command.run()),
         Command::Run(options) => (*options, None),
         Command::Worker(worker) => match worker.tie() {
             Ok(()) => (worker.options, Some(worker.incarnation)),
@@ -219,6 +241,15 @@ pub fn main() -> ExitCode {
     };
     match result {
         Ok(code) => ExitCode::from(code),
+        Err(Failure { code, why }) => failed(code, &why),
+    }
+}
+
+/// Runs a command other than `run` on one thread.
+fn run_command(command: impl Future<Output = Result<(), Failure>>) -> ExitCode {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    match runtime.map_err(|error| error.to_string().into()).and_then(|runtime| runtime.block_on(command)) {
+        Ok(()) => ExitCode::SUCCESS,
         Err(Failure { code, why }) => failed(code, &why),
     }
 }
@@ -271,23 +302,19 @@ async fn run(settings: Settings, incarnation: Option<Incarnation>) -> Result<(),
         .await
         .map_err(|error| format!("cannot listen on {} (--grpc-addr): {error}", settings.grpc_addr))?;
 
-    let storage = open_storage(settings.shared, &directory)?;
     let node = settings.client.member_id;
-    let intervals = settings.write_intervals.map(|path| {
-        WriteIntervals::open(&path, node)
-            .map_err(|error| format!("{} (--write-intervals): {error}", path.display()))
-    });
-    let owner = Owner { node, directory: directory.identity() };
-    let mut client_config = settings.client;
+    let mut client_config = settings.client.clone();
     client_config.installation = directory.installation().map_err(|error| error.to_string())?;
     let client = MetaClient::try_new(client_config).map_err(|error| error.to_string())?;
-    let installation = {
-        let client = client.clone();
-        Box::new(move || client.installation())
+    let regions = match &settings.bucket {
+        Some(bucket) => tokio::select! {
+            biased;
+            _ = terminate.recv() => return Ok(()),
+            _ = interrupt.recv() => return Ok(()),
+            regions = bucket.connect() => regions?,
+        },
+        None => open_directory(&settings, &directory, &client)?,
     };
-    let regions =
-        Regions::new(storage, owner, installation, intervals.transpose()?, settings.write_without_right);
-    let regions = Arc::new(regions);
     let mut options = HeartbeatTaskOptions::new(client.clone(), settings.advertise_addr, regions.clone());
     options.interval = settings.heartbeat_interval;
     options.info = NodeInfo { zone: settings.zone, weight: settings.weight, ..describe_this_process() };
@@ -357,6 +384,28 @@ async fn run(settings: Settings, incarnation: Option<Incarnation>) -> Result<(),
     ended
 }
 
+fn open_directory(
+    settings: &Settings,
+    directory: &DataDirectory,
+    client: &MetaClient,
+) -> Result<Arc<dyn Backend>, String> {
+    let storage = open_storage(settings.shared.clone(), directory)?;
+    let node = settings.client.member_id;
+    let intervals = settings.write_intervals.as_ref().map(|path| {
+        WriteIntervals::open(path, node)
+            .map_err(|error| format!("{} (--write-intervals): {error}", path.display()))
+    });
+    let (owner, client) = (Owner { node, directory: directory.identity() }, client.clone());
+    let installation = Box::new(move || client.installation());
+    Ok(Arc::new(Regions::new(
+        storage,
+        owner,
+        installation,
+        intervals.transpose()?,
+        settings.write_without_right,
+    )))
+}
+
 fn open_storage(shared: Option<PathBuf>, directory: &DataDirectory) -> Result<StorageDirectory, String> {
     let (path, setting) = match shared {
         Some(path) => (path, "--shared"),
@@ -369,7 +418,7 @@ fn open_storage(shared: Option<PathBuf>, directory: &DataDirectory) -> Result<St
     if setting == "--data" {
         tracing::warn!(
             "the regions are in this datanode's own directory, so they cannot move to another datanode, and have no writer while this \
-             one is away. Start every datanode with --shared DIR, a directory that all of them see"
+             one is away. Start every datanode with --shared DIR, a directory that all of them see, or with --storage s3://BUCKET/PREFIX"
         );
     }
     Ok(storage)

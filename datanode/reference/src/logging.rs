@@ -12,7 +12,7 @@ use tracing_subscriber::{EnvFilter, Layer as _};
 /// # Errors
 /// The filter does not parse, or the collector's address is none.
 pub fn start(level: &str, otlp: Option<&Export>) -> Result<Option<Exporting>, String> {
-    let filter = EnvFilter::try_new(metasrv_settings::without_libraries(level))
+    let filter = EnvFilter::try_new(with_quiet_engine(&metasrv_settings::without_libraries(level)))
         .map_err(|error| format!("--log-level: {error}"))?;
     let plain = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
     let lines = tracing_subscriber::fmt::layer()
@@ -30,4 +30,11 @@ pub fn start(level: &str, otlp: Option<&Export>) -> Result<Option<Exporting>, St
     let started = tracing_subscriber::registry().with(lines).with(spans).try_init();
     started.map_err(|error| format!("logging cannot be set up: {error}"))?;
     Ok(exporting)
+}
+
+/// Silences the storage's libraries, unless a rule names them. They log every retry, and each ordinary failover as an error. The storage
+/// reports their failures itself.
+fn with_quiet_engine(filter: &str) -> String {
+    let unnamed = ["slatedb", "object_store"].into_iter().filter(|library| !filter.contains(library));
+    unnamed.fold(filter.to_owned(), |all, library| format!("{all},{library}=off"))
 }

@@ -14,6 +14,7 @@ use metasrv_settings::{address, log_filter, value};
 use metasrv_tls::ServerTls;
 use metasrv_trace::export::Export;
 
+use super::bucket::BucketSettings;
 use super::flags::{Flags, Reader};
 use super::secure::{Holder, Secure};
 
@@ -21,7 +22,7 @@ use super::secure::{Holder, Secure};
 const LABEL_BYTES: usize = 256;
 
 /// The usual ports, for what an error proposes.
-const METASRV: u16 = 3002;
+pub const METASRV: u16 = 3002;
 const OWN: u16 = 4001;
 
 /// The flags of `datanode run`.
@@ -48,6 +49,8 @@ pub struct Settings {
     pub data: PathBuf,
     /// Where the regions are; `None`: within `data`.
     pub shared: Option<PathBuf>,
+    /// The bucket that has the regions, instead of a directory.
+    pub bucket: Option<BucketSettings>,
     /// Zone, for placement; empty: not said.
     pub zone: String,
     /// Machine, for placement; `None`: the host name.
@@ -86,6 +89,13 @@ fn failpoint(argument: &str) -> Result<(), String> {
     fail::cfg(point, actions)
 }
 
+fn node_id(text: &str) -> Result<u64, String> {
+    match value::number(text)? {
+        0 => Err("0 is no id of a node".to_owned()),
+        id => Ok(id),
+    }
+}
+
 fn label(text: &str) -> Result<String, String> {
     if text.len() > LABEL_BYTES {
         return Err(format!("must have at most {LABEL_BYTES} bytes"));
@@ -120,10 +130,7 @@ impl Options {
         environment: impl IntoIterator<Item = (OsString, OsString)>,
     ) -> Result<Settings, Vec<String>> {
         let mut reader = Reader::new(&self.flags, environment);
-        let node_id = reader.must("node-id", |text| match value::number(text)? {
-            0 => Err("0 is no id of a node".to_owned()),
-            id => Ok(id),
-        });
+        let node_id = reader.must("node-id", node_id);
         let metasrv =
             reader.must("metasrv", |text| address::each_to_connect_to(text, METASRV, parse_address));
         let grpc_addr = reader.get("grpc-addr", |text| address::to_listen_on(text, OWN));
@@ -159,7 +166,7 @@ impl Options {
         let log_level = reader.get("log-level", log_filter);
         let holder = Holder { cluster_id, node_id, host: advertise_addr.as_deref() };
         let secure = Secure::of(&mut reader, Some(&holder));
-        let otlp_endpoint = reader.text("otlp-endpoint");
+        let (bucket, otlp_endpoint) = (BucketSettings::read(&mut reader), reader.text("otlp-endpoint"));
         if otlp_endpoint.is_some() && !metasrv_trace::export::IS_BUILT_IN {
             reader.wrong("otlp-endpoint", "needs a build that can export: --features otlp");
         }
@@ -199,6 +206,7 @@ impl Options {
             advertise_addr,
             data,
             shared: reader.text("shared").map(PathBuf::from),
+            bucket,
             zone: zone.unwrap_or_default(),
             host,
             weight,

@@ -11,6 +11,9 @@
 //! The fourth kind says that the region takes over a range of another one: its own pairs in that range are gone, and so many puts follow that take
 //! their place. Where fewer follow, nothing was taken over, and it begins anew. Only regions of keyspaces have such frames.
 //!
+//! A delete is a frame of the third kind with the top bit of its position set. Versions without deletes refuse such a region as damaged.
+//! They would take a new kind of frame for a torn end, and drop every put after it.
+//!
 //! A frame that was torn by the end of its process, or of the machine, fails its length or its checksum; what follows it
 //! is not looked at. Every put names its epoch and its node, so that a reader of the bare files can tell who wrote what.
 
@@ -28,6 +31,9 @@ pub const PUT_OVERHEAD: usize = HEAD + 1 + 3 * 8 + 4;
 
 /// Bytes of a payload: the largest pair that the service takes, and room. What claims to be longer is torn.
 const LARGEST: usize = 2 << 20;
+
+/// The bit of a stored position that marks a delete.
+const DELETE: u64 = 1 << 63;
 
 /// Who writes a file: a node, and the data directory that the kernel lets one process of it use at a time.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -86,6 +92,8 @@ pub struct Put<'a> {
     pub value: Cow<'a, [u8]>,
     /// It is no pair, but the range, from `key` to `value`, of those that follow.
     pub taking: Option<Taking>,
+    /// Whether the frame removes the key. Its value is empty then.
+    pub is_delete: bool,
 }
 
 impl Put<'_> {
@@ -96,8 +104,16 @@ impl Put<'_> {
 
     /// The same with bytes of its own.
     pub fn into_owned(self) -> Put<'static> {
-        let Put { epoch, node, position, key, value, taking } = self;
-        Put { epoch, node, position, key: key.into_owned().into(), value: value.into_owned().into(), taking }
+        let Put { epoch, node, position, key, value, taking, is_delete } = self;
+        Put {
+            epoch,
+            node,
+            position,
+            key: key.into_owned().into(),
+            value: value.into_owned().into(),
+            taking,
+            is_delete,
+        }
     }
 }
 
@@ -129,7 +145,8 @@ impl Record<'_> {
             }
             Record::Put(put) => {
                 let kind = if put.taking.is_some() { 4 } else { 3 };
-                numbers(kind, &[put.epoch.0, put.node, put.position]);
+                let position = if put.is_delete { put.position | DELETE } else { put.position };
+                numbers(kind, &[put.epoch.0, put.node, position]);
                 payload.extend(u32::try_from(put.key.len()).unwrap_or(u32::MAX).to_le_bytes());
                 payload.extend_from_slice(&put.key);
                 payload.extend_from_slice(&put.value);
@@ -166,7 +183,8 @@ impl Record<'_> {
                 let key = rest.bytes(usize::try_from(length).ok()?)?.into();
                 let taking = if kind == 4 { Some(Taking::decode(&mut rest)?) } else { None };
                 let value = std::mem::take(&mut rest.0).into();
-                Record::Put(Put { epoch, node, position, key, value, taking })
+                let (position, is_delete) = (position & !DELETE, position & DELETE != 0);
+                Record::Put(Put { epoch, node, position, key, value, taking, is_delete })
             }
             _ => return None,
         };
@@ -239,6 +257,7 @@ mod tests {
             key: key.into(),
             value: value.into(),
             taking: None,
+            is_delete: false,
         })
     }
 
@@ -260,10 +279,20 @@ mod tests {
             Record::Put(Put {
                 epoch: Epoch(3),
                 node: 7,
+                position: 9,
+                key: b"key".into(),
+                value: b"".into(),
+                taking: None,
+                is_delete: true,
+            }),
+            Record::Put(Put {
+                epoch: Epoch(3),
+                node: 7,
                 position: 10,
                 key: b"a".into(),
                 value: b"m".into(),
                 taking: Some(Taking { from: RegionId(5), pairs: 2, hashed: true }),
+                is_delete: false,
             }),
         ];
         let bytes: Vec<u8> = records.iter().flat_map(Record::frame).collect();

@@ -70,13 +70,14 @@ pub struct RegionStore {
 /// What is to be written.
 struct Pair {
     key: Vec<u8>,
-    value: Vec<u8>,
+    /// `None` deletes the key.
+    value: Option<Vec<u8>>,
     taking: Option<Taking>,
 }
 
 impl Pair {
-    fn new(key: &[u8], value: &[u8]) -> Pair {
-        Pair { key: key.to_vec(), value: value.to_vec(), taking: None }
+    fn new(key: &[u8], value: Option<&[u8]>) -> Pair {
+        Pair { key: key.to_vec(), value: value.map(<[u8]>::to_vec), taking: None }
     }
 }
 
@@ -268,12 +269,20 @@ impl RegionStore {
         self.append(guard.epoch(), key, value, || guard.check())
     }
 
+    /// Removes a key, as [`RegionStore::put`] writes one.
+    ///
+    /// # Errors
+    /// As for a put.
+    pub fn delete(&self, guard: &WriteGuard, key: &[u8]) -> Result<BootTime, KeyValueError> {
+        self.append_pair(guard.epoch(), Pair::new(key, None), || guard.check())
+    }
+
     /// What no node may do: writes whoever leads and whatever the clock says. See `kept_rights.rs`.
     ///
     /// # Errors
     /// [`KeyValueError`].
     pub fn put_without_right(&self, key: &[u8], value: &[u8]) -> Result<BootTime, KeyValueError> {
-        self.write(&mut self.log(), vec![Pair::new(key, value)]).map(|_| SystemClock.now())
+        self.write(&mut self.log(), vec![Pair::new(key, Some(value))]).map(|_| SystemClock.now())
     }
 
     /// What a put does, whoever has the right.
@@ -289,6 +298,15 @@ impl RegionStore {
         value: &[u8],
         right: impl Fn() -> Result<(), NotWritable>,
     ) -> Result<BootTime, KeyValueError> {
+        self.append_pair(epoch, Pair::new(key, Some(value)), right)
+    }
+
+    fn append_pair(
+        &self,
+        epoch: Epoch,
+        pair: Pair,
+        right: impl Fn() -> Result<(), NotWritable>,
+    ) -> Result<BootTime, KeyValueError> {
         self.pauses.reach_blocking(Point::BeforeSend);
         let mut log = self.log();
         self.admit(&mut log, epoch)?;
@@ -297,7 +315,7 @@ impl RegionStore {
         #[cfg(feature = "failpoints")]
         fail::fail_point!("put");
         self.pauses.reach_blocking(Point::BeforeLand);
-        let puts = self.write(&mut log, vec![Pair::new(key, value)])?;
+        let puts = self.write(&mut log, vec![pair])?;
         self.pauses.reach_blocking(Point::BeforeConfirm);
         let confirmed = SystemClock.now();
         self.confirm(&mut log, epoch)?;
@@ -336,8 +354,9 @@ impl RegionStore {
         let mut puts = Vec::with_capacity(pairs.len());
         for Pair { key, value, taking } in pairs {
             position += 1;
-            let (key, value) = (key.into(), value.into());
-            let put = Put { epoch: writer.epoch, node: self.owner.node, position, key, value, taking };
+            let (is_delete, key, value) = (value.is_none(), key.into(), value.unwrap_or_default().into());
+            let put =
+                Put { epoch: writer.epoch, node: self.owner.node, position, key, value, taking, is_delete };
             frames.extend(Record::Put(put.borrowed()).frame());
             puts.push(put);
         }

@@ -124,7 +124,7 @@ fn a_candidate_follows_and_takes_over() {
     let third = store(place.path(), 3);
     third.claim(Epoch(3)).unwrap();
     third.read_before(&mut third.log(), Epoch(3)).unwrap();
-    candidate.write(&mut candidate.log(), vec![Pair::new(b"uncounted", b"v")]).unwrap();
+    candidate.write(&mut candidate.log(), vec![Pair::new(b"uncounted", Some(b"v"))]).unwrap();
     assert_eq!(leader.refresh().unwrap(), (3, false));
     assert_eq!(leader.get(b"uncounted"), None);
     third.begin(&mut third.log(), Epoch(3)).unwrap();
@@ -211,7 +211,7 @@ impl Run<'_> {
             Step::Read => store.read_before(&mut log, epoch),
             Step::Begin => store.begin(&mut log, epoch),
             Step::Admit => store.admit(&mut log, epoch),
-            Step::Write => store.write(&mut log, vec![Pair::new(self.key.as_bytes(), b"v")]).map(drop),
+            Step::Write => store.write(&mut log, vec![Pair::new(self.key.as_bytes(), Some(b"v"))]).map(drop),
             Step::Confirm => store.confirm(&mut log, epoch).map(|()| self.acknowledged = true),
         };
         self.failed = done.is_err();

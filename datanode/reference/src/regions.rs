@@ -95,7 +95,7 @@ impl Regions {
         Regions { files, open: RwLock::default(), at_work, opening, intervals, kept_rights }
     }
 
-    /// Writes one pair. `give_up` is told why, where the region will take no put under this epoch any more.
+    /// Writes one pair, or deletes the key if there is no value. `give_up` is told why, where the region will take no put under this epoch any more.
     ///
     /// # Errors
     /// [`KeyValueError`].
@@ -103,7 +103,7 @@ impl Regions {
         &self,
         guard: WriteGuard,
         key: Vec<u8>,
-        value: Vec<u8>,
+        value: Option<Vec<u8>>,
         give_up: impl FnOnce(String) + Send + 'static,
     ) -> Result<(), KeyValueError> {
         let (id, epoch, from) = (guard.region(), guard.epoch(), SystemClock.now());
@@ -115,9 +115,10 @@ impl Regions {
         // The guard and the turn end with the write, also where nobody waits for the answer any more.
         self.on_store(&region, move |store| {
             let _turn = turn;
-            let written = match faulty {
-                false => store.put(&guard, &key, &value),
-                true => store.put_without_right(&key, &value),
+            let written = match value {
+                None => store.delete(&guard, &key),
+                Some(value) if faulty => store.put_without_right(&key, &value),
+                Some(value) => store.put(&guard, &key, &value),
             };
             if written.is_err()
                 && let Some(why) = store.hopeless(epoch)

@@ -6,24 +6,26 @@ use std::time::Duration;
 use datanode::{Epoch, NotConfirmed, NotWritable, RegionAliveKeeper, RegionId};
 use metasrv_proto::admin::key_value_server::KeyValue;
 use metasrv_proto::admin::{
-    DatanodeStatusRequest, DatanodeStatusResponse, GetRequest, GetResponse, KeyValuePair, PutRequest,
-    PutResponse, ScanRequest, ScanResponse,
+    DatanodeStatusRequest, DatanodeStatusResponse, DeleteRequest, DeleteResponse, GetRequest, GetResponse,
+    KeyValuePair, PutRequest, PutResponse, ScanRequest, ScanResponse,
 };
 use tonic::{Request, Response, Status};
 
-use super::error::KeyValueError;
-use super::region::RegionStore;
-use super::regions::Regions;
+use super::backend::Backend;
 
 /// Bytes of one request: the largest pair, and room.
 pub const MESSAGE_BYTES: usize = 2 << 20;
 /// Bytes of a key.
 const KEY_BYTES: usize = 4 << 10;
 /// Bytes of a value.
-const VALUE_BYTES: usize = 1 << 20;
+pub const VALUE_BYTES: usize = 1 << 20;
 
 /// A put waits so long while its region is split, merged, or given to this datanode.
 const GAP: Duration = Duration::from_secs(1);
+
+/// On a bucket the wait is longer by this many opens, which covers a merge, but by no more than [`MAX_EXTRA_GAP`].
+const OPENS_PER_GAP: u32 = 4;
+const MAX_EXTRA_GAP: Duration = Duration::from_secs(3);
 
 /// Regions that an answer names.
 const MOST_NAMED: usize = 1_000;
@@ -31,13 +33,14 @@ const MOST_NAMED: usize = 1_000;
 /// See the module.
 pub struct KeyValueService {
     node: u64,
-    regions: Arc<Regions>,
+    regions: Arc<dyn Backend>,
     keeper: Arc<RegionAliveKeeper>,
 }
 
 impl KeyValueService {
     /// Of this node, over these regions; the keeper says which of them may be written to.
-    pub fn new(node: u64, regions: Arc<Regions>, keeper: Arc<RegionAliveKeeper>) -> KeyValueService {
+    pub fn new(node: u64, regions: Arc<dyn Backend>, keeper: Arc<RegionAliveKeeper>) -> KeyValueService {
+        regions.attach(&keeper);
         KeyValueService { node, regions, keeper }
     }
 
@@ -46,30 +49,48 @@ impl KeyValueService {
     /// # Errors
     /// What the client is told: docs/datanode.md.
     pub async fn write(&self, put: PutRequest) -> Result<Epoch, Status> {
-        let PutRequest { region_id, key, value } = put;
+        self.change(put.region_id, put.key, Some(put.value)).await
+    }
+
+    async fn change(&self, region_id: u64, key: Vec<u8>, value: Option<Vec<u8>>) -> Result<Epoch, Status> {
         limited("key", &key, KEY_BYTES)?;
-        limited("value", &value, VALUE_BYTES)?;
+        limited("value", value.as_deref().unwrap_or_default(), VALUE_BYTES)?;
         let region = region(region_id)?;
-        let guard = self.keeper.admit(region, &key, GAP).await;
+        let open_time = self.regions.abilities().remote_storage.map(|storage| storage.open_time());
+        let gap = GAP + (open_time.unwrap_or_default() * OPENS_PER_GAP).min(MAX_EXTRA_GAP);
+        let guard = self.keeper.admit(region, &key, gap).await;
         let guard = guard.or_else(|error| self.regions.kept_right(region).ok_or(error))?;
         let epoch = guard.epoch();
-        let keeper = Arc::clone(&self.keeper);
-        let give_up = move |why| keeper.give_up(region, epoch, why);
-        self.regions.put(guard, key, value, give_up).await.map_err(status)?;
+        self.regions.write(&self.keeper, guard, key, value).await?;
         Ok(epoch)
     }
 
-    /// Reads, and proves that what was acknowledged `max_age_ms` before is in it.
+    /// Runs a confirmed read within the storage's time limit.
     async fn read<T>(
         &self,
         region: RegionId,
         max_age_ms: Option<u64>,
-        look: impl FnOnce(&RegionStore) -> T,
+        read: impl Future<Output = Result<T, Status>>,
+    ) -> Result<T, Status> {
+        let confirmed = self.read_and_confirm(region, max_age_ms, read);
+        let Some(limit) = self.regions.read_timeout() else { return confirmed.await };
+        tokio::time::timeout(limit, confirmed).await.unwrap_or_else(|_| {
+            let cause = self.regions.outage().unwrap_or_else(|| "the bucket is slow".to_owned());
+            Err(Status::unavailable(format!("the read did not finish within {limit:?}: {cause}")))
+        })
+    }
+
+    /// Reads, and proves that what was acknowledged `max_age_ms` before is in it.
+    async fn read_and_confirm<T>(
+        &self,
+        region: RegionId,
+        max_age_ms: Option<u64>,
+        read: impl Future<Output = Result<T, Status>>,
     ) -> Result<T, Status> {
         let age = max_age_ms.map(Duration::from_millis);
         match self.keeper.read_guard(region) {
             Ok(guard) => {
-                let found = self.regions.read(region, look).map_err(status)?;
+                let found = read.await?;
                 let confirmed = match age {
                     None => guard.confirm().await,
                     Some(age) => guard.confirm_within(age).await,
@@ -85,10 +106,10 @@ impl KeyValueService {
                         "another node leads the region: read there, or with max_age_ms",
                     )
                 };
-                self.regions.follow(region, age.ok_or_else(elsewhere)?).await.map_err(status)?;
-                self.regions.read(region, look).map_err(status)
+                self.regions.follow(region, age.ok_or_else(elsewhere)?).await?;
+                read.await
             }
-            Err(error) => Err(status(error.into())),
+            Err(error) => Err(error.refusal()),
         }
     }
 }
@@ -111,23 +132,6 @@ fn limited(field: &str, bytes: &[u8], limit: usize) -> Result<(), Status> {
     Ok(())
 }
 
-fn status(error: KeyValueError) -> Status {
-    let text = error.to_string();
-    match error {
-        KeyValueError::NotWritable(_) | KeyValueError::Fenced { .. } => Status::failed_precondition(text),
-        KeyValueError::BetweenLeaders => Status::unavailable(text),
-        KeyValueError::Unknown => Status::unknown(text),
-        KeyValueError::Full(_) | KeyValueError::NoRoomForCopy { .. } => {
-            tracing::warn!(error = text, "a put was refused");
-            Status::resource_exhausted(text)
-        }
-        KeyValueError::Missing { .. } | KeyValueError::SourceMissing { .. } | KeyValueError::Storage(_) => {
-            tracing::error!(error = text, "the storage failed");
-            Status::internal(text)
-        }
-    }
-}
-
 #[tonic::async_trait]
 impl KeyValue for KeyValueService {
     async fn put(&self, request: Request<PutRequest>) -> Result<Response<PutResponse>, Status> {
@@ -135,12 +139,18 @@ impl KeyValue for KeyValueService {
         Ok(Response::new(PutResponse { epoch }))
     }
 
+    async fn delete(&self, request: Request<DeleteRequest>) -> Result<Response<DeleteResponse>, Status> {
+        let DeleteRequest { region_id, key } = request.into_inner();
+        let Epoch(epoch) = self.change(region_id, key, None).await?;
+        Ok(Response::new(DeleteResponse { epoch }))
+    }
+
     async fn get(&self, request: Request<GetRequest>) -> Result<Response<GetResponse>, Status> {
         let GetRequest { region_id, key, max_age_ms } = request.into_inner();
         limited("key", &key, KEY_BYTES)?;
         let region = region(region_id)?;
         self.keeper.covers(region, &key)?;
-        let value = self.read(region, max_age_ms, |store| store.get(&key)).await?;
+        let value = self.read(region, max_age_ms, self.regions.get(region, &key)).await?;
         // It may have been another region's when it was read.
         self.keeper.covers(region, &key)?;
         Ok(Response::new(GetResponse { value }))
@@ -148,12 +158,13 @@ impl KeyValue for KeyValueService {
 
     async fn scan(&self, request: Request<ScanRequest>) -> Result<Response<ScanResponse>, Status> {
         let ScanRequest { region_id, start, limit, max_age_ms } = request.into_inner();
-        limited("start", &start, KEY_BYTES)?;
+        // A scan continues with the last key and one more byte.
+        limited("start", start.strip_suffix(&[0]).unwrap_or(&start), KEY_BYTES)?;
         let limit = usize::try_from(limit).unwrap_or(usize::MAX);
         let region = region(region_id)?;
         let range = self.keeper.range(region);
         let scanned =
-            self.read(region, max_age_ms, |store| store.scan(&start, limit, range.as_ref())).await?;
+            self.read(region, max_age_ms, self.regions.scan(region, &start, limit, range.as_ref())).await?;
         if self.keeper.range(region) != range {
             return Err(Status::failed_precondition(format!("region {region} has got other keys meanwhile")));
         }
@@ -173,6 +184,7 @@ impl KeyValue for KeyValueService {
             writable_regions: count(self.keeper.writable()),
             regions_past_lease: count(past.len()),
             region_ids_past_lease: past.into_iter().take(MOST_NAMED).map(|region| region.0).collect(),
+            storage_outage: self.regions.outage().unwrap_or_default(),
         }))
     }
 }

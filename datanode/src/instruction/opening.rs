@@ -10,7 +10,7 @@ use metasrv_core::guard::{self, Rule};
 use metasrv_core::id::{Epoch, RegionId};
 use metasrv_proto::admin::RegionTarget;
 
-use super::{InstructionExecutor, WRITES_END};
+use super::InstructionExecutor;
 use crate::action::{Action, What};
 use crate::open_request::OpenRequest;
 use crate::region_server::{OpenOptions, RegionError, RegionServerEvent};
@@ -128,14 +128,15 @@ impl InstructionExecutor {
             return Ok(());
         }
         self.keeper.stop(region, Epoch(epoch.0.saturating_sub(1)));
+        let limit = self.writes_end();
         if let Some(writes) = self.keeper.writes(region)
-            && tokio::time::timeout(WRITES_END, writes.ended()).await.is_err()
+            && tokio::time::timeout(limit, writes.ended()).await.is_err()
             // The running writes may already belong to the next epoch.
             && !is_above()
             && !self.keeper.is_fenced()
         {
             return Err(RegionError::new(format!(
-                "writes to region {region} have not ended within {WRITES_END:?}"
+                "writes to region {region} have not ended within {limit:?}"
             )));
         }
         Ok(())

@@ -45,7 +45,7 @@ impl Bench {
             client: MetaClient::try_new(MetaClientConfig::new(["a:1"], Role::Datanode, 7)).unwrap(),
             nonce: 1,
             works: Works::default(),
-            lanes: Lanes::default(),
+            lanes: Lanes::new(None),
         };
         let running = tokio::spawn(executor.run(receiver));
         Bench { server, keeper, handler: InstructionHandler { orders: sender }, replies, running }

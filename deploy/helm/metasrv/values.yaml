@@ -37,8 +37,20 @@ datanodes:
   resources:
     requests: {cpu: 10m, memory: 128Mi}
     limits: {memory: 512Mi}
-  # The volume that they share.
+  # The volume that they share, unless they have a bucket.
   storage: 5Gi
+  # With a URL, the regions are on this bucket, and the datanodes spread over the machines: docs/object-storage.md.
+  bucket:
+    # s3://BUCKET/PREFIX
+    url: ""
+    # The S3 server. Empty: AWS.
+    endpoint: ""
+    region: us-east-1
+    # Your Secret with AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.
+    secret: datanode-storage
+    # Raise the memory limit together with these.
+    cache: 64MiB
+    writeBuffer: 64MiB
 
 tls:
   # Takes the Secret metasrv-tls, and etcd-tls and datanode-tls for those of the chart. Replicas show their certificate to an etcd with https://.

@@ -104,6 +104,10 @@ rules! {
         RefusedMeansNotWritten = "a router says that nothing was done only where that is certain",
         LaneRefusesRepeats = "a repeated or overtaken datagram renews nothing",
         LaneAsksFirst = "silence on the lane is a suspicion only after a question on the stream",
+        BucketOpenExpectsEpoch = "on a bucket, an open expects the engine's writer epoch that it read before its swap",
+        BucketFlushesBeforeClone = "on a bucket, a database is flushed before its keys are handed off or cloned",
+        BucketKeepsHandOff = "on a bucket, a compaction keeps handed-off keys until their taker has had a lease",
+        BucketVerifiesConflict = "on a bucket, a create fails as a conflict only if the object exists",
     }
     /// Rules that the interruption test (`sim/src/interruptions`) checks on a real storage.
     INTERRUPTIONS {

@@ -1104,6 +1104,9 @@ pub struct RegionOutcome {
     /// ListStoredRegions: the region has writes under an epoch above that of its newest range.
     #[prost(bool, tag = "9")]
     pub unrecorded_writes: bool,
+    /// OpenRegions for a candidate: the time that an open waits for a remote storage. metasrv paces migrations by it. 0: the storage is local.
+    #[prost(uint32, tag = "10")]
+    pub open_time_ms: u32,
 }
 /// Lets a datanode renew by UDP, at the address of this stream and for as long as it lasts. docs/api.md has the datagram.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -4415,6 +4418,9 @@ pub struct DatanodeStatusResponse {
     pub regions_past_lease: u64,
     #[prost(uint64, repeated, tag = "5")]
     pub region_ids_past_lease: ::prost::alloc::vec::Vec<u64>,
+    /// Describes the current outage of the bucket. Empty: there is none, or the regions are in a directory.
+    #[prost(string, tag = "6")]
+    pub storage_outage: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PutRequest {
@@ -4428,6 +4434,19 @@ pub struct PutRequest {
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PutResponse {
     /// Epoch under which it was written.
+    #[prost(uint64, tag = "1")]
+    pub epoch: u64,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DeleteRequest {
+    #[prost(uint64, tag = "1")]
+    pub region_id: u64,
+    #[prost(bytes = "vec", tag = "2")]
+    pub key: ::prost::alloc::vec::Vec<u8>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct DeleteResponse {
+    /// The epoch under which the key was removed.
     #[prost(uint64, tag = "1")]
     pub epoch: u64,
 }
@@ -4473,7 +4492,7 @@ pub struct GetResponse {
 pub struct ScanRequest {
     #[prost(uint64, tag = "1")]
     pub region_id: u64,
-    /// First key, inclusive.
+    /// First key, inclusive. To continue a scan in either order, pass the last key followed by a zero byte.
     #[prost(bytes = "vec", tag = "2")]
     pub start: ::prost::alloc::vec::Vec<u8>,
     /// 0: as many as allowed (1,000).
@@ -4610,6 +4629,28 @@ pub mod key_value_client {
             req.extensions_mut().insert(GrpcMethod::new("metasrv.v1.KeyValue", "Put"));
             self.inner.unary(req, path, codec).await
         }
+        /// Removes a key, under the same conditions as Put. Removing a missing key succeeds.
+        pub async fn delete(
+            &mut self,
+            request: impl tonic::IntoRequest<super::DeleteRequest>,
+        ) -> std::result::Result<tonic::Response<super::DeleteResponse>, tonic::Status> {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::QuietCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/metasrv.v1.KeyValue/Delete",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("metasrv.v1.KeyValue", "Delete"));
+            self.inner.unary(req, path, codec).await
+        }
         /// Everything that was acknowledged before counts; see max_age_ms. Refused with FAILED_PRECONDITION where another node leads the region.
         pub async fn get(
             &mut self,
@@ -4629,6 +4670,7 @@ pub mod key_value_client {
             req.extensions_mut().insert(GrpcMethod::new("metasrv.v1.KeyValue", "Get"));
             self.inner.unary(req, path, codec).await
         }
+        /// Returns pairs in the order of their keys. On a bucket, a region of a hash keyspace returns them in the order of their hashes.
         pub async fn scan(
             &mut self,
             request: impl tonic::IntoRequest<super::ScanRequest>,
@@ -4692,11 +4734,19 @@ pub mod key_value_server {
             &self,
             request: tonic::Request<super::PutRequest>,
         ) -> std::result::Result<tonic::Response<super::PutResponse>, tonic::Status>;
+        /// Removes a key, under the same conditions as Put. Removing a missing key succeeds.
+        async fn delete(
+            &self,
+            request: tonic::Request<super::DeleteRequest>,
+        ) -> std::result::Result<tonic::Response<super::DeleteResponse>, tonic::Status> {
+            Err(tonic::Status::unimplemented("KeyValue::delete is not implemented"))
+        }
         /// Everything that was acknowledged before counts; see max_age_ms. Refused with FAILED_PRECONDITION where another node leads the region.
         async fn get(
             &self,
             request: tonic::Request<super::GetRequest>,
         ) -> std::result::Result<tonic::Response<super::GetResponse>, tonic::Status>;
+        /// Returns pairs in the order of their keys. On a bucket, a region of a hash keyspace returns them in the order of their hashes.
         async fn scan(
             &self,
             request: tonic::Request<super::ScanRequest>,
@@ -4816,6 +4866,49 @@ pub mod key_value_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = PutSvc(inner);
+                        let codec = crate::codec::QuietCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/metasrv.v1.KeyValue/Delete" => {
+                    #[allow(non_camel_case_types)]
+                    struct DeleteSvc<T: KeyValue>(pub Arc<T>);
+                    impl<T: KeyValue> tonic::server::UnaryService<super::DeleteRequest>
+                    for DeleteSvc<T> {
+                        type Response = super::DeleteResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::DeleteRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as KeyValue>::delete(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = DeleteSvc(inner);
                         let codec = crate::codec::QuietCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

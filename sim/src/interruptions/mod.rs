@@ -19,6 +19,7 @@
 //! | `process.rs` | runs one case in this process |
 //! | `runner.rs` | the command line; runs many cases in child processes |
 //! | `mutations.rs` | the rules whose removal the test must detect |
+//! | `object.rs` | regions on a bucket in memory as a [`Storage`] |
 //! | `reference.rs` | the reference datanode's storage as a [`Storage`] |
 
 pub mod case;
@@ -28,6 +29,7 @@ mod gate;
 mod history;
 pub mod mutations;
 mod node;
+mod object;
 mod operator;
 mod process;
 mod reference;
@@ -41,6 +43,7 @@ use datanode::{MetaClient, RegionAliveKeeper, RegionServer};
 use metasrv_proto::admin::key_value_server::KeyValue;
 
 pub use gate::Gate;
+pub use object::Object;
 pub use reference::Reference;
 pub use runner::main;
 

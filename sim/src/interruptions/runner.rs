@@ -1,5 +1,6 @@
 //! The command line of the interruption test. Lists the cases, and runs each in a child process.
 
+use std::num::NonZeroUsize;
 use std::process::{Command, ExitCode, Stdio};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -20,6 +21,9 @@ struct Arguments {
     /// Run only the cases that match CHANGE/FAULT/FENCING/POINT or a beginning of it; * matches any one part
     #[arg(long, default_value = "", value_name = "PATTERN")]
     only: String,
+    /// Run only every Nth of the matching cases
+    #[arg(long, default_value_t = NonZeroUsize::MIN, value_name = "N")]
+    every: NonZeroUsize,
     /// Run one case in this process, and print its trace
     #[arg(long, conflicts_with_all = ["only", "mutations", "list"])]
     case: Option<Case>,
@@ -72,7 +76,8 @@ fn run_here(storage: Arc<dyn Storage>, case: Case, json: bool) -> Result<bool, S
 }
 
 fn run_all(arguments: &Arguments) -> Result<bool, String> {
-    let cases = plan(&arguments.only, None)?;
+    let cases: Vec<Planned> =
+        plan(&arguments.only, None)?.into_iter().step_by(arguments.every.get()).collect();
     if arguments.list {
         cases.iter().for_each(|planned| println!("{} {}", planned.case, planned.place()));
         return Ok(true);
@@ -84,7 +89,7 @@ fn run_all(arguments: &Arguments) -> Result<bool, String> {
         true
     });
     println!("{} cases, {} failed", cases.len(), failures.len());
-    if arguments.only.is_empty() {
+    if arguments.only.is_empty() && arguments.every.get() == 1 {
         let (cases, failed) = (cases.len() as u64, failures.len() as u64);
         figures(
             "interruptions",

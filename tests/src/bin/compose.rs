@@ -1,21 +1,23 @@
 //! `make test-compose`: the cluster of deploy/compose in real containers, and what is done to it.
 //!
-//! Ends within five minutes, whatever happens, and removes what it made: containers, network and volumes of its own project.
-//! The images stay (`metasrv:offline`, `metasrv-etcd:offline`, `metasrv-base:offline`). What is done is in
-//! `tests/src/compose/run.rs`.
+//! Ends within eight minutes, whatever happens, and removes what it made: containers, network and volumes of its own project.
+//! The images stay (`metasrv:offline`, `metasrv-etcd:offline`, `metasrv-s3:offline`, `metasrv-base:offline`). The steps are in
+//! `tests/src/compose/run.rs` and `bucket.rs`.
 
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Parser;
+use metasrv_tests::compose::bucket;
 use metasrv_tests::compose::project::{lock, remove_everything};
-use metasrv_tests::compose::run::{run, with_certificates};
+use metasrv_tests::compose::run::{images, run, with_certificates};
 use metasrv_tests::figures::Figures;
+use metasrv_tests::object::s3;
 use tokio::signal::unix::{SignalKind, signal};
 
 /// Everything.
-const LIMIT: Duration = Duration::from_secs(300);
+const LIMIT: Duration = Duration::from_secs(480);
 
 #[derive(Parser)]
 #[command(about = "The cluster of deploy/compose in real containers")]
@@ -30,6 +32,9 @@ struct Options {
     /// At the end the same cluster with certificates, too
     #[arg(long)]
     certificates: bool,
+    /// Run only compose.s3.yaml
+    #[arg(long)]
+    only_s3: bool,
 }
 
 #[tokio::main]
@@ -63,7 +68,13 @@ async fn main() -> ExitCode {
 }
 
 async fn everything(options: &Options, figures: &mut Figures) -> Result<(), String> {
-    run(options.tool.as_deref(), &options.binaries, figures).await?;
+    images(&options.binaries, figures).await?;
+    if !options.only_s3 {
+        run(options.tool.as_deref(), figures).await?;
+    }
+    if !s3::is_missing() {
+        bucket::run(options.tool.as_deref(), figures).await?;
+    }
     if options.certificates { with_certificates(options.tool.as_deref()).await } else { Ok(()) }
 }
 

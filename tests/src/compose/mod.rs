@@ -9,8 +9,10 @@
 //! | `engine.rs` | docker's command line, with deadlines |
 //! | `project.rs` | the project: up, containers by their services, down |
 //! | `world.rs` | the cluster in it, as its ports answer |
+//! | `bucket.rs` | faults in the cluster of compose.s3.yaml |
 //! | `run.rs` | what is done to it, and the figures |
 
+pub mod bucket;
 pub mod engine;
 pub mod project;
 pub mod run;

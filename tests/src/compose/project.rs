@@ -17,6 +17,9 @@ use crate::ports::free_port;
 const FILE: &str = "compose/compose.yaml";
 const WITH_CERTIFICATES: &str = "compose/compose.tls.yaml";
 
+/// The cluster on a bucket, which replaces both.
+const ON_A_BUCKET: &str = "compose/compose.s3.yaml";
+
 /// What is made bears this name. One run at a time: see [`lock`].
 const NAME: &str = "metasrv-compose-test";
 
@@ -57,6 +60,7 @@ impl Project {
             ("COMPOSE_PROJECT_NAME".to_owned(), NAME.to_owned()),
             ("METASRV_IMAGE".to_owned(), "metasrv:offline".to_owned()),
             ("ETCD_IMAGE".to_owned(), "metasrv-etcd:offline".to_owned()),
+            ("S3_IMAGE".to_owned(), "metasrv-s3:offline".to_owned()),
         ];
         let mut ports = |variable: &str| -> Vec<u16> {
             let named = (1..=MEMBERS).map(|number| (format!("{variable}_{number}"), free_port()));
@@ -78,6 +82,12 @@ impl Project {
     /// The same with certificates.
     pub fn with_certificates(mut self) -> Project {
         self.files.push(WITH_CERTIFICATES);
+        self
+    }
+
+    /// The cluster on a bucket instead.
+    pub fn with_bucket(mut self) -> Project {
+        self.files = vec![ON_A_BUCKET];
         self
     }
 
@@ -113,10 +123,14 @@ impl Project {
         Ok(())
     }
 
-    /// Every service that is not of the profile `observe`.
+    /// The services that have a health check. On a bucket, the replicas' own checks cover the single etcd.
     pub fn services(&self) -> Vec<String> {
         let of = |kind: &str| (1..=MEMBERS).map(|number| format!("{kind}-{number}")).collect::<Vec<_>>();
-        ["etcd", "metasrv", "datanode"].into_iter().flat_map(of).collect()
+        ["etcd", "metasrv", "datanode"]
+            .into_iter()
+            .skip(usize::from(self.files == [ON_A_BUCKET]))
+            .flat_map(of)
+            .collect()
     }
 
     /// The id of a service's container.
@@ -247,7 +261,7 @@ fn copy_of_deploy() -> std::io::Result<TempDir> {
     let deploy = top().join("deploy");
     let copy = tempfile::Builder::new().prefix(&format!("{NAME}-")).tempdir()?;
     std::fs::create_dir(copy.path().join("compose"))?;
-    for file in [FILE, WITH_CERTIFICATES, "compose/.env", "metasrv.toml"] {
+    for file in [FILE, WITH_CERTIFICATES, ON_A_BUCKET, "compose/.env", "metasrv.toml"] {
         std::fs::write(copy.path().join(file), std::fs::read(deploy.join(file))?)?;
     }
     // The containers' users are not ours.

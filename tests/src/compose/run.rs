@@ -33,12 +33,11 @@ const PACE: Duration = Duration::from_millis(20);
 /// The writers are at their pace before anything happens.
 const QUIET: Duration = Duration::from_millis(700);
 
-/// Everything, from the images to the removal.
+/// Starts the cluster of compose.yaml, runs every step, and removes it.
 ///
 /// # Errors
 /// What did not work. The project may still be there then.
-pub async fn run(tool: Option<&str>, binaries: &Path, figures: &mut Figures) -> Result<(), String> {
-    images(binaries, figures).await?;
+pub async fn run(tool: Option<&str>, figures: &mut Figures) -> Result<(), String> {
     let project = Project::prepare(tool).await?;
     let began = now();
     project.up().await?;
@@ -81,7 +80,11 @@ pub async fn with_certificates(tool: Option<&str>) -> Result<(), String> {
     project.down().await
 }
 
-async fn images(binaries: &Path, figures: &mut Figures) -> Result<(), String> {
+/// Builds the images from these binaries.
+///
+/// # Errors
+/// The build fails.
+pub async fn images(binaries: &Path, figures: &mut Figures) -> Result<(), String> {
     let mut command = Command::new("sh");
     command.arg(top().join("deploy/docker/offline.sh")).arg(binaries);
     let said = output(command, IMAGES).await?;

@@ -101,8 +101,8 @@ impl RegionStore {
         }
         let RegionPart { range, .. } = part;
         let taking = Some(Taking { from: part.from, pairs: pairs.len() as u64, hashed: range.hashed });
-        let mut all = vec![Pair { key: range.start.clone(), value: range.end.clone(), taking }];
-        all.extend(pairs.into_iter().map(|(key, value)| Pair { key, value, taking: None }));
+        let mut all = vec![Pair { key: range.start.clone(), value: Some(range.end.clone()), taking }];
+        all.extend(pairs.into_iter().map(|(key, value)| Pair { key, value: Some(value), taking: None }));
         let mut log = self.log();
         self.admit(&mut log, epoch)?;
         // An earlier attempt may have finished meanwhile.

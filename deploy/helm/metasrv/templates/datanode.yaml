@@ -7,6 +7,23 @@
   {{- $claim := (get $objects "PersistentVolumeClaim/regions").spec }}
   {{- $_ := set $claim.resources.requests "storage" .Values.datanodes.storage }}
   {{- with .Values.storageClass }}{{ $_ := set $claim "storageClassName" . }}{{ end }}
+  {{- $bucket := .Values.datanodes.bucket | default dict }}
+  {{- if $bucket.url }}
+    {{- $_ := unset $objects "PersistentVolumeClaim/regions" }}
+    {{- include "metasrv.patch" (list $ $set "bucket/datanode.yaml") }}
+    {{- $container := first $set.spec.template.spec.containers }}
+    {{- $values := dict "STORAGE" $bucket.url "STORAGE_ENDPOINT" $bucket.endpoint "STORAGE_REGION" $bucket.region "CACHE" $bucket.cache "WRITE_BUFFER" $bucket.writeBuffer }}
+    {{- range $variable := $container.env }}
+      {{- with get $values (trimPrefix "DATANODE_" $variable.name) }}{{ $_ := set $variable "value" . }}{{ end }}
+    {{- end }}
+    {{- with $bucket.secret }}{{ $_ := set (first $container.envFrom).secretRef "name" . }}{{ end }}
+    {{- $server := urlParse ($bucket.endpoint | default "https://aws") }}
+    {{- $port := regexFind ":[0-9]+$" $server.host | trimPrefix ":" | default (eq $server.scheme "http" | ternary "80" "443") | atoi }}
+    {{- $policy := (get $objects "NetworkPolicy/datanode").spec }}
+    {{- $_ := dict "ports" (list (dict "protocol" "TCP" "port" $port)) | append $policy.egress | set $policy "egress" }}
+  {{- else if $bucket.endpoint }}
+    {{- fail "datanodes.bucket.endpoint needs datanodes.bucket.url" }}
+  {{- end }}
   {{- if .Values.tls.enabled }}
     {{- include "metasrv.patch" (list $ $set "tls-datanode/datanode.yaml") }}
     {{- if .Values.tls.byAddress }}{{ include "metasrv.patch" (list $ $set "tls-by-address/datanode.yaml") }}{{ end }}

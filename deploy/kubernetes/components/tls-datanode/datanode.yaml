@@ -8,8 +8,8 @@
 - {op: add, path: /spec/template/spec/volumes/-, value: {name: tls, secret: {secretName: datanode-tls, defaultMode: 0440}}}
 # A kubelet's gRPC probes know no TLS: the program asks itself.
 - {op: remove, path: /spec/template/spec/containers/0/startupProbe/grpc}
-- {op: add, path: /spec/template/spec/containers/0/startupProbe/exec, value: {command: [datanode, health]}}
+- {op: add, path: /spec/template/spec/containers/0/startupProbe/exec, value: {command: [datanode, health, --live]}}
 - {op: remove, path: /spec/template/spec/containers/0/livenessProbe/grpc}
-- {op: add, path: /spec/template/spec/containers/0/livenessProbe/exec, value: {command: [datanode, health]}}
+- {op: add, path: /spec/template/spec/containers/0/livenessProbe/exec, value: {command: [datanode, health, --live]}}
 - {op: remove, path: /spec/template/spec/containers/0/readinessProbe/grpc}
 - {op: add, path: /spec/template/spec/containers/0/readinessProbe/exec, value: {command: [datanode, health]}}

@@ -141,6 +141,13 @@ impl Default for Limits {
     }
 }
 
+/// Each such part of a remote storage's open time lets a node have one more migration, and one more gap. A node then completes about as
+/// many moves a second as it does on a local storage.
+const OPEN_TIME_PER_MIGRATION: Duration = Duration::from_millis(15);
+
+/// The limit of those further migrations. Each migration has one instruction on its way, and a node's queue holds 32.
+const MAX_EXTRA_MIGRATIONS: usize = 26;
+
 /// A gap that was longer than this was no matter of how busy a node is.
 const LONGEST_REST: Duration = Duration::from_millis(100);
 
@@ -234,6 +241,8 @@ pub struct Running {
     gaps: BTreeMap<NodeId, usize>,
     /// Until when a node has no further gap, after one that ended.
     rests: BTreeMap<NodeId, BootTime>,
+    /// The further migrations that a node on a remote storage may have. An entry ends with the node's last migration.
+    extra: BTreeMap<NodeId, usize>,
 }
 
 impl Running {
@@ -260,19 +269,38 @@ impl Running {
         }
         let at_most = match wanted.kind {
             Kind::Failover | Kind::Range => return Ok(()),
-            Kind::Migration => limits.migrations,
+            Kind::Migration => {
+                limits.migrations.saturating_add(self.extra_of(&wanted.nodes).saturating_mul(3))
+            }
             Kind::Drain => limits.drains,
         };
         if self.count(wanted.kind) >= at_most {
             return Err(Refusal::Full { kind: wanted.kind, at_most });
         }
+        let limit = |node: NodeId| limits.migrations_per_node.saturating_add(self.extra_of(&[node]));
         if wanted.kind == Kind::Migration
-            && let Some(node) =
-                wanted.nodes.iter().find(|node| self.load(**node) >= limits.migrations_per_node)
+            && let Some(node) = wanted.nodes.iter().find(|node| self.load(**node) >= limit(**node))
         {
-            return Err(Refusal::NodeFull { node: *node, at_most: limits.migrations_per_node });
+            return Err(Refusal::NodeFull { node: *node, at_most: limit(*node) });
         }
         Ok(())
+    }
+
+    /// Notes how long opens wait for the storage of the two nodes of a migration. Returns whether that has raised a limit.
+    pub fn note_open_time(&mut self, nodes: &[NodeId], open_time: Duration) -> bool {
+        let parts =
+            open_time.as_millis().checked_div(OPEN_TIME_PER_MIGRATION.as_millis()).unwrap_or_default();
+        let extra = usize::try_from(parts).unwrap_or(usize::MAX).min(MAX_EXTRA_MIGRATIONS);
+        let mut is_raised = false;
+        for node in nodes.iter().filter(|node| self.load.contains_key(node)) {
+            is_raised |= self.extra.insert(*node, extra).unwrap_or_default() < extra;
+        }
+        is_raised
+    }
+
+    /// Returns the further migrations that all of these nodes may have.
+    fn extra_of(&self, nodes: &[NodeId]) -> usize {
+        nodes.iter().map(|node| self.extra.get(node).copied().unwrap_or_default()).min().unwrap_or_default()
     }
 
     /// The regions that they are about.
@@ -282,7 +310,7 @@ impl Running {
 
     /// It is at work, or its claim changed. Nothing is checked: one that was stored goes on whatever the limits say.
     pub fn insert(&mut self, id: ProcedureId, procedure: InFlight) {
-        self.remove(id);
+        self.uncount(id);
         if let Claim::Route(region) | Claim::Remains(region) = procedure.claim {
             self.by_region.entry(region).or_default().insert(id);
         }
@@ -300,6 +328,11 @@ impl Running {
 
     /// It ended.
     pub fn remove(&mut self, id: ProcedureId) {
+        self.uncount(id);
+        self.extra.retain(|node, _| self.load.contains_key(node));
+    }
+
+    fn uncount(&mut self, id: ProcedureId) {
         let Some(procedure) = self.by_id.remove(&id) else { return };
         if let Claim::Route(region) | Claim::Remains(region) = procedure.claim
             && let Some(ids) = self.by_region.get_mut(&region)
@@ -335,7 +368,8 @@ impl Running {
     pub fn next_gap(&self, nodes: &[NodeId], limits: &Limits) -> Option<BootTime> {
         let gaps = |node| self.gaps.get(node).copied().unwrap_or_default();
         let rest = |node| self.rests.get(node).copied().unwrap_or(BootTime::ZERO);
-        let has_room = nodes.iter().all(|node| gaps(node) < limits.gaps_per_node.max(1));
+        let limit = |node: &NodeId| limits.gaps_per_node.max(1).saturating_add(self.extra_of(&[*node]));
+        let has_room = nodes.iter().all(|node| gaps(node) < limit(node));
         has_room.then(|| nodes.iter().map(rest).max().unwrap_or(BootTime::ZERO))
     }
 
@@ -343,7 +377,9 @@ impl Running {
     /// those who use them.
     pub fn gap_ended(&mut self, nodes: &[NodeId], gap: Gap, now: BootTime) {
         self.rests.retain(|_, until| now < *until);
-        let until = now + gap.rest();
+        // Overlapping gaps share one rest.
+        let overlapping = u32::try_from(self.extra_of(nodes)).unwrap_or(u32::MAX).saturating_add(1);
+        let until = now + gap.rest().checked_div(overlapping).unwrap_or_default();
         self.rests.extend(nodes.iter().map(|node| (*node, until)));
     }
 

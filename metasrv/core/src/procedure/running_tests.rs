@@ -126,3 +126,31 @@ fn a_node_has_one_drain_and_drains_are_limited() {
     assert_eq!(running.admits(&drain(2), &LIMITS), Err(Refusal::Full { kind: Kind::Drain, at_most: 1 }));
     assert_eq!(running.load(NodeId(1)), 0, "a drain itself moves nothing");
 }
+
+#[test]
+fn slow_opens_raise_the_limits_of_both_nodes_until_their_last_migration_ends() {
+    let (mut running, pair) = (Running::default(), [NodeId(1), NodeId(2)]);
+    assert!(!running.note_open_time(&pair, Duration::from_secs(1)), "no migration is running");
+    running.insert(ProcedureId(1), InFlight { in_gap: true, ..migration(1, [1, 2]) });
+    running.insert(ProcedureId(2), migration(2, [1, 2]));
+    assert!(!running.note_open_time(&pair, Duration::from_millis(14)));
+    assert_eq!(running.next_gap(&pair, &LIMITS), None);
+
+    assert!(running.note_open_time(&pair, Duration::from_millis(30)));
+    assert!(running.next_gap(&pair, &LIMITS).is_some());
+    let full = |at_most| Err(Refusal::NodeFull { node: NodeId(1), at_most });
+    for id in [3, 4] {
+        assert_eq!(running.admits(&migration(id, [1, 2]), &LIMITS), Ok(()));
+        running.insert(ProcedureId(id), migration(id, [1, 2]));
+    }
+    assert_eq!(running.admits(&migration(5, [1, 2]), &LIMITS), full(4));
+    assert!(running.admits(&migration(5, [8, 9]), &LIMITS).is_err(), "other nodes keep the usual limit");
+
+    assert!(running.note_open_time(&pair, Duration::MAX));
+    (5..=28).for_each(|id| running.insert(ProcedureId(id), migration(id, [1, 2])));
+    assert_eq!(running.admits(&migration(29, [1, 2]), &LIMITS), full(2 + MAX_EXTRA_MIGRATIONS));
+
+    (1..=28).for_each(|id| running.remove(ProcedureId(id)));
+    (1..=2).for_each(|id| running.insert(ProcedureId(id), migration(id, [1, 2])));
+    assert_eq!(running.admits(&migration(3, [1, 2]), &LIMITS), full(2));
+}

@@ -41,6 +41,9 @@ const LONGEST_PAUSE: Duration = Duration::from_secs(5);
 /// A [`Deferred`] transaction waits so long at most for another one: more than lies between two routes of a drain.
 const LONGEST_DEFERRED: Duration = Duration::from_millis(100);
 
+/// [`Deferred`] transactions that go with another one. Each has two changes, and the store takes 127 at once.
+const MAX_DEFERRED_AT_ONCE: usize = 48;
+
 /// What is committed, all or nothing.
 #[derive(Clone, Default)]
 pub(super) struct Transaction {
@@ -74,7 +77,8 @@ impl Transaction {
 
     /// Commits it beside the loop, which gets the outcome. The deferred ones go into the same transaction of the store.
     pub(super) fn send(self, control: &mut Control, id: ProcedureId) {
-        let deferred = std::mem::take(&mut control.procedures.deferred.waiting);
+        let waiting = &mut control.procedures.deferred.waiting;
+        let deferred: Vec<_> = waiting.drain(..waiting.len().min(MAX_DEFERRED_AT_ONCE)).collect();
         let (leader, mailbox) = (Arc::clone(&control.leader), Arc::clone(&control.mailbox));
         control.work.spawn(async move {
             let (leader, mailbox) = (&*leader, &*mailbox);

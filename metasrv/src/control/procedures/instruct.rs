@@ -53,6 +53,8 @@ pub(super) struct Delivery {
     pub attempt: Option<Attempt>,
     /// The failure, for people.
     pub error: Option<String>,
+    /// The time that the datanode's opens wait for a remote storage, if it has reported one.
+    pub open_time: Option<Duration>,
 }
 
 impl Delivery {
@@ -74,6 +76,9 @@ impl Delivery {
             reply: understand(tell, reply),
             attempt: opens.then_some(attempt),
             error: error.map(describe),
+            open_time: outcome
+                .filter(|it| it.open_time_ms > 0)
+                .map(|it| Duration::from_millis(it.open_time_ms.into())),
         }
     }
 
@@ -83,7 +88,7 @@ impl Delivery {
         }
         let error =
             format!("datanode {}, {}: no reply within {OPEN_TIMEOUT:?}", tell.node, name(&tell.instruction));
-        Delivery { reply: None, attempt: Some(Attempt::Unanswered), error: Some(error) }
+        Delivery { attempt: Some(Attempt::Unanswered), error: Some(error), ..Delivery::default() }
     }
 }
 

@@ -567,7 +567,7 @@ impl Moving {
 
     /// Records the result of an instruction.
     pub(super) fn replied(&mut self, delivery: Delivery, sent_at: BootTime, now: BootTime) {
-        let Delivery { reply, attempt, error } = delivery;
+        let Delivery { reply, attempt, error, .. } = delivery;
         if let Some(attempt) = attempt {
             self.work.attempted(attempt, sent_at, now);
         }

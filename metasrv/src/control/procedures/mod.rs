@@ -216,9 +216,15 @@ pub(super) fn done(control: &mut Control, done: Done) {
             }
         }
         Event::Replied { id, sent_at, delivery } => {
-            if let Some(moving) = control.procedures.migrations.get_mut(&id) {
-                moving.replied(delivery, sent_at, now);
+            let Procedures { migrations, running, drains, .. } = &mut control.procedures;
+            let Some(moving) = migrations.get_mut(&id) else { return };
+            if let (Some(open_time), Some(running)) =
+                (delivery.open_time, running.get_mut(&moving.begun_as.cluster))
+                && running.note_open_time(&[moving.from().id, moving.to().id], open_time)
+            {
+                drains.values_mut().for_each(Emptying::look_now);
             }
+            moving.replied(delivery, sent_at, now);
         }
     }
 }

@@ -18,15 +18,7 @@ impl std::str::FromStr for Key {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Key, String> {
-        let Some(digits) = text.strip_prefix("0x") else { return Ok(Key(text.as_bytes().to_vec())) };
-        let wrong = || "0x is followed by pairs of hexadecimal digits".to_owned();
-        let pairs = digits.as_bytes().chunks(2).map(|pair| {
-            let pair =
-                std::str::from_utf8(pair).ok().filter(|pair| pair.len() == 2 && !pair.starts_with('+'));
-            pair.and_then(|pair| u8::from_str_radix(pair, 16).ok()).ok_or_else(wrong)
-        });
-        let key: Vec<u8> = pairs.collect::<Result<_, _>>()?;
-        if key.is_empty() { Err(wrong()) } else { Ok(Key(key)) }
+        metasrv_settings::value::key(text).map(Key)
     }
 }
 

@@ -105,23 +105,7 @@ pub fn filter(text: &str) -> Result<String, String> {
 
 /// A size: bytes, or a number with a unit.
 pub fn bytes(text: &str) -> Result<u64, String> {
-    const HOW: &str = "write a number with KiB, MiB, GiB or TiB (or kB, MB, GB, TB), such as 10GiB";
-    let text = clean(text);
-    let (number, unit) = text.split_at(text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len()));
-    let unit = match unit.trim_start().to_lowercase().as_str() {
-        "" | "b" => 1,
-        "kb" => 1_000,
-        "mb" => 1_000_000,
-        "gb" => 1_000_000_000,
-        "tb" => 1_000_000_000_000,
-        "kib" => 1 << 10,
-        "mib" => 1 << 20,
-        "gib" => 1 << 30,
-        "tib" => 1 << 40,
-        _ => return Err(HOW.to_owned()),
-    };
-    let number: u64 = number.parse().map_err(|_| HOW.to_owned())?;
-    number.checked_mul(unit).ok_or_else(|| "is too large".to_owned())
+    value::bytes(text)
 }
 
 /// How far back to look.

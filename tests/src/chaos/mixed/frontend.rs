@@ -89,7 +89,7 @@ impl Frontend {
         route: Route,
         rest: KeyRange,
     ) -> Result<Served<HashMap<Vec<u8>, u64>>, Status> {
-        // The reference datanode returns a hashed region in the order of its keys, not of their hashes, so a page is the whole region.
+        // The order within a hashed region depends on the storage, so a page is the whole region.
         let (start, limit) = if rest.hashed { (Vec::new(), 0) } else { (rest.start.clone(), PAGE_PAIRS) };
         let request = ScanRequest { region_id: route.region_id, start, limit, max_age_ms: None };
         let page = self.datanode(&route)?.scan(request).await?.into_inner();

@@ -25,4 +25,4 @@ mod round;
 pub mod run;
 pub mod schedule;
 pub mod storage;
-mod world;
+pub(crate) mod world;

@@ -44,7 +44,7 @@ pub async fn run(options: &Options, seed: u64) -> Result<Totals, String> {
         Err(why) => return Err(format!("{why}; logs are in {}", world.servers.keep_logs())),
     };
     // Stops the processes before the check needs the processors.
-    let directory = world.servers.keep_logs();
+    let (directory, compactions) = (world.servers.keep_logs(), world.storage.compactions());
     drop(world);
 
     let mut histories = vec![Vec::new(); KEYS.len()];
@@ -62,6 +62,10 @@ pub async fn run(options: &Options, seed: u64) -> Result<Totals, String> {
         totals.not_linearizable.push(format!("key {} {why}", key.name));
     }
     println!("{}", observed.summary());
+    if let Some(compactions) = compactions {
+        println!("  {compactions} compactions");
+        totals.problems.extend((compactions == 0 && !options.quick).then(|| "no compaction ran".to_owned()));
+    }
     totals.violations().for_each(|violation| println!("  {violation}"));
     if totals.violations().next().is_some() || !totals.missing_kinds().is_empty() || options.keep {
         let saved = observed.save(Path::new(&directory), &schedule, &histories);

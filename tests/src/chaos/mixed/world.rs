@@ -49,7 +49,8 @@ impl std::fmt::Display for Target {
 /// The processes of a round. They are killed on drop, in the order of the fields.
 pub struct World {
     datanodes: Vec<Datanode>,
-    _storage: Box<dyn Storage>,
+    /// The storage under test.
+    pub storage: Box<dyn Storage>,
     /// Replicas, etcd, the network and the directory of the logs.
     pub servers: Servers,
 }
@@ -64,10 +65,11 @@ impl World {
             let place = servers.network.place(&format!("node{id}"), HOST_OFFSET + id)?;
             let (directory, arguments) = (servers.directory.path(), storage.datanode_arguments());
             let mut datanode = Datanode::on_storage(id.into(), place, &servers.addrs(), directory, arguments);
+            datanode.environment = storage.datanode_environment();
             datanode.start(directory);
             datanodes.push(datanode);
         }
-        Ok(World { datanodes, _storage: storage, servers })
+        Ok(World { datanodes, storage, servers })
     }
 
     /// Waits for a leader and all datanodes, then creates the keyspaces.

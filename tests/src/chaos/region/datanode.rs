@@ -18,6 +18,8 @@ pub struct Datanode {
     pub place: Place,
     port: u16,
     arguments: Vec<String>,
+    /// Further environment variables of its process.
+    pub environment: Vec<(String, String)>,
     intervals: PathBuf,
     supervised: bool,
     process: Option<Process>,
@@ -36,6 +38,7 @@ impl Datanode {
         let storage = vec!["--shared".to_owned(), shared.display().to_string()];
         let mut datanode =
             Datanode { supervised, ..Datanode::on_storage(id, place, metasrv, directory, storage) };
+        datanode.arguments.extend(["--write-intervals".to_owned(), datanode.intervals.display().to_string()]);
         if supervised {
             datanode.arguments.push("--supervised".to_owned());
         }
@@ -59,13 +62,21 @@ impl Datanode {
             ("--grpc-addr", format!("{}:{port}", place.host)),
             ("--host", format!("host-{id}")),
             ("--data", data.display().to_string()),
-            ("--write-intervals", intervals.display().to_string()),
         ]
         .into_iter()
         .flat_map(|(flag, value)| [flag.to_owned(), value])
         .chain(storage)
         .collect();
-        Datanode { id, place, port, arguments, intervals, supervised: false, process: None }
+        Datanode {
+            id,
+            place,
+            port,
+            arguments,
+            environment: Vec::new(),
+            intervals,
+            supervised: false,
+            process: None,
+        }
     }
 
     /// Its gRPC address.
@@ -93,7 +104,14 @@ impl Datanode {
         let name = format!("datanode-{}", self.id);
         let namespace = self.place.namespace.as_deref();
         let arguments = std::iter::once("run".to_owned()).chain(self.arguments.iter().cloned());
-        self.process = Some(Process::start_in(namespace, &name, &binary("datanode"), arguments, directory));
+        self.process = Some(Process::start_with(
+            namespace,
+            &self.environment,
+            &name,
+            &binary("datanode"),
+            arguments,
+            directory,
+        ));
     }
 
     /// Kills it as a power failure would, its supervisor included.

@@ -1,0 +1,323 @@
+//! The store through which every request goes, ours and the engine's.
+//!
+//! It adds a time limit, tracks the bucket's health, removes response bodies from errors, and verifies "already exists". Each database
+//! gets a handle of its own that can be cancelled, because the engine otherwise retries for ever.
+
+use std::fmt;
+use std::pin::pin;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use async_trait::async_trait;
+use futures_util::stream::{self, BoxStream};
+use futures_util::{StreamExt as _, TryStreamExt as _};
+use metasrv_core::guard::{self, Rule};
+use object_store::path::Path;
+use object_store::{
+    CopyOptions, Error, GetOptions, GetRange, GetResult, GetResultPayload, ListResult, MultipartUpload,
+    ObjectMeta, ObjectStore, ObjectStoreExt as _, PutMode, PutMultipartOptions, PutOptions, PutPayload,
+    PutResult, Result, UploadPart,
+};
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::diagnosis::{self, permanent, transient};
+use crate::health::{Access, Health};
+use crate::lock;
+
+/// A small request that takes longer counts against the bucket's health.
+const SLOW: Duration = Duration::from_secs(2);
+
+/// A small request is abandoned after this time.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Both limits grow by one second for this many bytes.
+const SLOWEST_BYTES_PER_SECOND: u64 = 512 << 10;
+
+/// The size that is assumed for a listing or a whole log object.
+const UNKNOWN_BYTES: u64 = 8 << 20;
+
+/// Attempts to create an object while the server reports a conflict and has no such object.
+const CREATE_ATTEMPTS: u32 = 5;
+
+/// The outcome of the last log write through one handle.
+#[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
+pub(crate) enum LogWrite {
+    #[default]
+    None,
+    Sent,
+    /// A successor's fence has the object's number, so the write can never land.
+    Fenced,
+}
+
+#[derive(Clone)]
+pub(crate) struct Bucket {
+    store: Arc<dyn ObjectStore>,
+    health: Arc<Health>,
+    cancelled: watch::Sender<bool>,
+    log_write: Arc<Mutex<LogWrite>>,
+    /// The path of a database that is being built through this handle, and that no other process knows yet.
+    private_path: Arc<Mutex<Option<Path>>>,
+}
+
+/// Cancels a handle when it is dropped.
+pub(crate) struct CancelOnDrop(pub Bucket);
+
+impl Drop for CancelOnDrop {
+    fn drop(&mut self) {
+        self.0.cancel();
+    }
+}
+
+impl Bucket {
+    pub fn new(store: Arc<dyn ObjectStore>) -> Bucket {
+        Bucket {
+            store,
+            health: Arc::default(),
+            cancelled: watch::Sender::new(false),
+            log_write: Arc::default(),
+            private_path: Arc::default(),
+        }
+    }
+
+    /// Returns a handle that is cancelled independently of this one.
+    pub fn scoped(&self) -> CancelOnDrop {
+        CancelOnDrop(Bucket { health: Arc::clone(&self.health), ..Bucket::new(Arc::clone(&self.store)) })
+    }
+
+    pub fn as_store(&self) -> Arc<dyn ObjectStore> {
+        Arc::new(self.clone())
+    }
+
+    pub fn health(&self) -> &Health {
+        &self.health
+    }
+
+    /// Fails all running and later requests of this handle. A request that was sent may still take effect.
+    pub fn cancel(&self) {
+        self.cancelled.send_replace(true);
+    }
+
+    pub fn is_cancelled(&self) -> bool {
+        *self.cancelled.borrow()
+    }
+
+    pub async fn cancelled(&self) {
+        // `self` owns a sender, so the channel stays open.
+        let _ = self.cancelled.subscribe().wait_for(|cancelled| *cancelled).await;
+    }
+
+    /// Returns the outcome of the last log write, and resets it.
+    pub fn take_log_write(&self) -> LogWrite {
+        std::mem::take(&mut lock(&self.log_write))
+    }
+
+    /// Declares a path private, or ends that. The engine's probes for the work of other processes are then answered without a request.
+    pub fn set_private_path(&self, path: Option<&str>) {
+        *lock(&self.private_path) = path.map(Path::from);
+    }
+
+    /// A private database has no boundary file, and no log object before its own fence.
+    fn is_known_absent(&self, path: &Path) -> bool {
+        lock(&self.private_path).as_ref().is_some_and(|private| path.prefix_matches(private))
+            && (path.extension() == Some("boundary")
+                || (is_log(path) && *lock(&self.log_write) == LogWrite::None))
+    }
+
+    /// Runs one request that transfers about `bytes`.
+    async fn call<T>(
+        &self,
+        access: Access,
+        bytes: u64,
+        request: impl Future<Output = Result<T>>,
+    ) -> Result<T> {
+        let (began, transfer) = (Instant::now(), Duration::from_secs(bytes / SLOWEST_BYTES_PER_SECOND));
+        let silence =
+            "the S3 server does not answer. Check --storage-endpoint, the network, and that the server runs";
+        let limited = async {
+            let mut request = pin!(request);
+            if let Ok(result) = timeout(SLOW + transfer, &mut request).await {
+                return result;
+            }
+            self.health.failed(access, silence.to_owned());
+            timeout(REQUEST_TIMEOUT - SLOW, request).await.unwrap_or_else(|_| Err(transient(silence)))
+        };
+        let result = tokio::select! {
+            biased;
+            () = self.cancelled() => return Err(permanent("the database was closed")),
+            result = limited => result.map_err(diagnosis::redact),
+        };
+        match &result {
+            Err(error) if !diagnosis::is_answer(error) => {
+                self.health.failed(access, diagnosis::message(error))
+            }
+            _ => self.health.succeeded(access, (bytes < 64 << 10).then(|| began.elapsed())),
+        }
+        result
+    }
+
+    fn listing(
+        &self,
+        listing: impl FnOnce(&dyn ObjectStore) -> BoxStream<'static, Result<ObjectMeta>>,
+    ) -> BoxStream<'static, Result<ObjectMeta>> {
+        let (this, objects) = (self.clone(), listing(&*self.store));
+        let all = async move {
+            let objects: Vec<_> = this.call(Access::Read, UNKNOWN_BYTES, objects.try_collect()).await?;
+            Ok::<_, Error>(stream::iter(objects).map(Ok))
+        };
+        stream::once(all).try_flatten().boxed()
+    }
+}
+
+fn is_log(path: &Path) -> bool {
+    path.as_ref().contains("/wal/")
+}
+
+#[async_trait]
+impl ObjectStore for Bucket {
+    async fn put_opts(&self, path: &Path, payload: PutPayload, options: PutOptions) -> Result<PutResult> {
+        let bytes = payload.content_length() as u64;
+        if is_log(path) {
+            *lock(&self.log_write) = LogWrite::Sent;
+        }
+        for attempt in 1..=CREATE_ATTEMPTS {
+            let result = self
+                .call(Access::Write, bytes, self.store.put_opts(path, payload.clone(), options.clone()))
+                .await;
+            let is_conflict =
+                options.mode == PutMode::Create && matches!(result, Err(Error::AlreadyExists { .. }));
+            if !is_conflict || !guard::enabled(Rule::BucketVerifiesConflict) {
+                return result;
+            }
+            // Status 409 is reported as "already exists", though the competing write may have failed too. The engine would then skip
+            // a log number, and later opens would fail on the gap.
+            match self.head(path).await {
+                Ok(found) => {
+                    if is_log(path) && found.size == 0 {
+                        *lock(&self.log_write) = LogWrite::Fenced;
+                    }
+                    return result;
+                }
+                Err(Error::NotFound { .. }) => sleep(Duration::from_millis(10) * attempt).await,
+                Err(error) => return Err(error),
+            }
+        }
+        Err(transient("the S3 server keeps reporting a conflict for an object that does not exist"))
+    }
+
+    async fn put_multipart_opts(
+        &self,
+        path: &Path,
+        _: PutMultipartOptions,
+    ) -> Result<Box<dyn MultipartUpload>> {
+        if is_log(path) {
+            return Err(permanent("a log object must be written with one conditional request"));
+        }
+        Ok(Box::new(SingleUpload { bucket: self.clone(), path: path.clone(), parts: Vec::new() }))
+    }
+
+    async fn get_opts(&self, path: &Path, options: GetOptions) -> Result<GetResult> {
+        if self.is_known_absent(path) {
+            return Err(Error::NotFound { path: path.to_string(), source: "the database is new".into() });
+        }
+        let is_head = options.head;
+        let bytes = match &options.range {
+            Some(GetRange::Bounded(range)) => range.end.saturating_sub(range.start),
+            _ if is_log(path) && !is_head => UNKNOWN_BYTES,
+            _ => 0,
+        };
+        // The body is read here, so that the time limit covers it.
+        let request = async {
+            let mut result = self.store.get_opts(path, options).await?;
+            if !is_head {
+                let (meta, range) = (result.meta.clone(), result.range.clone());
+                let (attributes, extensions) = (result.attributes.clone(), result.extensions.clone());
+                let payload = GetResultPayload::Stream(stream::iter([Ok(result.bytes().await?)]).boxed());
+                result = GetResult { payload, meta, range, attributes, extensions };
+            }
+            Ok(result)
+        };
+        self.call(Access::Read, bytes, request).await
+    }
+
+    fn delete_stream(&self, paths: BoxStream<'static, Result<Path>>) -> BoxStream<'static, Result<Path>> {
+        let this = self.clone();
+        let delete = move |batch: Vec<Result<Path>>| {
+            let this = this.clone();
+            async move {
+                let request = async {
+                    this.store.delete_stream(stream::iter(batch).boxed()).try_collect::<Vec<_>>().await
+                };
+                this.call(Access::Write, UNKNOWN_BYTES, request)
+                    .await
+                    .map(|paths| stream::iter(paths).map(Ok))
+            }
+        };
+        paths.chunks(1_000).then(delete).try_flatten().boxed()
+    }
+
+    fn list(&self, prefix: Option<&Path>) -> BoxStream<'static, Result<ObjectMeta>> {
+        self.listing(|store| store.list(prefix))
+    }
+
+    fn list_with_offset(
+        &self,
+        prefix: Option<&Path>,
+        offset: &Path,
+    ) -> BoxStream<'static, Result<ObjectMeta>> {
+        self.listing(|store| store.list_with_offset(prefix, offset))
+    }
+
+    async fn list_with_delimiter(&self, prefix: Option<&Path>) -> Result<ListResult> {
+        self.call(Access::Read, UNKNOWN_BYTES, self.store.list_with_delimiter(prefix)).await
+    }
+
+    async fn copy_opts(&self, _: &Path, _: &Path, _: CopyOptions) -> Result<()> {
+        Err(permanent("this storage copies no objects"))
+    }
+}
+
+/// Uploads a table with one request. Tables are small, and an abandoned multipart upload would stay in the bucket unseen.
+#[derive(Debug)]
+struct SingleUpload {
+    bucket: Bucket,
+    path: Path,
+    parts: Vec<bytes::Bytes>,
+}
+
+#[async_trait]
+impl MultipartUpload for SingleUpload {
+    fn put_part(&mut self, data: PutPayload) -> UploadPart {
+        self.parts.extend(data);
+        Box::pin(std::future::ready(Ok(())))
+    }
+
+    /// Retries until the handle is cancelled, as the engine does for its other requests.
+    async fn complete(&mut self) -> Result<PutResult> {
+        let payload: PutPayload = std::mem::take(&mut self.parts).into_iter().collect();
+        loop {
+            match self.bucket.put(&self.path, payload.clone()).await {
+                Err(Error::Generic { .. }) => sleep(Duration::from_secs(1)).await,
+                result => return result,
+            }
+        }
+    }
+
+    async fn abort(&mut self) -> Result<()> {
+        self.parts.clear();
+        Ok(())
+    }
+}
+
+// Neither prints the inner store, whose settings include the access key.
+impl fmt::Debug for Bucket {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Bucket")
+    }
+}
+
+impl fmt::Display for Bucket {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("bucket")
+    }
+}

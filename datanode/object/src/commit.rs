@@ -1,0 +1,402 @@
+//! Group commit: one task for each busy region writes everything that waits as one log object.
+//!
+//! A write is reported as refused only if it never reached the engine, or if a successor's fence has its log number. After any other
+//! failure its outcome is unknown.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+use bytes::Bytes;
+use datanode::fencing::Point;
+use datanode::{Epoch, NotWritable, RegionId, WriteGuard};
+use slatedb::WriteBatch;
+use tokio::sync::{OwnedSemaphorePermit, oneshot};
+use tokio::time::{Instant, sleep, sleep_until, timeout_at};
+
+use crate::bucket::LogWrite;
+use crate::engine::{Engine, MAX_L0_TABLES, fresh_path};
+use crate::error::Error;
+use crate::node::Node;
+use crate::open::{self, Attempt};
+use crate::region::{Claim, Region};
+use crate::{keys, lock, records};
+
+pub(crate) const MAX_KEY_BYTES: usize = 16 << 10;
+
+/// The limit of one write. A batch ends when it reaches this size, so a log object has less than twice as much.
+const MAX_WRITE_BYTES: usize = 4 << 20;
+
+/// The memory that one change takes besides its key and value.
+const CHANGE_OVERHEAD: usize = 128;
+
+/// Commits that a quiet region may start without waiting for the commit interval.
+const BURST: u32 = 8;
+
+/// A writer reads its record at most this often.
+const WATCH_INTERVAL: Duration = Duration::from_millis(50);
+
+/// A put or a delete.
+#[derive(Clone, Debug)]
+pub struct Change {
+    key: Bytes,
+    value: Option<Bytes>,
+}
+
+impl Change {
+    /// Sets the value of a key.
+    pub fn put(key: &[u8], value: impl Into<Bytes>) -> Change {
+        Change { key: Bytes::copy_from_slice(key), value: Some(value.into()) }
+    }
+
+    /// Removes a key. Removing a missing key succeeds.
+    pub fn delete(key: &[u8]) -> Change {
+        Change { key: Bytes::copy_from_slice(key), value: None }
+    }
+
+    fn bytes(&self) -> usize {
+        CHANGE_OVERHEAD + self.key.len() + self.value.as_ref().map_or(0, Bytes::len)
+    }
+}
+
+/// The writes of one region that wait for a commit.
+#[derive(Default)]
+pub(crate) struct Queue {
+    writes: VecDeque<Write>,
+    bytes: usize,
+    next_number: u64,
+    has_task: bool,
+    /// When the next commit would be due if all earlier ones had kept the commit interval.
+    due: Option<Instant>,
+    /// When the last read of the record began, and whether it is still running.
+    watch: Option<(Instant, bool)>,
+}
+
+struct Write {
+    number: u64,
+    epoch: Epoch,
+    /// Kept until the commit has ended, also if the caller has gone.
+    guard: Option<WriteGuard>,
+    changes: Vec<Change>,
+    deadline: Instant,
+    room: OwnedSemaphorePermit,
+    reply: oneshot::Sender<Result<(), Error>>,
+}
+
+impl Queue {
+    fn remove(&mut self, index: usize) -> Option<Write> {
+        let write = self.writes.remove(index)?;
+        self.bytes -= write.room.num_permits();
+        Some(write)
+    }
+
+    /// Drops writes whose time limit has passed. Their callers learn that nothing was written.
+    fn expire(&mut self, node: &Node) {
+        while self.writes.front().is_some_and(|write| write.deadline <= Instant::now()) {
+            self.remove(0).into_iter().for_each(|write| write.answer(Err(not_started(node))));
+        }
+    }
+
+    fn take_batch(&mut self) -> Vec<Write> {
+        let (mut batch, before) = (Vec::new(), self.bytes);
+        while before - self.bytes < MAX_WRITE_BYTES
+            && let Some(write) = self.remove(0)
+        {
+            batch.push(write);
+        }
+        batch
+    }
+}
+
+impl Write {
+    fn answer(self, result: Result<(), Error>) {
+        // The caller may have gone.
+        let _ = self.reply.send(result);
+    }
+
+    fn check_guard(&self) -> Result<(), NotWritable> {
+        self.guard.as_ref().map_or(Ok(()), WriteGuard::check)
+    }
+}
+
+fn not_started(node: &Node) -> Error {
+    Error::Unavailable(format!(
+        "nothing was written: {}",
+        node.timeout_message("the previous commit", node.options.request_timeout)
+    ))
+}
+
+/// Writes the changes atomically and durably.
+pub(crate) async fn write(
+    node: &Arc<Node>,
+    id: RegionId,
+    epoch: Epoch,
+    guard: Option<WriteGuard>,
+    changes: Vec<Change>,
+) -> Result<(), Error> {
+    let bytes: usize = changes.iter().map(Change::bytes).sum();
+    let longest_key = changes.iter().map(|change| change.key.len()).max();
+    let Some(longest_key) = longest_key else { return Ok(()) };
+    for (what, bytes, limit) in
+        [("the key", longest_key, MAX_KEY_BYTES), ("the write", bytes, MAX_WRITE_BYTES)]
+    {
+        if bytes > limit {
+            return Err(Error::TooLarge { what, bytes, limit });
+        }
+    }
+    node.options.pauses.reach(Point::BeforeSend).await;
+    let region = node.region(id)?;
+    region.writes.fetch_add(changes.len() as i64, Relaxed);
+    let (reply, mut answer) = oneshot::channel();
+    let deadline = Instant::now() + node.options.request_timeout;
+    let number = {
+        let mut queue = lock(&region.queue);
+        queue.expire(node);
+        let room = Arc::clone(&node.queue_room)
+            .try_acquire_many_owned(bytes as u32)
+            .map_err(|_| Error::Overloaded)?;
+        queue.next_number += 1;
+        let number = queue.next_number;
+        queue.bytes += bytes;
+        queue.writes.push_back(Write { number, epoch, guard, changes, deadline, room, reply });
+        if !std::mem::replace(&mut queue.has_task, true) {
+            node.runtime.spawn(run(Arc::clone(node), Arc::clone(&region)));
+        }
+        number
+    };
+    if let Ok(result) = timeout_at(deadline, &mut answer).await {
+        return result.unwrap_or_else(|_| Err(Error::Unknown("the commit was aborted".to_owned())));
+    }
+    let mut queue = lock(&region.queue);
+    match queue
+        .writes
+        .binary_search_by_key(&number, |write| write.number)
+        .ok()
+        .and_then(|index| queue.remove(index))
+    {
+        Some(_) => Err(not_started(node)),
+        None => answer.try_recv().unwrap_or_else(|_| {
+            Err(Error::Unknown(node.timeout_message("the commit", node.options.request_timeout)))
+        }),
+    }
+}
+
+/// Commits batches until the queue is empty.
+async fn run(node: Arc<Node>, region: Arc<Region>) {
+    /// Lets the next write start a task if this one panics.
+    struct Running<'a>(&'a Region);
+    impl Drop for Running<'_> {
+        fn drop(&mut self) {
+            if std::thread::panicking() {
+                lock(&self.0.queue).has_task = false;
+            }
+        }
+    }
+    let _running = Running(&region);
+    loop {
+        let start = {
+            let mut queue = lock(&region.queue);
+            queue.expire(&node);
+            if queue.writes.is_empty() {
+                queue.has_task = false;
+                return;
+            }
+            next_start(&mut queue, node.options.commit_interval)
+        };
+        if let Some(start) = start {
+            sleep_until(start).await;
+        }
+        if !has_memory(&node) {
+            sleep(Duration::from_millis(10)).await;
+            continue;
+        }
+        let turn = region.turn.lock().await;
+        let bytes = tokio::select! {
+            biased;
+            () = region.abort.notified() => {
+                // The batch may still be in the engine, so nothing may be written after it.
+                region.claim().iter().for_each(|claim| claim.cancel());
+                0
+            }
+            bytes = commit(&node, &region) => bytes,
+        };
+        drop(turn);
+        throttle(&region, bytes).await;
+    }
+}
+
+/// Returns when the next commit may start, unless it may start now.
+fn next_start(queue: &mut Queue, interval: Duration) -> Option<Instant> {
+    if queue.bytes >= MAX_WRITE_BYTES {
+        return None;
+    }
+    let now = Instant::now();
+    let due = queue.due.map_or(now, |due| due.max(now));
+    queue.due = Some(due + interval);
+    due.checked_sub(interval * (BURST - 1)).filter(|start| *start > now)
+}
+
+/// Flushes the largest memtable when memory gets short. Returns `false` while the memtables are at their limit.
+///
+/// The queues have the other half of the write buffer.
+fn has_memory(node: &Node) -> bool {
+    let (used, limit) = (node.engines.unflushed_bytes(), node.options.write_buffer_bytes / 2);
+    if used > limit / 4 * 3 {
+        let engines: Vec<Arc<Engine>> =
+            node.all_regions().iter().filter_map(|region| region.engine()).collect();
+        let (flushing, waiting): (Vec<_>, Vec<_>) = engines.iter().partition(|engine| engine.is_flushing());
+        let leaving: u64 = flushing.iter().map(|engine| engine.activity().unflushed_bytes).sum();
+        if used.saturating_sub(leaving) > limit / 2
+            && let Some(largest) = waiting.into_iter().max_by_key(|engine| engine.activity().unflushed_bytes)
+        {
+            largest.start_flush();
+        }
+    }
+    used < limit
+}
+
+/// Slows a region down while its compaction is behind. At the engine's limit, writes would stop altogether.
+async fn throttle(region: &Region, bytes: u64) {
+    let tables = region.engine().map_or(0, |engine| engine.with_manifest(|manifest| manifest.l0().len()));
+    let excess = tables.saturating_sub(MAX_L0_TABLES / 2) as u64;
+    if excess > 0 {
+        // 128 MiB/s with one table too many, 4 MiB/s at the limit.
+        sleep(Duration::from_micros(bytes * excess / 128)).await;
+    }
+}
+
+/// Commits one batch, and returns its size. The caller has the region's turn.
+async fn commit(node: &Arc<Node>, region: &Arc<Region>) -> u64 {
+    let ready = writable_engine(node, region).await;
+    let writes = {
+        let mut queue = lock(&region.queue);
+        queue.expire(node);
+        queue.take_batch()
+    };
+    let (epoch, claim, engine) = match ready {
+        Ok(ready) => ready,
+        Err(error) => {
+            writes.into_iter().for_each(|write| write.answer(Err(error.clone())));
+            return 0;
+        }
+    };
+    let (batch, accepted) = build_batch(region, epoch, &claim, writes);
+    if accepted.is_empty() {
+        return 0;
+    }
+    let bytes = accepted.iter().map(|write| write.room.num_permits() as u64).sum();
+    let deletes =
+        accepted.iter().flat_map(|write| &write.changes).filter(|change| change.value.is_none()).count();
+    watch_record(node, region);
+    node.options.pauses.reach(Point::BeforeLand).await;
+    let result = send(node, region, &engine, batch).await;
+    if result.is_ok() {
+        engine.note_write(bytes, deletes as u64);
+        region.state().has_served = true;
+        node.options.pauses.reach(Point::BeforeConfirm).await;
+    }
+    for write in accepted {
+        let result = result
+            .clone()
+            .and_then(|()| write.check_guard().map_err(|error| Error::Unknown(error.to_string())));
+        write.answer(result);
+    }
+    bytes
+}
+
+/// Refuses the writes that may no longer be stored, and returns a batch of the others.
+fn build_batch(region: &Region, epoch: Epoch, claim: &Claim, writes: Vec<Write>) -> (WriteBatch, Vec<Write>) {
+    let (span, hashed) = (claim.record().span(), claim.record().is_hashed());
+    let (mut batch, mut accepted) = (WriteBatch::new(), Vec::new());
+    for write in writes {
+        let keys: Vec<Bytes> = write.changes.iter().map(|change| keys::encode(&change.key, hashed)).collect();
+        if write.epoch != epoch {
+            write.answer(Err(region.fenced()));
+        } else if let Err(error) = write.check_guard() {
+            write.answer(Err(error.into()));
+        } else if !keys.iter().all(|key| span.has(key)) {
+            write.answer(Err(Error::OutOfRange(region.id)));
+        } else {
+            for (key, change) in keys.into_iter().zip(&write.changes) {
+                match &change.value {
+                    Some(value) => batch.put_bytes(key, value.clone()),
+                    None => batch.delete(key),
+                }
+            }
+            accepted.push(write);
+        }
+    }
+    (batch, accepted)
+}
+
+/// Returns an open engine for the region's epoch. Creates the database for the first write, and reopens one that has closed.
+async fn writable_engine(node: &Node, region: &Region) -> Result<(Epoch, Arc<Claim>, Arc<Engine>), Error> {
+    let (epoch, is_writable, claim) = {
+        let state = region.state();
+        (state.epoch, state.is_writable, state.claim.clone())
+    };
+    let Some((epoch, mut claim)) = epoch.zip(claim) else {
+        return Err(NotWritable::NotOpen(region.id).into());
+    };
+    if !is_writable {
+        let is_replaced = region.state().newest_epoch > epoch;
+        return Err(if is_replaced { region.fenced() } else { NotWritable::Downgraded(region.id).into() });
+    }
+    if !claim.is_open() {
+        claim = open::reopen(node, region, epoch).await?;
+    }
+    if claim.engine.is_none() {
+        let engine = node.engines.open_fresh(region.id, &fresh_path(region.id, epoch)).await?;
+        let swap =
+            region.update(node, &claim.stored, |record| record.database = Some(engine.path.clone())).await?;
+        // The swap has just checked the record.
+        lock(&region.queue).watch.get_or_insert((Instant::now(), false));
+        claim = match Attempt::from_swap(swap, Some(engine)) {
+            Attempt::Done(claim) => claim,
+            Attempt::Retry(_) => open::reopen(node, region, epoch).await?,
+        };
+        region.set_claim(Arc::clone(&claim));
+    }
+    let engine = claim.engine.clone().ok_or_else(|| region.contended())?;
+    Ok((epoch, claim, engine))
+}
+
+async fn send(node: &Node, region: &Region, engine: &Engine, batch: WriteBatch) -> Result<(), Error> {
+    engine.bucket().take_log_write();
+    let written = async {
+        let handle = engine.db.write(batch).await?;
+        engine.db.flush().await?;
+        // A flush of the memtable may have started the log write first.
+        handle.await_durable().await
+    };
+    let Err(error) = written.await else { return Ok(()) };
+    engine.bucket().cancel();
+    if engine.bucket().take_log_write() != LogWrite::Fenced {
+        return Err(Error::Unknown(error.to_string()));
+    }
+    if let Ok(stored) = records::load(node.bucket(), region.id).await {
+        region.observe(&stored.record);
+    }
+    Err(region.fenced())
+}
+
+/// Reads the record beside a commit. No write waits for the result.
+fn watch_record(node: &Arc<Node>, region: &Arc<Region>) {
+    let mut queue = lock(&region.queue);
+    if queue.watch.is_some_and(|(began, is_running)| is_running || began.elapsed() < WATCH_INTERVAL) {
+        return;
+    }
+    let began = Instant::now();
+    queue.watch = Some((began, true));
+    let (node, region) = (Arc::clone(node), Arc::clone(region));
+    tokio::spawn(async move {
+        match records::load(node.bucket(), region.id).await {
+            // The record was deleted, so no successor would find these writes.
+            Ok(stored) if stored.version.is_none() => region.claim().iter().for_each(|claim| claim.cancel()),
+            Ok(stored) => region.observe(&stored.record),
+            Err(_) => {}
+        }
+        lock(&region.queue).watch = Some((began, false));
+    });
+}

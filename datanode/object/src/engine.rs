@@ -1,0 +1,333 @@
+//! One open SlateDB database, with the settings that this storage relies on.
+
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::sync::{Arc, Mutex};
+
+use datanode::{Epoch, RegionId};
+use futures_util::TryStreamExt as _;
+use metasrv_core::guard::{self, Rule};
+use object_store::{ObjectMeta, ObjectStore as _};
+use slatedb::admin::Admin;
+use slatedb::config::{CloseOptions, FlushOptions, FlushType, Settings, SstBlockSize};
+use slatedb::db_cache::DbCache;
+use slatedb::db_cache::moka::{MokaCache, MokaCacheOptions};
+use slatedb::{CloseReason, Db, DbStatus, ErrorKind, VersionedManifest};
+use slatedb_common::clock::SystemClock;
+use tokio::runtime::Handle;
+use tokio::sync::{oneshot, watch};
+use tokio::time::Instant;
+
+use crate::bucket::{Bucket, CancelOnDrop};
+use crate::error::Error;
+use crate::lock;
+use crate::options::Options;
+use crate::region::MAX_CONFLICTS;
+
+/// The folder of all databases.
+pub(crate) const FOLDER: &str = "db";
+
+/// A larger block makes the indexes smaller, and a bucket returns it just as fast.
+pub(crate) const BLOCK_SIZE: SstBlockSize = SstBlockSize::Block16Kib;
+
+/// The memtable is flushed at this size, or after this many log objects. A successor has to replay about that much.
+const FLUSH_BYTES: u64 = 16 << 20;
+const FLUSH_LOG_OBJECTS: u64 = 64;
+
+/// At this number of level-0 tables, flushes wait for a compaction.
+pub(crate) const MAX_L0_TABLES: usize = 64;
+
+/// What the databases of one process share.
+pub(crate) struct Engines {
+    pub bucket: Bucket,
+    pub clock: Arc<dyn SystemClock>,
+    /// Tables have unique ids, so all databases use one scope, and a clone finds its parent's blocks.
+    pub cache: Arc<dyn DbCache>,
+    settings: Settings,
+    /// The bytes in all memtables.
+    unflushed: Arc<AtomicU64>,
+}
+
+/// An open database. Dropping it closes the database without a flush: every acknowledged write is in the log.
+pub(crate) struct Engine {
+    pub db: Db,
+    pub path: String,
+    region: RegionId,
+    scope: CancelOnDrop,
+    status: watch::Receiver<DbStatus>,
+    /// The sequence number of the last write that was in the database when it was opened.
+    replayed_seq: u64,
+    activity: Mutex<Activity>,
+    all_unflushed: Arc<AtomicU64>,
+    is_flushing: AtomicBool,
+    runtime: Handle,
+}
+
+/// The writes through one engine.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Activity {
+    pub unflushed_bytes: u64,
+    pub unflushed_log_objects: u64,
+    pub unflushed_deletes: u64,
+    pub has_deleted: bool,
+    pub last_write: Instant,
+    /// The last time that a memtable was flushed because of its size.
+    pub last_large_flush: Option<Instant>,
+}
+
+/// Returns an unused path for a database that is created under `epoch`.
+pub(crate) fn fresh_path(region: RegionId, epoch: Epoch) -> String {
+    format!("{FOLDER}/{region}/{epoch}-{:016x}", rand::random::<u64>())
+}
+
+/// The inverse of [`fresh_path`].
+pub(crate) fn parse_path(path: &str) -> Option<(RegionId, Epoch)> {
+    let (region, name) = path.strip_prefix(FOLDER)?.strip_prefix('/')?.split_once('/')?;
+    Some((RegionId(region.parse().ok()?), Epoch(name.split_once('-')?.0.parse().ok()?)))
+}
+
+impl Engines {
+    pub fn new(bucket: Bucket, clock: Arc<dyn SystemClock>, options: &Options) -> Engines {
+        let cache = MokaCache::new_with_opts(MokaCacheOptions {
+            max_capacity: options.cache_bytes,
+            ..MokaCacheOptions::default()
+        });
+        let settings = Settings {
+            // `commit.rs` flushes the log, and `compaction.rs` compacts and collects.
+            flush_interval: None,
+            compactor_options: None,
+            garbage_collector_options: None,
+            // A writer must see a new manifest well before the tables of the old one are deleted.
+            manifest_poll_interval: options.gc_delay / 3,
+            l0_sst_size_bytes: 4 * FLUSH_BYTES as usize,
+            max_unflushed_bytes: 8 * FLUSH_BYTES as usize,
+            l0_max_ssts: MAX_L0_TABLES,
+            l0_max_ssts_per_key: MAX_L0_TABLES,
+            min_filter_keys: 16,
+            ..Settings::default()
+        };
+        Engines { bucket, clock, cache: Arc::new(cache), settings, unflushed: Arc::default() }
+    }
+
+    pub fn unflushed_bytes(&self) -> u64 {
+        self.unflushed.load(Relaxed)
+    }
+
+    pub fn admin(&self, path: &str) -> Admin {
+        self.admin_through(&self.bucket, path)
+    }
+
+    pub fn admin_through(&self, bucket: &Bucket, path: &str) -> Admin {
+        Admin::builder(path, bucket.as_store())
+            .with_system_clock(Arc::clone(&self.clock))
+            .with_seed(rand::random())
+            .build()
+    }
+
+    /// Reads the latest manifest of a database.
+    pub async fn manifest(&self, region: RegionId, path: &str) -> Result<Option<VersionedManifest>, Error> {
+        self.admin(path).read_manifest(None).await.map_err(|error| Error::from_engine(region, &error))
+    }
+
+    /// Returns the engine's own writer epoch. Fails if the database is gone, or its log has a gap.
+    ///
+    /// The engine would put its fence into a gap, and silently drop the writes behind it.
+    pub async fn writer_epoch(&self, region: RegionId, path: &str) -> Result<u64, Error> {
+        let missing = |why: String| Error::Missing { region, why };
+        let mut listed = None;
+        // The database's owner may delete old objects meanwhile, so a finding counts only if the manifest has stayed the same.
+        for _ in 0..MAX_CONFLICTS {
+            let newest = self
+                .list_numbers(path, "manifest", 0)
+                .await?
+                .pop()
+                .ok_or_else(|| missing(format!("{path} has no manifest")))?;
+            let manifest = self
+                .admin(path)
+                .read_manifest(Some(newest))
+                .await
+                .map_err(|error| Error::from_engine(region, &error))?;
+            let Some(manifest) = manifest else { continue };
+            let flushed = manifest.replay_after_wal_id();
+            let logs = self.list_numbers(path, "wal", flushed).await?;
+            let Some((gap, _)) = (flushed + 1..).zip(logs).find(|(expected, found)| expected != found) else {
+                return Ok(manifest.writer_epoch());
+            };
+            if listed.replace((newest, gap)) == Some((newest, gap)) {
+                return Err(missing(format!("{path}/wal/{gap:020}.sst is gone")));
+            }
+        }
+        Err(Error::Unavailable(format!("{path} keeps changing")))
+    }
+
+    /// Returns the numbers above `after` of the objects in one folder of a database, in ascending order.
+    async fn list_numbers(&self, path: &str, folder: &str, after: u64) -> Result<Vec<u64>, Error> {
+        let (prefix, offset) =
+            (format!("{path}/{folder}").into(), format!("{path}/{folder}/{after:020}").into());
+        let objects: Vec<_> = self.bucket.list_with_offset(Some(&prefix), &offset).try_collect().await?;
+        let number = |object: &ObjectMeta| object.location.filename()?.split('.').next()?.parse().ok();
+        let mut numbers: Vec<u64> =
+            objects.iter().filter_map(number).filter(|number| *number > after).collect();
+        numbers.sort_unstable();
+        Ok(numbers)
+    }
+
+    /// Opens a database that no other process knows yet, and creates it if necessary.
+    pub async fn open_fresh(&self, region: RegionId, path: &str) -> Result<Arc<Engine>, Error> {
+        let opened = self.open(region, path, None).await?;
+        opened.ok_or_else(|| Error::Unavailable(format!("another process has opened {path}")))
+    }
+
+    /// Opens a database, fences its last writer and replays its log. Returns `None` if its writer epoch is no longer `expected`.
+    ///
+    /// Without `expected`, the path must be fresh.
+    pub async fn open(
+        &self,
+        region: RegionId,
+        path: &str,
+        expected: Option<u64>,
+    ) -> Result<Option<Arc<Engine>>, Error> {
+        let scope = self.bucket.scoped();
+        scope.0.set_private_path(expected.is_none().then_some(path));
+        let mut builder = Db::builder(path.to_owned(), scope.0.as_store())
+            .with_settings(self.settings.clone())
+            .with_db_cache(Arc::clone(&self.cache), 0)
+            .with_system_clock(Arc::clone(&self.clock))
+            .with_sst_block_size(BLOCK_SIZE)
+            .with_seed(rand::random());
+        if let Some(expected) = expected.filter(|_| guard::enabled(Rule::BucketOpenExpectsEpoch)) {
+            builder = builder.with_expected_epoch(expected);
+        }
+        // A half-built database has tasks that only `close` ends. So the build runs to its end, which the dropped scope hastens.
+        let (sender, built) = oneshot::channel();
+        tokio::spawn(async move {
+            if let Err(Ok(db)) = sender.send(builder.build().await) {
+                close(db).await;
+            }
+        });
+        let db = match built
+            .await
+            .map_err(|_| Error::Unavailable(format!("the engine panicked while it opened {path}")))?
+        {
+            Ok(db) => db,
+            Err(error) if error.kind() == ErrorKind::Closed(CloseReason::Fenced) => return Ok(None),
+            Err(error) => return Err(Error::from_engine(region, &error)),
+        };
+        scope.0.set_private_path(None);
+        let activity = Activity {
+            unflushed_bytes: 0,
+            unflushed_log_objects: 0,
+            unflushed_deletes: 0,
+            has_deleted: false,
+            last_write: Instant::now(),
+            last_large_flush: None,
+        };
+        Ok(Some(Arc::new(Engine {
+            status: db.subscribe(),
+            replayed_seq: db.status().durable_seq,
+            db,
+            path: path.to_owned(),
+            region,
+            scope,
+            activity: Mutex::new(activity),
+            all_unflushed: Arc::clone(&self.unflushed),
+            is_flushing: AtomicBool::new(false),
+            runtime: Handle::current(),
+        })))
+    }
+}
+
+impl Engine {
+    pub fn bucket(&self) -> &Bucket {
+        &self.scope.0
+    }
+
+    pub fn is_open(&self) -> bool {
+        !self.bucket().is_cancelled() && self.status.borrow().close_reason.is_none()
+    }
+
+    pub fn activity(&self) -> Activity {
+        *lock(&self.activity)
+    }
+
+    /// Looks at the manifest without copying it.
+    pub fn with_manifest<T>(&self, look: impl FnOnce(&VersionedManifest) -> T) -> T {
+        look(&self.status.borrow().current_manifest)
+    }
+
+    /// Whether the memtable has writes, including those that were replayed.
+    pub fn has_unflushed_writes(&self) -> bool {
+        let status = self.status.borrow();
+        status.durable_seq > status.current_manifest.last_l0_seq()
+    }
+
+    /// Whether the memtable still has writes that were replayed from the log.
+    pub fn has_replayed(&self) -> bool {
+        self.replayed_seq > self.status.borrow().current_manifest.last_l0_seq()
+    }
+
+    /// Counts one log object, and starts a flush if one is due.
+    pub fn note_write(self: &Arc<Self>, bytes: u64, deletes: u64) {
+        let mut activity = lock(&self.activity);
+        self.all_unflushed.fetch_add(bytes, Relaxed);
+        activity.unflushed_bytes += bytes;
+        activity.unflushed_log_objects += 1;
+        activity.unflushed_deletes += deletes;
+        activity.has_deleted |= deletes > 0;
+        activity.last_write = Instant::now();
+        if activity.unflushed_bytes >= FLUSH_BYTES {
+            activity.last_large_flush = Some(activity.last_write);
+        }
+        if activity.unflushed_bytes >= FLUSH_BYTES || activity.unflushed_log_objects >= FLUSH_LOG_OBJECTS {
+            self.start_flush();
+        }
+    }
+
+    pub fn is_flushing(&self) -> bool {
+        self.is_flushing.load(Relaxed)
+    }
+
+    /// Flushes in the background, unless such a flush is running. A failure closes the engine, and the region then reopens it.
+    pub fn start_flush(self: &Arc<Self>) {
+        if !self.is_flushing.swap(true, Relaxed) {
+            let this = Arc::clone(self);
+            self.runtime.spawn(async move {
+                if let Err(error) = this.flush().await {
+                    tracing::debug!(region = %this.region, %error, "a background flush failed");
+                }
+                this.is_flushing.store(false, Relaxed);
+            });
+        }
+    }
+
+    /// Moves all writes from the log into tables.
+    pub async fn flush(&self) -> Result<(), Error> {
+        let before = self.activity();
+        let flushed = tokio::select! {
+            biased;
+            flushed = self.db.flush_with_options(FlushOptions { flush_type: FlushType::MemTable }) => flushed,
+            // A flush that waits for a compaction sends no request that could fail.
+            () = self.bucket().cancelled() => return Err(Error::Unavailable(format!("region {} was closed", self.region))),
+        };
+        flushed.map_err(|error| Error::from_engine(self.region, &error))?;
+        let mut activity = lock(&self.activity);
+        let bytes = before.unflushed_bytes.min(activity.unflushed_bytes);
+        self.all_unflushed.fetch_sub(bytes, Relaxed);
+        activity.unflushed_bytes -= bytes;
+        activity.unflushed_log_objects =
+            activity.unflushed_log_objects.saturating_sub(before.unflushed_log_objects);
+        activity.unflushed_deletes = activity.unflushed_deletes.saturating_sub(before.unflushed_deletes);
+        Ok(())
+    }
+}
+
+impl Drop for Engine {
+    fn drop(&mut self) {
+        self.all_unflushed.fetch_sub(lock(&self.activity).unflushed_bytes, Relaxed);
+        self.runtime.spawn(close(self.db.clone()));
+    }
+}
+
+async fn close(db: Db) {
+    // Nothing is flushed, so an error loses nothing.
+    let _ = db.close_with_options(CloseOptions::default().with_flush_type(None)).await;
+}

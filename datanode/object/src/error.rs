@@ -1,0 +1,102 @@
+//! The errors of this crate, and their gRPC status codes.
+
+use datanode::prelude::Status;
+use datanode::{Epoch, NotWritable, RegionError, RegionId};
+
+/// Why a call failed. After a write, only [`Error::Unknown`] leaves open whether it was stored.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum Error {
+    /// The region is not open here, or the right to write has ended.
+    #[error(transparent)]
+    NotWritable(#[from] NotWritable),
+    /// Another process has opened the region.
+    #[error(
+        "region {region} has another writer: its record in the bucket has epoch {stored}; look up its route again"
+    )]
+    Fenced {
+        /// The region.
+        region: RegionId,
+        /// The highest epoch that is known to be in the bucket.
+        stored: Epoch,
+    },
+    /// The key belongs to another region.
+    #[error("region {0} does not have this key; look up its route again")]
+    OutOfRange(RegionId),
+    /// A key or a write exceeds its limit.
+    #[error("{what} has {bytes} bytes, and the limit is {limit}")]
+    TooLarge {
+        /// "the key" or "the write".
+        what: &'static str,
+        /// The size.
+        bytes: usize,
+        /// The limit.
+        limit: usize,
+    },
+    /// Too many bytes wait for the bucket.
+    #[error(
+        "too many writes are waiting for the bucket, so this one was not stored; retry later, or raise --write-buffer"
+    )]
+    Overloaded,
+    /// The bucket failed or did not answer in time. Nothing was written.
+    #[error("{0}")]
+    Unavailable(String),
+    /// The write was sent, and may or may not be stored.
+    #[error("the write may or may not be stored: {0}")]
+    Unknown(String),
+    /// Objects that the region needs are missing or damaged.
+    #[error(
+        "data of region {region} is missing or damaged: {why}. Restore the objects from a backup, or continue with what is left: \
+         metactl region accept-loss {region} --reason TEXT"
+    )]
+    Missing {
+        /// The region.
+        region: RegionId,
+        /// The missing or damaged object.
+        why: String,
+    },
+    /// The settings, the bucket or the request cannot work. A retry does not help.
+    #[error("{0}")]
+    Invalid(String),
+}
+
+impl Error {
+    /// Classifies an error of the engine that concerns `region`.
+    pub(crate) fn from_engine(region: RegionId, error: &slatedb::Error) -> Error {
+        match error.kind() {
+            slatedb::ErrorKind::Data => Error::Missing { region, why: error.to_string() },
+            _ => Error::Unavailable(format!("the database of region {region} failed: {error}")),
+        }
+    }
+}
+
+impl From<object_store::Error> for Error {
+    fn from(error: object_store::Error) -> Error {
+        Error::Unavailable(crate::diagnosis::message(&error))
+    }
+}
+
+impl From<Error> for RegionError {
+    fn from(error: Error) -> RegionError {
+        match error {
+            Error::Fenced { stored, .. } => RegionError::fenced(stored),
+            error => RegionError::new(error.to_string()),
+        }
+    }
+}
+
+impl From<Error> for Status {
+    /// `FAILED_PRECONDITION` makes a [`Router`](datanode::Router) send the request to the region's next owner.
+    fn from(error: Error) -> Status {
+        let text = error.to_string();
+        match error {
+            Error::NotWritable(_) | Error::Fenced { .. } | Error::OutOfRange(_) => {
+                Status::failed_precondition(text)
+            }
+            Error::TooLarge { .. } | Error::Overloaded => Status::resource_exhausted(text),
+            Error::Unavailable(_) => Status::unavailable(text),
+            Error::Unknown(_) => Status::unknown(text),
+            Error::Missing { .. } | Error::Invalid(_) => Status::internal(text),
+        }
+    }
+}

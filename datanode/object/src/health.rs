@@ -1,0 +1,72 @@
+//! Tracks whether the bucket works, and how long a request takes.
+
+use std::sync::Mutex;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use crate::lock;
+
+/// Requests must fail for this long, with no success, before that counts as an outage.
+const OUTAGE_AFTER: Duration = Duration::from_secs(2);
+
+/// Reads and writes are tracked separately, because a full or read-only bucket still answers reads.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Access {
+    Read,
+    Write,
+}
+
+#[derive(Default, Debug)]
+pub(crate) struct Health(Mutex<State>);
+
+#[derive(Default, Debug)]
+struct State {
+    /// By [`Access`]: the first failure since the last success, and the latest message.
+    failures: [Option<(Instant, String)>; 2],
+    last_success: Option<Instant>,
+    latency: Option<Duration>,
+}
+
+impl Health {
+    /// Notes an answer. `latency` is given for small requests only.
+    pub fn succeeded(&self, access: Access, latency: Option<Duration>) {
+        let mut state = lock(&self.0);
+        state.failures[access as usize] = None;
+        state.last_success = Some(Instant::now());
+        // The estimate falls quickly and rises slowly: it should show the distance to the bucket, not a queue on this machine.
+        state.latency = match (state.latency, latency) {
+            (Some(old), Some(new)) if new < old => Some((old * 3 + new) / 4),
+            (Some(old), Some(new)) => Some((old * 15 + new.min(old * 8 + Duration::from_millis(10))) / 16),
+            (old, new) => old.or(new),
+        };
+    }
+
+    pub fn failed(&self, access: Access, message: String) {
+        let failure = &mut lock(&self.0).failures[access as usize];
+        *failure = Some((failure.as_ref().map_or_else(Instant::now, |(since, _)| *since), message));
+    }
+
+    /// The latest failure that no success has followed.
+    pub fn failure(&self) -> Option<String> {
+        lock(&self.0).failures.iter().flatten().next().map(|(_, message)| message.clone())
+    }
+
+    /// Describes the current outage, if there is one.
+    pub fn outage(&self) -> Option<String> {
+        let state = lock(&self.0);
+        let (since, message) = state.failures.iter().flatten().min_by_key(|(since, _)| *since)?;
+        let length = since.elapsed();
+        (length >= OUTAGE_AFTER)
+            .then(|| format!("requests to the bucket have failed for {} s: {message}", length.as_secs()))
+    }
+
+    pub fn is_quiet_for(&self, length: Duration) -> bool {
+        lock(&self.0).last_success.is_none_or(|at| at.elapsed() >= length)
+    }
+
+    /// The typical time of a small request.
+    pub fn latency(&self) -> Duration {
+        lock(&self.0).latency.unwrap_or_default()
+    }
+}

@@ -1,0 +1,97 @@
+//! A key-value storage for metasrv's regions on an S3-compatible bucket.
+//!
+//! [`ObjectRegions`] implements [`RegionServer`](datanode::RegionServer). Each region is one [SlateDB](slatedb) database, plus a small
+//! record that binds the database to metasrv's epochs. Datanodes share nothing but the bucket. `docs/object-storage.md` is the manual,
+//! and `docs/bucket-layout.md` explains the protocol.
+//!
+//! ```no_run
+//! use std::sync::Arc;
+//! use std::time::Duration;
+//!
+//! use datanode::prelude::*;
+//! use datanode_object::{Location, ObjectRegions, Options};
+//!
+//! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
+//! let location: Location = "s3://my-bucket/regions".parse()?;
+//! let regions = Arc::new(ObjectRegions::connect(&location, Options::default()).await?);
+//! let client = MetaClient::datanode(["10.0.0.1:3002"], 1)?;
+//! let task = HeartbeatTask::try_new(HeartbeatTaskOptions::new(client, "10.0.1.1:4001", regions.clone()))?;
+//! regions.attach(task.keeper());
+//! task.start();
+//!
+//! let (keeper, region) = (task.keeper(), RegionId(7));
+//! let guard = keeper.admit(region, b"ada", Duration::from_secs(1)).await?;
+//! regions.put(guard, b"ada", "1815").await?;
+//!
+//! let guard = keeper.read_guard(region)?;
+//! let value = regions.get(region, b"ada").await?;
+//! guard.confirm().await?;
+//! # drop(value); Ok(())
+//! # }
+//! ```
+//!
+//! | file | job |
+//! | --- | --- |
+//! | `server.rs` | [`ObjectRegions`]: the public calls and the SDK's traits |
+//! | `location.rs`, `options.rs`, `error.rs` | where the bucket is, the settings, the errors |
+//! | `node.rs`, `region.rs` | the state of this process, and of one region in it |
+//! | `record.rs`, `records.rs` | a region's record and its rules; reading and swapping records |
+//! | `open.rs` | the open protocol |
+//! | `take_over.rs` | splits, merges and their undo |
+//! | `commit.rs` | group commit |
+//! | `read.rs`, `keys.rs` | gets and scans; how keys are stored |
+//! | `engine.rs`, `clone.rs`, `clock.rs` | one SlateDB database; cloning databases; their clock |
+//! | `maintenance.rs`, `compaction.rs`, `sizes.rs` | background work |
+//! | `sweep.rs` | deletes the data of dropped and merged regions |
+//! | `bucket.rs`, `health.rs`, `diagnosis.rs` | every request: time limits, status 409, outages, error messages |
+//! | `check.rs`, `identity.rs` | the checks at the start; the storage's id and installation |
+//! | `file_store.rs` | a directory as a bucket |
+//! | `testing.rs` | a store that counts, delays, holds and fails requests (feature `testing`) |
+
+mod bucket;
+mod check;
+mod clock;
+mod clone;
+mod commit;
+mod compaction;
+mod diagnosis;
+mod engine;
+mod error;
+mod file_store;
+mod health;
+mod identity;
+mod keys;
+mod location;
+mod maintenance;
+mod node;
+mod open;
+mod options;
+mod read;
+mod record;
+mod records;
+mod region;
+mod server;
+mod sizes;
+mod sweep;
+mod take_over;
+#[cfg(any(test, feature = "testing"))]
+pub mod testing;
+
+#[cfg(test)]
+mod tests;
+
+pub use bytes::Bytes;
+pub use check::{CheckReport, check};
+pub use commit::Change;
+pub use error::Error;
+pub use location::Location;
+pub use object_store;
+pub use options::Options;
+pub use read::Page;
+pub use server::ObjectRegions;
+pub use sweep::{LiveRegions, SweepReport};
+
+/// Locks a mutex. Every critical section in this crate leaves its data valid, so a poisoned lock is still usable.
+fn lock<T>(mutex: &std::sync::Mutex<T>) -> std::sync::MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
+}

@@ -1,0 +1,349 @@
+//! Where the bucket is, and how to build its client.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::path::PathBuf;
+use std::str::FromStr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey, S3ConditionalPut};
+use object_store::path::Path;
+use object_store::prefix::PrefixStore;
+use object_store::{ClientConfigKey, ObjectStore, RetryConfig};
+
+use crate::error::Error;
+use crate::file_store::FileStore;
+
+const FORMS: &str = "must be s3://BUCKET/PREFIX or file:///DIR";
+
+/// A bucket and a prefix, parsed from `s3://BUCKET/PREFIX` or `file:///DIR`.
+///
+/// The S3 client takes its keys from the usual `AWS_` variables. No error and no `Debug` output contains them.
+#[derive(Clone)]
+pub struct Location {
+    kind: Kind,
+    endpoint: Option<String>,
+    region: Option<String>,
+    variables: Option<Vec<(String, String)>>,
+}
+
+#[derive(Clone)]
+enum Kind {
+    S3 { bucket: String, prefix: Path },
+    Directory(PathBuf),
+    Custom(Arc<dyn ObjectStore>),
+}
+
+fn invalid<T>(message: impl Into<String>) -> Result<T, Error> {
+    Err(Error::Invalid(message.into()))
+}
+
+impl FromStr for Location {
+    type Err = Error;
+
+    /// The errors do not repeat the text, which may contain a secret.
+    fn from_str(text: &str) -> Result<Location, Error> {
+        let Some((scheme, rest)) = text.trim().split_once("://") else { return invalid(FORMS) };
+        let kind = match scheme.to_ascii_lowercase().as_str() {
+            "file" if rest.starts_with('/') => Kind::Directory(rest.into()),
+            "file" => return invalid("needs an absolute path, with three slashes: file:///DIR"),
+            "s3" if rest.contains(['@', '?', '#']) => {
+                return invalid(
+                    "takes no keys and no parameters. Set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, and use --storage-endpoint",
+                );
+            }
+            "s3" => {
+                let (bucket, prefix) = rest.split_once('/').unwrap_or((rest, ""));
+                let is_valid = |byte: u8| byte.is_ascii_alphanumeric() || b".-_".contains(&byte);
+                if !(3..=255).contains(&bucket.len()) || !bucket.bytes().all(is_valid) {
+                    return invalid(format!(
+                        "{FORMS}. A bucket's name has at least 3 letters, digits, dots or hyphens; a server goes into --storage-endpoint"
+                    ));
+                }
+                match Path::parse(prefix) {
+                    Ok(prefix) if prefix.as_ref().len() <= 512 => {
+                        Kind::S3 { bucket: bucket.to_owned(), prefix }
+                    }
+                    _ => {
+                        return invalid(
+                            "the prefix must have at most 512 bytes, and no empty part, `.` or `..`",
+                        );
+                    }
+                }
+            }
+            "http" | "https" => {
+                return invalid(format!("{FORMS}. The server's URL goes into --storage-endpoint"));
+            }
+            _ => return invalid(FORMS),
+        };
+        Ok(Location::new(kind))
+    }
+}
+
+impl Location {
+    fn new(kind: Kind) -> Location {
+        Location { kind, endpoint: None, region: None, variables: None }
+    }
+
+    /// Uses a store that the caller has built. It must support [`PutMode`](object_store::PutMode) `Create` and `Update`, and user metadata.
+    pub fn from_store(store: Arc<dyn ObjectStore>) -> Location {
+        Location::new(Kind::Custom(store))
+    }
+
+    /// Sets the URL of an S3 server other than AWS. Overrides `AWS_ENDPOINT_URL`.
+    ///
+    /// # Errors
+    /// The URL is not `http[s]://HOST[:PORT]`, or the location is not on S3.
+    pub fn with_endpoint(self, url: &str) -> Result<Location, Error> {
+        self.require_s3()?;
+        Ok(Location { endpoint: Some(parse_endpoint(url)?), ..self })
+    }
+
+    /// Sets the bucket's region. Overrides `AWS_REGION`.
+    ///
+    /// # Errors
+    /// The text is not the name of a region, or the location is not on S3.
+    pub fn with_region(self, region: &str) -> Result<Location, Error> {
+        self.require_s3()?;
+        Ok(Location { region: Some(parse_region(region)?), ..self })
+    }
+
+    /// Reads the `AWS_` variables from this list, and none from the environment.
+    #[must_use]
+    pub fn with_variables(
+        self,
+        variables: impl IntoIterator<Item = (impl Into<String>, impl Into<String>)>,
+    ) -> Location {
+        Location {
+            variables: Some(variables.into_iter().map(|(name, value)| (name.into(), value.into())).collect()),
+            ..self
+        }
+    }
+
+    fn require_s3(&self) -> Result<(), Error> {
+        if matches!(self.kind, Kind::S3 { .. }) {
+            Ok(())
+        } else {
+            invalid("applies only to a storage s3://BUCKET/PREFIX")
+        }
+    }
+
+    pub(crate) fn is_directory(&self) -> bool {
+        matches!(self.kind, Kind::Directory(_))
+    }
+
+    /// Builds the client. Sends no request.
+    ///
+    /// # Errors
+    /// The variables are incomplete, or the directory cannot be used.
+    pub fn store(&self) -> Result<Arc<dyn ObjectStore>, Error> {
+        match &self.kind {
+            Kind::Custom(store) => Ok(Arc::clone(store)),
+            Kind::Directory(directory) => match FileStore::open(directory) {
+                Ok(store) => Ok(Arc::new(store)),
+                Err(error) => invalid(format!("the directory cannot be used: {error}")),
+            },
+            Kind::S3 { bucket, prefix } => {
+                // Fails only if the program has already chosen a provider, which is then used.
+                let _ = tokio_rustls::rustls::crypto::ring::default_provider().install_default();
+                match self.s3_builder()?.with_bucket_name(bucket).build() {
+                    Ok(store) => Ok(Arc::new(PrefixStore::new(store, prefix.clone()))),
+                    Err(error) => invalid(format!(
+                        "the S3 client cannot be set up: {}. Check the AWS_ variables. HTTPS also needs CA certificates, or SSL_CERT_FILE",
+                        crate::diagnosis::message(&error)
+                    )),
+                }
+            }
+        }
+    }
+
+    fn s3_builder(&self) -> Result<AmazonS3Builder, Error> {
+        let mut variables = self.aws_variables();
+        let mut take = |names: &[&str]| {
+            let values: Vec<_> = names.iter().filter_map(|name| variables.remove_entry(*name)).collect();
+            values.into_iter().next()
+        };
+        let parsed = |variable: Option<(String, String)>, parse: fn(&str) -> Result<String, Error>| {
+            variable
+                .map(|(name, value)| parse(&value).map_err(|error| Error::Invalid(format!("{name} {error}"))))
+                .transpose()
+        };
+        let (endpoint, region) = (
+            take(&["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT"]),
+            take(&["AWS_REGION", "AWS_DEFAULT_REGION"]),
+        );
+        let endpoint =
+            if self.endpoint.is_some() { self.endpoint.clone() } else { parsed(endpoint, parse_endpoint)? };
+        let region = if self.region.is_some() { self.region.clone() } else { parsed(region, parse_region)? };
+        check_keys(&variables, endpoint.is_some())?;
+        let mut builder = AmazonS3Builder::new();
+        for (name, value) in variables {
+            if let Ok(key) = name.to_ascii_lowercase().parse() {
+                builder = builder.with_config(key, value);
+            }
+        }
+        if let Some(region) = region {
+            builder = builder.with_region(region);
+        }
+        if let Some(endpoint) = endpoint {
+            if endpoint.starts_with("http://") {
+                // A container without CA certificates can still use plain HTTP.
+                builder = builder
+                    .with_allow_http(true)
+                    .with_config(AmazonS3ConfigKey::Client(ClientConfigKey::NoSystemCertificates), "true");
+            }
+            builder = builder.with_endpoint(endpoint);
+        }
+        // `Bucket` sets the time limits, and its callers retry.
+        let retry =
+            RetryConfig { max_retries: 2, retry_timeout: Duration::from_secs(2), ..RetryConfig::default() };
+        let builder = builder.with_config(AmazonS3ConfigKey::Client(ClientConfigKey::Timeout), "10m");
+        Ok(builder.with_retry(retry).with_conditional_put(S3ConditionalPut::ETagMatch))
+    }
+
+    /// Returns the `AWS_` variables without the quotes and line ends that environment files leave.
+    fn aws_variables(&self) -> BTreeMap<String, String> {
+        let environment = || {
+            std::env::vars_os()
+                .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
+                .collect()
+        };
+        let clean = |(name, value): (String, String)| {
+            let value = value.trim();
+            let value = ['"', '\'']
+                .iter()
+                .find_map(|quote| value.strip_prefix(*quote)?.strip_suffix(*quote))
+                .unwrap_or(value);
+            (name.starts_with("AWS_") && !value.is_empty()).then(|| (name, value.to_owned()))
+        };
+        self.variables.clone().unwrap_or_else(environment).into_iter().filter_map(clean).collect()
+    }
+}
+
+fn check_keys(variables: &BTreeMap<String, String>, has_endpoint: bool) -> Result<(), Error> {
+    let has = |name: &str| variables.contains_key(name);
+    // These two go into HTTP headers, and the S3 client panics on characters that a header cannot have.
+    for name in ["AWS_ACCESS_KEY_ID", "AWS_SESSION_TOKEN", "AWS_TOKEN"] {
+        if variables.get(name).is_some_and(|value| !value.bytes().all(|byte| byte.is_ascii_graphic())) {
+            return invalid(format!("{name} contains a space, a line break or a character outside ASCII"));
+        }
+    }
+    match (has("AWS_ACCESS_KEY_ID"), has("AWS_SECRET_ACCESS_KEY")) {
+        (true, false) => invalid("AWS_ACCESS_KEY_ID is set, but AWS_SECRET_ACCESS_KEY is not"),
+        (false, true) => invalid("AWS_SECRET_ACCESS_KEY is set, but AWS_ACCESS_KEY_ID is not"),
+        // The client would otherwise ask the instance metadata service, and send the machine's credentials to the endpoint.
+        (false, false) if has_endpoint && !(has("AWS_WEB_IDENTITY_TOKEN_FILE") && has("AWS_ROLE_ARN")) => {
+            invalid("an endpoint is set, but no keys. Set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY")
+        }
+        _ => Ok(()),
+    }
+}
+
+fn parse_endpoint(text: &str) -> Result<String, Error> {
+    let url = reqwest::Url::parse(text.trim()).ok().filter(|url| matches!(url.scheme(), "http" | "https"));
+    let is_host =
+        |host: &str| host.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".-_:[]".contains(&byte));
+    match url.filter(|url| url.host_str().is_some_and(is_host)) {
+        None => invalid("must be a URL such as https://s3.example.com or http://127.0.0.1:9000"),
+        Some(url)
+            if !url.username().is_empty()
+                || url.password().is_some()
+                || url.query().is_some()
+                || url.fragment().is_some() =>
+        {
+            invalid("takes no keys and no parameters. Set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY")
+        }
+        Some(url) => Ok(url.as_str().trim_end_matches('/').to_owned()),
+    }
+}
+
+fn parse_region(text: &str) -> Result<String, Error> {
+    let text = text.trim();
+    let is_name = (1..=64).contains(&text.len())
+        && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte));
+    if is_name { Ok(text.to_owned()) } else { invalid("must be the name of a region, such as eu-west-1") }
+}
+
+impl fmt::Display for Location {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.kind {
+            Kind::S3 { bucket, prefix } => write!(f, "s3://{bucket}/{prefix}")?,
+            Kind::Directory(directory) => write!(f, "file://{}", directory.display())?,
+            Kind::Custom(_) => f.write_str("a custom store")?,
+        }
+        self.endpoint.as_ref().map_or(Ok(()), |endpoint| write!(f, " at {endpoint}"))
+    }
+}
+
+impl fmt::Debug for Location {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Location({self})")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn local(variables: &[(&str, &str)]) -> Location {
+        let location: Location = "s3://bucket/a".parse().unwrap();
+        location.with_endpoint("http://127.0.0.1:1/").unwrap().with_variables(variables.iter().copied())
+    }
+
+    #[test]
+    fn locations_are_parsed_as_people_write_them() {
+        for (text, shown) in
+            [("s3://abc", "s3://abc/"), (" S3://abc/x/y/\r", "s3://abc/x/y"), ("file:///a b", "file:///a b")]
+        {
+            assert_eq!(text.parse::<Location>().unwrap().to_string(), shown);
+        }
+        for text in [
+            "",
+            "abc/x",
+            "s3://",
+            "s3://host:9000/abc",
+            "s3://abc/x//y",
+            "s3://abc/..",
+            "file://dir",
+            "gs://abc",
+            "s3://k:hunter2@abc",
+        ] {
+            assert!(!text.parse::<Location>().unwrap_err().to_string().contains("hunter2"), "{text}");
+        }
+    }
+
+    #[test]
+    fn an_endpoint_must_be_a_plain_url() {
+        for url in [
+            "minio:9000",
+            "127.0.0.1:9000",
+            "http://k:hunter2@minio",
+            "http://minio?key=hunter2",
+            "http://a{b}",
+            "ftp://minio",
+        ] {
+            assert!(!local(&[]).with_endpoint(url).unwrap_err().to_string().contains("hunter2"), "{url}");
+        }
+    }
+
+    #[test]
+    fn an_endpoint_needs_both_keys() {
+        let (id, secret) = (("AWS_ACCESS_KEY_ID", "\"made-up\"\r"), ("AWS_SECRET_ACCESS_KEY", "hunter2"));
+        for variables in [
+            &[][..],
+            &[id],
+            &[secret],
+            &[("AWS_ACCESS_KEY_ID", "a\nb"), secret],
+            &[(id.0, ""), (secret.0, "")],
+        ] {
+            assert!(matches!(local(variables).s3_builder(), Err(Error::Invalid(_))), "{variables:?}");
+        }
+        let location = local(&[id, secret, ("AWS_ENDPOINT_URL_S3", "http://127.0.0.1:2")]);
+        let builder = location.s3_builder().unwrap();
+        assert_eq!(builder.get_config_value(&AmazonS3ConfigKey::AccessKeyId).unwrap(), "made-up");
+        assert_eq!(builder.get_config_value(&AmazonS3ConfigKey::Endpoint).unwrap(), "http://127.0.0.1:1");
+        assert_eq!(builder.get_config_value(&AmazonS3ConfigKey::S3Endpoint), None);
+        assert!(location.store().is_ok() && !format!("{location:?}").contains("hunter2"));
+    }
+}

@@ -1,0 +1,86 @@
+//! The state that all regions of one process share.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, OnceLock, Weak};
+use std::time::Duration;
+
+use datanode::{Epoch, NotWritable, RegionAliveKeeper, RegionId};
+use tokio::runtime::Handle;
+use tokio::sync::Semaphore;
+
+use crate::bucket::Bucket;
+use crate::engine::Engines;
+use crate::error::Error;
+use crate::options::Options;
+use crate::region::Region;
+use crate::{identity, lock};
+
+pub(crate) struct Node {
+    pub options: Options,
+    pub engines: Engines,
+    pub runtime: Handle,
+    pub storage_id: String,
+    /// Random. Names this process in the records that it owns.
+    pub process: u64,
+    /// One permit for each byte that may wait for a commit.
+    pub queue_room: Arc<Semaphore>,
+    pub keeper: OnceLock<Weak<RegionAliveKeeper>>,
+    /// The installation that the storage is known to belong to.
+    pub installation: tokio::sync::Mutex<Option<u64>>,
+    pub regions: Mutex<BTreeMap<RegionId, Arc<Region>>>,
+}
+
+impl Node {
+    pub fn bucket(&self) -> &Bucket {
+        &self.engines.bucket
+    }
+
+    pub fn region(&self, id: RegionId) -> Result<Arc<Region>, Error> {
+        lock(&self.regions).get(&id).cloned().ok_or(Error::NotWritable(NotWritable::NotOpen(id)))
+    }
+
+    pub fn region_or_insert(&self, id: RegionId) -> Arc<Region> {
+        Arc::clone(lock(&self.regions).entry(id).or_insert_with(|| Arc::new(Region::new(id))))
+    }
+
+    pub fn all_regions(&self) -> Vec<Arc<Region>> {
+        lock(&self.regions).values().cloned().collect()
+    }
+
+    /// Fails if the storage belongs to another installation. 0 means that the installation is unknown.
+    pub async fn bind_installation(&self, installation: u64) -> Result<(), Error> {
+        let mut known = self.installation.lock().await;
+        if installation != 0 && *known != Some(installation) {
+            identity::bind(self.bucket(), &self.storage_id, installation).await?;
+            *known = Some(installation);
+        }
+        Ok(())
+    }
+
+    /// Asks metasrv to give the region another epoch, here or elsewhere.
+    pub fn give_up(&self, region: RegionId, epoch: Epoch, why: String) {
+        if let Some(keeper) = self.keeper.get().and_then(Weak::upgrade) {
+            keeper.give_up(region, epoch, why);
+        }
+    }
+
+    /// Runs `work` with a time limit. The error names the bucket's last failure.
+    pub async fn within<T>(
+        &self,
+        limit: Duration,
+        name: &str,
+        work: impl Future<Output = Result<T, Error>>,
+    ) -> Result<T, Error> {
+        tokio::time::timeout(limit, work)
+            .await
+            .unwrap_or_else(|_| Err(Error::Unavailable(self.timeout_message(name, limit))))
+    }
+
+    pub fn timeout_message(&self, name: &str, limit: Duration) -> String {
+        let cause = self.bucket().health().failure();
+        format!(
+            "{name} did not finish within {limit:?}: {}",
+            cause.as_deref().unwrap_or("the bucket or this datanode is overloaded")
+        )
+    }
+}

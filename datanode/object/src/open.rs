@@ -1,0 +1,316 @@
+//! The open protocol, which binds the engine's writer epochs to metasrv's epochs.
+//!
+//! 1. Read the record. Refuse a higher epoch, or the same epoch of another process.
+//! 2. Read the database's manifest, and note its writer epoch `w`.
+//! 3. Swap the record to our epoch and a new claim.
+//! 4. Open the database, expecting `w`. The engine raises `w`, fences the log and replays it. If `w` has changed, go to step 1.
+//!
+//! Step 2 must end before step 3 begins. An opener with a lower epoch passes step 3 before one with a higher epoch does, so it has read
+//! its `w` before the higher one's step 4. It therefore cannot open the database afterwards.
+//!
+//! If the record still has our claim, no other process has opened the database. A new epoch then costs one swap.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+
+use datanode::fencing::Point;
+use datanode::{Epoch, OpenRequest};
+use object_store::ObjectStore as _;
+
+use crate::clone::clone_pieces;
+use crate::error::Error;
+use crate::keys::Span;
+use crate::node::Node;
+use crate::record::{Piece, RangeChange, Record, RecordedRange};
+use crate::records::{self, Swap, Versioned};
+use crate::region::{Claim, MAX_CONFLICTS, Region};
+use crate::{engine, identity, sizes, take_over};
+
+/// The result of one attempt.
+pub(crate) enum Attempt {
+    Done(Arc<Claim>),
+    /// Another process came first. Start again with this record.
+    Retry(Box<Versioned>),
+}
+
+impl Attempt {
+    pub fn from_swap(swap: Swap, engine: Option<Arc<engine::Engine>>) -> Attempt {
+        match swap {
+            Swap::Done(stored) => Attempt::Done(Arc::new(Claim { stored, engine })),
+            Swap::Conflict(found) => Attempt::Retry(Box::new(found)),
+        }
+    }
+}
+
+/// Opens a region for writing. The caller has the region's turn, and resets the region after an error.
+pub(crate) async fn open(node: &Node, region: &Region, request: &OpenRequest) -> Result<(), Error> {
+    let (claim, prepared) = {
+        let mut state = region.state();
+        (state.claim.clone(), state.prepared.take())
+    };
+    let mut own = claim;
+    // A remembered record may be outdated. Then the first swap fails, and returns the current one.
+    let remembered = prepared.or_else(|| own.as_ref().map(|claim| (claim.stored.clone(), None)));
+    let (mut stored, mut writer_epoch) = match remembered {
+        Some(remembered) => remembered,
+        None => (records::load(node.bucket(), region.id).await?, None),
+    };
+    for _ in 0..MAX_CONFLICTS {
+        if !stored.record.admits(request.epoch, node.process) {
+            region.observe(&stored.record);
+            return Err(Error::Fenced { region: region.id, stored: Epoch(stored.record.epoch) });
+        }
+        match attempt(node, region, request, stored, writer_epoch.take(), &mut own).await? {
+            Attempt::Done(claim) => {
+                finish(region, request, claim);
+                return Ok(());
+            }
+            Attempt::Retry(found) => stored = *found,
+        }
+    }
+    Err(region.contended())
+}
+
+fn finish(region: &Region, request: &OpenRequest, claim: Arc<Claim>) {
+    let span = claim.record().span();
+    let bytes = claim
+        .engine
+        .as_ref()
+        .map_or(0, |engine| engine.with_manifest(|manifest| sizes::estimate(manifest, &span)));
+    region.table_bytes.store(bytes, Relaxed);
+    // An open without a range only fences a region of a keyspace.
+    let is_writable = request.range.is_some() || claim.record().range().is_none();
+    // Before the new claim is visible: its sources must not be released on the strength of an earlier lease.
+    if region.state().epoch.take_if(|epoch| *epoch != request.epoch).is_some() {
+        region.state().has_served = false;
+    }
+    region.set_claim(claim);
+    let mut state = region.state();
+    state.epoch = Some(request.epoch);
+    state.is_writable = is_writable && state.newest_epoch <= request.epoch;
+    state.newest_epoch = state.newest_epoch.max(request.epoch);
+}
+
+async fn attempt(
+    node: &Node,
+    region: &Region,
+    request: &OpenRequest,
+    mut stored: Versioned,
+    writer_epoch: Option<u64>,
+    own: &mut Option<Arc<Claim>>,
+) -> Result<Attempt, Error> {
+    check_presence(node, region, request, &mut stored).await?;
+    let range = request.range.as_ref().map(|range| RecordedRange::new(request.epoch, range)).transpose()?;
+    let record = &stored.record;
+    if range.as_ref().is_some_and(|range| record.database.is_some() && range.hashed != record.is_hashed()) {
+        return Err(Error::Invalid(format!(
+            "region {} has data of another kind of keyspace in the bucket",
+            region.id
+        )));
+    }
+    let part = request.take_over.as_ref().filter(|part| part.epoch.0 > record.last_take_over);
+    let change = match &range {
+        Some(_) if part.is_some() => RangeChange::Rebuild,
+        Some(range) => record.change_to(&range.span),
+        None => RangeChange::None,
+    };
+    let lead = |record: &mut Record| {
+        (record.epoch, record.owner) = (request.epoch.0, Some(node.process));
+        if let (RangeChange::None, Some(range)) = (change, &range) {
+            record.adopt(range.clone());
+        }
+    };
+    let is_ours = |claim: &&Arc<Claim>| {
+        claim.record().claim == record.claim && claim.record().database == record.database && claim.is_open()
+    };
+    let claim = match own.as_ref().filter(is_ours) {
+        Some(claim) if change == RangeChange::None => {
+            node.options.pauses.reach(Point::BeforeRaise).await;
+            let swap = region.update(node, &stored, lead).await?;
+            node.options.pauses.reach(Point::AfterRaise).await;
+            return Ok(Attempt::from_swap(swap, claim.engine.clone()));
+        }
+        Some(claim) => Arc::new(Claim { stored, engine: claim.engine.clone() }),
+        None => {
+            own.take().iter().for_each(|outdated| outdated.cancel());
+            let acquired = match acquire(node, region, &stored, writer_epoch, &lead).await {
+                Err(Error::Missing { why, .. }) if request.loss_accepted => {
+                    salvage(node, region, request, &why).await?
+                }
+                acquired => acquired?,
+            };
+            match acquired {
+                Attempt::Done(claim)
+                    if change != RangeChange::None
+                        || claim.record().range() != range.as_ref().or(claim.record().range()) =>
+                {
+                    claim
+                }
+                finished => return Ok(finished),
+            }
+        }
+    };
+    *own = Some(Arc::clone(&claim));
+    let Some(range) = range else { return Ok(Attempt::Done(claim)) };
+    match take_over::change_range(node, region, request, &claim, range, part).await {
+        Err(error) => match records::load(node.bucket(), region.id).await? {
+            // Another process has opened the database, which explains the error.
+            found if found.record.claim != claim.record().claim || !claim.is_open() => {
+                Ok(Attempt::Retry(Box::new(found)))
+            }
+            _ => Err(error),
+        },
+        attempt => attempt,
+    }
+}
+
+/// Steps 2 to 4. `edit` sets the epoch and the owner.
+pub(crate) async fn acquire(
+    node: &Node,
+    region: &Region,
+    stored: &Versioned,
+    writer_epoch: Option<u64>,
+    edit: &(impl Fn(&mut Record) + Sync),
+) -> Result<Attempt, Error> {
+    let expected = match (&stored.record.database, writer_epoch) {
+        (Some(path), None) => match node.engines.writer_epoch(region.id, path).await {
+            Ok(epoch) => Some(epoch),
+            Err(error) => return retry_if_outdated(node, region, stored, error).await,
+        },
+        (_, known) => known,
+    };
+    let mut record = Record { claim: rand::random(), ..stored.record.clone() };
+    edit(&mut record);
+    node.options.pauses.reach(Point::BeforeRaise).await;
+    let stored = match records::swap(node.bucket(), region.id, stored, record).await? {
+        Swap::Done(stored) => stored,
+        conflict => return Ok(Attempt::from_swap(conflict, None)),
+    };
+    node.options.pauses.reach(Point::AfterRaise).await;
+    let Some(path) = &stored.record.database else {
+        return Ok(Attempt::Done(Arc::new(Claim { stored, engine: None })));
+    };
+    match node.engines.open(region.id, path, expected).await {
+        Ok(Some(engine)) => Ok(Attempt::Done(Arc::new(Claim { stored, engine: Some(engine) }))),
+        Ok(None) => Ok(Attempt::Retry(Box::new(records::load(node.bucket(), region.id).await?))),
+        Err(error) => retry_if_outdated(node, region, &stored, error).await,
+    }
+}
+
+/// Missing objects are no loss if another process has claimed the region since `stored`, or has replaced its database.
+async fn retry_if_outdated(
+    node: &Node,
+    region: &Region,
+    stored: &Versioned,
+    error: Error,
+) -> Result<Attempt, Error> {
+    if matches!(error, Error::Missing { .. }) {
+        let found = records::load(node.bucket(), region.id).await?;
+        if (found.record.claim, &found.record.database) != (stored.record.claim, &stored.record.database) {
+            return Ok(Attempt::Retry(Box::new(found)));
+        }
+    }
+    Err(error)
+}
+
+/// Fails if the region's record or data was deleted: an empty region would hide the loss. After an accepted loss, prepares `stored`
+/// for a new start instead.
+async fn check_presence(
+    node: &Node,
+    region: &Region,
+    request: &OpenRequest,
+    stored: &mut Versioned,
+) -> Result<(), Error> {
+    let missing = |why: &str| Err(Error::Missing { region: region.id, why: why.to_owned() });
+    let only_fences = request.range.is_none() && stored.record.range().is_some();
+    if stored.record.deleted && !only_fences {
+        if !request.loss_accepted {
+            return missing("`datanode storage sweep` has deleted it");
+        }
+        stored.record.deleted = false;
+    }
+    // No process can have opened the region before the first epoch.
+    if stored.version.is_none() && request.epoch > Epoch(1) {
+        let folder = format!("{}/{}", engine::FOLDER, region.id).into();
+        let (verified, listed) = tokio::join!(
+            identity::verify(node.bucket(), &node.storage_id),
+            node.bucket().list_with_delimiter(Some(&folder))
+        );
+        verified?;
+        let databases = listed?.common_prefixes;
+        // Another opener may have created the record and a database since our read. The swap then fails.
+        if databases.is_empty() || records::load(node.bucket(), region.id).await?.version.is_some() {
+            return Ok(());
+        }
+        if !request.loss_accepted {
+            return missing(&format!(
+                "{folder} has a database, but the region's record below regions/ is gone"
+            ));
+        }
+        stored.record.abandoned = databases.iter().map(ToString::to_string).collect();
+        // The region has had a database, so its take-over may be complete, and the source's values outdated.
+        stored.record.last_take_over = request.take_over.as_ref().map_or(0, |part| part.epoch.0);
+    }
+    Ok(())
+}
+
+/// Replaces a database that cannot be opened, after an operator has accepted the loss. Its tables are kept if a manifest is left.
+async fn salvage(node: &Node, region: &Region, request: &OpenRequest, why: &str) -> Result<Attempt, Error> {
+    let stored = records::load(node.bucket(), region.id).await?;
+    let Some(database) =
+        stored.record.database.clone().filter(|_| stored.record.admits(request.epoch, node.process))
+    else {
+        return Ok(Attempt::Retry(Box::new(stored)));
+    };
+    tracing::warn!(region = %region.id, database, why, "replacing a damaged database");
+    let pieces = vec![Piece { database: database.clone(), span: Span::all() }];
+    let engine = match clone_pieces(&node.engines, region.id, request.epoch, pieces).await {
+        Err(Error::Missing { .. }) => None,
+        engine => engine?,
+    };
+    let mut record = Record {
+        claim: rand::random(),
+        epoch: request.epoch.0,
+        owner: Some(node.process),
+        ..stored.record.clone()
+    };
+    record.abandoned.push(database);
+    record.database = engine.as_ref().map(|engine| engine.path.clone());
+    Ok(Attempt::from_swap(records::swap(node.bucket(), region.id, &stored, record).await?, engine))
+}
+
+/// Opens the database again under the same epoch, after the engine has closed. The caller has the region's turn.
+pub(crate) async fn reopen(node: &Node, region: &Region, epoch: Epoch) -> Result<Arc<Claim>, Error> {
+    let mut stored = records::load(node.bucket(), region.id).await?;
+    for _ in 0..MAX_CONFLICTS {
+        region.observe(&stored.record);
+        if (stored.record.epoch, stored.record.owner) != (epoch.0, Some(node.process)) {
+            region.state().is_writable = false;
+            if stored.record.epoch <= epoch.0 {
+                // No successor exists, so metasrv would not learn that the region has no writer.
+                node.give_up(region.id, epoch, "its record in the bucket was deleted or replaced".to_owned());
+            }
+            return Err(region.fenced());
+        }
+        match acquire(node, region, &stored, None, &|_| {}).await? {
+            Attempt::Done(claim) => {
+                tracing::info!(region = %region.id, %epoch, "reopened the region's database");
+                region.set_claim(Arc::clone(&claim));
+                return Ok(claim);
+            }
+            Attempt::Retry(found) => stored = *found,
+        }
+    }
+    Err(region.contended())
+}
+
+/// Does steps 1 and 2 for a candidate, which shortens the pause of a migration. Changes nothing in the bucket.
+pub(crate) async fn prepare(node: &Node, region: &Region) -> Result<(), Error> {
+    let stored = records::load(node.bucket(), region.id).await?;
+    let writer_epoch = match &stored.record.database {
+        Some(path) => Some(node.engines.writer_epoch(region.id, path).await?),
+        None => None,
+    };
+    region.state().prepared = Some((stored, writer_epoch));
+    Ok(())
+}

@@ -1,0 +1,106 @@
+//! Reads, lists and swaps the records of regions. Callers set the time limits.
+
+use std::time::Duration;
+
+use chrono::{DateTime, Utc};
+use datanode::RegionId;
+use futures_util::TryStreamExt as _;
+use object_store::path::Path;
+use object_store::{ObjectStore as _, ObjectStoreExt as _, PutMode, UpdateVersion};
+
+use crate::bucket::Bucket;
+use crate::error::Error;
+use crate::identity::{self, LAYOUT};
+use crate::record::Record;
+
+const FOLDER: &str = "regions";
+
+/// Attempts of one request that keeps failing. The S3 client also retries each of them.
+const ATTEMPTS: u32 = 3;
+
+const RETRY_PAUSE: Duration = Duration::from_millis(50);
+
+/// One version of a record.
+#[derive(Clone, Default, Debug)]
+pub(crate) struct Versioned {
+    pub record: Record,
+    /// `None` if the bucket has no record of the region.
+    pub version: Option<UpdateVersion>,
+    /// When the bucket stored this version. Known only for a version that was read.
+    pub modified: Option<DateTime<Utc>>,
+}
+
+/// The result of a compare-and-swap.
+pub(crate) enum Swap {
+    Done(Versioned),
+    /// The bucket has this other version. It may already include the change, if an earlier attempt's answer was lost.
+    Conflict(Versioned),
+}
+
+fn path(region: RegionId) -> Path {
+    Path::from(format!("{FOLDER}/{:020}", region.0))
+}
+
+/// Reads a record. A region without one gets the default record and no version.
+pub(crate) async fn load(bucket: &Bucket, region: RegionId) -> Result<Versioned, Error> {
+    let path = path(region);
+    let mut attempt = 1;
+    let found = loop {
+        match bucket.get(&path).await {
+            Ok(found) => break found,
+            Err(object_store::Error::NotFound { .. }) => return Ok(Versioned::default()),
+            Err(error) if attempt == ATTEMPTS => return Err(error.into()),
+            Err(_) => tokio::time::sleep(RETRY_PAUSE).await,
+        }
+        attempt += 1;
+    };
+    let meta = found.meta.clone();
+    let record = identity::parse(&path, &found.bytes().await?)?;
+    let version = Some(UpdateVersion { e_tag: meta.e_tag, version: meta.version });
+    Ok(Versioned { record, version, modified: Some(meta.last_modified) })
+}
+
+/// Replaces the version `current` with `record`.
+///
+/// After an error the swap may still take effect, unless a later swap replaces `current` first.
+pub(crate) async fn swap(
+    bucket: &Bucket,
+    region: RegionId,
+    current: &Versioned,
+    mut record: Record,
+) -> Result<Swap, Error> {
+    (record.layout, record.nonce) = (LAYOUT, rand::random());
+    let body = identity::serialize(&record)?;
+    let mode = current.version.clone().map_or(PutMode::Create, PutMode::Update);
+    let mut attempt = 1;
+    loop {
+        let error = match bucket.put_opts(&path(region), body.clone(), mode.clone().into()).await {
+            Ok(result) => {
+                return Ok(Swap::Done(Versioned { record, version: Some(result.into()), modified: None }));
+            }
+            Err(error) => error,
+        };
+        let found = load(bucket, region).await?;
+        if found.record.nonce == record.nonce {
+            return Ok(Swap::Done(found));
+        }
+        if found.record.nonce != current.record.nonce || found.version != current.version {
+            return Ok(Swap::Conflict(found));
+        }
+        if attempt == ATTEMPTS {
+            return Err(error.into());
+        }
+        attempt += 1;
+        tokio::time::sleep(RETRY_PAUSE).await;
+    }
+}
+
+/// Returns the regions above `after` that have a record, in ascending order.
+pub(crate) async fn list(bucket: &Bucket, after: RegionId) -> Result<Vec<RegionId>, Error> {
+    let objects: Vec<_> = bucket.list_with_offset(Some(&FOLDER.into()), &path(after)).try_collect().await?;
+    let mut regions: Vec<RegionId> =
+        objects.iter().filter_map(|object| object.location.filename()?.parse().ok()).map(RegionId).collect();
+    regions.retain(|region| *region > after);
+    regions.sort_unstable();
+    Ok(regions)
+}

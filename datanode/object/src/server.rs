@@ -1,0 +1,466 @@
+//! [`ObjectRegions`]: the public calls, and the SDK's traits. Every call runs on the engine's runtime, with a time limit.
+
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, SystemTime};
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use chrono::{DateTime, Utc};
+use datanode::{
+    Abilities, Epoch, Halves, KeyRange, OpenAs, OpenOptions, OpenRequest, Position, Recovery,
+    RegionAliveKeeper, RegionError, RegionId, RegionRole, RegionServer, RegionSizes, RegionStat,
+    RemoteStorage, Storage, StoredRegion, TakeOverCheck, TakeOverProposal, WriteGuard,
+};
+use tokio::runtime::{Handle, Runtime};
+use tokio::sync::Semaphore;
+
+use crate::bucket::Bucket;
+use crate::clock::EngineClock;
+use crate::commit::{self, Change};
+use crate::engine::{Engines, MAX_L0_TABLES};
+use crate::error::Error;
+use crate::keys::Span;
+use crate::location::Location;
+use crate::maintenance::{self, MAX_ANCESTORS};
+use crate::node::Node;
+use crate::options::Options;
+use crate::read::{self, Page};
+use crate::records::Swap;
+use crate::region::Region;
+use crate::sweep::{self, LiveRegions, SweepReport};
+use crate::{check, identity, lock, open, records, sizes};
+
+/// The time limit of an open, including its take-over.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The time limit of the optional flush in a close.
+const CLOSE_FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The number of requests in a row that an open sends.
+const OPEN_TRIPS: u32 = 15;
+
+/// The nice value of the engine's threads, relative to the process.
+const ENGINE_NICENESS: i32 = 5;
+
+/// The regions of one datanode, stored in a bucket. See the [crate documentation](crate).
+pub struct ObjectRegions {
+    pub(crate) node: Arc<Node>,
+    warnings: Vec<String>,
+    _runtime: Option<OwnRuntime>,
+}
+
+/// A runtime that can be dropped inside another one.
+struct OwnRuntime(Option<Runtime>);
+
+impl Drop for OwnRuntime {
+    fn drop(&mut self) {
+        self.0.take().into_iter().for_each(Runtime::shutdown_background);
+    }
+}
+
+fn start_runtime() -> Result<(Handle, OwnRuntime), Error> {
+    let niceness = rustix::process::getpriority_process(None).unwrap_or(0) + ENGINE_NICENESS;
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .enable_all()
+        .thread_name("storage")
+        // On Linux this changes only the calling thread. If it fails, the thread keeps the normal priority.
+        .on_thread_start(move || rustix::process::setpriority_process(None, niceness).unwrap_or_default())
+        .max_blocking_threads(64)
+        .build()
+        .map_err(|error| Error::Invalid(format!("the storage's threads cannot be started: {error}")))?;
+    Ok((runtime.handle().clone(), OwnRuntime(Some(runtime))))
+}
+
+/// Runs `work` to its end on `runtime`, also if the caller gives up.
+async fn run_on<T: Send + 'static>(
+    runtime: &Handle,
+    work: impl Future<Output = Result<T, Error>> + Send + 'static,
+) -> Result<T, Error> {
+    runtime
+        .spawn(work)
+        .await
+        .unwrap_or_else(|error| Err(Error::Unavailable(format!("a task of the storage failed: {error}"))))
+}
+
+async fn start(
+    location: Location,
+    options: Options,
+    runtime: Handle,
+    may_create: bool,
+) -> Result<(Arc<Node>, Vec<String>), Error> {
+    let bucket = Bucket::new(location.store()?);
+    let mut report = check::check_sequentially(&bucket, &location).await?;
+    let identity = match identity::load(&bucket).await? {
+        Some((identity, _)) => identity,
+        None if !may_create => {
+            return Err(Error::Invalid("no datanode has used this prefix. Check its spelling".to_owned()));
+        }
+        None => {
+            check::check_races(&bucket).await?;
+            identity::create(&bucket).await?
+        }
+    };
+    let start_time = match options.start_time {
+        Some(time) => {
+            report.warnings.clear();
+            time.into()
+        }
+        None => DateTime::<Utc>::from(SystemTime::now()) + report.skew,
+    };
+    let queue_bytes =
+        usize::try_from(options.write_buffer_bytes / 2).unwrap_or(usize::MAX).min(Semaphore::MAX_PERMITS);
+    let node = Arc::new(Node {
+        engines: Engines::new(bucket, Arc::new(EngineClock::new(start_time)), &options),
+        options,
+        runtime,
+        storage_id: identity.id,
+        process: rand::random(),
+        queue_room: Arc::new(Semaphore::new(queue_bytes)),
+        keeper: OnceLock::new(),
+        installation: tokio::sync::Mutex::default(),
+        regions: Default::default(),
+    });
+    tokio::spawn(maintenance::run(Arc::downgrade(&node)));
+    tokio::spawn(maintenance::probe(Arc::downgrade(&node)));
+    Ok((node, report.warnings))
+}
+
+impl ObjectRegions {
+    /// Connects to the bucket, and checks that it honours conditional writes. An empty prefix becomes a new storage.
+    ///
+    /// # Errors
+    /// The options or the bucket cannot be used. The message names the cause and the cure.
+    pub async fn connect(location: &Location, options: Options) -> Result<ObjectRegions, Error> {
+        ObjectRegions::connect_with(location, options, true).await
+    }
+
+    /// Connects to a storage that a datanode has already created.
+    ///
+    /// # Errors
+    /// As for [`ObjectRegions::connect`], and if the prefix is empty.
+    pub async fn connect_existing(location: &Location, options: Options) -> Result<ObjectRegions, Error> {
+        ObjectRegions::connect_with(location, options, false).await
+    }
+
+    async fn connect_with(
+        location: &Location,
+        options: Options,
+        may_create: bool,
+    ) -> Result<ObjectRegions, Error> {
+        options.validate()?;
+        let (runtime, own) = match options.runtime.clone() {
+            Some(runtime) => (runtime, None),
+            None => start_runtime().map(|(handle, own)| (handle, Some(own)))?,
+        };
+        let (node, warnings) =
+            run_on(&runtime, start(location.clone(), options, runtime.clone(), may_create)).await?;
+        warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
+        Ok(ObjectRegions { node, warnings, _runtime: own })
+    }
+
+    /// Lets the storage give up a region whose database cannot be reopened, so that metasrv moves it.
+    pub fn attach(&self, keeper: &Arc<RegionAliveKeeper>) {
+        self.node.keeper.get_or_init(|| Arc::downgrade(keeper));
+    }
+
+    /// The warnings of the check at the start. They were also logged.
+    pub fn warnings(&self) -> &[String] {
+        &self.warnings
+    }
+
+    /// Describes the current outage of the bucket, if there is one.
+    pub fn outage(&self) -> Option<String> {
+        self.node.bucket().health().outage()
+    }
+
+    /// Sets a key in the guard's region. The value is durable when this returns.
+    ///
+    /// # Errors
+    /// As for [`ObjectRegions::write`].
+    pub async fn put(&self, guard: WriteGuard, key: &[u8], value: impl Into<Bytes>) -> Result<(), Error> {
+        self.write(guard, vec![Change::put(key, value)]).await
+    }
+
+    /// Removes a key from the guard's region.
+    ///
+    /// # Errors
+    /// As for [`ObjectRegions::write`].
+    pub async fn delete(&self, guard: WriteGuard, key: &[u8]) -> Result<(), Error> {
+        self.write(guard, vec![Change::delete(key)]).await
+    }
+
+    /// Applies changes to the guard's region, all or none. A key may have 16 KiB, and all changes together 4 MiB.
+    ///
+    /// # Errors
+    /// After [`Error::Unknown`] the changes may be stored. After any other error they are not, and never will be.
+    pub async fn write(&self, guard: WriteGuard, changes: Vec<Change>) -> Result<(), Error> {
+        commit::write(&self.node, guard.region(), guard.epoch(), Some(guard), changes).await
+    }
+
+    /// Reads a key. Take a [`ReadGuard`](datanode::ReadGuard) before, and confirm it afterwards.
+    ///
+    /// # Errors
+    /// The region is not led here or lacks the key, or the bucket fails.
+    pub async fn get(&self, region: RegionId, key: &[u8]) -> Result<Option<Bytes>, Error> {
+        let key = Bytes::copy_from_slice(key);
+        self.request("a get", move |node| async move { read::get(&node, region, &key).await }).await
+    }
+
+    /// Reads up to `limit` pairs from `start` on. A page has at most 1,000 pairs, which is also the meaning of 0, and about 1 MiB.
+    ///
+    /// A region of a hash keyspace returns its pairs in the order of their hashes. In either order, an empty `start` is the beginning,
+    /// and the last key followed by a zero byte continues the scan. Use a [`ReadGuard`](datanode::ReadGuard) as for a get.
+    ///
+    /// # Errors
+    /// The region is not led here, or the bucket fails.
+    pub async fn scan(&self, region: RegionId, start: &[u8], limit: usize) -> Result<Page, Error> {
+        let start = Bytes::copy_from_slice(start);
+        self.request("a scan", move |node| async move { read::scan(&node, region, &start, limit).await })
+            .await
+    }
+
+    /// Finds the data of dropped and merged regions that were unused for `keep`, and deletes it if `delete` is set.
+    ///
+    /// `live` must ask metasrv when it is polled, not earlier. The sweep is safe while datanodes run, and can be repeated.
+    ///
+    /// # Errors
+    /// `live` or the bucket fails, or they belong to different installations.
+    pub async fn sweep(
+        &self,
+        live: impl Future<Output = Result<LiveRegions, Error>>,
+        keep: Duration,
+        delete: bool,
+    ) -> Result<SweepReport, Error> {
+        let node = Arc::clone(&self.node);
+        let records =
+            run_on(
+                &self.node.runtime,
+                async move { sweep::load_records(&node, RegionId(0), usize::MAX).await },
+            )
+            .await?;
+        let (node, live) = (Arc::clone(&self.node), live.await?);
+        run_on(&self.node.runtime, async move { sweep::sweep(&node, records, &live, keep, delete).await })
+            .await
+    }
+
+    async fn request<T: Send + 'static, F>(
+        &self,
+        name: &'static str,
+        work: impl FnOnce(Arc<Node>) -> F,
+    ) -> Result<T, Error>
+    where
+        F: Future<Output = Result<T, Error>> + Send + 'static,
+    {
+        self.run(self.node.options.request_timeout, name, work).await
+    }
+
+    pub(crate) async fn run<T: Send + 'static, F>(
+        &self,
+        limit: Duration,
+        name: &'static str,
+        work: impl FnOnce(Arc<Node>) -> F,
+    ) -> Result<T, Error>
+    where
+        F: Future<Output = Result<T, Error>> + Send + 'static,
+    {
+        let (node, work) = (Arc::clone(&self.node), Box::pin(work(Arc::clone(&self.node))));
+        run_on(&self.node.runtime, async move { node.within(limit, name, work).await }).await
+    }
+}
+
+impl Drop for ObjectRegions {
+    fn drop(&mut self) {
+        std::mem::take(&mut *lock(&self.node.regions)).values().for_each(|region| region.reset());
+    }
+}
+
+/// Resets a region unless its open succeeds. After a failure or a time limit, a swap may still be on its way.
+struct ResetOnDrop<'a>(Option<&'a Region>);
+
+impl Drop for ResetOnDrop<'_> {
+    fn drop(&mut self) {
+        self.0.iter().for_each(|region| region.reset());
+    }
+}
+
+async fn open_for_writing(node: Arc<Node>, request: OpenRequest) -> Result<(), Error> {
+    node.bind_installation(request.installation).await?;
+    let region = node.region_or_insert(request.region);
+    let _turn = region.take_turn().await;
+    if region.state().epoch.is_some_and(|own| own > request.epoch) {
+        return Err(region.fenced());
+    }
+    let mut reset = ResetOnDrop(Some(&region));
+    open::open(&node, &region, &request).await?;
+    reset.0 = None;
+    Ok(())
+}
+
+async fn close(node: Arc<Node>, region: Arc<Region>) -> Result<(), Error> {
+    let _turn = region.take_turn().await;
+    let _reset = ResetOnDrop(Some(&region));
+    let claim = Some(region.state()).filter(|state| state.is_writable).and_then(|state| state.claim.clone());
+    let Some(claim) = claim else { return Ok(()) };
+    let flush = async {
+        // The sweep counts a dropped region's age from this swap. It also fails for a replaced writer, whose flush would only log errors.
+        let is_owner = matches!(region.update(&node, &claim.stored, |_| {}).await?, Swap::Done(_));
+        match &claim.engine {
+            // A flush shortens the next open.
+            Some(engine) if is_owner && engine.has_unflushed_writes() => engine.flush().await,
+            _ => Ok(()),
+        }
+    };
+    if let Err(error) = node.within(CLOSE_FLUSH_TIMEOUT, "the flush", flush).await {
+        tracing::debug!(region = %region.id, %error, "closing without a flush");
+    }
+    Ok(())
+}
+
+#[async_trait]
+impl RegionServer for ObjectRegions {
+    async fn open(&self, id: RegionId, options: OpenOptions) -> Result<(), RegionError> {
+        if options.kind == OpenAs::Leader {
+            return self.open_for_writing(&OpenRequest::new(id, options.epoch)).await;
+        }
+        let prepare = move |node: Arc<Node>| async move {
+            let region = node.region_or_insert(id);
+            let _turn = region.take_turn().await;
+            region.reset();
+            open::prepare(&node, &region).await
+        };
+        Ok(self.run(OPEN_TIMEOUT, "the open", prepare).await?)
+    }
+
+    async fn open_for_writing(&self, request: &OpenRequest) -> Result<(), RegionError> {
+        Ok(self.run(OPEN_TIMEOUT, "the open", |node| open_for_writing(node, request.clone())).await?)
+    }
+
+    async fn close(&self, id: RegionId) -> Result<(), RegionError> {
+        let Some(region) = lock(&self.node.regions).remove(&id) else { return Ok(()) };
+        Ok(self.run(OPEN_TIMEOUT, "the close", |node| close(node, region)).await?)
+    }
+
+    async fn set_role(&self, id: RegionId, epoch: Epoch, role: RegionRole) {
+        if let Ok(region) = self.node.region(id) {
+            let mut state = region.state();
+            state.has_served |= role == RegionRole::Leader && state.epoch == Some(epoch);
+        }
+    }
+
+    async fn flush(&self, id: RegionId) -> Result<(), RegionError> {
+        let Some(engine) = self.node.region(id)?.engine() else { return Ok(()) };
+        Ok(self.run(OPEN_TIMEOUT, "the flush", |_| async move { engine.flush().await }).await?)
+    }
+
+    async fn end_writes(&self, _: RegionId, _: Epoch) -> Result<Option<Position>, RegionError> {
+        // Every acknowledged write is in the log, which the successor replays.
+        Ok(None)
+    }
+
+    fn stats(&self) -> Vec<RegionStat> {
+        let stat = |region: Arc<Region>| {
+            let unflushed = region.engine().map_or(0, |engine| engine.activity().unflushed_bytes);
+            RegionStat {
+                region: region.id,
+                rcus: region.reads.swap(0, Relaxed),
+                wcus: region.writes.swap(0, Relaxed),
+                approximate_bytes: i64::try_from(region.table_bytes.load(Relaxed) + unflushed)
+                    .unwrap_or(i64::MAX),
+                engine: "slatedb".to_owned(),
+            }
+        };
+        self.node.all_regions().into_iter().map(stat).collect()
+    }
+
+    fn abilities(&self) -> Abilities<'_> {
+        Abilities::default()
+            .with_recovery(self)
+            .with_take_over_check(self)
+            .with_sizes(self)
+            .with_remote_storage(self)
+    }
+
+    fn storage(&self) -> Option<Storage> {
+        Some(Storage { id: self.node.storage_id.clone(), fences: true })
+    }
+
+    fn takes_ranges(&self) -> bool {
+        true
+    }
+
+    fn writes_until_refused(&self) -> bool {
+        true
+    }
+
+    async fn newest_epoch(&self, id: RegionId) -> Result<Epoch, RegionError> {
+        let load = move |node: Arc<Node>| async move {
+            let stored = records::load(node.bucket(), id).await?;
+            node.region(id).iter().for_each(|region| region.observe(&stored.record));
+            Ok(Epoch(stored.record.epoch))
+        };
+        Ok(self.request("reading the region's record", load).await?)
+    }
+}
+
+impl RemoteStorage for ObjectRegions {
+    fn open_time(&self) -> Duration {
+        self.node.bucket().health().latency() * OPEN_TRIPS
+    }
+
+    fn concurrent_opens(&self) -> usize {
+        self.node.options.concurrent_opens
+    }
+}
+
+#[async_trait]
+impl Recovery for ObjectRegions {
+    async fn stored_regions(&self, after: RegionId, limit: usize) -> Result<Vec<StoredRegion>, RegionError> {
+        let list = move |node: Arc<Node>| async move {
+            identity::verify(node.bucket(), &node.storage_id).await?;
+            let records = sweep::load_records(&node, after, limit).await?;
+            Ok(records.iter().map(|(id, stored)| stored.record.describe(*id)).collect())
+        };
+        Ok(self.run(OPEN_TIMEOUT, "listing the regions", list).await?)
+    }
+}
+
+#[async_trait]
+impl TakeOverCheck for ObjectRegions {
+    async fn check_take_over(&self, proposal: &TakeOverProposal) -> Result<(), RegionError> {
+        if let Some(outage) = self.outage() {
+            return Err(RegionError::new(outage));
+        }
+        for id in proposal.merge_into.into_iter().chain([proposal.part.from]) {
+            let Some(engine) = self.node.region(id)?.engine() else { continue };
+            // A merge adds the level-0 tables of both regions, and the sum must stay below the engine's limit.
+            if engine.with_manifest(|it| {
+                it.l0().len() >= MAX_L0_TABLES / 2 - 1 || maintenance::ancestors(it) >= MAX_ANCESTORS
+            }) {
+                return Err(RegionError::new(format!(
+                    "region {id} must finish a compaction first. Try again in a minute"
+                )));
+            }
+        }
+        Ok(())
+    }
+}
+
+#[async_trait]
+impl RegionSizes for ObjectRegions {
+    async fn halves(&self, id: RegionId, range: &KeyRange) -> Option<Halves> {
+        let (engine, span, range) =
+            (self.node.region(id).ok()?.engine()?, Span::from_range(range)?, range.clone());
+        let measure = move |node: Arc<Node>| async move {
+            // The split that follows needs this flush anyway.
+            engine.flush().await?;
+            sizes::halves(&node.engines, &engine, &range, &span)
+                .await
+                .map_err(|error| Error::from_engine(id, &error))
+        };
+        self.request("measuring", measure)
+            .await
+            .inspect_err(|error| tracing::warn!(region = %id, %error, "no split key was found"))
+            .ok()
+    }
+}

@@ -1,0 +1,166 @@
+//! `datanode run --storage`: the settings of a bucket, and the `KeyValue` service over it.
+
+mod commands;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use datanode::{KeyRange, RegionAliveKeeper, RegionId, RegionServer as _, WriteGuard};
+use datanode_object::{Error, Location, ObjectRegions, Options};
+use metasrv_settings::value;
+use tonic::Status;
+
+use super::backend::Backend;
+use super::content::Scanned;
+use super::flags::Reader;
+
+pub use commands::StorageCommand;
+
+/// The settings that have no effect without `--storage`.
+const DEPENDENT: [&str; 6] =
+    ["storage-endpoint", "storage-region", "commit-interval", "cache", "write-buffer", "gc-delay"];
+
+/// Where the regions are, and how they are written.
+pub struct BucketSettings {
+    location: Location,
+    options: Options,
+}
+
+impl BucketSettings {
+    /// Returns `None` without `--storage`, or after reporting a problem to the reader.
+    pub fn read(reader: &mut Reader) -> Option<BucketSettings> {
+        if !reader.is_given("storage") {
+            for name in DEPENDENT.into_iter().filter(|name| reader.is_given(name)).collect::<Vec<_>>() {
+                reader.problems.push(format!("--{name}: needs --storage s3://BUCKET/PREFIX"));
+            }
+            return None;
+        }
+        for name in ["shared", "write-intervals"] {
+            if reader.is_given(name) {
+                reader.wrong(name, "cannot be combined with --storage");
+            }
+        }
+        let location = read_location(reader);
+        let commit_interval = reader.get("commit-interval", |text| {
+            Some(value::duration(text)?)
+                .filter(|it| *it <= Options::MAX_COMMIT_INTERVAL)
+                .ok_or_else(|| "must be at most 500ms".to_owned())
+        });
+        let cache = reader.get("cache", |text| {
+            Some(value::bytes(text)?)
+                .filter(|bytes| *bytes >= 1 << 20)
+                .ok_or_else(|| "must be at least 1MiB".to_owned())
+        });
+        let write_buffer = reader.get("write-buffer", |text| {
+            Some(value::bytes(text)?)
+                .filter(|it| *it >= Options::MIN_WRITE_BUFFER_BYTES)
+                .ok_or_else(|| "must be at least 16MiB".to_owned())
+        });
+        let gc_delay = reader.get("gc-delay", |text| {
+            Some(value::duration(text)?)
+                .filter(|it| Options::GC_DELAYS.contains(it))
+                .ok_or_else(|| "must be from 3s to 7d".to_owned())
+        });
+        let mut options = Options::default();
+        (options.commit_interval, options.cache_bytes) = (commit_interval?, cache?);
+        (options.write_buffer_bytes, options.gc_delay) = (write_buffer?, gc_delay?);
+        Some(BucketSettings { location: location?, options })
+    }
+
+    /// Checks the bucket and opens the storage.
+    ///
+    /// # Errors
+    /// The cause, and its cure.
+    pub async fn connect(&self) -> Result<Arc<dyn Backend>, String> {
+        let regions = ObjectRegions::connect(&self.location, self.options.clone())
+            .await
+            .map_err(|error| unusable(&self.location, &error))?;
+        let storage = regions.storage().map(|storage| storage.id);
+        tracing::info!(storage, location = %self.location, "the regions are in this storage");
+        Ok(Arc::new(regions))
+    }
+}
+
+fn unusable(location: &Location, error: &Error) -> String {
+    format!("the storage {location} cannot be used: {error}")
+}
+
+/// The problems do not quote the values: a URL that is refused may contain a key.
+fn read_location(reader: &mut Reader) -> Option<Location> {
+    let Some(text) = reader.text("storage") else {
+        reader.problems.push("--storage: must be set, or DATANODE_STORAGE in the environment".to_owned());
+        return None;
+    };
+    let parse = || {
+        let mut location: Location = text.parse().map_err(|error| format!("--storage: {error}"))?;
+        if let Some(url) = reader.text("storage-endpoint") {
+            location =
+                location.with_endpoint(&url).map_err(|error| format!("--storage-endpoint: {error}"))?;
+        }
+        if let Some(region) = reader.text("storage-region") {
+            location = location.with_region(&region).map_err(|error| format!("--storage-region: {error}"))?;
+        }
+        Ok(location)
+    };
+    parse().map_err(|problem| reader.problems.push(problem)).ok()
+}
+
+fn status(error: Error) -> Status {
+    if matches!(error, Error::Missing { .. } | Error::Invalid(_)) {
+        tracing::error!(%error, "the storage failed");
+    }
+    error.into()
+}
+
+#[async_trait]
+impl Backend for ObjectRegions {
+    async fn write(
+        &self,
+        _: &Arc<RegionAliveKeeper>,
+        guard: WriteGuard,
+        key: Vec<u8>,
+        value: Option<Vec<u8>>,
+    ) -> Result<(), Status> {
+        match value {
+            Some(value) => self.put(guard, &key, value).await.map_err(status),
+            None => self.delete(guard, &key).await.map_err(status),
+        }
+    }
+
+    async fn get(&self, region: RegionId, key: &[u8]) -> Result<Option<Vec<u8>>, Status> {
+        Ok(ObjectRegions::get(self, region, key).await.map_err(status)?.map(Vec::from))
+    }
+
+    async fn scan(
+        &self,
+        region: RegionId,
+        start: &[u8],
+        limit: usize,
+        _: Option<&KeyRange>,
+    ) -> Result<Scanned, Status> {
+        let page = ObjectRegions::scan(self, region, start, limit).await.map_err(status)?;
+        Ok(Scanned {
+            pairs: page.pairs.into_iter().map(|(key, value)| (key.into(), value.into())).collect(),
+            more: page.more,
+        })
+    }
+
+    async fn follow(&self, _: RegionId, _: Duration) -> Result<(), Status> {
+        Err(Status::failed_precondition(
+            "another node leads the region, and on a bucket only the leader answers reads",
+        ))
+    }
+
+    fn read_timeout(&self) -> Option<Duration> {
+        Some(Options::default().request_timeout)
+    }
+
+    fn outage(&self) -> Option<String> {
+        ObjectRegions::outage(self)
+    }
+
+    fn attach(&self, keeper: &Arc<RegionAliveKeeper>) {
+        ObjectRegions::attach(self, keeper);
+    }
+}

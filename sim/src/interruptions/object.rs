@@ -1,0 +1,45 @@
+//! Plugs regions on a bucket into the interruption test. The bucket is in memory, and each request passes the gate.
+
+use std::io::{Error, Result};
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use async_trait::async_trait;
+use datanode::MetaClient;
+use datanode_object::object_store::memory::InMemory;
+use datanode_object::testing::{FaultyStore, Verdict};
+use datanode_object::{Location, ObjectRegions, Options};
+use datanode_reference::interception::object_key_value;
+
+use super::{Datanode, Gate, Storage};
+
+/// The storage of `datanode run --storage`.
+#[derive(Default, Debug)]
+pub struct Object {
+    bucket: Arc<InMemory>,
+}
+
+#[async_trait(?Send)]
+impl Storage for Object {
+    async fn start(&self, node: u64, _: MetaClient, gate: Gate) -> Result<Datanode> {
+        let mut options = Options::default();
+        options.runtime = Some(tokio::runtime::Handle::current());
+        options.start_time =
+            Some(SystemTime::UNIX_EPOCH + Duration::from_secs(1_800_000_000) + crate::host::true_time());
+        // A client of this test waits only 10 ms.
+        options.commit_interval = Duration::ZERO;
+        // The shortest delay, so that compactions and collections run during a case.
+        options.gc_delay = *Options::GC_DELAYS.start();
+        let store = FaultyStore::new(self.bucket.clone());
+        let regions = ObjectRegions::connect(&Location::from_store(Arc::new(store.clone())), options).await;
+        let regions = Arc::new(regions.map_err(Error::other)?);
+        store.set_hook(move |request| {
+            let gate = gate.clone();
+            async move {
+                let passed = gate.before(format!("{} {}", request.method, request.path)).await;
+                if passed.is_ok() { Verdict::Pass } else { Verdict::Fail }
+            }
+        });
+        Ok(Datanode::new(regions.clone(), Box::new(move |keeper| object_key_value(node, regions, keeper))))
+    }
+}

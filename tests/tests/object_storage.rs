@@ -1,0 +1,311 @@
+//! Regions on a real S3 server, and the `datanode` commands for people. `datanode/object/src/tests` has the tests on a store in memory.
+
+use std::collections::BTreeSet;
+use std::process::Stdio;
+use std::sync::Arc;
+use std::time::Duration;
+
+use datanode::fencing::{self, ServerConnection, TestOptions};
+use datanode_object::testing::{ContractServer, Restart};
+use datanode_object::{ObjectRegions, Options};
+use futures_util::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
+use metasrv_proto::admin::{GetRequest, PutRequest};
+use metasrv_tests::binaries::binary;
+use metasrv_tests::cluster::Cluster;
+use metasrv_tests::metactl::{self, Run};
+use metasrv_tests::object::bench::{Setup, orderly_stop};
+use metasrv_tests::object::client::{Keyspace, Writers};
+use metasrv_tests::object::s3::{self, Environment, S3Server};
+use metasrv_tests::ports::free_port;
+use metasrv_tests::process::set_environment;
+use metasrv_tests::wait::{eventually, now};
+use rustix::process::Signal;
+use tempfile::TempDir;
+use tokio::process::Command;
+
+const LIMIT: Duration = Duration::from_secs(40);
+
+async fn server() -> Option<(S3Server, TempDir)> {
+    if s3::is_missing() {
+        return None;
+    }
+    let directory = tempfile::tempdir().unwrap();
+    Some((S3Server::start(directory.path()).await, directory))
+}
+
+fn command(environment: &[(String, String)], line: &str) -> Command {
+    let mut command = Command::new(binary("datanode"));
+    set_environment(command.as_std_mut(), environment);
+    command.args(line.split(' ')).stdin(Stdio::null()).kill_on_drop(true);
+    command
+}
+
+async fn datanode(environment: &[(String, String)], line: &str) -> Run {
+    metactl::run(command(environment, line)).await
+}
+
+fn with(mut environment: Environment, name: &str, value: &str) -> Environment {
+    environment.push((name.to_owned(), value.to_owned()));
+    environment
+}
+
+async fn operate(cluster: &Cluster, line: &str) {
+    eventually(LIMIT, line, async || {
+        Some(metactl::on(cluster, line).await).filter(|run| run.code != 0).map_or(Ok(()), |run| Err(run.said))
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_storage_passes_every_case_of_the_contract_test() {
+    let Some((server, _directory)) = server().await else { return };
+    let location = s3::location(&server.endpoint(), "contract");
+    // A process ends with the thread that started it, so this task restarts the server.
+    let (requests, mut restarts) = tokio::sync::mpsc::channel::<tokio::sync::oneshot::Sender<()>>(1);
+    let restart: Restart = Arc::new(move || {
+        let (requests, (done, restarted)) = (requests.clone(), tokio::sync::oneshot::channel());
+        async move {
+            requests
+                .send(done)
+                .await
+                .map_err(|error| error.to_string())
+                .and(restarted.await.map_err(|error| error.to_string()))
+        }
+        .boxed()
+    });
+    let connect = async |process: fencing::Process| {
+        let mut options = Options::default();
+        (options.pauses, options.gc_delay) = (process.pauses, Duration::from_secs(3));
+        let regions = ObjectRegions::connect(&location, options).await.unwrap();
+        ServerConnection::new(ContractServer::new(regions).with_restart(Arc::clone(&restart)))
+    };
+    let serve = async {
+        let mut server = server;
+        while let Some(done) = restarts.recv().await {
+            server.restart().await;
+            done.send(()).unwrap();
+        }
+    };
+    let options = TestOptions { opens: 50, patience: Duration::from_secs(1), ..TestOptions::default() };
+    let report = tokio::select! {
+        report = fencing::test_with(options, connect) => report.unwrap(),
+        () = serve => unreachable!("the test keeps the channel open"),
+    };
+    assert!(report.untried.is_empty(), "{report}");
+}
+
+/// Returns the error of `datanode run`, which must exit with `code` and show no key.
+async fn refusal(environment: &[(String, String)], flags: &str, code: i32) -> String {
+    let data = tempfile::tempdir().unwrap();
+    let (metasrv, own, data) = (free_port(), free_port(), data.path().display());
+    let line = format!(
+        "run --node-id 1 --metasrv 127.0.0.1:{metasrv} --grpc-addr 127.0.0.1:{own} --data {data} --log-level trace {flags}"
+    );
+    let run = datanode(environment, line.trim_end()).await;
+    assert_eq!(run.code, code, "{run:?}");
+    for secret in [s3::SECRET_KEY, s3::ACCESS_KEY, "hunter2"] {
+        assert!(!run.said.contains(secret), "{}", run.said);
+    }
+    run.said.lines().filter(|line| line.starts_with("error: ")).collect()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn each_mistake_at_the_start_names_its_cause_and_no_secret() {
+    let Some((server, directory)) = server().await else { return };
+    let (_garage, garage) = s3::start_garage(directory.path()).await;
+    let web = Cluster::builder().etcd(0).start().await;
+    let right = s3::datanode_environment(&server.endpoint(), "start");
+    let cases = [
+        ("AWS_SECRET_ACCESS_KEY", "hunter2".to_owned(), "Check AWS_SECRET_ACCESS_KEY"),
+        ("AWS_ACCESS_KEY_ID", "hunter2".to_owned(), "Check AWS_ACCESS_KEY_ID"),
+        ("AWS_SESSION_TOKEN", "hunter2".to_owned(), "AWS_SESSION_TOKEN"),
+        ("AWS_SECRET_ACCESS_KEY", String::new(), "AWS_SECRET_ACCESS_KEY is not"),
+        ("DATANODE_STORAGE", "s3://no-such-bucket/x".to_owned(), "the bucket does not exist"),
+        ("DATANODE_STORAGE_ENDPOINT", format!("http://127.0.0.1:{}", free_port()), "cannot be reached"),
+        ("DATANODE_STORAGE_ENDPOINT", format!("https://{}", server.addr()), "its scheme and port"),
+        (
+            "DATANODE_STORAGE_ENDPOINT",
+            format!("http://127.0.0.1:{}", web.replicas[0].http_port),
+            "is the S3 API of the server",
+        ),
+        ("DATANODE_STORAGE_ENDPOINT", garage, "does not honour conditional writes: it ignored If-None-Match"),
+    ];
+    for (name, value, expected) in cases {
+        let said = refusal(&with(right.clone(), name, &value), "", 1).await;
+        assert!(said.contains(expected), "{name}: {said}");
+    }
+    let usage = [
+        ("--shared regions", "cannot be combined with --storage"),
+        ("--storage s3://key:hunter2@bucket/x", "takes no keys"),
+        ("--storage-endpoint http://127.0.0.1:1/?key=hunter2", "takes no keys"),
+        ("--cache 256", "at least 1MiB"),
+        ("--commit-interval 1h", "at most 500ms"),
+    ];
+    for (flags, expected) in usage {
+        let said = refusal(&right, flags, 64).await;
+        assert!(said.contains(expected), "{flags}: {said}");
+    }
+    let checked = datanode(&right, "storage check").await;
+    assert!(checked.code == 0 && checked.data.contains("honours conditional writes"), "{checked:?}");
+    assert_eq!(server.stored_bytes("start").await, 0, "a check and a refused start leave nothing");
+}
+
+/// The commands behave the same on both storages, in both kinds of keyspace, and over several pages and regions.
+#[tokio::test(flavor = "multi_thread")]
+async fn people_put_get_delete_and_scan() {
+    let files = tempfile::tempdir().unwrap();
+    let on_files = vec![("DATANODE_STORAGE".to_owned(), format!("file://{}", files.path().display()))];
+    for storage in [Vec::new(), on_files] {
+        let mut cluster = Cluster::builder().etcd(0).datanodes(1).bucket(storage).start().await;
+        cluster.connected(&[1]).await;
+        let metasrv = with(Vec::new(), "DATANODE_METASRV", &cluster.addrs().join(","));
+        datanode(&metasrv, "get --keyspace absent k").await.fails(4, &["metactl keyspace create absent"]);
+        let keys: Vec<String> = (0..2_300).map(|number| format!("k{number:04}")).collect();
+        for (name, shape) in [("ranged", "--range --at k1100"), ("hashed", "--hash --regions 2")] {
+            operate(&cluster, &format!("keyspace create {name} {shape}")).await;
+            let keyspace = Keyspace::connect(&cluster.addrs(), name, Default::default()).await.unwrap();
+            stream::iter(&keys)
+                .map(|key| keyspace.put(key, b"v"))
+                .buffer_unordered(200)
+                .try_collect::<()>()
+                .await
+                .unwrap();
+            for line in
+                ["put ada 1815", "put 0x00ff -1", "put k0007 new", "delete k1200", "delete never-written"]
+            {
+                let run = datanode(&metasrv, &format!("{line} --keyspace {name}")).await;
+                assert_eq!((run.code, run.data.as_str()), (0, ""), "{line}: {run:?}");
+            }
+        }
+        // Deletes must survive a restart, a split and a merge.
+        cluster.datanode(1).process.take().unwrap().kill();
+        cluster.start_datanode(1);
+        operate(&cluster, "keyspace split ranged --at k1150").await;
+        operate(&cluster, "keyspace merge ranged --at k1100").await;
+        for name in ["ranged", "hashed"] {
+            let run = async |line: &str| {
+                datanode(&metasrv, &format!("{line} --keyspace {name} --timeout 30s")).await
+            };
+            assert_eq!(run("get ada").await.data, "1815\n");
+            assert_eq!(run("get 0x00ff --raw").await.data, "-1");
+            run("get k1200").await.fails(4, &["has no key k1200"]);
+            let all = run("scan").await.data;
+            let lines: BTreeSet<&str> = all.lines().collect();
+            assert_eq!((all.lines().count(), lines.len()), (keys.len() + 1, keys.len() + 1), "{name}");
+            assert!(
+                ["ada\t1815", "0x00ff\t-1", "k0007\tnew"].iter().all(|line| lines.contains(line))
+                    && !lines.contains("k1200\tv")
+            );
+            assert!(name == "hashed" || all.lines().is_sorted());
+            assert_eq!(run("scan --prefix k12").await.data.lines().count(), 99);
+            assert_eq!(run("scan --start k1090 --end k1160").await.data.lines().count(), 70);
+            assert_eq!(run("scan --start k1140 --limit 25").await.data.lines().count(), 25);
+            assert_eq!(run("scan --start z --end a").await.data, "");
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn nothing_is_lost_through_a_kill_a_pause_splits_merges_and_a_sweep() {
+    let Some((server, _directory)) = server().await else { return };
+    let mut setup =
+        Setup::start(&server, "faults", &[("--gc-delay", "3s"), ("--commit-interval", "10ms")]).await;
+    setup.grow().await;
+    setup.enable_fencing().await.unwrap();
+    let keyspace = setup.keyspace("users", ["h".to_owned(), "p".to_owned()]).await.unwrap();
+    let writers = Writers::start(&keyspace, ["b", "f", "j", "w"]);
+    writers.progress().await.unwrap();
+    operate(&setup.cluster, "keyspace split users --at d").await;
+    let killed = keyspace.locate("f").node_id;
+    setup.cluster.datanode(killed).process.take().unwrap().kill();
+    writers.progress().await.unwrap();
+    setup.cluster.start_datanode(killed);
+    setup.cluster.connected(&[1, 2, 3]).await;
+    let paused = keyspace.locate("w").node_id;
+    setup.cluster.datanode(paused).process().signal(Signal::STOP);
+    writers.progress().await.unwrap();
+    setup.cluster.datanode(paused).process().signal(Signal::CONT);
+    for at in ["d", "p"] {
+        operate(&setup.cluster, &format!("keyspace merge users --at {at}")).await;
+    }
+
+    let environment = with(
+        s3::datanode_environment(&server.endpoint(), "faults"),
+        "DATANODE_METASRV",
+        &setup.cluster.addrs().join(","),
+    );
+    let sweep = async |flags: &str| datanode(&environment, format!("storage sweep {flags}").trim_end()).await;
+    eventually(LIMIT, "a sweep would free the merged regions", async || {
+        Some(sweep("--keep 0s").await)
+            .filter(|run| {
+                run.data.matches("would delete region").count() == 2 && run.data.contains("would delete db/")
+            })
+            .ok_or("not yet")
+    })
+    .await;
+    assert!(!sweep("").await.data.contains("would delete region"), "by default they are kept for a week");
+    assert!(sweep("--keep 0s --yes").await.data.contains("Freed "));
+    sweep("--storage s3://metasrv-test/typo").await.fails(1, &["no datanode has used this prefix"]);
+    // The last owners have the data in memory, so others must read it.
+    for key in ["b", "w"] {
+        operate(&setup.cluster, &format!("region migrate {} --wait", keyspace.locate(key).region_id)).await;
+    }
+    let (acknowledged, lost) = writers.finish().await.unwrap();
+    assert!(acknowledged > 100 && lost.is_empty(), "{acknowledged} acknowledged, lost: {lost:?}");
+}
+
+/// The server first hangs, and is then gone. The bucket is away for a minute in all.
+#[tokio::test(flavor = "multi_thread")]
+async fn an_outage_of_a_minute_fails_calls_in_time_and_ends_by_itself() {
+    let Some((mut server, _directory)) = server().await else { return };
+    let mut setup = Setup::start(&server, "outage", &[("--write-buffer", "32MiB")]).await;
+    let keyspace = setup.keyspace("users", ["m".to_owned()]).await.unwrap();
+    let writers = Writers::start(&keyspace, ["b", "w"]);
+    writers.progress().await.unwrap();
+    let (route, node) = (keyspace.locate("a"), setup.cluster.datanode(1));
+    let health = format!("health --grpc-addr {}", node.addr());
+    let memory = node.process().memory_bytes();
+    server.process().signal(Signal::STOP);
+    let (began, mut is_killed) = (now(), false);
+    while now().since(began) < Duration::from_secs(60) {
+        if now().since(began) > Duration::from_secs(30) && !std::mem::replace(&mut is_killed, true) {
+            server.kill();
+        }
+        let (round, region_id) = (now(), route.region_id);
+        let put = async |_| {
+            keyspace
+                .datanode(&route)
+                .put(PutRequest { region_id, key: b"a".into(), value: vec![0; 1 << 20] })
+                .await
+        };
+        let mut reader = keyspace.datanode(&route);
+        let get = reader.get(GetRequest { region_id, key: b"a".into(), max_age_ms: None });
+        let (puts, get) = tokio::join!(futures_util::future::join_all((0..40).map(put)), get);
+        assert!(puts.iter().all(Result::is_err) && get.is_err());
+        assert!(now().since(round) < Duration::from_secs(8), "calls took {:?}", now().since(round));
+    }
+    // Over 400 MiB were offered.
+    let growth = node.process().peak_bytes().saturating_sub(memory) >> 20;
+    assert!(growth < 200, "memory grew by {growth} MiB");
+    datanode(&[], &health).await.fails(1, &["requests to the bucket have failed for"]);
+    assert_eq!(datanode(&[], &format!("{health} --live")).await.code, 0);
+
+    server.restart().await;
+    writers.progress().await.unwrap();
+    eventually(LIMIT, "the datanode is healthy", async || {
+        Some(datanode(&[], &health).await).filter(|run| run.code == 0).ok_or("not yet")
+    })
+    .await;
+    assert_eq!(keyspace.locate("a").epoch, route.epoch, "the datanode was never taken for dead");
+    assert_eq!(writers.finish().await.unwrap().1, [""; 0]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_orderly_stop_moves_100_regions_at_30_ms_a_request() {
+    let Some((server, _directory)) = server().await else { return };
+    for has_fencing in [false, true] {
+        let (moved, took) = orderly_stop(&server, 100, has_fencing).await.unwrap();
+        println!("fencing {has_fencing}: {moved} regions moved in {took:?}");
+        assert_eq!(moved, 100, "fencing {has_fencing}: after {took:?}");
+    }
+}
