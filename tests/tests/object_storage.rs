@@ -145,8 +145,11 @@ async fn each_mistake_at_the_start_names_its_cause_and_no_secret() {
         let said = refusal(&right, flags, 64).await;
         assert!(said.contains(expected), "{flags}: {said}");
     }
-    let checked = datanode(&right, "storage check").await;
-    assert!(checked.code == 0 && checked.data.contains("honours conditional writes"), "{checked:?}");
+    // The server closes a connection after each failed condition, which resets a later request in some runs.
+    for _ in 0..10 {
+        let checked = datanode(&right, "storage check").await;
+        assert!(checked.code == 0 && checked.data.contains("honours conditional writes"), "{checked:?}");
+    }
     assert_eq!(server.stored_bytes("start").await, 0, "a check and a refused start leave nothing");
 }
 

@@ -9,6 +9,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use bytes::Bytes;
 use futures_util::stream::{self, BoxStream};
 use futures_util::{StreamExt as _, TryStreamExt as _};
 use metasrv_core::guard::{self, Rule};
@@ -39,6 +40,10 @@ const UNKNOWN_BYTES: u64 = 8 << 20;
 
 /// Attempts to create an object while the server reports a conflict and has no such object.
 const CREATE_ATTEMPTS: u32 = 5;
+
+/// Attempts of [`Bucket::put_unique`], and the pause before it reads the object back.
+const PUT_ATTEMPTS: u32 = 3;
+const READ_BACK_PAUSE: Duration = Duration::from_millis(50);
 
 /// The outcome of the last log write through one handle.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
@@ -115,6 +120,35 @@ impl Bucket {
     /// Declares a path private, or ends that. The engine's probes for the work of other processes are then answered without a request.
     pub fn set_private_path(&self, path: Option<&str>) {
         *lock(&self.private_path) = path.map(Path::from);
+    }
+
+    /// Puts a small object whose body no other writer uses. After a broken connection it reads the object back, and resends if necessary.
+    ///
+    /// The S3 client never resends a conditional put. But MinIO closes a connection without notice after a failed condition, so the next put
+    /// on that connection can be reset.
+    pub async fn put_unique(&self, path: &Path, body: Bytes, options: PutOptions) -> Result<PutResult> {
+        let (began, mut attempt) = (Instant::now(), 1);
+        loop {
+            let error = match self.put_opts(path, body.clone().into(), options.clone()).await {
+                Err(error @ Error::Generic { .. }) if began.elapsed() < SLOW => error,
+                result => return result,
+            };
+            sleep(READ_BACK_PAUSE).await;
+            match self.get(path).await {
+                Ok(found) => {
+                    let ObjectMeta { e_tag, version, .. } = found.meta.clone();
+                    if found.bytes().await? == body {
+                        return Ok(PutResult { e_tag, version, extensions: Default::default() });
+                    }
+                }
+                Err(Error::NotFound { .. }) => {}
+                Err(_) => return Err(error),
+            }
+            if attempt == PUT_ATTEMPTS {
+                return Err(error);
+            }
+            attempt += 1;
+        }
     }
 
     /// A private database has no boundary file, and no log object before its own fence.

@@ -69,7 +69,7 @@ async fn put(
     body: String,
     options: PutOptions,
 ) -> Result<Option<PutResult>, Error> {
-    match bucket.put_opts(path, body.into(), options).await {
+    match bucket.put_unique(path, body.into(), options).await {
         Ok(result) => Ok(Some(result)),
         Err(object_store::Error::AlreadyExists { .. } | object_store::Error::Precondition { .. }) => Ok(None),
         Err(error) => Err(error.into()),

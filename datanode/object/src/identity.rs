@@ -1,7 +1,8 @@
 //! The object `storage`: the storage's id, its installation, and the versions of its formats.
 
+use bytes::Bytes;
 use object_store::path::Path;
-use object_store::{ObjectStore as _, ObjectStoreExt as _, PutMode, PutPayload, UpdateVersion};
+use object_store::{ObjectStoreExt as _, PutMode, UpdateVersion};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -47,8 +48,8 @@ pub(crate) fn parse<T: DeserializeOwned>(path: &Path, bytes: &[u8]) -> Result<T,
     serde_json::from_slice(bytes).map_err(damaged)
 }
 
-pub(crate) fn serialize(value: &impl Serialize) -> Result<PutPayload, Error> {
-    serde_json::to_vec(value).map(PutPayload::from).map_err(|error| Error::Invalid(error.to_string()))
+pub(crate) fn serialize(value: &impl Serialize) -> Result<Bytes, Error> {
+    serde_json::to_vec(value).map(Bytes::from).map_err(|error| Error::Invalid(error.to_string()))
 }
 
 pub(crate) async fn load(bucket: &Bucket) -> Result<Option<(Identity, UpdateVersion)>, Error> {
@@ -71,7 +72,7 @@ pub(crate) async fn load(bucket: &Bucket) -> Result<Option<(Identity, UpdateVers
 pub(crate) async fn create(bucket: &Bucket) -> Result<Identity, Error> {
     let id = format!("{:032x}", rand::random::<u128>());
     let identity = Identity { layout: LAYOUT, engine: ENGINE.to_owned(), id, installation: None };
-    let Err(error) = bucket.put_opts(&PATH.into(), serialize(&identity)?, PutMode::Create.into()).await
+    let Err(error) = bucket.put_unique(&PATH.into(), serialize(&identity)?, PutMode::Create.into()).await
     else {
         return Ok(identity);
     };
@@ -95,7 +96,7 @@ pub(crate) async fn bind(bucket: &Bucket, id: &str, installation: u64) -> Result
     if identity.installation.is_none() {
         identity.installation = Some(wanted.clone());
         if let Err(error) =
-            bucket.put_opts(&PATH.into(), serialize(&identity)?, PutMode::Update(version).into()).await
+            bucket.put_unique(&PATH.into(), serialize(&identity)?, PutMode::Update(version).into()).await
         {
             identity = verify(bucket, id).await?.0;
             if identity.installation.is_none() {

@@ -74,7 +74,7 @@ pub(crate) async fn swap(
     let mode = current.version.clone().map_or(PutMode::Create, PutMode::Update);
     let mut attempt = 1;
     loop {
-        let error = match bucket.put_opts(&path(region), body.clone(), mode.clone().into()).await {
+        let error = match bucket.put_opts(&path(region), body.clone().into(), mode.clone().into()).await {
             Ok(result) => {
                 return Ok(Swap::Done(Versioned { record, version: Some(result.into()), modified: None }));
             }

@@ -148,6 +148,10 @@ pub fn listens(container: &Container) -> Result<Vec<SocketAddr>, String> {
             urls.map(|url| url.trim_start_matches("http://").trim_start_matches("https://").to_owned())
                 .collect()
         }
+        "minio" => {
+            let address = container.words.iter().skip_while(|word| *word != "--address").nth(1);
+            vec![address.cloned().unwrap_or("0.0.0.0:9000".to_owned())]
+        }
         other => return Err(format!("where {other:?} listens is not known")),
     };
     addrs.iter().map(|addr| addr.parse().map_err(|error| format!("{addr:?}: {error}"))).collect()
