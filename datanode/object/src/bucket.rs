@@ -41,9 +41,9 @@ const UNKNOWN_BYTES: u64 = 8 << 20;
 /// Attempts to create an object while the server reports a conflict and has no such object.
 const CREATE_ATTEMPTS: u32 = 5;
 
-/// Attempts of [`Bucket::put_unique`], and the pause before it reads the object back.
-const PUT_ATTEMPTS: u32 = 3;
-const READ_BACK_PAUSE: Duration = Duration::from_millis(50);
+/// Attempts of a request whose connection breaks, and the pause in which the client notices other closed connections.
+const RESEND_ATTEMPTS: u32 = 3;
+const RESEND_PAUSE: Duration = Duration::from_millis(50);
 
 /// The outcome of the last log write through one handle.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Debug)]
@@ -124,8 +124,8 @@ impl Bucket {
 
     /// Puts a small object whose body no other writer uses. After a broken connection it reads the object back, and resends if necessary.
     ///
-    /// The S3 client never resends a conditional put. But MinIO closes a connection without notice after a failed condition, so the next put
-    /// on that connection can be reset.
+    /// The S3 client does not resend a conditional put after a reset. But MinIO closes a connection without notice after a failed condition,
+    /// so the next request on that connection can be reset.
     pub async fn put_unique(&self, path: &Path, body: Bytes, options: PutOptions) -> Result<PutResult> {
         let (began, mut attempt) = (Instant::now(), 1);
         loop {
@@ -133,7 +133,7 @@ impl Bucket {
                 Err(error @ Error::Generic { .. }) if began.elapsed() < SLOW => error,
                 result => return result,
             };
-            sleep(READ_BACK_PAUSE).await;
+            sleep(RESEND_PAUSE).await;
             match self.get(path).await {
                 Ok(found) => {
                     let ObjectMeta { e_tag, version, .. } = found.meta.clone();
@@ -144,8 +144,23 @@ impl Bucket {
                 Err(Error::NotFound { .. }) => {}
                 Err(_) => return Err(error),
             }
-            if attempt == PUT_ATTEMPTS {
+            if attempt == RESEND_ATTEMPTS {
                 return Err(error);
+            }
+            attempt += 1;
+        }
+    }
+
+    /// Deletes objects, and resends the request after a broken connection. It is a POST, which the S3 client does not resend either.
+    async fn delete_batch(&self, batch: Vec<Path>) -> Result<Vec<Path>> {
+        let (began, mut attempt) = (Instant::now(), 1);
+        loop {
+            let request = self.store.delete_stream(stream::iter(batch.clone()).map(Ok).boxed()).try_collect();
+            match self.call(Access::Write, UNKNOWN_BYTES, request).await {
+                Err(Error::Generic { .. }) if attempt < RESEND_ATTEMPTS && began.elapsed() < SLOW => {
+                    sleep(RESEND_PAUSE).await
+                }
+                result => return result,
             }
             attempt += 1;
         }
@@ -279,12 +294,8 @@ impl ObjectStore for Bucket {
         let delete = move |batch: Vec<Result<Path>>| {
             let this = this.clone();
             async move {
-                let request = async {
-                    this.store.delete_stream(stream::iter(batch).boxed()).try_collect::<Vec<_>>().await
-                };
-                this.call(Access::Write, UNKNOWN_BYTES, request)
-                    .await
-                    .map(|paths| stream::iter(paths).map(Ok))
+                let batch: Vec<Path> = batch.into_iter().collect::<Result<_>>()?;
+                this.delete_batch(batch).await.map(|paths| stream::iter(paths).map(Ok))
             }
         };
         paths.chunks(1_000).then(delete).try_flatten().boxed()

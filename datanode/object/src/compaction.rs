@@ -136,7 +136,7 @@ fn compactor_options(node: &Node, bytes: u64) -> CompactorOptions {
         compactions_poll_interval: poll,
         heartbeat_interval: Duration::from_secs(3),
         // These four bound the memory of a job.
-        max_sst_size: 32 << 20,
+        max_sst_size: 16 << 20,
         max_fetch_tasks: 2,
         bytes_to_fetch: 1 << 20,
         max_subcompactions: 1,

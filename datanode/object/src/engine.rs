@@ -88,7 +88,8 @@ pub(crate) fn parse_path(path: &str) -> Option<(RegionId, Epoch)> {
 impl Engines {
     pub fn new(bucket: Bucket, clock: Arc<dyn SystemClock>, options: &Options) -> Engines {
         let cache = MokaCache::new_with_opts(MokaCacheOptions {
-            max_capacity: options.cache_bytes,
+            // The cache counts only the bytes of a block, which the allocator rounds up by as much as a quarter.
+            max_capacity: options.cache_bytes / 5 * 4,
             ..MokaCacheOptions::default()
         });
         let settings = Settings {

@@ -9,7 +9,12 @@ use metasrv_settings::{Environment, Problem, Program, Setting, Settings, Source,
 /// The settings of `datanode run`.
 const SETTINGS: &[Setting] = &[
     setting("node-id", "N", None, "Id of this node, unique among the datanodes of its cluster [required]"),
-    setting("metasrv", "HOST:PORT,…", None, "Replicas of metasrv; some of them suffice [required]"),
+    setting(
+        "metasrv",
+        "HOST:PORT,…",
+        None,
+        "Replicas of metasrv; some of them suffice [required by run; elsewhere 127.0.0.1:3002 by default]",
+    ),
     setting("grpc-addr", "IP:PORT", Some("127.0.0.1:4001"), "Where to listen for gRPC"),
     setting("advertise-addr", "HOST:PORT", None, "How others reach the gRPC address [default: grpc-addr]"),
     setting("data", "DIR", None, "This node's own directory; one process at a time [required]"),

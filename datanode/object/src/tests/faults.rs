@@ -295,16 +295,19 @@ async fn the_check_names_each_defect_of_a_server() {
 async fn one_broken_connection_does_not_fail_the_first_start() {
     for verdict in [Verdict::Fail, Verdict::LoseAnswer] {
         for number in 0.. {
-            let (store, puts) = (FaultyStore::new(Arc::new(InMemory::new())), Arc::new(AtomicUsize::new(0)));
-            let counter = Arc::clone(&puts);
+            let (store, writes) =
+                (FaultyStore::new(Arc::new(InMemory::new())), Arc::new(AtomicUsize::new(0)));
+            let counter = Arc::clone(&writes);
             store.set_hook(move |request| {
-                let is_hit = request.method == "PUT" && counter.fetch_add(1, Ordering::SeqCst) == number;
+                // The S3 client resends the other requests by itself.
+                let is_hit = ["PUT", "DELETE"].contains(&request.method)
+                    && counter.fetch_add(1, Ordering::SeqCst) == number;
                 std::future::ready(if is_hit { verdict } else { Verdict::Pass })
             });
             let started =
                 ObjectRegions::connect(&Location::from_store(Arc::new(store)), World::new().options).await;
             assert_eq!(started.err(), None, "{verdict:?} at {number}");
-            if puts.load(Ordering::SeqCst) <= number {
+            if writes.load(Ordering::SeqCst) <= number {
                 break;
             }
         }
