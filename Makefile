@@ -245,10 +245,10 @@ deploy-tools: helm
 helm:
 	@sh tools/install-conda.sh $(TARGET)/helm kubernetes-helm=4.2.0 || echo 'note: Helm is missing: the chart is not tested'
 
-# MinIO, and Garage as a server that must be refused. Without conda-forge their tests are skipped, unless METASRV_REQUIRE_S3 is set.
+# MinIO, and Garage as a server that must be refused. Without conda-forge their tests are skipped, unless REQUIRE_S3 is set.
 s3:
 	@sh tools/install-conda.sh $(TARGET)/s3 minio-server=2025.01.20.14.49.07 garage=2.2.0 || \
-		{ [ -z "$$METASRV_REQUIRE_S3" ] && echo 'note: no S3 server can be installed: the tests on a real bucket are skipped'; }
+		{ [ -z "$$REQUIRE_S3" ] && echo 'note: no S3 server can be installed: the tests on a real bucket are skipped'; }
 
 # gRPC for examples/python.
 python-example:

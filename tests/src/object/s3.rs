@@ -34,13 +34,10 @@ fn program(name: &str) -> PathBuf {
     target_directory().join("s3/bin").join(name)
 }
 
-/// Returns whether a test that needs an S3 server must be skipped, and prints a note if so. Panics instead if `METASRV_REQUIRE_S3` is set.
+/// Returns whether a test that needs an S3 server must be skipped, and prints a note if so. Panics instead if `REQUIRE_S3` is set.
 pub fn is_missing() -> bool {
     let is_missing = !program("minio").exists() || !program("garage").exists();
-    assert!(
-        !is_missing || std::env::var_os("METASRV_REQUIRE_S3").is_none(),
-        "no S3 server is installed: make s3"
-    );
+    assert!(!is_missing || std::env::var_os("REQUIRE_S3").is_none(), "no S3 server is installed: make s3");
     if is_missing {
         eprintln!("note: skipped, because no S3 server is installed (make s3, which needs conda-forge)");
     }
