@@ -2,7 +2,7 @@
 //!
 //! The engine's embedded compactor would slow down every open and poll for ever. So a compactor runs only while it has a job.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
@@ -26,6 +26,7 @@ use tokio::time::timeout;
 use crate::engine::{BLOCK_SIZE, Engine};
 use crate::error::Error;
 use crate::keys::Span;
+use crate::lock;
 use crate::node::Node;
 
 /// The number of level-0 tables at which they are compacted.
@@ -121,6 +122,7 @@ pub(crate) async fn compact(
     result?;
     engine.db.refresh_manifest().await.map_err(failed)?;
     let after = engine.db.manifest();
+    note_replaced(engine, &before, &after);
     let first_input = before.l0().back().or_else(|| before.all_sst_views().next()).map(|table| table.sst.id);
     if after.all_sst_views().any(|table| Some(table.sst.id) == first_input) {
         return Err(Error::Unavailable(format!("a compaction of region {region} ended without a result")));
@@ -180,20 +182,40 @@ pub(crate) async fn collect_garbage(node: &Node, region: RegionId, engine: &Engi
         .with_seed(rand::random())
         .build();
     collector.run_gc_once().await;
+    // Read before the manifest, so that a compaction which ends in between shows its checkpoint.
+    let replaced = lock(&engine.replaced_tables).clone();
     engine.db.refresh_manifest().await.map_err(failed)?;
-    // The engine keeps the last compacted level-0 table until there is a newer one, which a region without writes never gets.
-    let leftover = engine.with_manifest(|manifest| {
-        let id = manifest.last_compacted_l0_sst_view_id().filter(|_| manifest.checkpoints().is_empty())?;
-        manifest.all_sst_views().all(|table| table.sst.id.value() != id).then_some(id)
-    });
-    match leftover {
-        Some(id) => match engine.bucket().delete(&format!("{}/compacted/{id}.sst", engine.path).into()).await
-        {
-            Ok(()) | Err(object_store::Error::NotFound { .. }) => Ok(()),
-            Err(error) => Err(error.into()),
-        },
-        None => Ok(()),
+    // Each compaction leaves a checkpoint for `gc_delay`. Without any checkpoint, nobody reads a replaced table.
+    let manifest = engine.db.manifest();
+    if !manifest.checkpoints().is_empty() {
+        return Ok(());
     }
+    let mut leftovers: BTreeSet<String> = replaced.keys().cloned().collect();
+    leftovers.extend(manifest.last_compacted_l0_sst_view_id().map(|id| id.to_string()));
+    for table in manifest.all_sst_views() {
+        leftovers.remove(&table.sst.id.value().to_string());
+    }
+    for id in leftovers {
+        match engine.bucket().delete(&format!("{}/compacted/{id}.sst", engine.path).into()).await {
+            Ok(()) | Err(object_store::Error::NotFound { .. }) => {}
+            Err(error) => return Err(error.into()),
+        }
+    }
+    lock(&engine.replaced_tables).retain(|id, _| !replaced.contains_key(id));
+    Ok(())
+}
+
+/// Remembers the replaced tables that the engine's collector skips: it deletes only tables that are older than the newest level-0 table,
+/// and a region without writes gets no newer one.
+fn note_replaced(engine: &Engine, before: &VersionedManifest, after: &VersionedManifest) {
+    let mut replaced = lock(&engine.replaced_tables);
+    let ids = before.all_sst_views().map(|table| table.sst.id.value());
+    replaced.extend(ids.map(|id| (id.to_string(), id.timestamp_ms())));
+    for table in after.all_sst_views() {
+        replaced.remove(&table.sst.id.value().to_string());
+    }
+    let newest_l0_ms = after.last_compacted_l0_sst_view_id().map_or(0, |id| id.timestamp_ms());
+    replaced.retain(|_, created_ms| *created_ms >= newest_l0_ms);
 }
 
 /// A scheduler that finishes any job that a former owner left, runs one of its own, and then signals `done`.

@@ -1,5 +1,6 @@
 //! One open SlateDB database, with the settings that this storage relies on.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
 
@@ -51,6 +52,8 @@ pub(crate) struct Engines {
 pub(crate) struct Engine {
     pub db: Db,
     pub path: String,
+    /// The ids of replaced tables that the engine's collector skips, with their creation times in milliseconds.
+    pub replaced_tables: Mutex<BTreeMap<String, u64>>,
     region: RegionId,
     scope: CancelOnDrop,
     status: watch::Receiver<DbStatus>,
@@ -227,6 +230,7 @@ impl Engines {
             replayed_seq: db.status().durable_seq,
             db,
             path: path.to_owned(),
+            replaced_tables: Mutex::default(),
             region,
             scope,
             activity: Mutex::new(activity),

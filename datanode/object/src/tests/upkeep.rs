@@ -48,6 +48,21 @@ async fn overwritten_and_deleted_data_is_freed_without_a_command() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn tables_that_are_replaced_after_the_last_write_are_freed() {
+    let world = World::new();
+    let a = filled(&world).await;
+    for _ in 0..3 {
+        sleep(Duration::from_secs(20)).await;
+        a.compact(1).await;
+    }
+    sleep(HOUR).await;
+    assert!(world.bytes("db").await < LIVE * 5 / 4, "{:?}", world.sizes("db").await);
+    let b = world.process().await;
+    b.open(1, 2, "", "").await;
+    assert_eq!(b.content(1).await.len(), DATA.0);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_parent_drops_the_keys_of_its_child() {
     let world = World::new();
     let (a, b) = (filled(&world).await, world.process().await);
