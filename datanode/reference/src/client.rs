@@ -192,14 +192,18 @@ impl Keyspace {
         }
     }
 
-    /// A write is not repeated after an unknown outcome: it could overwrite a newer value.
-    fn write_failure(&self, key: &[u8], error: &CallError) -> Failure {
-        let mut failure = self.failure(key, error);
+    /// Routes a put or a delete. It is not repeated after an unknown outcome, because it could overwrite a newer value.
+    async fn write<T, F>(&self, key: &[u8], send: impl FnMut(Route) -> F) -> Result<(), Failure>
+    where
+        F: Future<Output = Result<T, Status>>,
+    {
+        let Err(error) = self.router.call(key, self.timeout, send).await else { return Ok(()) };
+        let mut failure = self.failure(key, &error);
         if matches!(error, CallError::Failed(status) if !matches!(status.code(), Code::ResourceExhausted | Code::InvalidArgument | Code::Unimplemented))
         {
             failure.why.push_str(". Check the key with `datanode get`");
         }
-        failure
+        Err(failure)
     }
 }
 
@@ -219,12 +223,7 @@ pub(crate) async fn put(options: PutOptions) -> Result<(), Failure> {
         let request = PutRequest { region_id: route.region_id, key: key.clone(), value: value.clone() };
         keyspace.datanode(&route).await?.put(request).await
     };
-    keyspace
-        .router
-        .call(key, keyspace.timeout, send)
-        .await
-        .map(drop)
-        .map_err(|error| keyspace.write_failure(key, &error))
+    keyspace.write(key, send).await
 }
 
 /// Removes a key.
@@ -237,12 +236,7 @@ pub(crate) async fn delete(options: DeleteOptions) -> Result<(), Failure> {
             .delete(DeleteRequest { region_id: route.region_id, key: key.clone() })
             .await
     };
-    keyspace
-        .router
-        .call(key, keyspace.timeout, send)
-        .await
-        .map(drop)
-        .map_err(|error| keyspace.write_failure(key, &error))
+    keyspace.write(key, send).await
 }
 
 /// Prints the value of a key.

@@ -19,6 +19,7 @@ use super::s3::{self, S3Server};
 use crate::chaos::servers::reach;
 use crate::cluster::Cluster;
 use crate::figures::Figures;
+use crate::load::rate::median;
 use crate::load::{Wanted, count, judge, millis};
 use crate::wait::{eventually, now};
 
@@ -192,11 +193,6 @@ pub async fn run(figures: &mut Figures) -> Result<(), String> {
     Ok(())
 }
 
-fn median(mut values: Vec<f64>) -> f64 {
-    values.sort_by(f64::total_cmp);
-    values.get(values.len() / 2).copied().unwrap_or_default()
-}
-
 fn key(number: u64) -> String {
     format!("k{number:07}")
 }
@@ -272,9 +268,9 @@ fn compare(
     rounds: &[(f64, f64)],
     wanted: Wanted,
 ) {
-    figures.add(name, median(rounds.iter().map(|round| round.0).collect()).round(), unit);
-    figures.add(control, median(rounds.iter().map(|round| round.1).collect()).round(), unit);
-    judge(figures, ratio, median(rounds.iter().map(|round| round.0 / round.1).collect()), "x", wanted);
+    figures.add(name, median(rounds.iter().map(|round| round.0)).round(), unit);
+    figures.add(control, median(rounds.iter().map(|round| round.1)).round(), unit);
+    judge(figures, ratio, median(rounds.iter().map(|round| round.0 / round.1)), "x", wanted);
 }
 
 /// Stops a datanode with SIGTERM and its default limit. Returns the regions that it moved, and the time that it took.
@@ -397,8 +393,9 @@ async fn large_region(server: &S3Server, size: Size, figures: &mut Figures) -> R
         &rounds,
         Wanted::AtMost(2.0),
     );
-    figures.add("object_merge_1gib_ms", median(splits.iter().map(|(large, _)| large.1).collect()), "ms");
-    let moves = stream::iter(0..size.rounds).then(|_| migration(&setup, &large)).try_collect().await?;
+    figures.add("object_merge_1gib_ms", median(splits.iter().map(|(large, _)| large.1)), "ms");
+    let moves: Vec<f64> =
+        stream::iter(0..size.rounds).then(|_| migration(&setup, &large)).try_collect().await?;
     figures.add("object_move_1gib_ms", median(moves), "ms");
     Ok(())
 }
