@@ -1,4 +1,6 @@
-//! Regions on a real S3 server, and the `datanode` commands for people. `datanode/object/src/tests` has the tests on a store in memory.
+//! Tests of the bucket storage on a real S3 server, and of `datanode put`, `get`, `delete` and `scan`.
+//!
+//! The tests on an in-memory store are in `datanode/object/src/tests`.
 
 use std::collections::BTreeSet;
 use std::process::Stdio;

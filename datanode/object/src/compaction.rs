@@ -41,7 +41,7 @@ const MIN_WASTE_BYTES: u64 = 1 << 20;
 /// The time limit of a job is this, plus one second for each MiB.
 const BASE_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// What a compaction rewrites.
+/// The set of tables that a compaction rewrites.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Scope {
     /// Level 0, and the newest runs of similar size.

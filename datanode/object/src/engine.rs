@@ -37,7 +37,7 @@ const FLUSH_LOG_OBJECTS: u64 = 64;
 /// At this number of level-0 tables, flushes wait for a compaction.
 pub(crate) const MAX_L0_TABLES: usize = 64;
 
-/// What the databases of one process share.
+/// The bucket, clock, cache and settings that all databases of one process share.
 pub(crate) struct Engines {
     pub bucket: Bucket,
     pub clock: Arc<dyn SystemClock>,

@@ -71,7 +71,7 @@ enum Lane {
     Compaction,
 }
 
-/// What was derived from one manifest.
+/// Facts from one version of a region's manifest, which decide its next compaction and collection.
 #[derive(Clone, Debug)]
 struct Survey {
     manifest: u64,

@@ -48,7 +48,7 @@ pub(crate) struct State {
     /// The highest epoch that was seen in the record.
     pub newest_epoch: Epoch,
     pub claim: Option<Arc<Claim>>,
-    /// What a candidate has read ahead: the record, and then the engine's writer epoch.
+    /// The record and the engine's writer epoch, which a migration's target prefetches in that order.
     pub prepared: Option<(Versioned, Option<u64>)>,
 }
 

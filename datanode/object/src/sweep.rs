@@ -22,7 +22,7 @@ use crate::{engine, identity, take_over};
 /// The time limit for one region or database.
 const STEP_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// What metasrv currently uses, in all its clusters.
+/// The regions that have a route in any cluster of one metasrv installation. A sweep keeps them.
 #[derive(Clone, Default, Debug)]
 #[non_exhaustive]
 pub struct LiveRegions {
@@ -39,7 +39,7 @@ impl LiveRegions {
     }
 }
 
-/// What a sweep has freed, or would free.
+/// The regions and databases that a sweep deleted, or would delete in a dry run.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct SweepReport {
@@ -132,7 +132,7 @@ pub(crate) async fn sweep(
     }
 }
 
-/// What the routed regions may still need.
+/// The key ranges and take-over sources that decide whether a sweep must keep a region without a route.
 struct Usage {
     /// The recorded ranges of each keyspace that has a routed region.
     ranges: BTreeMap<u64, Vec<RecordedRange>>,

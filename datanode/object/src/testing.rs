@@ -35,7 +35,7 @@ pub struct Request {
     pub path: String,
 }
 
-/// What happens to a request.
+/// The outcome that a [`FaultyStore`] hook chooses for one request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub enum Verdict {

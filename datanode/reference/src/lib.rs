@@ -208,7 +208,7 @@ pub fn main() -> ExitCode {
         }
         Command::Health(options) => {
             return run_command(async {
-                // Whoever does not read it has the exit code.
+                // A failed write to stdout is ignored, because the exit code reports the result.
                 let _ = std::io::stdout().write_all(health::ask(&options).await?.as_bytes());
                 Ok(())
             });
