@@ -13,7 +13,7 @@ use metasrv_proto::meta::{
     AskLeaderRequest, AskLeaderResponse, Error, GrantedRegion, HeartbeatRequest, HeartbeatResponse, Peer,
     RegionLease, ResponseHeader,
 };
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::runtime::Runtime;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
@@ -77,7 +77,8 @@ impl FakeMetasrv {
         routes.add_service(service);
         add(&mut routes);
         let serve = async move {
-            let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+            // Clients keep connecting to a replica after it is killed.
+            let listener = TcpListener::bind(reserved_addr()).await.unwrap();
             let addr = listener.local_addr().unwrap();
             let server = tonic::transport::Server::builder().add_routes(routes.routes());
             tokio::spawn(server.serve_with_incoming(TcpListenerStream::new(listener)));
@@ -287,10 +288,19 @@ impl Silent {
     }
 }
 
-/// An address where nobody listens.
-pub fn nobody() -> String {
-    let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    listener.local_addr().unwrap().to_string()
+/// Reserves a loopback port until the process ends. Connections to it are refused unless the test starts a server there.
+///
+/// Tests run in parallel processes. The kernel may assign a released port to a server of another test, which would then
+/// answer and count this test's requests.
+pub fn reserved_addr() -> String {
+    static RESERVED: Mutex<Vec<TcpSocket>> = Mutex::new(Vec::new());
+    let socket = TcpSocket::new_v4().unwrap();
+    // Lets a server bind this address by name. Binding port 0 never returns it.
+    socket.set_reuseaddr(true).unwrap();
+    socket.bind(SocketAddr::from(([127, 0, 0, 1], 0))).unwrap();
+    let addr = socket.local_addr().unwrap().to_string();
+    RESERVED.lock().unwrap_or_else(PoisonError::into_inner).push(socket);
+    addr
 }
 
 /// A wire that can be cut without a reset: bytes stop, connections stay. Or all of its connections end.

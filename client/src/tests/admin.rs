@@ -15,7 +15,7 @@ use tokio_stream::Iter;
 use tonic::{Code, Request, Response, Status};
 
 use super::client_with;
-use crate::fake::{Ending, FakeMetasrv, Silent, nobody, within};
+use crate::fake::{Ending, FakeMetasrv, Silent, reserved_addr, within};
 use crate::{AdminClient, ClientError};
 
 /// What the fake does with a call that only the leader answers.
@@ -137,7 +137,7 @@ fn three() -> CreateRegionsRequest {
 #[tokio::test]
 async fn calls_reach_the_leader_and_lists_are_collected() {
     let (fake, _) = replica(Does::Answers).await;
-    let admin = admin([nobody().as_str(), &fake.addr], LONG);
+    let admin = admin([reserved_addr().as_str(), &fake.addr], LONG);
     assert_eq!(admin.create_regions(three()).await.expect("created").len(), 3);
     let list = admin.list_regions(None).await.expect("listed");
     assert_eq!((list.regions.len(), list.term), (2, 3));
@@ -240,8 +240,9 @@ async fn without_a_leader_or_anybody_the_error_says_so() {
     let error = admin([fake.addr.as_str()], SHORT).list_nodes().await.expect_err("no leader");
     assert!(matches!(error, ClientError::NoLeader { .. }), "{error}");
     let silent = Silent::start();
-    let error = admin([nobody().as_str(), &silent.addr], SHORT).list_nodes().await.expect_err("nobody");
+    let error =
+        admin([reserved_addr().as_str(), &silent.addr], SHORT).list_nodes().await.expect_err("nobody");
     assert!(matches!(error, ClientError::NobodyReachable { .. }), "{error}");
-    let error = admin([nobody().as_str()], SHORT).list_members().await.expect_err("nobody");
+    let error = admin([reserved_addr().as_str()], SHORT).list_members().await.expect_err("nobody");
     assert!(matches!(error, ClientError::NobodyReachable { .. }), "{error}");
 }

@@ -5,11 +5,24 @@ use std::time::Duration;
 use metasrv_proto::meta::Role;
 
 use super::{client, client_with};
-use crate::fake::{FakeMetasrv, Silent, nobody, within};
+use crate::fake::{FakeMetasrv, Silent, eventually, reserved_addr, within};
 use crate::{ClientError, Leader, MetaClient, MetaClientConfig};
 
 fn leader(addr: &str, term: u64) -> Leader {
     Leader { addr: addr.to_owned(), term }
+}
+
+/// Tests that count requests rely on this: no other test can get the port of an absent or killed replica.
+#[tokio::test]
+async fn the_port_of_an_absent_or_killed_replica_stays_reserved() {
+    let fake = FakeMetasrv::start().await;
+    let killed = fake.addr.clone();
+    fake.kill();
+    for addr in [reserved_addr(), killed] {
+        eventually("connections are refused", || std::net::TcpStream::connect(&addr).is_err()).await;
+        let bound = tokio::net::TcpSocket::new_v4().unwrap().bind(addr.parse().unwrap());
+        assert_eq!(bound.expect_err("the port is reserved").kind(), std::io::ErrorKind::AddrInUse);
+    }
 }
 
 #[tokio::test]
@@ -36,7 +49,7 @@ async fn the_leader_is_asked_for_once_and_remembered() {
 #[tokio::test]
 async fn dead_and_silent_peers_delay_the_race_by_a_stagger_only() {
     let fake = FakeMetasrv::start().await;
-    let (silent, dead) = (Silent::start(), nobody());
+    let (silent, dead) = (Silent::start(), reserved_addr());
     for _ in 0..5 {
         let client = client_with([silent.addr.as_str(), &dead, &fake.addr], Role::Datanode, |config| {
             config.timeouts.ask = Duration::from_secs(15);
@@ -98,7 +111,7 @@ async fn a_replica_that_was_asked_before_is_not_always_asked_first() {
 /// Goal: a leader that just failed is not believed as long as anybody knows another one, in whatever order they answer.
 #[tokio::test]
 async fn a_leader_that_failed_wins_only_if_nobody_names_another_one() {
-    let (old, stale, new) = (nobody(), FakeMetasrv::start().await, FakeMetasrv::start().await);
+    let (old, stale, new) = (reserved_addr(), FakeMetasrv::start().await, FakeMetasrv::start().await);
     for fake in [&stale, &new] {
         fake.names(Some((&old, 1)));
     }
@@ -169,7 +182,7 @@ async fn a_leader_that_answers_for_itself_is_believed_at_once() {
 
 #[tokio::test]
 async fn nobody_reachable_and_no_leader_are_told_apart() {
-    let (dead, silent) = (nobody(), Silent::start());
+    let (dead, silent) = (reserved_addr(), Silent::start());
     let error = client([dead.as_str(), &silent.addr]).ask_leader().await.expect_err("nobody");
     assert!(matches!(&error, ClientError::NobodyReachable { why } if why.contains(&dead)), "{error}");
     let fake = FakeMetasrv::start().await;

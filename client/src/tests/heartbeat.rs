@@ -102,7 +102,7 @@ async fn not_leader_is_an_error_and_its_hint_is_followed() {
 async fn a_hint_that_fails_leads_to_asking_again() {
     let mut fake = FakeMetasrv::start().await;
     let client = client([fake.addr.as_str()]);
-    let dead = crate::fake::nobody();
+    let dead = crate::fake::reserved_addr();
     refused(&client, &mut fake, async |stream| {
         stream.refuse(1, error(code::NOT_LEADER, 0), Some(&dead)).await
     })

@@ -13,7 +13,7 @@ use tonic::Code;
 
 use super::client_with;
 use crate::error::never_sent;
-use crate::fake::{FakeMetasrv, Silent, nobody, within};
+use crate::fake::{FakeMetasrv, Silent, reserved_addr, within};
 use crate::fake_operations::{Does, FakeOperations};
 use crate::{ClientError, OperationsClient};
 
@@ -188,7 +188,7 @@ async fn events_come_from_whichever_replica_answers() {
     for replica in [&cannot, &fake] {
         replica.names(None);
     }
-    let (silent, gone) = (Silent::start(), nobody());
+    let (silent, gone) = (Silent::start(), reserved_addr());
     let all = client([silent.addr.as_str(), gone.as_str(), &cannot.addr, &fake.addr]);
     let events = within("the last one answers", all.events(ListEventsRequest::default())).await;
     assert_eq!(events.expect("listed").len(), 1);

@@ -10,7 +10,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
 use super::*;
-use crate::fake::{FakeMetasrv, INSTALLATION, LIMIT, eventually, nobody, within};
+use crate::fake::{FakeMetasrv, INSTALLATION, LIMIT, eventually, reserved_addr, within};
 use crate::{RouteCache, RouteChange};
 
 type Updates = mpsc::Sender<Result<WatchRoutesResponse, Status>>;
@@ -183,7 +183,7 @@ async fn another_installation_is_not_listened_to() {
 async fn dead_and_full_replicas_are_passed_over() {
     let (mut replica, full) = (Replica::start().await, Replica::start().await);
     full.full.store(true, Ordering::SeqCst);
-    let dead = nobody();
+    let dead = reserved_addr();
     let cache = client([dead.as_str(), full.fake.addr.as_str(), &replica.fake.addr]).route_cache(0);
     let watched = replica.watched().await;
     watched.tell(snapshot(5, vec![route(1, 1, 1)])).await;

@@ -8,7 +8,7 @@ use tokio::time::Instant;
 
 use super::client_with;
 use super::heartbeat::opened;
-use crate::fake::{FakeMetasrv, eventually, nobody, within};
+use crate::fake::{FakeMetasrv, eventually, reserved_addr, within};
 use crate::silent_leader::Suspicion;
 use crate::silent_leader::Unanswered;
 use crate::{ClientError, Leader, MetaClient};
@@ -113,7 +113,7 @@ async fn equal_and_lower_terms_are_not_followed() {
 /// Method: a paused clock; nobody else can be reached; more requests follow the first.
 #[tokio::test(start_paused = true)]
 async fn deadline_and_limit_count_from_the_oldest_unanswered_request() {
-    let client = client_with([nobody().as_str()], Role::Datanode, |_| {});
+    let client = client_with([reserved_addr().as_str()], Role::Datanode, |_| {});
     let unanswered = Unanswered::new();
     let leader = Leader { addr: "127.0.0.1:9".to_owned(), term: 3 };
     let lent = client.channels().get(&leader.addr).expect("an address");

@@ -39,7 +39,7 @@ struct Node {
 
 impl Node {
     async fn start(fake: &mut FakeMetasrv, place: &Path, id: u64) -> Node {
-        let addr = fake::nobody();
+        let addr = fake::reserved_addr();
         let process = Command::new(env!("CARGO_BIN_EXE_datanode"))
             .args(["run", "--node-id", &id.to_string(), "--metasrv", &fake.addr, "--grpc-addr", &addr])
             .args(["--heartbeat-interval", "60s", "--data"])

@@ -58,7 +58,7 @@ impl Bench {
         })
         .await;
         let place = tempfile::tempdir().unwrap();
-        let port = fake::nobody();
+        let port = fake::reserved_addr();
         let node = Command::new(env!("CARGO_BIN_EXE_datanode"))
             .args(["run", "--node-id", "7", "--metasrv", &fake.addr, "--grpc-addr", &port, "--data"])
             .arg(place.path().join("data"))
