@@ -9,6 +9,9 @@
   {{- with .Values.storageClass }}{{ $_ := set $claim "storageClassName" . }}{{ end }}
   {{- $bucket := .Values.datanodes.bucket | default dict }}
   {{- if $bucket.url }}
+    {{- if lookup "v1" "PersistentVolumeClaim" .Release.Namespace "regions" }}
+      {{- fail (printf "datanodes.bucket.url cannot be set: the regions in the namespace %s are on the volume claim 'regions', and would not move to the bucket. Install a new cluster with --namespace NEW --create-namespace, and copy the keys through the API" .Release.Namespace) }}
+    {{- end }}
     {{- $_ := unset $objects "PersistentVolumeClaim/regions" }}
     {{- include "metasrv.patch" (list $ $set "bucket/datanode.yaml") }}
     {{- $container := first $set.spec.template.spec.containers }}
