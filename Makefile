@@ -136,12 +136,12 @@ test-compose: s3
 	METASRV_BIN_DIR=$(TARGET)/$(PROFILE) $(TARGET)/$(PROFILE)/compose $(ARGS)
 
 # Needs root, Docker, and micromamba or conda. Programs and images stay in target/kubernetes.
-test-kubernetes: etcd helm
+test-kubernetes: etcd helm s3
 	@sh tools/install-conda.sh $(TARGET)/kubernetes/programs $(foreach part,server node client,kubernetes-$(part)=1.34.3) coredns=1.8.4 cni-plugins=1.3.0
 	$(CARGO) build --release -p metasrv -p datanode-reference -p metasrv-tests --bins
 	$(CARGO) build -p embed
 	tests/kubernetes/images.sh $(TARGET)
-	PATH="$(TARGET)/release:$(TARGET)/helm/bin:$$PATH" tests/kubernetes/run.py $(TARGET) $(ARGS)
+	PATH="$(TARGET)/release:$(TARGET)/helm/bin:$(TARGET)/s3/bin:$$PATH" tests/kubernetes/run.py $(TARGET) $(ARGS)
 
 package:
 	$(CARGO) build --locked --release -p metasrv -p datanode-reference --bins

@@ -1,5 +1,7 @@
 """What the cases of run.py do to a cluster: lines as an operator types them, pods of clients, and the writer."""
 import json
+import os
+import signal
 import socket
 import subprocess
 import time
@@ -17,10 +19,10 @@ def sh(lines: str, stdin: str = "") -> str:
     return done.stdout
 
 
-def manual(phrase: str) -> str:
-    """The one block of commands in the manual's pages on deployment that has this phrase."""
-    pages = "".join(Path(f"docs/{page}.md").read_text() for page in ("deploy", "kubernetes"))
-    [block] = [block.removeprefix("sh") for block in pages.split("```")[1::2] if phrase in block]
+def manual(phrase: str, pages: tuple[str, ...] = ("deploy", "kubernetes")) -> str:
+    """The one block of commands in these pages of the manual that has this phrase."""
+    text = "".join(Path(f"docs/{page}.md").read_text() for page in pages)
+    [block] = [block.removeprefix("sh") for block in text.split("```")[1::2] if phrase in block]
     return block
 
 
@@ -65,6 +67,12 @@ def settle(*sets: str) -> None:
     for name in sets:
         sh(f"kubectl -n metasrv rollout status statefulset/{name}")
     sh(f"{METACTL} wait --for healthy")
+
+
+def power_off(run: Path, machine: str) -> None:
+    """Disconnects a machine of cluster.sh and kills its processes."""
+    sh(f"ip link set {machine} down")
+    os.kill(int((run / machine / "pid").read_text()), signal.SIGKILL)
 
 
 class Writer:

@@ -7,14 +7,14 @@ Each case gets a new cluster from cluster.sh. The exit code says whether all wor
 """
 import json
 import os
-import signal
 import subprocess
 import sys
 import time
 import urllib.request
 from pathlib import Path
 
-from kubectl import CLIENT, METACTL, Writer, create, eventually, field, job, manual, metactl, pod, settle, sh
+from bucket import bucket
+from kubectl import CLIENT, METACTL, Writer, create, eventually, field, job, manual, metactl, pod, power_off, settle, sh
 
 RUN = Path(sys.argv[1]).resolve() / "kubernetes/run"
 ETCDCTL = "kubectl -n metasrv exec etcd-0 -- etcdctl"
@@ -151,8 +151,7 @@ def production() -> dict:
     machine = min(replicas.keys() - {field(name, ".spec.nodeName") for name in ("metasrv-0", "datanode-1")})
     if metactl("leader show")["name"] != replicas[machine]:
         metactl(f"leader transfer --to {replicas[machine]}")
-    sh(f"ip link set {machine} down")
-    os.kill(int((RUN / machine / "pid").read_text()), signal.SIGKILL)
+    power_off(RUN, machine)
     time.sleep(LEASE_SECONDS * 2)
     writer.after("machine lost")
     lost = members.pop(machine)
@@ -184,6 +183,7 @@ CASES = {
     "tls": (tls, {"FAMILIES": "6"}),
     "production": (production, {"NODES": "3", "FAMILIES": "4 6"}),
     "embed": (embed, {}),
+    "bucket": (lambda: bucket(RUN), {"NODES": "3"}),
 }
 
 
