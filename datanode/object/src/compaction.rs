@@ -2,7 +2,7 @@
 //!
 //! The engine's embedded compactor would slow down every open and poll for ever. So a compactor runs only while it has a job.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
@@ -16,6 +16,7 @@ use slatedb::compactor::{
 use slatedb::config::{
     CompactionWorkerOptions, CompactorOptions, GarbageCollectorDirectoryOptions, GarbageCollectorOptions,
 };
+use slatedb::manifest::SsTableId;
 use slatedb::{
     CompactionFilter, CompactionFilterDecision, CompactionFilterError, CompactionFilterSupplier,
     CompactionJobContext, CompactorBuilder, GarbageCollectorBuilder, RowEntry, VersionedManifest,
@@ -190,18 +191,18 @@ pub(crate) async fn collect_garbage(node: &Node, region: RegionId, engine: &Engi
     if !manifest.checkpoints().is_empty() {
         return Ok(());
     }
-    let mut leftovers: BTreeSet<String> = replaced.keys().cloned().collect();
-    leftovers.extend(manifest.last_compacted_l0_sst_view_id().map(|id| id.to_string()));
+    let mut leftovers = replaced.clone();
+    leftovers.extend(manifest.last_compacted_l0_sst_view_id().map(SsTableId::new));
     for table in manifest.all_sst_views() {
-        leftovers.remove(&table.sst.id.value().to_string());
+        leftovers.remove(&table.sst.id);
     }
-    for id in leftovers {
+    for id in leftovers.iter().map(SsTableId::value) {
         match engine.bucket().delete(&format!("{}/compacted/{id}.sst", engine.path).into()).await {
             Ok(()) | Err(object_store::Error::NotFound { .. }) => {}
             Err(error) => return Err(error.into()),
         }
     }
-    lock(&engine.replaced_tables).retain(|id, _| !replaced.contains_key(id));
+    lock(&engine.replaced_tables).retain(|id| !replaced.contains(id));
     Ok(())
 }
 
@@ -209,13 +210,12 @@ pub(crate) async fn collect_garbage(node: &Node, region: RegionId, engine: &Engi
 /// and a region without writes gets no newer one.
 fn note_replaced(engine: &Engine, before: &VersionedManifest, after: &VersionedManifest) {
     let mut replaced = lock(&engine.replaced_tables);
-    let ids = before.all_sst_views().map(|table| table.sst.id.value());
-    replaced.extend(ids.map(|id| (id.to_string(), id.timestamp_ms())));
+    replaced.extend(before.all_sst_views().map(|table| table.sst.id));
     for table in after.all_sst_views() {
-        replaced.remove(&table.sst.id.value().to_string());
+        replaced.remove(&table.sst.id);
     }
     let newest_l0_ms = after.last_compacted_l0_sst_view_id().map_or(0, |id| id.timestamp_ms());
-    replaced.retain(|_, created_ms| *created_ms >= newest_l0_ms);
+    replaced.retain(|id| id.value().timestamp_ms() >= newest_l0_ms);
 }
 
 /// A scheduler that finishes any job that a former owner left, runs one of its own, and then signals `done`.

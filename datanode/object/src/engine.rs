@@ -1,6 +1,6 @@
 //! One open SlateDB database, with the settings that this storage relies on.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
 
@@ -12,6 +12,7 @@ use slatedb::admin::Admin;
 use slatedb::config::{CloseOptions, FlushOptions, FlushType, Settings, SstBlockSize};
 use slatedb::db_cache::DbCache;
 use slatedb::db_cache::moka::{MokaCache, MokaCacheOptions};
+use slatedb::manifest::SsTableId;
 use slatedb::{CloseReason, Db, DbStatus, ErrorKind, VersionedManifest};
 use slatedb_common::clock::SystemClock;
 use tokio::runtime::Handle;
@@ -52,8 +53,8 @@ pub(crate) struct Engines {
 pub(crate) struct Engine {
     pub db: Db,
     pub path: String,
-    /// The ids of replaced tables that the engine's collector skips, with their creation times in milliseconds.
-    pub replaced_tables: Mutex<BTreeMap<String, u64>>,
+    /// The ids of replaced tables that the engine's collector skips.
+    pub replaced_tables: Mutex<BTreeSet<SsTableId>>,
     region: RegionId,
     scope: CancelOnDrop,
     status: watch::Receiver<DbStatus>,
