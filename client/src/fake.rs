@@ -76,15 +76,11 @@ impl FakeMetasrv {
         let mut routes = RoutesBuilder::default();
         routes.add_service(service);
         add(&mut routes);
-        let serve = async move {
-            // Clients keep connecting to a replica after it is killed.
-            let listener = TcpListener::bind(reserved_addr()).await.unwrap();
-            let addr = listener.local_addr().unwrap();
-            let server = tonic::transport::Server::builder().add_routes(routes.routes());
-            tokio::spawn(server.serve_with_incoming(TcpListenerStream::new(listener)));
-            addr
-        };
-        let addr = runtime.spawn(serve).await.unwrap().to_string();
+        // Clients keep connecting to a replica after it is killed.
+        let addr = reserved_addr();
+        let listener = runtime.spawn(TcpListener::bind(addr.clone())).await.unwrap().unwrap();
+        let server = tonic::transport::Server::builder().add_routes(routes.routes());
+        runtime.spawn(server.serve_with_incoming(TcpListenerStream::new(listener)));
         let fake = FakeMetasrv { addr: addr.clone(), shared, streams, runtime: Some(runtime) };
         fake.names(Some((&addr, 1)));
         fake
