@@ -4,7 +4,7 @@ import os
 import subprocess
 from pathlib import Path
 
-from kubectl import METACTL, Writer, eventually, field, manual, metactl, power_off, settle, sh
+from kubectl import METACTL, Writer, eventually, field, manual, nodes_with_regions, power_off, rebalance, settle, sh
 
 # The address of the control plane in cluster.sh. It exists only in the network namespace of the test.
 S3_ADDR = "10.200.0.254:9000"
@@ -44,10 +44,6 @@ def install(run: Path) -> None:
     sh(f"{METACTL} region create --count 12 --wait")
 
 
-def nodes_with_regions() -> set[int]:
-    return {region["node_id"] for region in metactl("region list")}
-
-
 def bucket(run: Path) -> dict:
     start_s3(run)
     check_refusal_on_a_volume()
@@ -56,14 +52,13 @@ def bucket(run: Path) -> dict:
     sh(f"helm upgrade {CHART} -n metasrv --reuse-values --set datanodes.bucket.cache=32MiB")
     settle("datanode")
     writer.after("rollout of datanode")
-    sh(f"{METACTL} rebalance; {METACTL} wait --for idle")
 
     machines = {field(f"datanode-{node}", ".spec.nodeName"): node for node in (1, 2, 3)}
     assert len(machines) == 3, machines
     # The test needs the machines of `metactl` and of the writer.
     needed = {field("metasrv-0", ".spec.nodeName"), field("writer", ".spec.nodeName", "default")}
     machine = min(machines.keys() - needed)
-    assert machines[machine] in nodes_with_regions()
+    assert machines[machine] in rebalance()
     power_off(run, machine)
     eventually("the regions fail over", lambda: machines[machine] not in nodes_with_regions())
     writer.after("machine lost")

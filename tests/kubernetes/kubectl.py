@@ -69,6 +69,16 @@ def settle(*sets: str) -> None:
     sh(f"{METACTL} wait --for healthy")
 
 
+def nodes_with_regions() -> set[int]:
+    return {region["node_id"] for region in metactl("region list")}
+
+
+def rebalance() -> set[int]:
+    """Rebalances, waits for the moves, and returns the datanodes that have regions."""
+    sh(f"{METACTL} rebalance; {METACTL} wait --for idle")
+    return nodes_with_regions()
+
+
 def power_off(run: Path, machine: str) -> None:
     """Disconnects a machine of cluster.sh and kills its processes."""
     sh(f"ip link set {machine} down")

@@ -14,7 +14,7 @@ import urllib.request
 from pathlib import Path
 
 from bucket import bucket
-from kubectl import CLIENT, METACTL, Writer, create, eventually, field, job, manual, metactl, pod, power_off, settle, sh
+from kubectl import CLIENT, METACTL, Writer, create, eventually, field, job, manual, metactl, pod, power_off, rebalance, settle, sh
 
 RUN = Path(sys.argv[1]).resolve() / "kubernetes/run"
 ETCDCTL = "kubectl -n metasrv exec etcd-0 -- etcdctl"
@@ -56,8 +56,7 @@ def replace_pods(writer: Writer) -> None:
 
 def scale(writer: Writer) -> None:
     def balanced() -> bool:
-        sh(f"{METACTL} rebalance; {METACTL} wait --for idle")
-        return {region["node_id"] for region in metactl("region list")} == {1, 2, 3}
+        return rebalance() == {1, 2, 3}
 
     eventually("each datanode has regions", balanced)
     sh(manual("decommission"))
