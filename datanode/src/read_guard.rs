@@ -85,7 +85,8 @@ impl ReadGuard {
         let (region, epoch) = (self.region, self.epoch);
         let mut latest = self.confirmations.0.lock().await;
         let newest = match *latest {
-            Some(Confirmation { began, newest }) if began > since => newest,
+            // An answer below the guard's epoch is from before the region was raised here.
+            Some(Confirmation { began, newest }) if began > since && newest >= epoch => newest,
             _ => {
                 let began = self.clock.now();
                 let asked = self.server.newest_epoch(region).await;
@@ -215,6 +216,18 @@ mod tests {
         let replaced = NotConfirmed::Replaced { region: RegionId(7), epoch: Epoch(3), newest: Epoch(4) };
         assert_eq!(guard.confirm().await, Err(replaced.clone()));
         assert_eq!(guard.confirm_within(Duration::from_secs(5)).await, Err(replaced));
+    }
+
+    #[tokio::test]
+    async fn an_answer_from_before_a_raise_does_not_fail_a_bounded_read() {
+        let (server, clock, all) =
+            (Arc::new(Asked::default()), Arc::new(ManualClock::default()), Arc::default());
+        clock.set(10_000);
+        for epoch in [3, 4] {
+            server.newest.store(epoch, Ordering::SeqCst);
+            let guard = ReadGuard { epoch: Epoch(epoch), ..guard(&server, &clock, &all) };
+            assert_eq!(guard.confirm_within(Duration::from_secs(5)).await, Ok(()));
+        }
     }
 
     /// Goal: what nobody can prove is no proof; a lease is one for as long as it lasts. Method: a storage that is away.
