@@ -27,7 +27,7 @@ mod hangup;
 mod identity;
 pub mod incoming;
 mod listen;
-mod pem;
+pub mod pem;
 mod reload;
 pub mod server;
 mod validity;

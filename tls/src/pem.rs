@@ -17,8 +17,11 @@ const SEQUENCE: u8 = 0x30;
 /// `-----BEGIN` in Base64, as Kubernetes shows a secret.
 const TWICE_ENCODED: &str = "LS0tLS1CRUdJTi";
 
-/// Every certificate in the file; at least one.
-pub(crate) fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
+/// Reads every certificate in a file.
+///
+/// # Errors
+/// The file cannot be read, or has no certificate.
+pub fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
     let text = read(path, "x509")?;
     let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(text.as_bytes()).collect();
     let found = found.map_err(|error| wrong(path, error))?;
@@ -35,8 +38,11 @@ pub(crate) fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, 
     Err(wrong(path, why))
 }
 
-/// The first private key in the file.
-pub(crate) fn key(path: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
+/// Reads the first private key in a file.
+///
+/// # Errors
+/// The file cannot be read, or has no unencrypted key.
+pub fn key(path: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
     let text = read(path, "pkey")?;
     let labels = labels(&text);
     let is_encrypted = labels.contains(&"ENCRYPTED PRIVATE KEY") || text.contains("\nProc-Type: 4,ENCRYPTED");
