@@ -181,6 +181,11 @@ impl RegionAliveKeeper {
         self.regions.read().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Enables lookups by key. Call it before any region is opened.
+    pub(crate) fn index_ranges(&self) {
+        self.regions.write().unwrap_or_else(PoisonError::into_inner).index_ranges();
+    }
+
     fn set_grants(&self) -> MutexGuard<'_, CommonGrants> {
         self.set_grants.lock().unwrap_or_else(PoisonError::into_inner)
     }

@@ -25,6 +25,7 @@
 //! | --- | --- |
 //! | `connection.rs` | [`Connection`], which an embedder implements for the test |
 //! | `server.rs` | [`ServerConnection`], a `Connection` that drives a [`RegionServer`](crate::RegionServer) |
+//! | `store.rs` | [`test_store`], for a [`Store`](crate::shard::Store) of the shard layer |
 //! | `pauses.rs` | [`Pauses`] and the points at which requests are held |
 //! | `report.rs` | the cases by name, [`Report`] and [`Violation`] |
 //! | `side.rs` | a process in a region: calls with time limits, which can be held |
@@ -46,6 +47,7 @@ mod pauses;
 mod report;
 mod server;
 mod side;
+mod store;
 mod take_over;
 
 #[cfg(test)]
@@ -57,6 +59,7 @@ pub use connection::{Connection, Failure, Part, Process, Record};
 pub use pauses::{Pauses, Point};
 pub use report::{Case, Report, Untried, Violation};
 pub use server::{ServerConnection, TestedServer};
+pub use store::{TestedStore, test_store, test_store_with};
 
 use cases::{Trial, try_case};
 use side::{Side, Wrong};

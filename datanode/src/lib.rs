@@ -1,6 +1,7 @@
 //! The datanode SDK: what turns a process that hosts regions into a member of the cluster.
 //!
-//! This is the only crate to depend on: `cargo add datanode --git URL`. The guide is `docs/embedding.md`.
+//! For a service with its state in memory and a database behind it, start with [`shard`] and `docs/embedding.md`. The rest of this
+//! crate is the low-level API, for engines with files of their own. Its guide is `docs/low-level-api.md`.
 //!
 //! Implement [`RegionServer`] (open, close, set role, flush, stats), start a [`HeartbeatTask`], and ask for a
 //! [`WriteGuard`] before each batch of writes:
@@ -81,6 +82,7 @@ mod open_regions;
 mod open_request;
 mod orderly_stop;
 mod queries;
+mod range_index;
 mod read_guard;
 mod region_lease;
 mod region_report;
@@ -88,6 +90,7 @@ mod region_server;
 mod region_work;
 mod response;
 mod session;
+pub mod shard;
 mod split_key;
 mod storage_id;
 mod supervisor;

@@ -9,6 +9,7 @@ use metasrv_core::digest::Digest;
 use metasrv_core::id::RegionId;
 use metasrv_core::procedure::instruction::Held;
 
+use crate::range_index::RangeIndex;
 use crate::region_lease::RegionLeaseHandle;
 
 /// See the module.
@@ -19,9 +20,21 @@ pub(crate) struct OpenRegions {
     version: u64,
     /// Changed since the last request that said what has changed.
     unsaid: BTreeSet<RegionId>,
+    /// Only the shard layer looks regions up by key, so other embedders have no index.
+    ranges: Option<RangeIndex>,
 }
 
 impl OpenRegions {
+    /// Indexes the ranges of regions that are opened from now on.
+    pub(crate) fn index_ranges(&mut self) {
+        self.ranges.get_or_insert_default();
+    }
+
+    /// Returns the indexed region that has `key` under the highest epoch. It may be a candidate.
+    pub(crate) fn find(&self, key: &[u8]) -> Option<RegionId> {
+        self.ranges.as_ref()?.find(key)
+    }
+
     /// The lease of an open region.
     pub(crate) fn get(&self, region: RegionId) -> Option<&RegionLeaseHandle> {
         self.handles.get(&region)
@@ -61,6 +74,7 @@ impl OpenRegions {
     /// Opens a region, whose lease was made for [`OpenRegions::next_version`].
     pub(crate) fn insert(&mut self, region: RegionId, handle: RegionLeaseHandle) {
         let held = handle.held();
+        index(&mut self.ranges, &handle);
         self.handles.insert(region, handle);
         self.changed(region, None, Some(held));
     }
@@ -68,6 +82,7 @@ impl OpenRegions {
     /// Closes a region.
     pub(crate) fn remove(&mut self, region: RegionId) -> Option<RegionLeaseHandle> {
         let removed = self.handles.remove(&region)?;
+        unindex(&mut self.ranges, &removed);
         self.changed(region, Some(removed.held()), None);
         Some(removed)
     }
@@ -77,7 +92,9 @@ impl OpenRegions {
         let next = self.next_version();
         let Some(handle) = self.handles.get(&region) else { return };
         let before = handle.held();
+        unindex(&mut self.ranges, handle);
         change(handle, next);
+        index(&mut self.ranges, handle);
         let after = handle.held();
         if before != after {
             self.changed(region, Some(before), Some(after));
@@ -98,5 +115,21 @@ impl OpenRegions {
     /// What metasrv was not told of yet; from now on it counts as told.
     pub(crate) fn take_unsaid(&mut self) -> BTreeSet<RegionId> {
         std::mem::take(&mut self.unsaid)
+    }
+}
+
+fn index(ranges: &mut Option<RangeIndex>, handle: &RegionLeaseHandle) {
+    if let Some(ranges) = ranges
+        && let Some(range) = handle.range()
+    {
+        ranges.insert(handle.region(), handle.epoch(), &range);
+    }
+}
+
+fn unindex(ranges: &mut Option<RangeIndex>, handle: &RegionLeaseHandle) {
+    if let Some(ranges) = ranges
+        && let Some(range) = handle.range()
+    {
+        ranges.remove(handle.region(), &range);
     }
 }

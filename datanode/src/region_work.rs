@@ -39,12 +39,17 @@ pub(crate) type Done = Result<u64, RegionError>;
 pub(crate) async fn catch_panic<T>(
     work: impl Future<Output = Result<T, RegionError>>,
 ) -> Result<T, RegionError> {
-    AssertUnwindSafe(work).catch_unwind().await.unwrap_or_else(|panic| {
-        let text = panic.downcast_ref::<String>().map(String::as_str);
-        let text = text.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("see the datanode's log");
-        let text: String = text.chars().take(PANIC_CHARS).collect();
-        Err(RegionError::new(format!("the region server panicked: {text}")))
-    })
+    let ended = AssertUnwindSafe(work).catch_unwind().await;
+    ended.map_err(|panic| {
+        RegionError::new(format!("the region server panicked: {}", panic_message(&*panic)))
+    })?
+}
+
+/// Returns the start of a panic's message.
+pub(crate) fn panic_message(panic: &(dyn std::any::Any + Send)) -> String {
+    let text = panic.downcast_ref::<String>().map(String::as_str);
+    let text = text.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("see the datanode's log");
+    text.chars().take(PANIC_CHARS).collect()
 }
 
 /// How many regions are worked on at a time.

@@ -41,6 +41,7 @@
 mod heartbeat;
 mod leader;
 mod migration;
+mod node;
 mod services;
 #[cfg(test)]
 mod tests;

@@ -148,6 +148,7 @@ fn crates_depend_in_one_direction() {
         ("metasrv-settings", &[]),
         ("metasrv-client", &["metasrv-proto", "metasrv-core", "metasrv-tls", "metasrv-trace"]),
         ("datanode", &["metasrv-proto", "metasrv-core", "metasrv-client", "metasrv-trace"]),
+        ("datanode-postgres", &["metasrv-tls", "datanode"]),
         ("datanode-object", &["metasrv-proto", "metasrv-core", "datanode"]),
         (
             "datanode-reference",
@@ -183,6 +184,7 @@ fn crates_depend_in_one_direction() {
                 "metasrv",
                 "datanode",
                 "datanode-object",
+                "datanode-postgres",
                 "datanode-reference",
                 "metasrv-sim",
             ],
@@ -200,6 +202,7 @@ fn crates_depend_in_one_direction() {
                 "datanode-reference",
             ][..],
         ),
+        ("accounts", &["datanode", "datanode-postgres"]),
         ("embed", &["datanode"]),
         ("queue", &["datanode"]),
         ("metasrv-core-proof", &[]),

@@ -15,7 +15,7 @@ use super::connection::{Connection, Failure, Part, Record};
 use crate::{OpenRequest, RegionError, RegionPart, RegionServer};
 
 /// The installation that opens regions in the test.
-const INSTALLATION: u64 = 1;
+pub(super) const INSTALLATION: u64 = 1;
 
 /// All keys that the test writes.
 const ALL_KEYS: Range<u64> = 0..u64::MAX;

@@ -1,0 +1,63 @@
+//! Reads the epochs of many regions with one query, so that strict reads share it.
+
+use std::collections::HashMap;
+use std::time::Duration;
+
+use datanode::shard::{Error, Result};
+use datanode::{Epoch, RegionId};
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::timeout;
+
+use crate::pool::Pool;
+use crate::sql::column;
+
+/// Largest number of requests in the queue, and in one query.
+const MAX_REQUESTS: usize = 1_024;
+
+const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
+
+type Request = (RegionId, oneshot::Sender<Result<Epoch>>);
+
+/// The handle of a task that runs one query at a time. The task ends when this is dropped.
+pub(crate) struct EpochReader(mpsc::Sender<Request>);
+
+impl EpochReader {
+    pub fn spawn(pool: Pool) -> EpochReader {
+        let (sender, mut receiver) = mpsc::channel::<Request>(MAX_REQUESTS);
+        tokio::spawn(async move {
+            let mut batch = Vec::new();
+            // A batch is complete before its query is sent, so no request gets an answer that is older than itself.
+            while receiver.recv_many(&mut batch, MAX_REQUESTS).await > 0 {
+                let late = || Error::Retry(format!("PostgreSQL did not answer within {QUERY_TIMEOUT:?}"));
+                let epochs =
+                    timeout(QUERY_TIMEOUT, query(&pool, &batch)).await.unwrap_or_else(|_| Err(late()));
+                for (region, reply) in batch.drain(..) {
+                    let epoch =
+                        epochs.as_ref().map(|epochs| epochs.get(&region).copied().unwrap_or_default());
+                    let _ = reply.send(epoch.map_err(Error::clone));
+                }
+            }
+        });
+        EpochReader(sender)
+    }
+
+    pub async fn get(&self, region: RegionId) -> Result<Epoch> {
+        let stopped = || Error::Retry("the runtime that connected to PostgreSQL has stopped".to_owned());
+        let (reply, epoch) = oneshot::channel();
+        self.0.send((region, reply)).await.map_err(|_| stopped())?;
+        epoch.await.map_err(|_| stopped())?
+    }
+}
+
+async fn query(pool: &Pool, batch: &[Request]) -> Result<HashMap<RegionId, Epoch>> {
+    let ids: Vec<String> = batch.iter().map(|(region, _)| region.0.cast_signed().to_string()).collect();
+    // A standby may not have seen the latest raise, so it returns no rows.
+    let sql = format!(
+        "SELECT id, epoch FROM metasrv.regions WHERE id = ANY ('{{{}}}') AND NOT pg_is_in_recovery()",
+        ids.join(",")
+    );
+    let rows = pool.run(&sql).await?;
+    rows.iter()
+        .map(|row| Ok((RegionId(column::<i64>(row, 0)?.cast_unsigned()), Epoch(column(row, 1)?))))
+        .collect()
+}

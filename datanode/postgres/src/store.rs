@@ -1,0 +1,258 @@
+//! [`Postgres`]: fencing, and the record of ranges for recovery.
+
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use datanode::shard::{Claim, Error, KeyRange, Result, Store};
+use datanode::{Epoch, Recovery, RegionError, RegionId, StoredRegion};
+use tokio::time::{sleep, timeout};
+
+use crate::config::{self, Options, RESERVED_CONNECTIONS};
+use crate::epochs::EpochReader;
+use crate::error::statement_error;
+use crate::pool::{Connector, Pool};
+use crate::sql::{bytea, column, text};
+use crate::{Tx, schema};
+
+/// Time that a new owner waits for a region's lock before it terminates the holder.
+const RAISE_LOCK_WAIT: Duration = Duration::from_millis(200);
+
+/// The same for the owner's next transaction. The holder is then an earlier transaction whose connection was lost or abandoned.
+const BEGIN_LOCK_WAIT: Duration = Duration::from_secs(1);
+
+/// Time limit for the statement that terminates a lock's holder. It is repeated while the lock is held.
+const EVICT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Time limit for preparing the database, including the user's schema script.
+const SETUP_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// A pool of connections to one database. Clones share the pool.
+#[derive(Clone)]
+pub struct Postgres(Arc<Inner>);
+
+struct Inner {
+    id: String,
+    trust_storage: bool,
+    transactions: Pool,
+    /// For raises while all other connections are busy.
+    reserve: Pool,
+    /// For statements that never wait for a lock.
+    monitor: Pool,
+    epochs: EpochReader,
+    caches_statements: Arc<AtomicBool>,
+    commit_sql: String,
+}
+
+impl std::fmt::Debug for Postgres {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_tuple("Postgres").field(&self.0.id).finish()
+    }
+}
+
+impl Postgres {
+    /// Connects, creates the schema `metasrv` if it is missing, and runs your `schema` script in one transaction.
+    ///
+    /// `database` is a URL or a string of `key=value` pairs, as for libpq. Every node runs `schema` at every start, one node at a
+    /// time, so write `CREATE TABLE IF NOT EXISTS`. Pass an empty script if another tool manages your tables.
+    ///
+    /// # Errors
+    /// The server cannot be reached, has a setting that can lose commits, or has a newer schema; or the script failed.
+    pub async fn connect(database: &str, schema: &str) -> Result<Postgres> {
+        Postgres::connect_with(database, schema, Options::default()).await
+    }
+
+    /// Like [`Postgres::connect`], with other options.
+    ///
+    /// # Errors
+    /// As for [`Postgres::connect`].
+    pub async fn connect_with(database: &str, schema: &str, options: Options) -> Result<Postgres> {
+        let size = options.max_connections;
+        if !(RESERVED_CONNECTIONS + 1..=10_000).contains(&size) {
+            return Err(Error::Failed(format!("max_connections must be between 3 and 10,000, not {size}")));
+        }
+        let (config, tls) = config::parse(database)?;
+        let connector = Connector { config, tls: tls.connector()? };
+        let monitor = Pool::new(&connector, 1)?;
+        let late =
+            |_| Error::Retry(format!("PostgreSQL did not prepare the schema within {SETUP_TIMEOUT:?}"));
+        let id =
+            timeout(SETUP_TIMEOUT, schema::prepare(&monitor, schema, &options)).await.map_err(late)??;
+        Ok(Postgres(Arc::new(Inner {
+            id,
+            trust_storage: options.trust_storage,
+            transactions: Pool::new(&connector, size - RESERVED_CONNECTIONS)?,
+            reserve: Pool::new(&connector, 1)?,
+            epochs: EpochReader::spawn(monitor.clone()),
+            monitor,
+            caches_statements: Arc::new(AtomicBool::new(options.cache_statements)),
+            // After a failed statement, a plain COMMIT would roll back and report success. The SELECT fails instead.
+            commit_sql: format!("SELECT metasrv.check_settings({}); COMMIT", options.trust_storage),
+        })))
+    }
+
+    /// Returns the arguments of `metasrv.check_storage`.
+    fn storage_arguments(&self, installation: u64) -> String {
+        format!("{}, '{}', {}", text(&self.0.id), installation.cast_signed(), self.0.trust_storage)
+    }
+
+    /// Runs a statement that takes regions from the owners that match `victims`.
+    async fn take_regions(&self, sql: &str, victims: &str) -> Result<()> {
+        let pool =
+            if self.0.transactions.has_free_connection() { &self.0.transactions } else { &self.0.reserve };
+        self.evicting(victims, RAISE_LOCK_WAIT, pool.run(sql)).await?.map(drop)
+    }
+
+    /// Awaits `request`. Meanwhile it terminates connections that have held the lock of a row that matches `victims` for `max_hold`.
+    ///
+    /// Timeouts on the server do not suffice: a client that is paused while it receives rows is neither idle nor interruptible.
+    /// The request keeps its place in the lock's queue, so later writers cannot starve it.
+    async fn evicting<T>(
+        &self,
+        victims: &str,
+        max_hold: Duration,
+        request: impl Future<Output = T>,
+    ) -> Result<T> {
+        let evict = async {
+            loop {
+                sleep(max_hold).await;
+                if let Err(Error::Failed(cause)) = self.evict(victims, max_hold).await {
+                    return Error::Failed(format!(
+                        "cannot terminate the connection that holds a region's lock; give all nodes the same role. {cause}"
+                    ));
+                }
+            }
+        };
+        tokio::select! {
+            biased;
+            output = request => Ok(output),
+            error = evict => Err(error),
+        }
+    }
+
+    /// Terminates the connections that have held the lock of a row that matches `victims` for `max_hold`.
+    async fn evict(&self, victims: &str, max_hold: Duration) -> Result<()> {
+        // The functions that raise epochs hold their locks only for their own commit.
+        let sql = format!(
+            "SELECT regions.id, holder.pid, pg_terminate_backend(holder.pid) FROM metasrv.regions
+             JOIN pg_stat_activity holder ON holder.backend_xid = regions.xmax
+             WHERE {victims} AND holder.query !~ '^SET TRANSACTION[^;]*; SELECT metasrv[.]'
+                 AND coalesce(holder.xact_start < clock_timestamp() - interval '{} ms', true)",
+            max_hold.as_millis()
+        );
+        let lease = self.0.monitor.get().await?;
+        // The waiting request can finish, and drop this future, before the answer arrives. The task still logs the termination.
+        let task = tokio::spawn(async move {
+            let Ok(rows) = timeout(EVICT_TIMEOUT, lease.run(&sql)).await else { return Ok(()) };
+            for row in rows? {
+                let (region, pid) = (row.get(0), row.get(1));
+                tracing::warn!(region, pid, "terminated a connection that held a region's lock");
+            }
+            Ok(())
+        });
+        task.await.unwrap_or(Ok(()))
+    }
+}
+
+/// Returns the arguments of `metasrv.fence`.
+fn claim_arguments(claim: Claim) -> String {
+    format!("{}, {}, {}", claim.region.0.cast_signed(), claim.epoch.0, claim.process.cast_signed())
+}
+
+/// Matches the claim's region while no other process has it under this epoch or a higher one.
+fn claimable(claim: Claim) -> String {
+    let (region, epoch, process) = (claim.region.0.cast_signed(), claim.epoch.0, claim.process.cast_signed());
+    format!("(regions.id = {region} AND (epoch < {epoch} OR epoch = {epoch} AND owner = {process}))")
+}
+
+impl Store for Postgres {
+    type Tx = Tx;
+
+    fn id(&self) -> String {
+        self.0.id.clone()
+    }
+
+    async fn raise(&self, claim: Claim) -> Result<()> {
+        let storage = self.storage_arguments(claim.installation);
+        let sql = format!("SELECT metasrv.raise_epoch({storage}, {})", claim_arguments(claim));
+        self.take_regions(&sql, &claimable(claim)).await
+    }
+
+    async fn begin(&self, claim: Claim) -> Result<Tx> {
+        let lease = self.0.transactions.get().await?;
+        // Under a stricter level, the snapshot would be older than a commit that the lock has waited for.
+        let sql =
+            format!("BEGIN ISOLATION LEVEL READ COMMITTED; SELECT metasrv.fence({})", claim_arguments(claim));
+        let rows = self.evicting(&claimable(claim), BEGIN_LOCK_WAIT, lease.batch(&sql)).await?;
+        let row = rows.map_err(|error| statement_error(&error))?.pop();
+        let backend_pid = column(&row.ok_or_else(|| Error::failed("metasrv.fence returned no row"))?, 0)?;
+        Ok(Tx::new(lease, backend_pid, Arc::clone(&self.0.caches_statements)))
+    }
+
+    async fn commit(&self, tx: Tx) -> Result<()> {
+        tx.commit(&self.0.commit_sql).await
+    }
+
+    async fn newest_epoch(&self, region: RegionId) -> Result<Epoch> {
+        self.0.epochs.get(region).await
+    }
+
+    async fn probe(&self, installation: u64) -> Result<()> {
+        let sql = format!("SELECT metasrv.check_storage({})", self.storage_arguments(installation));
+        self.0.monitor.run(&sql).await.map(drop)
+    }
+
+    async fn record_range(&self, claim: Claim, keyspace: &str, range: &KeyRange) -> Result<()> {
+        let (name, id) = (text(keyspace), range.keyspace_id.cast_signed());
+        let (arguments, start, end) = (claim_arguments(claim), bytea(&range.start), bytea(&range.end));
+        let sql = format!(
+            "SELECT metasrv.record_range({arguments}, {name}, {id}, {}, {start}, {end})",
+            range.hashed
+        );
+        let replaced = format!(
+            "regions.id IN (SELECT region FROM metasrv.ranges WHERE keyspace = {name} AND keyspace_id <> {id})"
+        );
+        self.take_regions(&sql, &format!("({} OR {replaced})", claimable(claim))).await
+    }
+
+    fn recovery(&self) -> Option<&dyn Recovery> {
+        Some(self)
+    }
+}
+
+#[async_trait]
+impl Recovery for Postgres {
+    async fn stored_regions(&self, after: RegionId, limit: usize) -> Result<Vec<StoredRegion>, RegionError> {
+        let sql = format!(
+            "SELECT page.id, page.epoch, ranges.epoch, keyspace_id, hashed, encode(start_place, 'hex'), encode(end_place, 'hex')
+             FROM (SELECT id, epoch FROM metasrv.regions WHERE id > {} ORDER BY id LIMIT {}) page
+             LEFT JOIN metasrv.ranges ON region = page.id ORDER BY page.id, ranges.epoch",
+            after.0,
+            limit.min(1 << 31),
+        );
+        let mut regions: Vec<StoredRegion> = Vec::new();
+        for row in self.0.reserve.run(&sql).await? {
+            let id = RegionId(column(&row, 0)?);
+            let mut region = match regions.pop_if(|last| last.region == id) {
+                Some(region) => region,
+                None => StoredRegion::new(id, Epoch(column(&row, 1)?)),
+            };
+            if row.get(2).is_some() {
+                let range = KeyRange {
+                    keyspace_id: column::<i64>(&row, 3)?.cast_unsigned(),
+                    hashed: column::<char>(&row, 4)? == 't',
+                    start: from_hex(&column::<String>(&row, 5)?),
+                    end: from_hex(&column::<String>(&row, 6)?),
+                };
+                region.ranges.push((Epoch(column(&row, 2)?), range));
+            }
+            regions.push(region);
+        }
+        Ok(regions)
+    }
+}
+
+fn from_hex(text: &str) -> Vec<u8> {
+    (0..text.len()).step_by(2).filter_map(|at| u8::from_str_radix(text.get(at..at + 2)?, 16).ok()).collect()
+}

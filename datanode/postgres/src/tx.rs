@@ -1,0 +1,154 @@
+//! [`Tx`]: the user's statements inside a fenced transaction.
+
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use datanode::shard::{Error, Result, wait_for_io};
+use futures_util::TryStreamExt as _;
+use tokio_postgres::types::ToSql;
+use tokio_postgres::{Row, RowStream};
+
+use crate::error::{commit_error, is_stale_statement, statement_error};
+use crate::pool::Lease;
+use crate::sql::ends_transaction;
+
+/// Number of prepared statements at which a connection's cache is emptied.
+const MAX_CACHED_STATEMENTS: usize = 256;
+
+type Params<'a> = &'a [&'a (dyn ToSql + Sync)];
+
+/// A `READ COMMITTED` transaction that holds the lock of its region. The runtime commits it or rolls it back.
+///
+/// Each method takes one statement with parameters `$1`, `$2` and so on. Its errors are:
+///
+/// | error | cause |
+/// | --- | --- |
+/// | [`Error::Rejected`] | a violated constraint, an invalid value, or `RAISE` |
+/// | [`Error::Retry`] | a lost connection, a deadlock, or a server without resources |
+/// | [`Error::Failed`] | invalid SQL, a parameter of the wrong type, or a statement such as `COMMIT` that would leave the fence |
+///
+/// After an error the transaction cannot commit, unless you roll back to a savepoint.
+pub struct Tx {
+    lease: Lease,
+    /// Whether the store keeps prepared statements.
+    caches_statements: Arc<AtomicBool>,
+}
+
+impl Tx {
+    pub(crate) fn new(lease: Lease, backend_pid: i32, caches_statements: Arc<AtomicBool>) -> Tx {
+        let previous = lease.cache().backend_pid.replace(backend_pid);
+        let tx = Tx { lease, caches_statements };
+        if previous.is_some_and(|previous| previous != backend_pid) {
+            tx.stop_caching();
+        }
+        tx
+    }
+
+    /// Behind a pooler, a cached name could refer to the statement of another process.
+    fn stop_caching(&self) {
+        if self.caches_statements.swap(false, Ordering::Relaxed) {
+            tracing::warn!("a pooler shares the server's sessions; set Options::cache_statements to false");
+        }
+    }
+
+    /// Runs a statement, and returns the number of rows that it affected.
+    ///
+    /// # Errors
+    /// See [`Tx`].
+    pub async fn execute(&self, sql: &str, params: Params<'_>) -> Result<u64> {
+        self.for_each(sql, params, drop).await
+    }
+
+    /// Runs a statement, and returns its rows.
+    ///
+    /// # Errors
+    /// See [`Tx`].
+    pub async fn query(&self, sql: &str, params: Params<'_>) -> Result<Vec<Row>> {
+        let mut rows = Vec::new();
+        self.for_each(sql, params, |row| rows.push(row)).await?;
+        Ok(rows)
+    }
+
+    /// Runs a statement that returns at most one row.
+    ///
+    /// # Errors
+    /// See [`Tx`]. [`Error::Failed`] if there are more rows.
+    pub async fn query_opt(&self, sql: &str, params: Params<'_>) -> Result<Option<Row>> {
+        let mut rows = self.query(sql, params).await?;
+        match rows.len() {
+            0 | 1 => Ok(rows.pop()),
+            count => Err(Error::Failed(format!("expected one row, and got {count}, from: {sql}"))),
+        }
+    }
+
+    /// Runs a statement that returns exactly one row.
+    ///
+    /// # Errors
+    /// See [`Tx`]. [`Error::Failed`] for any other number of rows.
+    pub async fn query_one(&self, sql: &str, params: Params<'_>) -> Result<Row> {
+        let row = self.query_opt(sql, params).await?;
+        row.ok_or_else(|| Error::Failed(format!("expected one row, and got none, from: {sql}")))
+    }
+
+    /// Passes each row to `visit` as it arrives, so that a large `load` does not hold all rows in memory. Returns the number of
+    /// affected rows.
+    ///
+    /// # Errors
+    /// See [`Tx`].
+    pub async fn for_each(&self, sql: &str, params: Params<'_>, mut visit: impl FnMut(Row)) -> Result<u64> {
+        if ends_transaction(sql) {
+            return Err(Error::Failed(format!("only the runtime may end the transaction; remove: {sql}")));
+        }
+        let run = async {
+            let mut rows = pin!(self.send(sql, params).await?);
+            while let Some(row) = rows.try_next().await? {
+                visit(row);
+            }
+            Ok(rows.rows_affected().unwrap_or(0))
+        };
+        wait_for_io(run).await.map_err(|error: tokio_postgres::Error| {
+            match error.as_db_error().filter(|db| is_stale_statement(db)).map(|db| db.code().code()) {
+                Some("0A000") => self.lease.cache().statements.clear(),
+                Some(_) => self.stop_caching(),
+                None => {}
+            }
+            statement_error(&error)
+        })
+    }
+
+    async fn send(&self, sql: &str, params: Params<'_>) -> Result<RowStream, tokio_postgres::Error> {
+        let client = &self.lease.client;
+        if !self.caches_statements.load(Ordering::Relaxed) {
+            // The named statement only supplies the types. It is closed at once, while the session is still ours.
+            let statement = client.prepare(sql).await?;
+            if statement.params().len() != params.len() {
+                return client.query_raw(&statement, params.iter().copied()).await;
+            }
+            let typed: Vec<_> = params.iter().copied().zip(statement.params().iter().cloned()).collect();
+            drop(statement);
+            return client.query_typed_raw(sql, typed).await;
+        }
+        let cached = self.lease.cache().statements.get(sql).cloned();
+        let statement = match cached {
+            Some(statement) => statement,
+            None => {
+                let statement = client.prepare(sql).await?;
+                let statements = &mut self.lease.cache().statements;
+                if statements.len() >= MAX_CACHED_STATEMENTS {
+                    statements.clear();
+                }
+                statements.insert(sql.to_owned(), statement.clone());
+                statement
+            }
+        };
+        client.query_raw(&statement, params.iter().copied()).await
+    }
+
+    /// Sends `sql`, which ends with `COMMIT`.
+    pub(crate) async fn commit(self, sql: &str) -> Result<()> {
+        self.lease.batch(sql).await.map_err(|error| commit_error(&error))?;
+        self.lease.release();
+        Ok(())
+    }
+}

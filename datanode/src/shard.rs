@@ -1,0 +1,130 @@
+//! A sharded service with its state in memory and a transactional store behind it. The tutorial is `docs/embedding.md`.
+//!
+//! Implement [`Shard`] for the state of one region, start a [`Node`], and call [`Node::write`] and [`Node::read`] with a key. The
+//! runtime finds the region, fences the write, handles unknown outcomes and moves regions. All regions of the keyspace share one
+//! [`Store`], such as the one in the crate `datanode-postgres`.
+//!
+//! # Guarantees
+//!
+//! - The state changes only after a commit, and is loaded again whenever the region's owner or range changes.
+//! - After a commit with an unknown outcome, the state is loaded again before the next write or read.
+//! - A region runs one write at a time. Reads do not wait for it, and see every write that was acknowledged before they began.
+//! - A write ends within the limits in [`NodeOptions`]. Dropping its future, or a panic, leaves the state and the store in agreement.
+//!
+//! # Mistakes that do not compile
+//!
+//! This service compiles. Each example after it changes one line.
+//!
+#![doc = crate::shard::example!("", "", "", "")]
+//!
+//! The state cannot change before the commit (E0596), so it cannot outlive a commit that failed:
+//!
+#![doc = crate::shard::example!("compile_fail,E0596", "", "turn.state.0 += 1;", "")]
+//!
+//! Only the runtime can commit (E0507), so an unknown outcome cannot go unnoticed:
+//!
+#![doc = crate::shard::example!("compile_fail,E0507", "", "store.commit(*turn.tx).await?;", "")]
+//!
+//! A new owner cannot continue with an earlier state, because `load` gets none (E0424):
+//!
+#![doc = crate::shard::example!("compile_fail,E0424", "let count = self.0;", "", "")]
+//!
+//! A read cannot keep the state for later (a lifetime error):
+//!
+#![doc = crate::shard::example!("compile_fail", "", "", "let kept = node.read(\"key\", |state| state).await?;")]
+//!
+//! There is no write without a key, because a node hands out no guards (E0599):
+//!
+#![doc = crate::shard::example!("compile_fail,E0599", "", "", "let guard = node.keeper().write_guard(RegionId(1));")]
+
+mod error;
+mod forward;
+#[cfg(feature = "http")]
+pub mod http;
+mod node;
+mod options;
+mod read;
+mod region;
+pub(crate) mod server;
+mod store;
+#[cfg(test)]
+#[cfg(feature = "testing")]
+mod tests;
+mod virtual_time;
+mod write;
+
+pub use error::{Error, Result};
+pub use metasrv_proto::admin::KeyRange;
+#[cfg(feature = "testing")]
+pub(crate) use node::Compare;
+pub use node::Node;
+pub use options::NodeOptions;
+pub use store::{Claim, Store};
+pub use virtual_time::wait_for_io;
+pub use write::Turn;
+
+/// The state of one region, in memory.
+///
+/// The state must be a function of the store's rows: after any write, `apply` must leave the same state that `load` would return.
+/// `TestMetasrv::node` checks that after each write.
+pub trait Shard: Sized + Send + Sync + 'static {
+    /// The keyspace that this service serves. metasrv gives the node no regions of other keyspaces.
+    const KEYSPACE: &'static str;
+
+    /// The store that has the rows of all regions.
+    type Store: Store;
+
+    /// Describes the effect of a committed write on the state.
+    type Change: Send + 'static;
+
+    /// Reads the rows whose [`Turn::place`] lies in `keys`. The region serves no request meanwhile. The transaction is rolled back.
+    ///
+    /// # Errors
+    /// An error or a panic leaves the region without a state. metasrv then opens it again, on this node or another.
+    fn load(tx: &<Self::Store as Store>::Tx, keys: &KeyRange) -> impl Future<Output = Result<Self>> + Send;
+
+    /// Updates the state after a commit. After a panic here, the write still succeeds and the state is loaded again.
+    fn apply(&mut self, change: Self::Change);
+
+    /// Returns the size of the state, for `metactl` and for splits by size. It is called after each change, so it must be cheap.
+    fn approximate_bytes(&self) -> u64 {
+        0
+    }
+}
+
+/// Builds a doc test from one template, so that a test that must not compile differs from the compiling one in a single line.
+macro_rules! example {
+    ($attributes:literal, $in_load:literal, $in_work:literal, $in_handler:literal) => {
+        concat!(
+            "```",
+            $attributes,
+            "\n",
+            "# use datanode::{RegionId, shard::*};\n",
+            "# struct Counter<St>(u64, Option<St>);\n",
+            "# impl<St: Store> Shard for Counter<St> {\n",
+            "#     const KEYSPACE: &'static str = \"counters\";\n",
+            "#     type Store = St;\n",
+            "#     type Change = u64;\n",
+            "#     fn apply(&mut self, count: u64) { self.0 = count }\n",
+            "async fn load(tx: &St::Tx, keys: &KeyRange) -> Result<Self> {\n",
+            "    let count = 0; ",
+            $in_load,
+            "\n",
+            "    Ok(Counter(count, None))\n",
+            "}\n",
+            "# }\n",
+            "# async fn increment<St: Store>(node: &Node<Counter<St>>, store: &St) -> Result<()> {\n",
+            "node.write(\"key\", async |turn| {\n",
+            "    let count = turn.state.0 + 1; ",
+            $in_work,
+            "\n",
+            "    Ok((Some(count), ()))\n",
+            "}).await?; ",
+            $in_handler,
+            "\n",
+            "# Ok(()) }\n",
+            "```"
+        )
+    };
+}
+use example;

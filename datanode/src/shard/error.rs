@@ -1,0 +1,121 @@
+//! The errors of the shard layer, and how they travel between nodes.
+
+use std::any::Any;
+use std::fmt::Display;
+use std::panic::AssertUnwindSafe;
+
+use futures_util::FutureExt as _;
+use metasrv_core::id::Epoch;
+use tonic::Status;
+use tonic::metadata::MetadataValue;
+
+use crate::region_work::panic_message;
+use crate::{NotAdmitted, NotWritable, RegionError};
+
+/// The gRPC metadata key and HTTP header that mark a reply as [`RETRY`] or [`UNKNOWN`]. Forwarding repeats only marked replies, so a
+/// service may use any status code for its own errors.
+pub(super) const OUTCOME: &str = "metasrv-outcome";
+pub(super) const RETRY: &str = "retry";
+pub(super) const UNKNOWN: &str = "unknown";
+
+/// The result of a call in the shard layer.
+pub type Result<T, E = Error> = std::result::Result<T, E>;
+
+/// Why a call failed. Only [`Error::Unknown`] leaves open whether something was written.
+///
+/// | error | gRPC | HTTP | forwarding |
+/// | --- | --- | --- | --- |
+/// | `Retry`, `Fenced` | `FAILED_PRECONDITION` | 503 | sends the request again |
+/// | `Rejected` | `ABORTED` | 422 | returns the error |
+/// | `Failed` | `ABORTED` | 500 | returns the error |
+/// | `Unknown` | `UNAVAILABLE` | 504 | repeats only idempotent requests |
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum Error {
+    /// The key cannot be served here at the moment, or the store is unavailable.
+    #[error("{0}")]
+    Retry(String),
+    /// The store has another owner for the region.
+    #[error("the region has another owner: the store is at epoch {newest}")]
+    Fenced {
+        /// The region's epoch in the store.
+        newest: Epoch,
+    },
+    /// The service or a constraint of the store refused the request.
+    #[error("{0}")]
+    Rejected(String),
+    /// The program or its configuration is wrong: invalid SQL, a panic, or an unsafe setting.
+    #[error("{0}")]
+    Failed(String),
+    /// A commit was sent, and may have succeeded.
+    #[error("the outcome is unknown: {0}")]
+    Unknown(String),
+}
+
+impl Error {
+    /// Returns [`Error::Rejected`] with this message.
+    pub fn rejected(reason: impl Display) -> Error {
+        Error::Rejected(reason.to_string())
+    }
+
+    /// Returns [`Error::Failed`] with this message.
+    pub fn failed(cause: impl Display) -> Error {
+        Error::Failed(cause.to_string())
+    }
+
+    /// Returns the value of the [`OUTCOME`] mark, or `None` if the error is final.
+    pub(super) fn outcome(&self) -> Option<&'static str> {
+        match self {
+            Error::Retry(_) | Error::Fenced { .. } => Some(RETRY),
+            Error::Unknown(_) => Some(UNKNOWN),
+            Error::Rejected(_) | Error::Failed(_) => None,
+        }
+    }
+
+    pub(super) fn from_panic(function: &str, panic: &(dyn Any + Send)) -> Error {
+        Error::Failed(format!("{function} panicked: {}", panic_message(panic)))
+    }
+}
+
+impl From<Error> for Status {
+    fn from(error: Error) -> Status {
+        status_with_outcome(error.outcome(), error.to_string())
+    }
+}
+
+impl From<Error> for RegionError {
+    fn from(error: Error) -> RegionError {
+        match error {
+            Error::Fenced { newest } => RegionError::fenced(newest),
+            other => RegionError::new(other.to_string()),
+        }
+    }
+}
+
+pub(super) fn not_admitted(error: NotAdmitted) -> Error {
+    Error::Retry(error.to_string())
+}
+
+pub(super) fn not_writable(error: NotWritable) -> Error {
+    not_admitted(error.into())
+}
+
+pub(super) fn status_with_outcome(outcome: Option<&'static str>, message: String) -> Status {
+    let Some(outcome) = outcome else { return Status::aborted(message) };
+    let mut status =
+        if outcome == RETRY { Status::failed_precondition(message) } else { Status::unavailable(message) };
+    status.metadata_mut().insert(OUTCOME, MetadataValue::from_static(outcome));
+    status
+}
+
+pub(super) fn has_outcome(status: &Status, outcome: &str) -> bool {
+    status.metadata().get(OUTCOME).is_some_and(|mark| mark == outcome)
+}
+
+/// Awaits a call into the user's code, and turns a panic into [`Error::Failed`].
+pub(super) async fn catch_panic<T>(function: &str, call: impl Future<Output = Result<T>>) -> Result<T> {
+    AssertUnwindSafe(call)
+        .catch_unwind()
+        .await
+        .unwrap_or_else(|panic| Err(Error::from_panic(function, &*panic)))
+}

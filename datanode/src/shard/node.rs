@@ -1,0 +1,334 @@
+//! [`Node`]: its start and stop, and the care for regions that requests share.
+
+use std::fmt::Display;
+use std::pin::pin;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, OnceLock, Weak};
+use std::time::Duration;
+
+use metasrv_client::MetaClient;
+use metasrv_core::id::RegionId;
+use metasrv_core::time::Clock;
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::OwnedMutexGuard;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::error::not_admitted;
+use super::forward::Forwarder;
+use super::region::Region;
+use super::server::Server;
+use super::{Error, NodeOptions, Result, Shard};
+use crate::{
+    HeartbeatTask, HeartbeatTaskOptions, NotAdmitted, RegionAliveKeeper, SystemClock, TaskEnd, WriteGuard,
+};
+
+/// Number of failed probes in a row after which a node gives up its regions.
+const MAX_FAILED_PROBES: u32 = 3;
+
+/// Longest time that a request waits here for a region that is being split, merged or moved.
+pub(super) const ADMIT_WAIT: Duration = Duration::from_secs(1);
+
+/// Interval at which a request checks whether the new epoch of its region is ready.
+pub(super) const REOPEN_POLL: Duration = Duration::from_millis(1);
+
+/// Time that metasrv has to close a fenced region before the node reports it.
+const CLOSE_WAIT: Duration = Duration::from_secs(1);
+
+const START_POLL: Duration = Duration::from_millis(5);
+
+/// Compares the state in memory with a freshly loaded one, and describes any difference.
+pub(crate) type Compare<S> = fn(&S, &S) -> Option<String>;
+
+/// One process of a sharded service. Clones are cheap. Dropping the last clone stops the node as a crash would.
+pub struct Node<S: Shard> {
+    pub(super) shared: Arc<Shared<S>>,
+    pub(super) forwarder: Arc<Forwarder>,
+    running: Arc<Running>,
+}
+
+/// The parts that background tasks use. They do not keep the node running.
+pub(super) struct Shared<S: Shard> {
+    pub server: Arc<Server<S>>,
+    pub keeper: Arc<RegionAliveKeeper>,
+    /// Set in tests, to verify the state after each write.
+    pub compare: Option<Compare<S>>,
+    /// The first difference that `compare` found.
+    pub mismatch: OnceLock<String>,
+}
+
+struct Running {
+    heartbeats: HeartbeatTask,
+    _background: JoinSet<()>,
+}
+
+impl<S: Shard> Clone for Node<S> {
+    fn clone(&self) -> Node<S> {
+        Node {
+            shared: Arc::clone(&self.shared),
+            forwarder: Arc::clone(&self.forwarder),
+            running: Arc::clone(&self.running),
+        }
+    }
+}
+
+impl<S: Shard> std::fmt::Debug for Node<S> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Node").field("id", &self.id()).field("keyspace", &S::KEYSPACE).finish()
+    }
+}
+
+impl<S: Shard> Node<S> {
+    /// Joins the cluster, and returns when metasrv and the store have answered. `client` comes from [`MetaClient::datanode`]. `addr`
+    /// is the `host:port` at which other nodes reach your server; bind it first.
+    ///
+    /// # Errors
+    /// The arguments are invalid, metasrv does not answer in time, or the store fails its probe.
+    pub async fn start(client: MetaClient, addr: impl Into<String>, store: S::Store) -> Result<Node<S>> {
+        Node::start_with(client, addr, store, NodeOptions::default()).await
+    }
+
+    /// Like [`Node::start`], with other limits.
+    ///
+    /// # Errors
+    /// As for [`Node::start`].
+    pub async fn start_with(
+        client: MetaClient,
+        addr: impl Into<String>,
+        store: S::Store,
+        options: NodeOptions,
+    ) -> Result<Node<S>> {
+        Node::start_on(Arc::new(SystemClock), None, client, addr.into(), store, options).await
+    }
+
+    pub(crate) async fn start_on(
+        clock: Arc<dyn Clock>,
+        compare: Option<Compare<S>>,
+        client: MetaClient,
+        addr: String,
+        store: S::Store,
+        options: NodeOptions,
+    ) -> Result<Node<S>> {
+        options.validate()?;
+        let server = Arc::new(Server::<S>::new(store, options.clone()));
+        let mut task_options = HeartbeatTaskOptions::new(client.clone(), addr, server.clone());
+        task_options.info = options.info;
+        let heartbeats = HeartbeatTask::with_clock(task_options.with_keyspaces([S::KEYSPACE]), clock);
+        let heartbeats = heartbeats.map_err(Error::failed)?;
+        let keeper = Arc::clone(heartbeats.keeper());
+        keeper.index_ranges();
+        heartbeats.start();
+        wait_for_metasrv(&heartbeats, &client, options.start_timeout).await?;
+        server.installation.store(client.installation(), Ordering::Relaxed);
+        server.probe().await?;
+
+        let shared = Arc::new(Shared { server, keeper, compare, mismatch: OnceLock::new() });
+        let forwarder = Arc::new(Forwarder::new(client, S::KEYSPACE, options.forward_timeout));
+        let mut background = JoinSet::new();
+        background.spawn(Arc::clone(&forwarder).prefetch_routes());
+        if let Some(interval) = options.probe_interval {
+            background.spawn(probe_store(Arc::downgrade(&shared), interval));
+        }
+        Ok(Node { shared, forwarder, running: Arc::new(Running { heartbeats, _background: background }) })
+    }
+
+    /// Returns this node's id.
+    pub fn id(&self) -> u64 {
+        self.running.heartbeats.node_id()
+    }
+
+    /// Runs your `server` until SIGTERM or SIGINT, then stops in order: the server keeps running while the regions move away.
+    ///
+    /// # Errors
+    /// The server failed, or a newer process has taken this node's id.
+    pub async fn run<E: Display>(&self, server: impl IntoFuture<Output = Result<(), E>>) -> Result<()> {
+        let mut terminate = signal(SignalKind::terminate()).map_err(Error::failed)?;
+        let mut interrupt = signal(SignalKind::interrupt()).map_err(Error::failed)?;
+        let stop = async move {
+            tokio::select! {
+                _ = terminate.recv() => {}
+                _ = interrupt.recv() => {}
+            }
+        };
+        self.run_until(server, stop).await
+    }
+
+    /// Like [`Node::run`], for a program that handles signals itself. The orderly stop begins when `stop` resolves.
+    ///
+    /// # Errors
+    /// As for [`Node::run`].
+    pub async fn run_until<E: Display>(
+        &self,
+        server: impl IntoFuture<Output = Result<(), E>>,
+        stop: impl Future<Output = ()>,
+    ) -> Result<()> {
+        let server = server.into_future();
+        let mut server = pin!(async {
+            server.await.map_err(|error| Error::Failed(format!("the server failed: {error}")))
+        });
+        let served = tokio::select! {
+            () = stop => None,
+            served = &mut server => Some(served),
+            end = self.running.heartbeats.ended() => return into_result(end),
+        };
+        let Some(served) = served else {
+            let mut shutdown = pin!(self.shutdown());
+            let served = tokio::select! {
+                () = &mut shutdown => return Ok(()),
+                served = server => served,
+            };
+            shutdown.await;
+            return served;
+        };
+        self.shutdown().await;
+        served
+    }
+
+    /// Moves the regions to other nodes, leaves the cluster, and waits for requests in progress. Regions that cannot move are logged,
+    /// and fail over once another node is available.
+    pub async fn shutdown(&self) {
+        self.forwarder.begin_stop();
+        if let Err(error) = self.running.heartbeats.shutdown(self.shared.server.options.stop_timeout).await {
+            tracing::warn!(%error, "stopping although regions have not moved");
+        }
+        self.forwarder.drain().await;
+    }
+}
+
+impl<S: Shard> Shared<S> {
+    /// Returns the id of the open region that has `key`, and the region unless it is still arriving.
+    pub fn locate(&self, key: &[u8]) -> Result<(RegionId, Option<Arc<Region<S>>>)> {
+        self.panic_on_mismatch();
+        let id = self.keeper.open().find(key);
+        let id = id.ok_or_else(|| Error::Retry("this node does not own the key".to_owned()))?;
+        match self.server.region(id) {
+            Some(region) if region.is_given_up() => Err(Error::Retry(format!(
+                "this node has given up region {id}; see `metactl why region {id}`"
+            ))),
+            region => Ok((id, region)),
+        }
+    }
+
+    /// Waits until `wait_until` for the right to write `key`. Returns `None` if the caller should locate the key again.
+    pub async fn admit(&self, id: RegionId, key: &[u8], wait_until: Instant) -> Result<Option<WriteGuard>> {
+        match self.keeper.admit(id, key, wait_until.saturating_duration_since(Instant::now())).await {
+            Ok(guard) => Ok(Some(guard)),
+            Err(NotAdmitted::OtherRegion { has: Some(_), .. }) => Ok(None),
+            Err(error) => Err(not_admitted(error)),
+        }
+    }
+
+    /// Takes the region's turn, and loads its state if that was discarded. The load continues if the caller is dropped.
+    pub async fn take_turn(self: &Arc<Self>, region: &Arc<Region<S>>) -> Result<OwnedMutexGuard<()>> {
+        let turn = Arc::clone(&region.turn).lock_owned().await;
+        if region.with_state(|state| state.is_some()) {
+            return Ok(turn);
+        }
+        let (shared, region) = (Arc::clone(self), Arc::clone(region));
+        let reload = tokio::spawn(async move { shared.reload(&region).await.map(|()| turn) });
+        reload.await.map_err(|error| Error::Retry(error.to_string()))?
+    }
+
+    /// Loads a discarded state, or gives the region up. The caller holds the turn, and no write guard.
+    pub async fn reload(&self, region: &Region<S>) -> Result<()> {
+        let id = region.claim.region;
+        let gone = || Error::Retry(format!("region {id} has left this node"));
+        if region.is_given_up() {
+            return Err(gone());
+        }
+        let loaded = tokio::select! {
+            biased;
+            () = region.closed() => return Err(gone()),
+            loaded = self.server.load(region.claim, &region.range) => loaded,
+        };
+        let state = loaded.map_err(|error| {
+            let why = format!("region {id} could not be loaded again: {error}");
+            self.give_up(region, &why);
+            Error::Retry(why)
+        })?;
+        region.set_state(Some(state));
+        Ok(())
+    }
+
+    /// Stops serving the region, and asks metasrv to open it under a higher epoch.
+    pub fn give_up(&self, region: &Region<S>, why: &str) {
+        let (id, epoch) = (region.claim.region, region.claim.epoch);
+        self.keeper.give_up(id, epoch, why);
+        // The keeper ignores a region that it has not registered yet. The next failure gives that region up.
+        if self.keeper.stopped(id) >= epoch {
+            region.mark_given_up();
+        }
+    }
+
+    /// Stops serving a region that the store has fenced. In a migration that is routine, and metasrv closes the region at once. If it
+    /// does not, metasrv is told.
+    pub fn give_up_if_fenced(&self, region: &Arc<Region<S>>, error: &Error) {
+        if !matches!(error, Error::Fenced { .. }) || region.mark_given_up() {
+            return;
+        }
+        let (keeper, region, why) = (Arc::clone(&self.keeper), Arc::clone(region), error.to_string());
+        tokio::spawn(async move {
+            if timeout(CLOSE_WAIT, region.closed()).await.is_err() {
+                keeper.give_up(region.claim.region, region.claim.epoch, why);
+            }
+        });
+    }
+
+    /// Fails the test after a verification has failed. Every later call fails too, so that a retry cannot hide the mistake.
+    #[allow(clippy::panic)]
+    pub fn panic_on_mismatch(&self) {
+        if let Some(mismatch) = self.mismatch.get() {
+            panic!("{mismatch}");
+        }
+    }
+}
+
+async fn wait_for_metasrv(heartbeats: &HeartbeatTask, client: &MetaClient, limit: Duration) -> Result<()> {
+    let answered = async {
+        while heartbeats.responses() == 0 {
+            if heartbeats.has_ended() {
+                return into_result(heartbeats.ended().await);
+            }
+            sleep(START_POLL).await;
+        }
+        Ok(())
+    };
+    timeout(limit, answered).await.map_err(|_| {
+        let (peers, id) = (client.peers().join(","), client.member_id());
+        Error::Retry(format!(
+            "metasrv at {peers} did not accept node {id} within {limit:?}. Check that it runs, and that no other process \
+             has this id: `metactl --metasrv {peers} node list`"
+        ))
+    })?
+}
+
+fn into_result(end: TaskEnd) -> Result<()> {
+    match end {
+        TaskEnd::Stopped => Ok(()),
+        TaskEnd::Superseded(why) => {
+            Err(Error::Failed(format!("another process has taken this node's id: {why}")))
+        }
+        TaskEnd::Failed(why) => Err(Error::Failed(format!("the heartbeat task failed: {why}"))),
+    }
+}
+
+/// Gives up all regions while the store keeps failing, so that a node that reaches the store can serve them.
+async fn probe_store<S: Shard>(shared: Weak<Shared<S>>, interval: Duration) {
+    let mut failures = 0_u32;
+    loop {
+        sleep(interval).await;
+        let Some(shared) = shared.upgrade() else { return };
+        let Err(error) = shared.server.probe().await else {
+            failures = 0;
+            continue;
+        };
+        failures = failures.saturating_add(1);
+        if failures <= MAX_FAILED_PROBES {
+            tracing::warn!(%error, failures, "the store failed a probe");
+        }
+        if failures >= MAX_FAILED_PROBES {
+            let why = format!("the store failed {failures} probes: {error}");
+            shared.server.regions().iter().for_each(|region| shared.give_up(region, &why));
+        }
+    }
+}

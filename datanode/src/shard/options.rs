@@ -1,0 +1,71 @@
+//! The limits of a [`Node`](super::Node).
+
+use std::time::Duration;
+
+use super::{Error, Result};
+use crate::NodeInfo;
+
+/// Longest accepted time limit. It keeps deadlines from overflowing.
+const MAX_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
+
+/// Options for [`Node::start_with`](super::Node::start_with). Start from `NodeOptions::default()`.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct NodeOptions {
+    /// Time from the call of `write` to the start of its commit; also the limit of a read. Default: 3 s.
+    pub request_timeout: Duration,
+    /// Time for a commit. After that its outcome is unknown. Default: 3 s.
+    pub commit_timeout: Duration,
+    /// Time for [`Shard::load`](super::Shard::load). Default: 5 minutes.
+    pub load_timeout: Duration,
+    /// Time for forwarding a request, with all attempts. It should outlast a failover. Default: 15 s.
+    pub forward_timeout: Duration,
+    /// Time for metasrv's first answer. Default: 30 s.
+    pub start_timeout: Duration,
+    /// Time for moving the regions away in an orderly stop. Default: 25 s.
+    pub stop_timeout: Duration,
+    /// Number of writes that one region holds, running or waiting. Further ones get [`Error::Retry`]. Default: 1,024.
+    pub max_queued_writes: usize,
+    /// Time between probes of the store. After three failures in a row, the node gives up its regions. `None` switches probes off.
+    /// Default: 1 s.
+    pub probe_interval: Option<Duration>,
+    /// The node's version, and its zone, host and weight for placement.
+    pub info: NodeInfo,
+}
+
+impl Default for NodeOptions {
+    fn default() -> NodeOptions {
+        NodeOptions {
+            request_timeout: Duration::from_secs(3),
+            commit_timeout: Duration::from_secs(3),
+            load_timeout: Duration::from_secs(300),
+            forward_timeout: Duration::from_secs(15),
+            start_timeout: Duration::from_secs(30),
+            stop_timeout: Duration::from_secs(25),
+            max_queued_writes: 1_024,
+            probe_interval: Some(Duration::from_secs(1)),
+            info: NodeInfo::default(),
+        }
+    }
+}
+
+impl NodeOptions {
+    pub(super) fn validate(&self) -> Result<()> {
+        let durations = [
+            ("request_timeout", self.request_timeout),
+            ("commit_timeout", self.commit_timeout),
+            ("load_timeout", self.load_timeout),
+            ("forward_timeout", self.forward_timeout),
+            ("start_timeout", self.start_timeout),
+            ("stop_timeout", self.stop_timeout),
+            ("probe_interval", self.probe_interval.unwrap_or(MAX_TIMEOUT)),
+        ];
+        if let Some((name, value)) = durations.iter().find(|(_, it)| it.is_zero() || *it > MAX_TIMEOUT) {
+            return Err(Error::Failed(format!("{name} must be above zero and at most a day, not {value:?}")));
+        }
+        if !(1..=1 << 24).contains(&self.max_queued_writes) {
+            return Err(Error::failed("max_queued_writes must be between 1 and 16,777,216"));
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,99 @@
+//! The read path: look at the state, then confirm with the store that this node still owned the region.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep, timeout};
+
+use super::node::{ADMIT_WAIT, Node, REOPEN_POLL, Shared};
+use super::region::Region;
+use super::{Error, Result, Shard};
+use crate::{NotConfirmed, ReadGuard};
+
+impl<S: Shard> Node<S> {
+    /// Returns what `look` finds in the state of the key's region. The result includes every write that was acknowledged before this
+    /// call. It costs one query to the store, which concurrent reads share.
+    ///
+    /// `look` must use only the data of `key`, and should be quick: the region applies no change meanwhile.
+    ///
+    /// # Errors
+    /// [`Error::Retry`] or [`Error::Fenced`] if another node owns the key, or the store does not answer.
+    pub async fn read<T>(&self, key: impl AsRef<[u8]>, look: impl FnOnce(&S) -> T) -> Result<T> {
+        self.shared.read(key.as_ref(), None, look).await
+    }
+
+    /// Like [`Node::read`], but may miss writes that another node acknowledged within the last `age`. It queries the store at most once
+    /// per `age` and region.
+    ///
+    /// # Errors
+    /// As for [`Node::read`].
+    pub async fn read_within<T>(
+        &self,
+        key: impl AsRef<[u8]>,
+        age: Duration,
+        look: impl FnOnce(&S) -> T,
+    ) -> Result<T> {
+        self.shared.read(key.as_ref(), Some(age), look).await
+    }
+}
+
+impl<S: Shard> Shared<S> {
+    async fn read<T>(
+        self: &Arc<Self>,
+        key: &[u8],
+        age: Option<Duration>,
+        look: impl FnOnce(&S) -> T,
+    ) -> Result<T> {
+        let limit = self.server.options.request_timeout;
+        let read = async {
+            let (region, guard, output) = self.look(key, look).await?;
+            region.reads.fetch_add(1, Ordering::Relaxed);
+            let confirmed = match age {
+                Some(age) => guard.confirm_within(age).await,
+                None => guard.confirm().await,
+            };
+            let error = match confirmed {
+                Ok(()) => return Ok(output),
+                Err(NotConfirmed::Replaced { newest, .. }) => Error::Fenced { newest },
+                Err(unknown) => Error::Retry(unknown.to_string()),
+            };
+            self.give_up_if_fenced(&region, &error);
+            Err(error)
+        };
+        timeout(limit, read)
+            .await
+            .map_err(|_| Error::Retry(format!("the read did not finish within {limit:?}")))?
+    }
+
+    /// Calls `look` on the state of the guard's epoch.
+    async fn look<T>(
+        self: &Arc<Self>,
+        key: &[u8],
+        mut look: impl FnOnce(&S) -> T,
+    ) -> Result<(Arc<Region<S>>, ReadGuard, T)> {
+        let wait_until = Instant::now() + ADMIT_WAIT;
+        loop {
+            let (id, region) = self.locate(key)?;
+            // The keeper changes a range only with the epoch, so a guard taken before `covers` has the range that was checked.
+            let guard = self.keeper.read_guard(id).ok().filter(|_| self.keeper.covers(id, key).is_ok());
+            let is_current = |(region, guard): &(Arc<Region<S>>, ReadGuard)| {
+                guard.epoch() == region.claim.epoch && region.range.has_key(key)
+            };
+            let Some((region, guard)) = region.zip(guard).filter(is_current) else {
+                drop(self.admit(id, key, wait_until).await?);
+                sleep(REOPEN_POLL).await;
+                continue;
+            };
+            let looked = region.with_state(|state| match state {
+                Some(state) => Ok(look(state)),
+                None => Err(look),
+            });
+            match looked {
+                Ok(output) => return Ok((region, guard, output)),
+                Err(unused) => look = unused,
+            }
+            drop(self.take_turn(&region).await?);
+        }
+    }
+}

@@ -1,0 +1,152 @@
+//! The [`RegionServer`] behind a [`Node`](super::Node): it opens, loads and closes regions.
+
+use std::collections::HashMap;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, PoisonError, RwLock};
+use std::time::Duration;
+
+use async_trait::async_trait;
+use metasrv_core::id::{Epoch, RegionId};
+use tokio::time::timeout;
+
+use super::error::catch_panic;
+use super::region::Region;
+use super::{Claim, Error, KeyRange, NodeOptions, Result, Shard, Store};
+use crate::{
+    Abilities, OpenAs, OpenOptions, OpenRequest, RegionError, RegionRole, RegionServer, RegionStat, Storage,
+};
+
+/// Time limit for raising a region's epoch and recording its range.
+const CLAIM_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Time limit of one probe of the store.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+
+pub(crate) struct Server<S: Shard> {
+    pub(crate) store: S::Store,
+    pub(super) options: NodeOptions,
+    pub(super) installation: AtomicU64,
+    process: u64,
+    regions: RwLock<HashMap<RegionId, Arc<Region<S>>>>,
+}
+
+impl<S: Shard> Server<S> {
+    pub(crate) fn new(store: S::Store, options: NodeOptions) -> Server<S> {
+        let process = rand::random_range(1..1 << 63);
+        Server { store, options, installation: AtomicU64::new(0), process, regions: RwLock::default() }
+    }
+
+    pub(crate) fn claim(&self, installation: u64, region: RegionId, epoch: Epoch) -> Claim {
+        Claim::new(installation, region, epoch, self.process)
+    }
+
+    pub(super) fn region(&self, id: RegionId) -> Option<Arc<Region<S>>> {
+        self.regions.read().unwrap_or_else(PoisonError::into_inner).get(&id).cloned()
+    }
+
+    pub(super) fn regions(&self) -> Vec<Arc<Region<S>>> {
+        self.regions.read().unwrap_or_else(PoisonError::into_inner).values().cloned().collect()
+    }
+
+    /// Loads a state in a fenced transaction. Beginning it settles every earlier commit of the region.
+    pub(crate) async fn load(&self, claim: Claim, range: &KeyRange) -> Result<S> {
+        let load = async {
+            let tx = self.store.begin(claim).await?;
+            S::load(&tx, range).await
+        };
+        within(self.options.load_timeout, "Shard::load", Box::pin(load)).await
+    }
+
+    pub(super) async fn probe(&self) -> Result<()> {
+        let installation = self.installation.load(Ordering::Relaxed);
+        within(PROBE_TIMEOUT, "the probe of the store", self.store.probe(installation)).await
+    }
+
+    /// Fences the region and the source of its take-over. Rows do not name their region, so none has to move.
+    async fn acquire(&self, claim: Claim, request: &OpenRequest) -> Result<()> {
+        self.store.raise(claim).await?;
+        if let Some((part, epoch)) = request.take_over.as_ref().zip(request.source_epoch()) {
+            match self.store.raise(Claim { region: part.from, epoch, ..claim }).await {
+                // The source of a split has an owner of its own, which has fenced the old writer.
+                Err(Error::Fenced { newest }) if !request.is_merge && newest >= epoch => {}
+                raised => raised?,
+            }
+        }
+        match &request.range {
+            Some(range) => self.store.record_range(claim, S::KEYSPACE, range).await,
+            None => Ok(()),
+        }
+    }
+
+    fn remove(&self, id: RegionId) {
+        let removed = self.regions.write().unwrap_or_else(PoisonError::into_inner).remove(&id);
+        if let Some(region) = removed {
+            region.close();
+        }
+    }
+}
+
+async fn within<T>(limit: Duration, name: &str, call: impl Future<Output = Result<T>>) -> Result<T> {
+    let ended = timeout(limit, catch_panic(name, call)).await;
+    ended.map_err(|_| Error::Retry(format!("{name} did not finish within {limit:?}")))?
+}
+
+#[async_trait]
+impl<S: Shard> RegionServer for Server<S> {
+    async fn open(&self, region: RegionId, options: OpenOptions) -> Result<(), RegionError> {
+        if options.kind == OpenAs::Leader {
+            return self.open_for_writing(&OpenRequest::new(region, options.epoch)).await;
+        }
+        // A node without its store must fail here, while the present owner still writes.
+        self.remove(region);
+        Ok(self.probe().await?)
+    }
+
+    async fn open_for_writing(&self, request: &OpenRequest) -> Result<(), RegionError> {
+        self.remove(request.region);
+        let claim = self.claim(request.installation, request.region, request.epoch);
+        within(CLAIM_TIMEOUT, "raising the epoch in the store", Box::pin(self.acquire(claim, request)))
+            .await?;
+        // An open without a range only fences a region that was dropped or merged.
+        let Some(range) = &request.range else { return Ok(()) };
+        let region = Region::new(claim, range.clone(), self.options.max_queued_writes);
+        region.set_state(Some(self.load(claim, range).await?));
+        self.regions.write().unwrap_or_else(PoisonError::into_inner).insert(request.region, Arc::new(region));
+        Ok(())
+    }
+
+    async fn close(&self, region: RegionId) -> Result<(), RegionError> {
+        self.remove(region);
+        Ok(())
+    }
+
+    async fn set_role(&self, _: RegionId, _: Epoch, _: RegionRole) {}
+
+    async fn flush(&self, _: RegionId) -> Result<(), RegionError> {
+        Ok(())
+    }
+
+    fn stats(&self) -> Vec<RegionStat> {
+        self.regions().iter().map(|region| region.take_stat()).collect()
+    }
+
+    fn storage(&self) -> Option<Storage> {
+        Some(Storage { id: self.store.id(), fences: true })
+    }
+
+    fn abilities(&self) -> Abilities<'_> {
+        Abilities { recovery: self.store.recovery(), ..Abilities::default() }
+    }
+
+    fn takes_ranges(&self) -> bool {
+        true
+    }
+
+    fn writes_until_refused(&self) -> bool {
+        true
+    }
+
+    async fn newest_epoch(&self, region: RegionId) -> Result<Epoch, RegionError> {
+        Ok(self.store.newest_epoch(region).await?)
+    }
+}

@@ -1,0 +1,195 @@
+//! A transactional store in memory with injectable faults, and a shard of counters on it.
+
+use std::collections::{BTreeMap, HashMap};
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
+
+use tokio::time::sleep;
+
+use crate::fencing::{self, Case, TestedStore};
+use crate::shard::{Claim, Error, KeyRange, Result, Shard, Store};
+use crate::{Epoch, RegionId};
+
+/// `apply` panics when a counter with this key changes.
+pub const PANICS_IN_APPLY: &str = "apply panics";
+
+#[derive(Default)]
+struct Database {
+    installation: Option<u64>,
+    /// The owner of each region, and the number of its commits.
+    regions: HashMap<RegionId, (Claim, u64)>,
+    rows: BTreeMap<Vec<u8>, u64>,
+}
+
+/// The faults and counters of one node's connection.
+#[derive(Clone, Default)]
+pub struct Link {
+    pub is_down: bool,
+    /// The next commit returns `Unknown`, after it has landed (`true`) or instead of landing (`false`).
+    pub lose_commit: Option<bool>,
+    pub commit_time: Duration,
+    pub load_time: Duration,
+    pub panics_in_load: bool,
+    /// A planted mistake: the commit does not check the owner.
+    pub skips_fence: bool,
+    pub loads: u32,
+    pub epoch_queries: u32,
+}
+
+#[derive(Clone, Default)]
+pub struct Memory {
+    database: Arc<Mutex<Database>>,
+    link: Arc<Mutex<Link>>,
+}
+
+pub struct Tx {
+    store: Memory,
+    claim: Claim,
+    commits: u64,
+    writes: Mutex<Vec<(Vec<u8>, u64)>>,
+}
+
+impl Memory {
+    /// Returns another connection to the same database.
+    pub fn connect(&self) -> Memory {
+        Memory { database: Arc::clone(&self.database), link: Arc::default() }
+    }
+
+    pub fn link(&self) -> MutexGuard<'_, Link> {
+        self.link.lock().unwrap()
+    }
+
+    pub fn row(&self, key: &str) -> u64 {
+        self.database.lock().unwrap().rows.get(key.as_bytes()).copied().unwrap_or(0)
+    }
+
+    fn database(&self) -> Result<MutexGuard<'_, Database>> {
+        if self.link().is_down {
+            Err(Error::Retry("the link is down".to_owned()))
+        } else {
+            Ok(self.database.lock().unwrap())
+        }
+    }
+}
+
+impl Store for Memory {
+    type Tx = Tx;
+
+    fn id(&self) -> String {
+        "memory".to_owned()
+    }
+
+    async fn raise(&self, claim: Claim) -> Result<()> {
+        let mut database = self.database()?;
+        if *database.installation.get_or_insert(claim.installation) != claim.installation {
+            return Err(Error::failed("another installation"));
+        }
+        let (owner, _) = database.regions.entry(claim.region).or_insert((claim, 0));
+        if owner.epoch < claim.epoch {
+            *owner = claim;
+        }
+        if *owner == claim { Ok(()) } else { Err(Error::Fenced { newest: owner.epoch }) }
+    }
+
+    async fn begin(&self, claim: Claim) -> Result<Tx> {
+        let (owner, commits) = self.database()?.regions[&claim.region];
+        if owner != claim {
+            return Err(Error::Fenced { newest: owner.epoch });
+        }
+        Ok(Tx { store: self.clone(), claim, commits, writes: Mutex::default() })
+    }
+
+    async fn commit(&self, tx: Tx) -> Result<()> {
+        let link = self.link().clone();
+        self.link().lose_commit = None;
+        sleep(link.commit_time).await;
+        let mut database = self.database()?;
+        let (owner, commits) = database.regions[&tx.claim.region];
+        if owner != tx.claim && !link.skips_fence {
+            return Err(Error::Fenced { newest: owner.epoch });
+        } else if commits != tx.commits && !link.skips_fence {
+            return Err(Error::Retry("another transaction committed first".to_owned()));
+        }
+        if link.lose_commit != Some(false) {
+            database.regions.insert(tx.claim.region, (owner, commits + 1));
+            database.rows.extend(tx.writes.into_inner().unwrap());
+        }
+        link.lose_commit.map_or(Ok(()), |_| Err(Error::Unknown("the answer was lost".to_owned())))
+    }
+
+    async fn newest_epoch(&self, region: RegionId) -> Result<Epoch> {
+        self.link().epoch_queries += u32::from(region != RegionId(0));
+        Ok(self.database()?.regions.get(&region).map_or(Epoch(0), |(owner, _)| owner.epoch))
+    }
+}
+
+impl Tx {
+    pub fn set(&self, place: &[u8], value: u64) {
+        self.writes.lock().unwrap().push((place.to_vec(), value));
+    }
+
+    fn rows(&self, keys: &KeyRange) -> Result<Vec<(String, u64)>> {
+        let database = self.store.database()?;
+        let rows = database.rows.iter().filter(|(place, _)| keys.has(place));
+        Ok(rows.map(|(place, value)| (String::from_utf8(place.clone()).unwrap(), *value)).collect())
+    }
+}
+
+impl TestedStore for Memory {
+    async fn put(tx: &Tx, key: &str, value: &str) -> Result<()> {
+        tx.set(key.as_bytes(), value.parse().unwrap());
+        Ok(())
+    }
+
+    async fn scan(tx: &Tx, keys: &KeyRange) -> Result<Vec<(String, String)>> {
+        Ok(tx.rows(keys)?.into_iter().map(|(key, value)| (key, value.to_string())).collect())
+    }
+}
+
+#[derive(PartialEq, Debug)]
+pub struct Counters(pub BTreeMap<String, u64>);
+
+impl Counters {
+    pub fn get(&self, key: &str) -> u64 {
+        self.0.get(key).copied().unwrap_or(0)
+    }
+}
+
+impl Shard for Counters {
+    const KEYSPACE: &'static str = "counters";
+    type Store = Memory;
+    type Change = (String, u64);
+
+    async fn load(tx: &Tx, keys: &KeyRange) -> Result<Counters> {
+        let link = tx.store.link().clone();
+        tx.store.link().loads += 1;
+        assert!(!link.panics_in_load, "planted panic in load");
+        sleep(link.load_time).await;
+        Ok(Counters(tx.rows(keys)?.into_iter().collect()))
+    }
+
+    fn apply(&mut self, (key, count): (String, u64)) {
+        if key == PANICS_IN_APPLY {
+            self.0.clear();
+            panic!("planted panic in apply");
+        }
+        self.0.insert(key, count);
+    }
+
+    fn approximate_bytes(&self) -> u64 {
+        100 * self.0.len() as u64
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn one_call_tests_any_store_and_finds_a_missing_fence() {
+    let options = fencing::TestOptions { opens: 50, ..Default::default() };
+    let database = Memory::default();
+    let report = fencing::test_store_with(options, async || database.connect()).await.unwrap();
+    let untried: Vec<Case> = report.untried.iter().map(|untried| untried.case).collect();
+    assert_eq!(untried, [Case::Restart, Case::HeldCompaction]);
+
+    database.link().skips_fence = true;
+    let violation = fencing::test_store(async || database.clone()).await.unwrap_err();
+    assert_eq!(violation.case, Case::HeldWriter, "{violation}");
+}
