@@ -3,7 +3,7 @@
 .DEFAULT_GOAL := help
 .PHONY: help run test test-current-etcd test-export test-compose test-upgrade lint fmt build bench scale chaos sim model sharding mutations mutations-of-model \
 	mutations-of-sim mutations-of-tests mutants coverage etcd zookeeper deploy-tools promtool dashboard-picture \
-	python-example package test-package crates test-kubernetes helm chromium page-tools lint-page fmt-page lint-tools lint-python s3 interruptions
+	python-example package test-package crates test-kubernetes helm chromium page-tools lint-page fmt-page lint-tools lint-python s3 interruptions postgres
 
 CARGO ?= cargo
 TARGET := $(abspath $(or $(CARGO_TARGET_DIR),target))
@@ -15,7 +15,7 @@ help:
 	@echo 'make test     everything that decides whether a change lands'
 	@echo 'make test-current-etcd  election, failover and what is relied on of etcd, on a current etcd beside that of the system'
 	@echo 'make test-export    the export of spans, which is built by a feature of its own'
-	@echo 'make test-compose   deploy/compose in real containers: needs a Docker engine with docker compose or docker-compose;'
+	@echo 'make test-compose   deploy/compose and examples/accounts in real containers: needs a Docker engine with docker compose or docker-compose;'
 	@echo '              ARGS="--tool docker-compose" for one of them; images are built here, from Debian packages'
 	@echo 'make test-upgrade   this build beside each released commit in one cluster, and a rolling upgrade under load; BASE=COMMIT for one'
 	@echo 'make test-kubernetes  overlays and chart on real clusters, under a writer; ARGS="dev" for one case'
@@ -25,7 +25,8 @@ help:
 	@echo 'make lint     formatting and clippy for Rust, ruff and mypy for Python; make lint-python for Python alone'
 	@echo 'make lint-page  the same for the page of the web console; make fmt-page formats it'
 	@echo 'make bench    figures, side by side with a bare echo, etcd and ZooKeeper; ARGS="--only steady,storm" for parts of it,'
-	@echo '              ARGS="--only object" for regions on a bucket, ARGS="--nodes 1000" for fewer nodes, ARGS="--quick" for whether it works'
+	@echo '              ARGS="--only object" for regions on a bucket, ARGS="--only shard" for the shard layer on PostgreSQL,'
+	@echo '              ARGS="--nodes 1000" for fewer nodes, ARGS="--quick" for whether it works'
 	@echo 'make scale    100,000 regions on 100 datanodes, and what they cost; ARGS="--quick" for whether it works'
 	@echo 'make chaos    real faults and what they cost, three hours; FAULT=leader-kill or FAULT=etcd- for some, ROUNDS=3, ARGS="--quick"'
 	@echo '              FAULT=region- for those of regions: datanodes lost, regions moved, nodes drained'
@@ -58,7 +59,7 @@ EVERYTHING := --workspace --all-targets
 
 # Tests that start programs find them here, built once, before any of them runs.
 test: export METASRV_BIN_DIR := $(TARGET)/debug
-test: lint lint-page etcd python-example deploy-tools promtool chromium s3
+test: lint lint-page etcd postgres python-example deploy-tools promtool chromium s3
 	$(CARGO) build $(EVERYTHING)
 ifeq ($(HAS_NEXTEST),yes)
 	$(CARGO) test --workspace --doc --quiet
@@ -110,7 +111,7 @@ lint-page: page-tools
 fmt-page: page-tools
 	$(PAGE_FMT)
 
-bench: etcd zookeeper chromium s3
+bench: etcd postgres zookeeper chromium s3
 	$(CARGO) build --release -p metasrv -p datanode-reference -p metasrv-tests --bins
 	METASRV_BIN_DIR=$(TARGET)/release $(TARGET)/release/bench $(ARGS)
 
@@ -130,10 +131,11 @@ test-export:
 
 # In debug where time is short: the programs are there already, and figures are those of debug builds.
 PROFILE ?= release
-test-compose: s3
-	$(CARGO) build $(if $(filter debug,$(PROFILE)),$(EVERYTHING),--profile $(PROFILE) -p metasrv -p datanode-reference -p metasrv-tests \
-		--bin metasrv --bin metactl --bin datanode --bin compose)
+test-compose: s3 postgres
+	$(CARGO) build $(if $(filter debug,$(PROFILE)),$(EVERYTHING),--profile $(PROFILE) -p metasrv -p datanode-reference -p metasrv-tests -p accounts \
+		--bin metasrv --bin metactl --bin datanode --bin compose --bin accounts)
 	METASRV_BIN_DIR=$(TARGET)/$(PROFILE) $(TARGET)/$(PROFILE)/compose $(ARGS)
+	tools/test-accounts-compose.sh $(TARGET)/$(PROFILE)
 
 # Needs root, Docker, and micromamba or conda. Programs and images stay in target/kubernetes.
 test-kubernetes: etcd helm s3
@@ -152,7 +154,7 @@ test-package: package
 
 # In one call: none is published, so each finds the others only among those that are packaged with it.
 crates:
-	$(CARGO) package --locked $(addprefix -p metasrv-,proto core client tls trace settings) -p datanode -p datanode-object -p datanode-reference -p metasrv $(ARGS)
+	$(CARGO) package --locked $(addprefix -p metasrv-,proto core client tls trace settings) -p datanode -p datanode-object -p datanode-postgres -p datanode-reference -p metasrv $(ARGS)
 
 # For each released commit: a rolling upgrade, then cluster tests in which every second process is of that commit, in both orders.
 # Its programs and figures are in target/upgrade/COMMIT. The first failure ends the run.
@@ -223,6 +225,9 @@ dashboard-picture: etcd promtool
 
 etcd:
 	@sh tools/install-etcd.sh
+
+postgres:
+	@sh tools/install-postgres.sh
 
 chromium:
 	@sh tools/install-chromium.sh

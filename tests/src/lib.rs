@@ -28,6 +28,7 @@
 //! | `load/` | what `make bench` measures heartbeats with: ten thousand nodes in one process, and other servers beside ours |
 //! | `manifests/` | what is true of compose.yaml and of the Kubernetes manifests, and no schema sees |
 //! | `object/` | regions on a bucket: real S3 servers, a proxy that adds latency, writers, and their benchmark |
+//! | `shard/` | the shard layer: PostgreSQL, a proxy that loses commits, `examples/accounts` under depositors, and the benchmark |
 //! | `observe/` | the dashboard, and whether it, the alert rules and the runbook are true |
 //! | `upgrade/` | what `make test-upgrade` is made of: clusters of two versions, and rolling restarts under load |
 //! | `scale/` | what `make scale` is made of: many regions on many datanodes |
@@ -61,6 +62,7 @@ pub mod relay;
 pub mod replica;
 pub mod scale;
 pub mod secured;
+pub mod shard;
 pub mod small_disk;
 pub mod space;
 pub mod upgrade;

@@ -174,7 +174,8 @@ async fn the_sdk_brings_neither_clap_nor_etcd() {
     .await;
     let has = |name: &str| tree.lines().any(|line| line.starts_with(name));
     assert!(
-        has("tonic") && !["clap", "etcd", "prost-build", "tracing-subscriber"].into_iter().any(has),
+        has("tonic")
+            && !["clap", "etcd", "prost-build", "tracing-subscriber", "tokio-postgres"].into_iter().any(has),
         "{tree}"
     );
 }

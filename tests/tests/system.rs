@@ -67,6 +67,7 @@ mod rolling;
 mod routes;
 mod scale;
 mod settings;
+mod shard;
 mod sharding;
 mod snapshot;
 mod standby;

@@ -9,6 +9,7 @@
 //! | `keyspace` | a cold start with a million routes in a keyspace, beside one without | `load/keyspace.rs` |
 //! | `console` | what 40 readers of the web console cost a leader of 1,000 nodes; how soon the page stands | `load/console.rs` |
 //! | `object` | regions on a real S3 server: puts, pauses, memory, stored bytes and idle requests | `object/bench.rs` |
+//! | `shard` | writes and reads of the shard layer, against plain SQL on the same PostgreSQL server | `shard/bench.rs` |
 //! | `streams` | a thousand nodes that list their regions, held for a while | here |
 //! | `leaders` | leaders killed and told to end, under fifty nodes | here |
 //!
@@ -46,7 +47,7 @@ struct Options {
     /// A few nodes for a few seconds: whether it works, not how well.
     #[arg(long)]
     quick: bool,
-    /// Only these parts: steady, silence, lossy, storm, router, keyspace, console, object, streams, leaders
+    /// Only these parts: steady, silence, lossy, storm, router, keyspace, console, object, shard, streams, leaders
     #[arg(long, value_delimiter = ',', value_name = "PART,…")]
     only: Vec<Part>,
     /// So many nodes in the parts steady and storm, in the place of 10,000; the part console takes at most 1,000
@@ -67,6 +68,7 @@ enum Part {
     Keyspace,
     Console,
     Object,
+    Shard,
     Streams,
     Leaders,
 }
@@ -153,6 +155,9 @@ async fn run(options: Options) -> Result<(), String> {
     }
     if is_wanted(Part::Object) {
         metasrv_tests::object::bench::run(&mut figures).await?;
+    }
+    if is_wanted(Part::Shard) {
+        metasrv_tests::shard::bench::run(&mut figures).await;
     }
     if is_wanted(Part::Streams) {
         hold_streams(&scale, &mut figures).await;

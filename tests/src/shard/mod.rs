@@ -1,0 +1,7 @@
+//! The shard layer on a real PostgreSQL server.
+
+pub mod bench;
+pub mod database;
+pub mod ledger;
+pub mod proxy;
+pub mod service;

@@ -1,0 +1,152 @@
+//! `examples/accounts` under faults. In each test, 16 depositors check that no deposit is lost or doubled and that no read is stale.
+
+use std::time::Duration;
+
+use metasrv_tests::shard::proxy::Loss;
+use metasrv_tests::shard::service::{Depositors, RECOVERY, Service, request};
+use metasrv_tests::wait::eventually;
+use rustix::process::Signal;
+
+use crate::recovery::{on_store, restore};
+
+/// Far above a lease and its failover, and far below any timeout that would free a lock by itself.
+const FAILOVER: Duration = Duration::from_secs(15);
+
+/// Resumes a paused node, and checks that it does not answer from its old state.
+async fn resume_and_read(service: &Service, index: usize) {
+    // The newest stored deposit may not be acknowledged yet.
+    let acknowledged = service.database.number("SELECT balance - 1 FROM accounts WHERE name = 'k15'").await;
+    service.nodes[index].signal(Signal::CONT);
+    let (code, read) = request(&service.addrs[index], "GET", "/accounts/k15", "").await.unwrap();
+    assert!(code == 200 && read.parse::<i64>().unwrap() >= acknowledged, "{code} {read}, not {acknowledged}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_kill_and_an_orderly_stop_lose_no_deposit() {
+    let mut service = Service::start(false).await;
+    let mut depositors = Depositors::start(&service.addrs).await;
+    service.metactl("region migrate 1 --to 3 --wait").await;
+    assert!(service.nodes.remove(2).terminate(RECOVERY).await.success());
+    service.metactl("wait --for idle").await;
+    depositors.progress().await;
+    let owner = service.cluster.regions(0).await.unwrap()[0].node_id;
+    service.nodes[owner as usize - 1].signal(Signal::KILL);
+    depositors.finish(&service.database).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_pause_inside_a_transaction_does_not_hold_up_the_failover() {
+    for is_fenced in [false, true] {
+        let service = Service::start(is_fenced).await;
+        let mut depositors = Depositors::start(&service.addrs[1..]).await;
+        // The table lock holds a write inside its transaction until the process is paused.
+        let locker = service.database.client().await;
+        locker.batch_execute("BEGIN; LOCK accounts").await.unwrap();
+        service
+            .database
+            .wait_for_session("wait_event_type = 'Lock' AND query LIKE 'INSERT INTO accounts%'")
+            .await;
+        service.nodes[0].signal(Signal::STOP);
+        locker.batch_execute("ROLLBACK").await.unwrap();
+        let pause = depositors.progress().await;
+        assert!(pause < FAILOVER, "{pause:?}");
+        assert!(service.nodes.iter().any(|node| node.log().contains("terminated a connection")));
+
+        resume_and_read(&service, 0).await;
+        depositors.finish(&service.database).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_pause_while_receiving_rows_does_not_hold_up_the_failover() {
+    let service = Service::start(true).await;
+    let mut depositors = Depositors::start(&service.addrs[..2]).await;
+    // More rows than the sockets between the server and the node can buffer.
+    let fill =
+        "INSERT INTO accounts SELECT 'z' || n || repeat('x', 2000), 'z', 1 FROM generate_series(1, 25000) n";
+    service.database.execute(fill).await;
+    service.proxy.stall_large_results(true);
+    service.metactl("region migrate 1 --to 3").await;
+    service.database.wait_for_session("wait_event = 'ClientWrite'").await;
+    service.nodes[2].signal(Signal::STOP);
+    service.proxy.stall_large_results(false);
+    let pause = depositors.progress().await;
+    assert!(pause < FAILOVER, "{pause:?}");
+    assert!(service.nodes.iter().any(|node| node.log().contains("terminated a connection")));
+    resume_and_read(&service, 2).await;
+    depositors.finish(&service.database).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn splits_moves_and_merges_lose_no_deposit() {
+    for is_fenced in [false, true] {
+        let service = Service::start(is_fenced).await;
+        let mut depositors = Depositors::start(&service.addrs).await;
+        for verb in ["split", "merge"] {
+            for at in ["k08", "k04", "k12", "k02", "k10", "k14"] {
+                service.metactl(&format!("keyspace {verb} accounts --at {at} --wait")).await;
+                depositors.progress().await;
+            }
+            service.metactl("rebalance").await;
+            service.metactl("wait --for idle").await;
+        }
+        depositors.finish(&service.database).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn lost_commits_and_lost_answers_double_no_deposit() {
+    let service = Service::start(false).await;
+    let mut depositors = Depositors::start(&service.addrs).await;
+    let epoch = async || service.database.number("SELECT max(epoch) FROM metasrv.regions").await;
+    let before = epoch().await;
+    for loss in [Loss::Answer, Loss::Delayed, Loss::Request].repeat(3) {
+        service.proxy.losses().push_back(loss);
+        depositors.progress().await;
+        assert!(service.proxy.losses().is_empty());
+    }
+    assert_eq!(epoch().await, before, "the owner settles each outcome without a failover");
+    depositors.finish(&service.database).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_crash_of_postgresql_is_reported_and_loses_no_deposit() {
+    let mut service = Service::start(true).await;
+    let mut depositors = Depositors::start(&service.addrs).await;
+    service.database.server.restart().unwrap();
+    depositors.progress().await;
+    service.database.server.crash();
+    eventually(RECOVERY, "status reports the outage", async || {
+        let status = metasrv_tests::metactl::on(&service.cluster, "status").await;
+        if status.code == 0 { Err(status.data) } else { Ok(()) }
+    })
+    .await;
+    service.database.server.restart().unwrap();
+    depositors.finish(&service.database).await;
+}
+
+/// The owner of the new region is paused during the restore, and wakes up with its old state.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restore_of_metasrv_across_a_split_loses_no_deposit() {
+    let mut service = Service::start(true).await;
+    let mut depositors = Depositors::start(&service.addrs[..2]).await;
+    on_store(&service.cluster, "snapshot save saved").await;
+    service.metactl("keyspace split accounts --at k08 --wait").await;
+    let regions = service.cluster.regions(0).await.unwrap();
+    service
+        .metactl(&format!(
+            "region migrate {} --to 3 --wait",
+            regions.iter().map(|it| it.region_id).max().unwrap()
+        ))
+        .await;
+    depositors.progress().await;
+
+    service.nodes[2].signal(Signal::STOP);
+    restore(&mut service.cluster).await;
+    depositors.progress().await;
+    resume_and_read(&service, 2).await;
+    service.metactl("wait --for healthy").await;
+    let shown = service.metactl("keyspace show accounts").await;
+    assert!(shown.contains("k08"), "the split is adopted: {shown}");
+    depositors.finish(&service.database).await;
+}

@@ -1,0 +1,332 @@
+//! `datanode-postgres` by itself: the fencing contract, refusals, errors, the pool, TLS, PgBouncer and the stored schema.
+
+use std::time::Duration;
+
+use datanode::fencing::{self, Case, TestOptions};
+use datanode::shard::{Claim, Error, KeyRange, Result, Store as _};
+use datanode::{Epoch, Recovery as _, RegionId};
+use datanode_postgres::testing::CONTRACT_SCHEMA;
+use datanode_postgres::{Options, Postgres};
+use futures_util::future::join_all;
+use metasrv_tests::metactl;
+use metasrv_tests::ports::free_port;
+use metasrv_tests::process::Process;
+use metasrv_tests::shard::database::{Database, url_at};
+use metasrv_tests::wait::{eventually, within};
+
+const SCHEMA: &str = "CREATE TABLE IF NOT EXISTS numbers (n bigint PRIMARY KEY); -- a comment";
+const LIMIT: Duration = Duration::from_secs(30);
+
+fn claim(region: u64, epoch: u64, process: u64) -> Claim {
+    Claim::new(7, RegionId(region), Epoch(epoch), process)
+}
+
+fn range(keyspace_id: u64, start: &[u8], end: &[u8]) -> KeyRange {
+    KeyRange { keyspace_id, start: start.to_vec(), end: end.to_vec(), hashed: false }
+}
+
+/// Returns a store that owns region 1.
+async fn start() -> (Database, Postgres) {
+    let database = Database::start();
+    let store = Postgres::connect(&database.url(), SCHEMA).await.unwrap();
+    store.raise(claim(1, 1, 1)).await.unwrap();
+    (database, store)
+}
+
+/// Commits one statement in region 1.
+async fn commit(store: &Postgres, sql: &str) -> Result<u64> {
+    let tx = store.begin(claim(1, 1, 1)).await?;
+    let rows = tx.execute(sql, &[]).await?;
+    store.commit(tx).await.map(|()| rows)
+}
+
+#[track_caller]
+fn assert_says<T: std::fmt::Debug>(result: Result<T>, cause: &str) {
+    assert!(result.as_ref().is_err_and(|error| error.to_string().contains(cause)), "{cause}: {result:?}");
+}
+
+async fn pass_the_contract(url: &str, options: &Options, opens: usize) {
+    let limits = TestOptions { opens, patience: Duration::from_secs(2), ..TestOptions::default() };
+    let connect = async || Postgres::connect_with(url, CONTRACT_SCHEMA, options.clone()).await.unwrap();
+    let report =
+        fencing::test_store_with(limits, connect).await.unwrap_or_else(|violation| panic!("{violation}"));
+    let untried: Vec<Case> = report.untried.iter().map(|untried| untried.case).collect();
+    assert_eq!(untried, [Case::Restart, Case::HeldCompaction]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn postgresql_passes_the_fencing_contract_as_a_plain_role_under_any_default_isolation() {
+    let database = Database::start();
+    database.execute("ALTER DATABASE postgres SET default_transaction_isolation = serializable").await;
+    database.execute("CREATE ROLE app LOGIN; ALTER DATABASE postgres OWNER TO app").await;
+    pass_the_contract(&database.url().replace("postgres@", "app@"), &Options::default(), 200).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_raise_and_a_commit_survive_a_crash() {
+    let (mut database, store) = start().await;
+    commit(&store, "INSERT INTO numbers VALUES (1)").await.unwrap();
+    store.raise(claim(1, 2, 2)).await.unwrap();
+    database.server.crash();
+    assert!(matches!(store.newest_epoch(RegionId(1)).await, Err(Error::Retry(_))));
+    database.server.restart().unwrap();
+    assert_eq!(commit(&store, "SELECT").await, Err(Error::Fenced { newest: Epoch(2) }));
+    assert_eq!(database.number("SELECT count(*) FROM numbers").await, 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn settings_that_lose_commits_are_refused_at_the_start_and_later() {
+    let (database, store) = start().await;
+    for setting in ["synchronous_commit", "fsync", "full_page_writes"] {
+        let cause =
+            format!("{setting} = off can lose an acknowledged commit. Run `ALTER SYSTEM SET {setting} = on`");
+        for value in ["off", "on"] {
+            database.execute(&format!("ALTER SYSTEM SET {setting} = {value}")).await;
+            database.execute("SELECT pg_reload_conf()").await;
+            eventually(LIMIT, "the setting takes effect", async || match commit(&store, "SELECT").await {
+                result if result.is_ok() == (value == "on") => Ok(()),
+                result => Err(format!("{result:?}")),
+            })
+            .await;
+            if value == "off" {
+                assert_says(Postgres::connect(&database.url(), "").await, &cause);
+                assert_says(commit(&store, "INSERT INTO numbers VALUES (1)").await, &cause);
+                assert_says(store.probe(7).await, &cause);
+                let mut options = Options::default();
+                options.trust_storage = true;
+                let trusting = Postgres::connect_with(&database.url(), "", options).await;
+                assert_eq!(trusting.is_ok(), setting != "synchronous_commit");
+            }
+        }
+    }
+    assert_says(commit(&store, "SET LOCAL synchronous_commit = off").await, "synchronous_commit = off");
+    assert_eq!(database.number("SELECT count(*) FROM numbers").await, 0);
+    assert_says(
+        Postgres::connect(&database.url(), "CREATE UNLOGGED TABLE fast ()").await,
+        "ALTER TABLE fast SET LOGGED",
+    );
+    let read_only = format!("{}?options=-cdefault_transaction_read_only%3Don", database.url());
+    assert_says(Postgres::connect(&read_only, "").await, "read-only");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn errors_name_their_cause_and_their_kind() {
+    let (database, store) = start().await;
+    let absent = free_port();
+    assert_says(Postgres::connect(&url_at(absent), "").await, &format!("127.0.0.1:{absent}"));
+    assert_says(Postgres::connect(&format!("{}x", database.url()), "").await, "\"postgresx\" does not exist");
+    assert_says(Postgres::connect(&database.url(), "CREATE TABEL").await, "schema script failed");
+    assert_says(store.raise(Claim::new(8, RegionId(1), Epoch(9), 1)).await, "DROP SCHEMA metasrv CASCADE");
+    assert_says(store.probe(8).await, "installation 0000000000000007");
+
+    let duplicate = commit(&store, "INSERT INTO numbers VALUES (1), (1)").await;
+    assert!(matches!(&duplicate, Err(Error::Rejected(why)) if why.contains("(n)=(1)")), "{duplicate:?}");
+    for wrong in ["SELEKT", "SELECT $1::int", "COMMIT", "SELECT; COMMIT"] {
+        assert!(matches!(commit(&store, wrong).await, Err(Error::Failed(_))), "{wrong}");
+    }
+    let tx = store.begin(claim(1, 1, 1)).await.unwrap();
+    tx.execute("INSERT INTO numbers VALUES (1)", &[]).await.unwrap();
+    assert!(tx.execute("SELECT 1 / 0", &[]).await.is_err());
+    assert_says(store.commit(tx).await, "current transaction is aborted");
+    assert_eq!(commit(&store, "SELECT * FROM numbers").await, Ok(0));
+
+    database.execute("ALTER TABLE numbers ADD COLUMN note text").await;
+    eventually(LIMIT, "cached statements are replaced", async || {
+        match commit(&store, "SELECT * FROM numbers").await {
+            Err(error) if !matches!(error, Error::Retry(_)) => panic!("{error:?}"),
+            result => result,
+        }
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_pool_is_bounded_reuses_connections_and_keeps_a_reserve() {
+    let (database, mut options) = (Database::start(), Options::default());
+    options.max_connections = 3;
+    let url = format!("{}?application_name=pool", database.url());
+    let store = Postgres::connect_with(&url, SCHEMA, options).await.unwrap();
+    store.raise(claim(1, 1, 1)).await.unwrap();
+    let mut backends = Vec::new();
+    for number in 0..300 {
+        let tx = store.begin(claim(1, 1, 1)).await.unwrap();
+        let sql = format!("SELECT pg_backend_pid(), count(*), {number} FROM pg_prepared_statements");
+        let row = tx.query_one(&sql, &[]).await.unwrap();
+        assert!((1..=256).contains(&row.get::<_, i64>(1)));
+        backends.push(row.get::<_, i32>(0));
+    }
+    backends.dedup();
+    assert_eq!(backends.len(), 1, "a dropped transaction is rolled back, and its connection is kept");
+
+    let _held = store.begin(claim(1, 1, 1)).await.unwrap();
+    let raises = join_all((1..=20).map(|region| store.raise(claim(region, 2, 1))));
+    assert!(within(LIMIT, "raises pass a full pool", raises).await.iter().all(Result::is_ok));
+    assert_eq!(store.newest_epoch(RegionId(20)).await, Ok(Epoch(2)));
+    assert!(
+        database.number("SELECT count(*) FROM pg_stat_activity WHERE application_name = 'pool'").await <= 3
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_keyspace_that_is_created_again_fences_its_predecessor() {
+    let (_database, store) = start().await;
+    store.record_range(claim(1, 1, 1), "names", &range(1, b"", b"")).await.unwrap();
+    let paused = store.begin(claim(1, 1, 1)).await.unwrap();
+    store.raise(claim(2, 1, 2)).await.unwrap();
+    let hashed = KeyRange { hashed: true, ..range(2, b"", b"") };
+    assert_says(store.record_range(claim(2, 1, 2), "names", &hashed).await, "create it with --range");
+    store.record_range(claim(2, 1, 2), "names", &range(2, b"", b"")).await.unwrap();
+    assert!(store.commit(paused).await.is_err());
+    assert!(matches!(commit(&store, "SELECT").await, Err(Error::Fenced { .. })));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn nodes_that_start_together_create_one_schema() {
+    let database = Database::start();
+    let url = database.url();
+    let stores = join_all([(); 8].map(|()| Postgres::connect(&url, SCHEMA))).await;
+    let mut ids: Vec<String> = stores.into_iter().map(|store| store.unwrap().id()).collect();
+    ids.dedup();
+    assert_eq!(ids.len(), 1);
+    database.execute("UPDATE metasrv.storage SET version = 2").await;
+    assert_says(Postgres::connect(&url, "").await, "version 2, and this program supports 1");
+}
+
+/// The fixture is frozen. When a version is added, this test checks its migration.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_database_of_version_1_opens_whole() {
+    let database = Database::start();
+    database.execute(include_str!("../../compat/postgres-1.sql")).await;
+    let store = Postgres::connect(&database.url(), "").await.unwrap();
+    assert_eq!(store.id(), "postgres-fixture");
+    assert_eq!(store.raise(claim(1, 3, 9)).await, Err(Error::Fenced { newest: Epoch(3) }));
+    let list = async |after, limit| -> Vec<_> {
+        let regions = store.stored_regions(RegionId(after), limit).await.unwrap().into_iter();
+        regions.map(|stored| (stored.region.0, stored.epoch.0, stored.ranges)).collect()
+    };
+    let left = vec![(Epoch(1), range(5, b"", b"")), (Epoch(3), range(5, b"", b"m\xff"))];
+    assert_eq!(list(0, 2).await, [(1, 3, left), (2, 2, vec![(Epoch(2), range(5, b"m\xff", b""))])]);
+    assert_eq!(list(2, 2).await, [(3, 4, Vec::new())]);
+
+    store.raise(claim(1, 4, 9)).await.unwrap();
+    assert!(matches!(
+        store.record_range(claim(1, 3, 1), "names", &range(5, b"", b"")).await,
+        Err(Error::Fenced { .. })
+    ));
+    store.record_range(claim(1, 4, 9), "names", &range(5, b"", b"")).await.unwrap();
+    assert_eq!(list(0, 1).await, [(1, 4, vec![(Epoch(4), range(5, b"", b""))])]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn tls_follows_sslmode() {
+    let mut database = Database::start();
+    let [good, other] =
+        ["good", "other"].map(|name| database.server.directory().join(name).display().to_string());
+    let connect = async |url: String| Postgres::connect(&url, "").await;
+    assert_says(connect(format!("{}?sslmode=require", database.url())).await, "TLS");
+    for directory in [&good, &other] {
+        assert_eq!(
+            metactl::bare(&format!("cert dev --directory {directory} --hosts localhost")).await.code,
+            0
+        );
+    }
+    let data = database.server.directory().join("data");
+    let owner = std::os::unix::fs::MetadataExt::uid(&data.metadata().unwrap());
+    for (from, to) in [("replica.pem", "server.crt"), ("replica.key", "server.key"), ("ca.pem", "root.crt")] {
+        std::fs::copy(format!("{good}/{from}"), data.join(to)).unwrap();
+        std::os::unix::fs::chown(data.join(to), Some(owner), None).unwrap();
+    }
+    database.execute("CREATE ROLE certified SUPERUSER LOGIN").await;
+    let rules = "hostssl all certified all trust clientcert=verify-ca\nhostssl all postgres all trust\n";
+    std::fs::write(data.join("pg_hba.conf"), rules).unwrap();
+    std::fs::write(data.join("postgresql.auto.conf"), "ssl = on\nssl_ca_file = 'root.crt'\n").unwrap();
+    database.server.restart().unwrap();
+
+    let at = |host: &str, rest: String| {
+        format!("host={host} hostaddr=127.0.0.1 port={} dbname=postgres {rest}", database.port)
+    };
+    let trusting =
+        |mode: &str, directory: &str| format!("user=postgres sslmode={mode} sslrootcert={directory}/ca.pem");
+    // As a Windows editor saves it.
+    let authority = std::fs::read_to_string(format!("{good}/ca.pem")).unwrap().replace('\n', "\r\n");
+    std::fs::write(format!("{good}/ca.pem"), format!("\u{feff}{authority}")).unwrap();
+    let certified = format!("user=certified sslcert={good}/datanode-1.pem sslkey={good}/datanode-1.key");
+    for accepted in [
+        at("localhost", trusting("verify-full", &good)),
+        at("wrong", trusting("verify-ca", &good)),
+        at("localhost", certified),
+        database.url(),
+    ] {
+        connect(accepted).await.unwrap();
+    }
+    for (refused, cause) in [
+        (at("wrong", trusting("verify-full", &good)), "not valid for name"),
+        (at("localhost", trusting("require", &other)), "invalid peer certificate"),
+        (at("localhost", trusting("verify-full", "/absent")), "cannot use sslrootcert=/absent/ca.pem"),
+        (at("localhost", "user=postgres sslmode=disable".to_owned()), "no encryption"),
+        (at("localhost", "user=certified".to_owned()), "requires a valid client certificate"),
+    ] {
+        assert_says(connect(refused).await, cause);
+    }
+}
+
+/// Starts PgBouncer, and returns it with its URL.
+async fn pgbouncer(database: &Database, mode: &str) -> (Process, String) {
+    let (port, directory) = (free_port(), database.server.directory());
+    let config = format!(
+        "[databases]\npostgres = host=127.0.0.1 port={} user=postgres\n[pgbouncer]\nlisten_addr = 127.0.0.1\nlisten_port = {port}\n\
+         unix_socket_dir =\nauth_type = any\npool_mode = {mode}\ndefault_pool_size = 70\nserver_round_robin = 1\n",
+        database.port
+    );
+    std::fs::write(directory.join("pgbouncer.ini"), config).unwrap();
+    // PgBouncer refuses to run as root.
+    let user: &[&str] =
+        if rustix::process::geteuid().is_root() { &["--reuid=65534", "--pdeathsig=KILL"] } else { &[] };
+    let program = ["/usr/sbin/pgbouncer"]
+        .into_iter()
+        .find(|path| std::fs::exists(path).unwrap())
+        .unwrap_or("pgbouncer");
+    let process = Process::start(
+        "pgbouncer",
+        "setpriv".as_ref(),
+        [user, &[program, "pgbouncer.ini"]].concat(),
+        directory,
+    );
+    eventually(LIMIT, "PgBouncer listens", async || {
+        tokio::net::TcpStream::connect(("127.0.0.1", port)).await
+    })
+    .await;
+    (process, url_at(port))
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_contract_holds_behind_pgbouncer() {
+    for mode in ["session", "transaction"] {
+        let (database, mut options) = (Database::start(), Options::default());
+        let (_process, url) = pgbouncer(&database, mode).await;
+        options.cache_statements = mode == "session";
+        pass_the_contract(&url, &options, 25).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn statement_caching_ends_when_a_pooler_switches_sessions() {
+    let database = Database::start();
+    let (_process, url) = pgbouncer(&database, "transaction").await;
+    let store = Postgres::connect(&url, SCHEMA).await.unwrap();
+    // Concurrent raises make the pooler open several sessions, which it then uses in turn.
+    join_all((1..=8).map(|region| store.raise(claim(region, 1, 1)))).await;
+    for _ in 0..20 {
+        assert_eq!(commit(&store, "INSERT INTO numbers SELECT count(*) FROM numbers").await, Ok(1));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn pgbouncer_in_statement_mode_fails_without_writing() {
+    let database = Database::start();
+    let (_process, url) = pgbouncer(&database, "statement").await;
+    let store = Postgres::connect(&url, SCHEMA).await.unwrap();
+    store.raise(claim(1, 1, 1)).await.unwrap();
+    assert!(commit(&store, "INSERT INTO numbers VALUES (1)").await.is_err());
+    assert_eq!(database.number("SELECT count(*) FROM numbers").await, 0);
+}
