@@ -47,7 +47,7 @@ impl<S: Shard> Shared<S> {
     ) -> Result<T> {
         let limit = self.server.options.request_timeout;
         let read = async {
-            let (region, guard, output) = self.look(key, look).await?;
+            let (region, guard, output) = self.read_state(key, look).await?;
             region.reads.fetch_add(1, Ordering::Relaxed);
             let confirmed = match age {
                 Some(age) => guard.confirm_within(age).await,
@@ -66,8 +66,9 @@ impl<S: Shard> Shared<S> {
             .map_err(|_| Error::Retry(format!("the read did not finish within {limit:?}")))?
     }
 
-    /// Calls `look` on the state of the guard's epoch.
-    async fn look<T>(
+    /// Calls `look` on the in-memory state of the key's region. Returns the region, a read guard for that state's epoch, and the
+    /// result. The result may be stale until the caller confirms the guard.
+    async fn read_state<T>(
         self: &Arc<Self>,
         key: &[u8],
         mut look: impl FnOnce(&S) -> T,

@@ -20,9 +20,10 @@ mod paused {
     use tokio::runtime::{Handle, RuntimeFlavor};
     use tokio::time::Instant;
 
-    /// The clock stands still for this real time, then advances by [`STEP`]. It must advance, because the request may wait for a
-    /// lock that a timer releases.
+    /// Real time for which Tokio's paused clock is held between two steps while a request is pending.
     const HOLD: Duration = Duration::from_millis(50);
+    /// Virtual time by which the clock advances after each [`HOLD`]. Timers must still fire, because the request may wait for a lock
+    /// that a timer releases.
     const STEP: Duration = Duration::from_millis(10);
 
     pub(super) async fn slow_clock_during<T>(request: impl Future<Output = T>) -> T {

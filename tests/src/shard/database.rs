@@ -11,9 +11,9 @@ use crate::wait::eventually;
 
 /// A running server.
 pub struct Database {
-    /// Its processes and files.
+    /// The PostgreSQL server's processes and data directory.
     pub server: TestServer,
-    /// Its port on 127.0.0.1.
+    /// The port at which PostgreSQL listens on 127.0.0.1.
     pub port: u16,
 }
 

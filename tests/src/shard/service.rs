@@ -26,7 +26,7 @@ const DEPOSITORS: usize = 16;
 pub struct Service {
     /// The processes. Node `n` has index `n - 1` here and in `addrs`.
     pub nodes: Vec<Process>,
-    /// Their HTTP addresses.
+    /// The HTTP address of each node.
     pub addrs: Vec<String>,
     /// The proxy through which all nodes reach the database.
     pub proxy: Proxy,
