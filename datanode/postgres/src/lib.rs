@@ -38,6 +38,7 @@ mod error;
 mod pool;
 mod schema;
 mod sql;
+mod statements;
 mod store;
 #[cfg(feature = "testing")]
 pub mod testing;

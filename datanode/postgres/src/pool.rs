@@ -30,6 +30,8 @@ pub(crate) struct Connection {
 #[derive(Default)]
 pub(crate) struct StatementCache {
     pub statements: HashMap<String, Statement>,
+    /// Whether the statements that begin and commit a transaction have been prepared.
+    pub is_fence_prepared: bool,
     /// The server process that ran the last transaction.
     pub backend_pid: Option<i32>,
 }

@@ -1,7 +1,6 @@
 //! [`Postgres`]: fencing, and the record of ranges for recovery.
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -11,9 +10,10 @@ use tokio::time::{sleep, timeout};
 
 use crate::config::{self, Options, RESERVED_CONNECTIONS};
 use crate::epochs::EpochReader;
-use crate::error::statement_error;
+use crate::error::{is_stale_statement, statement_error};
 use crate::pool::{Connector, Pool};
 use crate::sql::{bytea, column, text};
+use crate::statements::Statements;
 use crate::{Tx, schema};
 
 /// Time that a new owner waits for a region's lock before it terminates the holder.
@@ -41,8 +41,7 @@ struct Inner {
     /// For statements that never wait for a lock.
     monitor: Pool,
     epochs: EpochReader,
-    caches_statements: Arc<AtomicBool>,
-    commit_sql: String,
+    statements: Arc<Statements>,
 }
 
 impl std::fmt::Debug for Postgres {
@@ -86,9 +85,7 @@ impl Postgres {
             reserve: Pool::new(&connector, 1)?,
             epochs: EpochReader::spawn(monitor.clone()),
             monitor,
-            caches_statements: Arc::new(AtomicBool::new(options.cache_statements)),
-            // After a failed statement, a plain COMMIT would roll back and report success. The SELECT fails instead.
-            commit_sql: format!("SELECT metasrv.check_settings({}); COMMIT", options.trust_storage),
+            statements: Arc::new(Statements::new(&options)),
         })))
     }
 
@@ -97,11 +94,22 @@ impl Postgres {
         format!("{}, '{}', {}", text(&self.0.id), installation.cast_signed(), self.0.trust_storage)
     }
 
+    /// Begins a transaction and locks the claim's region. The inner error is the failure of that statement.
+    async fn try_begin(&self, claim: Claim) -> Result<Result<Tx, tokio_postgres::Error>> {
+        let lease = self.0.transactions.get().await?;
+        let sql = self.0.statements.begin(&lease, &claim_arguments(claim));
+        let row = match self.evicting(|| claimable(claim), BEGIN_LOCK_WAIT, lease.batch(&sql)).await? {
+            Ok(mut rows) => rows.pop().ok_or_else(|| Error::failed("metasrv.fence returned no row"))?,
+            Err(error) => return Ok(Err(error)),
+        };
+        Ok(Ok(Tx::new(lease, column(&row, 0)?, Arc::clone(&self.0.statements))))
+    }
+
     /// Runs a statement that takes regions from the owners that match `victims`.
     async fn take_regions(&self, sql: &str, victims: &str) -> Result<()> {
         let pool =
             if self.0.transactions.has_free_connection() { &self.0.transactions } else { &self.0.reserve };
-        self.evicting(victims, RAISE_LOCK_WAIT, pool.run(sql)).await?.map(drop)
+        self.evicting(|| victims.to_owned(), RAISE_LOCK_WAIT, pool.run(sql)).await?.map(drop)
     }
 
     /// Awaits `request`. Meanwhile it terminates connections that have held the lock of a row that matches `victims` for `max_hold`.
@@ -110,14 +118,14 @@ impl Postgres {
     /// The request keeps its place in the lock's queue, so later writers cannot starve it.
     async fn evicting<T>(
         &self,
-        victims: &str,
+        victims: impl Fn() -> String,
         max_hold: Duration,
         request: impl Future<Output = T>,
     ) -> Result<T> {
         let evict = async {
             loop {
                 sleep(max_hold).await;
-                if let Err(Error::Failed(cause)) = self.evict(victims, max_hold).await {
+                if let Err(Error::Failed(cause)) = Box::pin(self.evict(&victims(), max_hold)).await {
                     return Error::Failed(format!(
                         "cannot terminate the connection that holds a region's lock; give all nodes the same role. {cause}"
                     ));
@@ -180,18 +188,19 @@ impl Store for Postgres {
     }
 
     async fn begin(&self, claim: Claim) -> Result<Tx> {
-        let lease = self.0.transactions.get().await?;
-        // Under a stricter level, the snapshot would be older than a commit that the lock has waited for.
-        let sql =
-            format!("BEGIN ISOLATION LEVEL READ COMMITTED; SELECT metasrv.fence({})", claim_arguments(claim));
-        let rows = self.evicting(&claimable(claim), BEGIN_LOCK_WAIT, lease.batch(&sql)).await?;
-        let row = rows.map_err(|error| statement_error(&error))?.pop();
-        let backend_pid = column(&row.ok_or_else(|| Error::failed("metasrv.fence returned no row"))?, 0)?;
-        Ok(Tx::new(lease, backend_pid, Arc::clone(&self.0.caches_statements)))
+        match self.try_begin(claim).await? {
+            // A pooler has switched the session. Nothing is locked yet, so the caller need not see this error.
+            Err(error) if error.as_db_error().is_some_and(is_stale_statement) => {
+                self.0.statements.stop_caching();
+                Box::pin(self.try_begin(claim)).await?
+            }
+            result => result,
+        }
+        .map_err(|error| statement_error(&error))
     }
 
     async fn commit(&self, tx: Tx) -> Result<()> {
-        tx.commit(&self.0.commit_sql).await
+        tx.commit().await
     }
 
     async fn newest_epoch(&self, region: RegionId) -> Result<Epoch> {

@@ -2,7 +2,6 @@
 
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 
 use datanode::shard::{Error, Result, wait_for_io};
 use futures_util::TryStreamExt as _;
@@ -12,6 +11,7 @@ use tokio_postgres::{Row, RowStream};
 use crate::error::{commit_error, is_stale_statement, statement_error};
 use crate::pool::Lease;
 use crate::sql::ends_transaction;
+use crate::statements::Statements;
 
 /// Number of prepared statements at which a connection's cache is emptied.
 const MAX_CACHED_STATEMENTS: usize = 256;
@@ -31,25 +31,15 @@ type Params<'a> = &'a [&'a (dyn ToSql + Sync)];
 /// After an error the transaction cannot commit, unless you roll back to a savepoint.
 pub struct Tx {
     lease: Lease,
-    /// Whether the store keeps prepared statements.
-    caches_statements: Arc<AtomicBool>,
+    statements: Arc<Statements>,
 }
 
 impl Tx {
-    pub(crate) fn new(lease: Lease, backend_pid: i32, caches_statements: Arc<AtomicBool>) -> Tx {
-        let previous = lease.cache().backend_pid.replace(backend_pid);
-        let tx = Tx { lease, caches_statements };
-        if previous.is_some_and(|previous| previous != backend_pid) {
-            tx.stop_caching();
+    pub(crate) fn new(lease: Lease, backend_pid: i32, statements: Arc<Statements>) -> Tx {
+        if lease.cache().backend_pid.replace(backend_pid).is_some_and(|previous| previous != backend_pid) {
+            statements.stop_caching();
         }
-        tx
-    }
-
-    /// Behind a pooler, a cached name could refer to the statement of another process.
-    fn stop_caching(&self) {
-        if self.caches_statements.swap(false, Ordering::Relaxed) {
-            tracing::warn!("a pooler shares the server's sessions; set Options::cache_statements to false");
-        }
+        Tx { lease, statements }
     }
 
     /// Runs a statement, and returns the number of rows that it affected.
@@ -110,7 +100,7 @@ impl Tx {
         wait_for_io(run).await.map_err(|error: tokio_postgres::Error| {
             match error.as_db_error().filter(|db| is_stale_statement(db)).map(|db| db.code().code()) {
                 Some("0A000") => self.lease.cache().statements.clear(),
-                Some(_) => self.stop_caching(),
+                Some(_) => self.statements.stop_caching(),
                 None => {}
             }
             statement_error(&error)
@@ -119,7 +109,7 @@ impl Tx {
 
     async fn send(&self, sql: &str, params: Params<'_>) -> Result<RowStream, tokio_postgres::Error> {
         let client = &self.lease.client;
-        if !self.caches_statements.load(Ordering::Relaxed) {
+        if !self.statements.is_caching() {
             // The named statement only supplies the types. It is closed at once, while the session is still ours.
             let statement = client.prepare(sql).await?;
             if statement.params().len() != params.len() {
@@ -145,9 +135,8 @@ impl Tx {
         client.query_raw(&statement, params.iter().copied()).await
     }
 
-    /// Sends `sql`, which ends with `COMMIT`.
-    pub(crate) async fn commit(self, sql: &str) -> Result<()> {
-        self.lease.batch(sql).await.map_err(|error| commit_error(&error))?;
+    pub(crate) async fn commit(self) -> Result<()> {
+        self.lease.batch(self.statements.commit()).await.map_err(|error| commit_error(&error))?;
         self.lease.release();
         Ok(())
     }

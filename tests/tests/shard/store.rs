@@ -63,6 +63,26 @@ async fn postgresql_passes_the_fencing_contract_as_a_plain_role_under_any_defaul
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn the_fence_is_prepared_once_and_a_session_that_loses_it_recovers() {
+    let (database, mut options) = (Database::start(), Options::default());
+    // One connection for transactions.
+    options.max_connections = 3;
+    let store = Postgres::connect_with(&database.url(), SCHEMA, options).await.unwrap();
+    store.raise(claim(1, 1, 1)).await.unwrap();
+    // The transaction that prepares the statements is rolled back.
+    assert_eq!(store.begin(claim(1, 1, 2)).await.err(), Some(Error::Fenced { newest: Epoch(1) }));
+    for _ in 0..2 {
+        assert_eq!(commit(&store, "SELECT FROM pg_prepared_statements WHERE from_sql").await, Ok(2));
+    }
+
+    let tx = store.begin(claim(1, 1, 1)).await.unwrap();
+    tx.execute("INSERT INTO numbers VALUES (1)", &[]).await.unwrap();
+    tx.execute("DEALLOCATE ALL", &[]).await.unwrap();
+    assert!(matches!(store.commit(tx).await, Err(Error::Retry(_))));
+    assert_eq!(commit(&store, "INSERT INTO numbers VALUES (1)").await, Ok(1));
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_raise_and_a_commit_survive_a_crash() {
     let (mut database, store) = start().await;
     commit(&store, "INSERT INTO numbers VALUES (1)").await.unwrap();
