@@ -1,6 +1,7 @@
 //! Reads the epochs of many regions with one query, so that strict reads share it.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use datanode::shard::{Error, Result};
@@ -8,8 +9,10 @@ use datanode::{Epoch, RegionId};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 
+use crate::error::statement_error;
 use crate::pool::Pool;
 use crate::sql::column;
+use crate::statements::Statements;
 
 /// Largest number of requests in the queue, and in one query.
 const MAX_REQUESTS: usize = 1_024;
@@ -22,15 +25,16 @@ type Request = (RegionId, oneshot::Sender<Result<Epoch>>);
 pub(crate) struct EpochReader(mpsc::Sender<Request>);
 
 impl EpochReader {
-    pub fn spawn(pool: Pool) -> EpochReader {
+    pub fn spawn(pool: Pool, statements: Arc<Statements>) -> EpochReader {
         let (sender, mut receiver) = mpsc::channel::<Request>(MAX_REQUESTS);
         tokio::spawn(async move {
             let mut batch = Vec::new();
             // A batch is complete before its query is sent, so no request gets an answer that is older than itself.
             while receiver.recv_many(&mut batch, MAX_REQUESTS).await > 0 {
                 let late = || Error::Retry(format!("PostgreSQL did not answer within {QUERY_TIMEOUT:?}"));
-                let epochs =
-                    timeout(QUERY_TIMEOUT, query(&pool, &batch)).await.unwrap_or_else(|_| Err(late()));
+                let epochs = timeout(QUERY_TIMEOUT, query(&pool, &statements, &batch))
+                    .await
+                    .unwrap_or_else(|_| Err(late()));
                 for (region, reply) in batch.drain(..) {
                     let epoch =
                         epochs.as_ref().map(|epochs| epochs.get(&region).copied().unwrap_or_default());
@@ -49,14 +53,18 @@ impl EpochReader {
     }
 }
 
-async fn query(pool: &Pool, batch: &[Request]) -> Result<HashMap<RegionId, Epoch>> {
+async fn query(pool: &Pool, statements: &Statements, batch: &[Request]) -> Result<HashMap<RegionId, Epoch>> {
     let ids: Vec<String> = batch.iter().map(|(region, _)| region.0.cast_signed().to_string()).collect();
-    // A standby may not have seen the latest raise, so it returns no rows.
-    let sql = format!(
-        "SELECT id, epoch FROM metasrv.regions WHERE id = ANY ('{{{}}}') AND NOT pg_is_in_recovery()",
-        ids.join(",")
-    );
-    let rows = pool.run(&sql).await?;
+    let select = async || {
+        let lease = pool.get().await?;
+        let sql = statements.select_epochs(&lease, &ids.join(","));
+        Ok::<_, Error>(lease.run_raw(&sql).await)
+    };
+    let mut result = select().await?;
+    if statements.stop_caching_if_stale(&result) {
+        result = select().await?;
+    }
+    let rows = result.map_err(|error| statement_error(&error))?;
     rows.iter()
         .map(|row| Ok((RegionId(column::<i64>(row, 0)?.cast_unsigned()), Epoch(column(row, 1)?))))
         .collect()

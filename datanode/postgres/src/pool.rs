@@ -32,6 +32,7 @@ pub(crate) struct StatementCache {
     pub statements: HashMap<String, Statement>,
     /// Whether the statements that begin and commit a transaction have been prepared.
     pub is_fence_prepared: bool,
+    pub is_epoch_query_prepared: bool,
     /// The server process that ran the last transaction.
     pub backend_pid: Option<i32>,
 }
@@ -128,9 +129,14 @@ pub(crate) struct Lease(Option<Object<Connector>>);
 impl Lease {
     /// Runs statements as one implicit transaction. The server finishes it without this process, so a pause here holds no lock.
     pub async fn run(self, sql: &str) -> Result<Vec<SimpleQueryRow>> {
+        self.run_raw(sql).await.map_err(|error| statement_error(&error))
+    }
+
+    /// Like [`Lease::run`], but returns the driver's error.
+    pub async fn run_raw(self, sql: &str) -> Result<Vec<SimpleQueryRow>, tokio_postgres::Error> {
         let rows = self.batch(&format!("SET TRANSACTION ISOLATION LEVEL READ COMMITTED; {sql}")).await;
         self.release();
-        rows.map_err(|error| statement_error(&error))
+        rows
     }
 
     /// Returns the connection to its pool. No transaction may be open.

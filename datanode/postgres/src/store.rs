@@ -10,7 +10,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::config::{self, Options, RESERVED_CONNECTIONS};
 use crate::epochs::EpochReader;
-use crate::error::{is_stale_statement, statement_error};
+use crate::error::statement_error;
 use crate::pool::{Connector, Pool};
 use crate::sql::{bytea, column, text};
 use crate::statements::Statements;
@@ -78,14 +78,15 @@ impl Postgres {
             |_| Error::Retry(format!("PostgreSQL did not prepare the schema within {SETUP_TIMEOUT:?}"));
         let id =
             timeout(SETUP_TIMEOUT, schema::prepare(&monitor, schema, &options)).await.map_err(late)??;
+        let statements = Arc::new(Statements::new(&options));
         Ok(Postgres(Arc::new(Inner {
             id,
             trust_storage: options.trust_storage,
             transactions: Pool::new(&connector, size - RESERVED_CONNECTIONS)?,
             reserve: Pool::new(&connector, 1)?,
-            epochs: EpochReader::spawn(monitor.clone()),
+            epochs: EpochReader::spawn(monitor.clone(), Arc::clone(&statements)),
             monitor,
-            statements: Arc::new(Statements::new(&options)),
+            statements,
         })))
     }
 
@@ -188,15 +189,11 @@ impl Store for Postgres {
     }
 
     async fn begin(&self, claim: Claim) -> Result<Tx> {
-        match self.try_begin(claim).await? {
-            // A pooler has switched the session. Nothing is locked yet, so the caller need not see this error.
-            Err(error) if error.as_db_error().is_some_and(is_stale_statement) => {
-                self.0.statements.stop_caching();
-                Box::pin(self.try_begin(claim)).await?
-            }
-            result => result,
+        let mut result = self.try_begin(claim).await?;
+        if self.0.statements.stop_caching_if_stale(&result) {
+            result = Box::pin(self.try_begin(claim)).await?;
         }
-        .map_err(|error| statement_error(&error))
+        result.map_err(|error| statement_error(&error))
     }
 
     async fn commit(&self, tx: Tx) -> Result<()> {

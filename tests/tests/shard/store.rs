@@ -342,6 +342,17 @@ async fn statement_caching_ends_when_a_pooler_switches_sessions() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn epochs_are_read_when_a_pooler_switches_sessions() {
+    let database = Database::start();
+    let (_process, url) = pgbouncer(&database, "transaction").await;
+    let store = Postgres::connect(&url, SCHEMA).await.unwrap();
+    join_all((1..=8).map(|region| store.raise(claim(region, 3, 1)))).await;
+    for _ in 0..20 {
+        assert_eq!(store.newest_epoch(RegionId(1)).await, Ok(Epoch(3)));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn pgbouncer_in_statement_mode_fails_without_writing() {
     let database = Database::start();
     let (_process, url) = pgbouncer(&database, "statement").await;
