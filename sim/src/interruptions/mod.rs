@@ -21,6 +21,7 @@
 //! | `mutations.rs` | the rules whose removal the test must detect |
 //! | `object.rs` | regions on a bucket in memory as a [`Storage`] |
 //! | `reference.rs` | the reference datanode's storage as a [`Storage`] |
+//! | `tests.rs` | an orderly stop on a slow bucket, on the same simulated machines |
 
 pub mod case;
 mod checks;
@@ -35,6 +36,8 @@ mod process;
 mod reference;
 mod runner;
 mod scenario;
+#[cfg(test)]
+mod tests;
 
 use std::sync::Arc;
 

@@ -8,7 +8,9 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use datanode::{HeartbeatTask, HeartbeatTaskOptions, RegionAliveKeeper, RegionId, RegionRole, RegionServer};
+use datanode::{
+    HeartbeatTask, HeartbeatTaskOptions, RegionAliveKeeper, RegionId, RegionRole, RegionServer, TaskEnd,
+};
 use metasrv_client::{MetaClient, MetaClientConfig};
 use metasrv_proto::admin::key_value_server::KeyValue;
 use metasrv_proto::admin::{GetRequest, PutRequest};
@@ -38,13 +40,15 @@ pub(super) struct Node {
     id: u64,
     history: Rc<RefCell<History>>,
     trace: Trace,
-    running: OnceCell<Running>,
+    pub running: OnceCell<Running>,
 }
 
-struct Running {
+/// The parts of a process that has started.
+pub(super) struct Running {
+    pub task: HeartbeatTask,
+    pub service: Arc<dyn KeyValue>,
     keeper: Arc<RegionAliveKeeper>,
     regions: Arc<dyn RegionServer>,
-    service: Arc<dyn KeyValue>,
 }
 
 /// The name of a datanode's machine.
@@ -76,13 +80,18 @@ impl Node {
         options.interval = TIMING.heartbeat_interval;
         let task = HeartbeatTask::with_clock(options, clock)?;
         let keeper = Arc::clone(task.keeper());
-        self.running.get_or_init(|| Running { service: service(Arc::clone(&keeper)), keeper, regions });
+        let service = service(Arc::clone(&keeper));
+        let task = &self.running.get_or_init(|| Running { task, service, keeper, regions }).task;
         task.start();
         // The port serves no calls. The leader probes it to detect a dead or paused process.
         let port = Server::builder().add_routes(Routes::default()).serve_with_incoming(incoming);
         tokio::select! {
             biased;
-            end = task.ended() => Err(format!("the heartbeat task ended: {end:?}").into()),
+            end = task.ended() => match end {
+                // The test has requested an orderly stop.
+                TaskEnd::Stopped => std::future::pending().await,
+                end => Err(format!("the heartbeat task ended: {end:?}").into()),
+            },
             end = port => Err(format!("the port closed: {end:?}").into()),
         }
     }

@@ -17,6 +17,15 @@ use super::{Datanode, Gate, Storage};
 #[derive(Default, Debug)]
 pub struct Object {
     bucket: Arc<InMemory>,
+    /// The duration of each request to the bucket.
+    latency: Duration,
+}
+
+#[cfg(test)]
+impl Object {
+    pub(super) fn with_latency(latency: Duration) -> Object {
+        Object { latency, ..Object::default() }
+    }
 }
 
 #[async_trait(?Send)]
@@ -31,6 +40,7 @@ impl Storage for Object {
         // The shortest delay, so that compactions and collections run during a case.
         options.gc_delay = *Options::GC_DELAYS.start();
         let store = FaultyStore::new(self.bucket.clone());
+        store.set_delay(self.latency);
         let regions = ObjectRegions::connect(&Location::from_store(Arc::new(store.clone())), options).await;
         let regions = Arc::new(regions.map_err(Error::other)?);
         store.set_hook(move |request| {

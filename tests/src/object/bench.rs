@@ -273,7 +273,7 @@ fn compare(
     judge(figures, ratio, median(rounds.iter().map(|round| round.0 / round.1)), "x", wanted);
 }
 
-/// Stops a datanode with SIGTERM and its default limit. Returns the regions that it moved, and the time that it took.
+/// Stops a datanode with SIGTERM. Returns the regions that it moved, and the time that it took. All datanodes start with `flags`.
 ///
 /// # Errors
 /// A step failed, or a key was lost.
@@ -281,8 +281,9 @@ pub async fn orderly_stop(
     server: &S3Server,
     regions: u32,
     has_fencing: bool,
+    flags: &[(&str, &str)],
 ) -> Result<(usize, Duration), String> {
-    let mut setup = Setup::start(server, &format!("stop-{has_fencing}"), &[]).await;
+    let mut setup = Setup::start(server, &format!("stop-{has_fencing}"), flags).await;
     setup.proxy.set_delay(LATENCY);
     let keys: Vec<String> = (0..regions.into()).map(key).collect();
     let keyspace = setup.keyspace("stop", keys.iter().skip(1).cloned()).await?;
@@ -297,7 +298,7 @@ pub async fn orderly_stop(
     }
     let (began, process) =
         (now(), setup.cluster.datanode(1).process.take().ok_or("datanode 1 does not run")?);
-    process.terminate(Duration::from_secs(20)).await;
+    process.terminate(Duration::from_secs(30)).await;
     let took = now().since(began);
     let check = async |key: &String| {
         keyspace
@@ -318,7 +319,7 @@ async fn orderly_stop_figures(server: &S3Server, size: Size, figures: &mut Figur
         "SIGTERM to a datanode with {} regions, with {LATENCY:?} added to each request:",
         size.stopped_regions
     );
-    let (moved, took) = orderly_stop(server, size.stopped_regions, false).await?;
+    let (moved, took) = orderly_stop(server, size.stopped_regions, false, &[]).await?;
     figures.add("object_orderly_stop_ms", millis(took), "ms");
     judge(
         figures,
