@@ -170,7 +170,9 @@ async fn the_pool_is_bounded_reuses_connections_and_keeps_a_reserve() {
     let mut backends = Vec::new();
     for number in 0..300 {
         let tx = store.begin(claim(1, 1, 1)).await.unwrap();
-        let sql = format!("SELECT pg_backend_pid(), count(*), {number} FROM pg_prepared_statements");
+        let sql = format!(
+            "SELECT pg_backend_pid(), count(*), {number} FROM pg_prepared_statements WHERE NOT from_sql"
+        );
         let row = tx.query_one(&sql, &[]).await.unwrap();
         assert!((1..=256).contains(&row.get::<_, i64>(1)));
         backends.push(row.get::<_, i32>(0));
