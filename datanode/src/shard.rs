@@ -17,9 +17,9 @@
 //!
 #![doc = crate::shard::example!("", "", "", "")]
 //!
-//! The state cannot change before the commit (E0596), so it cannot outlive a commit that failed:
+//! The state cannot change before the commit (E0594), so it cannot outlive a commit that failed:
 //!
-#![doc = crate::shard::example!("compile_fail,E0596", "", "turn.state.0 += 1;", "")]
+#![doc = crate::shard::example!("compile_fail,E0594", "", "turn.state.0 += 1;", "")]
 //!
 //! Only the runtime can commit (E0507), so an unknown outcome cannot go unnoticed:
 //!
