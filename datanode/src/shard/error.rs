@@ -10,7 +10,7 @@ use tonic::Status;
 use tonic::metadata::MetadataValue;
 
 use crate::region_work::panic_message;
-use crate::{NotAdmitted, NotWritable, RegionError};
+use crate::{NotAdmitted, RegionError};
 
 /// The gRPC metadata key and HTTP header that mark a reply as [`RETRY`] or [`UNKNOWN`]. Forwarding repeats only marked replies, so a
 /// service may use any status code for its own errors.
@@ -94,10 +94,6 @@ impl From<Error> for RegionError {
 
 pub(super) fn not_admitted(error: NotAdmitted) -> Error {
     Error::Retry(error.to_string())
-}
-
-pub(super) fn not_writable(error: NotWritable) -> Error {
-    not_admitted(error.into())
 }
 
 pub(super) fn status_with_outcome(outcome: Option<&'static str>, message: String) -> Status {

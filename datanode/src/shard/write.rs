@@ -8,7 +8,7 @@ use futures_util::FutureExt as _;
 use tokio::sync::{OwnedMutexGuard, OwnedSemaphorePermit, oneshot};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::error::{catch_panic, not_writable};
+use super::error::{catch_panic, not_admitted};
 use super::forward::note_commit;
 use super::node::{ADMIT_WAIT, Node, REOPEN_POLL, Shared};
 use super::region::Region;
@@ -124,7 +124,7 @@ impl<S: Shard> Shared<S> {
             match self.keeper.write_guard(guard.region()) {
                 Ok(current) if current.epoch() == guard.epoch() => {}
                 Ok(current) => return Error::Fenced { newest: current.epoch() },
-                Err(error) => return not_writable(error),
+                Err(error) => return not_admitted(error.into()),
             }
         }
     }
