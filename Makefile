@@ -1,7 +1,7 @@
 # Two commands do all the set-up: make run, make test. `make help` lists the rest.
 
 .DEFAULT_GOAL := help
-.PHONY: help run test test-current-etcd test-export test-compose test-upgrade lint fmt build bench scale chaos sim model sharding mutations mutations-of-model \
+.PHONY: help run test check test-current-etcd test-export test-compose test-upgrade lint fmt build bench scale chaos sim model sharding mutations mutations-of-model \
 	mutations-of-sim mutations-of-tests mutants coverage etcd zookeeper deploy-tools promtool dashboard-picture \
 	python-example package test-package crates test-kubernetes helm chromium page-tools lint-page fmt-page lint-tools lint-python s3 interruptions postgres
 
@@ -13,6 +13,8 @@ HAS_NEXTEST := $(shell $(CARGO) nextest --version >/dev/null 2>&1 && echo yes)
 help:
 	@echo 'make run      a whole cluster on this machine, live; ARGS="--embedded" without etcd, ARGS="--for 20s" for so long'
 	@echo 'make test     everything that decides whether a change lands'
+	@echo 'make check    clippy and the tests of one crate, without etcd, Python or a browser: P=control, P=datanode-object;'
+	@echo '              ARGS=failover for the tests with that word in their name; P=datanode-postgres needs make postgres'
 	@echo 'make test-current-etcd  election, failover and what is relied on of etcd, on a current etcd beside that of the system'
 	@echo 'make test-export    the export of spans, which is built by a feature of its own'
 	@echo 'make test-compose   deploy/compose and examples/accounts in real containers: needs a Docker engine with docker compose or docker-compose;'
@@ -57,18 +59,32 @@ run: $(if $(findstring --embedded,$(ARGS)),,etcd)
 # `.ci/run` does.
 EVERYTHING := --workspace --all-targets
 
+# Runs a command and prints its time.
+STAGE := sh tools/stage.sh
+
+# Unit tests run before cluster tests: by priorities under nextest (.config/nextest.toml), otherwise in a run of their own.
+# `--lib` ignores `test = false`, so it would run the core's tests again in the proof's copy of the core.
+UNIT_TESTS := --workspace --exclude metasrv-core-proof --lib --bins
+
 # Tests that start programs find them here, built once, before any of them runs.
 test: export METASRV_BIN_DIR := $(TARGET)/debug
 test: lint lint-page etcd postgres python-example deploy-tools promtool chromium s3
-	$(CARGO) build $(EVERYTHING)
+	$(STAGE) 'make test: build' $(CARGO) build $(EVERYTHING)
+	$(STAGE) 'make test: doc tests' $(CARGO) test --workspace --doc --quiet
 ifeq ($(HAS_NEXTEST),yes)
-	$(CARGO) test --workspace --doc --quiet
-	$(CARGO) nextest run --workspace
+	$(STAGE) 'make test: tests' $(CARGO) nextest run --workspace
 else
-	$(CARGO) test --workspace --no-fail-fast -- --test-threads=2
+	status=0; \
+	$(STAGE) 'make test: unit tests' $(CARGO) test $(UNIT_TESTS) --no-fail-fast -- --test-threads=2 || status=$$?; \
+	$(STAGE) 'make test: integration and cluster tests' $(CARGO) test --workspace --test '*' --no-fail-fast -- --test-threads=2 || status=$$?; \
+	exit $$status
 endif
 	@[ -x $(TARGET)/s3/bin/minio ] || echo 'note: no S3 server is installed, so these were skipped: the tests on a real bucket in' \
 		'object_storage::, chaos_mixed:: and bench::. The stores in memory and in a directory were tested.'
+
+# The first run for a crate compiles its dependencies again, with that crate's features.
+check:
+	@CARGO=$(CARGO) sh tools/check-crate.sh '$(P)' $(ARGS)
 
 # Releases of etcd differ in what is relied on, and a system's release has but one. The other one is unpacked into target/. Where none is to be had,
 # the run says so and goes on. The last line is the one to read: which versions were tested.
@@ -101,7 +117,7 @@ fmt: lint-tools
 	$(CARGO) fmt --all
 	$(LINT_PYTHON) --format
 
-PAGE := metasrv/src/console/ui
+PAGE := metasrv/console/src/ui
 DENO := DENO_NO_UPDATE_CHECK=1 DENO_DIR=$(TARGET)/page-tools/cache $(TARGET)/page-tools/bin/deno
 PAGE_FMT := $(DENO) fmt --line-width 140 $(PAGE)/*.js $(PAGE)/*.css
 lint-page: page-tools
@@ -154,7 +170,8 @@ test-package: package
 
 # In one call: none is published, so each finds the others only among those that are packaged with it.
 crates:
-	$(CARGO) package --locked $(addprefix -p metasrv-,proto core client tls trace settings) -p datanode -p datanode-object -p datanode-postgres -p datanode-reference -p metasrv $(ARGS)
+	$(CARGO) package --locked $(addprefix -p metasrv-,proto core client tls trace settings base store leader control report console server playground ctl) \
+		-p datanode -p datanode-object -p datanode-postgres -p datanode-reference -p metasrv $(ARGS)
 
 # For each released commit: a rolling upgrade, then cluster tests in which every second process is of that commit, in both orders.
 # Its programs and figures are in target/upgrade/COMMIT. The first failure ends the run.

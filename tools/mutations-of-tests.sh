@@ -48,16 +48,26 @@ try SetCoversWhatItKnew datanode common_lease
 try LeftOutStandsApart datanode common_lease
 try MovesWithItsData metasrv-core placement
 try KeyIsCheckedAtWrite datanode alive_keeper
-try LoopNeedsLease metasrv control::commands::tests::restarts
+try LoopNeedsLease metasrv-control commands::tests::restarts
 try BudgetHolds metasrv-core sharding
-try OlderVersionsDoNotLead metasrv schema::record
+try OlderVersionsDoNotLead metasrv-store schema::record
 try RefusedMeansNotWritten metasrv-client tests::router
-try LaneRefusesRepeats metasrv-core lane
-try LaneAsksFirst metasrv-core lane
+try LaneRefusesRepeats metasrv-core udp_renewal
+try LaneAsksFirst metasrv-core udp_renewal
 try BucketOpenExpectsEpoch datanode-object tests::races
 try BucketFlushesBeforeClone datanode-object tests::ranges
 try BucketKeepsHandOff datanode-object tests::ranges
 try BucketVerifiesConflict datanode-object tests::faults
+try UpgradeAfterCommit metasrv-control procedures::tests::faults
+try ReplyNamesProcess metasrv-core procedure::migrate
+try ReplyNamesEpoch metasrv-core procedure::migrate
+try CatchUpTimesOut metasrv-control procedures::tests::undone
+try StopCoversOlderEpochs datanode region_lease
+
+# The model or the simulation sees these rules too. The procedure runner's tests must notice them in the real control loop.
+for rule in UndoRaisesEpoch SourceIsWaitedFor GapIsWithheld WritesCompareRevisions UnknownIsSettled; do
+    try "$rule" metasrv-control procedures::tests
+done
 
 echo "figure mutations_of_tests $tried mutations"
 echo "figure mutations_of_tests_survived $survived mutations"

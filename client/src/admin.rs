@@ -1,8 +1,5 @@
-//! The calls of operators and tools.
-//!
-//! How a call finds who answers it, and what is tried again, is in `call.rs`. A change whose answer was lost is **not**
-//! repeated: it may have been done, and creating regions twice is no retry. The caller is told so by
-//! [`ClientError::Unknown`].
+//! Client for the `metasrv.v1.Admin` service. The `admin_call` module implements leader discovery and retries
+//! for it.
 
 use std::collections::BTreeSet;
 use std::future::Future;
@@ -20,66 +17,87 @@ use tokio::time::Instant;
 use tonic::transport::Channel;
 use tonic::{Response, Status, Streaming};
 
-use crate::call::{Caller, Repeat};
+use crate::admin_call::{AdminCaller, Idempotency};
 use crate::client::MetaClient;
 use crate::error::ClientError;
-use crate::trace::Carried;
+use crate::trace::TracedChannel;
 
-/// Longest list that is collected: ten times what the largest known installations hold.
-const MOST_LISTED: usize = 10_000_000;
+/// Maximum number of items collected from a streamed list. This is ten times the size of the largest known
+/// installations.
+const MAX_LIST_ITEMS: usize = 10_000_000;
 
-/// Calls to metasrv's `Admin` service. Clones are cheap.
+/// Client for metasrv's `Admin` service, created by [`MetaClient::admin`]. Clones are cheap.
+///
+/// # Retries
+///
+/// These rules apply to all calls to the leader, including those of
+/// [`OperationsClient`](crate::OperationsClient) and [`KeyspacesClient`](crate::KeyspacesClient). A request
+/// that was certainly not executed, because it reached a standby or no connection could be opened, is retried
+/// until the deadline. Other failures depend on the call:
+///
+/// | failure | read or idempotent change | non-idempotent change |
+/// | --- | --- | --- |
+/// | no response before the deadline | [`ClientError::TimedOut`] | [`ClientError::Unknown`] |
+/// | the connection breaks after sending | retried | [`ClientError::Unknown`] |
+/// | the leader reports an unknown outcome | retried | [`ClientError::Unknown`] |
+/// | the leader is temporarily unavailable | retried | [`ClientError::Failed`] |
+/// | the leader rejects the request | returned | returned |
+///
+/// If no replica is reachable, a call fails after at most 3 s of retries with
+/// [`ClientError::NobodyReachable`].
 #[derive(Clone)]
 pub struct AdminClient {
-    caller: Caller,
+    caller: AdminCaller,
 }
 
-/// The regions, each once; those that change while they are listed are shown as they were or as they are.
+/// A list of regions, in which each region appears once. A region that changes during the listing appears in
+/// either its old or its new state.
 #[derive(Clone, PartialEq, Debug)]
 pub struct RegionList {
-    /// Ordered by id.
+    /// The regions, ordered by id.
     pub regions: Vec<Region>,
-    /// The term of the leader that listed them. 0: a follower did.
+    /// Term of the leader that served the list, or 0 if a standby served it.
     pub term: u64,
-    /// Where the follower stands that listed them. Absent: the leader did.
+    /// How current the standby's view was, if a standby served the list. `None` if the leader served it.
     pub follower: Option<FollowerView>,
 }
 
-/// The nodes at one moment.
+/// A list of nodes at one point in time.
 #[derive(Clone, PartialEq, Debug)]
 pub struct NodeList {
-    /// Ordered by role, cluster and id.
+    /// The nodes, ordered by role, cluster and id.
     pub nodes: Vec<Node>,
-    /// The term of the leader that listed them. 0: a follower did.
+    /// Term of the leader that served the list, or 0 if a standby served it.
     pub term: u64,
-    /// Where the follower stands that listed them. Absent: the leader did.
+    /// How current the standby's view was, if a standby served the list. `None` if the leader served it.
     pub follower: Option<FollowerView>,
 }
 
 impl AdminClient {
     pub(crate) fn new(client: MetaClient) -> AdminClient {
-        AdminClient { caller: Caller::new(client) }
+        AdminClient { caller: AdminCaller::new(client) }
     }
 
-    /// The same calls with another deadline, counted from the beginning of each.
+    /// Returns this client with a timeout of `limit` per call, including retries.
     pub fn with_deadline(self, limit: Duration) -> AdminClient {
-        AdminClient { caller: Caller { limit, ..self.caller } }
+        AdminClient { caller: AdminCaller { limit, ..self.caller } }
     }
 
-    /// Creates regions and returns them. Never repeated once it was sent.
+    /// Creates regions and returns them. Not retried once the request has been sent.
     pub async fn create_regions(&self, request: CreateRegionsRequest) -> Result<Vec<Region>, ClientError> {
         let call = |channel| {
             let mut stub = self.stub(channel);
             let request = request.clone();
             async move { Ok(stub.create_regions(request).await?.into_inner().regions) }
         };
-        self.caller.on_leader("create regions", Repeat::Never, call).await
+        self.caller.call_leader("create regions", Idempotency::NonIdempotent, call).await
     }
 
-    /// Creates regions, and returns them once all are writable. `limit` counts for both steps.
+    /// Creates regions, and returns them once all are writable. `limit` bounds both steps together.
     ///
     /// # Errors
-    /// As of [`AdminClient::create_regions`]; [`ClientError::Failed`] if they exist and are not writable in time.
+    /// As for [`AdminClient::create_regions`]. [`ClientError::Failed`] if the regions were created but are
+    /// not writable in time.
     pub async fn create_regions_and_wait(
         &self,
         request: CreateRegionsRequest,
@@ -112,54 +130,59 @@ impl AdminClient {
         })
     }
 
-    /// All regions, or those that the routes give to one node.
+    /// Lists all regions, or only the regions that are routed to `node_id`.
     pub async fn list_regions(&self, node_id: Option<u64>) -> Result<RegionList, ClientError> {
         let request = ListRegionsRequest { node_id, allow_follower: false };
         let call = |channel| collect_regions(self.stub(channel), request, self.caller.limit);
-        self.caller.on_leader("list regions", Repeat::Harmless, call).await
+        self.caller.call_leader("list regions", Idempotency::Idempotent, call).await
     }
 
-    /// The same, as the replica at `addr` has seen them in the store, if it does not lead.
+    /// Like [`AdminClient::list_regions`], but queries the replica at `addr`. A standby responds from its own
+    /// view of the store.
     pub async fn regions_seen_by(&self, addr: &str, node_id: Option<u64>) -> Result<RegionList, ClientError> {
         let request = ListRegionsRequest { node_id, allow_follower: true };
-        let call = |channel| collect_regions(self.stub(channel), request, self.caller.first_answer());
-        self.caller.on_replica_within(self.caller.limit, "list regions", addr, call).await
+        let call = |channel| collect_regions(self.stub(channel), request, self.caller.replica_timeout());
+        self.caller.call_replica_within(self.caller.limit, "list regions", addr, call).await
     }
 
-    /// All nodes, of every role.
+    /// Lists the nodes of all roles.
     pub async fn list_nodes(&self) -> Result<NodeList, ClientError> {
         self.nodes(ListNodesRequest::default()).await
     }
 
-    /// The same without what is persisted of them, which is read from the store: for whoever looks again and again.
+    /// Like [`AdminClient::list_nodes`], but omits the persisted data of each node. This avoids a read from
+    /// the store, so prefer it for polling.
     pub async fn list_live_nodes(&self) -> Result<NodeList, ClientError> {
         self.nodes(ListNodesRequest { leave_out_persisted: true, ..ListNodesRequest::default() }).await
     }
 
     async fn nodes(&self, request: ListNodesRequest) -> Result<NodeList, ClientError> {
         let call = |channel| collect_nodes(self.stub(channel), request, self.caller.limit);
-        self.caller.on_leader("list nodes", Repeat::Harmless, call).await
+        self.caller.call_leader("list nodes", Idempotency::Idempotent, call).await
     }
 
-    /// The same, as the replica at `addr` has seen them in the store, if it does not lead.
+    /// Like [`AdminClient::list_nodes`], but queries the replica at `addr`. A standby responds from its own
+    /// view of the store.
     pub async fn nodes_seen_by(&self, addr: &str) -> Result<NodeList, ClientError> {
         let request = ListNodesRequest { allow_follower: true, ..ListNodesRequest::default() };
-        let call = |channel| collect_nodes(self.stub(channel), request, self.caller.first_answer());
-        self.caller.on_replica_within(self.caller.limit, "list nodes", addr, call).await
+        let call = |channel| collect_nodes(self.stub(channel), request, self.caller.replica_timeout());
+        self.caller.call_replica_within(self.caller.limit, "list nodes", addr, call).await
     }
 
-    /// Asks the leader to give up leadership, to the replica named `to` if that is not empty; returns the term that
-    /// ended. Never repeated once it was sent: the next leader would be asked to give up as well.
+    /// Makes the leader step down, in favour of the replica named `to` unless that is empty. Returns the term
+    /// that ended.
+    ///
+    /// Not retried once the request has been sent, because a retry could make the next leader step down too.
     pub async fn transfer_leadership(&self, to: &str, reason: &str) -> Result<u64, ClientError> {
         let call = |channel| {
             let mut stub = self.stub(channel);
             let request = TransferLeadershipRequest { reason: reason.to_owned(), to: to.to_owned() };
             async move { Ok(stub.transfer_leadership(request).await?.into_inner().term) }
         };
-        self.caller.on_leader("transfer leadership", Repeat::Never, call).await
+        self.caller.call_leader("transfer leadership", Idempotency::NonIdempotent, call).await
     }
 
-    /// The replicas, as the first one that answers knows them. Needs no leader.
+    /// Lists the metasrv replicas, as reported by the first replica that responds. Needs no leader.
     pub async fn list_members(&self) -> Result<Vec<Member>, ClientError> {
         let mut asked: FuturesUnordered<_> =
             self.caller.client.peers().iter().map(|peer| self.members_of(peer)).collect();
@@ -173,41 +196,42 @@ impl AdminClient {
         Err(ClientError::NobodyReachable { why: why.join("; ") })
     }
 
-    /// The replicas, as the one at `addr` knows them.
+    /// Lists the metasrv replicas, as reported by the replica at `addr`.
     pub async fn members_of(&self, addr: &str) -> Result<Vec<Member>, ClientError> {
         let call = |channel| {
             let mut stub = self.stub(channel);
             async move { Ok(stub.list_members(ListMembersRequest {}).await?.into_inner().members) }
         };
-        self.caller.on_replica("list members", addr, call).await
+        self.caller.call_replica("list members", addr, call).await
     }
 
-    /// The status of the replica at `addr`, whatever its role.
+    /// Returns the status of the replica at `addr`, whether it is the leader or a standby.
     pub async fn status_of(&self, addr: &str) -> Result<GetStatusResponse, ClientError> {
         let call = |channel| {
             let mut stub = self.stub(channel);
             async move { Ok(stub.get_status(GetStatusRequest { allow_follower: true }).await?.into_inner()) }
         };
-        self.caller.on_replica("get status", addr, call).await
+        self.caller.call_replica("get status", addr, call).await
     }
 
-    /// The status of every configured replica, asked all at once, in the configured order.
+    /// Queries all configured replicas concurrently. Returns each address with its status, in the configured
+    /// order.
     pub async fn status(&self) -> Vec<(String, Result<GetStatusResponse, ClientError>)> {
         let peers = self.caller.client.peers();
         let all = peers.iter().map(|peer| async move { (peer.clone(), self.status_of(peer).await) });
         futures_util::future::join_all(all).await
     }
 
-    fn stub(&self, channel: Channel) -> Stub<Carried> {
-        let largest = self.caller.largest_message();
-        Stub::new(self.caller.client.config().trace.carried(channel))
+    fn stub(&self, channel: Channel) -> Stub<TracedChannel> {
+        let largest = self.caller.max_message_bytes();
+        Stub::new(self.caller.client.config().trace.wrap_channel(channel))
             .max_decoding_message_size(largest)
             .max_encoding_message_size(largest)
     }
 }
 
 async fn collect_regions(
-    mut stub: Stub<Carried>,
+    mut stub: Stub<TracedChannel>,
     request: ListRegionsRequest,
     first_answer: Duration,
 ) -> Result<RegionList, Status> {
@@ -218,7 +242,7 @@ async fn collect_regions(
 }
 
 async fn collect_nodes(
-    mut stub: Stub<Carried>,
+    mut stub: Stub<TracedChannel>,
     request: ListNodesRequest,
     first_answer: Duration,
 ) -> Result<NodeList, Status> {
@@ -228,14 +252,14 @@ async fn collect_nodes(
     Ok(NodeList { nodes, term, follower })
 }
 
-/// A list that comes in parts, whole: its items, and the term and the view that its last part names.
+/// Collects a streamed list. Returns all items, with the term and the standby view from the last message.
 async fn collect<P, I>(
     begun: impl Future<Output = Result<Response<Streaming<P>>, Status>>,
     first_answer: Duration,
     read: impl Fn(P) -> (Vec<I>, u64, Option<FollowerView>),
 ) -> Result<(Vec<I>, u64, Option<FollowerView>), Status> {
     let begun = tokio::time::timeout(first_answer, begun).await;
-    let mut parts = begun.map_err(|_| late())??.into_inner();
+    let mut parts = begun.map_err(|_| first_response_timeout())??.into_inner();
     let mut list = (Vec::new(), 0, None);
     while let Some(part) = parts.message().await? {
         let (items, term, follower) = read(part);
@@ -246,13 +270,13 @@ async fn collect<P, I>(
     Ok(list)
 }
 
-fn late() -> Status {
+fn first_response_timeout() -> Status {
     Status::deadline_exceeded("it does not begin to answer")
 }
 
 fn check_length(length: usize) -> Result<(), Status> {
-    if length > MOST_LISTED {
-        return Err(Status::resource_exhausted(format!("the list is longer than {MOST_LISTED}")));
+    if length > MAX_LIST_ITEMS {
+        return Err(Status::resource_exhausted(format!("the list is longer than {MAX_LIST_ITEMS}")));
     }
     Ok(())
 }

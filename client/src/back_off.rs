@@ -1,72 +1,85 @@
-//! How long to wait before the next attempt: short at first, then doubling, with jitter, so that a thousand nodes that
-//! lost the same leader do not come back in the same millisecond, and never a tight loop.
+//! Exponential backoff with jitter, for attempts to reach metasrv.
+//!
+//! The jitter keeps nodes that lost the same leader from reconnecting at the same instant. A wait is never
+//! zero, so a retry loop cannot spin.
 
 use std::time::Duration;
 
+use metasrv_core::backoff::Backoff;
 use tokio::time::Instant;
 
-/// So many waits are as short as the first one. A leader whose process died is replaced in twenty to fifty milliseconds:
-/// until then only those nodes ask whose heartbeat is due, and each of them should find the next leader soon after it
-/// is there. A wait that doubled from the beginning would be longer by then than all that it waits for.
-const SHORT: u32 = 3;
+/// Number of waits at the initial step before doubling starts. A crashed leader is replaced in 20 to 50 ms.
+/// Only nodes with a heartbeat due search in that time, and they should find the new leader promptly.
+/// Doubling from the start would overshoot.
+const INITIAL_WAITS: u32 = 3;
 
-/// The shape of a series of waits.
+/// Shortest step of a series. A configured zero would otherwise cause a tight loop.
+const MIN_STEP: Duration = Duration::from_millis(1);
+
+/// Backoff settings for attempts to reach metasrv.
+///
+/// The first three waits use the step `first`. After that, the step doubles up to `most`. Each wait is a
+/// random time between half of the step and the full step.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct BackOff {
-    /// The first waits. Never zero.
+    /// The initial backoff step. Values below 1 ms are raised to 1 ms. Default: 20 ms.
     pub first: Duration,
-    /// No wait is longer.
+    /// The maximum backoff step. Default: 500 ms.
     pub most: Duration,
 }
 
 impl Default for BackOff {
-    /// A planned change of leader takes milliseconds, so the first wait is short; an election after a death takes
-    /// seconds, so later waits may be half a second without being noticed.
+    /// Returns a backoff from 20 to 500 ms. The first step is short because a planned leader change takes
+    /// milliseconds. An election after a failure can take seconds, so later waits of 500 ms add little.
     fn default() -> BackOff {
         BackOff { first: Duration::from_millis(20), most: Duration::from_millis(500) }
     }
 }
 
 impl BackOff {
-    /// A new series, which begins with the first wait.
+    /// Starts a new series of waits at the initial step.
     pub fn start(self) -> BackOffWaits {
-        BackOffWaits { back_off: self, short: SHORT, next: self.first }
+        BackOffWaits { back_off: self, initial_waits_left: INITIAL_WAITS, next: self.schedule().delay(0) }
+    }
+
+    /// Returns the doubling schedule, with both limits raised to at least [`MIN_STEP`].
+    fn schedule(self) -> Backoff {
+        Backoff::new(self.first.max(MIN_STEP), self.most.max(MIN_STEP))
     }
 }
 
-/// A running series of waits.
+/// The state of a series of backoff waits, created by [`BackOff::start`].
 #[derive(Clone, Copy, Debug)]
 pub struct BackOffWaits {
     back_off: BackOff,
-    /// How many waits are still as short as the first one.
-    short: u32,
+    /// Number of waits that remain at the initial step.
+    initial_waits_left: u32,
     next: Duration,
 }
 
 impl BackOffWaits {
-    /// The next wait: between half of the present step and the whole of it.
+    /// Returns the next wait, a random time between half of the current step and the full step.
     pub fn next_wait(&mut self) -> Duration {
-        let step =
-            self.next.clamp(Duration::from_millis(1), self.back_off.most.max(Duration::from_millis(1)));
-        self.short = self.short.saturating_sub(1);
-        if self.short == 0 {
-            self.next = step.saturating_mul(2);
+        let step = self.next;
+        self.initial_waits_left = self.initial_waits_left.saturating_sub(1);
+        if self.initial_waits_left == 0 {
+            self.next = self.back_off.schedule().after(step);
         }
         step.mul_f64(rand::random_range(0.5..=1.0))
     }
 
-    /// Sleeps for the next wait.
+    /// Sleeps for the next backoff wait.
     pub async fn wait(&mut self) {
         self.wait_since(Instant::now()).await;
     }
 
-    /// The same, where the wait counts from this moment: that of a question that somebody has kept for a while, so that none
-    /// follows it at once.
+    /// Sleeps until the next backoff wait has passed, counted from `began`. Pass the start of the failed
+    /// attempt, so that time spent in a long poll counts toward the wait.
     pub async fn wait_since(&mut self, began: Instant) {
         tokio::time::sleep_until(began + self.next_wait()).await;
     }
 
-    /// Begins anew, after a success.
+    /// Returns to the initial step. Call this after a success.
     pub fn reset(&mut self) {
         *self = self.back_off.start();
     }
@@ -91,8 +104,8 @@ mod tests {
         assert!(none.next_wait() > Duration::ZERO, "a mistake in the configuration is no tight loop");
     }
 
-    /// Goal: a question that was kept is followed by the next one soon, and one that failed at once is not. Method: a wait that
-    /// counts from before, and one from now, on a paused clock.
+    /// Checks that `wait_since` adds no delay after a slow attempt, and a full wait after an immediate
+    /// failure.
     #[tokio::test(start_paused = true)]
     async fn a_wait_counts_from_the_beginning_of_what_failed() {
         let second = Duration::from_secs(1);

@@ -1,4 +1,4 @@
-//! [`Router::call_many`]: many keys, and one request for each of their regions.
+//! [`Router::call_many`], which groups keys by region and sends one request per region.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -7,24 +7,27 @@ use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use tonic::Status;
 
-use crate::attempts::{Again, Attempts, Target};
+use crate::retry::{CallTarget, RetryPolicy, RetryState};
 use crate::route_table::Route;
-use crate::router::{CallError, Position, Router};
+use crate::router::{CallError, KeyPosition, Router};
 
-/// What became of some of the keys of a [`Router::call_many`]: of those that one request was for.
+/// The result of [`Router::call_many`] for a group of keys that were sent in one request.
 #[derive(Debug)]
 pub struct Part<K, T> {
-    /// The keys, in the order in which they were given.
+    /// The keys of this group, in their original order.
     pub keys: Vec<K>,
-    /// What the datanode answered for all of them, or why none of them has an answer.
+    /// The datanode's response, or the error that applies to all keys of this group.
     pub result: Result<T, CallError>,
 }
 
 impl Router {
-    /// Lets `call` send one request for each region that has some of these keys, all of them beside each other.
+    /// Groups `keys` by region, and sends one request per region through `call`. The requests run
+    /// concurrently. `limit` bounds the total time.
     ///
-    /// Each key is in exactly one of the parts that are returned, and each part succeeds or fails alone. Where a datanode refuses a request, its keys are
-    /// grouped anew: a region may have been split or merged. So a datanode that does not have one of the keys has to refuse all of them, and do nothing.
+    /// Each key appears in exactly one returned [`Part`], and each part succeeds or fails independently. If a
+    /// datanode rejects a request with `FAILED_PRECONDITION`, its keys are regrouped and retried, because the
+    /// region may have been split or merged. A datanode that does not own one of the keys must therefore
+    /// reject the whole request without executing any of it.
     ///
     /// ```no_run
     /// # use std::{collections::HashMap, time::Duration};
@@ -45,48 +48,52 @@ impl Router {
     /// ```
     ///
     /// # Errors
-    /// Each part has its own: a [`CallError`] as of [`Router::call`]. Only [`CallError::Failed`] leaves open whether something was done.
+    /// Each part can fail with its own [`CallError`], as for [`Router::call`]. A part's request may have been
+    /// executed only if its error is [`CallError::Failed`].
     pub async fn call_many<K: AsRef<[u8]> + Clone, T, A: Future<Output = Result<T, Status>>>(
         &self,
         keys: &[K],
         limit: Duration,
         call: impl Fn(Route, Vec<K>) -> A,
     ) -> Vec<Part<K, T>> {
-        self.ask_all(keys, Attempts::new(limit, Again::IfNothingWasDone), call).await
+        self.call_all_groups(keys, RetryState::new(limit, RetryPolicy::IfNotExecuted), call).await
     }
 
-    /// The same for what may be done twice, reads above all: also sent again where it is not known whether it was done.
+    /// Like [`Router::call_many`], but also retries after `UNAVAILABLE`, `UNKNOWN` or a broken connection.
+    /// Use it only for requests that are safe to execute twice, such as reads.
     ///
     /// # Errors
-    /// As of [`Router::call_many`].
+    /// As for [`Router::call_many`].
     pub async fn call_many_idempotent<K: AsRef<[u8]> + Clone, T, A: Future<Output = Result<T, Status>>>(
         &self,
         keys: &[K],
         limit: Duration,
         call: impl Fn(Route, Vec<K>) -> A,
     ) -> Vec<Part<K, T>> {
-        self.ask_all(keys, Attempts::new(limit, Again::IfPassing), call).await
+        self.call_all_groups(keys, RetryState::new(limit, RetryPolicy::IfTransient), call).await
     }
 
-    async fn ask_all<K: AsRef<[u8]> + Clone, T, A: Future<Output = Result<T, Status>>>(
+    async fn call_all_groups<K: AsRef<[u8]> + Clone, T, A: Future<Output = Result<T, Status>>>(
         &self,
         keys: &[K],
-        attempts: Attempts,
+        attempts: RetryState,
         call: impl Fn(Route, Vec<K>) -> A,
     ) -> Vec<Part<K, T>> {
-        let places: Vec<Position<'_>> = keys.iter().map(|key| Position::Key(key.as_ref())).collect();
-        let all = Group { keys: (0..keys.len()).collect(), route: None, attempts };
+        let places: Vec<KeyPosition<'_>> = keys.iter().map(|key| KeyPosition::Key(key.as_ref())).collect();
+        let all = KeyGroup { keys: (0..keys.len()).collect(), route: None, attempts };
         let mut asked = FuturesUnordered::new();
-        asked.extend(self.grouped(all, &places).map(|group| self.ask_group(keys, &places, group, &call)));
+        asked.extend(
+            self.group_by_region(all, &places).map(|group| self.call_group(keys, &places, group, &call)),
+        );
         let mut parts = Vec::new();
         while let Some((group, answer)) = asked.next().await {
             match answer.transpose() {
                 Some(result) => {
-                    parts.push((group.keys.first().copied(), Part { keys: group.keys_of(keys), result }));
+                    parts.push((group.keys.first().copied(), Part { keys: group.select_keys(keys), result }));
                 }
                 None => {
-                    let groups = self.grouped(group, &places);
-                    asked.extend(groups.map(|group| self.ask_group(keys, &places, group, &call)));
+                    let groups = self.group_by_region(group, &places);
+                    asked.extend(groups.map(|group| self.call_group(keys, &places, group, &call)));
                 }
             }
         }
@@ -94,46 +101,52 @@ impl Router {
         parts.into_iter().map(|(_, part)| part).collect()
     }
 
-    async fn ask_group<K: Clone, T, A: Future<Output = Result<T, Status>>>(
+    async fn call_group<K: Clone, T, A: Future<Output = Result<T, Status>>>(
         &self,
         keys: &[K],
-        places: &[Position<'_>],
-        mut group: Group,
+        places: &[KeyPosition<'_>],
+        mut group: KeyGroup,
         call: &impl Fn(Route, Vec<K>) -> A,
-    ) -> (Group, Result<Option<T>, CallError>) {
-        let places: Vec<Position<'_>> = group.keys.iter().filter_map(|at| places.get(*at).copied()).collect();
-        let answer = group.route.clone().map(|route| call(route, group.keys_of(keys)));
-        let asked = group.attempts.ask(Target::Keys(self, &places), group.route.as_ref(), answer).await;
+    ) -> (KeyGroup, Result<Option<T>, CallError>) {
+        let places: Vec<KeyPosition<'_>> =
+            group.keys.iter().filter_map(|at| places.get(*at).copied()).collect();
+        let answer = group.route.clone().map(|route| call(route, group.select_keys(keys)));
+        let asked =
+            group.attempts.attempt(CallTarget::Keys(self, &places), group.route.as_ref(), answer).await;
         (group, asked)
     }
 
-    /// Puts keys together that are in one region, as far as is known.
-    fn grouped(&self, group: Group, places: &[Position<'_>]) -> impl Iterator<Item = Group> + use<> {
-        let mut groups: BTreeMap<Option<(u64, u64)>, Group> = BTreeMap::new();
+    /// Splits a group of keys by their cached routes, into one group per region.
+    fn group_by_region(
+        &self,
+        group: KeyGroup,
+        places: &[KeyPosition<'_>],
+    ) -> impl Iterator<Item = KeyGroup> + use<> {
+        let mut groups: BTreeMap<Option<(u64, u64)>, KeyGroup> = BTreeMap::new();
         for at in group.keys {
             let route = places.get(at).and_then(|place| self.find(*place));
             let region = route.as_ref().map(|route| (route.region_id, route.epoch));
-            let new = || Group { keys: Vec::new(), route, attempts: group.attempts.of_a_part() };
+            let new = || KeyGroup { keys: Vec::new(), route, attempts: group.attempts.fork() };
             groups.entry(region).or_insert_with(new).keys.push(at);
         }
         if let Some(mut first) = groups.first_entry() {
-            // It goes on with the place that all of them had among those that wait.
+            // The first new group inherits the wait slot of the original group.
             first.get_mut().attempts = group.attempts;
         }
         groups.into_values()
     }
 }
 
-/// Keys of one region.
-struct Group {
-    /// Which of the keys that were given.
+/// Keys that are sent to one region in one request.
+struct KeyGroup {
+    /// Indexes into the caller's slice of keys.
     keys: Vec<usize>,
     route: Option<Route>,
-    attempts: Attempts,
+    attempts: RetryState,
 }
 
-impl Group {
-    fn keys_of<K: Clone>(&self, keys: &[K]) -> Vec<K> {
+impl KeyGroup {
+    fn select_keys<K: Clone>(&self, keys: &[K]) -> Vec<K> {
         self.keys.iter().filter_map(|at| keys.get(*at).cloned()).collect()
     }
 }

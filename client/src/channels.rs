@@ -1,5 +1,5 @@
-//! One HTTP/2 connection per address, shared by all calls to it, and dropped after a transport error: a connection that
-//! failed once is not trusted to heal by itself.
+//! Connection pool with one HTTP/2 connection per replica address. Callers evict a connection after a
+//! transport error, instead of relying on it to recover.
 
 use std::collections::HashMap;
 use std::sync::{Mutex, PoisonError};
@@ -11,70 +11,73 @@ use tonic::transport::{Channel, Endpoint};
 use crate::config::{KeepAlive, Timeouts, parse_address};
 use crate::error::ClientError;
 
-/// There are a handful of replicas. More addresses than this come from hints that lead nowhere.
-const MOST_CACHED: usize = 64;
+/// Maximum number of cached connections. A cluster has only a few replicas, so more addresses can come only
+/// from bad leader hints.
+const MAX_POOLED_CHANNELS: usize = 64;
 
-/// Connections by address.
-pub(crate) struct Channels {
+/// A pool of connections to metasrv replicas, keyed by address.
+pub(crate) struct ChannelPool {
     connect_timeout: Duration,
     keep_alive: KeepAlive,
     dialer: Dialer,
-    cached: Mutex<Cache>,
+    cached: Mutex<ChannelMap>,
 }
 
 #[derive(Default)]
-struct Cache {
+struct ChannelMap {
     next_serial: u64,
-    by_address: HashMap<String, Lent>,
+    by_address: HashMap<String, PooledChannel>,
 }
 
-/// A connection as it was handed out. Its serial number tells it apart from a later one to the same address.
+/// A handle to a pooled connection. The serial number distinguishes it from a later connection to the same
+/// address.
 #[derive(Clone)]
-pub(crate) struct Lent {
+pub(crate) struct PooledChannel {
     pub(crate) channel: Channel,
-    /// How long nobody needs its connection.
-    pub(crate) rest: DeferredClose,
+    /// Controls how long the report of this connection's close is delayed.
+    pub(crate) deferred_close: DeferredClose,
     addr: String,
     serial: u64,
 }
 
-impl Channels {
-    pub(crate) fn new(timeouts: Timeouts, keep_alive: KeepAlive, dialer: Dialer) -> Channels {
-        Channels { connect_timeout: timeouts.connect, keep_alive, dialer, cached: Mutex::default() }
+impl ChannelPool {
+    pub(crate) fn new(timeouts: Timeouts, keep_alive: KeepAlive, dialer: Dialer) -> ChannelPool {
+        ChannelPool { connect_timeout: timeouts.connect, keep_alive, dialer, cached: Mutex::default() }
     }
 
-    /// Whether there is a connection to an address already.
-    pub(crate) fn has(&self, addr: &str) -> bool {
+    /// Returns whether the pool has a connection to `addr`.
+    pub(crate) fn contains(&self, addr: &str) -> bool {
         self.cached.lock().unwrap_or_else(PoisonError::into_inner).by_address.contains_key(addr)
     }
 
-    /// The connection to an address. It is opened by the first call on it.
-    pub(crate) fn get(&self, addr: &str) -> Result<Lent, ClientError> {
+    /// Returns the pooled connection to `addr`. A new connection is opened lazily, by the first call on it.
+    pub(crate) fn get(&self, addr: &str) -> Result<PooledChannel, ClientError> {
         let mut cache = self.cached.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(lent) = cache.by_address.get(addr) {
             return Ok(lent.clone());
         }
         let rest = DeferredClose::default();
         let channel = self.dialer.channel(&self.endpoint(addr)?, &rest);
-        Ok(cache.keep(addr, channel, rest))
+        Ok(cache.insert(addr, channel, rest))
     }
 
-    /// Opens a connection to an address, in the place of the one that was there. An error that comes at once says that nobody
-    /// listens.
+    /// Connects to `addr`, and replaces the pooled connection. An immediate error means that no process
+    /// listens there.
     pub(crate) async fn reopen(&self, addr: &str) -> Result<(), ClientError> {
         let rest = DeferredClose::default();
         let channel = self.open(addr, &rest).await?;
-        self.cached.lock().unwrap_or_else(PoisonError::into_inner).keep(addr, channel, rest);
+        self.cached.lock().unwrap_or_else(PoisonError::into_inner).insert(addr, channel, rest);
         Ok(())
     }
 
-    /// Gives up the connections to all other addresses than these. Calls that are under way on them go on.
-    pub(crate) fn keep_only(&self, addresses: &[String]) {
+    /// Evicts the connections to all addresses except `addresses`. Calls in flight on them continue.
+    pub(crate) fn evict_all_except(&self, addresses: &[String]) {
         let mut cache = self.cached.lock().unwrap_or_else(PoisonError::into_inner);
         cache.by_address.retain(|addr, _| addresses.contains(addr));
     }
 
-    /// A connection of its own, open when this returns: for calls that must know whether anything was sent.
+    /// Opens a dedicated connection outside the pool. Used by calls that must know whether their request was
+    /// sent.
     pub(crate) async fn connect(&self, addr: &str) -> Result<Channel, ClientError> {
         self.open(addr, &DeferredClose::default()).await
     }
@@ -89,8 +92,8 @@ impl Channels {
         }
     }
 
-    /// Gives a connection up, if it is still the one in use.
-    pub(crate) fn forget(&self, lent: &Lent) {
+    /// Removes a connection from the pool, unless it has already been replaced.
+    pub(crate) fn evict(&self, lent: &PooledChannel) {
         let mut cache = self.cached.lock().unwrap_or_else(PoisonError::into_inner);
         if cache.by_address.get(&lent.addr).is_some_and(|present| present.serial == lent.serial) {
             cache.by_address.remove(&lent.addr);
@@ -111,19 +114,20 @@ impl Channels {
     }
 }
 
-impl Cache {
-    fn keep(&mut self, addr: &str, channel: Channel, rest: DeferredClose) -> Lent {
-        if self.by_address.len() >= MOST_CACHED {
+impl ChannelMap {
+    fn insert(&mut self, addr: &str, channel: Channel, rest: DeferredClose) -> PooledChannel {
+        if self.by_address.len() >= MAX_POOLED_CHANNELS {
             self.by_address.clear();
         }
         self.next_serial += 1;
-        let lent = Lent { channel, rest, addr: addr.to_owned(), serial: self.next_serial };
+        let lent =
+            PooledChannel { channel, deferred_close: rest, addr: addr.to_owned(), serial: self.next_serial };
         self.by_address.insert(addr.to_owned(), lent.clone());
         lent
     }
 }
 
-/// The innermost cause: "transport error" says nothing, "connection refused" does.
+/// Returns the message of the innermost cause, such as "connection refused" instead of "transport error".
 fn root_cause(error: &dyn std::error::Error) -> String {
     let mut innermost = error;
     while let Some(inner) = innermost.source() {

@@ -1,4 +1,5 @@
-//! What all clones of a client share: the replicas, the leader as far as it is known, the highest term, the installation.
+//! [`MetaClient`] and the state that its clones share: replica addresses, the cached leader, the highest term
+//! and the installation id.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -7,23 +8,26 @@ use metasrv_proto::{PROTOCOL_VERSION, meta};
 use tracing::{debug, info, warn};
 
 use crate::admin::AdminClient;
-use crate::channels::Channels;
+use crate::channels::ChannelPool;
 use crate::config::{ConfigError, MetaClientConfig};
 use crate::error::ClientError;
 use crate::inspection::InspectionClient;
 use crate::keyspaces::KeyspacesClient;
 use crate::operations::OperationsClient;
 
-/// Who leads, and since which term.
+/// The address and term of a metasrv leader.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Leader {
-    /// `host:port` of its gRPC service.
+    /// Address of the leader's gRPC service, as `host:port`.
     pub addr: String,
-    /// Its term. 0 from servers that do not know of terms.
+    /// The leader's term, which increases with each election. 0 if the server does not report terms.
     pub term: u64,
 }
 
-/// Finds metasrv's leader, follows it, and speaks to it. Clones are cheap and share what is known.
+/// A client of a metasrv cluster. Discovers the leader and follows it across elections.
+///
+/// Create one with [`MetaClient::frontend`], [`MetaClient::datanode`] or [`MetaClient::try_new`]. Clones are
+/// cheap, and share connections and the cached leader.
 #[derive(Clone)]
 pub struct MetaClient {
     inner: Arc<Inner>,
@@ -32,34 +36,35 @@ pub struct MetaClient {
 struct Inner {
     config: MetaClientConfig,
     peers: Vec<String>,
-    channels: Channels,
-    known: Mutex<Known>,
+    channels: ChannelPool,
+    discovery: Mutex<DiscoveryState>,
     member_id: AtomicU64,
-    lower_terms: AtomicU64,
+    lower_terms_refused: AtomicU64,
     suspicions: AtomicU64,
 }
 
-/// What was learned from answers.
+/// The state of leader discovery, learned from the replicas' responses.
 #[derive(Default)]
-struct Known {
+struct DiscoveryState {
     leader: Option<Leader>,
-    /// The leader that failed last. Followers go on naming it until another one is elected.
+    /// The leader that failed most recently. Standbys keep reporting it until another leader is elected.
     failed: Option<Leader>,
     highest_term: u64,
     installation: u64,
-    /// The replica that is next to lead, as the leader says.
+    /// Address of the standby that the leader has named as its successor.
     standby: Option<String>,
-    /// The leader whose connection was lost, until it was tried once more.
-    lost: Option<Leader>,
-    /// The last round among the replicas found that nobody leads.
+    /// The leader whose connection broke. Cleared by the one attempt to reconnect to it.
+    disconnected: Option<Leader>,
+    /// Whether the last discovery round found that there is no leader.
     leaderless: bool,
 }
 
 impl MetaClient {
-    /// The client of the datanode with this id, with default settings. `peers` are replicas of metasrv, each `host:port`.
+    /// Creates a client for the datanode `id`, with default settings. `peers` are addresses of metasrv
+    /// replicas, each `host:port`.
     ///
     /// # Errors
-    /// An address is malformed, or the id is 0.
+    /// [`ConfigError`] if `peers` is empty, an address is malformed, or `id` is 0.
     pub fn datanode(
         peers: impl IntoIterator<Item = impl Into<String>>,
         id: u64,
@@ -67,114 +72,125 @@ impl MetaClient {
         MetaClient::try_new(MetaClientConfig::new(peers, meta::Role::Datanode, id))
     }
 
-    /// The client of a program that hosts no regions, with default settings.
+    /// Creates a client for a program that hosts no regions, such as a frontend or an admin tool, with
+    /// default settings. `peers` are addresses of metasrv replicas, each `host:port`.
     ///
     /// # Errors
-    /// An address is malformed.
+    /// [`ConfigError`] if `peers` is empty or an address is malformed.
     pub fn frontend(peers: impl IntoIterator<Item = impl Into<String>>) -> Result<MetaClient, ConfigError> {
         MetaClient::try_new(MetaClientConfig::new(peers, meta::Role::Frontend, 0))
     }
 
-    /// Checks the configuration. Nothing is connected before the first call.
+    /// Creates a client from a full configuration. No connection is opened before the first call.
+    ///
+    /// # Errors
+    /// [`ConfigError`], which lists every invalid field.
     pub fn try_new(config: MetaClientConfig) -> Result<MetaClient, ConfigError> {
         let peers = config.validate()?;
         let channels =
-            Channels::new(config.timeouts, config.keep_alive, config.dialer.secured(config.tls.clone()));
-        let known = Known { installation: config.installation, ..Known::default() };
+            ChannelPool::new(config.timeouts, config.keep_alive, config.dialer.secured(config.tls.clone()));
+        let known = DiscoveryState { installation: config.installation, ..DiscoveryState::default() };
         let member_id = AtomicU64::new(config.member_id);
         let inner = Inner {
             config,
             peers,
             channels,
-            known: Mutex::new(known),
+            discovery: Mutex::new(known),
             member_id,
-            lower_terms: AtomicU64::new(0),
+            lower_terms_refused: AtomicU64::new(0),
             suspicions: AtomicU64::new(0),
         };
         Ok(MetaClient { inner: Arc::new(inner) })
     }
 
-    /// The configuration it was made of.
+    /// Returns the configuration that the client was created with.
     pub fn config(&self) -> &MetaClientConfig {
         &self.inner.config
     }
 
-    /// The replicas that are asked, each as `host:port`.
+    /// Returns the addresses of the configured replicas as `host:port`, without duplicates.
     pub fn peers(&self) -> &[String] {
         &self.inner.peers
     }
 
-    /// The leader, as far as it is known without asking.
+    /// Returns the cached leader without contacting a replica. [`MetaClient::find_leader`] discovers the
+    /// leader if none is cached.
     pub fn leader(&self) -> Option<Leader> {
-        self.known(|known| known.leader.clone())
+        self.with_discovery(|known| known.leader.clone())
     }
 
-    /// The highest term seen in any answer. 0: none yet.
+    /// Returns the highest leader term seen in any response, or 0 before the first response.
     pub fn highest_term(&self) -> u64 {
-        self.known(|known| known.highest_term)
+        self.with_discovery(|known| known.highest_term)
     }
 
-    /// The installation this node belongs to. 0: not known yet.
+    /// Returns the id of the metasrv installation that this client belongs to, or 0 if it is not known yet.
     pub fn installation(&self) -> u64 {
-        self.known(|known| known.installation)
+        self.with_discovery(|known| known.installation)
     }
 
-    /// This node's id: as configured, or as metasrv chose it for a frontend. 0: not chosen yet.
+    /// Returns this node's id. A datanode's id is configured. A frontend's id is assigned by metasrv, and is
+    /// 0 until then.
     pub fn member_id(&self) -> u64 {
         self.inner.member_id.load(Ordering::Acquire)
     }
 
-    /// How many answers were refused because their term was lower than one seen before.
+    /// Returns how many responses were rejected because their term was lower than the highest term seen.
     pub fn lower_terms_refused(&self) -> u64 {
-        self.inner.lower_terms.load(Ordering::Relaxed)
+        self.inner.lower_terms_refused.load(Ordering::Relaxed)
     }
 
-    /// How often a leader let a response deadline pass, on any stream.
+    /// Returns how many times a leader missed the heartbeat response deadline, over all streams.
     pub fn suspicions(&self) -> u64 {
         self.inner.suspicions.load(Ordering::Relaxed)
     }
 
-    /// The calls of operators and tools.
+    /// Returns a client for the `Admin` service, which creates and lists regions, lists nodes and replicas,
+    /// and transfers leadership.
     pub fn admin(&self) -> AdminClient {
         AdminClient::new(self.clone())
     }
 
-    /// What operators decide about nodes, regions and failovers.
+    /// Returns a client for the `Operations` service, which migrates regions, drains nodes and controls
+    /// failover.
     pub fn operations(&self) -> OperationsClient {
         OperationsClient::new(self.clone())
     }
 
-    /// Keyspaces: which there are, and which region has a key.
+    /// Returns a client for the `Keyspaces` service, which manages keyspaces and locates keys.
     pub fn keyspaces(&self) -> KeyspacesClient {
         KeyspacesClient::new(self.clone())
     }
 
-    /// What replicas say of themselves.
+    /// Returns a client for the `Inspection` service, which reads the state and log of a single replica.
     pub fn inspection(&self) -> InspectionClient {
         InspectionClient::new(self.clone())
     }
 
-    /// Takes a hint from a replica that does not lead. Refused if its term is lower than one seen before. If nobody
-    /// answers at that address, the next failure leads to asking everybody again.
+    /// Caches the leader that a standby has redirected to. Returns `false`, and ignores the hint, if the
+    /// address is malformed or `term` is lower than the highest term seen.
+    ///
+    /// If the hinted address is unreachable, the next failure triggers a new discovery.
     #[doc(hidden)]
     pub fn hint(&self, addr: &str, term: u64) -> bool {
         let Ok(addr) = crate::config::parse_address(addr) else {
             warn!(hint = addr, "a replica names a leader whose address does not parse");
             return false;
         };
-        self.known(|known| {
+        self.with_discovery(|known| {
             let believable = term >= known.highest_term;
             if believable {
-                known.remember(Leader { addr, term });
+                known.set_leader(Leader { addr, term });
             }
             believable
         })
     }
 
-    /// Forgets the leader, if it is still this one: it failed, or does not lead any more.
+    /// Records that a leader failed or no longer leads. Clears the cached leader, unless another leader has
+    /// been cached since.
     #[doc(hidden)]
     pub fn forget_leader(&self, failed: &Leader) {
-        self.known(|known| {
+        self.with_discovery(|known| {
             if known.leader.as_ref() == Some(failed) {
                 debug!(leader = failed.addr, term = failed.term, "leader forgotten");
                 known.leader = None;
@@ -183,14 +199,14 @@ impl MetaClient {
         });
     }
 
-    /// The replica that is next to lead, as the leader said.
+    /// Returns the address of the standby that the leader has named as its successor, if any.
     pub fn standby(&self) -> Option<String> {
-        self.known(|known| known.standby.clone())
+        self.with_discovery(|known| known.standby.clone())
     }
 
-    /// Takes note of who is next to lead; says whether that is news.
-    pub(crate) fn note_standby(&self, addr: &str) -> bool {
-        self.known(|known| {
+    /// Records the standby that is next to lead. Returns whether the address changed.
+    pub(crate) fn set_standby(&self, addr: &str) -> bool {
+        self.with_discovery(|known| {
             let news = known.standby.as_deref() != Some(addr);
             if news {
                 known.standby = Some(addr.to_owned());
@@ -199,31 +215,34 @@ impl MetaClient {
         })
     }
 
-    /// Whether nobody led when the replicas were asked last.
+    /// Returns whether the last discovery round found that there is no leader.
     pub(crate) fn is_leaderless(&self) -> bool {
-        self.known(|known| known.leaderless)
+        self.with_discovery(|known| known.leaderless)
     }
 
-    pub(crate) fn note_leaderless(&self, leaderless: bool) {
-        self.known(|known| known.leaderless = leaderless);
+    pub(crate) fn set_leaderless(&self, leaderless: bool) {
+        self.with_discovery(|known| known.leaderless = leaderless);
     }
 
-    /// The connection below a stream to this leader has ended, and nobody said why.
-    pub(crate) fn note_lost(&self, leader: &Leader) {
-        self.known(|known| known.lost = Some(leader.clone()));
+    /// Records that the connection to `leader` broke without a status from the server.
+    pub(crate) fn record_disconnect(&self, leader: &Leader) {
+        self.with_discovery(|known| known.disconnected = Some(leader.clone()));
     }
 
-    /// The leader whose connection was lost, where another one is not known. Told once after a loss.
-    pub(crate) fn take_lost(&self) -> Option<Leader> {
-        self.known(|known| known.lost.take().filter(|_| known.leader.is_none()))
+    /// Takes the leader whose connection broke, at most once per disconnect. Returns `None` if a leader is
+    /// cached again.
+    pub(crate) fn take_disconnected(&self) -> Option<Leader> {
+        self.with_discovery(|known| known.disconnected.take().filter(|_| known.leader.is_none()))
     }
 
-    /// The replica that was to lead next, if there is a connection to it, and the leader that failed. Told once for each that is named.
+    /// Takes the address of the designated successor, and returns it with the leader that failed. Returns
+    /// `None` if a leader is cached, or if there is no connection to the successor. Each named successor is
+    /// returned at most once.
     pub(crate) fn take_successor(&self) -> Option<(String, Leader)> {
-        self.known(|known| {
+        self.with_discovery(|known| {
             let failed = known.failed.clone().filter(|_| known.leader.is_none())?;
             let next =
-                known.standby.take().filter(|next| *next != failed.addr && self.channels().has(next))?;
+                known.standby.take().filter(|next| *next != failed.addr && self.channels().contains(next))?;
             Some((next, failed))
         })
     }
@@ -232,48 +251,52 @@ impl MetaClient {
         self.inner.suspicions.fetch_add(1, Ordering::Relaxed);
     }
 
-    pub(crate) fn channels(&self) -> &Channels {
+    pub(crate) fn channels(&self) -> &ChannelPool {
         &self.inner.channels
     }
 
     pub(crate) fn failed_leader(&self) -> Option<Leader> {
-        self.known(|known| known.failed.clone())
+        self.with_discovery(|known| known.failed.clone())
     }
 
-    pub(crate) fn remember(&self, leader: Leader) {
-        self.known(|known| known.remember(leader));
+    pub(crate) fn set_leader(&self, leader: Leader) {
+        self.with_discovery(|known| known.set_leader(leader));
     }
 
-    /// What every request begins with.
+    /// Builds the header for a heartbeat or `AskLeader` request.
     pub(crate) fn request_header(&self) -> meta::RequestHeader {
-        let (term, installation) = self.known(|known| (known.highest_term, known.installation));
+        let (term, installation) = self.with_discovery(|known| (known.highest_term, known.installation));
         meta::RequestHeader {
             protocol_version: PROTOCOL_VERSION,
             cluster_id: self.inner.config.cluster_id,
             member_id: self.member_id(),
             role: self.inner.config.role as i32,
-            tracing_context: self.inner.config.trace.map(),
+            tracing_context: self.inner.config.trace.to_header_map(),
             term,
             installation,
         }
     }
 
-    /// Judges the header of an answer from `addr`: another installation and lower terms are refused, an error becomes
-    /// a typed one, and what is new is remembered.
-    pub(crate) fn judge(&self, addr: &str, header: Option<&meta::ResponseHeader>) -> Result<(), ClientError> {
+    /// Validates a response header from `addr`, and records its term, installation and assigned member id.
+    /// Fails if the header carries an error, a lower term or another installation.
+    pub(crate) fn check_header(
+        &self,
+        addr: &str,
+        header: Option<&meta::ResponseHeader>,
+    ) -> Result<(), ClientError> {
         let unset = meta::ResponseHeader::default();
         let header = header.unwrap_or(&unset);
-        self.judge_installation(addr, header.installation)?;
+        self.check_installation(addr, header.installation)?;
         if let Some(error) = header.error.as_ref().filter(|error| error.code != 0) {
-            return Err(self.typed(addr, header, error));
+            return Err(self.error_from_header(addr, header, error));
         }
-        let highest = self.known(|known| {
+        let highest = self.with_discovery(|known| {
             let before = known.highest_term;
             known.highest_term = before.max(header.term);
             before
         });
         if header.term < highest {
-            self.inner.lower_terms.fetch_add(1, Ordering::Relaxed);
+            self.inner.lower_terms_refused.fetch_add(1, Ordering::Relaxed);
             warn!(peer = addr, term = header.term, highest, "answer of a lower term refused");
             return Err(ClientError::LowerTerm { addr: addr.to_owned(), term: header.term, highest });
         }
@@ -283,8 +306,8 @@ impl MetaClient {
         Ok(())
     }
 
-    pub(crate) fn judge_installation(&self, addr: &str, theirs: u64) -> Result<(), ClientError> {
-        let ours = self.known(|known| {
+    pub(crate) fn check_installation(&self, addr: &str, theirs: u64) -> Result<(), ClientError> {
+        let ours = self.with_discovery(|known| {
             if known.installation == 0 {
                 known.installation = theirs;
             }
@@ -296,7 +319,12 @@ impl MetaClient {
         Err(ClientError::OtherInstallation { addr: addr.to_owned(), ours, theirs })
     }
 
-    fn typed(&self, addr: &str, header: &meta::ResponseHeader, error: &meta::Error) -> ClientError {
+    fn error_from_header(
+        &self,
+        addr: &str,
+        header: &meta::ResponseHeader,
+        error: &meta::Error,
+    ) -> ClientError {
         use metasrv_proto::code;
         let addr = addr.to_owned();
         let message = error.err_msg.clone();
@@ -323,13 +351,13 @@ impl MetaClient {
         }
     }
 
-    fn known<T>(&self, look: impl FnOnce(&mut Known) -> T) -> T {
-        look(&mut self.inner.known.lock().unwrap_or_else(PoisonError::into_inner))
+    fn with_discovery<T>(&self, look: impl FnOnce(&mut DiscoveryState) -> T) -> T {
+        look(&mut self.inner.discovery.lock().unwrap_or_else(PoisonError::into_inner))
     }
 }
 
-impl Known {
-    fn remember(&mut self, leader: Leader) {
+impl DiscoveryState {
+    fn set_leader(&mut self, leader: Leader) {
         self.highest_term = self.highest_term.max(leader.term);
         if self.leader.as_ref() != Some(&leader) {
             info!(leader = leader.addr, term = leader.term, "following leader");

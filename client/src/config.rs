@@ -1,4 +1,4 @@
-//! What a client has to know before it can ask anybody anything, checked as a whole before the first connection.
+//! Client configuration, which is validated as a whole before the first connection.
 
 use std::fmt;
 use std::time::Duration;
@@ -10,40 +10,44 @@ use tonic::transport::Uri;
 use crate::back_off::BackOff;
 use crate::trace::TraceSource;
 
-/// Everything a [`MetaClient`](crate::MetaClient) is made of.
+/// Configuration of a [`MetaClient`](crate::MetaClient). Start from [`MetaClientConfig::new`], and override
+/// fields as needed.
 #[derive(Clone, Debug)]
 pub struct MetaClientConfig {
-    /// Addresses of replicas, each `host:port`. Some are enough, all are better.
+    /// Addresses of metasrv replicas, each `host:port`. A subset works, but listing all replicas tolerates
+    /// more failures.
     pub peers: Vec<String>,
-    /// What this node is.
+    /// The role in which this node connects, such as datanode or frontend.
     pub role: Role,
-    /// Namespace of node ids.
+    /// Id of the cluster that this node belongs to. Node ids are unique within a cluster. Default: 0.
     pub cluster_id: u64,
-    /// Id of this node. 0 for frontends, which are given one by metasrv.
+    /// Id of this node. Use 0 for a frontend, whose id is assigned by metasrv.
     pub member_id: u64,
-    /// Identity of the installation this node belongs to, where it is known from an earlier run. 0: take the first
-    /// one that is heard, and keep to it.
+    /// Id of the metasrv installation that this node belongs to, if known from an earlier run. With 0, the
+    /// default, the client adopts the first id that it receives and rejects all others.
     pub installation: u64,
-    /// How connections are secured: whose certificates are accepted, and which one is shown. `None`: they are plain.
+    /// TLS settings: the trusted authorities and the client certificate. `None`, the default, uses plaintext.
     pub tls: Option<ClientTls>,
-    /// Deadlines.
+    /// Timeouts for connecting, leader discovery, heartbeats and admin calls.
     pub timeouts: Timeouts,
-    /// When a silent connection counts as lost.
+    /// HTTP/2 keep-alive settings, which detect dead connections.
     pub keep_alive: KeepAlive,
-    /// How long one replica is asked alone for the leader before the next one is asked too.
+    /// During leader discovery, the time to wait for one replica before also querying the next. Default: 50
+    /// ms.
     pub stagger: Duration,
-    /// Waits between attempts to find a leader.
+    /// Backoff between attempts to reach metasrv.
     pub back_off: BackOff,
-    /// Largest message, in bytes, in both directions. A heartbeat of a node with 100,000 regions takes some MiB.
+    /// Maximum size of a sent or received message, in bytes. Default: 16 MiB. The heartbeat of a node with
+    /// 100,000 regions takes a few MiB.
     pub max_message_bytes: usize,
-    /// How replicas are reached.
+    /// The dialer that opens connections to replicas.
     pub dialer: Dialer,
-    /// For which trace requests are made, asked with each of them; by default for none: docs/traces.md.
+    /// Supplies the trace context of each request. By default, requests carry none. See `docs/traces.md`.
     pub trace: TraceSource,
 }
 
 impl MetaClientConfig {
-    /// The defaults for a node of this role.
+    /// Returns the default configuration for a node with the given replicas, role and id.
     pub fn new(
         peers: impl IntoIterator<Item = impl Into<String>>,
         role: Role,
@@ -66,7 +70,8 @@ impl MetaClientConfig {
         }
     }
 
-    /// Checks everything and reports every violation at once; returns the peers as `host:port`.
+    /// Validates all fields, and reports every violation at once. Returns the peers as `host:port`, without
+    /// duplicates.
     pub(crate) fn validate(&self) -> Result<Vec<String>, ConfigError> {
         let mut violations = Vec::new();
         let mut peers = Vec::new();
@@ -109,28 +114,34 @@ impl MetaClientConfig {
     }
 }
 
-/// Deadlines, each of one step, from its beginning.
+/// Timeouts of a client. Each applies to one step, and counts from the start of that step.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Timeouts {
-    /// Opening a TCP connection.
+    /// Timeout for opening a connection. Default: 1 s.
     pub connect: Duration,
-    /// One replica's answer to `AskLeader`, connecting included.
+    /// Timeout for a request to a single replica, such as `AskLeader`, including connecting. Default: 1 s.
     pub ask: Duration,
-    /// From opening a stream to its first response, connecting included.
+    /// Timeout from opening a stream to its first response, including connecting. Default: 2 s.
     pub handshake: Duration,
-    /// From a heartbeat to its response. A leader that lets it pass is suspected: its stream stays open and still counts,
-    /// and the other replicas are asked whether somebody leads in a higher term. At most half an interval counts, and it
-    /// should be longer than a round trip to the farthest replica.
+    /// Deadline for the response to a heartbeat. Default: 300 ms.
+    ///
+    /// A leader that misses this deadline is suspected: its stream stays in use, while the client polls the
+    /// other replicas for a leader with a higher term. The value is capped at half the heartbeat interval. It
+    /// should exceed the round-trip time to the farthest replica.
     pub response: Duration,
-    /// Handing one request to the connection. It takes longer only where the peer does not read.
+    /// Timeout for queueing one heartbeat request, which blocks only if the peer has stopped reading.
+    /// Default: 1 s.
     pub send: Duration,
-    /// An admin call, with all its attempts.
+    /// Timeout for an admin call, including all retries. Default: 15 s.
     pub admin: Duration,
 }
 
 impl Default for Timeouts {
-    /// `response`: an answer takes a millisecond, and a quarter of a second while a thousand nodes come to a new leader at
-    /// once; what is longer than both is no false alarm, and little beside an interval of a second.
+    /// Returns the default timeouts.
+    ///
+    /// A heartbeat response normally takes 1 ms, and up to 250 ms while a thousand nodes reconnect to a new
+    /// leader. The `response` default exceeds both, to avoid false alarms, and is still small compared to a 1
+    /// s heartbeat interval.
     fn default() -> Timeouts {
         Timeouts {
             connect: Duration::from_secs(1),
@@ -143,37 +154,41 @@ impl Default for Timeouts {
     }
 }
 
-/// HTTP/2 keep-alive, while somebody waits for something on a connection. Without it, a peer that vanished without a reset is
-/// found by TCP after a quarter of an hour. A connection that is only kept at hand costs nothing.
+/// HTTP/2 keep-alive settings. Without keep-alive, TCP takes about 15 minutes to detect a peer that vanished
+/// without a reset.
+///
+/// Pings are sent only while a call or stream is open, so an idle connection causes no traffic.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct KeepAlive {
-    /// A ping is sent where nothing came for so long. Longer than the heartbeat interval: its answers say as much.
+    /// Time without incoming data after which a ping is sent. Should exceed the heartbeat interval, because
+    /// heartbeat responses already show that the peer is alive. Default: 1.5 s.
     pub interval: Duration,
-    /// How long to wait for the answer to one.
+    /// Time to wait for the reply to a ping before closing the connection. Default: 1 s.
     pub timeout: Duration,
 }
 
 impl Default for KeepAlive {
-    /// A silent peer is found after 2.5 s at most: half of a region lease, so that another leader can still be found.
+    /// Returns settings that detect a silent peer within 2.5 s. That is half of a default region lease, which
+    /// leaves time to find another leader.
     fn default() -> KeepAlive {
         KeepAlive { interval: Duration::from_millis(1_500), timeout: Duration::from_secs(1) }
     }
 }
 
-/// A configuration that cannot work.
+/// The error for an invalid configuration. Lists every invalid field.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("{}", list(.violations))]
+#[error("{}", join_violations(.violations))]
 pub struct ConfigError {
-    /// Every violation that was found.
+    /// All violations that validation found.
     pub violations: Vec<Violation>,
 }
 
-/// One field that breaks a rule.
+/// An invalid field of a configuration.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Violation {
-    /// The field's name in [`MetaClientConfig`].
+    /// Name of the field, for example `peers` in [`MetaClientConfig`].
     pub field: &'static str,
-    /// What is wrong with it.
+    /// Description of the rule that the value breaks.
     pub rule: String,
 }
 
@@ -183,12 +198,15 @@ impl fmt::Display for Violation {
     }
 }
 
-fn list(violations: &[Violation]) -> String {
+fn join_violations(violations: &[Violation]) -> String {
     violations.iter().map(Violation::to_string).collect::<Vec<_>>().join("; ")
 }
 
-/// The `host:port` of an address, which may be written with `http://` in front. The error says what is wrong with it
-/// and reads on after the address. `NAME@IP:PORT` is an address too: see [`metasrv_tls::dial::dialed`].
+/// Normalizes an address to `host:port`. Accepts an `http://` prefix, and the form `NAME@IP:PORT` of
+/// [`metasrv_tls::dial::dialed`].
+///
+/// # Errors
+/// A description of the mistake, worded to follow the address in a sentence.
 pub fn parse_address(address: &str) -> Result<String, String> {
     let bare = address.trim().strip_prefix("http://").unwrap_or(address.trim());
     if bare.contains("://") {

@@ -1,4 +1,4 @@
-//! What can go wrong between a node or a tool and metasrv, told apart by what the caller does next.
+//! [`ClientError`], the error of calls to metasrv, and helpers that classify gRPC statuses.
 
 use std::time::Duration;
 
@@ -6,142 +6,147 @@ use tonic::{Code, Status};
 
 use crate::config::ConfigError;
 
-/// Why a call to metasrv, or a stream, did not do what was asked.
+/// The error of a call or stream to metasrv.
+///
+/// [`ClientError::is_retryable`] returns whether a retry can help, and [`ClientError::advice`] suggests a
+/// remedy.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum ClientError {
-    /// The configuration cannot work.
+    /// The client's configuration is invalid.
     #[error("bad configuration: {0}")]
     Config(#[from] ConfigError),
 
-    /// None of the configured replicas answered.
+    /// None of the configured replicas responded.
     #[error("no metasrv replica could be reached: {why}")]
     NobodyReachable {
-        /// Each replica with what happened.
+        /// The failure of each replica.
         why: String,
     },
 
-    /// Replicas answered, but none could name a leader.
+    /// Replicas responded, but none reported a usable leader.
     #[error("metasrv has no leader at the moment: {why}")]
     NoLeader {
-        /// Each replica with what it answered.
+        /// The response or failure of each replica.
         why: String,
     },
 
-    /// The replica that was asked does not lead.
+    /// The request reached a replica that is not the leader.
     #[error("{addr} does not lead{}", leader.as_deref().map(|leader| format!("; {leader} does")).unwrap_or_default())]
     NotLeader {
-        /// Who was asked.
+        /// Address of the replica that received the request.
         addr: String,
-        /// Who leads, as far as it knows.
+        /// Address of the leader, if the replica knows it.
         leader: Option<String>,
-        /// The term of that leader. 0: not told.
+        /// The leader's term, or 0 if the replica did not report it.
         term: u64,
     },
 
-    /// While one replica kept us waiting, another one became leader.
+    /// Another replica became leader while the client was waiting for a response.
     #[error("{addr} leads now, in term {term}")]
     LeaderChanged {
-        /// The new leader.
+        /// Address of the new leader.
         addr: String,
-        /// Its term.
+        /// Term of the new leader.
         term: u64,
     },
 
-    /// An answer of a leader that was succeeded long ago.
+    /// A response came from a deposed leader: its term is lower than the highest term seen.
     #[error("{addr} speaks for term {term}, but term {highest} has been seen")]
     LowerTerm {
-        /// Who spoke.
+        /// Address of the replica that responded.
         addr: String,
-        /// The term of its answer.
+        /// Term of the rejected response.
         term: u64,
-        /// The highest one seen before.
+        /// The highest term that the client had seen.
         highest: u64,
     },
 
-    /// A process of this node with a higher `node_epoch` is known.
+    /// metasrv already knows a process of this node with a higher `node_epoch`.
     #[error("a newer process of this node is known, with node epoch {known}: {message}")]
     StaleIncarnation {
-        /// The `node_epoch` that stands.
+        /// The `node_epoch` of the newer process.
         known: u64,
-        /// As metasrv put it.
+        /// The error message from metasrv.
         message: String,
     },
 
     /// A newer process of this node took over.
     #[error("this process was superseded by a newer one of the same node: {message}")]
     Superseded {
-        /// As metasrv put it.
+        /// The error message from metasrv.
         message: String,
     },
 
-    /// The peer belongs to another metasrv installation than this node.
+    /// The replica belongs to a different metasrv installation than this node.
     #[error("{addr} belongs to another metasrv installation ({theirs:#018x}) than this node ({ours:#018x})")]
     OtherInstallation {
-        /// Who answered.
+        /// Address of the replica that responded.
         addr: String,
-        /// The installation this node belongs to.
+        /// Id of this node's installation.
         ours: u64,
-        /// The installation that answered. 0: it did not say.
+        /// Id of the replica's installation, or 0 if it did not report one.
         theirs: u64,
     },
 
-    /// The peer ended the stream without an error.
+    /// The replica closed the stream without an error.
     #[error("{addr} ended the stream")]
     Ended {
-        /// The other end.
+        /// Address of the replica that closed the stream.
         addr: String,
     },
 
-    /// The connection failed, or the peer ended a stream with an error.
+    /// The connection failed, or the replica closed a stream with an error.
     #[error("{addr}: {why}")]
     Transport {
-        /// The other end.
+        /// Address of the replica that the connection leads to.
         addr: String,
-        /// What was reported.
+        /// Description of the transport failure.
         why: String,
     },
 
-    /// What was asked for does not exist.
+    /// The requested object, such as a region, node or keyspace, does not exist.
     #[error("{0}")]
     NotFound(String),
 
-    /// The request cannot be right.
+    /// The request is invalid. Nothing was changed.
     #[error("{0}")]
     InvalidArgument(String),
 
-    /// The leader understood and refused.
+    /// metasrv rejected a well-formed request, for example because of a precondition or missing permission.
+    /// Nothing was changed.
     #[error("{0}")]
     Refused(String),
 
-    /// The call failed for a reason that another attempt would meet again.
+    /// The call failed for a reason that an immediate retry would not fix.
     #[error("{0}")]
     Failed(String),
 
-    /// The answer to a change was lost. It may have been done, and it may still be done: look before asking again.
+    /// The response to a non-idempotent call was lost. The change may have been applied, or may still be
+    /// applied. Check the cluster's state before retrying.
     #[error(
         "{what}: the answer was lost, so it may or may not have been done; look before you repeat it ({why})"
     )]
     Unknown {
-        /// What was asked.
+        /// Name of the operation whose outcome is unknown.
         what: &'static str,
-        /// How the answer was lost.
+        /// Description of how the response was lost.
         why: String,
     },
 
-    /// The deadline passed. What was asked has certainly not been done, or changes nothing.
+    /// The deadline passed. The request was not executed, or is safe to repeat.
     #[error("{what}: no success within {after:?} ({why})")]
     TimedOut {
-        /// What was asked.
+        /// Name of the operation that timed out.
         what: &'static str,
-        /// The deadline.
+        /// The timeout that elapsed.
         after: Duration,
-        /// The last thing that went wrong.
+        /// The last error before the deadline.
         why: String,
     },
 }
 
 impl ClientError {
-    /// What to do about it, as a sentence for people.
+    /// Returns a suggested remedy, to show to the user next to the error.
     pub fn advice(&self) -> &'static str {
         use ClientError::*;
         match self {
@@ -165,7 +170,7 @@ impl ClientError {
         }
     }
 
-    /// Whether another attempt may end differently without anybody changing a configuration.
+    /// Returns whether a retry is safe and may succeed without a change of configuration.
     pub fn is_retryable(&self) -> bool {
         match self {
             ClientError::NobodyReachable { .. }
@@ -188,24 +193,25 @@ impl ClientError {
         }
     }
 
-    /// Whether the error itself says where the leader is, so that the next attempt needs no wait.
+    /// Returns whether the error identifies the current leader, so that a retry needs no backoff.
     pub fn names_leader(&self) -> bool {
         matches!(self, ClientError::NotLeader { leader: Some(_), .. } | ClientError::LeaderChanged { .. })
     }
 
-    /// A failed call or stream, as a transport error.
+    /// Wraps the status of a failed call or stream in [`ClientError::Transport`].
     pub(crate) fn transport(addr: &str, status: &Status) -> ClientError {
         ClientError::Transport { addr: addr.to_owned(), why: describe(status) }
     }
 }
 
-/// A status that the other end sent has no cause on this side; a broken connection has one.
-pub(crate) fn said_by_peer(status: &Status) -> bool {
+/// Returns whether the peer sent this status. A status caused by a local connection failure has an error
+/// source, and a received one has none.
+pub(crate) fn sent_by_peer(status: &Status) -> bool {
     std::error::Error::source(status).is_none()
 }
 
-/// Whether the request of a failed call certainly stayed here: its connection had ended, and no other could be opened, or
-/// it ended before the request was handed to it.
+/// Returns whether a failed request was certainly not sent, because no connection could be opened, or the
+/// connection closed before it took the request.
 pub(crate) fn never_sent(status: &Status) -> bool {
     let mut causes = std::iter::successors(std::error::Error::source(status), |cause| cause.source());
     causes.any(|cause| {
@@ -214,7 +220,7 @@ pub(crate) fn never_sent(status: &Status) -> bool {
     })
 }
 
-/// A status as one readable line, with the innermost cause.
+/// Formats a status and its chain of causes as one line.
 pub(crate) fn describe(status: &Status) -> String {
     let mut text = status.message().to_owned();
     let mut cause = std::error::Error::source(status);

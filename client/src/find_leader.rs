@@ -1,14 +1,17 @@
-//! Who leads? A staggered race: all peers in random order, the next one asked after a moment or as soon as one fails,
-//! the earlier ones still listened to. One slow or dead replica costs a moment, not its whole deadline.
+//! Leader discovery, and the connection to the standby that is next to lead.
 //!
-//! A connection to the replica that leads next, kept while it does not lead yet.
+//! Discovery queries the replicas in random order. The next query starts after a short delay, or as soon as
+//! one fails, and earlier queries keep running. A slow or dead replica therefore costs only that delay, not a
+//! full timeout.
 //!
-//! When a leader dies, all of its nodes come to its successor within a heartbeat interval, and what takes the time of
-//! the machines on both sides then is to make connections: more than all that the heartbeats themselves cost. So the leader
-//! says who is next (`HeartbeatConfig.standby`), and each node makes that connection before it is needed, at a moment of its
-//! own. A node has two connections then, one of them quiet. When the leader is lost, nobody is asked who leads: the node hands its
-//! next handshake to that replica, which answers when it leads, or knows who does. Where the connection could not be made, or the
-//! leader said the wrong name, the node finds the next leader as it always does (`ask_leader`).
+//! When a leader dies, all nodes reach its successor within one heartbeat interval. Opening those connections
+//! costs both sides more than the heartbeats do. So the leader names its successor in
+//! `HeartbeatConfig.standby`, and each node opens an idle second connection to it in advance, at a random
+//! time.
+//!
+//! After losing the leader, a node skips discovery and sends its handshake to that standby. The standby
+//! responds once it leads or knows the leader. If the connection could not be opened, or the prediction was
+//! wrong, the node falls back to `ask_leader`.
 
 use std::fmt::Write as _;
 use std::ops::Range;
@@ -27,43 +30,54 @@ use crate::client::{Leader, MetaClient};
 use crate::config::parse_address;
 use crate::error::{ClientError, describe};
 
-/// While a leader keeps us waiting, the others are asked this often whether there is another one. Of a thousand nodes a
-/// replica of three is asked 2,200 times a second at first, if all wait at once, and 1,300 times later. It could answer
-/// ten thousand.
-const LOOK_AROUND: BackOff = BackOff { first: Duration::from_millis(300), most: Duration::from_millis(500) };
+/// Backoff for polling the other replicas while the leader is unresponsive. If a thousand nodes poll at once,
+/// each of three replicas gets 2,200 queries per second at first and 1,300 later. A replica can serve 10,000.
+const LEADER_POLL_BACKOFF: BackOff =
+    BackOff { first: Duration::from_millis(300), most: Duration::from_millis(500) };
 
-/// Where a leader failed, the next replica is asked after so many staggers only. The first one keeps the question until it
-/// knows of the next leader, which takes longer than a stagger where the machine is busy with a thousand nodes that all
-/// ask: if each then asked everybody, it would be busier still, with connections that nobody needs.
-const HELD: u32 = 3;
+/// Multiplier for the delay between queries after a leader has failed. The first replica holds the query
+/// until it knows the new leader, which takes longer than one stagger under the load of a thousand nodes.
+/// Querying more replicas would only add needless connections to that load.
+const FAILED_LEADER_STAGGER_FACTOR: u32 = 3;
 
-/// The part of a question's time that a replica may keep it for, while it knows of no leader to name. The rest is the way
-/// there and back: an answer that comes after its time costs the connection.
-const KEPT: f64 = 0.8;
+/// Fraction of the `ask` timeout for which a replica may hold a query while it knows no leader. The rest
+/// covers the round trip, because a timeout evicts the connection.
+const LONG_POLL_FRACTION: f64 = 0.8;
 
-/// What one replica said.
-enum Answer {
-    /// It names a leader that can be believed.
+/// The result of querying one replica for the leader.
+enum DiscoveryReply {
+    /// The replica named a leader that passed validation.
     Leader(Leader),
-    /// It answered, but its answer leads nowhere.
-    Nobody(String),
-    /// It did not answer.
-    Silent(String),
+    /// The replica responded without a usable leader. Holds the reason.
+    NoLeader(String),
+    /// The replica did not respond. Holds the error.
+    Unreachable(String),
 }
 
 impl MetaClient {
-    /// Asks all configured replicas who leads, once. The first answer wins that names a leader whose term is not lower
-    /// than the highest one seen; a leader that just failed is believed if it answers for itself, or if no other one is
-    /// named. The leader is remembered. Takes at most the `ask` deadline and one stagger for each further replica; where the
-    /// round before found that nobody leads, at most the `ask` deadline for each replica.
+    /// Runs one round of leader discovery, and caches and returns the leader.
+    ///
+    /// The first response wins that names a leader whose term is not lower than the highest term seen. A
+    /// leader that has just failed is accepted only if it confirms its own leadership, or if no replica names
+    /// another.
+    ///
+    /// A round takes at most the `ask` timeout plus a stagger delay for each further replica. If the previous
+    /// round found no leader, it takes at most the `ask` timeout per replica.
+    ///
+    /// # Errors
+    /// [`ClientError::NoLeader`] or [`ClientError::NobodyReachable`].
     pub async fn ask_leader(&self) -> Result<Leader, ClientError> {
-        let found = self.race(self.peers().to_vec(), self.failed_leader()).await;
-        self.note_leaderless(matches!(found, Err(ClientError::NoLeader { .. })));
-        self.remember(found.clone()?);
+        let found = self.run_discovery_round(self.peers().to_vec(), self.failed_leader()).await;
+        self.set_leaderless(matches!(found, Err(ClientError::NoLeader { .. })));
+        self.set_leader(found.clone()?);
         found
     }
 
-    /// The leader, asked for until there is one or until `limit`, with back-off.
+    /// Returns the cached leader, or else repeats [`MetaClient::ask_leader`] with backoff until a leader is
+    /// found.
+    ///
+    /// # Errors
+    /// The last discovery error, once `limit` has passed.
     pub async fn find_leader(&self, limit: Duration) -> Result<Leader, ClientError> {
         if let Some(leader) = self.leader() {
             return Ok(leader);
@@ -85,50 +99,58 @@ impl MetaClient {
             .map_err(|_| last.unwrap_or(ClientError::NobodyReachable { why: "no answer in time".to_owned() }))
     }
 
-    /// Resolves once another leader is known than the one that was asked for a stream, and remembers it. It has the
-    /// response deadline to answer before anybody is asked.
-    pub(crate) async fn other_leader(&self, present: &Leader) -> Leader {
+    /// Waits until a leader other than `present` is found, and caches it. Polling starts only after the
+    /// response deadline, to give `present` time to respond.
+    pub(crate) async fn wait_for_other_leader(&self, present: &Leader) -> Leader {
         tokio::time::sleep(self.config().timeouts.response).await;
-        self.look_around(present, |found| found != present).await
+        self.poll_other_replicas(present, |found| found != present).await
     }
 
-    /// Resolves once somebody leads in a higher term than a leader that is suspected, and remembers it.
-    pub(crate) async fn higher_leader(&self, suspected: &Leader) -> Leader {
-        // Streams that hang together were not opened together, but some of a thousand deadlines pass in one moment.
+    /// Waits until a leader with a higher term than `suspected` is found, and caches it.
+    pub(crate) async fn wait_for_higher_term(&self, suspected: &Leader) -> Leader {
+        // Add jitter, because the response deadlines of many nodes can expire at the same moment.
         tokio::time::sleep(self.config().stagger.mul_f64(rand::random_range(0.0..=1.0))).await;
-        self.look_around(suspected, |found| found.term > suspected.term).await
+        self.poll_other_replicas(suspected, |found| found.term > suspected.term).await
     }
 
-    /// Rounds among the replicas other than `present` until one names a leader that is `wanted`.
-    async fn look_around(&self, present: &Leader, wanted: impl Fn(&Leader) -> bool) -> Leader {
-        let mut waits = LOOK_AROUND.start();
+    /// Polls the replicas other than `present` until one names a leader that satisfies `wanted`.
+    async fn poll_other_replicas(&self, present: &Leader, wanted: impl Fn(&Leader) -> bool) -> Leader {
+        let mut waits = LEADER_POLL_BACKOFF.start();
         let mut others: Vec<String> =
             self.peers().iter().filter(|peer| **peer != present.addr).cloned().collect();
         if others.is_empty() {
             others = self.peers().to_vec();
         }
         loop {
-            // A round ends when everybody answered: one that is stopped as well must not hold it up.
-            let round = self.race(others.clone(), Some(present.clone()));
+            // A round lasts until all replicas have responded. The timeout keeps a second hung replica from
+            // blocking it.
+            let round = self.run_discovery_round(others.clone(), Some(present.clone()));
             if let Ok(Ok(found)) = tokio::time::timeout(self.config().timeouts.response, round).await
                 && wanted(&found)
             {
-                self.remember(found.clone());
+                self.set_leader(found.clone());
                 return found;
             }
             waits.wait().await;
         }
     }
 
-    /// One round. Another replica's word for `avoided` counts only if nobody names another leader. It failed: it is asked for
-    /// itself a moment after the first of the others. Where it answers that it leads, its connection was what had failed.
-    async fn race(&self, mut peers: Vec<String>, avoided: Option<Leader>) -> Result<Leader, ClientError> {
+    /// Runs one discovery round over `peers`.
+    ///
+    /// `avoided` is a leader that has failed. Another replica's report of it is used only if no replica names
+    /// a different leader. The failed leader itself is queried one stagger after the first replica. If it
+    /// confirms that it leads, only its connection had failed.
+    async fn run_discovery_round(
+        &self,
+        mut peers: Vec<String>,
+        avoided: Option<Leader>,
+    ) -> Result<Leader, ClientError> {
         let failed = avoided.as_ref().map(|avoided| avoided.addr.clone()).filter(|_| peers.len() > 1);
         let failed_term = avoided.as_ref().map_or(0, |avoided| avoided.term);
         peers.shuffle(&mut rand::rng());
-        // Where a leader died, a thousand nodes make new connections: of the others first those to which there is one. Only
-        // then: whoever always asked the replica that it asked before would believe one that lags behind for ever.
-        peers.sort_by_key(|peer| avoided.is_none() || !self.channels().has(peer));
+        // After a leader failure, prefer replicas that are already connected, to avoid a connection storm.
+        // Otherwise keep the order random, or a client could stick to a lagging replica forever.
+        peers.sort_by_key(|peer| avoided.is_none() || !self.channels().contains(peer));
         let (limits, stagger) = (self.config().timeouts, self.config().stagger);
         let has_failed = |peer: &String| failed.as_ref() == Some(peer);
         let ask = |peer: String| {
@@ -137,28 +159,29 @@ impl MetaClient {
                 if is_failed {
                     tokio::time::sleep(stagger).await;
                 }
-                self.ask(peer, failed_term).await
+                self.query_with_timeout(peer, failed_term).await
             }
         };
-        // How long those asked before have to answer, before another one is asked. Where a whole round has found that nobody
-        // leads, one question at a time waits for that to change: each replica will know of it at once.
+        // The delay before the next replica is queried. If the last round found no leader, one long poll at a
+        // time is enough, because every replica learns of a new leader at once.
         let head_start = match (self.is_leaderless(), &failed) {
             (true, _) => limits.ask,
-            (false, Some(_)) => stagger * HELD,
+            (false, Some(_)) => stagger * FAILED_LEADER_STAGGER_FACTOR,
             (false, None) => stagger,
         };
         let (itself, others): (Vec<_>, Vec<_>) = peers.into_iter().partition(has_failed);
         let mut waiting = others.into_iter();
         let mut asked: FuturesUnordered<_> = waiting.next().into_iter().chain(itself).map(ask).collect();
-        let mut round = Round { avoided, ..Round::default() };
+        let mut round = DiscoveryRound { avoided, ..DiscoveryRound::default() };
         loop {
             let is_anybody_left = !waiting.as_slice().is_empty();
             tokio::select! {
                 biased;
                 Some((peer, answer)) = asked.next(), if !asked.is_empty() => {
-                    // That it does not answer is no news.
+                    // An error from the failed leader is expected, so it does not trigger the next query
+                    // early.
                     let is_failed = has_failed(&peer);
-                    if let Some(leader) = round.take(peer, answer) {
+                    if let Some(leader) = round.record(peer, answer) {
                         return Ok(leader);
                     }
                     if !is_failed || asked.is_empty() {
@@ -168,126 +191,134 @@ impl MetaClient {
                 () = tokio::time::sleep(head_start), if is_anybody_left => {
                     asked.extend(waiting.next().map(ask));
                 }
-                else => return round.end(),
+                else => return round.finish(),
             }
         }
     }
 
-    async fn ask(&self, peer: String, failed_term: u64) -> (String, Answer) {
+    async fn query_with_timeout(&self, peer: String, failed_term: u64) -> (String, DiscoveryReply) {
         let limit = self.config().timeouts.ask;
-        let answer = match tokio::time::timeout(limit, self.ask_one(&peer, failed_term)).await {
+        let answer = match tokio::time::timeout(limit, self.query_replica(&peer, failed_term)).await {
             Ok(answer) => answer,
             Err(_) => {
-                // It may be stopped or cut off; the next question takes a connection of its own.
+                // The replica may be hung or partitioned, so use a new connection for the next query.
                 if let Ok(lent) = self.channels().get(&peer) {
-                    self.channels().forget(&lent);
+                    self.channels().evict(&lent);
                 }
-                Answer::Silent(format!("no answer within {limit:?}"))
+                DiscoveryReply::Unreachable(format!("no answer within {limit:?}"))
             }
         };
         (peer, answer)
     }
 
-    /// Asks one replica for the sake of the connection to it. What it says counts as it does from anybody: a higher term is
-    /// remembered, and a failure ends the connection.
-    pub(crate) async fn ask_quietly(&self, peer: &str) {
-        if let (_, Answer::Silent(why)) = self.ask(peer.to_owned(), 0).await {
+    /// Queries one replica only to open a connection to it. As with any query, a higher term is recorded, and
+    /// a failure evicts the connection.
+    pub(crate) async fn warm_connection(&self, peer: &str) {
+        if let (_, DiscoveryReply::Unreachable(why)) = self.query_with_timeout(peer.to_owned(), 0).await {
             debug!(peer, why, "no connection to the replica that is next to lead");
         }
     }
 
-    async fn ask_one(&self, peer: &str, failed_term: u64) -> Answer {
+    async fn query_replica(&self, peer: &str, failed_term: u64) -> DiscoveryReply {
         let lent = match self.channels().get(peer) {
             Ok(lent) => lent,
-            Err(error) => return Answer::Silent(error.to_string()),
+            Err(error) => return DiscoveryReply::Unreachable(error.to_string()),
         };
-        let wait_ms = u64::try_from(self.config().timeouts.ask.mul_f64(KEPT).as_millis()).unwrap_or(u64::MAX);
+        let wait_ms = u64::try_from(self.config().timeouts.ask.mul_f64(LONG_POLL_FRACTION).as_millis())
+            .unwrap_or(u64::MAX);
         let request = AskLeaderRequest { header: Some(self.request_header()), failed_term, wait_ms };
         match HeartbeatClient::new(lent.channel.clone()).ask_leader(request).await {
-            Ok(response) => self.believe(peer, response.into_inner()),
+            Ok(response) => self.validate_reply(peer, response.into_inner()),
             Err(status) => {
-                self.channels().forget(&lent);
-                Answer::Silent(describe(&status))
+                self.channels().evict(&lent);
+                DiscoveryReply::Unreachable(describe(&status))
             }
         }
     }
 
-    fn believe(&self, peer: &str, response: AskLeaderResponse) -> Answer {
+    fn validate_reply(&self, peer: &str, response: AskLeaderResponse) -> DiscoveryReply {
         let Some(named) = response.leader.filter(|leader| !leader.addr.is_empty()) else {
-            // It speaks for no term, so that none is judged.
+            // A response without a leader has no meaningful term, so check only the installation.
             let installation = response.header.map_or(0, |header| header.installation);
-            return Answer::Nobody(match self.judge_installation(peer, installation) {
+            return DiscoveryReply::NoLeader(match self.check_installation(peer, installation) {
                 Err(error) => error.to_string(),
                 Ok(()) => "knows of no leader".to_owned(),
             });
         };
-        if let Err(error) = self.judge(peer, response.header.as_ref()) {
-            return Answer::Nobody(error.to_string());
+        if let Err(error) = self.check_header(peer, response.header.as_ref()) {
+            return DiscoveryReply::NoLeader(error.to_string());
         }
         match parse_address(&named.addr) {
             Ok(addr) => {
-                Answer::Leader(Leader { addr, term: response.header.map_or(0, |header| header.term) })
+                DiscoveryReply::Leader(Leader { addr, term: response.header.map_or(0, |header| header.term) })
             }
-            Err(why) => Answer::Nobody(format!("names the leader {:?}, which {why}", named.addr)),
+            Err(why) => DiscoveryReply::NoLeader(format!("names the leader {:?}, which {why}", named.addr)),
         }
     }
 }
 
-/// What was heard so far in one round.
+/// The replies collected so far in one discovery round.
 #[derive(Default)]
-struct Round {
+struct DiscoveryRound {
     avoided: Option<Leader>,
-    /// The avoided one was heard, and does not lead.
+    /// Whether the failed leader itself responded without naming a leader.
     denied: bool,
     fallback: Option<Leader>,
-    heard: bool,
-    why: String,
+    any_reply: bool,
+    reasons: String,
 }
 
-impl Round {
-    /// Takes one answer; returns the leader if the round is decided.
-    fn take(&mut self, peer: String, answer: Answer) -> Option<Leader> {
+impl DiscoveryRound {
+    /// Records one reply. Returns the leader if the reply decides the round.
+    fn record(&mut self, peer: String, answer: DiscoveryReply) -> Option<Leader> {
         let why = match answer {
-            Answer::Leader(leader) if self.avoided.as_ref() == Some(&leader) && leader.addr != peer => {
-                self.heard = true;
+            DiscoveryReply::Leader(leader)
+                if self.avoided.as_ref() == Some(&leader) && leader.addr != peer =>
+            {
+                self.any_reply = true;
                 self.fallback = Some(leader);
                 return None;
             }
-            Answer::Leader(leader) => return Some(leader),
-            Answer::Nobody(why) => {
-                self.heard = true;
+            DiscoveryReply::Leader(leader) => return Some(leader),
+            DiscoveryReply::NoLeader(why) => {
+                self.any_reply = true;
                 self.denied |= self.avoided.as_ref().is_some_and(|avoided| avoided.addr == peer);
                 why
             }
-            Answer::Silent(why) => why,
+            DiscoveryReply::Unreachable(why) => why,
         };
         debug!(peer, why, "replica named no leader");
-        let separator = if self.why.is_empty() { "" } else { "; " };
-        let _ = write!(self.why, "{separator}{peer}: {why}");
+        let separator = if self.reasons.is_empty() { "" } else { "; " };
+        let _ = write!(self.reasons, "{separator}{peer}: {why}");
         None
     }
 
-    /// What the round comes to once everybody was asked.
-    fn end(self) -> Result<Leader, ClientError> {
-        // Others name a leader for as long as the store shows it, and without the store they cannot know better.
+    /// Returns the result of a round in which no reply was decisive.
+    fn finish(self) -> Result<Leader, ClientError> {
+        // Ignore reports of the failed leader if it has denied leading. Standbys that are cut off from the
+        // store keep reporting the last leader they saw.
         match self.fallback.filter(|_| !self.denied) {
             Some(leader) => Ok(leader),
-            None if self.heard => Err(ClientError::NoLeader { why: self.why }),
-            None => Err(ClientError::NobodyReachable { why: self.why }),
+            None if self.any_reply => Err(ClientError::NoLeader { why: self.reasons }),
+            None => Err(ClientError::NobodyReachable { why: self.reasons }),
         }
     }
 }
 
-/// The connection is made at a random moment of this time after the leader named the replica: after a change of leaders a
-/// thousand nodes hear of another one within a second, and the new leader has enough to do with them.
-const MOMENTS: Range<f64> = 1.0..4.0;
+/// Range of the random delay before connecting to a newly named standby, in seconds. After a leader change,
+/// all nodes learn of a new standby within a second, while the new leader is still busy with their
+/// reconnects.
+const STANDBY_CONNECT_DELAY_SECS: Range<f64> = 1.0..4.0;
 
 impl MetaClient {
-    /// Who leads by now, as far as can be guessed after a leader failed, and the term of that one where it is another one. First
-    /// the same one, if it only lost its connections: then its port takes new ones. Nobody listens where its process died, which one
-    /// packet each way tells. Each is guessed once.
-    pub(crate) async fn successor(&self) -> Option<(Leader, u64)> {
-        if let Some(lost) = self.take_lost() {
+    /// Guesses the leader after a failure, without running discovery. Also returns the failed term if the
+    /// guess is another replica, and 0 otherwise.
+    ///
+    /// Tries the previous leader first, because only its connections may have broken. If its process died,
+    /// the connection is refused within one round trip, and the guess is the designated standby. Each
+    /// candidate is returned only once.
+    pub(crate) async fn guess_leader(&self) -> Option<(Leader, u64)> {
+        if let Some(lost) = self.take_disconnected() {
             let reopening = self.channels().reopen(&lost.addr);
             if matches!(tokio::time::timeout(self.config().stagger, reopening).await, Ok(Ok(()))) {
                 return Some((lost, 0));
@@ -297,25 +328,26 @@ impl MetaClient {
         Some((Leader { addr: next, term: failed.term }, failed.term))
     }
 
-    /// Sees to a connection to the replica that a response names as the next to lead, if it names another one than before.
-    pub(crate) fn keep_standby_near(&self, response: &HeartbeatResponse) {
+    /// Connects in the background to the standby that a heartbeat response names, if that standby has
+    /// changed.
+    pub(crate) fn track_standby(&self, response: &HeartbeatResponse) {
         let named = response.heartbeat_config.as_ref().and_then(|config| config.standby.as_ref());
         let Some(Ok(addr)) = named.map(|peer| parse_address(&peer.addr)) else { return };
-        if self.note_standby(&addr) {
-            // Ends by itself within seconds; one for each change of the replicas' order.
+        if self.set_standby(&addr) {
+            // The task needs no handle: it ends within seconds, and is spawned only when the standby changes.
             tokio::spawn(self.clone().connect_standby(addr));
         }
     }
 
     async fn connect_standby(self, addr: String) {
-        tokio::time::sleep(Duration::from_secs_f64(rand::random_range(MOMENTS))).await;
+        tokio::time::sleep(Duration::from_secs_f64(rand::random_range(STANDBY_CONNECT_DELAY_SECS))).await;
         if self.standby().as_ref() != Some(&addr) {
             return;
         }
-        // The question makes the connection; it stays, with or without an answer.
-        self.ask_quietly(&addr).await;
+        // The query opens the connection, which then stays in the pool.
+        self.warm_connection(&addr).await;
         let leader = self.leader().map(|leader| leader.addr);
         let kept: Vec<String> = leader.into_iter().chain([addr]).collect();
-        self.channels().keep_only(&kept);
+        self.channels().evict_all_except(&kept);
     }
 }

@@ -1,8 +1,8 @@
-//! One heartbeat stream: the handshake, and the two halves that it leaves behind.
+//! A single heartbeat stream: the handshake, and the sending and receiving halves.
 //!
-//! The first response is awaited before the stream is handed out, so that "I do not lead" or "a newer process of this
-//! node is known" is an error of [`MetaClient::heartbeat`], not a surprise later. A stream that gave an error, ended, or
-//! spoke for a lower term is given up for good: nothing that still arrives on it is heard.
+//! [`MetaClient::heartbeat`] awaits the first response before it returns, so that a redirect or a stale
+//! process is reported as its error. A stream that fails, ends or reports a lower term is closed for good,
+//! and later messages on it are ignored.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -15,29 +15,33 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 use tracing::debug;
 
-use crate::channels::Lent;
+use crate::channels::PooledChannel;
 use crate::client::{Leader, MetaClient};
-use crate::error::{ClientError, said_by_peer};
-use crate::silent_leader::Suspicion;
-use crate::silent_leader::Unanswered;
+use crate::error::{ClientError, sent_by_peer};
+use crate::silent_leader::{Suspicion, UnansweredRequests};
 
-/// Requests that wait for the connection: one a second at the usual interval and the replies to instructions. If as
-/// many wait, the peer has not read for seconds, and the next one fails at its deadline.
-const QUEUE: usize = 16;
+/// Capacity of the queue of outgoing requests. A node usually sends one heartbeat per second, plus replies to
+/// instructions. A full queue means that the peer has not read for seconds, and the next send then times out.
+const REQUEST_QUEUE_CAPACITY: usize = 16;
 
 impl MetaClient {
-    /// Opens a stream to the leader, which is asked for if it is not known. `handshake` is sent as the first request,
-    /// with its header and sequence filled in; the stream yields its response first.
+    /// Opens a heartbeat stream to the leader, discovering the leader if needed. Sends `handshake` as the
+    /// first request, with its header and sequence number filled in. The returned stream yields the response
+    /// to the handshake first.
     ///
-    /// Fails within the `handshake` deadline, earlier if another replica becomes leader meanwhile. After a failure the
-    /// next call asks again who leads, or follows the hint that was given.
+    /// This is a low-level API that does not reconnect. [`FrontendTask`](crate::FrontendTask) and the
+    /// datanode SDK manage their streams themselves.
+    ///
+    /// # Errors
+    /// Fails within the `handshake` timeout, or earlier if another replica becomes leader. After a failure,
+    /// the next call follows the replica's redirect, or discovers the leader again.
     pub async fn heartbeat(
         &self,
         mut handshake: HeartbeatRequest,
     ) -> Result<(HeartbeatSender, HeartbeatStream), ClientError> {
         let leader = match self.leader() {
             Some(leader) => leader,
-            None => match self.successor().await {
+            None => match self.guess_leader().await {
                 Some((successor, failed_term)) => {
                     handshake.failed_term = failed_term;
                     successor
@@ -48,27 +52,27 @@ impl MetaClient {
         let lent = self.channels().get(&leader.addr)?;
         let opened = tokio::select! {
             biased;
-            opened = self.open(&leader, &lent, handshake) => opened,
-            other = self.other_leader(&leader) => {
-                self.channels().forget(&lent);
+            opened = self.open_stream(&leader, &lent, handshake) => opened,
+            other = self.wait_for_other_leader(&leader) => {
+                self.channels().evict(&lent);
                 return Err(ClientError::LeaderChanged { addr: other.addr, term: other.term });
             }
         };
         if let Err(error) = &opened {
-            self.learn_from(error, &leader, &lent);
+            self.handle_stream_error(error, &leader, &lent);
         }
         opened
     }
 
-    async fn open(
+    async fn open_stream(
         &self,
         leader: &Leader,
-        lent: &Lent,
+        lent: &PooledChannel,
         handshake: HeartbeatRequest,
     ) -> Result<(HeartbeatSender, HeartbeatStream), ClientError> {
         let limit = self.config().timeouts.handshake;
         let (sender, mut stream) =
-            match tokio::time::timeout(limit, self.shake_hands(leader, lent, handshake)).await {
+            match tokio::time::timeout(limit, self.perform_handshake(leader, lent, handshake)).await {
                 Ok(opened) => opened?,
                 Err(_) => {
                     let why = format!("no response to the handshake within {limit:?}");
@@ -76,28 +80,28 @@ impl MetaClient {
                 }
             };
         stream.leader.term = stream.leader.term.max(self.highest_term());
-        self.remember(stream.leader.clone());
+        self.set_leader(stream.leader.clone());
         debug!(leader = leader.addr, term = stream.leader.term, "heartbeat stream opened");
         Ok((sender, stream))
     }
 
-    async fn shake_hands(
+    async fn perform_handshake(
         &self,
         leader: &Leader,
-        lent: &Lent,
+        lent: &PooledChannel,
         handshake: HeartbeatRequest,
     ) -> Result<(HeartbeatSender, HeartbeatStream), ClientError> {
         let largest = self.config().max_message_bytes;
         let mut stub = HeartbeatClient::new(lent.channel.clone())
             .max_decoding_message_size(largest)
             .max_encoding_message_size(largest);
-        let (requests, queue) = mpsc::channel(QUEUE);
-        let unanswered = Unanswered::new();
+        let (requests, queue) = mpsc::channel(REQUEST_QUEUE_CAPACITY);
+        let unanswered = UnansweredRequests::new();
         let mut sender = HeartbeatSender {
             client: self.clone(),
             requests,
             sequence: 0,
-            limit: self.config().timeouts.send,
+            send_timeout: self.config().timeouts.send,
             addr: leader.addr.clone(),
             unanswered: unanswered.clone(),
         };
@@ -108,21 +112,21 @@ impl MetaClient {
         let mut stream = HeartbeatStream {
             client: self.clone(),
             leader: leader.clone(),
-            lent: lent.clone(),
+            connection: lent.clone(),
             first: None,
-            understood: Vec::new(),
+            capabilities: Vec::new(),
             responses: Some(responses),
-            cut: false,
+            disconnected: false,
             unanswered,
         };
         let first = stream.receive().await?;
-        stream.understood.clone_from(&first.capabilities);
+        stream.capabilities.clone_from(&first.capabilities);
         stream.first = Some(first);
         Ok((sender, stream))
     }
 
-    /// What a failed stream says about where to go next.
-    pub(crate) fn learn_from(&self, error: &ClientError, leader: &Leader, lent: &Lent) {
+    /// Updates the cached leader and the connection pool after a stream has failed with `error`.
+    pub(crate) fn handle_stream_error(&self, error: &ClientError, leader: &Leader, lent: &PooledChannel) {
         match error {
             ClientError::NotLeader { leader: named, term, .. } => {
                 self.forget_leader(leader);
@@ -133,68 +137,75 @@ impl MetaClient {
             ClientError::StaleIncarnation { .. } | ClientError::Superseded { .. } => {}
             _ => {
                 self.forget_leader(leader);
-                self.channels().forget(lent);
+                self.channels().evict(lent);
             }
         }
     }
 }
 
-/// The requests' half of a stream.
+/// The sending half of a heartbeat stream, returned by [`MetaClient::heartbeat`].
 pub struct HeartbeatSender {
     client: MetaClient,
     requests: mpsc::Sender<HeartbeatRequest>,
     sequence: u64,
-    limit: Duration,
+    send_timeout: Duration,
     addr: String,
-    unanswered: Unanswered,
+    unanswered: UnansweredRequests,
 }
 
 impl HeartbeatSender {
-    /// Numbers a request, fills its header, and hands it to the connection; returns its number. An error, also the
-    /// passing of the `send` deadline because the peer does not read, means that the stream is to be given up.
+    /// Fills in the request's header and sequence number, and queues it for sending. Returns the sequence
+    /// number.
+    ///
+    /// # Errors
+    /// The stream has ended, or the `send` timeout passed because the peer is not reading. Drop the stream
+    /// after any error.
     pub async fn send(&mut self, mut request: HeartbeatRequest) -> Result<u64, ClientError> {
         request.header = Some(self.client.request_header());
         request.sequence = self.sequence + 1;
-        // Before it is handed over: a peer that does not read does not answer either.
-        self.unanswered.send(request.sequence);
-        match tokio::time::timeout(self.limit, self.requests.send(request)).await {
+        // Record the request before queueing it, so that a peer that has stopped reading is suspected too.
+        self.unanswered.record_sent(request.sequence);
+        match tokio::time::timeout(self.send_timeout, self.requests.send(request)).await {
             Ok(Ok(())) => {
                 self.sequence += 1;
                 Ok(self.sequence)
             }
             Ok(Err(_)) => Err(ClientError::Ended { addr: self.addr.clone() }),
             Err(_) => {
-                let why = format!("does not read: a request waited for {:?}", self.limit);
+                let why = format!("does not read: a request waited for {:?}", self.send_timeout);
                 Err(ClientError::Transport { addr: self.addr.clone(), why })
             }
         }
     }
 
-    /// The number of the last request that was sent.
+    /// Returns the sequence number of the last request that was sent.
     pub fn sequence(&self) -> u64 {
         self.sequence
     }
 }
 
-/// The responses' half of a stream.
+/// The receiving half of a heartbeat stream, returned by [`MetaClient::heartbeat`].
 pub struct HeartbeatStream {
     client: MetaClient,
     leader: Leader,
-    lent: Lent,
+    connection: PooledChannel,
     first: Option<HeartbeatResponse>,
-    /// What the handshake named, and the leader understands.
-    understood: Vec<i32>,
-    /// `None` once the stream was given up.
+    /// The capabilities that the handshake offered and the leader supports.
+    capabilities: Vec<i32>,
+    /// The gRPC response stream, or `None` after the first error.
     responses: Option<Streaming<HeartbeatResponse>>,
-    /// The connection has ended, and nobody said why.
-    cut: bool,
-    unanswered: Unanswered,
+    /// Whether the connection broke without a status from the server.
+    disconnected: bool,
+    unanswered: UnansweredRequests,
 }
 
 impl HeartbeatStream {
-    /// The next response: first the one to the handshake. Any error is the last thing this stream yields, apart from
-    /// [`ClientError::Ended`] again; the client then knows that it has to ask again who leads. Dropping the future
-    /// loses nothing.
+    /// Waits for the next response. The first one is the response to the handshake. This method is cancel
+    /// safe.
+    ///
+    /// # Errors
+    /// Any error closes the stream, and later calls return [`ClientError::Ended`]. The client then finds the
+    /// leader again for the next stream.
     pub async fn next(&mut self) -> Result<HeartbeatResponse, ClientError> {
         if let Some(first) = self.first.take() {
             return Ok(first);
@@ -203,42 +214,50 @@ impl HeartbeatStream {
         if let Err(error) = &received
             && self.responses.take().is_some()
         {
-            self.client.learn_from(error, &self.leader, &self.lent);
-            if self.cut {
-                self.client.note_lost(&self.leader);
+            self.client.handle_stream_error(error, &self.leader, &self.connection);
+            if self.disconnected {
+                self.client.record_disconnect(&self.leader);
             }
         }
         received
     }
 
-    /// The leader at the other end.
+    /// Returns the leader that this stream is connected to.
     pub fn leader(&self) -> &Leader {
         &self.leader
     }
 
-    /// The renewal lane that the first response offers, with the leader's term. Ask before that response is taken.
+    /// Returns the UDP renewal offer in the first response, and the leader's term. Returns `None` once
+    /// [`HeartbeatStream::next`] has consumed that response.
     #[doc(hidden)]
     pub fn lane(&self) -> Option<(LaneOffer, u64)> {
         let first = self.first.as_ref()?;
         Some((first.lane?, first.header.as_ref()?.term))
     }
 
-    /// Whether the handshake named this capability, and the leader at the other end has it.
+    /// Returns whether the handshake offered `capability` and the leader supports it.
     pub fn understands(&self, capability: Capability) -> bool {
-        self.understood.contains(&i32::from(capability))
+        self.capabilities.contains(&i32::from(capability))
     }
 
-    /// Has the end of the connection below this stream told later: so long after it, by when the latest request was sent that was
-    /// answered. A node that need not do anything about it yet leaves the processors to those that must.
+    /// Delays the report of a closed connection. `wait` computes the delay from the send time of the latest
+    /// answered request.
+    ///
+    /// A node that need not reconnect yet thereby leaves CPU time to nodes that must.
     #[doc(hidden)]
     pub fn rest(&self, wait: impl Fn(Option<Instant>) -> Duration + Send + Sync + 'static) {
         let unanswered = self.unanswered.clone();
-        self.lent.rest.ask(move || wait(unanswered.accepted()));
+        self.connection.deferred_close.set_delay(move || wait(unanswered.accepted()));
     }
 
-    /// Judges the leader at the other end by what it does not answer.
+    /// Returns a monitor that detects when this stream's leader stops responding.
     pub fn suspicion(&self) -> Suspicion {
-        Suspicion::new(self.client.clone(), self.leader.clone(), self.lent.clone(), self.unanswered.clone())
+        Suspicion::new(
+            self.client.clone(),
+            self.leader.clone(),
+            self.connection.clone(),
+            self.unanswered.clone(),
+        )
     }
 
     async fn receive(&mut self) -> Result<HeartbeatResponse, ClientError> {
@@ -249,18 +268,19 @@ impl HeartbeatStream {
             Ok(Some(response)) => response,
             Ok(None) => return Err(ended()),
             Err(status) => {
-                self.cut = !said_by_peer(&status);
+                self.disconnected = !sent_by_peer(&status);
                 return Err(ClientError::transport(addr, &status));
             }
         };
-        self.client.judge(addr, response.header.as_ref())?;
-        self.unanswered.answer(&response);
-        self.client.keep_standby_near(&response);
+        self.client.check_header(addr, response.header.as_ref())?;
+        self.unanswered.record_response(&response);
+        self.client.track_standby(&response);
         Ok(response)
     }
 }
 
-/// Milliseconds since 1970. They order the processes of a node (`node_epoch`), and nothing else is decided by them.
+/// Returns the wall-clock time in milliseconds since the Unix epoch. It is used only to order the processes
+/// of a node (`node_epoch`).
 pub fn wall_clock_ms() -> u64 {
     let since_1970 = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     u64::try_from(since_1970.as_millis()).unwrap_or(u64::MAX)

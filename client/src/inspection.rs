@@ -1,4 +1,4 @@
-//! What replicas say of themselves, one by one: `metasrv.v1.Inspection`. Needs no leader.
+//! Client for the `metasrv.v1.Inspection` service.
 
 use std::time::Duration;
 
@@ -8,56 +8,58 @@ use metasrv_proto::admin::{
     SetLogFilterResponse,
 };
 
-use crate::call::Caller;
+use crate::admin_call::AdminCaller;
 use crate::client::MetaClient;
 use crate::error::ClientError;
 
-/// Calls to one replica's `Inspection` service. Clones are cheap.
+/// Client for metasrv's `Inspection` service, created by [`MetaClient::inspection`]. Each call goes to one
+/// given replica, needs no leader, and is not retried. Clones are cheap.
 #[derive(Clone)]
 pub struct InspectionClient {
-    caller: Caller,
+    caller: AdminCaller,
 }
 
 impl InspectionClient {
     pub(crate) fn new(client: MetaClient) -> InspectionClient {
-        InspectionClient { caller: Caller::new(client) }
+        InspectionClient { caller: AdminCaller::new(client) }
     }
 
-    /// The same calls with another deadline, counted from the beginning of each.
+    /// Returns this client with a timeout of `limit` per call. The `ask` timeout of
+    /// [`Timeouts`](crate::Timeouts) applies if it is shorter.
     pub fn with_deadline(self, limit: Duration) -> InspectionClient {
-        InspectionClient { caller: Caller { limit, ..self.caller } }
+        InspectionClient { caller: AdminCaller { limit, ..self.caller } }
     }
 
-    /// What the replica at `addr` knows of itself.
+    /// Returns the internal state of the replica at `addr`.
     pub async fn inspect(&self, addr: &str) -> Result<InspectReplicaResponse, ClientError> {
-        let largest = self.caller.largest_message();
+        let largest = self.caller.max_message_bytes();
         let call = |channel| async move {
             let mut stub = Stub::new(channel).max_decoding_message_size(largest);
             Ok(stub.inspect_replica(InspectReplicaRequest {}).await?.into_inner())
         };
-        self.caller.on_replica("inspect a replica", addr, call).await
+        self.caller.call_replica("inspect a replica", addr, call).await
     }
 
-    /// A part of what the replica at `addr` has logged lately.
+    /// Returns one page of the recent log of the replica at `addr`.
     pub async fn read_log(
         &self,
         addr: &str,
         request: ReadLogRequest,
     ) -> Result<ReadLogResponse, ClientError> {
         let call = |channel| async move { Ok(Stub::new(channel).read_log(request).await?.into_inner()) };
-        self.caller.on_replica("read the log", addr, call).await
+        self.caller.call_replica("read the log", addr, call).await
     }
 
-    /// Changes what the replica at `addr` logs, for a while. Twice is the same as once.
+    /// Temporarily changes the log filter of the replica at `addr`. This call is idempotent.
     pub async fn set_log_filter(
         &self,
         addr: &str,
         request: SetLogFilterRequest,
     ) -> Result<SetLogFilterResponse, ClientError> {
         let call = |channel| async move {
-            let channel = self.caller.client.config().trace.carried(channel);
+            let channel = self.caller.client.config().trace.wrap_channel(channel);
             Ok(Stub::new(channel).set_log_filter(request).await?.into_inner())
         };
-        self.caller.on_replica("set the log filter", addr, call).await
+        self.caller.call_replica("set the log filter", addr, call).await
     }
 }

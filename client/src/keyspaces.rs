@@ -1,9 +1,4 @@
-//! The calls of `metasrv.v1.Keyspaces`. Creating and dropping one are never repeated once they were sent: the second time there would be one
-//! already, or none any more.
-//!
-//! Any replica says where keys are, and may be a little behind the store. One that does not know a keyspace is asked again for a moment: it may have been
-//! created just now. A replica that is cut off from etcd answers with the age of its routes in `age_ms`; the other replicas are asked then, and the
-//! youngest answer counts.
+//! Client for the `metasrv.v1.Keyspaces` service.
 
 use std::time::Duration;
 
@@ -17,50 +12,61 @@ use metasrv_proto::admin::{
 use tokio::time::Instant;
 use tonic::transport::Channel;
 
-use crate::call::{Caller, Repeat};
+use crate::admin_call::{AdminCaller, Idempotency};
 use crate::client::MetaClient;
 use crate::error::ClientError;
-use crate::trace::Carried;
+use crate::trace::TracedChannel;
 
-/// A replica is behind the store by some milliseconds, mostly.
-const BEHIND: Duration = Duration::from_millis(500);
+/// Time for which a lookup of an unknown keyspace is retried. A replica usually lags behind the store by only
+/// a few milliseconds.
+const MAX_REPLICA_LAG: Duration = Duration::from_millis(500);
 
-/// Time between two questions for a keyspace that is not known.
-const AGAIN: Duration = Duration::from_millis(20);
+/// Interval between lookups of an unknown keyspace.
+const NOT_FOUND_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Asks again for a moment where a keyspace is not known.
-async fn until_known<T, F: Future<Output = Result<T, ClientError>>>(
+/// Runs a lookup, and retries it briefly while it fails with `NotFound`.
+async fn retry_not_found<T, F: Future<Output = Result<T, ClientError>>>(
     ask: impl Fn() -> F,
 ) -> Result<T, ClientError> {
     let began = Instant::now();
     loop {
         match ask().await {
-            Err(ClientError::NotFound(_)) if began.elapsed() < BEHIND => tokio::time::sleep(AGAIN).await,
+            Err(ClientError::NotFound(_)) if began.elapsed() < MAX_REPLICA_LAG => {
+                tokio::time::sleep(NOT_FOUND_RETRY_INTERVAL).await
+            }
             answer => return answer,
         }
     }
 }
 
-/// Calls to metasrv's `Keyspaces` service. Clones are cheap.
+/// Client for metasrv's `Keyspaces` service, created by [`MetaClient::keyspaces`]. Clones are cheap.
+///
+/// Changes go to the leader, and follow the [retry rules](crate::AdminClient#retries) for non-idempotent
+/// calls.
+///
+/// Any replica can serve [`list`](Self::list), [`show`](Self::show) and [`locate`](Self::locate), and may lag
+/// slightly behind the store. A lookup of an unknown keyspace is therefore retried for 500 ms, in case it was
+/// just created. A replica that is cut off from etcd reports the age of its routes in `age_ms`. The client
+/// then queries the other replicas too, and returns the freshest response.
 #[derive(Clone)]
 pub struct KeyspacesClient {
-    caller: Caller,
+    caller: AdminCaller,
 }
 
 impl KeyspacesClient {
     pub(crate) fn new(client: MetaClient) -> KeyspacesClient {
-        KeyspacesClient { caller: Caller::new(client) }
+        KeyspacesClient { caller: AdminCaller::new(client) }
     }
 
-    /// The same calls with another deadline, counted from the beginning of each.
+    /// Returns this client with a timeout of `limit` per call, including retries.
     pub fn with_deadline(self, limit: Duration) -> KeyspacesClient {
-        KeyspacesClient { caller: Caller { limit, ..self.caller } }
+        KeyspacesClient { caller: AdminCaller { limit, ..self.caller } }
     }
 
-    /// Creates a keyspace and its regions. Never repeated once it was sent.
+    /// Creates a keyspace and its regions. Not retried once the request has been sent.
     ///
     /// # Errors
-    /// [`ClientError::Refused`] where there is one of this name, or no datanode can have its regions.
+    /// [`ClientError::Refused`] if the name is taken, or no datanode can host the regions.
     pub async fn create(&self, request: CreateKeyspaceRequest) -> Result<Keyspace, ClientError> {
         Ok(self.create_with_warnings(request).await?.keyspace.unwrap_or_default())
     }
@@ -78,21 +84,22 @@ impl KeyspacesClient {
             let request = request.clone();
             async move { Ok(stub.create(request).await?.into_inner()) }
         };
-        self.caller.on_leader("create a keyspace", Repeat::Never, call).await
+        self.caller.call_leader("create a keyspace", Idempotency::NonIdempotent, call).await
     }
 
-    /// Changes settings of a keyspace; those that are not set in the request stay.
+    /// Changes the settings of a keyspace. Settings that the request leaves unset keep their values.
     ///
     /// # Errors
-    /// [`ClientError::NotFound`].
+    /// [`ClientError::NotFound`] if the keyspace does not exist.
     pub async fn configure(&self, request: ConfigureKeyspaceRequest) -> Result<Keyspace, ClientError> {
         Ok(self.configure_with_warnings(request).await?.keyspace.unwrap_or_default())
     }
 
-    /// Like [`KeyspacesClient::configure`], and also returns the leader's warnings about the keyspace's zones.
+    /// Like [`KeyspacesClient::configure`], and also returns the leader's warnings about the keyspace's
+    /// zones.
     ///
     /// # Errors
-    /// [`ClientError::NotFound`].
+    /// [`ClientError::NotFound`] if the keyspace does not exist.
     pub async fn configure_with_warnings(
         &self,
         request: ConfigureKeyspaceRequest,
@@ -102,78 +109,82 @@ impl KeyspacesClient {
             let request = request.clone();
             async move { Ok(stub.configure(request).await?.into_inner()) }
         };
-        self.caller.on_leader("configure a keyspace", Repeat::Never, call).await
+        self.caller.call_leader("configure a keyspace", Idempotency::NonIdempotent, call).await
     }
 
-    /// Says what sharding by load does next in this keyspace, or would do, and why not more; in all of them for an empty name.
+    /// Returns the steps that load-based sharding will take or recommends for a keyspace, and what blocks
+    /// further steps. An empty name selects all keyspaces.
     ///
     /// # Errors
-    /// [`ClientError::NotFound`].
+    /// [`ClientError::NotFound`] if the keyspace does not exist.
     pub async fn advise(&self, keyspace: &str) -> Result<AdviseResponse, ClientError> {
         let call = |channel| {
             let mut stub = self.stub(channel);
             let request = AdviseRequest { keyspace: keyspace.to_owned() };
             async move { Ok(stub.advise(request).await?.into_inner()) }
         };
-        self.caller.on_leader("ask for advice", Repeat::Harmless, call).await
+        self.caller.call_leader("ask for advice", Idempotency::Idempotent, call).await
     }
 
-    /// Splits a region in two. Never repeated once it was sent.
+    /// Splits a region in two. Not retried once the request has been sent.
     ///
     /// # Errors
-    /// [`ClientError::NotFound`]; [`ClientError::Refused`] where that cannot be done now, and why.
+    /// [`ClientError::NotFound`] if the region does not exist. [`ClientError::Refused`], with the reason, if
+    /// the operation is not possible now.
     pub async fn split(&self, request: SplitRequest) -> Result<SplitResponse, ClientError> {
         let call = |channel| {
             let mut stub = self.stub(channel);
             let request = request.clone();
             async move { Ok(stub.split(request).await?.into_inner()) }
         };
-        self.caller.on_leader("split a region", Repeat::Never, call).await
+        self.caller.call_leader("split a region", Idempotency::NonIdempotent, call).await
     }
 
-    /// Merges two neighbouring regions. Where they are on two datanodes, one of them is moved before. Never repeated once it was sent.
+    /// Merges two adjacent regions. If they are on different datanodes, one is migrated first. Not retried
+    /// once the request has been sent.
     ///
     /// # Errors
-    /// As of [`KeyspacesClient::split`].
+    /// As for [`KeyspacesClient::split`].
     pub async fn merge(&self, request: MergeRequest) -> Result<MergeResponse, ClientError> {
         let call = |channel| {
             let mut stub = self.stub(channel);
             let request = request.clone();
             async move { Ok(stub.merge(request).await?.into_inner()) }
         };
-        self.caller.on_leader("merge regions", Repeat::Never, call).await
+        self.caller.call_leader("merge regions", Idempotency::NonIdempotent, call).await
     }
 
-    /// Drops a keyspace and its regions; says how many those were. Never repeated once it was sent.
+    /// Drops a keyspace and its regions, and returns the number of regions. Not retried once the request has
+    /// been sent.
     ///
     /// # Errors
-    /// [`ClientError::NotFound`].
+    /// [`ClientError::NotFound`] if the keyspace does not exist.
     pub async fn drop(&self, name: &str, reason: &str) -> Result<u64, ClientError> {
         let call = |channel| {
             let mut stub = self.stub(channel);
             let request = DropKeyspaceRequest { name: name.to_owned(), reason: reason.to_owned() };
             async move { Ok(stub.drop(request).await?.into_inner().regions) }
         };
-        self.caller.on_leader("drop a keyspace", Repeat::Never, call).await
+        self.caller.call_leader("drop a keyspace", Idempotency::NonIdempotent, call).await
     }
 
-    /// All keyspaces, in the order of their names. Needs no leader.
+    /// Lists all keyspaces, ordered by name. Needs no leader.
     pub async fn list(&self) -> Result<ListKeyspacesResponse, ClientError> {
-        self.listed(String::new()).await
+        self.list_by_name(String::new()).await
     }
 
-    /// One keyspace, with the routes of its regions in the order of their keys. Needs no leader.
+    /// Returns one keyspace with the routes of its regions, in key order. Needs no leader.
     ///
     /// # Errors
-    /// [`ClientError::NotFound`].
+    /// [`ClientError::NotFound`] if the keyspace does not exist.
     pub async fn show(&self, name: &str) -> Result<ListKeyspacesResponse, ClientError> {
-        self.listed(name.to_owned()).await
+        self.list_by_name(name.to_owned()).await
     }
 
-    /// The route of the region that has each of these keys, 1,000 at most. Needs no leader.
+    /// Returns the route of the region that contains each key, for at most 1,000 keys. Needs no leader.
     ///
     /// # Errors
-    /// [`ClientError::NotFound`] where there is no such keyspace.
+    /// [`ClientError::NotFound`] if the keyspace does not exist.
     pub async fn locate(&self, keyspace: &str, keys: Vec<Vec<u8>>) -> Result<LocateResponse, ClientError> {
         let request = LocateRequest { keyspace: keyspace.to_owned(), keys };
         let call = |channel| {
@@ -181,23 +192,25 @@ impl KeyspacesClient {
             let request = request.clone();
             async move { Ok(stub.locate(request).await?.into_inner()) }
         };
-        until_known(|| self.caller.on_freshest("locate keys", &call, |found: &LocateResponse| found.age_ms))
-            .await
+        retry_not_found(|| {
+            self.caller.call_freshest_replica("locate keys", &call, |found: &LocateResponse| found.age_ms)
+        })
+        .await
     }
 
-    async fn listed(&self, name: String) -> Result<ListKeyspacesResponse, ClientError> {
+    async fn list_by_name(&self, name: String) -> Result<ListKeyspacesResponse, ClientError> {
         let call = |channel| {
             let mut stub = self.stub(channel);
             let request = ListKeyspacesRequest { name: name.clone() };
             async move { Ok(stub.list(request).await?.into_inner()) }
         };
         let age = |found: &ListKeyspacesResponse| found.age_ms;
-        until_known(|| self.caller.on_freshest("list keyspaces", &call, age)).await
+        retry_not_found(|| self.caller.call_freshest_replica("list keyspaces", &call, age)).await
     }
 
-    fn stub(&self, channel: Channel) -> Stub<Carried> {
-        let largest = self.caller.largest_message();
-        Stub::new(self.caller.client.config().trace.carried(channel))
+    fn stub(&self, channel: Channel) -> Stub<TracedChannel> {
+        let largest = self.caller.max_message_bytes();
+        Stub::new(self.caller.client.config().trace.wrap_channel(channel))
             .max_decoding_message_size(largest)
             .max_encoding_message_size(largest)
     }
@@ -209,8 +222,8 @@ mod tests {
 
     use super::*;
 
-    /// Goal: a keyspace is there for whoever has just created it, and one that never was is told so soon. Method: a replica that learns of it with the third
-    /// question, and one that never does.
+    /// Checks that a new keyspace is found on a lagging replica, and that a missing keyspace is still
+    /// reported promptly.
     #[tokio::test(start_paused = true)]
     async fn a_replica_that_is_a_little_behind_is_asked_again() {
         let asked = Cell::new(0);
@@ -222,9 +235,9 @@ mod tests {
                 Ok(asked.get())
             }
         };
-        assert_eq!(until_known(|| ask(3)).await.unwrap(), 3);
+        assert_eq!(retry_not_found(|| ask(3)).await.unwrap(), 3);
         let began = Instant::now();
-        assert!(matches!(until_known(|| ask(u32::MAX)).await, Err(ClientError::NotFound(_))));
-        assert!(began.elapsed() < 2 * BEHIND, "{:?}", began.elapsed());
+        assert!(matches!(retry_not_found(|| ask(u32::MAX)).await, Err(ClientError::NotFound(_))));
+        assert!(began.elapsed() < 2 * MAX_REPLICA_LAG, "{:?}", began.elapsed());
     }
 }

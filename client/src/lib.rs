@@ -1,10 +1,21 @@
-//! [`MetaClient`]: how a node finds metasrv's leader, follows it, and speaks to it.
+//! Client library for metasrv: routes requests to datanodes, keeps nodes registered, and calls the admin API.
 //!
-//! Every role uses the same client: datanodes and frontends open a heartbeat stream with
-//! [`MetaClient::heartbeat`], tools ask and change things with [`MetaClient::admin`]. It needs nothing but the
-//! addresses of some replicas; who leads is asked, raced, remembered and asked again after any failure.
+//! Start with a [`MetaClient`]. The client needs only the addresses of some metasrv replicas. It discovers
+//! the leader, caches it, and discovers it again after any failure.
 //!
-//! A [`Router`] sends a request to the datanode that has its key, and again if the region has moved:
+//! | to | use |
+//! | --- | --- |
+//! | send a request to the datanode that owns a key | [`MetaClient::keyspace`], then [`Router::call`] |
+//! | send requests for many keys, or scan a range | [`Router::call_many`], [`Router::scan`] |
+//! | send a request to a region by its id | [`MetaClient::route_cache`], then [`RouteCache::ask`] |
+//! | register a frontend with metasrv | [`FrontendTask`] |
+//! | open a raw heartbeat stream | [`MetaClient::heartbeat`] |
+//! | manage regions, nodes and keyspaces | [`AdminClient`], [`OperationsClient`], [`KeyspacesClient`] |
+//!
+//! # Routing a request
+//!
+//! A [`Router`] finds the datanode that owns a key. You supply a closure that sends the request, and the
+//! router calls it again if the region has moved:
 //!
 //! ```no_run
 //! use std::time::Duration;
@@ -20,46 +31,48 @@
 //! # }
 //! ```
 //!
-//! [`RouteCache::ask`] does the same for a region that is named by its id.
+//! # Retries and errors
 //!
-//! Three rules hold everywhere. Every call has a deadline. Any transport error, whatever its code, means: connect
-//! again and ask again who leads. An answer of a lower term than the highest one seen, or of another installation, is
-//! refused: a leader that was deposed, or a replica of another cluster, is not listened to.
+//! - Requests to **datanodes** fail with [`CallError`]. [`Router`] documents which responses are retried.
+//! - Calls to **metasrv** fail with [`ClientError`]. [`AdminClient`] documents which calls are retried.
+//!
+//! A request that may already have been executed is retried only if it is idempotent.
+//!
+//! # Guarantees
+//!
+//! - Every call has a deadline.
+//! - After any transport error, regardless of its status code, the client reconnects and discovers the leader
+//!   again.
+//! - The client rejects a response whose term is lower than the highest term seen, or that comes from another
+//!   installation. So it never follows a deposed leader, or a replica of another cluster.
 
 mod admin;
-mod attempts;
+mod admin_call;
 mod back_off;
-mod call;
 mod call_many;
 mod channels;
 mod client;
 mod config;
 mod error;
 mod find_leader;
-mod frontend;
 mod heartbeat;
-mod hints;
+mod heartbeat_schedule;
 mod inspection;
 mod keyspaces;
 mod operations;
 mod process_end;
-mod route_follower;
+mod registration;
+mod retry;
+mod route_cache;
+mod route_hints;
 mod route_table;
+mod route_watcher;
 mod router;
-mod routes;
 mod scan;
-mod schedule;
 mod session;
 mod silent_leader;
 mod trace;
 
-// The tests of other crates use the rest of them.
-#[cfg(test)]
-#[allow(dead_code)]
-mod fake;
-#[cfg(test)]
-#[allow(dead_code)]
-mod fake_operations;
 #[cfg(test)]
 mod tests;
 
@@ -69,7 +82,6 @@ pub use call_many::Part;
 pub use client::{Leader, MetaClient};
 pub use config::{ConfigError, KeepAlive, MetaClientConfig, Timeouts, Violation};
 pub use error::ClientError;
-pub use frontend::{FrontendOptions, FrontendTask};
 pub use heartbeat::{HeartbeatSender, HeartbeatStream};
 pub use inspection::InspectionClient;
 pub use keyspaces::KeyspacesClient;
@@ -80,13 +92,15 @@ pub use metasrv_proto::meta::{NodeInfo, Role};
 pub use metasrv_tls::{self as tls, ClientTls};
 pub use metasrv_trace::Context as TraceContext;
 pub use operations::OperationsClient;
+pub use registration::{FrontendOptions, FrontendTask};
+pub use route_cache::{RouteCache, RouteCacheCounts, RouteChanges};
 pub use route_table::{Route, RouteChange, RouteFollower, RouteState};
 pub use router::{CallError, Router};
-pub use routes::{RouteCache, RouteCacheCounts, RouteChanges};
 pub use scan::{Scan, Served};
 pub use trace::TraceSource;
 
-// What the datanode SDK is made of. Programs written against earlier versions may use it, some of it by its earlier name.
+// Internals that the datanode SDK uses. Programs written against earlier versions may use them too, some
+// under their former names.
 #[doc(hidden)]
 pub use back_off::{BackOffWaits, BackOffWaits as Waits};
 #[doc(hidden)]
@@ -94,7 +108,7 @@ pub use config::parse_address;
 #[doc(hidden)]
 pub use heartbeat::wall_clock_ms;
 #[doc(hidden)]
-pub use schedule::{
+pub use heartbeat_schedule::{
     BadInterval, HeartbeatSchedule, HeartbeatSchedule as Rhythm, dictated_interval, take_dictated_interval,
 };
 #[doc(hidden)]

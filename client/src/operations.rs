@@ -1,15 +1,4 @@
-//! What operators decide and ask: `metasrv.v1.Operations`, one method for each call.
-//!
-//! How a call finds who answers it, and what is tried again, is in `call.rs`. Which of the changes may be made twice:
-//!
-//! | call | made twice |
-//! | --- | --- |
-//! | cordon, announce a restart, set failover, set maintenance | the same as once: sent again until the leader has answered |
-//! | migrate, drain, rebalance | begins twice: [`ClientError::Unknown`] where the answer is lost |
-//! | drop, decommission, cancel | the second finds nothing, and would report a success as an error: likewise |
-//! | dry runs, and whatever only looks | harmless |
-//!
-//! [`ClientError::Unknown`]: crate::ClientError::Unknown
+//! Client for the `metasrv.v1.Operations` service, with one method per RPC.
 
 use std::future::Future;
 use std::time::Duration;
@@ -27,190 +16,202 @@ use metasrv_proto::admin::{
 use tonic::transport::Channel;
 use tonic::{Response, Status};
 
-use crate::call::{Caller, Repeat};
+use crate::admin_call::{AdminCaller, Idempotency};
 use crate::client::MetaClient;
 use crate::error::ClientError;
-use crate::trace::Carried;
+use crate::trace::TracedChannel;
 
-/// Calls to metasrv's `Operations` service. Clones are cheap.
+/// Client for metasrv's `Operations` service, created by [`MetaClient::operations`]. Clones are cheap.
+///
+/// Calls follow the [retry rules](crate::AdminClient#retries) of the admin client. If a response is lost:
+///
+/// | call | result | reason |
+/// | --- | --- | --- |
+/// | reads and dry runs | retried | no effect |
+/// | cordon, announce a restart, confirm a restore, set failover, fencing or maintenance | retried | idempotent |
+/// | migrate, drain, rebalance, accept a loss | [`ClientError::Unknown`] | a retry could run the operation twice |
+/// | drop, decommission, cancel | [`ClientError::Unknown`] | a retry would find nothing, and report a success as an error |
 #[derive(Clone)]
 pub struct OperationsClient {
-    caller: Caller,
+    caller: AdminCaller,
 }
 
 impl OperationsClient {
     pub(crate) fn new(client: MetaClient) -> OperationsClient {
-        OperationsClient { caller: Caller::new(client) }
+        OperationsClient { caller: AdminCaller::new(client) }
     }
 
-    /// The same calls with another deadline, counted from the beginning of each.
+    /// Returns this client with a timeout of `limit` per call, including retries.
     pub fn with_deadline(self, limit: Duration) -> OperationsClient {
-        OperationsClient { caller: Caller { limit, ..self.caller } }
+        OperationsClient { caller: AdminCaller { limit, ..self.caller } }
     }
 
-    /// Begins to move a live region. Never repeated once it was sent.
+    /// Starts migrating a live region to another datanode. Not retried once the request has been sent.
     pub async fn migrate_region(
         &self,
         request: MigrateRegionRequest,
     ) -> Result<MigrateRegionResponse, ClientError> {
-        let call = async |mut stub: Stub<Carried>| stub.migrate_region(request.clone()).await;
-        self.leader("migrate a region", Repeat::Never, call).await
+        let call = async |mut stub: Stub<TracedChannel>| stub.migrate_region(request.clone()).await;
+        self.call_leader("migrate a region", Idempotency::NonIdempotent, call).await
     }
 
-    /// Takes a region's route away. Never repeated once it was sent.
+    /// Drops a region by removing its route. Not retried once the request has been sent.
     pub async fn drop_region(&self, request: DropRegionRequest) -> Result<DropRegionResponse, ClientError> {
-        let call = async |mut stub: Stub<Carried>| stub.drop_region(request.clone()).await;
-        self.leader("drop a region", Repeat::Never, call).await
+        let call = async |mut stub: Stub<TracedChannel>| stub.drop_region(request.clone()).await;
+        self.call_leader("drop a region", Idempotency::NonIdempotent, call).await
     }
 
-    /// Gives up what is lost of regions whose storage is gone, or says what that is. Giving up is never repeated once it was sent.
+    /// Accepts the data loss of regions whose storage is gone. A dry run only reports what would be lost.
+    /// Except for a dry run, not retried once the request has been sent.
     pub async fn accept_loss(&self, request: AcceptLossRequest) -> Result<AcceptLossResponse, ClientError> {
-        let repeat = if request.dry_run { Repeat::Harmless } else { Repeat::Never };
-        let call = async |mut stub: Stub<Carried>| stub.accept_loss(request.clone()).await;
-        self.leader("accept the loss of regions", repeat, call).await
+        let repeat = if request.dry_run { Idempotency::Idempotent } else { Idempotency::NonIdempotent };
+        let call = async |mut stub: Stub<TracedChannel>| stub.accept_loss(request.clone()).await;
+        self.call_leader("accept the loss of regions", repeat, call).await
     }
 
-    /// Where a region is and why, and what would happen to it.
+    /// Explains where a region is placed and why, and what would happen to it next.
     pub async fn explain_region(&self, region_id: u64) -> Result<ExplainRegionResponse, ClientError> {
         let request = ExplainRegionRequest { region_id };
-        let call = async |mut stub: Stub<Carried>| stub.explain_region(request).await;
-        self.leader("explain a region", Repeat::Harmless, call).await
+        let call = async |mut stub: Stub<TracedChannel>| stub.explain_region(request).await;
+        self.call_leader("explain a region", Idempotency::Idempotent, call).await
     }
 
-    /// Cordons a node, or takes that back.
+    /// Cordons a node so that it gets no new regions, or uncordons it.
     pub async fn cordon_node(&self, request: CordonNodeRequest) -> Result<(), ClientError> {
-        let call = async |mut stub: Stub<Carried>| stub.cordon_node(request.clone()).await;
-        self.leader("cordon a node", Repeat::Harmless, call).await.map(|_| ())
+        let call = async |mut stub: Stub<TracedChannel>| stub.cordon_node(request.clone()).await;
+        self.call_leader("cordon a node", Idempotency::Idempotent, call).await.map(|_| ())
     }
 
-    /// Begins to move all regions away from a node, or says what that would do. Beginning is never repeated once it was
-    /// sent.
+    /// Starts moving all regions off a node. A dry run only returns the plan. Except for a dry run, not
+    /// retried once the request has been sent.
     pub async fn drain_node(&self, request: DrainNodeRequest) -> Result<DrainNodeResponse, ClientError> {
-        let repeat = unless_dry(request.dry_run);
-        let call = async |mut stub: Stub<Carried>| stub.drain_node(request.clone()).await;
-        self.leader("drain a node", repeat, call).await
+        let repeat = idempotent_if_dry_run(request.dry_run);
+        let call = async |mut stub: Stub<TracedChannel>| stub.drain_node(request.clone()).await;
+        self.call_leader("drain a node", repeat, call).await
     }
 
-    /// Forgets a node for good. Never repeated once it was sent.
+    /// Removes a node permanently. Not retried once the request has been sent.
     pub async fn decommission_node(&self, request: DecommissionNodeRequest) -> Result<(), ClientError> {
-        let call = async |mut stub: Stub<Carried>| stub.decommission_node(request.clone()).await;
-        self.leader("decommission a node", Repeat::Never, call).await.map(|_| ())
+        let call = async |mut stub: Stub<TracedChannel>| stub.decommission_node(request.clone()).await;
+        self.call_leader("decommission a node", Idempotency::NonIdempotent, call).await.map(|_| ())
     }
 
-    /// Announces that a node will be restarted, or takes that back. An answer that was lost is asked for again, and then
-    /// the time counts from then.
+    /// Announces a node's restart, or withdraws the announcement. If the call is retried, the announced
+    /// period counts from the last attempt.
     pub async fn announce_restart(
         &self,
         request: AnnounceRestartRequest,
     ) -> Result<AnnounceRestartResponse, ClientError> {
-        let call = async |mut stub: Stub<Carried>| stub.announce_restart(request.clone()).await;
-        self.leader("announce a restart", Repeat::Harmless, call).await
+        let call = async |mut stub: Stub<TracedChannel>| stub.announce_restart(request.clone()).await;
+        self.call_leader("announce a restart", Idempotency::Idempotent, call).await
     }
 
-    /// Whether failovers proceed in a cluster, and why not.
+    /// Returns whether automatic failover is active in a cluster, and otherwise the reason.
     pub async fn failover(&self, cluster_id: u64) -> Result<GetFailoverResponse, ClientError> {
         let request = GetFailoverRequest { cluster_id };
-        let call = async |mut stub: Stub<Carried>| stub.get_failover(request).await;
-        self.leader("get failover", Repeat::Harmless, call).await
+        let call = async |mut stub: Stub<TracedChannel>| stub.get_failover(request).await;
+        self.call_leader("get failover", Idempotency::Idempotent, call).await
     }
 
-    /// Pauses failovers, or ends a pause.
+    /// Pauses or resumes automatic failover.
     pub async fn set_failover(
         &self,
         request: SetFailoverRequest,
     ) -> Result<GetFailoverResponse, ClientError> {
-        let call = async |mut stub: Stub<Carried>| stub.set_failover(request.clone()).await;
-        self.leader("set failover", Repeat::Harmless, call).await
+        let call = async |mut stub: Stub<TracedChannel>| stub.set_failover(request.clone()).await;
+        self.call_leader("set failover", Idempotency::Idempotent, call).await
     }
 
-    /// Whether writes go on without metasrv; switches that on and off.
+    /// Reads or sets the fencing mode, in which datanodes keep writing while metasrv is unavailable.
     pub async fn fencing(&self, request: FencingRequest) -> Result<FencingResponse, ClientError> {
-        let call = async |mut stub: Stub<Carried>| stub.fencing(request.clone()).await;
-        self.leader("set fencing", Repeat::Harmless, call).await
+        let call = async |mut stub: Stub<TracedChannel>| stub.fencing(request.clone()).await;
+        self.call_leader("set fencing", Idempotency::Idempotent, call).await
     }
 
-    /// After a restore: releases the keys that the leader holds, and clears its warnings.
+    /// Confirms a restore from a snapshot: releases the keys that the leader is holding back, and clears the
+    /// restore's warnings.
     pub async fn confirm_restore(
         &self,
         request: ConfirmRestoreRequest,
     ) -> Result<ConfirmRestoreResponse, ClientError> {
-        let call = async |mut stub: Stub<Carried>| stub.confirm_restore(request.clone()).await;
-        self.leader("confirm restore", Repeat::Harmless, call).await
+        let call = async |mut stub: Stub<TracedChannel>| stub.confirm_restore(request.clone()).await;
+        self.call_leader("confirm restore", Idempotency::Idempotent, call).await
     }
 
-    /// Switches maintenance mode.
+    /// Turns maintenance mode on or off.
     pub async fn set_maintenance(
         &self,
         request: SetMaintenanceRequest,
     ) -> Result<GetFailoverResponse, ClientError> {
-        let call = async |mut stub: Stub<Carried>| stub.set_maintenance(request.clone()).await;
-        self.leader("set maintenance", Repeat::Harmless, call).await
+        let call = async |mut stub: Stub<TracedChannel>| stub.set_maintenance(request.clone()).await;
+        self.call_leader("set maintenance", Idempotency::Idempotent, call).await
     }
 
-    /// Begins to even out loads, or says what that would move. Beginning is never repeated once it was sent.
+    /// Starts rebalancing regions across datanodes. A dry run only returns the planned moves. Except for a
+    /// dry run, not retried once the request has been sent.
     pub async fn rebalance(&self, request: RebalanceRequest) -> Result<RebalanceResponse, ClientError> {
-        let repeat = unless_dry(request.dry_run);
-        let call = async |mut stub: Stub<Carried>| stub.rebalance(request.clone()).await;
-        self.leader("rebalance", repeat, call).await
+        let repeat = idempotent_if_dry_run(request.dry_run);
+        let call = async |mut stub: Stub<TracedChannel>| stub.rebalance(request.clone()).await;
+        self.call_leader("rebalance", repeat, call).await
     }
 
-    /// The procedures at work.
+    /// Lists the running procedures, such as migrations and drains.
     pub async fn procedures(&self) -> Result<ListProceduresResponse, ClientError> {
-        let call = async |mut stub: Stub<Carried>| stub.list_procedures(ListProceduresRequest {}).await;
-        self.leader("list procedures", Repeat::Harmless, call).await
+        let call = async |mut stub: Stub<TracedChannel>| stub.list_procedures(ListProceduresRequest {}).await;
+        self.call_leader("list procedures", Idempotency::Idempotent, call).await
     }
 
-    /// Asks for a procedure to be undone. Never repeated once it was sent.
+    /// Requests that a procedure be cancelled and rolled back. Not retried once the request has been sent.
     pub async fn cancel_procedure(&self, request: CancelProcedureRequest) -> Result<(), ClientError> {
-        let call = async |mut stub: Stub<Carried>| stub.cancel_procedure(request.clone()).await;
-        self.leader("cancel a procedure", Repeat::Never, call).await.map(|_| ())
+        let call = async |mut stub: Stub<TracedChannel>| stub.cancel_procedure(request.clone()).await;
+        self.call_leader("cancel a procedure", Idempotency::NonIdempotent, call).await.map(|_| ())
     }
 
-    /// What was decided, the oldest first. Needs no leader.
+    /// Returns entries of the event log, oldest first. Needs no leader.
     pub async fn events(&self, request: ListEventsRequest) -> Result<Vec<Event>, ClientError> {
-        let call = async |mut stub: Stub<Carried>| stub.list_events(request).await;
-        Ok(self.any("list events", call).await?.events)
+        let call = async |mut stub: Stub<TracedChannel>| stub.list_events(request).await;
+        Ok(self.call_any_replica("list events", call).await?.events)
     }
 
-    /// Checks that all that is stored fits together. Needs no leader.
+    /// Checks the consistency of the records in metasrv's store. Needs no leader.
     pub async fn check_store(&self) -> Result<CheckStoreResponse, ClientError> {
-        let call = async |mut stub: Stub<Carried>| stub.check_store(CheckStoreRequest {}).await;
-        self.any("check the store", call).await
+        let call = async |mut stub: Stub<TracedChannel>| stub.check_store(CheckStoreRequest {}).await;
+        self.call_any_replica("check the store", call).await
     }
 
-    async fn leader<T>(
+    async fn call_leader<T>(
         &self,
         what: &'static str,
-        repeat: Repeat,
-        call: impl AsyncFn(Stub<Carried>) -> Result<Response<T>, Status>,
+        repeat: Idempotency,
+        call: impl AsyncFn(Stub<TracedChannel>) -> Result<Response<T>, Status>,
     ) -> Result<T, ClientError> {
         let call = &call;
-        let of_channel = |channel| answer(call(self.stub(channel)));
-        self.caller.on_leader(what, repeat, of_channel).await
+        let of_channel = |channel| response_body(call(self.stub(channel)));
+        self.caller.call_leader(what, repeat, of_channel).await
     }
 
-    async fn any<T>(
+    async fn call_any_replica<T>(
         &self,
         what: &'static str,
-        call: impl AsyncFn(Stub<Carried>) -> Result<Response<T>, Status>,
+        call: impl AsyncFn(Stub<TracedChannel>) -> Result<Response<T>, Status>,
     ) -> Result<T, ClientError> {
         let call = &call;
-        let of_channel = |channel| answer(call(self.stub(channel)));
-        self.caller.on_any(what, of_channel).await
+        let of_channel = |channel| response_body(call(self.stub(channel)));
+        self.caller.call_any_replica(what, of_channel).await
     }
 
-    fn stub(&self, channel: Channel) -> Stub<Carried> {
-        let largest = self.caller.largest_message();
-        Stub::new(self.caller.client.config().trace.carried(channel))
+    fn stub(&self, channel: Channel) -> Stub<TracedChannel> {
+        let largest = self.caller.max_message_bytes();
+        Stub::new(self.caller.client.config().trace.wrap_channel(channel))
             .max_decoding_message_size(largest)
             .max_encoding_message_size(largest)
     }
 }
 
-async fn answer<T>(call: impl Future<Output = Result<Response<T>, Status>>) -> Result<T, Status> {
+async fn response_body<T>(call: impl Future<Output = Result<Response<T>, Status>>) -> Result<T, Status> {
     Ok(call.await?.into_inner())
 }
 
-fn unless_dry(dry_run: bool) -> Repeat {
-    if dry_run { Repeat::Harmless } else { Repeat::Never }
+fn idempotent_if_dry_run(dry_run: bool) -> Idempotency {
+    if dry_run { Idempotency::Idempotent } else { Idempotency::NonIdempotent }
 }

@@ -1,8 +1,8 @@
-//! What a datanode tells of the end of its processes: a process that is about to end has its regions moved away; and a supervisor
-//! that has reaped one says so, so that nobody waits for that process's lease.
+//! Reports the end of a datanode process to the leader.
 //!
-//! Either may be said twice, and is said until the leader has taken it, through any change of leader. What is not worth repeating is a
-//! refusal that another attempt would meet again.
+//! A process that is about to exit sends `Leave`, so that its regions move away. A supervisor that has reaped
+//! a process sends `CertifyEnd`, so that failover need not wait for the lease. Both calls are idempotent, and
+//! are retried across leader changes until the leader accepts them or rejects them permanently.
 
 use std::time::Duration;
 
@@ -15,34 +15,37 @@ use tonic::{Code, Response, Status};
 use crate::client::{Leader, MetaClient};
 use crate::error::{ClientError, describe};
 
-/// Where a replica that does not lead says who does.
+/// Metadata key in which a standby returns the leader's address.
 const LEADER_KEY: &str = "metasrv-leader";
 
-/// Why one attempt failed.
-enum Failure {
-    /// Another one may succeed.
-    Again(ClientError),
-    /// None will.
+/// The failure of one attempt to deliver a report.
+enum ExitReportError {
+    /// A retry may succeed.
+    Retryable(ClientError),
+    /// A retry would fail in the same way.
     Final(ClientError),
 }
 
-/// What is told to the leader.
-struct Call<F> {
+/// A `Leave` or `CertifyEnd` call to deliver to the leader.
+struct ExitReport<F> {
     what: &'static str,
     limit: Duration,
     send: F,
-    /// Whether to send it to every replica if the first attempt fails.
+    /// Whether to send the call to every replica if the first attempt fails.
     relayed: bool,
 }
 
 impl MetaClient {
-    /// Tells the leader that a process of this node has ended: its parent has reaped it. Asks who leads, and tries again
-    /// with back-off, until the leader has taken it or knows of a newer process of the node, or until `limit`.
+    /// Reports to the leader that a process of this node has exited and was reaped by its parent. The
+    /// process's regions can then fail over without waiting for its lease.
+    ///
+    /// Retries with backoff until the leader accepts the report or knows a newer process of the node, for at
+    /// most `limit`.
     ///
     /// # Errors
-    /// [`ClientError::TimedOut`] where no leader took it in time, also where its answer was lost: repeating it is harmless.
-    /// [`ClientError::InvalidArgument`] and [`ClientError::Refused`] are final; a metasrv that does not know of certificates
-    /// refuses.
+    /// [`ClientError::TimedOut`] if no leader confirmed the report in time. Calling again is safe.
+    /// [`ClientError::InvalidArgument`] and [`ClientError::Refused`] are permanent. A metasrv version without
+    /// this call returns `Refused`.
     pub async fn certify_end(
         &self,
         request: &CertifyEndRequest,
@@ -50,24 +53,30 @@ impl MetaClient {
     ) -> Result<CertifyEndResponse, ClientError> {
         let request = *request;
         let send = move |mut stub: SupervisorClient<Channel>| async move { stub.certify_end(request).await };
-        let call = Call { what: "certify the end of a process", limit, send, relayed: false };
-        self.until_taken(&call, |response| response.term).await
+        let call = ExitReport { what: "certify the end of a process", limit, send, relayed: false };
+        self.send_until_accepted(&call, |response| response.term).await
     }
 
-    /// Tells the leader that a process of this node is about to end, so that its regions move to other datanodes; or that it has
-    /// ended its writes. Tries again as [`MetaClient::certify_end`] does. If the first attempt fails, every replica gets
-    /// the request too, and relays it to the next leader.
+    /// Reports to the leader that a process of this node is about to exit, or has stopped writing, so that
+    /// its regions move to other datanodes.
+    ///
+    /// Retries like [`MetaClient::certify_end`]. If the first attempt fails, the request is also sent to
+    /// every replica, which relays it to the next leader.
     ///
     /// # Errors
-    /// As there.
+    /// As for [`MetaClient::certify_end`].
     pub async fn leave(&self, request: &LeaveRequest, limit: Duration) -> Result<LeaveResponse, ClientError> {
         let request = *request;
         let send = move |mut stub: SupervisorClient<Channel>| async move { stub.leave(request).await };
-        let call = Call { what: "say that a process is about to end", limit, send, relayed: true };
-        self.until_taken(&call, |response| response.term).await
+        let call = ExitReport { what: "say that a process is about to end", limit, send, relayed: true };
+        self.send_until_accepted(&call, |response| response.term).await
     }
 
-    async fn until_taken<R, F, S>(&self, call: &Call<S>, term: fn(&R) -> u64) -> Result<R, ClientError>
+    async fn send_until_accepted<R, F, S>(
+        &self,
+        call: &ExitReport<S>,
+        term: fn(&R) -> u64,
+    ) -> Result<R, ClientError>
     where
         S: Fn(SupervisorClient<Channel>) -> F,
         F: Future<Output = Result<Response<R>, Status>>,
@@ -77,13 +86,13 @@ impl MetaClient {
         let mut relayed = call.relayed;
         let attempts = async {
             loop {
-                match self.tell_once(call, term).await {
+                match self.send_to_leader(call, term).await {
                     Ok(response) => return Ok(response),
-                    Err(Failure::Final(error)) => return Err(error),
-                    Err(Failure::Again(error)) => last = Some(error),
+                    Err(ExitReportError::Final(error)) => return Err(error),
+                    Err(ExitReportError::Retryable(error)) => last = Some(error),
                 }
                 if std::mem::take(&mut relayed) {
-                    self.tell_all(call).await;
+                    self.send_to_all_replicas(call).await;
                 }
                 waits.wait().await;
             }
@@ -95,28 +104,32 @@ impl MetaClient {
         })
     }
 
-    /// Sends the call to all replicas at once, and ignores their answers.
-    async fn tell_all<R, F, S>(&self, call: &Call<S>)
+    /// Sends the call to all replicas concurrently, and ignores their responses.
+    async fn send_to_all_replicas<R, F, S>(&self, call: &ExitReport<S>)
     where
         S: Fn(SupervisorClient<Channel>) -> F,
         F: Future<Output = Result<Response<R>, Status>>,
     {
         let channels = self.peers().iter().filter_map(|peer| self.channels().get(peer).ok());
         let sent: Vec<F> = channels.map(|lent| (call.send)(SupervisorClient::new(lent.channel))).collect();
-        // The leader's answer counts, and the caller retries for it.
+        // Only the leader's response matters, and the caller keeps retrying to get it.
         let _ = tokio::time::timeout(self.config().timeouts.ask, join_all(sent)).await;
     }
 
-    async fn tell_once<R, F, S>(&self, call: &Call<S>, term: fn(&R) -> u64) -> Result<R, Failure>
+    async fn send_to_leader<R, F, S>(
+        &self,
+        call: &ExitReport<S>,
+        term: fn(&R) -> u64,
+    ) -> Result<R, ExitReportError>
     where
         S: Fn(SupervisorClient<Channel>) -> F,
         F: Future<Output = Result<Response<R>, Status>>,
     {
         let leader = match self.leader() {
             Some(leader) => leader,
-            None => self.ask_leader().await.map_err(Failure::Again)?,
+            None => self.ask_leader().await.map_err(ExitReportError::Retryable)?,
         };
-        let lent = self.channels().get(&leader.addr).map_err(Failure::Again)?;
+        let lent = self.channels().get(&leader.addr).map_err(ExitReportError::Retryable)?;
         let stub = SupervisorClient::new(lent.channel.clone());
         let after = self.config().timeouts.ask;
         match tokio::time::timeout(after, (call.send)(stub)).await {
@@ -124,48 +137,54 @@ impl MetaClient {
                 let response = response.into_inner();
                 let (term, highest) = (term(&response), self.highest_term());
                 if term < highest {
-                    // It was succeeded, and may have written nothing down.
+                    // The response came from a deposed leader, which may not have persisted the report.
                     self.forget_leader(&leader);
-                    return Err(Failure::Again(ClientError::LowerTerm { addr: leader.addr, term, highest }));
+                    return Err(ExitReportError::Retryable(ClientError::LowerTerm {
+                        addr: leader.addr,
+                        term,
+                        highest,
+                    }));
                 }
                 Ok(response)
             }
             Ok(Err(status)) => {
                 self.forget_leader(&leader);
                 if status.code() != Code::FailedPrecondition {
-                    self.channels().forget(&lent);
+                    self.channels().evict(&lent);
                 }
-                Err(self.judge_refusal(&leader, &status))
+                Err(self.classify_rejection(&leader, &status))
             }
             Err(_) => {
                 self.forget_leader(&leader);
-                self.channels().forget(&lent);
+                self.channels().evict(&lent);
                 let why = format!("{} does not answer", leader.addr);
-                Err(Failure::Again(ClientError::TimedOut { what: call.what, after, why }))
+                Err(ExitReportError::Retryable(ClientError::TimedOut { what: call.what, after, why }))
             }
         }
     }
 
-    fn judge_refusal(&self, leader: &Leader, status: &Status) -> Failure {
+    fn classify_rejection(&self, leader: &Leader, status: &Status) -> ExitReportError {
         let message = || status.message().to_owned();
         match status.code() {
             Code::InvalidArgument | Code::OutOfRange => {
-                Failure::Final(ClientError::InvalidArgument(message()))
+                ExitReportError::Final(ClientError::InvalidArgument(message()))
             }
-            Code::PermissionDenied | Code::Unauthenticated => Failure::Final(ClientError::Refused(message())),
-            Code::Unimplemented => Failure::Final(ClientError::Refused(describe(status))),
+            Code::PermissionDenied | Code::Unauthenticated => {
+                ExitReportError::Final(ClientError::Refused(message()))
+            }
+            Code::Unimplemented => ExitReportError::Final(ClientError::Refused(describe(status))),
             Code::FailedPrecondition => {
                 let named = status.metadata().get(LEADER_KEY).and_then(|value| value.to_str().ok());
                 let followed = named
                     .filter(|named| *named != leader.addr && self.hint(named, self.highest_term()))
                     .map(str::to_owned);
-                Failure::Again(ClientError::NotLeader {
+                ExitReportError::Retryable(ClientError::NotLeader {
                     addr: leader.addr.clone(),
                     leader: followed,
                     term: leader.term,
                 })
             }
-            _ => Failure::Again(ClientError::transport(&leader.addr, status)),
+            _ => ExitReportError::Retryable(ClientError::transport(&leader.addr, status)),
         }
     }
 }

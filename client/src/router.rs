@@ -1,20 +1,5 @@
-//! [`Router`]: a request goes to the datanode that leads the region of its key.
-//!
-//! What the router knows is a hint, kept current by a watch of routes. The datanode has the last word: it refuses what it does not lead.
-//!
-//! | the datanode's answer | [`Router::call`], [`Router::call_many`] | [`Router::call_idempotent`], [`Router::call_many_idempotent`], [`Router::scan`] |
-//! | --- | --- | --- |
-//! | `FAILED_PRECONDITION`: it does not lead the region, or the region does not have the key; nothing was done | sent again, where the key is by then | the same |
-//! | `UNAVAILABLE`, `UNKNOWN`, a broken connection: it may have been done | returned | sent again |
-//! | anything else | returned | returned |
-//!
-//! A datanode that refuses a key may name the region of its own that has it: then the request goes there at once, and so does every later one, also while
-//! the watch does not know of that region. Of two routes of a key the one with the higher epoch counts, whoever told it. Without a better route a request
-//! is sent again as soon as the watch has one, and else after pauses of 5 to 100 ms. At most 256 requests wait for one region; one more is told so at once,
-//! and those for other regions do not wait for it.
-//!
-//! A router follows the name of its keyspace. If the keyspace is dropped and created again, calls go to the new one, also those in flight. While there is
-//! none, calls fail with [`CallError::TimedOut`] after 200 ms at most.
+//! [`Router`], which sends each request to the datanode that owns its key, and [`CallError`]. The retry logic
+//! is in the `retry` module.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,58 +9,94 @@ use metasrv_proto::key::{place, route_in};
 use tokio::time::Instant;
 use tonic::Status;
 
-use crate::attempts::{Again, Attempts, Target, WAITING};
 use crate::client::MetaClient;
 use crate::error::ClientError;
-use crate::hints::Hints;
-use crate::route_table::{Keyspace, Route, RouteTable};
-use crate::routes::RouteCache;
+use crate::retry::{CallTarget, MAX_WAITING_CALLS, RetryPolicy, RetryState};
+use crate::route_cache::RouteCache;
+use crate::route_hints::RouteHints;
+use crate::route_table::{KeyspaceIdentity, Route, RouteTable};
 
-/// Finds the region of each key of one keyspace. Clones are cheap and share what is known.
+/// Routes requests to the datanodes that own the keys of one keyspace. Create one with
+/// [`MetaClient::keyspace`].
+///
+/// The router does not talk to datanodes itself. It passes a [`Route`] to your closure, which sends the
+/// request. Routes are cached and kept current by a watch, so they can be briefly stale. A datanode must
+/// therefore reject requests for regions or keys that it does not own, with `FAILED_PRECONDITION`.
+///
+/// Clones are cheap and share the cached routes.
+///
+/// # Retries
+///
+/// | response | executed? | [`call`](Router::call), [`call_many`](Router::call_many) | [`call_idempotent`](Router::call_idempotent), [`call_many_idempotent`](Router::call_many_idempotent), [`scan`](Router::scan) |
+/// | --- | --- | --- | --- |
+/// | `FAILED_PRECONDITION` | no | retried on the current route | retried on the current route |
+/// | `UNAVAILABLE`, `UNKNOWN`, broken connection | maybe | returned | retried |
+/// | any other error | maybe | returned | returned |
+///
+/// A datanode that rejects a key may name another of its regions as the owner. The request is then retried
+/// there at once, and later requests go there too, even before the watch reports that region. Of two routes
+/// for a key, the one with the higher epoch wins.
+///
+/// Without a newer route, a request is retried when the watch delivers one, or else after a backoff of 5 to
+/// 100 ms. At most 256 requests can wait for one region. Further ones fail at once with [`CallError::Busy`].
+/// Requests for other regions are not affected.
+///
+/// # Dropped keyspaces
+///
+/// A router is bound to the name of its keyspace. If the keyspace is dropped and created again, calls go to
+/// the new keyspace, including calls in flight. While no keyspace has the name, calls fail with
+/// [`CallError::TimedOut`] within 200 ms.
 #[derive(Clone)]
 pub struct Router {
     name: Arc<str>,
     /// The keyspace that had the name when the router was created.
-    pub(crate) first: Keyspace,
+    pub(crate) initial_keyspace: KeyspaceIdentity,
     pub(crate) routes: RouteCache,
-    hints: Arc<Hints>,
+    hints: Arc<RouteHints>,
 }
 
-/// What a request is routed by.
+/// The value by which a request is routed.
 #[derive(Clone, Copy)]
-pub(crate) enum Position<'a> {
-    /// A key.
+pub(crate) enum KeyPosition<'a> {
+    /// A key, which is hashed first in a hash keyspace.
     Key(&'a [u8]),
-    /// A place in one keyspace: see [`place`].
-    Place(Keyspace, &'a [u8]),
+    /// A position in a specific keyspace, as computed by [`place`].
+    Place(KeyspaceIdentity, &'a [u8]),
 }
 
-/// Why a call did not succeed.
+/// The error of a request that was routed to a datanode.
+///
+/// After [`CallError::Failed`], the request may have been executed. After any other variant, it certainly was
+/// not.
 #[derive(Debug, thiserror::Error)]
 pub enum CallError {
-    /// What the datanode said, or what became of the connection to it.
+    /// The datanode returned an error, the connection failed, or the deadline passed during an attempt. The
+    /// request may have been executed.
     #[error("{}", .0.message())]
     Failed(Status),
-    /// The time was over before any datanode had taken it, or the keyspace does not exist. Nothing was done; the last refusal, if there was one.
+    /// No datanode accepted the request before the deadline, or the keyspace does not exist. The request was
+    /// not executed.
     #[error("no datanode took it within {limit:?}: {why}")]
     TimedOut {
-        /// How long it was tried.
+        /// Time for which the request was retried.
         limit: Duration,
-        /// Why not.
+        /// The last rejection by a datanode, or the reason why there was no route.
         why: String,
     },
-    /// Too many calls wait for this region already. Nothing was done.
+    /// Too many calls are already waiting to retry for the region. The request was not executed. Back off
+    /// before retrying.
     #[error(
-        "{WAITING} calls wait for region {region_id} already; back off, and see `metactl why region {region_id}`"
+        "{MAX_WAITING_CALLS} calls wait for region {region_id} already; back off, and see `metactl why region {region_id}`"
     )]
     Busy {
-        /// The region.
+        /// Id of the region that the calls are waiting for.
         region_id: u64,
     },
 }
 
 impl From<CallError> for Status {
-    /// For a frontend that passes the outcome on: the datanode's own status, or `ABORTED` or `RESOURCE_EXHAUSTED` if nothing was done.
+    /// Converts the error to a status that a frontend can return to its own client. `Failed` keeps its
+    /// status, `TimedOut` becomes `ABORTED`, and `Busy` becomes `RESOURCE_EXHAUSTED`.
     fn from(error: CallError) -> Status {
         match error {
             CallError::Failed(status) => status,
@@ -86,42 +107,45 @@ impl From<CallError> for Status {
 }
 
 impl RouteCache {
-    /// [`Router::call`] for a region that is named by its id: waits out refusals and moves, for `limit` at most.
+    /// Sends a request to the datanode that leads `region`, by passing its route to `call`. Retries rejected
+    /// requests for at most `limit`, like [`Router::call`].
     ///
     /// # Errors
-    /// [`CallError`]. Only [`CallError::Failed`] leaves open whether something was done.
+    /// [`CallError`]. The request may have been executed only if the error is [`CallError::Failed`].
     pub async fn ask<T, A: Future<Output = Result<T, Status>>>(
         &self,
         region: impl Into<RegionId>,
         limit: Duration,
         call: impl FnMut(Route) -> A,
     ) -> Result<T, CallError> {
-        self.ask_until(region.into(), Attempts::new(limit, Again::IfNothingWasDone), call).await
+        self.call_with_retries(region.into(), RetryState::new(limit, RetryPolicy::IfNotExecuted), call).await
     }
 
-    /// [`Router::call_idempotent`] for a region that is named by its id.
+    /// Like [`RouteCache::ask`], but also retries after `UNAVAILABLE`, `UNKNOWN` or a broken connection. Use
+    /// it only for requests that are safe to execute twice.
     ///
     /// # Errors
-    /// As of [`RouteCache::ask`].
+    /// As for [`RouteCache::ask`].
     pub async fn ask_idempotent<T, A: Future<Output = Result<T, Status>>>(
         &self,
         region: impl Into<RegionId>,
         limit: Duration,
         call: impl FnMut(Route) -> A,
     ) -> Result<T, CallError> {
-        self.ask_until(region.into(), Attempts::new(limit, Again::IfPassing), call).await
+        self.call_with_retries(region.into(), RetryState::new(limit, RetryPolicy::IfTransient), call).await
     }
 
-    async fn ask_until<T, A: Future<Output = Result<T, Status>>>(
+    async fn call_with_retries<T, A: Future<Output = Result<T, Status>>>(
         &self,
         RegionId(id): RegionId,
-        mut attempts: Attempts,
+        mut attempts: RetryState,
         mut call: impl FnMut(Route) -> A,
     ) -> Result<T, CallError> {
         loop {
             let route = self.get(id);
             let answer = route.clone().map(&mut call);
-            if let Some(done) = attempts.ask(Target::Region(self, id), route.as_ref(), answer).await? {
+            if let Some(done) = attempts.attempt(CallTarget::Region(self, id), route.as_ref(), answer).await?
+            {
                 return Ok(done);
             }
         }
@@ -129,19 +153,24 @@ impl RouteCache {
 }
 
 impl MetaClient {
-    /// A router of this keyspace, with a watch of its own. Ready when all routes are known.
+    /// Creates a [`Router`] for the keyspace `name`, with its own route watch. Returns once all routes are
+    /// loaded.
+    ///
+    /// To share one watch between several keyspaces, use [`MetaClient::keyspace_on`].
     ///
     /// # Errors
-    /// [`ClientError::NotFound`] where there is no such keyspace; otherwise the last failure within `limit`.
+    /// [`ClientError::NotFound`] if the keyspace does not exist. Otherwise the last error that occurred
+    /// within `limit`.
     pub async fn keyspace(&self, name: &str, limit: Duration) -> Result<Router, ClientError> {
         let routes = self.route_cache(self.config().cluster_id);
         self.keyspace_on(name, &routes, limit).await
     }
 
-    /// The same over a watch that is there already.
+    /// Creates a [`Router`] for the keyspace `name` that uses an existing route cache. Returns once the cache
+    /// has the keyspace's routes.
     ///
     /// # Errors
-    /// As of [`MetaClient::keyspace`].
+    /// As for [`MetaClient::keyspace`].
     pub async fn keyspace_on(
         &self,
         name: &str,
@@ -153,9 +182,10 @@ impl MetaClient {
         let mut waits = self.config().back_off.start();
         let located = loop {
             let wait = waits.next_wait();
-            // Any route names its keyspace. All of them would be a large message, and come by the watch anyway.
+            // Any one route identifies the keyspace. Listing all routes would be a large message, and the
+            // watch delivers them anyway.
             match self.keyspaces().with_deadline(left()).locate(name, vec![Vec::new()]).await {
-                // Replicas may be starting.
+                // The replicas may still be starting, so retry.
                 Err(ClientError::NobodyReachable { .. } | ClientError::Failed(_)) if wait * 2 < left() => {
                     tokio::time::sleep(wait).await;
                 }
@@ -165,7 +195,7 @@ impl MetaClient {
         let range = located.routes.into_iter().next().and_then(|route| route.range);
         let (revision, id, hashed) = match range {
             Some(range) => (located.revision, range.keyspace_id, range.hashed),
-            // It is being created, or dropped.
+            // The keyspace has no route because it is being created or dropped.
             None => {
                 let found = self.keyspaces().with_deadline(left()).show(name).await?;
                 let Some(keyspace) = found.keyspaces.into_iter().next() else {
@@ -181,92 +211,110 @@ impl MetaClient {
 
 impl Router {
     pub(crate) fn new(name: &str, id: u64, hashed: bool, routes: &RouteCache) -> Router {
-        let first = Keyspace { id, hashed };
-        Router { name: Arc::from(name), first, routes: routes.clone(), hints: Arc::default() }
+        let first = KeyspaceIdentity { id, hashed };
+        Router {
+            name: Arc::from(name),
+            initial_keyspace: first,
+            routes: routes.clone(),
+            hints: Arc::default(),
+        }
     }
 
-    /// The keyspace's name.
+    /// Returns the name of the router's keyspace.
     pub fn name(&self) -> &str {
         &self.name
     }
 
-    /// Who leads the region of a key, as far as is known; `None`: nobody is, or the keyspace was dropped.
+    /// Returns the cached route of the region that contains `key`. Returns `None` if no such region is known,
+    /// for example because the keyspace was dropped.
     pub fn locate(&self, key: &[u8]) -> Option<Route> {
-        self.find(Position::Key(key))
+        self.find(KeyPosition::Key(key))
     }
 
-    /// Lets `call` send a request to the datanode of a key, again where that was refused because another one leads by then.
+    /// Sends a request to the datanode that owns `key`, by passing its route to `call`. If the datanode
+    /// responds with `FAILED_PRECONDITION`, retries on the current route. `limit` bounds the total time of
+    /// all attempts.
     ///
-    /// `call` returns a future each time. An `async` closure does, as long as it changes nothing that it captures.
+    /// A request that may have been executed is never retried, so this method is safe for non-idempotent
+    /// writes. See the [retry rules](Router#retries).
+    ///
+    /// `call` is invoked once per attempt. An `async` closure works, as long as it does not mutate its
+    /// captures.
     ///
     /// # Errors
-    /// [`CallError`]. Only [`CallError::Failed`] leaves open whether something was done.
+    /// [`CallError`]. The request may have been executed only if the error is [`CallError::Failed`].
     pub async fn call<T, A: Future<Output = Result<T, Status>>>(
         &self,
         key: &[u8],
         limit: Duration,
         call: impl FnMut(Route) -> A,
     ) -> Result<T, CallError> {
-        self.ask_until(key, Attempts::new(limit, Again::IfNothingWasDone), call).await
+        self.call_with_retries(key, RetryState::new(limit, RetryPolicy::IfNotExecuted), call).await
     }
 
-    /// The same for what may be done twice: also tried again where it is not known whether it was done.
+    /// Like [`Router::call`], but also retries after `UNAVAILABLE`, `UNKNOWN` or a broken connection. Use it
+    /// only for requests that are safe to execute twice, such as reads.
     ///
     /// # Errors
-    /// [`CallError`]. Only [`CallError::Failed`] leaves open whether something was done.
+    /// [`CallError`]. The request may have been executed only if the error is [`CallError::Failed`].
     pub async fn call_idempotent<T, A: Future<Output = Result<T, Status>>>(
         &self,
         key: &[u8],
         limit: Duration,
         call: impl FnMut(Route) -> A,
     ) -> Result<T, CallError> {
-        self.ask_until(key, Attempts::new(limit, Again::IfPassing), call).await
+        self.call_with_retries(key, RetryState::new(limit, RetryPolicy::IfTransient), call).await
     }
 
-    /// Sends a request to the region of a key until it succeeds or fails for good.
-    async fn ask_until<T, A: Future<Output = Result<T, Status>>>(
+    /// Sends a request to the region of `key` until it succeeds or can no longer be retried.
+    async fn call_with_retries<T, A: Future<Output = Result<T, Status>>>(
         &self,
         key: &[u8],
-        mut attempts: Attempts,
+        mut attempts: RetryState,
         mut call: impl FnMut(Route) -> A,
     ) -> Result<T, CallError> {
-        let at = [Position::Key(key)];
+        let at = [KeyPosition::Key(key)];
         loop {
             let route = self.locate(key);
             let answer = route.clone().map(&mut call);
-            if let Some(done) = attempts.ask(Target::Keys(self, &at), route.as_ref(), answer).await? {
+            if let Some(done) = attempts.attempt(CallTarget::Keys(self, &at), route.as_ref(), answer).await? {
                 return Ok(done);
             }
         }
     }
 
-    /// The keyspace that has the router's name now; `None` if none of its regions is known.
-    pub(crate) fn keyspace(&self) -> Option<Keyspace> {
-        self.routes.look(|table| {
-            if table.has_keyspace(self.first.id) { Some(self.first) } else { table.keyspace(&self.name) }
-        })
-    }
-
-    /// The route of the region at this position.
-    pub(crate) fn find(&self, position: Position<'_>) -> Option<Route> {
-        self.routes.look(|table| match position {
-            Position::Place(keyspace, place) => self.find_in(table, keyspace, place),
-            Position::Key(key) => {
-                let find = |keyspace: Keyspace| self.find_in(table, keyspace, &place(key, keyspace.hashed));
-                // Trying the first keyspace spares nearly every lookup the hash of the name.
-                find(self.first).or_else(|| find(table.keyspace(&self.name)?))
+    /// Returns the keyspace that currently has the router's name, or `None` if none of its regions is known.
+    pub(crate) fn keyspace(&self) -> Option<KeyspaceIdentity> {
+        self.routes.with_table(|table| {
+            if table.has_keyspace(self.initial_keyspace.id) {
+                Some(self.initial_keyspace)
+            } else {
+                table.keyspace(&self.name)
             }
         })
     }
 
-    fn find_in(&self, table: &RouteTable, keyspace: Keyspace, place: &[u8]) -> Option<Route> {
-        let told = table.find(keyspace.id, place)?;
-        Some(self.hints.newer(place, told, table).unwrap_or_else(|| told.clone()))
+    /// Returns the route of the region that contains `position`.
+    pub(crate) fn find(&self, position: KeyPosition<'_>) -> Option<Route> {
+        self.routes.with_table(|table| match position {
+            KeyPosition::Place(keyspace, place) => self.find_in(table, keyspace, place),
+            KeyPosition::Key(key) => {
+                let find =
+                    |keyspace: KeyspaceIdentity| self.find_in(table, keyspace, &place(key, keyspace.hashed));
+                // Try the initial keyspace first. This saves a lookup by name in nearly all cases.
+                find(self.initial_keyspace).or_else(|| find(table.keyspace(&self.name)?))
+            }
+        })
     }
 
-    /// Whether this is still the route of the position, as far as is known.
-    pub(crate) fn is_at(&self, position: Position<'_>, route: Option<&Route>) -> bool {
-        if let Position::Place(keyspace, _) = position
+    fn find_in(&self, table: &RouteTable, keyspace: KeyspaceIdentity, place: &[u8]) -> Option<Route> {
+        let told = table.find(keyspace.id, place)?;
+        Some(self.hints.newer_route(place, told, table).unwrap_or_else(|| told.clone()))
+    }
+
+    /// Returns whether `route` is still the cached route for `position`.
+    pub(crate) fn is_current_route(&self, position: KeyPosition<'_>, route: Option<&Route>) -> bool {
+        if let KeyPosition::Place(keyspace, _) = position
             && self.keyspace().is_some_and(|now| now != keyspace)
         {
             return false;
@@ -275,8 +323,9 @@ impl Router {
         self.find(position).as_ref().map(epoch) == route.map(epoch)
     }
 
-    /// The datanode of this route refused a key. It may have said which region has it.
-    pub(crate) fn hear(&self, asked: &Route, refused: &Status) {
+    /// Records the route hint in a datanode's rejection, if there is one. Ignores a hint for another
+    /// keyspace, or whose epoch is not higher than that of `asked`.
+    pub(crate) fn record_hint(&self, asked: &Route, refused: &Status) {
         let Some(named) = route_in(refused).filter(|named| named.epoch > asked.epoch) else { return };
         let id = self.keyspace().map(|keyspace| keyspace.id);
         let Some(range) = named.range.filter(|range| Some(range.keyspace_id) == id) else { return };
@@ -285,7 +334,7 @@ impl Router {
         if !named.node_addr.is_empty() {
             (route.node_id, route.node_addr) = (named.node_id, Arc::from(named.node_addr));
         }
-        self.routes.look(|table| self.hints.hear(&range, &route, table));
-        self.routes.wake();
+        self.routes.with_table(|table| self.hints.insert(&range, &route, table));
+        self.routes.wake_waiters();
     }
 }

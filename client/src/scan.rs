@@ -1,37 +1,41 @@
-//! [`Scan`]: all keys of a range, region after region.
+//! [`Scan`], which reads a range of keys region by region.
 
 use std::time::Duration;
 
 use metasrv_proto::admin::KeyRange;
 use tonic::Status;
 
-use crate::attempts::{Again, Attempts, Target};
-use crate::route_table::{Keyspace, Route};
-use crate::router::{CallError, Position, Router};
+use crate::retry::{CallTarget, RetryPolicy, RetryState};
+use crate::route_table::{KeyspaceIdentity, Route};
+use crate::router::{CallError, KeyPosition, Router};
 
-/// A way through a range of keys, in their order: [`Router::scan`]. Holds nothing but where it stands.
+/// A cursor over a range of keys, created by [`Router::scan`]. Call [`Scan::next`] to read each page.
+///
+/// The cursor stores only its position, and holds no resources on any datanode.
 #[derive(Clone)]
 pub struct Scan {
     router: Router,
-    /// What is left. `None`: nothing is.
+    /// The range that remains to be read, or `None` if the scan is complete.
     rest: Option<KeyRange>,
 }
 
-/// What a datanode has served of a [`Scan`].
+/// One page of a [`Scan`], as returned by a datanode.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Served<T> {
-    /// What it has found: for the caller of [`Scan::next`].
+    /// The contents of the page, which [`Scan::next`] returns to its caller.
     pub found: T,
-    /// Up to where it has looked: the first key, or in a hash keyspace the first hash, that it has *not* looked at. The scan goes on there. Empty: there is
-    /// no key behind what it has served.
+    /// The exclusive end of the range that the page covers: the first key, or in a hash keyspace the first
+    /// hash, that was *not* read. The scan continues there. Empty if the page reaches the end of the
+    /// keyspace.
     pub end: Vec<u8>,
 }
 
 impl Router {
-    /// Goes through all keys from `start` up to and without `end`, in their order. Empty: there is no limit on that side.
+    /// Starts a scan of the keys from `start` (inclusive) to `end` (exclusive), in key order. An empty bound
+    /// means unbounded.
     ///
-    /// In a hash keyspace keys are in the order of their hashes, and `start` and `end` are hashes of eight bytes: leave both empty for all keys, or cut them
-    /// into slices that are read beside each other.
+    /// A hash keyspace is ordered by hash, and `start` and `end` are 8-byte hashes. Leave both empty to scan
+    /// all keys, or divide the hash space into slices to scan them in parallel.
     ///
     /// ```no_run
     /// # use std::time::Duration;
@@ -51,38 +55,45 @@ impl Router {
     /// # }
     /// ```
     pub fn scan(&self, start: &[u8], end: &[u8]) -> Scan {
-        let Keyspace { id, hashed } = self.keyspace().unwrap_or(self.first);
+        let KeyspaceIdentity { id, hashed } = self.keyspace().unwrap_or(self.initial_keyspace);
         let range = KeyRange { keyspace_id: id, start: start.to_vec(), end: end.to_vec(), hashed };
         Scan { router: self.clone(), rest: Some(range).filter(|range| range.has(start)) }
     }
 }
 
 impl Scan {
-    /// Lets `call` ask for the next keys, and returns what was found; `None`: that was all.
+    /// Reads the next page through `call`, and returns its contents. Returns `None` when the scan is
+    /// complete. `limit` bounds the time for this page.
     ///
-    /// `call` is given the region that has the first of these keys, and the range that is left. Its datanode serves as much of that as the region has, or
-    /// less, and says where it stopped: [`Served::end`]. So no key is missed or found twice where regions are split or merged meanwhile. A region that changes
-    /// during the read has served what it had before and after it. Where it does not have the first key, its datanode refuses with `FAILED_PRECONDITION`. A read
-    /// that failed in passing is sent again: see [`Router::call_idempotent`].
+    /// `call` receives the remaining range and the route of the region that contains its first key. The
+    /// datanode serves any prefix of the range that lies in that region, and reports where it stopped in
+    /// [`Served::end`]. So no key is skipped or repeated if regions are split or merged during the scan. If
+    /// the region changes during a read, the page may cover only keys that the region owned both before and
+    /// after.
     ///
-    /// If the keyspace is dropped and created again, the scan continues at the same position in the new one. If only one of the two is a hash keyspace,
-    /// positions cannot be compared: a scan that has advanced, or has bounds, fails with `ABORTED`.
+    /// The datanode must respond with `FAILED_PRECONDITION` if the region does not contain the first key.
+    /// Failed reads are retried as by [`Router::call_idempotent`].
+    ///
+    /// If the keyspace is dropped and created again, the scan continues at the same position in the new one.
+    /// If only one of the two is a hash keyspace, positions cannot be compared: a scan that has advanced, or
+    /// has bounds, fails with `ABORTED`.
     ///
     /// # Errors
-    /// [`CallError`]. The scan stays where it is: the next call asks for the same keys again.
+    /// [`CallError`]. The cursor does not advance, so the next call requests the same page again.
     pub async fn next<T, A: Future<Output = Result<Served<T>, Status>>>(
         &mut self,
         limit: Duration,
         mut call: impl FnMut(Route, KeyRange) -> A,
     ) -> Result<Option<T>, CallError> {
         let Some(rest) = &mut self.rest else { return Ok(None) };
-        let mut attempts = Attempts::new(limit, Again::IfPassing);
+        let mut attempts = RetryState::new(limit, RetryPolicy::IfTransient);
         let Served { found, end } = loop {
-            let at = [Position::Place(follow(&self.router, rest)?, &rest.start)];
+            let at = [KeyPosition::Place(follow_keyspace(&self.router, rest)?, &rest.start)];
             let route = self.router.find(at[0]);
-            let answer = route.clone().map(|route| served(route.region_id, rest, call(route, rest.clone())));
+            let answer =
+                route.clone().map(|route| require_progress(route.region_id, rest, call(route, rest.clone())));
             if let Some(served) =
-                attempts.ask(Target::Keys(&self.router, &at), route.as_ref(), answer).await?
+                attempts.attempt(CallTarget::Keys(&self.router, &at), route.as_ref(), answer).await?
             {
                 break served;
             }
@@ -92,15 +103,16 @@ impl Scan {
         Ok(Some(found))
     }
 
-    /// What is left to be read, so that another process may go on there; `None`: nothing is.
+    /// Returns the range that remains to be read, or `None` if the scan is complete. Pass its bounds to
+    /// [`Router::scan`] to resume, for example in another process.
     pub fn rest(&self) -> Option<&KeyRange> {
         self.rest.as_ref()
     }
 }
 
 /// Moves the rest of a scan to the keyspace that has the router's name now, and returns that keyspace.
-fn follow(router: &Router, rest: &mut KeyRange) -> Result<Keyspace, CallError> {
-    let now = router.keyspace().unwrap_or(Keyspace { id: rest.keyspace_id, hashed: rest.hashed });
+fn follow_keyspace(router: &Router, rest: &mut KeyRange) -> Result<KeyspaceIdentity, CallError> {
+    let now = router.keyspace().unwrap_or(KeyspaceIdentity { id: rest.keyspace_id, hashed: rest.hashed });
     if now.hashed != rest.hashed && !(rest.start.is_empty() && rest.end.is_empty()) {
         let name = router.name();
         let why = format!("keyspace {name} was created again with another order of keys; start a new scan");
@@ -110,8 +122,9 @@ fn follow(router: &Router, rest: &mut KeyRange) -> Result<Keyspace, CallError> {
     Ok(now)
 }
 
-/// What a region has served of what is left. A datanode that does not have the first key, and does not refuse, has served nothing.
-async fn served<T>(
+/// Awaits a page and checks that it advances the scan. A page without progress is treated as a rejection,
+/// because the region probably does not contain the first key.
+async fn require_progress<T>(
     region_id: u64,
     rest: &KeyRange,
     answer: impl Future<Output = Result<Served<T>, Status>>,

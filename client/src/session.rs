@@ -1,5 +1,5 @@
-//! A node's session with metasrv: a stream to the leader, a heartbeat at the interval, and another stream whenever that one
-//! ends, for whatever reason. Datanodes and frontends have the same one; what they send differs.
+//! A node's session with metasrv: keeps a heartbeat stream to the leader open, and reconnects whenever it
+//! ends. Datanodes and frontends share this loop, and differ only in what they send.
 
 use std::ops::ControlFlow;
 use std::pin::pin;
@@ -14,39 +14,42 @@ use crate::back_off::BackOffWaits;
 use crate::client::MetaClient;
 use crate::error::ClientError;
 use crate::heartbeat::{HeartbeatSender, HeartbeatStream};
-use crate::schedule::HeartbeatSchedule;
+use crate::heartbeat_schedule::HeartbeatSchedule;
 use crate::silent_leader::Suspicion;
 
-/// What a node sends, and what it does with answers.
+/// The role-specific part of a [`NodeSession`], which builds requests and handles responses.
 pub trait SessionNode: Send {
-    /// Why it ends its session.
+    /// The reason for which the node can end its session.
     type End;
 
-    /// The first request of a stream.
+    /// Builds the first request of a new stream.
     fn handshake(&mut self) -> HeartbeatRequest;
 
-    /// The heartbeat that is due now.
+    /// Builds the heartbeat that is due now.
     fn heartbeat(&mut self) -> HeartbeatRequest;
 
-    /// Resolves with what is to be sent before the next heartbeat is due. Dropping the future loses nothing.
+    /// Waits for a request that must be sent before the next scheduled heartbeat. The future must be cancel
+    /// safe.
     fn unscheduled(&mut self) -> impl Future<Output = HeartbeatRequest> + Send {
         std::future::pending()
     }
 
-    /// The leader has accepted a stream. What is returned takes its responses, the first one too, in a task of its own: an
-    /// answer that renews leases never waits for a request.
+    /// Called when the leader has accepted a stream. Returns the handler for all responses, including the
+    /// first. The handler runs in its own task, so that sending never delays a lease renewal.
     fn opened(&mut self, stream: &HeartbeatStream) -> impl FnMut(HeartbeatResponse) + Send + 'static;
 
-    /// A stream has ended and the next one is opened after this time, or none could be opened. A break ends the session.
+    /// Called when a stream ends or cannot be opened. `next_after` is the delay before reconnecting, or
+    /// `None` if the stream never opened. Return `Break` to end the session.
     fn lost(&mut self, error: &ClientError, next_after: Option<Duration>) -> ControlFlow<Self::End>;
 
-    /// Says whether the node is in a hurry to have a stream: then it does not wait for its turn.
+    /// Returns a predicate for whether the node must reconnect at once, instead of when its next heartbeat is
+    /// due.
     fn is_urgent(&self) -> impl Fn() -> bool + Send + Sync + 'static {
         || false
     }
 }
 
-/// One stream after another.
+/// Keeps a node connected to the leader, by opening a new heartbeat stream whenever one ends.
 pub struct NodeSession<N> {
     client: MetaClient,
     node: N,
@@ -55,25 +58,26 @@ pub struct NodeSession<N> {
     waits: BackOffWaits,
 }
 
-/// Both halves of a stream that is left for a leader of a higher term: it stays open until that one has accepted
-/// another.
-struct Left {
+/// Both halves of a stream to a deposed leader. They stay open until the new leader has accepted a stream.
+struct AbandonedStream {
     _sender: HeartbeatSender,
-    _receiving: Receiving,
+    _receiving: ReceiveTask,
 }
 
 impl<N: SessionNode> NodeSession<N> {
-    /// Of this node, with a heartbeat each `interval`, which may change at any time.
+    /// Creates a session for `node` that sends a heartbeat every `interval`. The interval may change at any
+    /// time.
     pub fn new(client: MetaClient, node: N, interval: watch::Receiver<Duration>) -> NodeSession<N> {
         let waits = client.config().back_off.start();
         let schedule = HeartbeatSchedule::new(*interval.borrow());
         NodeSession { client, node, interval, schedule, waits }
     }
 
-    /// Keeps a stream to the leader. Returns only when the node ends the session, and says why.
+    /// Keeps a stream to the leader open. Returns only when the node ends the session, with the node's
+    /// reason.
     pub async fn run(&mut self) -> N::End {
         let mut hinted = false;
-        let mut left: Option<Left> = None;
+        let mut left: Option<AbandonedStream> = None;
         loop {
             let began = Instant::now();
             let handshake = self.node.handshake();
@@ -84,13 +88,15 @@ impl<N: SessionNode> NodeSession<N> {
                     self.waits.reset();
                     let suspicion = stream.suspicion();
                     let (is_urgent, schedule) = (self.node.is_urgent(), self.schedule);
-                    stream.rest(move |accepted| turn(is_urgent(), schedule, accepted));
-                    let (error, halves) = self.beat(sender, stream).await;
+                    stream.rest(move |accepted| reconnect_delay(is_urgent(), schedule, accepted));
+                    let (error, halves) = self.run_stream(sender, stream).await;
                     left = matches!(error, ClientError::LeaderChanged { .. }).then_some(halves);
-                    // Who is told where to go goes there at once.
+                    // Reconnect at once if the error identifies the new leader.
                     let wait = match error.names_leader() {
                         true => Duration::ZERO,
-                        false => turn(self.node.is_urgent()(), self.schedule, suspicion.accepted()),
+                        false => {
+                            reconnect_delay(self.node.is_urgent()(), self.schedule, suspicion.accepted())
+                        }
                     };
                     (error, Some(wait))
                 }
@@ -103,7 +109,8 @@ impl<N: SessionNode> NodeSession<N> {
                 tokio::time::sleep(wait).await;
                 continue;
             }
-            // A hint is followed at once, but not one that follows another: two replicas may name each other.
+            // Follow a redirect at once, but back off on a second one in a row. Two replicas may redirect to
+            // each other.
             hinted = error.names_leader() && !hinted;
             if !hinted {
                 self.waits.wait_since(began).await;
@@ -111,30 +118,35 @@ impl<N: SessionNode> NodeSession<N> {
         }
     }
 
-    /// Beats until the stream is of no use any more; says why, and gives its halves back.
-    async fn beat(&mut self, mut sender: HeartbeatSender, stream: HeartbeatStream) -> (ClientError, Left) {
+    /// Sends heartbeats and receives responses until the stream fails. Returns the error and both halves of
+    /// the stream.
+    async fn run_stream(
+        &mut self,
+        mut sender: HeartbeatSender,
+        stream: HeartbeatStream,
+    ) -> (ClientError, AbandonedStream) {
         let leader = stream.leader().addr.clone();
         let suspicion = stream.suspicion();
         let (ended_sender, ended) = oneshot::channel();
         let take = self.node.opened(&stream);
-        // Answers that arrive on a stream that was given up are not heard: the half ends with its handle.
-        let receiving = Receiving(tokio::spawn(receive(stream, take, ended_sender)));
+        // Dropping the handle aborts the task, so responses on an abandoned stream are not processed.
+        let receiving = ReceiveTask(tokio::spawn(receive_responses(stream, take, ended_sender)));
         let error = tokio::select! {
             biased;
             ended = ended => ended.unwrap_or(ClientError::Ended { addr: leader }),
-            error = self.send(&mut sender, &suspicion) => error,
+            error = self.send_requests(&mut sender, &suspicion) => error,
         };
-        (error, Left { _sender: sender, _receiving: receiving })
+        (error, AbandonedStream { _sender: sender, _receiving: receiving })
     }
 
-    /// Sends what there is to send until that fails, or the leader is silent; says why.
-    async fn send(&mut self, sender: &mut HeartbeatSender, suspicion: &Suspicion) -> ClientError {
-        // Another interval may have been dictated while there was no stream.
+    /// Sends requests until sending fails or the leader stops responding, and returns the error.
+    async fn send_requests(&mut self, sender: &mut HeartbeatSender, suspicion: &Suspicion) -> ClientError {
+        // The interval may have changed while there was no stream.
         let period = *self.interval.borrow_and_update();
         if period != self.schedule.interval() {
             self.schedule.change(period);
         }
-        // The handshake was a heartbeat, at once.
+        // The handshake counts as a heartbeat.
         self.schedule.beat();
         let mut leave = pin!(suspicion.confirmed(period));
         loop {
@@ -161,22 +173,23 @@ impl<N: SessionNode> NodeSession<N> {
     }
 }
 
-/// How long the next stream waits after the end of one, whose latest answered request was sent at this moment.
-fn turn(is_urgent: bool, schedule: HeartbeatSchedule, accepted: Option<Instant>) -> Duration {
+/// Returns the delay before the next stream is opened. `accepted` is the send time of the latest answered
+/// request.
+fn reconnect_delay(is_urgent: bool, schedule: HeartbeatSchedule, accepted: Option<Instant>) -> Duration {
     if is_urgent { Duration::ZERO } else { schedule.reconnect_after(accepted) }
 }
 
-/// The receiving half; ends when it is dropped.
-struct Receiving(JoinHandle<()>);
+/// Handle of the task that receives a stream's responses. Aborts the task on drop.
+struct ReceiveTask(JoinHandle<()>);
 
-impl Drop for Receiving {
+impl Drop for ReceiveTask {
     fn drop(&mut self) {
         self.0.abort();
     }
 }
 
-/// Takes responses until the stream ends, with or without an error, and tells so.
-async fn receive(
+/// Passes each response to the handler until the stream ends, then sends the reason to `ended`.
+async fn receive_responses(
     mut stream: HeartbeatStream,
     mut take: impl FnMut(HeartbeatResponse) + Send,
     ended: oneshot::Sender<ClientError>,
@@ -187,6 +200,6 @@ async fn receive(
             Err(error) => break error,
         }
     };
-    // The sending half has given the stream up already where nobody listens.
+    // Sending fails only if the session has already abandoned the stream.
     let _ = ended.send(error);
 }

@@ -1,15 +1,18 @@
-//! A leader that lets a response deadline pass is suspected. Its stream stays open and still counts, while the other
-//! replicas are asked whether somebody leads in a higher term.
+//! Detects a leader that stops responding while its connection stays open.
 //!
-//! | state | ends with | then |
+//! A leader that misses a response deadline is suspected. Its stream stays in use, while the client polls the
+//! other replicas for a leader with a higher term.
+//!
+//! | state | event | result |
 //! | --- | --- | --- |
-//! | trusted | the oldest unanswered request is older than the deadline | suspected |
+//! | trusted | the oldest unanswered request passes the deadline | suspected |
 //! | suspected | that request is answered | trusted |
-//! | suspected | a replica names a leader of a higher term | the stream is left for that leader, at once |
-//! | suspected | the last limit passes | the stream is left, and the next one takes a connection of its own |
+//! | suspected | a replica names a leader with a higher term | the client switches to that leader at once |
+//! | suspected | the silence limit passes | the client closes the stream, and opens the next one on a new connection |
 //!
-//! The deadline is short, because a suspicion costs a few questions to replicas that have little to do, and no stream.
-//! TCP would notice a leader that hangs after minutes, HTTP/2's keep-alive never: its process's kernel may answer on.
+//! The deadline can be short, because a suspicion costs only a few queries to mostly idle standbys. TCP would
+//! take minutes to detect a hung leader. HTTP/2 keep-alive may never detect it, because the connection can
+//! stay responsive.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -20,41 +23,47 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 use tracing::{debug, info};
 
-use crate::channels::Lent;
+use crate::channels::PooledChannel;
 use crate::client::{Leader, MetaClient};
 use crate::error::ClientError;
 
-/// No stream is given up for silence alone before this, however short the interval: to open another one to the same
-/// leader costs it more than to answer.
-const LEAST_LIMIT: Duration = Duration::from_secs(1);
+/// Minimum silence before a stream is closed, even with a short heartbeat interval. A new stream costs the
+/// leader more than a response does.
+const MIN_SILENCE_LIMIT: Duration = Duration::from_secs(1);
 
-/// Judges the other end of one stream by what it does not answer.
+/// Monitors one heartbeat stream for a leader that has stopped responding.
 #[derive(Clone)]
 pub struct Suspicion {
     client: MetaClient,
     leader: Leader,
-    lent: Lent,
-    unanswered: Unanswered,
+    connection: PooledChannel,
+    unanswered: UnansweredRequests,
 }
 
 impl Suspicion {
-    pub(crate) fn new(client: MetaClient, leader: Leader, lent: Lent, unanswered: Unanswered) -> Suspicion {
-        Suspicion { client, leader, lent, unanswered }
+    pub(crate) fn new(
+        client: MetaClient,
+        leader: Leader,
+        lent: PooledChannel,
+        unanswered: UnansweredRequests,
+    ) -> Suspicion {
+        Suspicion { client, leader, connection: lent, unanswered }
     }
 
-    /// When the latest request was sent that was answered. `None` before the first answer.
+    /// Returns the send time of the latest answered request, or `None` before the first response.
     pub fn accepted(&self) -> Option<Instant> {
         self.unanswered.accepted()
     }
 
-    /// Resolves when the stream has to be left, for a heartbeat each `interval`; says why.
-    /// [`ClientError::LeaderChanged`]: for a leader of a higher term, which the client knows from then on, so that
-    /// nothing that still arrives on this stream is heard. Anything else: it has been silent for too long, and the client
-    /// has given its connection up.
+    /// Waits until the stream must be abandoned, given the heartbeat `interval`, and returns the reason.
+    ///
+    /// The reason is [`ClientError::LeaderChanged`] if a leader with a higher term was found. The client has
+    /// then cached that leader, and rejects further responses on this stream. Any other error means that the
+    /// leader was silent for too long, and its connection has been evicted.
     pub async fn confirmed(&self, interval: Duration) -> ClientError {
-        let patience = Patience::new(self.client.config().timeouts.response, interval);
+        let patience = SilenceTimeouts::new(self.client.config().timeouts.response, interval);
         loop {
-            let sent = self.unanswered.waits().await;
+            let sent = self.unanswered.wait_for_oldest().await;
             sleep_until(sent + patience.deadline).await;
             if self.unanswered.oldest() != Some(sent) {
                 continue;
@@ -64,17 +73,17 @@ impl Suspicion {
             self.client.count_suspicion();
             tokio::select! {
                 biased;
-                () = self.unanswered.answered(sent) => {
+                () = self.unanswered.wait_until_answered(sent) => {
                     info!(leader = addr, term, after = ?sent.elapsed(), "leader trusted again: it answered");
                 }
-                higher = self.client.higher_leader(&self.leader) => {
+                higher = self.client.wait_for_higher_term(&self.leader) => {
                     return ClientError::LeaderChanged { addr: higher.addr, term: higher.term };
                 }
                 () = sleep_until(sent + patience.limit) => {
                     debug!(leader = addr, term, limit = ?patience.limit, "leader left: it does not answer");
                     let why = format!("has not answered for {:.1?}", sent.elapsed());
                     let error = ClientError::Transport { addr: addr.clone(), why };
-                    self.client.learn_from(&error, &self.leader, &self.lent);
+                    self.client.handle_stream_error(&error, &self.leader, &self.connection);
                     return error;
                 }
             }
@@ -82,53 +91,54 @@ impl Suspicion {
     }
 }
 
-/// How long an answer is waited for.
+/// Timeouts for the response to a heartbeat.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-struct Patience {
-    /// Until the leader is suspected.
+struct SilenceTimeouts {
+    /// Time after which the leader is suspected.
     deadline: Duration,
-    /// Until the stream is given up where nobody leads in a higher term.
+    /// Time after which the stream is closed, even if no leader with a higher term was found.
     limit: Duration,
 }
 
-impl Patience {
-    /// The deadline is the configured one, and at most half an interval: where heartbeats are frequent, leases are
-    /// short. The limit is two intervals. A region lease lasts at least as long, by default five, so that there is time
-    /// for a new connection to an unchanged leader before the lease of the last answer ends.
-    fn new(configured: Duration, interval: Duration) -> Patience {
-        let limit = interval.saturating_mul(2).max(LEAST_LIMIT);
-        Patience { deadline: configured.min(interval / 2), limit }
+impl SilenceTimeouts {
+    /// Derives the timeouts from the heartbeat interval.
+    ///
+    /// The deadline is capped at half an interval, because frequent heartbeats imply short leases. The limit
+    /// is two intervals. A region lease lasts at least two intervals, and five by default, which leaves time
+    /// to reconnect to the same leader before it expires.
+    fn new(configured: Duration, interval: Duration) -> SilenceTimeouts {
+        let limit = interval.saturating_mul(2).max(MIN_SILENCE_LIMIT);
+        SilenceTimeouts { deadline: configured.min(interval / 2), limit }
     }
 }
 
-/// Requests that are kept apart. At the usual interval of a second a stream is given up with two unanswered; reports of
-/// changes come at most each 20 ms, so that as many are sent in the second that the shortest silence takes. More than
-/// these are counted as one with the youngest of them: what is asked for is the oldest.
-const MOST: usize = 64;
+/// Maximum number of unanswered requests that are tracked individually. Change reports are sent at most every
+/// 20 ms, so about 50 fit into the minimum silence limit of 1 s. Further requests are merged into the newest
+/// entry, because only the oldest one matters.
+const MAX_TRACKED_REQUESTS: usize = 64;
 
-/// The requests of one stream. Clones share what they know.
+/// Tracks the unanswered requests of one heartbeat stream. Clones share the state.
 #[derive(Clone, Debug)]
-pub(crate) struct Unanswered(Arc<watch::Sender<Tally>>);
+pub(crate) struct UnansweredRequests(Arc<watch::Sender<UnansweredState>>);
 
 #[derive(Default, Debug)]
-struct Tally {
-    /// Number and send time, oldest first.
+struct UnansweredState {
+    /// Sequence number and send time of each unanswered request, oldest first.
     waiting: VecDeque<(u64, Instant)>,
-    /// When the latest request was sent that was answered.
+    /// Send time of the latest answered request.
     accepted: Option<Instant>,
 }
 
-impl Unanswered {
-    /// Of a stream on which nothing was sent.
-    pub(crate) fn new() -> Unanswered {
-        Unanswered(Arc::new(watch::Sender::new(Tally::default())))
+impl UnansweredRequests {
+    pub(crate) fn new() -> UnansweredRequests {
+        UnansweredRequests(Arc::new(watch::Sender::new(UnansweredState::default())))
     }
 
-    /// A request goes out now.
-    pub(crate) fn send(&self, sequence: u64) {
+    /// Records that the request with this sequence number is being sent now.
+    pub(crate) fn record_sent(&self, sequence: u64) {
         let now = Instant::now();
         self.0.send_modify(|tally| {
-            if tally.waiting.len() < MOST {
+            if tally.waiting.len() < MAX_TRACKED_REQUESTS {
                 tally.waiting.push_back((sequence, now));
             } else if let Some(youngest) = tally.waiting.back_mut() {
                 youngest.0 = sequence;
@@ -136,10 +146,11 @@ impl Unanswered {
         });
     }
 
-    /// A response came and was accepted.
-    pub(crate) fn answer(&self, response: &HeartbeatResponse) {
+    /// Marks all requests up to the response's sequence number as answered.
+    pub(crate) fn record_response(&self, response: &HeartbeatResponse) {
         let number = match response.sequence {
-            // A peer that does not number its answers gives one for each request; pushed messages are none.
+            // A peer that sends no sequence numbers responds once per request. Pushed messages are not
+            // responses.
             0 if response.mailbox_message.is_none() && !response.heartbeat_wanted => u64::MAX,
             number => number,
         };
@@ -155,39 +166,39 @@ impl Unanswered {
         });
     }
 
-    /// When the oldest request was sent that still waits.
+    /// Returns the send time of the oldest unanswered request.
     pub(crate) fn oldest(&self) -> Option<Instant> {
         self.0.borrow().oldest()
     }
 
-    /// When the latest request was sent that was answered.
+    /// Returns the send time of the latest answered request.
     pub(crate) fn accepted(&self) -> Option<Instant> {
         self.0.borrow().accepted
     }
 
-    /// The send time of the oldest request that waits, once there is one.
-    pub(crate) async fn waits(&self) -> Instant {
+    /// Waits until there is an unanswered request, and returns the send time of the oldest one.
+    pub(crate) async fn wait_for_oldest(&self) -> Instant {
         let mut tally = self.0.subscribe();
         loop {
             if let Some(sent) = tally.borrow_and_update().oldest() {
                 return sent;
             }
             if tally.changed().await.is_err() {
-                // The sender is ours.
+                // Unreachable, because `self` holds the sender.
                 std::future::pending::<()>().await;
             }
         }
     }
 
-    /// Resolves once the oldest request is another one than that of this send time.
-    pub(crate) async fn answered(&self, sent: Instant) {
+    /// Waits until the request sent at `sent` is no longer the oldest unanswered one.
+    pub(crate) async fn wait_until_answered(&self, sent: Instant) {
         let mut tally = self.0.subscribe();
-        // An error means that the sender is gone, which is ours.
+        // This cannot fail, because `self` holds the sender.
         let _ = tally.wait_for(|tally| tally.oldest() != Some(sent)).await;
     }
 }
 
-impl Tally {
+impl UnansweredState {
     fn oldest(&self) -> Option<Instant> {
         self.waiting.front().map(|(_, sent)| *sent)
     }
@@ -202,7 +213,7 @@ mod tests {
     #[test]
     fn the_deadline_is_at_most_half_an_interval_and_the_limit_two() {
         let table = [
-            // configured, interval, deadline, limit; in milliseconds
+            // Columns, in milliseconds: configured deadline, interval, expected deadline, expected limit.
             (300, 1_000, 300, 2_000),
             (300, 400, 200, 1_000),
             (300, 50, 25, 1_000),
@@ -212,7 +223,7 @@ mod tests {
         for (configured, interval, deadline, limit) in table {
             let [configured, interval, deadline, limit] =
                 [configured, interval, deadline, limit].map(Duration::from_millis);
-            assert_eq!(Patience::new(configured, interval), Patience { deadline, limit });
+            assert_eq!(SilenceTimeouts::new(configured, interval), SilenceTimeouts { deadline, limit });
         }
     }
 
@@ -220,46 +231,46 @@ mod tests {
         HeartbeatResponse { sequence, ..HeartbeatResponse::default() }
     }
 
-    /// Goal: the oldest request that waits is known exactly, whatever is answered. Method: one request a second on a
-    /// paused clock, answers in the middle, twice, and without a number.
+    /// Checks that the oldest unanswered request is tracked correctly with skipped, late and unnumbered
+    /// responses.
     #[tokio::test(start_paused = true)]
     async fn the_oldest_unanswered_request_is_known() {
-        let unanswered = Unanswered::new();
+        let unanswered = UnansweredRequests::new();
         let begin = Instant::now();
         let second = Duration::from_secs(1);
         assert_eq!((unanswered.oldest(), unanswered.accepted()), (None, None));
         for sequence in 1..=4 {
-            unanswered.send(sequence);
+            unanswered.record_sent(sequence);
             tokio::time::advance(second).await;
         }
         assert_eq!(unanswered.oldest(), Some(begin));
-        unanswered.answer(&answer(2));
+        unanswered.record_response(&answer(2));
         assert_eq!(unanswered.oldest(), Some(begin + 2 * second), "an answer speaks of all before it");
         assert_eq!(unanswered.accepted(), Some(begin + second));
-        unanswered.answer(&answer(1));
+        unanswered.record_response(&answer(1));
         let pushed =
             HeartbeatResponse { mailbox_message: Some(Box::new(MailboxMessage::default())), ..answer(0) };
-        unanswered.answer(&pushed);
+        unanswered.record_response(&pushed);
         assert_eq!(unanswered.oldest(), Some(begin + 2 * second), "a push and a late answer change nothing");
-        unanswered.answer(&answer(0));
+        unanswered.record_response(&answer(0));
         assert_eq!(unanswered.oldest(), None, "a peer that does not number answers one by one");
         assert_eq!(unanswered.accepted(), Some(begin + 3 * second));
     }
 
-    /// Goal: what is kept is bounded, and the oldest is kept. Method: a thousand requests.
+    /// Checks that the number of tracked requests is bounded, and that the oldest one is kept.
     #[tokio::test(start_paused = true)]
     async fn a_thousand_requests_are_not_kept_apart() {
-        let unanswered = Unanswered::new();
+        let unanswered = UnansweredRequests::new();
         let begin = Instant::now();
         for sequence in 1..=1_000 {
-            unanswered.send(sequence);
+            unanswered.record_sent(sequence);
             tokio::time::advance(Duration::from_millis(1)).await;
         }
-        assert_eq!(unanswered.0.borrow().waiting.len(), MOST);
-        assert_eq!(unanswered.waits().await, begin);
-        unanswered.answer(&answer(999));
+        assert_eq!(unanswered.0.borrow().waiting.len(), MAX_TRACKED_REQUESTS);
+        assert_eq!(unanswered.wait_for_oldest().await, begin);
+        unanswered.record_response(&answer(999));
         assert!(unanswered.oldest().is_some(), "the last one waits");
-        unanswered.answer(&answer(1_000));
+        unanswered.record_response(&answer(1_000));
         assert_eq!(unanswered.oldest(), None);
     }
 }

@@ -1,7 +1,7 @@
-//! For which trace something is asked: what a client says of it with each request.
+//! Attaches the application's trace context and actor name to requests to metasrv.
 //!
-//! Whoever embeds the client has spans of its own, or none. So it is asked, with each request, and where it does not say anything
-//! nothing is carried and nothing is made.
+//! The application supplies the context through a callback, which runs for each request. Without a context,
+//! the client sends no trace metadata and creates no spans.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -14,38 +14,50 @@ use tonic::service::interceptor::InterceptedService;
 use tonic::transport::Channel;
 use tonic::{Request, Status};
 
-type Ask = dyn Fn() -> Option<Context> + Send + Sync;
+type TraceContextFn = dyn Fn() -> Option<Context> + Send + Sync;
 
-/// Says for which trace something is asked. The default: for none.
+/// Supplies the trace context, and optionally an actor name, for requests to metasrv. The default supplies
+/// neither.
 #[derive(Clone, Default)]
-pub struct TraceSource(Option<Arc<Ask>>, Option<MetadataValue<Ascii>>);
+pub struct TraceSource(Option<Arc<TraceContextFn>>, Option<MetadataValue<Ascii>>);
 
 impl TraceSource {
-    /// Whatever this returns at that moment.
-    pub fn of(ask: impl Fn() -> Option<Context> + Send + Sync + 'static) -> TraceSource {
+    /// Creates a source that calls the given function for each request, to get the current trace context.
+    pub fn from_fn(ask: impl Fn() -> Option<Context> + Send + Sync + 'static) -> TraceSource {
         TraceSource(Some(Arc::new(ask)), None)
     }
 
-    /// The same, and each call says who makes it: the history has that as `actor`, unverified. What is not printable ASCII is sent as `?`.
+    #[doc(hidden)]
+    pub fn of(ask: impl Fn() -> Option<Context> + Send + Sync + 'static) -> TraceSource {
+        Self::from_fn(ask)
+    }
+
+    /// Sets the name of the person or program that makes admin calls. The event log records it as an
+    /// unverified `actor`. Characters other than printable ASCII are sent as `?`.
     #[must_use]
     pub fn with_actor(self, name: &str) -> TraceSource {
         let name = name.replace(|c: char| !c.is_ascii_graphic() && c != ' ', "?");
         TraceSource(self.0, MetadataValue::try_from(name.trim()).ok())
     }
 
-    fn now(&self) -> Option<Context> {
+    fn current_context(&self) -> Option<Context> {
         self.0.as_ref().and_then(|ask| ask())
     }
 
-    /// As it goes into the header of a heartbeat, or of a question for the leader.
-    pub(crate) fn map(&self) -> HashMap<String, String> {
-        self.now().map(Context::to_map).unwrap_or_default()
+    /// Returns the current trace context in the form used by the header of a heartbeat or `AskLeader`
+    /// request.
+    pub(crate) fn to_header_map(&self) -> HashMap<String, String> {
+        self.current_context().map(Context::to_map).unwrap_or_default()
     }
 
-    /// A channel that carries it as metadata.
-    pub(crate) fn carried(&self, channel: Channel) -> Carried {
-        let value = self.now().and_then(|context| MetadataValue::try_from(context.to_string()).ok());
-        InterceptedService::new(channel, Carry([(KEY, value), (metasrv_proto::ACTOR_KEY, self.1.clone())]))
+    /// Wraps a channel so that its calls carry the current trace context and the actor as metadata.
+    pub(crate) fn wrap_channel(&self, channel: Channel) -> TracedChannel {
+        let value =
+            self.current_context().and_then(|context| MetadataValue::try_from(context.to_string()).ok());
+        InterceptedService::new(
+            channel,
+            TraceInterceptor([(KEY, value), (metasrv_proto::ACTOR_KEY, self.1.clone())]),
+        )
     }
 }
 
@@ -55,14 +67,14 @@ impl fmt::Debug for TraceSource {
     }
 }
 
-/// A channel of calls that belong to a trace, or to none.
-pub(crate) type Carried = InterceptedService<Channel, Carry>;
+/// A channel that adds the trace context and the actor to each call.
+pub(crate) type TracedChannel = InterceptedService<Channel, TraceInterceptor>;
 
-/// Puts the context and the actor into each call's metadata.
+/// An interceptor that inserts the trace context and the actor into each call's metadata.
 #[derive(Clone)]
-pub(crate) struct Carry([(&'static str, Option<MetadataValue<Ascii>>); 2]);
+pub(crate) struct TraceInterceptor([(&'static str, Option<MetadataValue<Ascii>>); 2]);
 
-impl Interceptor for Carry {
+impl Interceptor for TraceInterceptor {
     fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
         for (key, value) in &self.0 {
             if let Some(value) = value {

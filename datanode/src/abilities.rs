@@ -6,10 +6,11 @@ use async_trait::async_trait;
 use metasrv_core::id::{Epoch, RegionId};
 use metasrv_proto::admin::KeyRange;
 
+use crate::halves::Halves;
 use crate::region_server::{RegionError, RegionPart};
-use crate::split_key::Halves;
 
-/// Longer open times are cut to this, which bounds the pause of a migration whose target never arrives.
+/// Upper limit of a reported open time. It bounds the write pause of a migration whose target never takes
+/// over.
 const MAX_OPEN_TIME: Duration = Duration::from_secs(2);
 
 /// The optional abilities of a region server. Returned by [`RegionServer::abilities`](crate::RegionServer::abilities).
@@ -23,38 +24,38 @@ const MAX_OPEN_TIME: Duration = Duration::from_secs(2);
 #[derive(Clone, Copy, Default)]
 #[non_exhaustive]
 pub struct Abilities<'a> {
-    /// Lists the stored regions.
+    /// Lists the stored regions, for recovery after a restore.
     pub recovery: Option<&'a dyn Recovery>,
-    /// Declines splits and merges.
+    /// Validates splits and merges before metasrv stores them.
     pub take_over_check: Option<&'a dyn TakeOverCheck>,
-    /// Measures regions for a split.
+    /// Finds the key at which to split a region by size.
     pub sizes: Option<&'a dyn RegionSizes>,
-    /// Distinguishes a local file system from its snapshots.
+    /// Identifies one instance of a local file system, to distinguish it from its snapshots.
     pub storage_instance: Option<&'a str>,
-    /// Says how long opens wait for a remote storage.
+    /// Reports how long opens wait for a remote storage.
     pub remote_storage: Option<&'a dyn RemoteStorage>,
 }
 
 impl<'a> Abilities<'a> {
-    /// Offers [`Recovery`].
+    /// Adds [`Recovery`], so that metasrv can list the stored regions.
     #[must_use]
     pub fn with_recovery(self, recovery: &'a dyn Recovery) -> Self {
         Abilities { recovery: Some(recovery), ..self }
     }
 
-    /// Offers [`TakeOverCheck`].
+    /// Adds [`TakeOverCheck`], so that this datanode can decline splits and merges.
     #[must_use]
     pub fn with_take_over_check(self, check: &'a dyn TakeOverCheck) -> Self {
         Abilities { take_over_check: Some(check), ..self }
     }
 
-    /// Offers [`RegionSizes`].
+    /// Adds [`RegionSizes`], so that splits by size use the measured sizes of keys.
     #[must_use]
     pub fn with_sizes(self, sizes: &'a dyn RegionSizes) -> Self {
         Abilities { sizes: Some(sizes), ..self }
     }
 
-    /// Offers [`RemoteStorage`].
+    /// Adds [`RemoteStorage`], so that more regions open and move concurrently.
     #[must_use]
     pub fn with_remote_storage(self, storage: &'a dyn RemoteStorage) -> Self {
         Abilities { remote_storage: Some(storage), ..self }
@@ -65,9 +66,11 @@ impl<'a> Abilities<'a> {
         self.remote_storage.map_or(Duration::ZERO, |storage| storage.open_time().min(MAX_OPEN_TIME))
     }
 
-    /// Reports [`StorageId::instance`](crate::StorageId::instance). If two live datanodes report one storage id and different
-    /// instances, metasrv treats their storages as copies, and moves no region between them. Report none for a storage that several
-    /// machines share.
+    /// Sets the storage instance, usually [`StorageId::instance`](crate::StorageId::instance).
+    ///
+    /// If two live datanodes report the same storage id but different instances, metasrv treats their
+    /// storages as copies and moves no region between them. Pass `None` for a storage that several machines
+    /// share.
     #[must_use]
     pub fn with_storage_instance(self, storage_instance: Option<&'a str>) -> Self {
         Abilities { storage_instance, ..self }
@@ -94,11 +97,11 @@ pub trait Recovery: Send + Sync {
     async fn stored_regions(&self, after: RegionId, limit: usize) -> Result<Vec<StoredRegion>, RegionError>;
 }
 
-/// One region, as its storage records it.
+/// A region as recorded in the storage. Returned by [`Recovery::stored_regions`].
 #[derive(Clone, PartialEq, Debug)]
 #[non_exhaustive]
 pub struct StoredRegion {
-    /// The region.
+    /// Id of the stored region.
     pub region: RegionId,
     /// The highest epoch under which any process has opened the region for writing.
     pub epoch: Epoch,
@@ -111,7 +114,7 @@ pub struct StoredRegion {
 }
 
 impl StoredRegion {
-    /// A region without ranges or writes.
+    /// Creates a record with no ranges and no unrecorded writes.
     pub fn new(region: RegionId, epoch: Epoch) -> StoredRegion {
         StoredRegion { region, epoch, ranges: Vec::new(), unrecorded_writes: false }
     }
@@ -120,11 +123,13 @@ impl StoredRegion {
 /// Lets a datanode decline a split or merge before metasrv stores it.
 #[async_trait]
 pub trait TakeOverCheck: Send + Sync {
-    /// Checks that the take-over can finish, for example that a copy fits on the disk. It must change nothing, and return within two
-    /// seconds. The regions keep serving meanwhile.
+    /// Checks that a split or merge can finish, for example that a copy of the data fits on the disk.
+    ///
+    /// The check must change nothing and return within two seconds. The regions keep serving meanwhile.
     ///
     /// # Errors
-    /// Declines the change. The operator sees the message, so name the cause and the cure.
+    /// Return an error to decline the change. The operator sees the message, so state the cause and how to
+    /// fix it.
     async fn check_take_over(&self, proposal: &TakeOverProposal) -> Result<(), RegionError>;
 }
 
@@ -132,30 +137,32 @@ pub trait TakeOverCheck: Send + Sync {
 #[derive(Clone, PartialEq, Debug)]
 #[non_exhaustive]
 pub struct TakeOverProposal {
-    /// The region that receives the pairs in a merge. `None` for a split, whose new region has no id yet.
+    /// The region that receives the data in a merge. `None` for a split, whose new region has no id yet.
     pub merge_into: Option<RegionId>,
-    /// The pairs that would move.
+    /// The source region and the key range that would move.
     pub part: RegionPart,
 }
 
 impl TakeOverProposal {
-    /// A split that moves `part` to a new region.
+    /// Creates a proposal for a split that moves `part` to a new region.
     pub fn split(part: RegionPart) -> TakeOverProposal {
         TakeOverProposal { merge_into: None, part }
     }
 
-    /// A merge that moves `part` to `region`.
+    /// Creates a proposal for a merge that moves `part` to `region`.
     pub fn merge(region: RegionId, part: RegionPart) -> TakeOverProposal {
         TakeOverProposal { merge_into: Some(region), part }
     }
 }
 
-/// Measures where a region's bytes are.
+/// Measures how a region's data is distributed over its keys, to choose where to split it.
 #[async_trait]
 pub trait RegionSizes: Send + Sync {
-    /// Divides a region's data into two parts of equal size: pass its keys and their sizes to [`Halves::of`]. Called for a split by
-    /// size, and for a split by load if too few requests were sampled. With `None`, the SDK calls
-    /// [`RegionServer::middle`](crate::RegionServer::middle).
+    /// Divides a region's data into two parts of equal size. Pass the region's keys and their sizes to
+    /// [`Halves::from_sizes`].
+    ///
+    /// Called for a split by size, and for a split by load if too few requests were sampled. If this returns
+    /// `None`, the SDK falls back to [`RegionServer::middle`](crate::RegionServer::middle).
     async fn halves(&self, region: RegionId, range: &KeyRange) -> Option<Halves>;
 }
 
@@ -164,10 +171,12 @@ pub trait RegionSizes: Send + Sync {
 /// The SDK then opens more regions at a time and extends its waits by the open time, and metasrv moves more regions at a time. Do not
 /// offer this if opens are slow because they load data: running more of those at once only slows each of them.
 pub trait RemoteStorage: Send + Sync {
-    /// Returns the time that an open currently takes. It must not block. Values above two seconds count as two seconds.
+    /// Returns how long opening a region currently takes. Must not block. The SDK caps the value at two
+    /// seconds.
     fn open_time(&self) -> Duration;
 
-    /// Returns the number of regions to open, flush or close at the same time. Asked once. Without this trait it is 8.
+    /// Returns the number of regions to open, flush or close concurrently. Called once. The default is 64;
+    /// without this trait, the limit is 8.
     fn concurrent_opens(&self) -> usize {
         64
     }

@@ -1,12 +1,15 @@
-//! The real clock, and the one that tests turn by hand.
+//! The system clock for leases, and a manual clock for tests.
 //!
-//! The server has the same few lines: datanode and server do not know each other, and the core has no clock.
+//! The server has its own copy of this code, because it and the SDK do not depend on each other and the core
+//! does no I/O.
 
 use metasrv_core::time::{BootTime, Clock};
 use rustix::time::{ClockId, clock_gettime};
 
-/// `CLOCK_BOOTTIME`: never goes back, and counts time that the machine slept. A lease counted by a clock that stands
-/// still while the machine sleeps lasts too long.
+/// The default clock for leases, which reads `CLOCK_BOOTTIME`.
+///
+/// This clock is monotonic and keeps running while the machine is suspended. A clock that stopped during
+/// suspend would let leases last too long.
 #[derive(Clone, Copy, Default, Debug)]
 pub struct SystemClock;
 
@@ -19,14 +22,14 @@ impl Clock for SystemClock {
     }
 }
 
-/// A clock that stands still until a test moves it.
+/// A clock that advances only when a test sets it.
 #[cfg(test)]
 #[derive(Default, Debug)]
 pub struct ManualClock(std::sync::atomic::AtomicU64);
 
 #[cfg(test)]
 impl ManualClock {
-    /// Moves it to so many milliseconds after the machine's start.
+    /// Sets the time, in milliseconds since boot.
     pub fn set(&self, millis: u64) {
         self.0.store(millis, std::sync::atomic::Ordering::SeqCst);
     }

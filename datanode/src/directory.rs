@@ -1,14 +1,4 @@
-//! The data directory: one process at a time, and one installation for ever.
-//!
-//! | name | what |
-//! | --- | --- |
-//! | `LOCK` | held by the running process; the kernel frees it at its end, whatever the end was |
-//! | `identity` | random, written once: sixteen hexadecimal digits |
-//! | `installation` | identity of the metasrv installation that this node belongs to, sixteen hexadecimal digits |
-//! | `last-storage` | identity of the storage that the regions were in last, and where that was mounted |
-//!
-//! The lock is evidence: a process that holds it proves that every earlier process of this directory has ended. That
-//! takes a kernel that keeps the lock itself, so it is claimed on file systems only that are known to be local.
+//! [`DataDirectory`]: a datanode's local directory, locked by one process at a time and bound to one metasrv installation.
 
 use std::fs::{File, OpenOptions};
 use std::io::{Error, ErrorKind, Result, Write as _};
@@ -18,17 +8,32 @@ use std::path::{Path, PathBuf};
 use metasrv_proto::admin::DirectoryLock;
 use rustix::fs::{FlockOperation, flock, fstatfs};
 
-/// File systems whose locks the kernel of this machine keeps: ext, xfs, btrfs, tmpfs, overlayfs, zfs, f2fs.
-const LOCAL: [u64; 7] =
+/// Magic numbers of the file systems whose locks the local kernel manages: ext, xfs, btrfs, tmpfs, overlayfs,
+/// zfs, f2fs.
+const LOCAL_FILE_SYSTEMS: [u64; 7] =
     [0xEF53, 0x5846_5342, 0x9123_683E, 0x0102_1994, 0x794C_7630, 0x2FC1_2FC1, 0xF2F5_2010];
 
-/// Names the running kernel: another one after each start of the machine.
-const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
+/// File that holds the kernel's boot id, which changes with each boot.
+const BOOT_ID_PATH: &str = "/proc/sys/kernel/random/boot_id";
 
-const LOCK: &str = "LOCK";
-const LAST_STORAGE: &str = "last-storage";
+const LOCK_FILE: &str = "LOCK";
+const LAST_STORAGE_FILE: &str = "last-storage";
 
-/// A directory that is ours until this is dropped.
+/// A datanode's local directory, locked exclusively until this value is dropped.
+///
+/// Holding the lock proves that every earlier process that used the directory has exited. Pass
+/// [`evidence`](Self::evidence) to
+/// [`HeartbeatTaskOptions::directory_lock`](crate::HeartbeatTaskOptions::directory_lock), so that a restart
+/// on the same machine does not wait for the previous process's leases.
+///
+/// The SDK keeps these files in the directory. The application may add others.
+///
+/// | file | content |
+/// | --- | --- |
+/// | `LOCK_FILE` | Locked by the running process. The kernel releases the lock on any exit |
+/// | `identity` | A random id, written once, as 16 hexadecimal digits |
+/// | `installation` | Id of the metasrv installation that the datanode belongs to, as 16 hexadecimal digits |
+/// | `last-storage` | Id and mount point of the storage that last held the regions |
 #[derive(Debug)]
 pub struct DataDirectory {
     path: PathBuf,
@@ -37,20 +42,22 @@ pub struct DataDirectory {
 }
 
 impl DataDirectory {
-    /// Takes the directory; makes it where it is missing.
+    /// Opens and locks the directory, creating it if necessary.
     ///
     /// # Errors
-    /// It cannot be used, or another process uses it.
+    /// Fails with [`ErrorKind::ResourceBusy`] if another process holds the lock, or with the I/O error if the
+    /// directory cannot be used.
     pub fn open(path: impl AsRef<Path>) -> Result<DataDirectory> {
         let path = path.as_ref();
         let named = |error: Error| Error::new(error.kind(), format!("{}: {error}", path.display()));
         create_durably(path).map_err(named)?;
-        // Never unlinked: a lock on a file that somebody replaced excludes nobody.
+        // The lock file is never deleted, because a lock on a replaced file would not exclude other
+        // processes.
         let lock = OpenOptions::new()
             .create(true)
             .truncate(false)
             .write(true)
-            .open(path.join(LOCK))
+            .open(path.join(LOCK_FILE))
             .map_err(named)?;
         flock(&lock, FlockOperation::NonBlockingLockExclusive).map_err(|_| {
             named(Error::new(
@@ -59,10 +66,10 @@ impl DataDirectory {
             ))
         })?;
         let mut directory = DataDirectory { path: path.to_owned(), lock, identity: 0 };
-        directory.identity = match number(path, "identity")? {
+        directory.identity = match read_hex_id(path, "identity")? {
             0 => {
                 let identity = rand::random::<u64>().max(1);
-                directory.write("identity", &format!("{identity:016x}"))?;
+                directory.write_atomically("identity", &format!("{identity:016x}"))?;
                 identity
             }
             identity => identity,
@@ -70,14 +77,17 @@ impl DataDirectory {
         Ok(directory)
     }
 
-    /// Identity of this directory: random, written once.
+    /// Returns the directory's random id, which is generated on first use.
     pub fn identity(&self) -> u64 {
         self.identity
     }
 
-    /// What proves to a later holder of this lock that this process has ended; `None` where that cannot be relied upon.
+    /// Returns a description of the lock, with which metasrv verifies that the previous holder has exited.
+    ///
+    /// Returns `None` unless the file system is known to be local ([`is_local`]), because the proof requires
+    /// that the local kernel manages the lock.
     pub fn evidence(&self) -> Option<DirectoryLock> {
-        if !is_local(&self.path.join(LOCK)) {
+        if !is_local(&self.path.join(LOCK_FILE)) {
             return None;
         }
         let file = self.lock.metadata().ok()?;
@@ -85,35 +95,37 @@ impl DataDirectory {
         Some(DirectoryLock { directory_id: self.identity, device: file.dev(), inode: file.ino(), boot_id })
     }
 
-    /// Where it is. Other files than those of the table above are its user's.
+    /// Returns the directory's path.
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// The installation that this node belongs to; 0 where it was not told yet.
+    /// Returns the id of the metasrv installation that this datanode belongs to, or 0 if none is recorded
+    /// yet.
     ///
     /// # Errors
-    /// The file cannot be read, or is no installation.
+    /// Fails if the file cannot be read or does not hold a valid id.
     pub fn installation(&self) -> Result<u64> {
-        installation_in(&self.path)
+        read_installation(&self.path)
     }
 
-    /// Writes down the installation that this node belongs to.
+    /// Durably records the id of the metasrv installation that this datanode belongs to.
     ///
     /// # Errors
-    /// The file cannot be written.
+    /// Fails if the existing file is unreadable or invalid, or the new one cannot be written.
     pub fn remember(&self, installation: u64) -> Result<()> {
         if self.installation()? == installation {
             return Ok(());
         }
-        self.write("installation", &format!("{installation:016x}"))
+        self.write_atomically("installation", &format!("{installation:016x}"))
     }
 
-    /// The storage that the regions were in when this directory was used last, and where it was mounted; `None`: it was not used
-    /// yet, or by a version that did not say.
+    /// Returns the id and mount point of the storage that last held the regions.
+    ///
+    /// Returns `None` if the directory is new, or was last used by a version that did not record the storage.
     ///
     /// # Errors
-    /// The file cannot be read.
+    /// Fails if the file cannot be read.
     pub fn last_storage(&self) -> Result<Option<(String, PathBuf)>> {
         let path = self.last_storage_file();
         match std::fs::read_to_string(&path) {
@@ -126,24 +138,24 @@ impl DataDirectory {
         }
     }
 
-    /// Where that is written.
+    /// Returns the path of the file that [`last_storage`](Self::last_storage) reads.
     pub fn last_storage_file(&self) -> PathBuf {
-        self.path.join(LAST_STORAGE)
+        self.path.join(LAST_STORAGE_FILE)
     }
 
-    /// Writes down which storage the regions are in, and where it is mounted.
+    /// Durably records the id and mount point of the storage that holds the regions.
     ///
     /// # Errors
-    /// The file cannot be written.
+    /// Fails if the file cannot be read or written.
     pub fn remember_storage(&self, id: &str, mount: &Path) -> Result<()> {
         if self.last_storage()?.is_some_and(|(last, at)| last == id && at == mount) {
             return Ok(());
         }
-        self.write(LAST_STORAGE, &format!("{id}\n{}", mount.display()))
+        self.write_atomically(LAST_STORAGE_FILE, &format!("{id}\n{}", mount.display()))
     }
 
-    /// Writes something down. A crash leaves the old file or the new one, and none that is half written.
-    fn write(&self, name: &str, text: &str) -> Result<()> {
+    /// Replaces a file in the directory. A crash leaves either the old content or the new one.
+    fn write_atomically(&self, name: &str, text: &str) -> Result<()> {
         let next = self.path.join(format!("{name}.new"));
         let mut file = File::create(&next)?;
         writeln!(file, "{text}")?;
@@ -153,7 +165,8 @@ impl DataDirectory {
     }
 }
 
-/// Creates a directory and its parents, and syncs their names. It also syncs those that exist: their creator may have died before its sync.
+/// Creates a directory and its parents, and syncs their directory entries. Existing directories are synced
+/// too, because their creator may have died before its own sync.
 pub(crate) fn create_durably(path: &Path) -> Result<()> {
     std::fs::create_dir_all(path)?;
     let path = path.canonicalize()?;
@@ -171,26 +184,27 @@ pub(crate) fn create_durably(path: &Path) -> Result<()> {
 
 /// Returns the id of the running kernel, which changes with each boot.
 pub(crate) fn boot_id() -> Option<String> {
-    let id = std::fs::read_to_string(BOOT_ID).ok()?.trim().to_owned();
+    let id = std::fs::read_to_string(BOOT_ID_PATH).ok()?.trim().to_owned();
     (!id.is_empty()).then_some(id)
 }
 
-/// Whether this is on a file system that the kernel of this machine keeps by itself.
+/// Returns whether `path` is on a file system that is known to be local: ext, xfs, btrfs, tmpfs, overlayfs,
+/// zfs or f2fs. Returns `false` if the path cannot be opened.
 pub fn is_local(path: &Path) -> bool {
     let kind = File::open(path).ok().and_then(|file| u64::try_from(fstatfs(&file).ok()?.f_type).ok());
-    kind.is_some_and(|kind| LOCAL.contains(&kind))
+    kind.is_some_and(|kind| LOCAL_FILE_SYSTEMS.contains(&kind))
 }
 
-/// The installation that the node of this directory belongs to, also while its process runs; 0: it was not told yet.
+/// Reads the installation id from a data directory without locking it. Returns 0 if none is recorded yet.
 ///
 /// # Errors
-/// The file cannot be read, or is no installation.
-pub fn installation_in(directory: &Path) -> Result<u64> {
-    number(directory, "installation")
+/// Fails if the file cannot be read or does not hold a valid id.
+pub fn read_installation(directory: &Path) -> Result<u64> {
+    read_hex_id(directory, "installation")
 }
 
-/// A number that was written down; 0: none was.
-fn number(directory: &Path, name: &str) -> Result<u64> {
+/// Reads a non-zero id of 16 hexadecimal digits from a file. Returns 0 if the file does not exist.
+fn read_hex_id(directory: &Path, name: &str) -> Result<u64> {
     let path = directory.join(name);
     let text = match std::fs::read_to_string(&path) {
         Ok(text) => text,
@@ -221,8 +235,8 @@ mod tests {
         std::fs::write(place.path().join("installation"), "nonsense").unwrap();
         assert_eq!(second.installation().unwrap_err().kind(), ErrorKind::InvalidData);
     }
-    /// Goal: the evidence of two processes that held the same lock is the same, and of another directory it is not.
-    /// Method: a directory that is opened twice, one after the other, and a second one.
+    /// Checks that successive holders of one directory's lock produce equal evidence, and that another
+    /// directory's evidence differs.
     #[test]
     fn the_lock_is_evidence_for_its_directory() {
         let (place, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());

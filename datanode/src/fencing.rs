@@ -1,38 +1,32 @@
-//! The contract of a storage that fences, and a test of it that an embedder runs against his own storage.
+//! The fencing contract for storages, and a test that checks your own storage against it.
 //!
-//! A storage **fences** a region if it accepts no write of an older epoch once a newer epoch has opened the region. Then nobody waits for
-//! leases: a region is moved at once, and a writer that hears nothing from metasrv goes on. What the storage has to do:
+//! A storage **fences** a region if it rejects every write of an older epoch once a newer epoch has opened
+//! the region. With fencing, a region moves without waiting for its lease to expire, and a writer keeps
+//! writing while metasrv is unreachable. The storage must follow these rules:
 //!
-//! 1. **Open.** Raise the region's epoch, durably; then read to the end; then return. Refuse an epoch below the stored one, or an equal one of
-//!    another process, and name the stored one. A process is a random number that it draws when it starts. It may repeat its open.
-//! 2. **Acknowledge** a write when it is durable where every process reads it, and the storage has confirmed after that that no newer epoch
-//!    was raised. A database does both in one transaction.
-//! 3. **Refuse** every write of an older epoch from the raise on, however late it arrives.
-//! 4. **Unknown outcomes.** A request that timed out may still land. Settle it before the next write, or let each write name the version that
-//!    it replaces, or take no write before the next epoch.
-//! 5. **After a refusal** drop the region's cache and its unsent writes. Never send them again.
-//! 6. **Background work writes too.** Delete only files that an accepted manifest no longer names.
-//! 7. **Keep the epoch for good**, beside the id of the installation. Refuse every other installation.
-//! 8. **An open waits for no writer.** It finishes while an older writer is paused or busy. An open that was overtaken by a higher one has no
-//!    effect, at whichever step it resumes.
-//! 9. **Take over** in this order: fence the source below `part.epoch`, read it to the end, and write its records together with a mark that
-//!    names `part.from` and `part.epoch`. A repeat with the same `part.epoch` changes nothing; a later one copies again.
+//! 1. **Open.** Raise the region's epoch durably, then read to the end, then return. Refuse an epoch below
+//!    the stored one, or an equal epoch from another process, and report the stored epoch. A process is
+//!    identified by a random number that it draws at startup, and may repeat its open.
+//! 2. **Acknowledge** a write only after it is durable and visible to every process, and the storage has then
+//!    confirmed that no newer epoch was raised. A database does both in one transaction.
+//! 3. **Refuse** every write of an older epoch once the epoch is raised, however late the write arrives.
+//! 4. **Unknown outcomes.** A request that timed out may still take effect. Resolve it before the next write,
+//!    or make each write conditional on the version that it replaces, or accept no write until the next
+//!    epoch.
+//! 5. **After a refusal,** drop the region's cache and its unsent writes. Never resend them.
+//! 6. **Fence background tasks too.** Delete only files that an accepted manifest no longer names.
+//! 7. **Keep the epoch forever,** together with the id of the metasrv installation. Refuse every other
+//!    installation.
+//! 8. **An open waits for no writer.** It must finish while an older writer is paused or busy. An open that
+//!    was overtaken by a higher epoch must have no effect, at whichever step it resumes.
+//! 9. **Take over** in this order: fence the source below `part.epoch`, read it to the end, and write its
+//!    records together with a mark that names `part.from` and `part.epoch`. A repeat with the same
+//!    `part.epoch` changes nothing; a later epoch copies again.
 //!
-//! `docs/fencing.md` says how to get that on shared file systems, object storage and databases. [`test()`] tries it, case by case ([`Case`]). A
-//! storage tells it through [`Pauses`] where a request can be held.
-//!
-//! | file | what |
-//! | --- | --- |
-//! | `connection.rs` | [`Connection`], which an embedder implements for the test |
-//! | `server.rs` | [`ServerConnection`], a `Connection` that drives a [`RegionServer`](crate::RegionServer) |
-//! | `store.rs` | [`test_store`], for a [`Store`](crate::shard::Store) of the shard layer |
-//! | `pauses.rs` | [`Pauses`] and the points at which requests are held |
-//! | `report.rs` | the cases by name, [`Report`] and [`Violation`] |
-//! | `side.rs` | a process in a region: calls with time limits, which can be held |
-//! | `cases.rs` | the first twelve cases |
-//! | `overlap.rs` | an open that is overtaken by a higher one, and an open under many writers |
-//! | `take_over.rs` | splits and merges, and their repeats |
-//! | `history.rs` | the last one: many opens beside writers and readers |
+//! `docs/fencing.md` explains how to implement these rules on shared file systems, object storage and
+//! databases. [`test()`] checks a [`Connection`] against each [`Case`]. The storage calls [`Pauses`] at the
+//! points where the test may hold a request. To test a [`RegionServer`](crate::RegionServer), use
+//! [`ServerConnection`]. To test a [`Store`](crate::shard::Store) of the shard layer, use [`test_store`].
 
 use std::future::Future;
 use std::time::Duration;
@@ -44,9 +38,9 @@ mod connection;
 mod history;
 mod overlap;
 mod pauses;
+mod process_handle;
 mod report;
 mod server;
-mod side;
 mod store;
 mod take_over;
 
@@ -61,20 +55,22 @@ pub use report::{Case, Report, Untried, Violation};
 pub use server::{ServerConnection, TestedServer};
 pub use store::{TestedStore, test_store, test_store_with};
 
-use cases::{Trial, try_case};
-use side::{Side, Wrong};
+use cases::{CaseContext, try_case};
+use process_handle::{CaseFailure, ProcessHandle};
 
-/// How the contract test is run.
+/// Size and time limits of the contract test.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct TestOptions {
-    /// How many times regions are opened in the last case; 1,000 by default.
+    /// Number of opens in [`Case::History`]. Default: 1,000.
     pub opens: usize,
-    /// How long a call may take before the storage counts as hanging; 30 s by default. An open that writers keep overtaking gets a
-    /// sixth of this time.
+    /// Time limit of one call, after which the storage counts as hanging. An open that writers keep
+    /// overtaking gets a sixth of this time. Default: 30 s.
     pub limit: Duration,
-    /// How long to wait until a write that is held times out, before it is given up, and for the one behind it; 5 s by default.
+    /// Time to wait for a held write to time out before the test cancels it, and then for the next write.
+    /// Default: 5 s.
     pub patience: Duration,
-    /// How long a request may take to land after it was let go and nobody waits for it any more; 200 ms by default.
+    /// Time that an abandoned request may need to reach the storage after the test releases it. Default: 200
+    /// ms.
     pub settle: Duration,
 }
 
@@ -89,10 +85,11 @@ impl Default for TestOptions {
     }
 }
 
-/// Tests a storage against the contract. `connect` is called for each of four processes, and connects all of them to the same storage. Regions
-/// with random ids are made in it, and left there.
+/// Tests a storage against the contract. `connect` is called once for each of four processes, and must
+/// connect all of them to the same storage. The test creates regions with random ids, and does not delete
+/// them.
 ///
-/// Look at [`Report::untried`]: what the storage gave no opportunity to try is not shown to hold.
+/// Check [`Report::untried`]: a case that was skipped may hide a violation.
 ///
 /// ```
 /// use std::collections::BTreeMap;
@@ -179,31 +176,36 @@ pub async fn test<C: Connection, F: Future<Output = C>>(
     test_with(TestOptions::default(), connect).await
 }
 
-/// The same with other limits.
+/// Like [`test()`], with custom limits.
 ///
 /// # Errors
-/// As of [`test()`].
+/// The first [`Violation`] that was found.
 pub async fn test_with<C: Connection, F: Future<Output = C>>(
     options: TestOptions,
     connect: impl Fn(Process) -> F,
 ) -> Result<Report, Violation> {
     let mut processes = Vec::new();
     for name in ['A', 'B', 'C', 'D'] {
-        let side = Side::connect(name, &connect, (options.limit, options.settle)).await;
+        let side = ProcessHandle::connect(name, &connect, (options.limit, options.settle)).await;
         processes.push(side.map_err(|wrong| violation(Case::NextOpen, wrong))?);
     }
-    // Unlike those of other runs on the same storage, and within a signed number of 64 bits.
+    // Pick region ids that differ from those of other runs on the same storage, and that fit in an `i64`.
     let region = RegionId(u64::from(rand::random::<u32>()) << 20);
-    let mut trial =
-        Trial { processes, region, patience: options.patience, limit: options.limit, untried: Vec::new() };
+    let mut trial = CaseContext {
+        processes,
+        region,
+        write_timeout: options.patience,
+        limit: options.limit,
+        untried: Vec::new(),
+    };
     let mut report = Report::default();
     for case in Case::ALL {
         try_case(case, &mut trial).await.map_err(|wrong| violation(case, wrong))?;
         let untried = trial.untried.drain(..).map(|reason| Untried { case, reason });
         report.untried.extend(untried);
     }
-    // These checks combine several rules, so they run after the cases that test one rule each. `Case` is exhaustive and cannot grow:
-    // each check reports under the case that it extends.
+    // These checks combine several rules, so they run after the cases that test one rule each. `Case` is
+    // exhaustive and cannot grow: each check reports under the case that it extends.
     let under = |case| move |wrong| violation(case, wrong);
     overlap::overtaken_open(&mut trial).await.map_err(under(Case::RepeatedOpen))?;
     take_over::take_over(&mut trial).await.map_err(under(Case::NextOpen))?;
@@ -213,7 +215,7 @@ pub async fn test_with<C: Connection, F: Future<Output = C>>(
     Ok(report)
 }
 
-fn violation(case: Case, Wrong { expected, happened, advice }: Wrong) -> Violation {
+fn violation(case: Case, CaseFailure { expected, happened, advice }: CaseFailure) -> Violation {
     let advice = advice.unwrap_or_else(|| case.advice()).to_owned();
     Violation { case, expected, happened, advice }
 }

@@ -1,10 +1,17 @@
-//! The datanode SDK: what turns a process that hosts regions into a member of the cluster.
+//! The datanode SDK connects a process that hosts regions (shards) to a metasrv cluster.
 //!
-//! For a service with its state in memory and a database behind it, start with [`shard`] and `docs/embedding.md`. The rest of this
-//! crate is the low-level API, for engines with files of their own. Its guide is `docs/low-level-api.md`.
+//! The SDK sends heartbeats, tracks the lease of each region, and executes metasrv's instructions to open,
+//! close, move, split and merge regions. It offers two APIs:
 //!
-//! Implement [`RegionServer`] (open, close, set role, flush, stats), start a [`HeartbeatTask`], and ask for a
-//! [`WriteGuard`] before each batch of writes:
+//! - The [`shard`] layer is for services that keep their state in memory and persist it in a database. It
+//!   handles failover for you. Start there if you can; its guide is `docs/embedding.md`.
+//! - The rest of this crate is the low-level API, for storage engines that manage their own files. Its guide
+//!   is `docs/low-level-api.md`.
+//!
+//! # Example
+//!
+//! Implement [`RegionServer`], start a [`HeartbeatTask`], and take a [`WriteGuard`] before each batch of
+//! writes:
 //!
 //! ```no_run
 //! use std::sync::Arc;
@@ -16,7 +23,7 @@
 //! #[async_trait]
 //! impl RegionServer for Queues {
 //!     async fn open(&self, region: RegionId, options: OpenOptions) -> Result<(), RegionError> {
-//!         // Open the files of this region; as a leader, refuse writers of lower epochs from now on.
+//!         // Open the region's files. As its leader, reject writes with lower epochs from now on.
 //!         println!("open {region} as a {:?} under {}", options.kind, options.epoch);
 //!         Ok(())
 //!     }
@@ -42,61 +49,69 @@
 //! task.start();
 //!
 //! let guard = task.keeper().write_guard(RegionId(7))?;
-//! // Write, and tell the storage guard.epoch(). Then, before the write is acknowledged:
+//! // Write to the storage with guard.epoch(). Check the guard again before acknowledging the write.
 //! guard.check()?;
-//! drop(guard); // The write has ended: a region that is being moved waits for that.
-//! task.shutdown(std::time::Duration::from_secs(25)).await?; // Its regions move to other datanodes first.
+//! drop(guard); // A migration of the region waits until all its guards are dropped.
+//! task.shutdown(std::time::Duration::from_secs(25)).await?; // Moves the regions to other datanodes first.
 //! # Ok(())
 //! # }
 //! ```
 //!
-//! What holds without further care: a region may be written to only while a lease of its present epoch holds, counted
-//! from the send time of the heartbeat that was answered, on a clock that counts time spent suspended. Without metasrv
-//! every region turns read-only by itself, and is writable again as soon as a lease is granted. What the SDK cannot do
-//! is to stop a thread that was paused between its check and its write: tell the storage the epoch.
+//! # Terms
 //!
-//! Say which storage your regions are in ([`RegionServer::storage`]): metasrv then moves a region only to where its data is. A region
-//! that cannot be written to any more, because its disk failed, say, is given up by [`RegionAliveKeeper::give_up`], and goes to another
-//! datanode.
+//! | term | meaning |
+//! | --- | --- |
+//! | region | A shard: the unit that metasrv assigns to a datanode |
+//! | leader of a region | The one datanode that may write to the region |
+//! | candidate | A datanode that has opened a region read-only, as the target of a migration |
+//! | epoch | The fencing token of a region. It increases whenever the region's leader or key range changes |
+//! | lease | The time-limited right to write to a region under one epoch. Heartbeats renew it |
+//! | fencing | The storage rejects writes with an epoch below the newest one that has opened the region |
+//! | take-over | The transfer of a key range and its data from one region to another, in a split or merge |
 //!
-//! A storage with files for each region implements [`RegionServer::open_for_writing`], which gets the epoch, the range and the take-over
-//! in one call. [`Abilities`] lists the optional traits: recovery after a restore, declining a split, measuring a region, and pacing for a
-//! remote storage. The crate `datanode-object` is a complete storage on an S3-compatible bucket.
+//! # Guarantees
 //!
-//! [`fencing::test()`] tests a storage. With the feature `testing`, the module `testing` has a metasrv for unit tests.
+//! The SDK issues a [`WriteGuard`] only while the region has a lease for its current epoch. A lease counts
+//! from the time at which the heartbeat was sent, on a clock that includes time spent suspended. If metasrv
+//! is unreachable, each region becomes read-only when its lease expires, and writable again with the next
+//! grant. A storage that fences can opt out of this expiry with [`RegionServer::writes_until_refused`].
+//!
+//! **The SDK cannot stop a thread that is paused between checking its guard and writing.** Pass
+//! [`WriteGuard::epoch`] to the storage with each write, and make the storage reject older epochs.
+//!
+//! # Common tasks
+//!
+//! | to | use |
+//! | --- | --- |
+//! | keep regions on datanodes that can read their data | [`RegionServer::storage`], [`StorageId`] |
+//! | serve reads that are never stale | [`ReadGuard`] |
+//! | write by key while regions split and merge | [`RegionAliveKeeper::admit`] |
+//! | receive the epoch, range and take-over in one call | [`RegionServer::open_for_writing`] |
+//! | release a region after a disk failure | [`RegionAliveKeeper::give_up`] |
+//! | move regions away on SIGTERM | [`HeartbeatTask::shutdown`] |
+//! | recover from a crash without waiting for leases | [`supervise`], [`DataDirectory`] |
+//! | recover after a restore, decline splits, measure regions, or tune for a remote storage | [`Abilities`] |
+//! | test that a storage fences correctly | [`fencing::test()`] |
+//! | run metasrv in a unit test | the `testing` module, behind the `testing` feature |
+//!
+//! The `datanode-object` crate is a complete storage implementation for S3-compatible buckets.
 
 mod abilities;
-mod action;
-mod alive_keeper;
 mod clock;
-mod common_lease;
 mod directory;
 pub mod fencing;
-mod heartbeat_task;
-mod instruction;
-mod instruction_queue;
-mod key_admission;
-mod lane;
-mod mailbox;
-mod open_regions;
+mod halves;
+mod heartbeat;
+mod instructions;
+mod lease;
 mod open_request;
-mod orderly_stop;
-mod queries;
-mod range_index;
-mod read_guard;
-mod region_lease;
-mod region_report;
 mod region_server;
-mod region_work;
-mod response;
-mod session;
+mod response_handler;
 pub mod shard;
-mod split_key;
 mod storage_id;
 mod supervisor;
 #[cfg(feature = "testing")]
 pub mod testing;
-mod write_guard;
 
 #[cfg(test)]
 mod tests;
@@ -104,11 +119,16 @@ mod tests;
 pub use abilities::{
     Abilities, Recovery, RegionSizes, RemoteStorage, StoredRegion, TakeOverCheck, TakeOverProposal,
 };
-pub use alive_keeper::RegionAliveKeeper;
 pub use clock::SystemClock;
 pub use directory::{DataDirectory, is_local};
-pub use heartbeat_task::{HeartbeatTask, HeartbeatTaskOptions, InvalidOptions, TaskEnd, new_incarnation};
-pub use key_admission::NotAdmitted;
+pub use halves::Halves;
+pub use heartbeat::shutdown::NotMoved;
+pub use heartbeat::task::{HeartbeatTask, HeartbeatTaskOptions, InvalidOptions, TaskEnd, new_incarnation};
+pub use lease::alive_keeper::RegionAliveKeeper;
+pub use lease::key_admission::NotAdmitted;
+pub use lease::read_guard::{NotConfirmed, ReadGuard};
+pub use lease::region_lease::RegionLeaseHandle;
+pub use lease::write_guard::{NotWritable, WriteGuard};
 pub use metasrv_client::{
     self as client, CallError, ClientError, ClientTls, MetaClient, MetaClientConfig, NodeInfo, Role, Route,
     RouteCache, Router, proto, tls,
@@ -117,20 +137,15 @@ pub use metasrv_core::id::{Epoch, Incarnation, RegionId};
 pub use metasrv_core::time::{BootTime, Clock};
 pub use metasrv_proto::admin::{DirectoryLock, KeyRange};
 pub use open_request::OpenRequest;
-pub use orderly_stop::NotMoved;
-pub use read_guard::{NotConfirmed, ReadGuard};
-pub use region_lease::RegionLeaseHandle;
 pub use region_server::{
     OpenAs, OpenOptions, Position, RegionError, RegionEventReceiver, RegionEventSender, RegionPart,
     RegionRole, RegionServer, RegionServerEvent, RegionStat, Storage, region_events,
 };
-pub use response::{HandleControl, HandlerError, HeartbeatResponseHandler, ResponseContext};
-pub use split_key::Halves;
+pub use response_handler::{HandleControl, HandlerError, HeartbeatResponseHandler, ResponseContext};
 pub use storage_id::StorageId;
 pub use supervisor::{Supervisor, end_with_parent, supervise};
-pub use write_guard::{NotWritable, WriteGuard};
 
-/// The names that most services need: `use datanode::prelude::*`.
+/// Re-exports the items that most services need. Import them with `use datanode::prelude::*`.
 pub mod prelude {
     pub use async_trait::async_trait;
     pub use tonic::{Code, Status};
@@ -143,14 +158,14 @@ pub mod prelude {
     };
 }
 
-// Parts of the above. Programs written against earlier versions may use them, some by their earlier names.
+// Internal types and former names, exported so that programs written against earlier versions still compile.
 #[doc(hidden)]
-pub use mailbox::{Ended, HeartbeatMailbox, IncomingMessage, MessageMeta, OutgoingMessage};
+pub use instructions::mailbox::{Ended, HeartbeatMailbox, IncomingMessage, MessageMeta, OutgoingMessage};
 #[doc(hidden)]
-pub use metasrv_client::wall_clock_ms;
-#[doc(hidden)]
-pub use region_lease::{
+pub use lease::region_lease::{
     RegionLeaseHandle as CountdownTaskHandle, RegionLeaseState, RegionLeaseState as CountdownTask,
 };
 #[doc(hidden)]
-pub use response::HandlerGroupExecutor;
+pub use metasrv_client::wall_clock_ms;
+#[doc(hidden)]
+pub use response_handler::HandlerGroupExecutor;

@@ -10,31 +10,32 @@ use crate::region_server::RegionPart;
 #[derive(Clone, PartialEq, Debug)]
 #[non_exhaustive]
 pub struct OpenRequest {
-    /// The region.
+    /// Id of the region to open.
     pub region: RegionId,
-    /// The epoch of its writes. The storage must refuse lower epochs from now on.
+    /// The epoch to write under. The storage must reject lower epochs from now on.
     pub epoch: Epoch,
     /// The region's keys under this epoch. `None` for a region outside any keyspace, and for an open that only fences the writers of
     /// a dropped or merged region.
     pub range: Option<KeyRange>,
-    /// The pairs that the region receives from another one. metasrv repeats the same part, also under later epochs, until it has seen
-    /// the region open.
+    /// The key range that the region takes over from another region. metasrv repeats the same part, even
+    /// under later epochs, until the region is reported as open.
     pub take_over: Option<RegionPart>,
-    /// Whether the take-over is a merge, which ends its source. The source of a split lives on and has a leader of its own.
+    /// Whether the take-over is a merge, which retires its source region. The source of a split continues to
+    /// exist and has its own leader.
     pub is_merge: bool,
-    /// The metasrv installation that the region belongs to. Region ids repeat across installations, so a storage should refuse a
-    /// second one. 0 if it is unknown.
+    /// Id of the metasrv installation that the region belongs to, or 0 if unknown. Region ids repeat across
+    /// installations, so a storage should reject a second installation.
     pub installation: u64,
     /// Whether a migration hands over a region that is already open here, as a candidate or read-only.
     pub is_upgrade: bool,
-    /// Whether an operator has run `metactl region accept-loss`. The region may then open with the data that is left, and take over
-    /// the data that is left of its source. If the region had already completed that take-over, it must take nothing: the source's
-    /// values are older than the lost ones.
+    /// Whether an operator has run `metactl region accept-loss`. The region may then open with its remaining
+    /// data, and take over the remaining data of its source. If the region had already completed that
+    /// take-over, it must copy nothing, because the source's values are older than the lost ones.
     pub loss_accepted: bool,
 }
 
 impl OpenRequest {
-    /// A request without a range or a take-over.
+    /// Creates a request with no key range and no take-over.
     pub fn new(region: RegionId, epoch: Epoch) -> OpenRequest {
         OpenRequest {
             region,
@@ -48,7 +49,7 @@ impl OpenRequest {
         }
     }
 
-    /// Sets the region's keys.
+    /// Sets the region's key range.
     #[must_use]
     pub fn with_range(self, range: KeyRange) -> OpenRequest {
         OpenRequest { range: Some(range), ..self }
@@ -61,10 +62,12 @@ impl OpenRequest {
         OpenRequest { take_over: Some(part), is_merge, ..self }
     }
 
-    /// Returns the epoch under which to fence the source of the take-over.
+    /// Returns the epoch under which to fence the source of the take-over, or `None` if there is no
+    /// take-over.
     ///
-    /// In a split that is the part's epoch, because higher ones belong to the source's own leaders. In a merge it is the request's
-    /// epoch: the source has no leader any more, and an earlier taker may have died while it held the part's epoch.
+    /// For a split, this is the part's epoch, because higher epochs belong to the source's own leaders. For a
+    /// merge, it is the request's epoch: the source has no leader any more, and a process that died during an
+    /// earlier attempt may already have used the part's epoch.
     pub fn source_epoch(&self) -> Option<Epoch> {
         let is_own = self.is_merge && guard::enabled(Rule::TakerFencesEndedRegion);
         self.take_over.as_ref().map(|part| if is_own { part.epoch.max(self.epoch) } else { part.epoch })

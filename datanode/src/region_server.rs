@@ -1,4 +1,4 @@
-//! What an embedder implements, [`RegionServer`], and what it says of its open regions, [`RegionServerEvent`].
+//! The [`RegionServer`] trait that a storage engine implements, and the types that its methods use.
 
 use async_trait::async_trait;
 use metasrv_core::id::{Epoch, RegionId};
@@ -8,23 +8,24 @@ use tokio::sync::mpsc;
 use crate::abilities::Abilities;
 use crate::open_request::OpenRequest;
 
-/// Openings and closings that the keeper has not taken note of yet. It takes them at once; a burst is one instruction
-/// of up to a thousand regions, and its sender waits for room.
-const EVENTS: usize = 1_024;
+/// Capacity of the channel of [`RegionServerEvent`]s. It fits a burst of 1,000 regions, the size of the
+/// largest instruction. The keeper drains it immediately, and senders wait while it is full.
+const EVENT_QUEUE_CAPACITY: usize = 1_024;
 
-/// What a datanode may do with a region at present.
+/// The current role of a region on this datanode. Passed to [`RegionServer::set_role`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum RegionRole {
-    /// It may write, as long as a [`WriteGuard`](crate::WriteGuard) says so.
+    /// The region is writable. Each write still needs a [`WriteGuard`](crate::WriteGuard).
     Leader,
-    /// It is read-only: no lease was granted yet, or the last one ran out, or it is open as a candidate.
+    /// The region is read-only: it has no lease yet, its lease has expired, or it is open as a candidate.
     Follower,
-    /// It was told to stop writing, and will not write under its present epoch again.
+    /// Writes to the region were stopped, for example by a migration. They never resume under the current
+    /// epoch.
     Downgrading,
 }
 
 impl RegionRole {
-    /// Its name in logs.
+    /// Returns the role's name in lower case, as used in logs.
     pub fn name(self) -> &'static str {
         match self {
             RegionRole::Leader => "leader",
@@ -34,73 +35,76 @@ impl RegionRole {
     }
 }
 
-/// What a region is opened for.
+/// The purpose for which a region is opened.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum OpenAs {
-    /// To write to it, once a lease is granted for its epoch.
+    /// Open the region for writing. Writes begin once metasrv grants a lease for the epoch.
     Leader,
-    /// To become the successor of the leader that has its epoch and goes on writing: read-only, and never granted anything.
+    /// Open the region read-only, as the target of a migration. The current leader keeps writing, and a
+    /// candidate never gets a lease.
     Candidate,
 }
 
-/// How a region is to be opened.
+/// The epoch and purpose with which [`RegionServer::open`] opens a region.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct OpenOptions {
-    /// As a leader: its own. As a candidate: that of the present leader.
+    /// For a leader, the epoch to write under. For a candidate, the epoch of the region's current leader.
     pub epoch: Epoch,
-    /// What for.
+    /// Whether the region is opened as its leader or as a candidate.
     pub kind: OpenAs,
 }
 
 impl OpenOptions {
-    /// To lead it under this epoch.
+    /// Returns options that open a region for writing under `epoch`.
     pub fn leader(epoch: Epoch) -> OpenOptions {
         OpenOptions { epoch, kind: OpenAs::Leader }
     }
 
-    /// Beside the leader that has this epoch.
+    /// Returns options that open a region read-only while its current leader writes under `epoch`.
     pub fn candidate(epoch: Epoch) -> OpenOptions {
         OpenOptions { epoch, kind: OpenAs::Candidate }
     }
 }
 
-/// What an embedder knows of one region, for the heartbeat.
+/// The load and size of one region. Returned by [`RegionServer::stats`] and sent to metasrv in heartbeats.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct RegionStat {
-    /// The region.
+    /// Id of the region that these statistics describe.
     pub region: RegionId,
-    /// Read capacity units since the last report.
+    /// Read capacity units consumed since the previous call to [`RegionServer::stats`].
     pub rcus: i64,
-    /// Write capacity units since the last report.
+    /// Write capacity units consumed since the previous call to [`RegionServer::stats`].
     pub wcus: i64,
-    /// Bytes it holds, about.
+    /// Approximate size of the region's data, in bytes.
     pub approximate_bytes: i64,
-    /// Name of its engine.
+    /// Name of the storage engine that hosts the region.
     pub engine: String,
 }
 
-/// How far a region is written, in whatever its storage counts: bytes, records, a number of its log. A later position is a higher
-/// number, and the first one is 1.
+/// A position in a region's sequence of writes, in a unit that the storage chooses, such as bytes, records or
+/// log indexes. Positions start at 1 and increase with later writes.
 pub type Position = std::num::NonZeroU64;
 
-/// Why an embedder did not do what was asked. The text goes to metasrv with the reply and into the log.
+/// The error returned by [`RegionServer`] methods. The SDK logs the message and sends it to metasrv.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("{message}")]
 pub struct RegionError {
-    /// For people.
+    /// Description of the failure, shown to operators.
     pub message: String,
-    /// The epoch of the storage, where that refused because it is not lower than the one that was offered. metasrv has to
-    /// exceed it: after a restored backup it may not know of it.
+    /// The storage's newest epoch, if the storage rejected an open because that epoch is not below the
+    /// requested one. metasrv must then choose a higher epoch. It may not know the storage's epoch after a
+    /// restore from backup.
     pub storage_epoch: Option<Epoch>,
 }
 
 impl RegionError {
-    /// A reason that has nothing to do with epochs.
+    /// Creates an error for a failure other than fencing.
     pub fn new(message: impl Into<String>) -> RegionError {
         RegionError { message: message.into(), storage_epoch: None }
     }
 
-    /// The storage refused to open the region, because another process has opened it under `newest`.
+    /// Creates the error for an open that the storage rejected because another process has opened the region
+    /// under `newest`.
     pub fn fenced(newest: Epoch) -> RegionError {
         RegionError {
             message: format!("another process has opened it under epoch {newest}"),
@@ -120,15 +124,15 @@ impl From<std::io::Error> for RegionError {
     }
 }
 
-/// Pairs of one region that belong to another one from now on.
+/// The key range that one region takes over from another in a split or merge.
 #[derive(Clone, PartialEq, Debug)]
 pub struct RegionPart {
-    /// Whose they were.
+    /// Id of the source region, which owned the keys before.
     pub from: RegionId,
-    /// The epoch of the split or merge. Writers of `from` under lower epochs must be refused before the pairs are read. Together with
-    /// `from`, it identifies the take-over.
+    /// The epoch of the split or merge. The storage must reject writes to `from` under lower epochs before
+    /// the data is read. Together, `from` and `epoch` identify the take-over.
     pub epoch: Epoch,
-    /// Their keys.
+    /// The keys that move to the new owner.
     pub range: KeyRange,
 }
 
@@ -142,80 +146,96 @@ impl RegionPart {
     }
 }
 
-/// The storage that a datanode's regions are in.
+/// Describes the storage that holds a datanode's regions. Returned by [`RegionServer::storage`].
 ///
-/// metasrv moves a region only between datanodes whose storage has the same id: on another storage, what was acknowledged
-/// would be missing.
+/// metasrv moves a region only between datanodes that report the same storage id. On any other storage,
+/// acknowledged writes would be missing.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Storage {
-    /// The same wherever the same data is seen, and nowhere else: a random number that is kept beside the data, say, or the
-    /// name of a bucket. 1 to 256 bytes of printable ASCII.
+    /// Identifies the data: datanodes must report the same id exactly if they see the same data. Use a bucket
+    /// name, or a random id stored with the data ([`StorageId`](crate::StorageId)). Must be 1 to 256 bytes of
+    /// printable ASCII.
     pub id: String,
-    /// It refuses every write of an older epoch once a newer epoch has opened the region.
+    /// Whether the storage rejects all writes under older epochs once a newer epoch has opened the region.
     pub fences: bool,
 }
 
 impl Storage {
-    /// Most bytes of an id.
-    const ID_BYTES: usize = 256;
+    const MAX_ID_BYTES: usize = 256;
 
-    /// What is wrong with its id, if anything is.
-    pub(crate) fn violation(&self) -> Option<String> {
+    /// Returns an error message if the id is invalid.
+    pub(crate) fn id_violation(&self) -> Option<String> {
         let rule = "the id of a storage must have 1 to 256 bytes of printable ASCII";
         let printable = |byte: &u8| byte.is_ascii_graphic() || *byte == b' ';
         match self.id.len() {
-            1..=Self::ID_BYTES if self.id.as_bytes().iter().all(printable) => None,
-            1..=Self::ID_BYTES => Some(format!("{rule}, not {:?}", self.id)),
+            1..=Self::MAX_ID_BYTES if self.id.as_bytes().iter().all(printable) => None,
+            1..=Self::MAX_ID_BYTES => Some(format!("{rule}, not {:?}", self.id)),
             bytes => Some(format!("{rule}, not {bytes} bytes")),
         }
     }
 }
 
-/// The regions of a datanode, as its process hosts them.
+/// The storage engine of a datanode. The SDK calls it to open, close and hand over regions.
 ///
-/// Whether a region may be *written* to is not asked here but of
-/// [`RegionAliveKeeper::write_guard`](crate::RegionAliveKeeper::write_guard), for each batch of writes: roles tell an
-/// embedder what to expect (whether background work makes sense), a guard is the right itself.
+/// Only [`open`](Self::open), [`close`](Self::close), [`set_role`](Self::set_role), [`flush`](Self::flush)
+/// and [`stats`](Self::stats) are required. They are enough for an engine whose regions open quickly.
 ///
-/// For one region the SDK calls these methods one after another, for different regions beside each other, and `set_role`
-/// beside all of them. Each is repeated where a reply was lost, so each has to be idempotent.
+/// Client reads and writes do not go through this trait. Take a guard from
+/// [`RegionAliveKeeper::write_guard`](crate::RegionAliveKeeper::write_guard) for each batch of writes.
+///
+/// # Concurrency and retries
+///
+/// The SDK executes the instructions for one region in order, and those for different regions concurrently.
+/// `set_role` can run concurrently with any other method. metasrv repeats an instruction if the reply is
+/// lost, so every method must be idempotent.
+///
+/// # Migration
+///
+/// Moving a region with epoch 5 from datanode A to datanode B makes these calls:
 ///
 /// ```text
 /// node A   open(5, leader)  ...writes...  flush  downgrade(5)                          close
 /// node B                    open(5, candidate)               catch_up  upgrade(6)  ...writes...
 /// ```
-///
-/// An embedder whose regions are opened quickly implements the first five methods and leaves the others as they are.
 #[async_trait]
 pub trait RegionServer: Send + Sync + 'static {
-    /// Opens a region, or takes note of a higher epoch of one that is open, perhaps for another purpose than before.
+    /// Opens a region. Also called for a region that is already open, with a higher epoch and possibly
+    /// another [`OpenAs`].
     ///
-    /// As a **leader**, the storage must refuse writers of lower epochs from now on. The order matters: raise its epoch,
-    /// durably; then read to its end; then return. What an older leader was acknowledged before is found by that reading,
-    /// and what it writes afterwards is refused.
+    /// To open the region as its **leader**, take these steps in order:
     ///
-    /// As a **candidate**, nothing may be changed: the leader goes on writing.
+    /// 1. Durably raise the region's epoch in the storage, so that it rejects writes under lower epochs.
+    /// 2. Read the region's data to the end, and only then return.
     ///
-    /// Where a region was led before and its data is missing, this should fail: an empty region would hide the loss.
+    /// With this order, the read finds every write that the previous leader acknowledged, and the storage
+    /// rejects its later writes.
+    ///
+    /// As a **candidate**, do not modify the storage, because the current leader is still writing.
+    ///
+    /// Fail if the region had a leader before and its data is missing. Opening it empty would hide the loss.
     ///
     /// # Errors
-    /// The SDK closes the region, and metasrv repeats the instruction.
+    /// Return [`RegionError::fenced`] if another process has opened the region under this epoch or a higher
+    /// one. After any error, the SDK closes the region and metasrv repeats the instruction.
     async fn open(&self, region: RegionId, options: OpenOptions) -> Result<(), RegionError>;
 
-    /// Opens a region for writing, or raises the epoch of an open one. The SDK makes no other call to do so, and admits no write under
-    /// the request's epoch before this returns. The steps, in order:
+    /// Opens a region for writing, or raises the epoch of an open region.
     ///
-    /// 1. Raise the storage's epoch and read to its end, as described for [`open`](RegionServer::open).
-    /// 2. If the request has a take-over, fence its source under [`OpenRequest::source_epoch`], and take the pairs over as described for
-    ///    [`take_over`](RegionServer::take_over).
-    /// 3. Adopt the range. With [`Recovery`](crate::Recovery), record it.
+    /// The SDK makes a datanode the leader of a region only through this method, and admits no write under
+    /// the request's epoch before it returns. Take these steps in order:
     ///
-    /// The default calls `accept_loss` if a loss was accepted, then `open` or `upgrade`, `take_over` and `set_range`. An override
-    /// replaces those calls; `open` still opens candidates.
+    /// 1. Raise the storage's epoch and read to the end, as described for [`open`](RegionServer::open).
+    /// 2. If the request has a take-over, fence its source under [`OpenRequest::source_epoch`], and move the
+    ///    data as described for [`take_over`](RegionServer::take_over).
+    /// 3. Adopt the request's key range. If you implement [`Recovery`](crate::Recovery), also record it.
+    ///
+    /// The default implementation calls `accept_loss` if a loss was accepted, then `open` or `upgrade`,
+    /// `take_over` and `set_range`. An override replaces those calls, and `open` is then called only for
+    /// candidates.
     ///
     /// # Errors
-    /// After an error or a panic the SDK calls [`close`](RegionServer::close), also if the region was open before, and metasrv repeats
-    /// the instruction.
+    /// After an error or a panic, the SDK calls [`close`](RegionServer::close), even if the region was open
+    /// before. metasrv then repeats the instruction.
     async fn open_for_writing(&self, request: &OpenRequest) -> Result<(), RegionError> {
         let (region, epoch) = (request.region, request.epoch);
         if request.loss_accepted {
@@ -244,71 +264,93 @@ pub trait RegionServer: Send + Sync + 'static {
         Abilities::default()
     }
 
-    /// An operator has accepted that what was written to this region before this epoch is lost (`metactl region accept-loss`).
-    /// Called before the `open` as a leader that follows. Where the region's data is missing, that `open` may begin with what is
-    /// left of it; without this call it should fail. What is there must not be deleted. If the region has a merge to finish, this is
-    /// also called for the merged region, before `take_over`.
+    /// Called when an operator has accepted the loss of the region's writes before this epoch (`metactl
+    /// region accept-loss`).
+    ///
+    /// The next call opens the region as its leader. That open may start from the remaining data, although
+    /// missing data should otherwise make it fail. Do not delete the remaining data. If the region has an
+    /// unfinished merge, this method is also called for the merge's source, before `take_over`. The default
+    /// does nothing.
     ///
     /// # Errors
-    /// The region is not opened then; metasrv repeats the instruction.
+    /// After an error, the region is not opened and metasrv repeats the instruction.
     async fn accept_loss(&self, _region: RegionId, _epoch: Epoch) -> Result<(), RegionError> {
         Ok(())
     }
 
-    /// Closes a region; its data stays. Closing one that is not open is a success.
+    /// Closes a region and keeps its data. Must succeed if the region is not open.
     ///
     /// # Errors
-    /// The region counts as open then; metasrv repeats the instruction.
+    /// After an error, the region still counts as open and metasrv repeats the instruction.
     async fn close(&self, region: RegionId) -> Result<(), RegionError>;
 
-    /// A region's role has changed.
+    /// Called after a region's role has changed, for example to start or stop background work.
+    ///
+    /// The call can lag behind the change, so a role is not a permission to write. Only a
+    /// [`WriteGuard`](crate::WriteGuard) is.
     async fn set_role(&self, region: RegionId, epoch: Epoch, role: RegionRole);
 
-    /// Makes everything that was written to a region durable, where another node can read it.
+    /// Makes all writes to a region durable in a place where other datanodes can read them.
     ///
     /// # Errors
-    /// Not everything is.
+    /// Return an error if any write is not durable.
     async fn flush(&self, region: RegionId) -> Result<(), RegionError>;
 
-    /// What is known of the open regions. Called for each heartbeat, so it should not wait for anything.
+    /// Returns the load and size of the open regions. Regions may be omitted.
+    ///
+    /// Called while a heartbeat is being built, so it must not block.
     fn stats(&self) -> Vec<RegionStat>;
 
-    /// The storage that the regions are in. Asked once, when the [`HeartbeatTask`](crate::HeartbeatTask) is made. `None`: nobody
-    /// can tell, and metasrv has to trust that all datanodes see the same data.
+    /// Returns the storage that holds the regions. The SDK reads it when the
+    /// [`HeartbeatTask`](crate::HeartbeatTask) is created, so it must not change.
+    ///
+    /// With the default, `None`, metasrv has to assume that all datanodes see the same data.
     fn storage(&self) -> Option<Storage> {
         None
     }
 
-    /// Whether this datanode may have regions of keyspaces. Say `true` if each key is written with the right that
-    /// [`RegionAliveKeeper::admit`](crate::RegionAliveKeeper::admit) gives, and `take_over` is right for the storage. Asked once.
+    /// Returns whether this datanode can host the regions of keyspaces, which have key ranges and can split
+    /// and merge.
+    ///
+    /// Return `true` only if each write gets its guard from
+    /// [`RegionAliveKeeper::admit`](crate::RegionAliveKeeper::admit), and [`take_over`](Self::take_over) is
+    /// correct for your storage. Called once. The default is `false`.
     fn takes_ranges(&self) -> bool {
         false
     }
 
-    /// The keys that a region has from now on, as its leader. Called when it was opened or its epoch raised, before it can be written to. Pairs outside of
-    /// them count for nothing here, but may still have to be taken over by another region.
+    /// Sets the key range of a region that this datanode leads. Called after the region was opened or its
+    /// epoch was raised, and before it becomes writable.
+    ///
+    /// Do not serve data outside the range, but keep it: another region may still have to take it over.
     async fn set_range(&self, _region: RegionId, _epoch: Epoch, _range: &KeyRange) {}
 
-    /// Moves the pairs of a split or merge into a region that is open as a leader under `epoch`. Afterwards the region must durably have
-    /// exactly the pairs of `part.from` within `part.range`, and its own pairs outside of it. The steps, in order:
+    /// Moves the data of a split or merge into a region that is open as a leader under `epoch`.
     ///
-    /// 1. If the region has a mark for this take-over, or for a later one from the same source, return: clients may have written to it since.
-    /// 2. Refuse writers of `part.from` below `part.epoch`, if the storage fences.
-    /// 3. Read `part.from` to its end, from the storage. A copy in memory is stale if another process has led that region since.
-    /// 4. Replace the region's pairs in `part.range`, atomically and together with a mark that names `part.from` **and `part.epoch`**.
-    ///    This step must check the mark again, so that a delayed attempt changes nothing.
+    /// On success, the region must durably hold exactly the key-value pairs of `part.from` within
+    /// `part.range`, and its own pairs outside that range. Take these steps in order:
     ///
-    /// A mark with a lower epoch belongs to an earlier take-over and does not count: after a restore or an undo, a region can take
-    /// over from the same source twice.
+    /// 1. Return if the region has a marker for this take-over, or for a later one from the same source.
+    ///    Clients may have written to the region since then.
+    /// 2. If the storage fences, make it reject writes to `part.from` below `part.epoch`.
+    /// 3. Read `part.from` to the end, from the storage. A copy in memory is stale if another process has led
+    ///    that region since.
+    /// 4. Atomically replace the region's pairs in `part.range` and write a marker that names `part.from`
+    ///    **and `part.epoch`**. This step must check the marker again, so that a delayed attempt changes
+    ///    nothing.
     ///
-    /// The region `part.from` may be open here, on another datanode, or nowhere. Never delete pairs outside a region's range, or those of a
-    /// merged region, before they were taken over.
+    /// Ignore a marker with a lower epoch, which belongs to an earlier take-over. After a restore or an undo,
+    /// a region can take over from the same source twice.
     ///
-    /// Keep the default if one storage has the pairs of all regions, under keys that do not name their region. Nothing moves then, and
-    /// the default only opens `part.from` under `part.epoch` to fence it. The SDK closes `part.from` afterwards, unless this datanode holds it.
+    /// The source region may be open on this datanode, on another one, or nowhere. Never delete pairs outside
+    /// a region's range, or the pairs of a merged region, before they have been taken over.
+    ///
+    /// Keep the default if all regions share one storage whose keys do not include the region id. No data
+    /// moves in that case, so the default only opens `part.from` under `part.epoch` to fence it. The SDK
+    /// closes `part.from` afterwards, unless this datanode hosts it.
     ///
     /// # Errors
-    /// The SDK closes the region, and metasrv repeats the instruction.
+    /// After an error, the SDK closes the region and metasrv repeats the instruction.
     async fn take_over(
         &self,
         _region: RegionId,
@@ -319,71 +361,100 @@ pub trait RegionServer: Send + Sync + 'static {
             return Ok(());
         }
         match self.open(part.from, OpenOptions::leader(part.epoch)).await {
-            // Somebody leads it under this epoch, or a higher one.
+            // The source is already fenced: another process has opened it under this epoch or a higher one.
             Err(RegionError { storage_epoch: Some(stored), .. }) if stored >= part.epoch => Ok(()),
             opened => opened,
         }
     }
 
-    /// Returns a key that halves the bytes of a region, or `None` if there is none. The SDK shortens a long key to a bound. In a hash
-    /// keyspace, return a hash; given a key, the SDK splits at the midpoint of the region's hashes. Prefer [`RegionSizes`](crate::RegionSizes), which
-    /// also detects a region that no split makes smaller.
+    /// Returns a key that divides a region's data into two halves by size, or `None` if there is no such key.
+    ///
+    /// The SDK truncates a long key to the maximum length of a range bound. In a hash keyspace, return a
+    /// hash; if you return a key, the SDK splits at the midpoint of the region's hash range. Prefer
+    /// [`RegionSizes`](crate::RegionSizes), which also detects when a split would not make the region
+    /// smaller.
     async fn middle(&self, _region: RegionId) -> Option<Vec<u8>> {
         None
     }
 
-    /// Whether regions may be written to until the storage refuses it, also past their leases, once an operator has switched that on
-    /// (`metactl fencing on`). Asked once. Then an outage of metasrv stops no writer, and a region whose datanode is gone has its next leader
-    /// without a wait for leases. Say `true` only if [`RegionServer::storage`] fences, a write is acknowledged only after the storage has
-    /// accepted it under [`WriteGuard::epoch`](crate::WriteGuard::epoch), and reads that must be up to date ask the storage too, because no lease tells that another datanode leads.
-    /// [`fencing::test`](crate::fencing::test()) tries whether a storage does all that.
+    /// Returns whether regions may stay writable after their leases expire, until the storage rejects a
+    /// write.
+    ///
+    /// This takes effect once an operator runs `metactl fencing on`. An outage of metasrv then stops no
+    /// writes, and a failover does not wait for leases to expire. Return `true` only if all of these hold:
+    ///
+    /// - The [`storage`](RegionServer::storage) fences.
+    /// - A write is acknowledged only after the storage has accepted it under
+    ///   [`WriteGuard::epoch`](crate::WriteGuard::epoch).
+    /// - Reads that must be current are confirmed with the storage, because no lease expires when another
+    ///   datanode takes over.
+    ///
+    /// [`fencing::test`](crate::fencing::test()) checks a storage against these rules. The result must be the
+    /// same on every call. The default is `false`.
     fn writes_until_refused(&self) -> bool {
         false
     }
 
-    /// The highest epoch under which any process has opened this region as a leader, as the storage itself knows it; 0 for a
-    /// region that was never led. No region has to be open for that.
+    /// Returns the highest epoch under which any process has opened the region as its leader, or 0 if none
+    /// has.
+    ///
+    /// Read the epoch from the storage, not from a cache. The region need not be open.
+    /// [`ReadGuard`](crate::ReadGuard) uses this method to confirm reads, so a storage that fences must
+    /// implement it.
     ///
     /// # Errors
-    /// The storage does not answer, or cannot tell.
+    /// Return an error if the storage is unreachable or does not record epochs. The default always fails.
     async fn newest_epoch(&self, _region: RegionId) -> Result<Epoch, RegionError> {
         Err(RegionError::new("unsupported"))
     }
 
-    /// The region is not written to any more under this epoch: the SDK refuses it, and no
-    /// [`WriteGuard`](crate::WriteGuard) is left. Says the last position that was written, or 0 where positions mean
-    /// nothing here. When it returns, everything that was acknowledged must be durable where another node can read it.
-    /// Nobody can write meanwhile, so it should be quick: metasrv asks for a flush before.
+    /// Finishes a region's writes under this epoch, on the source of a migration. Returns the position of the
+    /// last write, or 0 if the storage has no positions.
+    ///
+    /// When this is called, the SDK already rejects new writes and no [`WriteGuard`](crate::WriteGuard)
+    /// remains. When it returns, every acknowledged write must be durable where other datanodes can read it.
+    /// The region has no writer meanwhile, so return quickly; metasrv requests a flush beforehand. The
+    /// default calls [`flush`](Self::flush).
     ///
     /// # Errors
-    /// Not everything is durable. The region stays read-only here; metasrv asks again, or undoes the migration.
+    /// Return an error if any write is not durable. The region stays read-only here, and metasrv retries or
+    /// rolls the migration back.
     async fn downgrade(&self, region: RegionId, _epoch: Epoch) -> Result<u64, RegionError> {
         self.flush(region).await.map(|()| 0)
     }
 
-    /// Reads, as a candidate, what was written up to this position; 0: to the end. Says how far it came. What is not read
-    /// here has to be read by `upgrade`, while nobody can write: leaving it undone is slow, and not wrong.
+    /// Reads a region that is open as a candidate up to `position`, or to the end if `position` is 0. Returns
+    /// the position reached.
+    ///
+    /// This is an optimization: [`upgrade`](Self::upgrade) must read the remainder while the region has no
+    /// writer. The default reads nothing, which is correct but lengthens that pause.
     ///
     /// # Errors
-    /// The region cannot be read; the migration is undone.
+    /// Return an error if the region cannot be read. metasrv rolls the migration back.
     async fn catch_up(&self, _region: RegionId, position: u64) -> Result<u64, RegionError> {
         Ok(position)
     }
 
-    /// What is said of [`downgrade`](RegionServer::downgrade) holds here; `None`: positions mean nothing for this region. The SDK calls this
-    /// method: implement it, or the older one, whose position 0 means none.
+    /// Finishes a region's writes under this epoch, with the contract of
+    /// [`downgrade`](RegionServer::downgrade). Returns the position of the last write, or `None` if the
+    /// storage has no positions.
+    ///
+    /// The SDK calls this method, and its default calls the older `downgrade`. Implement either one.
     ///
     /// # Errors
-    /// As there.
+    /// Return an error if any write is not durable. The region stays read-only here, and metasrv retries or
+    /// rolls the migration back.
     async fn end_writes(&self, region: RegionId, epoch: Epoch) -> Result<Option<Position>, RegionError> {
         self.downgrade(region, epoch).await.map(Position::new)
     }
 
-    /// What is said of [`catch_up`](RegionServer::catch_up) holds here; `None`: to the end. The SDK calls this method: implement it, or the older
-    /// one, whose position 0 means none.
+    /// Reads a region that is open as a candidate up to `position`, or to the end for `None`, with the
+    /// contract of [`catch_up`](RegionServer::catch_up). Returns the position reached.
+    ///
+    /// The SDK calls this method, and its default calls the older `catch_up`. Implement either one.
     ///
     /// # Errors
-    /// As there.
+    /// Return an error if the region cannot be read. metasrv rolls the migration back.
     async fn read_up_to(
         &self,
         region: RegionId,
@@ -392,35 +463,39 @@ pub trait RegionServer: Send + Sync + 'static {
         self.catch_up(region, position.map_or(0, Position::get)).await.map(Position::new)
     }
 
-    /// Leads an open region under a higher epoch, from which it was a candidate or read-only until now. What is said of
-    /// `open` as a leader holds here: raise the storage's epoch, durably; then read to its end; then return.
+    /// Promotes a region that is open as a candidate, or read-only, to leader under a higher epoch.
+    ///
+    /// Follow the same order as [`open`](Self::open): durably raise the storage's epoch, read to the end, and
+    /// then return. The default calls `open`.
     ///
     /// # Errors
-    /// The SDK closes the region, and metasrv repeats the instruction.
+    /// After an error, the SDK closes the region and metasrv repeats the instruction.
     async fn upgrade(&self, region: RegionId, epoch: Epoch) -> Result<(), RegionError> {
         self.open(region, OpenOptions::leader(epoch)).await
     }
 }
 
-/// A region was opened or closed in this process.
+/// Notifies the SDK that this process has opened or closed a region. Send it through a [`RegionEventSender`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum RegionServerEvent {
-    /// It is open under this epoch. It may not be written to before a lease is granted for that epoch.
+    /// The region is open as a leader under this epoch. It becomes writable once metasrv grants a lease for
+    /// that epoch.
     Registered(RegionId, Epoch),
-    /// It is open read-only beside the leader that has this epoch.
+    /// The region is open read-only as a candidate. The epoch is that of its current leader.
     RegisteredCandidate(RegionId, Epoch),
-    /// It is not open any more.
+    /// The region was closed.
     Deregistered(RegionId),
 }
 
-/// The end into which an embedder tells openings and closings of its own (at its start, say). What instructions open and
-/// close, the keeper knows at once.
+/// Reports regions that the application opens or closes on its own, for example at startup.
+///
+/// Regions that the SDK opens or closes on an instruction from metasrv need no event.
 pub type RegionEventSender = mpsc::Sender<RegionServerEvent>;
 
-/// The end that a [`HeartbeatTask`](crate::HeartbeatTask) takes.
+/// The receiving half of [`region_events`], consumed by a [`HeartbeatTask`](crate::HeartbeatTask).
 pub type RegionEventReceiver = mpsc::Receiver<RegionServerEvent>;
 
-/// Both ends.
+/// Creates the channel for [`HeartbeatTaskOptions::events`](crate::HeartbeatTaskOptions::events).
 pub fn region_events() -> (RegionEventSender, RegionEventReceiver) {
-    mpsc::channel(EVENTS)
+    mpsc::channel(EVENT_QUEUE_CAPACITY)
 }

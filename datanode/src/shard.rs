@@ -1,15 +1,19 @@
-//! A sharded service with its state in memory and a transactional store behind it. The tutorial is `docs/embedding.md`.
+//! A sharded service with its state in memory and a transactional store behind it. The tutorial is
+//! `docs/embedding.md`.
 //!
-//! Implement [`Shard`] for the state of one region, start a [`Node`], and call [`Node::write`] and [`Node::read`] with a key. The
-//! runtime finds the region, fences the write, handles unknown outcomes and moves regions. All regions of the keyspace share one
-//! [`Store`], such as the one in the crate `datanode-postgres`.
+//! Implement [`Shard`] for the state of one region, start a [`Node`], and call [`Node::write`] and
+//! [`Node::read`] with a key. The runtime finds the region, fences the write, handles unknown outcomes and
+//! moves regions. All regions of the keyspace share one [`Store`], such as the one in the crate
+//! `datanode-postgres`.
 //!
 //! # Guarantees
 //!
 //! - The state changes only after a commit, and is loaded again whenever the region's owner or range changes.
 //! - After a commit with an unknown outcome, the state is loaded again before the next write or read.
-//! - A region runs one write at a time. Reads do not wait for it, and see every write that was acknowledged before they began.
-//! - A write ends within the limits in [`NodeOptions`]. Dropping its future, or a panic, leaves the state and the store in agreement.
+//! - A region runs one write at a time. Reads do not wait for it, and see every write that was acknowledged
+//!   before they began.
+//! - A write ends within the limits in [`NodeOptions`]. Dropping its future, or a panic, leaves the state and
+//!   the store in agreement.
 //!
 //! # Mistakes that do not compile
 //!
@@ -65,8 +69,8 @@ pub use write::Turn;
 
 /// The state of one region, in memory.
 ///
-/// The state must be a function of the store's rows: after any write, `apply` must leave the same state that `load` would return.
-/// `TestMetasrv::node` checks that after each write.
+/// The state must be a function of the store's rows: after any write, `apply` must leave the same state that
+/// `load` would return. `TestMetasrv::node` checks that after each write.
 pub trait Shard: Sized + Send + Sync + 'static {
     /// The keyspace that this service serves. metasrv gives the node no regions of other keyspaces.
     const KEYSPACE: &'static str;
@@ -77,22 +81,27 @@ pub trait Shard: Sized + Send + Sync + 'static {
     /// Describes the effect of a committed write on the state.
     type Change: Send + 'static;
 
-    /// Reads the rows whose [`Turn::place`] lies in `keys`. The region serves no request meanwhile. The transaction is rolled back.
+    /// Reads the rows whose [`Turn::place`] lies in `keys`. The region serves no request meanwhile. The
+    /// transaction is rolled back.
     ///
     /// # Errors
-    /// An error or a panic leaves the region without a state. metasrv then opens it again, on this node or another.
+    /// An error or a panic leaves the region without a state. metasrv then opens it again, on this node or
+    /// another.
     fn load(tx: &<Self::Store as Store>::Tx, keys: &KeyRange) -> impl Future<Output = Result<Self>> + Send;
 
-    /// Updates the state after a commit. After a panic here, the write still succeeds and the state is loaded again.
+    /// Updates the state after a commit. After a panic here, the write still succeeds and the state is loaded
+    /// again.
     fn apply(&mut self, change: Self::Change);
 
-    /// Returns the size of the state, for `metactl` and for splits by size. It is called after each change, so it must be cheap.
+    /// Returns the size of the state, for `metactl` and for splits by size. It is called after each change,
+    /// so it must be cheap.
     fn approximate_bytes(&self) -> u64 {
         0
     }
 }
 
-/// Builds a doc test from one template, so that a test that must not compile differs from the compiling one in a single line.
+/// Builds a doc test from one template, so that a test that must not compile differs from the compiling one
+/// in a single line.
 macro_rules! example {
     ($attributes:literal, $in_load:literal, $in_work:literal, $in_handler:literal) => {
         concat!(

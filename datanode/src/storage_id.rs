@@ -1,12 +1,12 @@
-//! A random storage id that is kept in the directory that it names.
+//! [`StorageId`]: a random id that is stored in the directory that it identifies.
 //!
-//! A path is not an id: two containers can have different disks at the same path. The id is kept in the file `storage`, in one of
-//! three forms:
+//! A path cannot serve as an id, because two containers can have different disks at the same path. The id is
+//! kept in the file `storage`, in one of three forms:
 //!
 //! | content | written by | meaning |
 //! | --- | --- | --- |
 //! | 32 hexadecimal digits, then `INODE-BIRTH` | the first process | the id, and the file that it was written to. A copy of the file gets another id |
-//! | 32 hexadecimal digits | an operator | the id, also if the file is a copy |
+//! | 32 hexadecimal digits | an operator | the id, even if the file is a copy |
 //! | `name TEXT` | an operator | an id that the storage had before it used this file |
 
 use std::fs::{File, Metadata};
@@ -51,11 +51,13 @@ pub struct StorageId {
 }
 
 impl StorageId {
-    /// Returns the id that is kept in `directory`. The first call creates the directory and a random id, durably. Processes that race
-    /// get the same id, and none waits for another. This call blocks on the file system.
+    /// Returns the id stored in `directory`. The first call durably creates the directory and a random id.
+    ///
+    /// Processes that race get the same id, and none waits for another. This call does blocking file I/O.
     ///
     /// # Errors
-    /// The directory cannot be used, or the file is damaged ([`ErrorKind::InvalidData`]). A damaged file is never replaced.
+    /// Fails if the directory cannot be used, or with [`ErrorKind::InvalidData`] if the id file is damaged. A
+    /// damaged file is never replaced.
     pub fn open(directory: impl AsRef<Path>) -> Result<StorageId> {
         let directory = directory.as_ref();
         if StorageId::read(directory)?.is_none() {
@@ -81,16 +83,18 @@ impl StorageId {
             Err(error) => return Err(with_path(&path, &error)),
         };
         let is_local = is_local(directory.as_ref());
-        let (id, copy_of) = match parse(&bytes).ok_or_else(|| damaged(&path))? {
-            Content::Name(name) => (name, None),
+        let (id, copy_of) = match parse(&bytes).ok_or_else(|| damaged_file_error(&path))? {
+            IdFileContent::Name(name) => (name, None),
             // Inode numbers are stable on local file systems only.
-            Content::Random(id, Some(written)) if is_local && !written.matches(FileId::of(&metadata)) => {
+            IdFileContent::Random(id, Some(written))
+                if is_local && !written.matches(FileId::from_metadata(&metadata)) =>
+            {
                 // Derived without a write, so that all processes on the copy agree.
-                let FileId { inode, birth } = FileId::of(&metadata);
+                let FileId { inode, birth } = FileId::from_metadata(&metadata);
                 let own = id ^ (u128::from(inode) << 64) ^ u128::from(birth);
                 (format!("{own:032x}"), Some(format!("{id:032x}")))
             }
-            Content::Random(id, _) => (format!("{id:032x}"), None),
+            IdFileContent::Random(id, _) => (format!("{id:032x}"), None),
         };
         let instance = boot_id().filter(|_| is_local).map(|boot| format!("{boot}/{}", metadata.dev()));
         Ok(Some(StorageId { id, instance, is_local, copy_of }))
@@ -98,7 +102,7 @@ impl StorageId {
 }
 
 /// The content of a valid file.
-enum Content {
+enum IdFileContent {
     Random(u128, Option<FileId>),
     Name(String),
 }
@@ -112,7 +116,7 @@ struct FileId {
 }
 
 impl FileId {
-    fn of(metadata: &Metadata) -> FileId {
+    fn from_metadata(metadata: &Metadata) -> FileId {
         let birth = metadata.created().ok().and_then(|time| time.duration_since(UNIX_EPOCH).ok());
         let birth = birth.and_then(|time| u64::try_from(time.as_nanos()).ok()).unwrap_or(0);
         FileId { inode: metadata.ino(), birth }
@@ -135,13 +139,13 @@ fn read_file(path: &Path) -> Result<(Vec<u8>, Metadata)> {
     Ok((bytes, metadata))
 }
 
-fn parse(bytes: &[u8]) -> Option<Content> {
+fn parse(bytes: &[u8]) -> Option<IdFileContent> {
     let text = str::from_utf8(bytes).ok().filter(|text| text.len() as u64 <= MAX_FILE_BYTES)?;
     // Some editors add a byte order mark.
     let text = text.trim_start_matches('\u{feff}').trim();
     if let Some(name) = text.strip_prefix("name ") {
         let storage = Storage { id: name.trim().to_owned(), fences: false };
-        return storage.violation().is_none().then_some(Content::Name(storage.id));
+        return storage.id_violation().is_none().then_some(IdFileContent::Name(storage.id));
     }
     let mut words = text.split_whitespace();
     let digits = words.next().filter(|id| id.len() == 32 && id.bytes().all(|it| it.is_ascii_hexdigit()))?;
@@ -153,7 +157,7 @@ fn parse(bytes: &[u8]) -> Option<Content> {
         None => None,
     };
     let id = u128::from_str_radix(digits, 16).ok()?;
-    words.next().is_none().then_some(Content::Random(id, written))
+    words.next().is_none().then_some(IdFileContent::Random(id, written))
 }
 
 /// Creates the file, unless another process does so first. No reader sees a partial file.
@@ -161,7 +165,7 @@ fn create(directory: &Path) -> Result<()> {
     create_durably(directory)?;
     let draft = directory.join(format!("{FILE}.{:016x}.new", rand::random::<u64>()));
     let linked = File::create_new(&draft).and_then(|mut file| {
-        let FileId { inode, birth } = FileId::of(&file.metadata()?);
+        let FileId { inode, birth } = FileId::from_metadata(&file.metadata()?);
         file.write_all(format!("{:032x}\n{inode}-{birth}\n", rand::random::<u128>()).as_bytes())?;
         file.sync_all()?;
         // Unlike a rename, a link fails if the name exists.
@@ -170,12 +174,12 @@ fn create(directory: &Path) -> Result<()> {
             Ok(()) | Err(_) => Ok(()),
         }
     });
-    // A draft that is left behind is never read.
+    // Ignoring a failure is safe, because a leftover temporary file is never read.
     let _ = std::fs::remove_file(&draft);
     linked
 }
 
-fn damaged(path: &Path) -> Error {
+fn damaged_file_error(path: &Path) -> Error {
     let path = path.display();
     let message = format!(
         "{path} does not hold a storage id (32 hexadecimal digits, or `name ID`). `metactl node list -o json` shows the id that the \

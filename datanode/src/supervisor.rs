@@ -1,13 +1,12 @@
-//! A small parent that knows when its worker has ended, and says so.
+//! [`Supervisor`]: a parent process that restarts a datanode and reports each of its exits to metasrv.
 //!
-//! A datanode that is killed takes the answer to "does it still write?" with it, and metasrv would have to wait for its
-//! lease. Its parent knows: once the kernel has given it the worker's exit status, no thread of the worker runs any more.
-//! So the parent chooses the worker's incarnation, starts it, reaps it, certifies its end to metasrv's leader, and starts
-//! the next one under a new incarnation.
+//! metasrv cannot know whether a silent datanode is still writing, so it normally waits for the lease to
+//! expire. A parent process can know: once it has the worker's exit status, none of the worker's threads is
+//! running. The supervisor chooses the worker's incarnation, starts and reaps the worker, sends an exit
+//! certificate to the metasrv leader, and starts the next worker with a new incarnation.
 //!
-//! The parent does nothing else, so that there is little that could end it. If it ends all the same, the kernel kills the
-//! worker ([`end_with_parent`]): nobody would certify its end otherwise, nor start it again. The kernel watches the parent's
-//! **thread**: run a supervisor on a runtime of one thread.
+//! The supervisor does nothing else, so that it is unlikely to fail. If it does exit, the kernel kills the
+//! worker ([`end_with_parent`]), which would otherwise run with no process to certify its exit or restart it.
 
 use std::io::{Error, Result};
 use std::os::unix::process::ExitStatusExt as _;
@@ -26,48 +25,61 @@ use tokio::signal::unix::{Signal as Signals, SignalKind, signal};
 use tokio::task::JoinSet;
 
 use crate::clock::SystemClock;
-use crate::directory::installation_in;
-use crate::heartbeat_task::new_incarnation;
+use crate::directory::read_installation;
+use crate::heartbeat::task::new_incarnation;
 
-/// Waits before a worker is started again. The first is too short to be noticed beside a failover; the last one keeps a
-/// worker that cannot start from being a load.
-const RESTART: BackOff = BackOff { first: Duration::from_millis(100), most: Duration::from_secs(5) };
+/// Delays before restarting a worker. The first is negligible next to a failover. The maximum limits the load
+/// from a worker that cannot start.
+const RESTART_BACKOFF: BackOff = BackOff { first: Duration::from_millis(100), most: Duration::from_secs(5) };
 
-/// A worker that ran for so long did start: the waits begin anew.
-const STEADY: Duration = Duration::from_secs(10);
+/// Run time after which a worker counts as started successfully, which resets the restart back-off.
+const STABLE_RUN_TIME: Duration = Duration::from_secs(10);
 
-/// So long a certificate is worth telling: any lease is over by then, and with it all that a certificate is good for.
-const WORTH_TELLING: Duration = Duration::from_secs(60);
+/// Time limit for delivering an exit certificate. All leases have expired by then, so a later delivery would
+/// be useless.
+const CERTIFY_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A parent that was told to end takes so long for its last certificate.
-const FAREWELL: Duration = Duration::from_secs(2);
+/// Time that an exiting supervisor waits for its last exit certificates to be delivered.
+const FINAL_CERTIFY_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Certificates under way. A worker that ends more often than metasrv answers is not waited for on each of them.
-const CERTIFICATES: usize = 8;
+/// Maximum number of exit certificates in flight. Below this limit, a restart does not wait for metasrv's
+/// response.
+const MAX_PENDING_CERTIFICATES: usize = 8;
 
-/// Ties this process to its parent: from now on the kernel ends it when the parent ends. To be called by a worker before
-/// anything else is done; `parent` is the supervisor's process id, as the worker was told.
+/// Makes the kernel kill this process when its parent exits.
+///
+/// A supervised worker must call this before anything else. `parent` is the supervisor's process id, which
+/// the supervisor passes to the worker, for example as an argument.
 ///
 /// # Errors
-/// The parent has ended already, or the kernel does not tie.
+/// Fails if the parent has already exited, or the kernel rejects the request.
 pub fn end_with_parent(parent: u32) -> Result<()> {
     set_parent_process_death_signal(Some(Signal::KILL)).map_err(|error| {
         Error::other(format!("the kernel does not tie this process to its parent: {error}"))
     })?;
-    // If the parent was gone before the line above, there is nobody left whose end would end this process.
-    let is_there = getppid().is_some_and(|it| u32::try_from(it.as_raw_nonzero().get()) == Ok(parent));
-    if is_there { Ok(()) } else { Err(Error::other("the supervisor ended while this process was started")) }
+    // The kernel sends no signal for a parent that exited before the death signal was set.
+    let is_parent_alive = getppid().is_some_and(|it| u32::try_from(it.as_raw_nonzero().get()) == Ok(parent));
+    if is_parent_alive {
+        Ok(())
+    } else {
+        Err(Error::other("the supervisor ended while this process was started"))
+    }
 }
 
-/// Keeps the process of a datanode running, so that its regions are writable again at once when it is killed: nobody has to wait
-/// for its lease.
+/// Runs a datanode as a child process and restarts it whenever it exits, until SIGTERM or SIGINT. Returns the
+/// last worker's exit status.
 ///
-/// `command` starts a worker, which gives the incarnation to its
-/// [`HeartbeatTaskOptions`](crate::HeartbeatTaskOptions::incarnation) and calls [`end_with_parent`] first of all. `client` has the
-/// node's cluster and id.
+/// Each exit is reported to metasrv, so the regions become writable again without waiting for their leases to
+/// expire. `client` must have the datanode's cluster id and node id. `command` builds the command for each
+/// worker. The worker must first call [`end_with_parent`], and set
+/// [`HeartbeatTaskOptions::incarnation`](crate::HeartbeatTaskOptions::incarnation) to the value that
+/// `command` received.
+///
+/// Run this on a single-threaded runtime: the kernel kills the worker when the **thread** that started it
+/// exits. For more options, use [`Supervisor`].
 ///
 /// # Errors
-/// A worker cannot be started.
+/// Fails if a worker cannot be started.
 pub async fn supervise(
     client: MetaClient,
     command: impl FnMut(Incarnation) -> Command,
@@ -75,66 +87,73 @@ pub async fn supervise(
     Supervisor::new(client).run(command).await
 }
 
-/// [`supervise`], with more said.
+/// Runs a datanode as a child process, restarts it, and reports its exits to metasrv. This is the
+/// configurable form of [`supervise`], and has the same requirements.
 pub struct Supervisor {
     client: MetaClient,
-    data: Option<PathBuf>,
-    last: Vec<i32>,
+    data_path: Option<PathBuf>,
+    fatal_exit_codes: Vec<i32>,
 }
 
 impl Supervisor {
-    /// For the node that this client has the cluster and the id of.
+    /// Creates a supervisor for the datanode whose cluster id and node id `client` has.
     pub fn new(client: MetaClient) -> Supervisor {
-        Supervisor { client, data: None, last: Vec::new() }
+        Supervisor { client, data_path: None, fatal_exit_codes: Vec::new() }
     }
 
-    /// The worker's [`DataDirectory`](crate::DataDirectory): it says which installation a certificate is for.
+    /// Sets the path of the worker's [`DataDirectory`](crate::DataDirectory). The supervisor reads the
+    /// installation id for its exit reports from there.
     pub fn data_directory(self, path: impl Into<PathBuf>) -> Supervisor {
-        Supervisor { data: Some(path.into()), ..self }
+        Supervisor { data_path: Some(path.into()), ..self }
     }
 
-    /// A worker that ends with one of these exit codes is not started again: its settings are wrong, say, or a newer process of its
-    /// node runs elsewhere, and two of them must not fight for ever.
+    /// Sets the exit codes after which the worker is not restarted.
+    ///
+    /// Use this for invalid settings, and for a worker that a newer process of the same node has superseded.
+    /// Otherwise two supervisors would keep superseding each other's workers.
     pub fn gives_up_after(self, exit_codes: impl IntoIterator<Item = i32>) -> Supervisor {
-        Supervisor { last: exit_codes.into_iter().collect(), ..self }
+        Supervisor { fatal_exit_codes: exit_codes.into_iter().collect(), ..self }
     }
 
-    /// Keeps a worker running until SIGTERM or SIGINT, which it passes on. Returns how the last one ended.
+    /// Keeps a worker running until SIGTERM or SIGINT, which is forwarded to the worker, or until an exit
+    /// code from [`gives_up_after`](Self::gives_up_after). Returns the last worker's exit status.
     ///
     /// # Errors
-    /// A worker cannot be started.
+    /// Fails if a worker cannot be started.
     pub async fn run(&self, mut command: impl FnMut(Incarnation) -> Command) -> Result<ExitStatus> {
-        let mut stop =
-            Stop { terminate: signal(SignalKind::terminate())?, interrupt: signal(SignalKind::interrupt())? };
+        let mut stop = StopSignals {
+            terminate: signal(SignalKind::terminate())?,
+            interrupt: signal(SignalKind::interrupt())?,
+        };
         let mut certificates = JoinSet::new();
-        let mut waits = RESTART.start();
+        let mut waits = RESTART_BACKOFF.start();
         loop {
             let incarnation = new_incarnation();
             let started = SystemClock.now();
-            let mut worker = start(command(incarnation))?;
+            let mut worker = spawn_worker(command(incarnation))?;
             tracing::info!(pid = worker.id(), node_epoch = incarnation.epoch, "worker started");
-            let (status, stopped) = reap(&mut worker, &mut stop).await?;
+            let (status, stopped) = wait_for_worker(&mut worker, &mut stop).await?;
             let ran = SystemClock.now().since(started);
             tracing::warn!(%status, ?ran, node_epoch = incarnation.epoch, "worker ended");
 
-            while certificates.len() >= CERTIFICATES {
+            while certificates.len() >= MAX_PENDING_CERTIFICATES {
                 certificates.join_next().await;
             }
             while certificates.try_join_next().is_some() {}
-            certificates.spawn(certify(self.client.clone(), self.certificate(incarnation, status)));
-            if stopped || status.code().is_some_and(|code| self.last.contains(&code)) {
-                farewell(certificates).await;
+            certificates.spawn(certify_exit(self.client.clone(), self.certificate(incarnation, status)));
+            if stopped || status.code().is_some_and(|code| self.fatal_exit_codes.contains(&code)) {
+                flush_certificates(certificates).await;
                 return Ok(status);
             }
-            if ran >= STEADY {
-                waits = RESTART.start();
+            if ran >= STABLE_RUN_TIME {
+                waits = RESTART_BACKOFF.start();
             }
             let wait = waits.next_wait();
             tracing::info!(?wait, "the worker is started again");
             tokio::select! {
                 biased;
-                _ = stop.asked() => {
-                    farewell(certificates).await;
+                _ = stop.recv() => {
+                    flush_certificates(certificates).await;
                     return Ok(status);
                 }
                 () = tokio::time::sleep(wait) => {}
@@ -148,7 +167,7 @@ impl Supervisor {
             Some(signal) => How::Signal(number(signal)),
             None => How::ExitCode(number(status.code().unwrap_or(0))),
         };
-        let installation = self.data.as_deref().map_or(Ok(0), installation_in);
+        let installation = self.data_path.as_deref().map_or(Ok(0), read_installation);
         CertifyEndRequest {
             cluster_id: self.client.config().cluster_id,
             node_id: self.client.config().member_id,
@@ -160,14 +179,14 @@ impl Supervisor {
     }
 }
 
-/// The signals that end a supervisor, passed on to its worker.
-struct Stop {
+/// The signals that stop a supervisor. Each is forwarded to the worker.
+struct StopSignals {
     terminate: Signals,
     interrupt: Signals,
 }
 
-impl Stop {
-    async fn asked(&mut self) -> Signal {
+impl StopSignals {
+    async fn recv(&mut self) -> Signal {
         tokio::select! {
             _ = self.terminate.recv() => Signal::TERM,
             _ = self.interrupt.recv() => Signal::INT,
@@ -175,27 +194,29 @@ impl Stop {
     }
 }
 
-/// Gives the last certificates a moment.
-async fn farewell(mut certificates: JoinSet<()>) {
-    let told = async { while certificates.join_next().await.is_some() {} };
-    if tokio::time::timeout(FAREWELL, told).await.is_err() {
+/// Waits up to [`FINAL_CERTIFY_TIMEOUT`] for the exit certificates that are still in flight.
+async fn flush_certificates(mut certificates: JoinSet<()>) {
+    let delivered = async { while certificates.join_next().await.is_some() {} };
+    if tokio::time::timeout(FINAL_CERTIFY_TIMEOUT, delivered).await.is_err() {
         tracing::warn!("metasrv was not told that the worker has ended; its lease decides");
     }
 }
 
-fn start(command: Command) -> Result<Child> {
+fn spawn_worker(command: Command) -> Result<Child> {
     tokio::process::Command::from(command)
-        // A terminal's Ctrl-C is for the parent, which passes it on; twice would mean: at once.
+        // A separate process group keeps a terminal's Ctrl-C from reaching the worker twice, directly and
+        // through the supervisor. A second signal would make the worker exit immediately.
         .process_group(0)
         .kill_on_drop(true)
         .spawn()
         .map_err(|error| Error::new(error.kind(), format!("the worker cannot be started: {error}")))
 }
 
-/// Waits until the worker has ended, passing signals on; says whether there was one.
-async fn reap(worker: &mut Child, stop: &mut Stop) -> Result<(ExitStatus, bool)> {
+/// Waits for the worker to exit, and forwards stop signals to it. Returns its exit status and whether a
+/// signal was forwarded.
+async fn wait_for_worker(worker: &mut Child, stop: &mut StopSignals) -> Result<(ExitStatus, bool)> {
     let mut stopped = false;
-    // It has an id until its end was seen, and nobody else has that id before.
+    // The process id cannot be reused before the worker is reaped.
     let pid = worker.id().and_then(|id| Pid::from_raw(i32::try_from(id).ok()?));
     loop {
         tokio::select! {
@@ -204,10 +225,10 @@ async fn reap(worker: &mut Child, stop: &mut Stop) -> Result<(ExitStatus, bool)>
                 let status = ended.map_err(|error| Error::new(error.kind(), format!("the worker: {error}")))?;
                 return Ok((status, stopped));
             }
-            signal = stop.asked() => {
+            signal = stop.recv() => {
                 stopped = true;
                 if let Some(pid) = pid {
-                    // It may have ended in this moment.
+                    // An error only means that the worker has just exited.
                     let _ = kill_process(pid, signal);
                 }
             }
@@ -215,9 +236,9 @@ async fn reap(worker: &mut Child, stop: &mut Stop) -> Result<(ExitStatus, bool)>
     }
 }
 
-async fn certify(client: MetaClient, certificate: CertifyEndRequest) {
+async fn certify_exit(client: MetaClient, certificate: CertifyEndRequest) {
     let node_epoch = certificate.node_epoch;
-    match client.certify_end(&certificate, WORTH_TELLING).await {
+    match client.certify_end(&certificate, CERTIFY_TIMEOUT).await {
         Ok(response) => tracing::info!(
             node_epoch,
             term = response.term,

@@ -1,8 +1,8 @@
-//! [`TestMetasrv`]: a metasrv inside your unit test, without etcd, sockets or waiting. Needs the feature `testing`.
+//! [`TestMetasrv`]: a metasrv for unit tests, without etcd, sockets or delays. Needs the feature `testing`.
 //!
-//! Your [`RegionServer`] runs under the real SDK, which speaks gRPC through memory. Leases, placement, failure detection, failover and
-//! migration are decided by `metasrv-core`, as in the server, with its default timing. Time is Tokio's paused clock: it moves only
-//! while the test waits, and then at once.
+//! Your [`RegionServer`] runs under the real SDK, over in-memory gRPC. As in the server, `metasrv-core`
+//! decides leases, placement, failure detection, failover and migration, with its default timing. Tests run
+//! on Tokio's paused clock, which jumps ahead whenever all tasks wait.
 //!
 //! ```
 //! # use std::{sync::Arc, time::Duration};
@@ -34,9 +34,9 @@
 //! # }
 //! ```
 //!
-//! It has one leader that never changes, and one cluster id. It has no renewal lane, no failover brake, no automatic sharding and no operator calls.
-//! It does not check or undo take-overs, and a directory lock proves nothing to it.
-//! Calls that it does not serve fail with `UNIMPLEMENTED`.
+//! The test metasrv has one fixed leader and one cluster id. It has no UDP renewal, failover brake, automatic
+//! sharding or operator calls. It does not check or undo take-overs, and ignores directory locks. Unsupported
+//! calls fail with `UNIMPLEMENTED`.
 
 mod heartbeat;
 mod leader;
@@ -58,18 +58,20 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
 use crate::{HeartbeatTask, HeartbeatTaskOptions, RegionServer};
-use leader::{Leader, TICK};
+use leader::{Leader, TICK_INTERVAL};
 use services::{ADDR, Shared};
 
-/// Virtual time after which a step has failed: longer than a migration takes to give up.
-const PATIENCE: Duration = Duration::from_secs(180);
+/// Virtual time after which a test step fails. It exceeds the time that a migration takes to abort.
+const STEP_TIMEOUT: Duration = Duration::from_secs(180);
 
-/// Why a step of a test did not succeed. It quotes the last error of your [`RegionServer`], if there was one.
+/// The failure of a test step. The message includes the last error of your [`RegionServer`], if there was
+/// one.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("{0}")]
 pub struct TestError(String);
 
-/// See the [module](self). Ends when it is dropped.
+/// An in-process metasrv for unit tests, which stops when it is dropped. The [module documentation](self) has
+/// an example.
 pub struct TestMetasrv {
     shared: Shared,
     dialer: Dialer,
@@ -77,27 +79,29 @@ pub struct TestMetasrv {
 }
 
 impl TestMetasrv {
-    /// Starts without nodes or regions. Call it in a `#[tokio::test(start_paused = true)]`; otherwise it runs in real time.
+    /// Starts a metasrv without nodes or regions. Call this in a `#[tokio::test(start_paused = true)]`;
+    /// otherwise it runs in real time.
     pub fn start() -> TestMetasrv {
         let (shared, mut tasks) = (Shared::new(), JoinSet::new());
         let dialer = services::serve(&shared, &mut tasks);
         TestMetasrv { shared, dialer, _tasks: tasks }
     }
 
-    /// Settings for a client that reaches this metasrv.
+    /// Returns the configuration for a client of this metasrv.
     pub fn config(&self, role: Role, id: u64) -> MetaClientConfig {
         MetaClientConfig { dialer: self.dialer.clone(), ..MetaClientConfig::new([ADDR], role, id) }
     }
 
-    /// A frontend's client, for routers and route caches.
+    /// Returns a client with the frontend role, for routers and route caches.
     ///
     /// # Errors
-    /// As of [`MetaClient::try_new`].
+    /// As for [`MetaClient::try_new`].
     pub fn frontend(&self) -> Result<MetaClient, ConfigError> {
         MetaClient::try_new(self.config(Role::Frontend, 0))
     }
 
-    /// Starts a datanode with the address `datanode-ID:1`. Drop the task to crash it; use the id again to restart it.
+    /// Starts a datanode with the address `datanode-ID:1`. Drop the task to crash it; use the id again to
+    /// restart it.
     ///
     /// # Errors
     /// The id is 0, or the node is [disconnected](TestMetasrv::disconnect).
@@ -106,18 +110,19 @@ impl TestMetasrv {
         self.datanode_with(HeartbeatTaskOptions::new(client, format!("datanode-{id}:1"), server)).await
     }
 
-    /// The same with your own options, whose client is made of [`TestMetasrv::config`].
+    /// Like [`TestMetasrv::datanode`], with your own options. Build their client from
+    /// [`TestMetasrv::config`].
     ///
     /// # Errors
     /// The options are invalid, or the node does not connect.
     pub async fn datanode_with(&self, options: HeartbeatTaskOptions) -> Result<HeartbeatTask, TestError> {
         let task = HeartbeatTask::with_clock(options, Arc::new(self.shared.clock)).map_err(failed)?;
         task.start();
-        self.until("the datanode to connect", |_| (task.streams() > 0).then_some(())).await?;
+        self.wait_until("the datanode to connect", |_| (task.streams() > 0).then_some(())).await?;
         Ok(task)
     }
 
-    /// Creates regions on the datanodes with the fewest, and waits until they are writable.
+    /// Creates `count` regions on the datanodes with the fewest regions, and waits until they are writable.
     ///
     /// # Errors
     /// There is no datanode, or a region does not open.
@@ -125,20 +130,21 @@ impl TestMetasrv {
         self.change(|leader| leader.create_regions(count, None)).await
     }
 
-    /// Creates a keyspace of key ranges that meet at `bounds`, and returns its writable regions in key order.
+    /// Creates a range keyspace that is split at `bounds`, and returns its writable regions in key order.
     ///
     /// # Errors
-    /// Name or bounds are invalid, no datanode [takes ranges](RegionServer::takes_ranges), or a region does not open.
+    /// The name or the bounds are invalid, no datanode [takes ranges](RegionServer::takes_ranges), or a
+    /// region does not open.
     pub async fn create_keyspace(&self, name: &str, bounds: &[&[u8]]) -> Result<Vec<RegionId>, TestError> {
         let bounds = bounds.iter().map(|bound| bound.to_vec()).collect();
         let request = CreateKeyspaceRequest { name: name.to_owned(), bounds, ..Default::default() };
         self.change(|leader| leader.create_keyspace(request)).await
     }
 
-    /// The same for a hash keyspace of so many regions.
+    /// Creates a hash keyspace with the given number of regions, and returns them once they are writable.
     ///
     /// # Errors
-    /// As of [`TestMetasrv::create_keyspace`].
+    /// As for [`TestMetasrv::create_keyspace`].
     pub async fn create_hash_keyspace(&self, name: &str, regions: u32) -> Result<Vec<RegionId>, TestError> {
         let request =
             CreateKeyspaceRequest { name: name.to_owned(), hashed: true, regions, ..Default::default() };
@@ -154,10 +160,10 @@ impl TestMetasrv {
         self.writable(&[region, right]).await.map(|()| right)
     }
 
-    /// Gives the keys of `right` to its neighbour `left`.
+    /// Merges the region `right` into its neighbour `left`, and waits until `left` is writable.
     ///
     /// # Errors
-    /// They are not writable neighbours on one datanode, or the merged region does not open.
+    /// The regions are not writable neighbours on one datanode, or the merged region does not open.
     pub async fn merge(&self, left: RegionId, right: RegionId) -> Result<(), TestError> {
         self.shared.with(|leader| leader.merge(left, right)).map_err(TestError)?;
         self.writable(&[left]).await
@@ -166,61 +172,67 @@ impl TestMetasrv {
     /// Migrates a region, and waits until datanode `to` can write to it.
     ///
     /// # Errors
-    /// The migration cannot begin, or was undone.
+    /// The migration cannot begin, or was rolled back.
     pub async fn move_region(&self, region: RegionId, to: u64) -> Result<(), TestError> {
         self.shared.with(|leader| leader.migrate(region, NodeId(to))).map_err(TestError)?;
-        match self.until("the migration", |leader| leader.migrated.remove(&region)).await? {
+        match self.wait_until("the migration", |leader| leader.migrated.remove(&region)).await? {
             End::Done => self.writable(&[region]).await,
             End::Undone(why) => Err(self.failure(format!("region {region} did not move: {why}"))),
         }
     }
 
-    /// Lets time pass. Heartbeats, failovers and your own timers run meanwhile.
+    /// Advances the virtual clock by `time`. Heartbeats, failovers and your own timers run meanwhile.
     pub async fn advance(&self, time: Duration) {
         sleep(time).await;
     }
 
-    /// Drops all heartbeats and instructions between metasrv and a datanode. After 5 s its leases end, and its regions fail over.
+    /// Drops all heartbeats and instructions between metasrv and a datanode. After 5 s its leases end, and
+    /// its regions fail over.
     pub fn disconnect(&self, node: u64) {
         self.shared.with(|leader| leader.link(NodeId(node)).is_cut = true);
     }
 
-    /// Undoes [`disconnect`](TestMetasrv::disconnect), and loses no more messages of this datanode.
+    /// Undoes [`disconnect`](TestMetasrv::disconnect), and cancels any pending message loss for this
+    /// datanode.
     pub fn reconnect(&self, node: u64) {
         self.shared.with(|leader| *leader.link(NodeId(node)) = Default::default());
     }
 
-    /// Loses the next answers to a datanode's heartbeats. metasrv still hears the node, so its leases end and nothing moves.
+    /// Drops the next `count` responses to a datanode's heartbeats. metasrv still receives the heartbeats, so
+    /// the node's leases can expire without a failover.
     pub fn lose_answers(&self, node: u64, count: u32) {
         self.shared.with(|leader| leader.link(NodeId(node)).answers_to_lose = count);
     }
 
-    /// Loses a datanode's next replies to instructions. metasrv repeats those whose reply it needs.
+    /// Drops a datanode's next `count` replies to instructions. metasrv resends an instruction if it needs
+    /// the reply.
     pub fn lose_replies(&self, node: u64, count: u32) {
         self.shared.with(|leader| leader.link(NodeId(node)).replies_to_lose = count);
     }
 
-    /// As `metactl fencing on`: datanodes whose storage fences write until it refuses them.
+    /// Enables fencing, like `metactl fencing on`. Datanodes whose storage fences then keep writing until the
+    /// storage refuses them.
     pub fn enable_fencing(&self) {
         self.shared.with(|leader| leader.fencing = true);
     }
 
-    /// The datanode that a region is routed to, and its epoch. `None`: there is no such region.
+    /// Returns the id of the region's datanode and the region's epoch, or `None` if the region does not
+    /// exist.
     pub fn route(&self, region: RegionId) -> Option<(u64, Epoch)> {
         self.shared.with(|leader| leader.regions.get(&region).map(|it| (it.led.node.0, it.led.epoch)))
     }
 
-    /// Waits until metasrv has leased these regions under their present routes.
+    /// Waits until metasrv has granted leases for `regions` under their current routes.
     ///
     /// # Errors
-    /// That does not happen within three virtual minutes.
+    /// A region gets no lease within three minutes of virtual time.
     pub async fn writable(&self, regions: &[RegionId]) -> Result<(), TestError> {
         for region in regions {
             let what = format!("region {region} to become writable");
-            self.until(&what, |leader| leader.is_writable(*region).then_some(())).await?;
+            self.wait_until(&what, |leader| leader.is_writable(*region).then_some(())).await?;
         }
-        // The last lease may be on its way.
-        sleep(TICK).await;
+        // The response with the last lease may not have reached the datanode yet.
+        sleep(TICK_INTERVAL).await;
         Ok(())
     }
 
@@ -232,15 +244,19 @@ impl TestMetasrv {
         self.writable(&regions).await.map(|()| regions)
     }
 
-    async fn until<T>(&self, what: &str, look: impl Fn(&mut Leader) -> Option<T>) -> Result<T, TestError> {
+    async fn wait_until<T>(
+        &self,
+        what: &str,
+        check: impl Fn(&mut Leader) -> Option<T>,
+    ) -> Result<T, TestError> {
         let began = Instant::now();
-        while began.elapsed() < PATIENCE {
-            if let Some(found) = self.shared.with(&look) {
+        while began.elapsed() < STEP_TIMEOUT {
+            if let Some(found) = self.shared.with(&check) {
                 return Ok(found);
             }
-            sleep(TICK).await;
+            sleep(TICK_INTERVAL).await;
         }
-        Err(self.failure(format!("waited {PATIENCE:?} for {what}")))
+        Err(self.failure(format!("waited {STEP_TIMEOUT:?} for {what}")))
     }
 
     fn failure(&self, what: String) -> TestError {

@@ -1,4 +1,4 @@
-//! The binary `metasrv`: see `command`.
+//! Entry point of the `metasrv` binary. The subcommands are in the `command` module.
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;

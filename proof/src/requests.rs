@@ -6,8 +6,9 @@
 //!
 //! The mistakes are those of a storage, of the datanode's shell, and of whoever says where a region may go. What reads have to do is in `fencing/`.
 
-use stateright::{Model, Property};
+use stateright::Property;
 
+use crate::model::{Bounded, Specification};
 use crate::slip::Slip;
 
 /// Epochs that there are at most, and none; and processes: states have one size.
@@ -26,14 +27,8 @@ pub struct Bounds {
     pub compares: bool,
 }
 
-/// The model, within bounds.
-#[derive(Clone, Debug)]
-pub struct Requests {
-    /// How far it goes.
-    pub bounds: Bounds,
-    /// The mistake that is in it.
-    pub slip: Option<Slip>,
-}
+/// The model of late requests.
+pub type Requests = Bounded<Bounds>;
 
 /// A write: its epoch, and its number there. It replaces the one before it; (0, 0): nothing was written.
 type Write = (u8, u8);
@@ -141,16 +136,16 @@ impl World {
     }
 }
 
-impl Model for Requests {
-    type State = World;
-    type Action = Step;
+impl Specification for Bounds {
+    type World = World;
+    type Step = Step;
 
-    fn init_states(&self) -> Vec<World> {
+    fn initial_worlds(_: &Requests) -> Vec<World> {
         vec![World::default()]
     }
 
-    fn actions(&self, _: &World, steps: &mut Vec<Step>) {
-        for process in 1..=if self.makes(Slip::LeavesItsStorage) { ELSEWHERE } else { ELSEWHERE - 1 } {
+    fn steps(model: &Requests, _: &World, steps: &mut Vec<Step>) {
+        for process in 1..=if model.makes(Slip::LeavesItsStorage) { ELSEWHERE } else { ELSEWHERE - 1 } {
             steps.extend([
                 Step::Gives { to: process },
                 Step::Raises(process),
@@ -163,18 +158,16 @@ impl Model for Requests {
             ]);
         }
         // What a storage has made durable is there when it starts again: that is no step.
-        if self.makes(Slip::RaiseIsForgotten) {
+        if model.makes(Slip::RaiseIsForgotten) {
             steps.push(Step::StorageRestarts);
         }
     }
 
-    fn next_state(&self, world: &World, step: Step) -> Option<World> {
-        let mut next = world.clone();
-        self.take(&mut next, step)?;
-        (next != *world).then_some(next)
+    fn apply(model: &Requests, world: &mut World, step: Step) -> Option<()> {
+        model.take(world, step)
     }
 
-    fn properties(&self) -> Vec<Property<Requests>> {
+    fn properties(_: &Requests) -> Vec<Property<Requests>> {
         vec![
             Property::always("what was acknowledged is found by every later leader", |_, world: &World| {
                 let mut leaders = world.processes.iter().filter(|process| process.at == At::Leads);
@@ -204,10 +197,6 @@ impl Model for Requests {
 }
 
 impl Requests {
-    fn makes(&self, slip: Slip) -> bool {
-        self.slip == Some(slip)
-    }
-
     /// A datanode that writes by its lease only, and never tells the storage its epoch.
     fn is_unfenced(&self, process: u8) -> bool {
         self.makes(Slip::LeadsByLeaseOnly) && process == 2

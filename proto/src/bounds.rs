@@ -1,18 +1,19 @@
-//! Regions in the order of their first keys, so that the one of a key is found quickly.
+//! A cache-friendly index from keys to regions, sorted by start key.
 //!
-//! A frontend looks for the region of each key that it reads or writes. In a tree of byte strings that is a dozen and more places in memory, none of
-//! which is in a processor's cache where there are 100,000 regions. Here the first sixteen bytes of some hundred bounds stand side by side as numbers, and
-//! the strings themselves are looked at only where those are equal.
+//! A frontend looks up the region of every key that it reads or writes. With 100,000 regions, a lookup in a
+//! tree of byte strings costs a dozen or more cache misses. This index stores the first 16 bytes of each
+//! start key as integers in contiguous blocks, and compares full keys only when those prefixes are equal.
 
 use std::cmp::Ordering;
 
-/// Regions of a block. To insert one moves half of them, some kilobytes.
-const BLOCK: usize = 256;
+/// Maximum number of regions in a block. An insert shifts half of them on average, which is a few kilobytes.
+const MAX_BLOCK_REGIONS: usize = 256;
 
-/// The first sixteen bytes as a number, with zeros behind a shorter string. Unequal heads are in the order of their strings.
-type Head = [u64; 2];
+/// The first 16 bytes of a key as big-endian integers, padded with zeros. Unequal prefixes sort like their
+/// keys.
+type KeyPrefix = [u64; 2];
 
-fn head(bytes: &[u8]) -> Head {
+fn head(bytes: &[u8]) -> KeyPrefix {
     let mut padded = [[0; 8]; 2];
     for (half, bytes) in padded.iter_mut().zip(bytes.chunks(8)) {
         half.iter_mut().zip(bytes).for_each(|(to, byte)| *to = *byte);
@@ -20,55 +21,56 @@ fn head(bytes: &[u8]) -> Head {
     padded.map(u64::from_be_bytes)
 }
 
-/// Whoever keeps the strings.
-pub(crate) trait Starts {
-    /// The first key of a region that was inserted and not removed.
+/// Supplies the full start keys of regions, of which the index stores only prefixes.
+pub(crate) trait StartKeys {
+    /// Returns the start key of a region that is in the index.
     fn start(&self, region: u64) -> Option<&[u8]>;
 }
 
-/// See the module.
+/// The regions of one keyspace, sorted by start key.
 #[derive(Default, Debug)]
 pub(crate) struct Bounds {
-    /// None of them is empty.
+    /// Sorted blocks of regions. No block is empty.
     blocks: Vec<Block>,
-    /// The first head of each.
-    first: Vec<Head>,
+    /// The first key prefix of each block.
+    first: Vec<KeyPrefix>,
 }
 
 #[derive(Default, Debug)]
 struct Block {
-    heads: Vec<Head>,
+    heads: Vec<KeyPrefix>,
     regions: Vec<Region>,
 }
 
 #[derive(Debug)]
 struct Region {
     id: u64,
-    /// Of the range's end. A key with a lower one is before it.
-    end: Head,
+    /// Prefix of the range's end key. A key with a lower prefix is certainly before the end.
+    end: KeyPrefix,
 }
 
-/// The region that begins last of those that do not begin behind a key.
+/// The result of a lookup: the region with the greatest start key that is at most the searched key.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Found {
+pub(crate) struct BoundMatch {
     pub(crate) region: u64,
-    /// The key is before the end of its range for certain. Otherwise they have to be compared.
+    /// Whether the prefixes prove that the key is before the region's end. If not, the caller must compare
+    /// the full keys.
     pub(crate) is_before_end: bool,
 }
 
 impl Bounds {
-    pub(crate) fn find(&self, place: &[u8], starts: &impl Starts) -> Option<Found> {
+    pub(crate) fn find(&self, place: &[u8], starts: &impl StartKeys) -> Option<BoundMatch> {
         let key = head(place);
-        let (block, at) = self.behind(key, place, starts);
+        let (block, at) = self.upper_bound(key, place, starts);
         let region = self.blocks.get(block)?.regions.get(at.checked_sub(1)?)?;
-        Some(Found { region: region.id, is_before_end: key < region.end })
+        Some(BoundMatch { region: region.id, is_before_end: key < region.end })
     }
 
-    /// A region begins here, in the place of any other one that did.
-    pub(crate) fn insert(&mut self, start: &[u8], end: &[u8], id: u64, starts: &impl Starts) {
+    /// Inserts a region, replacing any region with the same start key.
+    pub(crate) fn insert(&mut self, start: &[u8], end: &[u8], id: u64, starts: &impl StartKeys) {
         let end = if end.is_empty() { [u64::MAX; 2] } else { head(end) };
         let (key, region) = (head(start), Region { id, end });
-        let (mut at_block, mut at) = self.behind(key, start, starts);
+        let (mut at_block, mut at) = self.upper_bound(key, start, starts);
         if self.blocks.is_empty() {
             self.blocks.push(Block::default());
             self.first.push(key);
@@ -80,9 +82,10 @@ impl Bounds {
             *known = region;
             return;
         }
-        if block.heads.len() >= BLOCK {
-            // Regions that come in their order leave full blocks behind them.
-            let half = if at == block.heads.len() { at } else { BLOCK / 2 };
+        if block.heads.len() >= MAX_BLOCK_REGIONS {
+            // An append starts a new block instead of halving this one, so that sorted inserts leave full
+            // blocks.
+            let half = if at == block.heads.len() { at } else { MAX_BLOCK_REGIONS / 2 };
             let next = Block { heads: block.heads.split_off(half), regions: block.regions.split_off(half) };
             self.first.insert(at_block + 1, next.heads.first().copied().unwrap_or(key));
             self.blocks.insert(at_block + 1, next);
@@ -99,9 +102,9 @@ impl Bounds {
         }
     }
 
-    /// This region does not begin here any more.
-    pub(crate) fn remove(&mut self, start: &[u8], id: u64, starts: &impl Starts) {
-        let (at_block, behind) = self.behind(head(start), start, starts);
+    /// Removes the entry at `start`, if it belongs to region `id`.
+    pub(crate) fn remove(&mut self, start: &[u8], id: u64, starts: &impl StartKeys) {
+        let (at_block, behind) = self.upper_bound(head(start), start, starts);
         let (Some(block), Some(at)) = (self.blocks.get_mut(at_block), behind.checked_sub(1)) else { return };
         if block.regions.get(at).is_none_or(|region| region.id != id) {
             return;
@@ -117,7 +120,7 @@ impl Bounds {
         }
     }
 
-    /// All of them, in their order.
+    /// Returns the ids of all regions in key order.
     pub(crate) fn regions(&self) -> impl Iterator<Item = u64> {
         self.blocks.iter().flat_map(|block| block.regions.iter().map(|region| region.id))
     }
@@ -126,8 +129,9 @@ impl Bounds {
         self.blocks.is_empty()
     }
 
-    /// Behind the last bound that is not behind this key: its block, and the place in that.
-    fn behind(&self, key: Head, place: &[u8], starts: &impl Starts) -> (usize, usize) {
+    /// Returns the block index and the offset just after the last start key that is at most `place`. `key` is
+    /// the prefix of `place`.
+    fn upper_bound(&self, key: KeyPrefix, place: &[u8], starts: &impl StartKeys) -> (usize, usize) {
         let blocks = count_up_to(&self.first, key, |at| self.blocks.get(at)?.is_up_to(0, place, starts));
         let at_block = blocks.saturating_sub(1);
         let in_it = |block: &Block| count_up_to(&block.heads, key, |at| block.is_up_to(at, place, starts));
@@ -136,14 +140,15 @@ impl Bounds {
 }
 
 impl Block {
-    /// Whether the bound here is not behind a key.
-    fn is_up_to(&self, at: usize, place: &[u8], starts: &impl Starts) -> Option<bool> {
+    /// Returns whether the start key at offset `at` is at most `place`.
+    fn is_up_to(&self, at: usize, place: &[u8], starts: &impl StartKeys) -> Option<bool> {
         Some(starts.start(self.regions.get(at)?.id)? <= place)
     }
 }
 
-/// How many of these bounds are not behind a key. The strings are compared only where heads are equal: they are elsewhere in memory.
-fn count_up_to(heads: &[Head], key: Head, is_up_to: impl Fn(usize) -> Option<bool>) -> usize {
+/// Counts the start keys that are at most the searched key, by binary search. Full keys cost a cache miss, so
+/// they are compared only when the prefixes are equal.
+fn count_up_to(heads: &[KeyPrefix], key: KeyPrefix, is_up_to: impl Fn(usize) -> Option<bool>) -> usize {
     let (mut from, mut to) = (0, heads.len());
     while from < to {
         let middle = usize::midpoint(from, to);
@@ -163,13 +168,13 @@ mod tests {
 
     use super::*;
 
-    impl Starts for BTreeMap<u64, Vec<u8>> {
+    impl StartKeys for BTreeMap<u64, Vec<u8>> {
         fn start(&self, region: u64) -> Option<&[u8]> {
             self.get(&region).map(Vec::as_slice)
         }
     }
 
-    /// Numbers that look random, and are the same in each run.
+    /// Returns a deterministic generator of pseudo-random numbers below a given limit.
     fn numbers() -> impl FnMut(u64) -> u64 {
         let mut state = 0x2545_f491_4f6c_dd1d_u64;
         move |below| {
@@ -180,8 +185,8 @@ mod tests {
         }
     }
 
-    /// Goal: each key is found where a plain tree has it. Method: thousands of regions come in order, at random, and go, in blocks that fill and empty; bounds that
-    /// differ early, only behind their sixteenth byte, and only in their length.
+    /// Compares lookups with a `BTreeMap` while thousands of regions are inserted and removed, in order and
+    /// at random. The start keys differ early, only after the 16th byte, or only in length.
     #[test]
     fn keys_are_found_as_in_a_tree() {
         let mut below = numbers();
@@ -196,7 +201,7 @@ mod tests {
             let (mut bounds, mut tree, mut starts) = (Bounds::default(), BTreeMap::new(), BTreeMap::new());
             for round in 0..12_000 {
                 let number = if round < 1_000 { round } else { below(9_000) };
-                // It grows, and then it goes.
+                // Removals become more likely with each round, so the index first grows and then shrinks.
                 let (start, id) = (bound(number), round + 1);
                 if below(12_000) < round {
                     let known = tree.get(&start).copied();
@@ -222,7 +227,8 @@ mod tests {
         }
     }
 
-    /// Goal: a key that is behind the end of a range is never taken for one before it. Method: ends that differ from the key early, late, and not at all.
+    /// Checks that `is_before_end` is set only if the key prefixes prove it, and never for a key at or after
+    /// the range's end.
     #[test]
     fn an_end_counts_only_where_it_is_certain() {
         let (mut bounds, starts) = (Bounds::default(), BTreeMap::from([(1, Vec::new())]));

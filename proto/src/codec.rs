@@ -1,7 +1,8 @@
-//! The codec of all services: protobuf, with buffers for many quiet streams.
+//! The protobuf codec of all services, with small buffers for many mostly idle streams.
 //!
-//! tonic keeps two buffers of 8 KiB for each open stream. A steady heartbeat has a hundred bytes each way, so ten thousand
-//! quiet nodes would keep 160 MB for nothing. These begin small and grow with the message.
+//! By default tonic keeps two 8 KiB buffers for each open stream, or 160 MB for ten thousand nodes. A
+//! steady-state heartbeat has only about 100 bytes each way, so these buffers start small and grow with the
+//! message.
 
 use std::marker::PhantomData;
 
@@ -13,13 +14,15 @@ use tonic_prost::ProstCodec;
 
 use crate::weight::{self, Weighed};
 
-/// Bytes that a buffer begins with: a few steady heartbeats.
-const BEGIN: usize = 1024;
+/// Initial buffer size in bytes, enough for a few steady-state heartbeats.
+const INITIAL_BUFFER_BYTES: usize = 1024;
 
-/// A response that is larger than this is handed to the transport before the next one is encoded.
-const YIELD: usize = 32 * 1024;
+/// Number of buffered bytes above which the encoder passes its output to the transport before encoding the
+/// next message.
+const YIELD_THRESHOLD_BYTES: usize = 32 * 1024;
 
-/// See the module.
+/// A protobuf codec with small initial buffers, which rejects requests that would take too much memory once
+/// decoded.
 #[derive(Clone, Debug)]
 pub struct QuietCodec<T, U>(PhantomData<(T, U)>);
 
@@ -40,7 +43,7 @@ where
     type Decoder = WeighingDecoder<U>;
 
     fn encoder(&mut self) -> Self::Encoder {
-        ProstCodec::<T, U>::raw_encoder(BufferSettings::new(BEGIN, YIELD))
+        ProstCodec::<T, U>::raw_encoder(BufferSettings::new(INITIAL_BUFFER_BYTES, YIELD_THRESHOLD_BYTES))
     }
 
     fn decoder(&mut self) -> Self::Decoder {
@@ -48,20 +51,21 @@ where
     }
 }
 
-/// Decodes a message that is in one piece; a large request only where it is not too heavy.
+/// Decodes a message from a contiguous buffer. A large request is first checked against the memory limit.
 ///
 /// # Errors
-/// As of [`weight::make_room`].
+/// `RESOURCE_EXHAUSTED` if [`weight::make_room`] rejects the request, and `INTERNAL` if the message is
+/// malformed.
 pub fn decode<M: Message + Weighed + Default>(encoded: impl Buf) -> Result<M, Status> {
     let mut message = M::default();
-    if M::IS_REQUEST && encoded.remaining() > weight::LIGHT {
+    if M::IS_REQUEST && encoded.remaining() > weight::MAX_UNCHECKED_BYTES {
         weight::make_room(&mut message, encoded.chunk())?;
     }
     message.merge(encoded).map_err(|error| Status::internal(error.to_string()))?;
     Ok(message)
 }
 
-/// [`decode`], for tonic.
+/// A tonic decoder that calls [`decode`].
 #[derive(Debug)]
 pub struct WeighingDecoder<U>(PhantomData<U>);
 
@@ -74,6 +78,6 @@ impl<U: Message + Weighed + Default> Decoder for WeighingDecoder<U> {
     }
 
     fn buffer_settings(&self) -> BufferSettings {
-        BufferSettings::new(BEGIN, YIELD)
+        BufferSettings::new(INITIAL_BUFFER_BYTES, YIELD_THRESHOLD_BYTES)
     }
 }

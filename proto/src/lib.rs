@@ -1,30 +1,34 @@
-//! The wire of metasrv. Two packages: [`meta`], which is compatible with the public GreptimeDB heartbeat protocol,
-//! and [`metasrv`], which is ours alone. `proto/**/*.proto` is the source, and `src/generated/` what is made of it: `tests/generated.rs` compares
-//! them, and writes the code again where they differ.
+//! The wire protocol of metasrv, in two protobuf packages. [`meta`] is compatible with the public GreptimeDB
+//! heartbeat protocol, and [`metasrv`] is specific to metasrv.
+//!
+//! `src/generated/` is generated from `proto/**/*.proto` and checked in. `tests/generated.rs` checks that it
+//! is current, and rewrites it when `UPDATE_GENERATED=1` is set.
 
 mod bounds;
 pub mod codec;
 pub mod key;
-pub mod lane;
 mod packed_range;
+pub mod udp_renewal;
 pub mod weight;
 
-/// `greptime.v1.meta`: the heartbeat service, open to any client generated from the public schema.
+/// The package `greptime.v1.meta`: the heartbeat service, usable by any client that is generated from
+/// GreptimeDB's public schema.
 #[allow(missing_docs, clippy::all, clippy::too_many_lines)]
 pub mod greptime {
-    /// Version 1.
+    /// Version 1 of the GreptimeDB protocol.
     pub mod v1 {
-        /// The meta package.
+        /// Messages, client and server of the heartbeat service.
         pub mod meta {
             include!("generated/greptime.v1.meta.rs");
         }
     }
 }
 
-/// `metasrv.v1`: instructions, stored records, the admin service, the reference datanode's service.
+/// The package `metasrv.v1`: instructions, stored records, the operator services and the reference datanode's
+/// service.
 #[allow(missing_docs, clippy::all, clippy::too_many_lines)]
 pub mod metasrv {
-    /// Version 1.
+    /// Version 1 of metasrv's own protocol.
     pub mod v1 {
         include!("generated/metasrv.v1.rs");
     }
@@ -32,31 +36,36 @@ pub mod metasrv {
 
 pub use greptime::v1::meta;
 pub use metasrv::v1 as admin;
+#[doc(hidden)]
+pub use udp_renewal as lane;
 
-/// The compiled descriptor of all files, for reflection.
+/// The encoded `FileDescriptorSet` of all `.proto` files, for gRPC reflection.
 pub const DESCRIPTOR: &[u8] = include_bytes!("generated/descriptor.bin");
 
-/// The one version of the public protocol that exists.
+/// The version of the public heartbeat protocol. No other version exists.
 pub const PROTOCOL_VERSION: u64 = 1;
 
-/// Error codes in [`meta::Error`]. 1 and 2 are public, 100 and above are ours.
+/// Error codes in [`meta::Error`]. Codes 1 and 2 come from the GreptimeDB protocol, and codes from 100 are
+/// metasrv's extensions.
 pub mod code {
-    /// There are not enough datanodes to place a region on.
+    /// There are not enough datanodes to place a region.
     pub const NOT_ENOUGH_DATANODES: i32 = 1;
-    /// This replica does not lead; the header may name the one that does.
+    /// This replica is not the leader. The response header may contain the leader's address.
     pub const NOT_LEADER: i32 = 2;
-    /// A process with this node id and a newer incarnation is known; `known_node_epoch` names it.
+    /// A newer process with this node id is already registered. `known_node_epoch` has that process's node
+    /// epoch.
     pub const STALE_INCARNATION: i32 = 100;
-    /// A newer process with this node id took over while this one had a session.
+    /// A newer process with this node id has taken over the session of this one.
     pub const SUPERSEDED: i32 = 101;
     /// The sender belongs to another metasrv installation.
     pub const OTHER_INSTALLATION: i32 = 102;
-    /// In answers to probes: a part of this replica stands still, so it does not do its work.
+    /// A component of this replica is stalled. Sent only in response to probes from replicas.
     pub const STANDS_STILL: i32 = 103;
 }
 
-/// The metadata key under which a caller says who it is, for the history. An operator's certificate goes before it.
+/// The gRPC metadata key for the caller's name, which the event log records. An operator name in the client
+/// certificate takes precedence.
 pub const ACTOR_KEY: &str = "metasrv-actor";
 
-/// The metadata key under which a caller says by which way the actor came. The only value is `console`.
+/// The gRPC metadata key for the interface through which the actor made a call. The only value is `console`.
 pub const VIA_KEY: &str = "metasrv-via";

@@ -1,23 +1,24 @@
-//! A range of keys as those keep it who keep a million: 32 bytes, and nothing beside them where its bounds are short, as all hashes are.
+//! A compact key range, for processes that hold a million of them. A range takes 32 bytes, and needs no
+//! allocation if its bounds are short, as hashes always are.
 
 use crate::admin::KeyRange;
 
-/// Bytes of both bounds that stand in the value itself.
-const INLINE: usize = 20;
+/// Largest combined length in bytes of the two bounds that is stored without an allocation.
+const MAX_INLINE_BYTES: usize = 20;
 
-/// What a [`KeyRange`] says, in less memory.
+/// A [`KeyRange`] in a form that takes less memory.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct PackedRange(Packed);
 
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 enum Packed {
-    /// The start is `bytes[..middle]`, the end `bytes[middle..length]`.
+    /// A range with inline bounds: the start is `bytes[..middle]`, and the end is `bytes[middle..length]`.
     Short {
         keyspace_id: u64,
         hashed: bool,
         middle: u8,
         length: u8,
-        bytes: [u8; INLINE],
+        bytes: [u8; MAX_INLINE_BYTES],
     },
     Long(Box<KeyRange>),
 }
@@ -28,8 +29,8 @@ impl From<&KeyRange> for PackedRange {
     fn from(range: &KeyRange) -> PackedRange {
         let KeyRange { keyspace_id, hashed, ref start, ref end } = *range;
         match (u8::try_from(start.len()), u8::try_from(start.len() + end.len())) {
-            (Ok(middle), Ok(length)) if usize::from(length) <= INLINE => {
-                let mut bytes = [0; INLINE];
+            (Ok(middle), Ok(length)) if usize::from(length) <= MAX_INLINE_BYTES => {
+                let mut bytes = [0; MAX_INLINE_BYTES];
                 bytes.iter_mut().zip(start.iter().chain(end)).for_each(|(to, byte)| *to = *byte);
                 PackedRange(Packed::Short { keyspace_id, hashed, middle, length, bytes })
             }
@@ -39,7 +40,7 @@ impl From<&KeyRange> for PackedRange {
 }
 
 impl PackedRange {
-    /// The keyspace that it is of.
+    /// Returns the id of the keyspace that the range belongs to.
     pub fn keyspace_id(&self) -> u64 {
         match &self.0 {
             Packed::Short { keyspace_id, .. } => *keyspace_id,
@@ -47,7 +48,7 @@ impl PackedRange {
         }
     }
 
-    /// Its first key. Empty: there is no limit below.
+    /// Returns the inclusive start of the range. Empty means unbounded.
     pub fn start(&self) -> &[u8] {
         match &self.0 {
             Packed::Short { middle, bytes, .. } => &bytes[..usize::from(*middle)],
@@ -55,7 +56,7 @@ impl PackedRange {
         }
     }
 
-    /// The first key behind it. Empty: there is no limit above.
+    /// Returns the exclusive end of the range. Empty means unbounded.
     pub fn end(&self) -> &[u8] {
         match &self.0 {
             Packed::Short { middle, length, bytes, .. } => &bytes[usize::from(*middle)..usize::from(*length)],
@@ -63,12 +64,12 @@ impl PackedRange {
         }
     }
 
-    /// As [`KeyRange::has`].
+    /// Returns whether the range contains a position, like [`KeyRange::has`].
     pub fn has(&self, place: &[u8]) -> bool {
         self.start() <= place && (self.end().is_empty() || place < self.end())
     }
 
-    /// As it is on the wire.
+    /// Converts the range back to its protobuf form.
     pub fn unpack(&self) -> KeyRange {
         match self.0 {
             Packed::Short { keyspace_id, hashed, .. } => {
@@ -85,7 +86,7 @@ mod tests {
 
     #[test]
     fn bounds_of_every_length_come_back() {
-        let lengths = || (0..=INLINE + 1).chain([255, 256]);
+        let lengths = || (0..=MAX_INLINE_BYTES + 1).chain([255, 256]);
         for (start, end) in lengths().flat_map(|start| lengths().map(move |end| (start, end))) {
             let range =
                 KeyRange { keyspace_id: 7, hashed: end == 8, start: vec![0; start], end: vec![9; end] };

@@ -1,76 +1,81 @@
-//! What a request will take in memory, known before it is decoded.
+//! Estimates the memory that a request will take, before decoding it.
 //!
-//! Two bytes on the wire can be an empty message in a list, and that is 140 bytes in memory: a request of 16 MiB would take
-//! more than a gigabyte. So a large one is walked over first, which allocates nothing, and is refused by the field that makes it
-//! too heavy. The shapes of all messages are generated from their descriptors.
+//! An empty message in a repeated field has two bytes on the wire but can take 140 bytes in memory, so a 16
+//! MiB request could decode to more than a gigabyte. A large request is therefore scanned first, without
+//! allocating. If it exceeds the limit, the error names the field responsible. The layouts of all messages
+//! are generated from their descriptors.
 
 use tonic::Status;
 
-/// A smaller message is not weighed: whatever is in it, it stays below [`MOST`].
-pub const LIGHT: usize = 64 << 10;
+/// Largest encoded size in bytes that is decoded without a check. No message of this size can exceed
+/// [`MAX_DECODED_BYTES`].
+pub const MAX_UNCHECKED_BYTES: usize = 64 << 10;
 
-/// Bytes that one message may take in memory, itself included: 100,000 regions of 100 bytes each, or 48,000 with the statistics that
-/// GreptimeDB's datanodes add to each one, take 55 MB.
-pub const MOST: usize = 56 << 20;
+/// Memory limit in bytes for one decoded message, including its encoded form.
+///
+/// A heartbeat takes 55 MB with 100,000 regions of 100 bytes each, or with 48,000 regions that carry the
+/// statistics of GreptimeDB's datanodes.
+pub const MAX_DECODED_BYTES: usize = 56 << 20;
 
-/// Bytes of a map's first entry, with the table that is made for it.
-const ENTRY: usize = 224;
+/// Bytes charged for each map entry: the cost of a first entry, including the hash table that it allocates.
+const MAP_ENTRY_BYTES: usize = 224;
 
-/// The least that is allocated for a text that is not empty.
-const LEAST: usize = 16;
+/// Smallest allocation in bytes for a non-empty string. Lengths are rounded up to a multiple of it.
+const MIN_ALLOCATION_BYTES: usize = 16;
 
-/// A message that can be weighed.
+/// A protobuf message whose decoded size can be estimated from its encoded form.
 pub trait Weighed {
-    /// How it lies in memory.
+    /// The memory layout of the message.
     const SHAPE: &'static Shape;
-    /// A call takes it: it may come from anybody.
+    /// Whether the message is the request of an RPC, and may therefore come from an untrusted peer.
     const IS_REQUEST: bool;
 
-    /// Makes room for so many messages in the list of this number. A message without such lists has nothing to do.
+    /// Reserves capacity for `entries` messages in the repeated field with number `list`. The default does
+    /// nothing, which suits messages without such fields.
     fn reserve(&mut self, _list: u32, _entries: usize) {}
 }
 
-/// How a message lies in memory.
+/// The memory layout of a decoded protobuf message.
 #[derive(Debug)]
 pub struct Shape {
-    /// Bytes of the message without what its fields allocate.
+    /// Size in bytes of the message's struct, without the allocations of its fields.
     pub size: usize,
-    /// All that is known of it; the rest is skipped when it is decoded.
+    /// The known fields of the message. The decoder skips all others.
     pub fields: &'static [Field],
 }
 
-/// One of its fields.
+/// One field in the memory layout of a message.
 #[derive(Debug)]
 pub struct Field {
-    /// As it is on the wire.
+    /// The protobuf field number.
     pub number: u32,
-    /// As it is in the schema.
+    /// The field's name in the `.proto` file.
     pub name: &'static str,
-    /// What it makes in memory.
+    /// The field's type, which determines its allocations.
     pub kind: Kind,
 }
 
-/// What a field makes in memory.
+/// The type of a protobuf field, as far as it affects memory use.
 #[derive(Debug)]
 pub enum Kind {
-    /// Nothing beside its message.
+    /// A scalar, which allocates nothing.
     Number,
-    /// A list of numbers.
+    /// A repeated scalar field.
     Numbers,
-    /// A string, or bytes.
+    /// A `string` or `bytes` field.
     Text,
-    /// A list of those.
+    /// A repeated `string` or `bytes` field.
     Texts,
-    /// A message within this one.
+    /// A nested message with this layout.
     Message(&'static Shape),
-    /// A list of messages.
+    /// A repeated field of messages with this layout.
     Messages(&'static Shape),
-    /// A map from numbers or texts to numbers or texts.
+    /// A map whose keys and values are scalars, strings or bytes.
     Map,
 }
 
-/// An entry of any map.
-static IN_MAP: Shape = Shape {
+/// The layout that is assumed for an entry of any map.
+static MAP_ENTRY_SHAPE: Shape = Shape {
     size: 0,
     fields: &[
         Field { number: 1, name: "key", kind: Kind::Text },
@@ -78,39 +83,42 @@ static IN_MAP: Shape = Shape {
     ],
 };
 
-/// Why a message is not decoded.
+/// The reason for rejecting a message before it is decoded.
 #[derive(PartialEq, Eq, Debug)]
-enum Refusal {
-    /// These are no fields.
+enum WeighError {
+    /// The bytes are not valid protobuf.
     Malformed,
-    /// The field with which it became too heavy, from the innermost name to the outermost.
+    /// The message exceeds the memory limit. Holds the path of the field at which it did, innermost name
+    /// first.
     TooHeavy(Vec<&'static str>),
 }
 
-/// Weighs an encoded request, and makes room for its lists in the message that it will be decoded into. A list that grows while it
-/// is decoded is moved again and again, and takes twice as much.
+/// Checks an encoded request against the memory limit, and reserves capacity for its repeated fields in
+/// `message`. A vector that grows during decoding would be copied repeatedly, and take up to twice the
+/// memory.
 ///
 /// # Errors
-/// RESOURCE_EXHAUSTED with the field that makes it too heavy; INTERNAL as for any message that cannot be decoded.
+/// `RESOURCE_EXHAUSTED`, naming the field at which the limit is exceeded, or `INTERNAL` if the message is
+/// malformed.
 pub fn make_room<M: Weighed>(message: &mut M, encoded: &[u8]) -> Result<(), Status> {
-    let mut left = MOST.saturating_sub(encoded.len());
+    let mut left = MAX_DECODED_BYTES.saturating_sub(encoded.len());
     walk(M::SHAPE, encoded, 1, &mut left).and_then(|()| reserve(message, encoded)).map_err(|refusal| {
         match refusal {
-            Refusal::Malformed => Status::internal("failed to decode Protobuf message"),
-            Refusal::TooHeavy(path) => {
+            WeighError::Malformed => Status::internal("failed to decode Protobuf message"),
+            WeighError::TooHeavy(path) => {
                 let path: Vec<&str> = path.into_iter().rev().collect();
                 Status::resource_exhausted(format!(
                     "{}: too much for one message, which may take {} MiB in memory; send less of this field",
                     path.join("."),
-                    MOST >> 20
+                    MAX_DECODED_BYTES >> 20
                 ))
             }
         }
     })
 }
 
-/// A field as it stands on the wire: its number, the type that says how long it is, and what it has beside a number.
-fn field<'a>(bytes: &mut &'a [u8]) -> Result<(u64, &'a [u8]), Refusal> {
+/// Reads the next field from `bytes`. Returns its number and its payload, which is empty for a varint.
+fn field<'a>(bytes: &mut &'a [u8]) -> Result<(u64, &'a [u8]), WeighError> {
     let key = varint(bytes)?;
     let content = match key & 7 {
         0 => varint(bytes).map(|_| [].as_slice())?,
@@ -120,13 +128,13 @@ fn field<'a>(bytes: &mut &'a [u8]) -> Result<(u64, &'a [u8]), Refusal> {
             take(bytes, length)?
         }
         5 => take(bytes, 4)?,
-        // Groups are of a time before this protocol.
-        _ => return Err(Refusal::Malformed),
+        // Groups are deprecated, and this protocol has none.
+        _ => return Err(WeighError::Malformed),
     };
     Ok((key >> 3, content))
 }
 
-fn reserve<M: Weighed>(message: &mut M, mut bytes: &[u8]) -> Result<(), Refusal> {
+fn reserve<M: Weighed>(message: &mut M, mut bytes: &[u8]) -> Result<(), WeighError> {
     let lists = M::SHAPE.fields.iter().filter(|field| matches!(field.kind, Kind::Messages(_)));
     let mut entries: Vec<(u32, usize)> = lists.map(|list| (list.number, 0)).collect();
     while !bytes.is_empty() {
@@ -141,8 +149,9 @@ fn reserve<M: Weighed>(message: &mut M, mut bytes: &[u8]) -> Result<(), Refusal>
     Ok(())
 }
 
-/// Takes what the fields of one message will allocate from what is left. What is in a list counts `growth` times.
-fn walk(shape: &Shape, mut bytes: &[u8], growth: usize, left: &mut usize) -> Result<(), Refusal> {
+/// Subtracts the allocations of a message's fields from the budget `left`. Elements of repeated fields count
+/// `growth` times, to allow for spare capacity.
+fn walk(shape: &Shape, mut bytes: &[u8], growth: usize, left: &mut usize) -> Result<(), WeighError> {
     while !bytes.is_empty() {
         let (number, content) = field(&mut bytes)?;
         let Some(field) = shape.fields.iter().find(|field| u64::from(field.number) == number) else {
@@ -150,59 +159,66 @@ fn walk(shape: &Shape, mut bytes: &[u8], growth: usize, left: &mut usize) -> Res
         };
         let (own, within) = match field.kind {
             Kind::Number => (0, None),
-            // Each one ends with a byte below 128; one that is not packed has no content.
+            // Each packed varint ends with a byte below 128. An unpacked value has no payload here, and
+            // counts as one.
             Kind::Numbers => {
                 (growth * size_of::<u64>() * content.iter().filter(|byte| **byte < 128).count().max(1), None)
             }
-            Kind::Text => (text(content), None),
-            Kind::Texts => (growth * size_of::<String>() + text(content), None),
+            Kind::Text => (allocation_size(content), None),
+            Kind::Texts => (growth * size_of::<String>() + allocation_size(content), None),
             Kind::Message(shape) => (0, Some(shape)),
             Kind::Messages(shape) => (growth * shape.size, Some(shape)),
-            Kind::Map => (ENTRY, Some(&IN_MAP)),
+            Kind::Map => (MAP_ENTRY_BYTES, Some(&MAP_ENTRY_SHAPE)),
         };
         let weighed = match left.checked_sub(own) {
             Some(rest) => {
                 *left = rest;
                 within.map_or(Ok(()), |shape| walk(shape, content, 2, left))
             }
-            None => Err(Refusal::TooHeavy(Vec::new())),
+            None => Err(WeighError::TooHeavy(Vec::new())),
         };
         weighed.map_err(|refusal| match refusal {
-            Refusal::TooHeavy(mut path) => {
+            WeighError::TooHeavy(mut path) => {
                 path.push(field.name);
-                Refusal::TooHeavy(path)
+                WeighError::TooHeavy(path)
             }
-            Refusal::Malformed => Refusal::Malformed,
+            WeighError::Malformed => WeighError::Malformed,
         })?;
     }
     Ok(())
 }
 
-fn text(content: &[u8]) -> usize {
-    if content.is_empty() { 0 } else { content.len().next_multiple_of(LEAST) }
+fn allocation_size(content: &[u8]) -> usize {
+    if content.is_empty() { 0 } else { content.len().next_multiple_of(MIN_ALLOCATION_BYTES) }
 }
 
-fn varint(bytes: &mut &[u8]) -> Result<u64, Refusal> {
+fn varint(bytes: &mut &[u8]) -> Result<u64, WeighError> {
     let mut value = 0;
     for shift in (0..64).step_by(7) {
-        let (byte, rest) = bytes.split_first().ok_or(Refusal::Malformed)?;
+        let (byte, rest) = bytes.split_first().ok_or(WeighError::Malformed)?;
         *bytes = rest;
         value |= u64::from(byte & 127) << shift;
         if *byte < 128 {
             return Ok(value);
         }
     }
-    Err(Refusal::Malformed)
+    Err(WeighError::Malformed)
 }
 
-fn take<'a>(bytes: &mut &'a [u8], length: u64) -> Result<&'a [u8], Refusal> {
-    let length = usize::try_from(length).map_err(|_| Refusal::Malformed)?;
-    let (taken, rest) = bytes.split_at_checked(length).ok_or(Refusal::Malformed)?;
+fn take<'a>(bytes: &mut &'a [u8], length: u64) -> Result<&'a [u8], WeighError> {
+    let length = usize::try_from(length).map_err(|_| WeighError::Malformed)?;
+    let (taken, rest) = bytes.split_at_checked(length).ok_or(WeighError::Malformed)?;
     *bytes = rest;
     Ok(taken)
 }
 
 include!("generated/shapes.rs");
+
+// Names in released versions.
+#[doc(hidden)]
+pub use MAX_DECODED_BYTES as MOST;
+#[doc(hidden)]
+pub use MAX_UNCHECKED_BYTES as LIGHT;
 
 #[cfg(test)]
 mod tests {
@@ -216,7 +232,8 @@ mod tests {
         make_room(&mut HeartbeatRequest::default(), &request.encode_to_vec()).expect_err("it is too heavy")
     }
 
-    /// Goal: what a node with 100,000 regions says is let through, with room for its list, and what is empty and large is not.
+    /// Checks that a heartbeat with 100,000 regions passes and has its vector preallocated, and that eight
+    /// million empty regions are rejected.
     #[test]
     fn a_full_list_passes_and_eight_million_empty_regions_do_not() {
         let stat = RegionStat {
@@ -239,7 +256,7 @@ mod tests {
         assert!(refused.message().starts_with("region_stats: "), "{refused}");
     }
 
-    /// Goal: whatever a field is made of, its name is told. Method: maps, packed numbers, messages in messages.
+    /// Checks that the error names the oversized field, for nested messages, packed numbers and maps.
     #[test]
     fn the_field_that_is_too_heavy_is_named() {
         let outcomes = vec![RegionOutcome::default(); 4 << 20];
@@ -259,7 +276,7 @@ mod tests {
         assert!(refusal(&traced).message().starts_with("header.tracing_context"));
     }
 
-    /// Goal: the walk says no other number than the decoder, and nothing that is cut off gets past it.
+    /// Checks that enough capacity is reserved for a valid message, and that a truncated one is rejected.
     #[test]
     fn what_is_cut_off_is_refused() {
         let stats = vec![RegionStat { region_id: 300, ..RegionStat::default() }; 3];

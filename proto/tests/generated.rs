@@ -1,4 +1,5 @@
-//! The code in `src/generated/`, made of the `.proto` files.
+//! Generates the code in `src/generated/` from the `.proto` files, and checks that the checked-in copy is
+//! current.
 
 use std::collections::BTreeSet;
 use std::error::Error;
@@ -27,9 +28,9 @@ const FILES: [&str; 15] = [
     "metasrv/v1/overview.proto",
 ];
 
-/// What a steady heartbeat has not. Each one is kept in place otherwise, also where it is absent: a request of 800 bytes, moved
-/// from hand to hand, of which a hundred say something.
-const SELDOM: [&str; 5] = [
+/// Fields that are boxed because a steady-state heartbeat omits them. Inline, they would make every request
+/// 800 bytes to move, of which about 100 are used.
+const BOXED_FIELDS: [&str; 5] = [
     ".greptime.v1.meta.HeartbeatRequest.mailbox_message",
     ".greptime.v1.meta.HeartbeatRequest.info",
     ".greptime.v1.meta.HeartbeatRequest.directory_lock",
@@ -37,9 +38,12 @@ const SELDOM: [&str; 5] = [
     ".greptime.v1.meta.HeartbeatResponse.mailbox_message",
 ];
 
-/// Methods that a service gained after it was released, with their traits. Each has a default, so that a server of that time still compiles.
-/// The generator's own defaults are for all methods, and take the types of streams out of the traits, which such a server names.
-const LATER: [(&str, &str); 7] = [
+/// Methods that were added to a service after its release, as (trait, method). Each gets a default body, so
+/// that older server implementations still compile.
+///
+/// The generator's own option for defaults does not fit: it applies to all methods, and removes the
+/// associated stream types that those servers name.
+const METHODS_WITH_DEFAULTS: [(&str, &str); 7] = [
     ("Inspection", "read_log"),
     ("KeyValue", "delete"),
     ("KeyValue", "status"),
@@ -49,8 +53,8 @@ const LATER: [(&str, &str); 7] = [
     ("Supervisor", "leave"),
 ];
 
-/// Goal: what is compiled is what the `.proto` files say, though nobody has to generate code to build this crate. Method: it is generated
-/// anew and compared.
+/// Regenerates the code and compares it with `src/generated/`. The code is checked in so that building the
+/// crate needs no generator.
 #[test]
 fn the_generated_code_is_that_of_the_proto_files() -> Result<(), Box<dyn Error>> {
     let kept = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("src/generated");
@@ -75,15 +79,15 @@ fn the_generated_code_is_that_of_the_proto_files() -> Result<(), Box<dyn Error>>
     Ok(())
 }
 
-/// Writes the types, the descriptor set that reflection and the golden test read, and the shapes of all messages, by which a request
-/// is weighed before it is decoded. Needs no protoc.
+/// Generates into `out` the Rust types, the descriptor set for reflection and the golden test, and the
+/// message layouts for `metasrv_proto::weight`. Does not need `protoc`.
 fn generate(out: &Path) -> Result<(), Box<dyn Error>> {
     let include = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("proto");
     let descriptors = protox::compile(FILES, [include])?;
     std::fs::write(out.join("descriptor.bin"), descriptors.encode_to_vec())?;
     std::fs::write(out.join("shapes.rs"), shapes(&descriptors)?)?;
     let mut code = tonic_prost_build::configure().codec_path("crate::codec::QuietCodec").out_dir(out);
-    for field in SELDOM {
+    for field in BOXED_FIELDS {
         code = code.boxed(field);
     }
     code.compile_fds(descriptors)?;
@@ -92,9 +96,10 @@ fn generate(out: &Path) -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-/// Gives each method of [`LATER`] a body. It answers as a server does that was built without it.
+/// Gives each method in [`METHODS_WITH_DEFAULTS`] a body that returns `UNIMPLEMENTED`, as a server built
+/// without the method would.
 fn with_defaults(mut code: String) -> Result<String, Box<dyn Error>> {
-    for (service, method) in LATER {
+    for (service, method) in METHODS_WITH_DEFAULTS {
         let after = |from: usize, text: &str| {
             code[from..].find(text).map(|at| from + at).ok_or(format!("{service} has no method {method}"))
         };
@@ -106,7 +111,7 @@ fn with_defaults(mut code: String) -> Result<String, Box<dyn Error>> {
     Ok(code)
 }
 
-/// An implementation of `Weighed` for each message.
+/// Generates an implementation of `Weighed` for each message.
 fn shapes(descriptors: &FileDescriptorSet) -> Result<String, Box<dyn Error>> {
     let calls = descriptors.file.iter().flat_map(|file| &file.service).flat_map(|service| &service.method);
     let requests: BTreeSet<&str> = calls.map(|call| call.input_type()).collect();
@@ -147,7 +152,7 @@ fn shapes(descriptors: &FileDescriptorSet) -> Result<String, Box<dyn Error>> {
     Ok(code)
 }
 
-/// What a field makes in memory.
+/// Returns the Rust expression for a field's `weight::Kind`.
 fn kind(message: &DescriptorProto, field: &FieldDescriptorProto) -> Result<String, Box<dyn Error>> {
     let is_map = message.nested_type.iter().any(|nested| {
         let is_entry = nested.options.as_ref().is_some_and(|options| options.map_entry());
@@ -175,7 +180,7 @@ fn kind(message: &DescriptorProto, field: &FieldDescriptorProto) -> Result<Strin
     })
 }
 
-/// `.metasrv.v1.Region` in Rust.
+/// Converts a protobuf name such as `.metasrv.v1.Region` to its Rust path.
 fn path(name: &str) -> String {
     format!("crate{}", name.replace('.', "::"))
 }

@@ -1,9 +1,9 @@
-//! The wire does not change by accident.
+//! Guards against accidental changes to the wire protocol.
 //!
-//! The compiled descriptor is written out as one readable line per field, enum value and call, and compared with
-//! `golden/descriptor.txt`. A line that is gone or different breaks peers that are out there: the test names it. A
-//! line that is new is compatible, and is accepted with `UPDATE_GOLDEN=1 cargo test -p metasrv-proto`. The public part
-//! has a second witness, `golden/public.txt`, which was written by hand.
+//! The compiled descriptor is dumped as one line per field, enum value and RPC, and compared with
+//! `golden/descriptor.txt`. A missing or changed line would break deployed peers, and fails the test. A new
+//! line is compatible; accept it with `UPDATE_GOLDEN=1 cargo test -p metasrv-proto`. The public protocol is
+//! also checked against `golden/public.txt`, which is not generated from the `.proto` files.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -13,20 +13,20 @@ use prost::Message as _;
 use prost_types::field_descriptor_proto::{Label, Type};
 use prost_types::{DescriptorProto, EnumDescriptorProto, FieldDescriptorProto, FileDescriptorSet};
 
-/// Our own packages; what they import from elsewhere is not ours to hold still.
+/// The packages that this crate defines. Imported packages are not checked.
 const PACKAGES: [&str; 2] = ["greptime.v1.meta", "metasrv.v1"];
 
 const PUBLIC_PACKAGE: &str = "greptime.v1.meta.";
 
-/// Extensions of the public messages begin here; public peers skip them.
+/// Lowest field number for metasrv's extensions of public messages. GreptimeDB peers skip these fields.
 const FIRST_EXTENSION: i32 = 100;
 
 fn golden_file(name: &str) -> PathBuf {
     PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("golden").join(name)
 }
 
-/// Goal: a change that breaks peers which are already out there cannot land unnoticed.
-/// Method: every line of the golden file must still be in the compiled descriptor; new lines need a deliberate update.
+/// Checks that every line of the golden file is still in the compiled descriptor. New lines need a deliberate
+/// update of that file.
 #[test]
 fn the_schema_changes_only_by_additions() {
     let path = golden_file("descriptor.txt");
@@ -57,8 +57,8 @@ fn the_schema_changes_only_by_additions() {
     );
 }
 
-/// Goal: a client generated from the public schema understands us and we understand it.
-/// Method: each line of the hand-written public table must be in the compiled descriptor.
+/// Checks that the compiled descriptor has every line of `golden/public.txt`, so that clients generated from
+/// GreptimeDB's schema can interoperate.
 #[test]
 fn the_public_protocol_is_there_in_full() {
     let present: BTreeSet<String> = dump().into_iter().collect();
@@ -70,8 +70,8 @@ fn the_public_protocol_is_there_in_full() {
     );
 }
 
-/// Goal: the public protocol can grow without colliding with us.
-/// Method: what stands in our public package and not in the public table must have a number from 100 on.
+/// Checks that metasrv's additions to the public package use numbers from 100, so that the public protocol
+/// can grow without collisions.
 #[test]
 fn our_extensions_of_public_messages_begin_at_100() {
     let public: BTreeSet<String> = public().into_iter().collect();
@@ -88,8 +88,7 @@ fn our_extensions_of_public_messages_begin_at_100() {
     );
 }
 
-/// Goal: no two files of the golden directory contradict each other by a number that means two things.
-/// Method: in the golden file, (message, number) is unique.
+/// Checks that no message in the golden file uses a field number twice.
 #[test]
 fn a_field_number_has_one_meaning() {
     let golden = std::fs::read_to_string(golden_file("descriptor.txt")).expect("the golden file is there");
@@ -103,17 +102,17 @@ fn a_field_number_has_one_meaning() {
     }
 }
 
-/// Goal: a peer of a later version, or of another vendor, is understood as far as we know its fields.
-/// Method: a heartbeat with unknown fields of every wire type appended decodes to the same heartbeat.
+/// Checks that a heartbeat decodes unchanged with unknown fields of every wire type appended, as a newer or
+/// third-party peer may send.
 #[test]
 fn unknown_fields_are_skipped() {
     let header = RequestHeader { protocol_version: 1, member_id: 7, ..Default::default() };
     let request = HeartbeatRequest { header: Some(header), node_epoch: 42, ..Default::default() };
     let mut bytes = request.encode_to_vec();
     for (wire_type, payload) in [
-        (0u64, vec![0x96, 0x01]),          // a variable-length number
+        (0u64, vec![0x96, 0x01]),          // varint
         (1, vec![1, 2, 3, 4, 5, 6, 7, 8]), // 64 bits
-        (2, vec![3, b'a', b'b', b'c']),    // bytes with their length
+        (2, vec![3, b'a', b'b', b'c']),    // length-delimited
         (5, vec![1, 2, 3, 4]),             // 32 bits
     ] {
         prost::encoding::encode_varint((54_321 << 3) | wire_type, &mut bytes);
@@ -126,17 +125,17 @@ fn public() -> Vec<String> {
     lines(&std::fs::read_to_string(golden_file("public.txt")).expect("golden/public.txt is there")).collect()
 }
 
-/// The lines that count: no comments, no blank ones.
+/// Returns the lines of a golden file, without comments and blank lines.
 fn lines(text: &str) -> impl Iterator<Item = String> + '_ {
     text.lines().map(str::trim).filter(|line| !line.is_empty() && !line.starts_with('#')).map(str::to_owned)
 }
 
-/// The number in `Message NUMBER name type` and `Enum NUMBER name`; none for calls.
+/// Returns the number in a line `Message NUMBER name type` or `Enum NUMBER name`, and `None` for an RPC.
 fn number(line: &str) -> Option<i32> {
     line.split(' ').nth(1)?.parse().ok()
 }
 
-/// The golden file as it should be now.
+/// Renders the golden file for the current schema.
 fn document() -> String {
     let mut text = String::from(
         "# The compiled schema, one line per field, enum value and call. Written by the test golden.rs with\n\
@@ -155,7 +154,7 @@ fn document() -> String {
     text
 }
 
-/// Every field, enum value and call of our packages, in the order of the files.
+/// Returns one line for each field, enum value and RPC in [`PACKAGES`], in file order.
 fn dump() -> Vec<String> {
     let set = FileDescriptorSet::decode(metasrv_proto::DESCRIPTOR).expect("the compiled descriptor decodes");
     let mut out = Vec::new();
@@ -205,7 +204,7 @@ fn dump_enum(scope: &str, enumeration: &EnumDescriptorProto, out: &mut Vec<Strin
     }
 }
 
-/// The type of a field with everything that matters on the wire: map, repeated, optional, member of a oneof.
+/// Formats the type of a field, with the modifiers that matter on the wire: map, repeated, optional or oneof.
 fn kind(message: &DescriptorProto, field: &FieldDescriptorProto) -> String {
     let own = format!(".{}", message.name());
     let entry = message.nested_type.iter().find(|nested| {

@@ -1,6 +1,7 @@
-//! A server as it was written against commit 2e0ff25: it implements each service with the methods of that time. It is not changed to fit.
+//! Checks that servers written against commits 2e0ff25 and 4e1560b still compile. They implement each service
+//! with the methods of that commit, and must not be edited.
 //!
-//! Where it does not compile because a service has gained a method, name that in `LATER` of `generated.rs`.
+//! If a new service method breaks the build, add it to `METHODS_WITH_DEFAULTS` in `generated.rs`.
 
 use std::pin::pin;
 use std::task::{Context, Poll, Waker};
@@ -93,7 +94,7 @@ released! {
     watch(WatchRoutesRequest) -> Self::WatchStream, WatchStream of WatchRoutesResponse;
 }
 
-/// The code of an error that comes at once.
+/// Polls a call once, and returns its status code if it fails immediately.
 fn refusal<T>(call: impl Future<Output = Result<T, Status>>) -> Option<Code> {
     match pin!(call).poll(&mut Context::from_waker(Waker::noop())) {
         Poll::Ready(Err(status)) => Some(status.code()),
@@ -105,7 +106,8 @@ fn empty<T: Default>() -> Request<T> {
     Request::new(T::default())
 }
 
-/// Goal: built anew, it answers later calls as it did before. Method: each of them is made.
+/// Checks that an old server that is rebuilt against this crate still returns `UNIMPLEMENTED` for newer
+/// methods.
 #[test]
 fn later_calls_are_unimplemented() {
     let codes = [
@@ -118,7 +120,7 @@ fn later_calls_are_unimplemented() {
     assert_eq!(codes, [Some(Code::Unimplemented); 5]);
 }
 
-/// The same for commit 4e1560b, which has more services and methods.
+/// A server written against commit 4e1560b, which has more services and methods than 2e0ff25.
 mod of_4e1560b {
     use super::*;
 
@@ -217,7 +219,7 @@ mod of_4e1560b {
         watch(WatchRoutesRequest) -> Self::WatchStream, WatchStream of WatchRoutesResponse;
     }
 
-    /// Goal: a method that has a default is still the server's own where the server implements it.
+    /// Checks that a server's own implementation of a method overrides the generated default.
     #[test]
     fn its_own_methods_answer() {
         let code = refusal(operations_server::Operations::fencing(&Released, empty()));

@@ -1,4 +1,4 @@
-//! Addresses to listen on and to connect to. What is refused comes back with what was probably meant.
+//! Parses listen addresses and peer addresses. Errors suggest a corrected address where possible.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
@@ -6,10 +6,10 @@ use crate::source::without_secrets;
 use crate::text::clean;
 use crate::value::list;
 
-/// An address to listen on. `usual` is the port in what the error proposes.
+/// Parses an `IP:PORT` address to listen on. `usual` is the port to suggest in error messages.
 ///
 /// # Errors
-/// It is none, or has no port.
+/// The text is not an IP address with a port, or the port is 0.
 pub fn to_listen_on(text: &str, usual: u16) -> Result<SocketAddr, String> {
     let text = clean(text);
     match text.parse::<SocketAddr>() {
@@ -17,27 +17,28 @@ pub fn to_listen_on(text: &str, usual: u16) -> Result<SocketAddr, String> {
         Ok(_) => Err("must have a port other than 0: others must know where to go".to_owned()),
         Err(_) => {
             let rule = format!("must be IP:PORT, such as 127.0.0.1:{usual}, 0.0.0.0:{usual} or [::]:{usual}");
-            let meant = meant(text, usual).map(|meant| match meant.rsplit_once(':') {
+            let meant = suggest_address(text, usual).map(|meant| match meant.rsplit_once(':') {
                 Some(("localhost", port)) => format!("127.0.0.1:{port}"),
                 Some(("" | "*", port)) => format!("0.0.0.0:{port}"),
                 _ => meant,
             });
-            // A name is no address to listen on, whatever its port.
+            // Suggest only an IP address, because a host name is not a valid listen address.
             Err(with_hint(rule, meant.filter(|meant| meant.parse::<SocketAddr>().is_ok())))
         }
     }
 }
 
-/// An address at which others are reached: a name, an IPv4 address, or an IPv6 address in brackets, and a port.
+/// Validates a `HOST:PORT` address to connect to. The host is a name, an IPv4 address, or an IPv6 address in
+/// brackets. `usual` is the port to suggest in error messages.
 ///
 /// # Errors
-/// It is none, or is every address.
+/// The text is not `HOST:PORT`, or the host is a wildcard address such as `0.0.0.0`.
 pub fn to_connect_to(text: &str, usual: u16) -> Result<String, String> {
     let text = clean(text);
     let Some((host, _)) = host_and_port(text) else {
         let rule = format!("must be HOST:PORT, such as host.example:{usual} or 10.0.0.1:{usual}");
         let is_of_others = |host: &str| ip_of(host).is_none_or(|ip| !ip.is_unspecified());
-        let meant = meant(text, usual)
+        let meant = suggest_address(text, usual)
             .filter(|meant| host_and_port(meant).is_some_and(|(host, _)| is_of_others(host)));
         return Err(with_hint(rule, meant));
     };
@@ -49,10 +50,11 @@ pub fn to_connect_to(text: &str, usual: u16) -> Result<String, String> {
     }
 }
 
-/// One's own address for others: as of [`to_connect_to`], or `NAME@IP:PORT`, which they dial by its IP address and whose certificate has the name.
+/// Validates the address that a process advertises to its peers. Accepts the forms of [`to_connect_to`], and
+/// `NAME@IP:PORT`, for which peers dial the IP address and expect `NAME` in the certificate.
 ///
 /// # Errors
-/// It is neither.
+/// The text has none of these forms.
 pub fn to_advertise(text: &str, usual: u16) -> Result<String, String> {
     let text = plain_ipv4(clean(text));
     match text.split_once('@') {
@@ -63,12 +65,13 @@ pub fn to_advertise(text: &str, usual: u16) -> Result<String, String> {
     }
 }
 
-/// What the certificate of whoever advertises this address has to name.
+/// Returns the host for which the certificate of a process must be valid, given its advertised address.
 pub fn certified_host(advertised: &str) -> Option<&str> {
     advertised.split_once('@').map(|(name, _)| name).or_else(|| Some(host_and_port(advertised)?.0))
 }
 
-/// Takes the brackets off an IPv4 address. A manifest does not know the family of `[$(POD_IP)]:3002`.
+/// Removes the brackets around an IPv4 address. A Kubernetes manifest has to write `[$(POD_IP)]:3002` without
+/// knowing the address family.
 fn plain_ipv4(text: &str) -> String {
     match text.split(['[', ']']).nth(1).and_then(|within| within.parse::<Ipv4Addr>().ok()) {
         Some(ip) => text.replacen(&format!("[{ip}]"), &ip.to_string(), 1),
@@ -76,15 +79,16 @@ fn plain_ipv4(text: &str) -> String {
     }
 }
 
-/// Whether this is a host name, without scheme or port.
+/// Returns whether `host` is a bare host name, without a scheme or port.
 pub fn is_name(host: &str) -> bool {
     !host.is_empty() && host.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | '_'))
 }
 
-/// A list of such addresses, each looked at by `parse`, which may know more forms; the error has what is wrong with each.
+/// Splits a list of addresses, and validates each with `parse`, which may accept forms other than
+/// `HOST:PORT`.
 ///
 /// # Errors
-/// One of them is none, or there is none.
+/// The list is empty, or has invalid addresses. The message covers every invalid address.
 pub fn each_to_connect_to(
     text: &str,
     usual: u16,
@@ -92,7 +96,7 @@ pub fn each_to_connect_to(
 ) -> Result<Vec<String>, String> {
     let parsed = |address: &&str| {
         parse(&plain_ipv4(address)).map_err(|why| {
-            let meant = meant(address, usual).filter(|meant| parse(meant).is_ok());
+            let meant = suggest_address(address, usual).filter(|meant| parse(meant).is_ok());
             with_hint(format!("{:?} {why}", without_secrets(address)), meant)
         })
     };
@@ -106,7 +110,8 @@ pub fn each_to_connect_to(
     addresses.into_iter().collect()
 }
 
-/// Splits `host:port` where both are there: a name, an IPv4 address, or an IPv6 address in brackets.
+/// Splits `HOST:PORT`, where the host is a name, an IPv4 address, or an IPv6 address in brackets. Returns
+/// `None` if either part is missing or invalid.
 pub fn host_and_port(text: &str) -> Option<(&str, u16)> {
     let (host, port) = text.rsplit_once(':')?;
     let port = port.parse::<u16>().ok().filter(|port| *port != 0)?;
@@ -117,7 +122,7 @@ pub fn host_and_port(text: &str) -> Option<(&str, u16)> {
     sound.then_some((host, port))
 }
 
-/// Whether only processes of this machine reach this host.
+/// Returns whether `host` is a loopback address or a `localhost` name.
 pub fn is_loopback(host: &str) -> bool {
     let name = host.trim_end_matches('.').to_lowercase();
     match ip_of(host) {
@@ -130,11 +135,11 @@ fn ip_of(host: &str) -> Option<IpAddr> {
     host.trim_matches(['[', ']']).parse().ok()
 }
 
-/// What was probably meant where an address is none: without a scheme and a path, with brackets around an IPv6 address, and with a
-/// port.
-pub fn meant(text: &str, usual: u16) -> Option<String> {
+/// Guesses the intended address for an invalid one: strips any scheme and path, puts an IPv6 address in
+/// brackets, and adds the port `usual` if it is missing.
+pub fn suggest_address(text: &str, usual: u16) -> Option<String> {
     let bare = text.split_once("://").map_or(text, |(_, rest)| rest);
-    // What stands before an @ is a secret.
+    // Drop any credentials before an `@`, so that the suggestion does not leak them.
     let bare = bare.rsplit_once('@').map_or(bare, |(_, rest)| rest);
     let bare = bare.split('/').next().unwrap_or_default();
     if bare.is_empty() {
@@ -164,6 +169,10 @@ fn with_hint(rule: String, meant: Option<String>) -> String {
         None => rule,
     }
 }
+
+// Names in released versions.
+#[doc(hidden)]
+pub use suggest_address as meant;
 
 #[cfg(test)]
 mod tests {

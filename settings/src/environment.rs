@@ -1,7 +1,8 @@
-//! The variables of a program, and those that it ignores.
+//! Reads a program's environment variables, and reports those that have its prefix but match no setting.
 //!
-//! A variable that nobody reads is a setting that silently does not hold. But orchestrators put variables of their own into every
-//! process next to a service that is called like the program: `METASRV_SERVICE_HOST`, `METASRV_PORT_3002_TCP`.
+//! An unknown variable is usually a setting that would silently have no effect. Variables that Kubernetes or
+//! Docker injects for a service with the program's name, such as `METASRV_SERVICE_HOST` and
+//! `METASRV_PORT_3002_TCP`, are not reported.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -10,26 +11,27 @@ use crate::program::Program;
 use crate::source::Problem;
 use crate::text::clean;
 
-/// Edits between a misspelt variable and the one that was meant.
-const NEARLY: usize = 2;
+/// Largest edit distance at which an unknown variable counts as a misspelling of a known one.
+const MAX_EDIT_DISTANCE: usize = 2;
 
-/// Above this likeness, a variable is proposed in place of an ignored one.
-const ALIKE: f64 = 0.9;
+/// Smallest Jaro-Winkler similarity at which a known variable is suggested for an unknown one.
+const MIN_SIMILARITY: f64 = 0.9;
 
-/// See the module.
+/// The values of a program's environment variables, and the problems found while reading them.
 #[derive(Clone, Default, Debug)]
 pub struct Environment {
     values: BTreeMap<String, String>,
-    /// Variables whose value cannot be read.
+    /// Known variables whose value is not valid UTF-8.
     pub unreadable: Vec<Problem>,
-    /// Variables that nearly have the name of a known one, and are ignored.
+    /// Ignored variables whose name is within two edits of a known one.
     pub misspelt: Vec<Problem>,
-    /// All others that are ignored and that nobody but a person can have set.
+    /// Other ignored variables that a user seems to have set for this program. Excludes those injected by
+    /// Kubernetes or Docker.
     pub ignored: Vec<Problem>,
 }
 
 impl Environment {
-    /// Those of this program. An empty one counts as absent, as is usual for the environment.
+    /// Collects the variables of `program` from `environment`. An empty variable counts as unset.
     pub fn read(
         program: &Program,
         environment: impl IntoIterator<Item = (OsString, OsString)>,
@@ -52,7 +54,8 @@ impl Environment {
                 }
                 continue;
             }
-            // As people write it in files where that makes another variable of it.
+            // Detect a known name that is written in lower case, with hyphens, or with stray quotes or
+            // whitespace.
             let meant = clean(name).to_uppercase().replace('-', "_");
             if meant != name && is_known(&meant) {
                 let rule = format!("is ignored; write {meant}");
@@ -60,44 +63,47 @@ impl Environment {
                 continue;
             }
             let Some(rest) = name.strip_prefix(&prefix) else { continue };
-            if is_of_orchestrator(rest, &value.to_string_lossy()) {
+            if is_set_by_orchestrator(rest, &value.to_string_lossy()) {
                 continue;
             }
-            let nearly = known.iter().find(|known| strsim::damerau_levenshtein(known, name) <= NEARLY);
+            let nearly =
+                known.iter().find(|known| strsim::damerau_levenshtein(known, name) <= MAX_EDIT_DISTANCE);
             if let Some(nearly) = nearly {
                 let rule = format!("is not known; did you mean {nearly}?");
                 found.misspelt.push(Problem { subject, rule });
                 continue;
             }
-            // Without the prefix, which all of them have in common.
+            // Compare without the shared prefix, which would make all names similar.
             let likeness =
                 |known: &str| known.strip_prefix(&prefix).map(|known| strsim::jaro_winkler(known, rest));
             let alike = known.iter().filter_map(|known| Some((likeness(known)?, known)));
-            let alike = alike.filter(|(likeness, _)| *likeness >= ALIKE).max_by(|a, b| a.0.total_cmp(&b.0));
+            let alike =
+                alike.filter(|(likeness, _)| *likeness >= MIN_SIMILARITY).max_by(|a, b| a.0.total_cmp(&b.0));
             let hint = alike.map_or(String::new(), |(_, known)| format!("; did you mean {known}?"));
             found.ignored.push(Problem { subject, rule: format!("is no setting and is ignored{hint}") });
         }
         found
     }
 
-    /// The value of a variable.
+    /// Returns the value of a known variable, or `None` if it is unset or empty.
     pub fn get(&self, variable: &str) -> Option<&str> {
         self.values.get(variable).map(String::as_str)
     }
 }
 
-/// Whether Kubernetes or Docker sets a variable for a service whose name begins like the program's. `rest` follows the prefix.
+/// Returns whether Kubernetes or Docker injected a variable for a service whose name starts with the
+/// program's. `rest` is the variable's name after the prefix.
 ///
-/// `SERVICE_HOST`, `SERVICE_PORT`, `SERVICE_PORT_GRPC`, `PORT`, `PORT_3002_TCP`, `PORT_3002_TCP_ADDR`, each also behind more of the
-/// service's name.
-fn is_of_orchestrator(rest: &str, value: &str) -> bool {
+/// Matches `SERVICE_HOST`, `SERVICE_PORT`, `SERVICE_PORT_GRPC`, `PORT`, `PORT_3002_TCP` and
+/// `PORT_3002_TCP_ADDR`, each optionally preceded by the rest of the service's name.
+fn is_set_by_orchestrator(rest: &str, value: &str) -> bool {
     let parts: Vec<&str> = rest.split('_').collect();
     let is_number = |part: &str| !part.is_empty() && part.chars().all(|c| c.is_ascii_digit());
     let of_service = parts.windows(2).any(|pair| matches!(pair, ["SERVICE", "HOST" | "PORT"]));
     let of_port = parts
         .windows(3)
         .any(|three| matches!(three, ["PORT", number, "TCP" | "UDP" | "SCTP"] if is_number(number)));
-    // A person writes a number there, and an orchestrator an address.
+    // In a `PORT` variable, a user writes a number and an orchestrator writes a URL.
     let of_link = parts.last() == Some(&"PORT") && value.contains("://");
     of_service || of_port || of_link
 }
@@ -132,8 +138,8 @@ mod tests {
         assert_eq!(found.get("METASRV_CONFIG"), Some("a.toml"));
     }
 
-    /// Goal: whoever sets a variable that does nothing is told so, and nobody else. Method: variables of people, and those that
-    /// Kubernetes sets for the services `metasrv` and `metasrv-grpc`.
+    /// Checks that unknown variables set by a user are reported, while those that Kubernetes injects for the
+    /// services `metasrv` and `metasrv-grpc` are not.
     #[test]
     fn what_a_person_set_in_vain_is_named() {
         let found = read(&[

@@ -1,23 +1,25 @@
-//! The settings of a program, in one list: flags, variables, keys of a file and help texts come from it.
+//! Declares a program's settings in one list, from which its flags, environment variables, file keys and help
+//! text are derived.
 
 use std::collections::BTreeMap;
 
 use clap::{Arg, ArgAction, ArgMatches, Command};
 
-/// One thing that can be set.
+/// The declaration of one setting.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Setting {
-    /// The flag without dashes in front, and the key in a file.
+    /// Name of the flag without its leading dashes. Also the key in a configuration file.
     pub name: &'static str,
-    /// What its value looks like. Empty: its flag has none, and switches it on.
+    /// Placeholder for the value in the help text, such as `DURATION`. Empty for a boolean flag that takes no
+    /// value.
     pub value: &'static str,
-    /// What holds if nobody says anything; none: see `help`.
+    /// The default value. `None` if there is no fixed default, in which case `help` describes the behavior.
     pub default: Option<&'static str>,
-    /// What it does, in a phrase.
+    /// One phrase that describes the setting in `--help`.
     pub help: &'static str,
 }
 
-/// A [`Setting`], for lists of them.
+/// Creates a [`Setting`]. A shorthand for writing lists of settings.
 pub const fn setting(
     name: &'static str,
     value: &'static str,
@@ -27,30 +29,30 @@ pub const fn setting(
     Setting { name, value, default, help }
 }
 
-/// What a program can be told.
+/// The settings and environment variables that a program accepts.
 #[derive(Clone, Copy, Debug)]
 pub struct Program {
-    /// Its environment variables begin with it: `METASRV`.
+    /// Prefix of the program's environment variables, such as `METASRV`.
     pub prefix: &'static str,
-    /// Every setting, in the order in which people read them.
+    /// All settings, in the order in which they are displayed.
     pub settings: &'static [Setting],
-    /// Variables with that prefix which mean something and are no settings.
+    /// Valid environment variables that have the prefix but are not settings, such as `METASRV_CONFIG`.
     pub others: &'static [&'static str],
 }
 
 impl Program {
-    /// The environment variable of a setting.
+    /// Returns the name of the environment variable for the setting `name`.
     pub fn variable(&self, name: &str) -> String {
         format!("{}_{}", self.prefix, name.replace('-', "_").to_uppercase())
     }
 
-    /// The setting of this name.
+    /// Returns the setting called `name`, if there is one.
     pub fn named(&self, name: &str) -> Option<&'static Setting> {
         self.settings.iter().find(|setting| setting.name == name)
     }
 
-    /// Adds a flag for each of these settings. Its value stays a text: what it has to be, is checked with all others, wherever they
-    /// come from.
+    /// Adds a flag to `command` for each setting that passes `is_meant`. Values stay strings, so that they
+    /// can be validated later together with those from other sources.
     pub fn augment(&self, command: Command, is_meant: impl Fn(&Setting) -> bool) -> Command {
         command.args(self.settings.iter().filter(|setting| is_meant(setting)).map(|setting| {
             let default = setting.default.map_or(String::new(), |default| format!(" [default: {default}]"));
@@ -63,8 +65,9 @@ impl Program {
         }))
     }
 
-    /// What the command line said. A command may take only some of the settings.
-    pub fn said(&self, matches: &ArgMatches) -> BTreeMap<&'static str, String> {
+    /// Returns the values given on the command line, by setting name. Settings for which the command has no
+    /// flag are skipped.
+    pub fn flag_values(&self, matches: &ArgMatches) -> BTreeMap<&'static str, String> {
         let text = |setting: &Setting| match setting.value {
             "" => {
                 let is_given = matches!(matches.try_get_one::<bool>(setting.name), Ok(Some(true)));
@@ -73,5 +76,10 @@ impl Program {
             _ => matches.try_get_one::<String>(setting.name).ok().flatten().cloned(),
         };
         self.settings.iter().filter_map(|setting| Some((setting.name, text(setting)?))).collect()
+    }
+
+    #[doc(hidden)]
+    pub fn said(&self, matches: &ArgMatches) -> BTreeMap<&'static str, String> {
+        self.flag_values(matches)
     }
 }

@@ -1,4 +1,5 @@
-//! Where a setting's value comes from: flag, environment variable, file, default. The first that speaks decides.
+//! Resolves the value of each setting. In order of precedence, the sources are: flag, environment variable,
+//! file, default.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -8,16 +9,16 @@ use crate::environment::Environment;
 use crate::program::Program;
 use crate::text::clean;
 
-/// Where a value came from.
+/// The origin of a setting's value.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Source {
-    /// The command line.
+    /// A command-line flag.
     Flag,
-    /// This environment variable.
+    /// The environment variable with this name.
     Environment(String),
-    /// This file.
+    /// The configuration file at this path.
     File(PathBuf),
-    /// Nobody said anything.
+    /// The setting's default, because no other source sets it.
     Default,
 }
 
@@ -32,21 +33,21 @@ impl fmt::Display for Source {
     }
 }
 
-/// A setting's text, and where it came from.
+/// The unparsed value of a setting, and its origin.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Value {
-    /// As it was written, without what stands around it.
+    /// The value without surrounding whitespace and quotes.
     pub text: String,
-    /// By whom.
+    /// The flag, variable or file that supplied the value.
     pub source: Source,
 }
 
-/// One thing that is wrong, or probably not meant.
+/// An error or warning about the configuration.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Problem {
-    /// The setting, variable or file, and where its value came from.
+    /// The setting, variable or file concerned, including the source of its value.
     pub subject: String,
-    /// What it must be.
+    /// Description of the problem, usually the rule that the value breaks.
     pub rule: String,
 }
 
@@ -56,15 +57,15 @@ impl fmt::Display for Problem {
     }
 }
 
-/// Every setting that has a value.
+/// The resolved values of a program's settings.
 #[derive(Clone, Default, Debug)]
 pub struct Settings {
     values: BTreeMap<&'static str, Value>,
 }
 
 impl Settings {
-    /// What holds where nobody says anything.
-    pub fn of(program: &Program) -> Settings {
+    /// Creates settings that hold the defaults of `program`.
+    pub fn with_defaults(program: &Program) -> Settings {
         let mut settings = Settings::default();
         for setting in program.settings {
             if let Some(default) = setting.default {
@@ -74,12 +75,17 @@ impl Settings {
         settings
     }
 
-    /// What somebody said takes the place of what was there.
+    #[doc(hidden)]
+    pub fn of(program: &Program) -> Settings {
+        Self::with_defaults(program)
+    }
+
+    /// Sets a value, replacing any earlier one. Surrounding whitespace and quotes are removed.
     pub fn set(&mut self, name: &'static str, text: &str, source: Source) {
         self.values.insert(name, Value { text: clean(text).to_owned(), source });
     }
 
-    /// What the environment says, and above it the command line.
+    /// Applies environment variables and then flags, so that a flag overrides a variable.
     pub fn overlay(
         &mut self,
         program: &Program,
@@ -97,22 +103,22 @@ impl Settings {
         }
     }
 
-    /// The value of a setting.
+    /// Returns the value of a setting and its source, or `None` if it is unset.
     pub fn get(&self, name: &str) -> Option<&Value> {
         self.values.get(name)
     }
 
-    /// The text of a setting that says something.
+    /// Returns the text of a setting, or `None` if it is unset or empty.
     pub fn text(&self, name: &str) -> Option<&str> {
         self.get(name).map(|value| value.text.as_str()).filter(|text| !text.is_empty())
     }
 
-    /// Sets what follows from other settings, where nobody set it.
+    /// Sets a default that is computed from other settings. Does nothing if the setting already has a value.
     pub fn derive(&mut self, name: &'static str, text: String) {
         self.values.entry(name).or_insert(Value { text, source: Source::Default });
     }
 
-    /// How a problem names a setting: with its value and where that came from.
+    /// Formats a setting's name, value and source for an error message. Credentials in URLs are masked.
     pub fn subject(&self, name: &str) -> String {
         match self.get(name) {
             Some(Value { text, source }) => format!("{name} = {:?} ({source})", without_secrets(text)),
@@ -121,7 +127,7 @@ impl Settings {
     }
 }
 
-/// A text with what stands before an @ in its addresses left out: that is a password, as a rule.
+/// Returns `text` with the user and password of each URL (the part before `@`) replaced by `…`.
 pub fn without_secrets(text: &str) -> String {
     let mut shown = String::with_capacity(text.len());
     let mut rest = text;
@@ -159,7 +165,7 @@ mod tests {
         let environment = [("DATANODE_ZONE", "b"), ("DATANODE_WEIGHT", "")];
         let environment = environment.map(|(name, value)| (name.into(), value.into()));
         let environment = Environment::read(&PROGRAM, environment);
-        let mut settings = Settings::of(&PROGRAM);
+        let mut settings = Settings::with_defaults(&PROGRAM);
         settings.overlay(&PROGRAM, &environment, &BTreeMap::new());
         assert_eq!(settings.subject("zone"), "zone = \"b\" (environment DATANODE_ZONE)");
         assert_eq!(settings.subject("weight"), "weight = \"1\" (default)");

@@ -1,46 +1,48 @@
-//! What stands around a value and is no part of it.
+//! Removes quotes, whitespace and encoding artifacts from setting values and files.
 //!
-//! `docker --env-file` keeps quotes, a file of Windows ends its lines with a carriage return, a page that was copied from has
-//! blanks that do not break, and editors put a byte-order mark in front.
+//! `docker --env-file` keeps quotes, Windows ends lines with a carriage return, text copied from a web page
+//! has non-breaking spaces, and some editors add a byte-order mark.
 
-/// Quotes that people put around a value, or that an editor makes of them.
+/// Opening and closing quotes that may surround a value, including the typographic ones that editors
+/// substitute.
 const QUOTES: [(char, char); 5] = [('"', '"'), ('\'', '\''), ('`', '`'), ('“', '”'), ('‘', '’')];
 
-/// A value without blanks, line ends, marks and one pair of quotes around it.
+/// Returns `text` without surrounding whitespace, invisible characters and one pair of quotes.
 pub fn clean(text: &str) -> &str {
     let bare = text.trim_matches(is_blank);
     let inside = QUOTES.iter().find_map(|(open, close)| {
         let inside = bare.strip_prefix(*open)?.strip_suffix(*close)?;
-        // `"a","b"` is a list of two.
+        // Keep the quotes of `"a","b"`, which is a list of two values.
         (!inside.contains([*open, *close])).then_some(inside)
     });
     inside.map_or(bare, |inside| inside.trim_matches(is_blank))
 }
 
-/// Whether a character shows nothing.
+/// Returns whether a character is whitespace or otherwise invisible.
 pub(crate) fn is_blank(character: char) -> bool {
     character.is_whitespace()
         || character.is_control()
         || matches!(character, '\u{feff}' | '\u{ad}' | '\u{2060}' | '\u{200b}'..='\u{200f}')
 }
 
-/// The text of a settings file, with plain line ends and blanks: UTF-8, or UTF-16 where a byte-order mark says so.
+/// Decodes a settings file as UTF-8, or as UTF-16 if it has that byte-order mark. Normalizes line endings and
+/// non-breaking spaces.
 ///
 /// # Errors
-/// It is in another encoding; the message says what to do.
+/// The file has another encoding. The message explains how to fix that.
 pub fn decode(bytes: &[u8]) -> Result<String, String> {
     let text = match bytes {
         [0xff, 0xfe, rest @ ..] => utf16(rest, u16::from_le_bytes)?,
         [0xfe, 0xff, rest @ ..] => utf16(rest, u16::from_be_bytes)?,
         _ => match std::str::from_utf8(bytes) {
             Ok(text) if text.contains('\0') => {
-                return Err(refusal("has null characters, as UTF-16 has them"));
+                return Err(encoding_error("has null characters, as UTF-16 has them"));
             }
             Ok(text) => text.to_owned(),
             Err(error) => {
                 let before = bytes.get(..error.valid_up_to()).unwrap_or_default();
                 let line = before.iter().filter(|byte| **byte == b'\n').count() + 1;
-                return Err(refusal(&format!("is not UTF-8 in line {line}")));
+                return Err(encoding_error(&format!("is not UTF-8 in line {line}")));
             }
         },
     };
@@ -53,11 +55,11 @@ fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<String, String> {
     let text = String::from_utf16(&pairs.iter().map(|pair| unit(*pair)).collect::<Vec<_>>());
     match text {
         Ok(text) if rest.is_empty() => Ok(text),
-        _ => Err(refusal("begins as UTF-16 and is damaged")),
+        _ => Err(encoding_error("begins as UTF-16 and is damaged")),
     }
 }
 
-fn refusal(what: &str) -> String {
+fn encoding_error(what: &str) -> String {
     format!("{what}: save it as UTF-8")
 }
 
@@ -90,7 +92,8 @@ mod tests {
         }
     }
 
-    /// Goal: a file reads the same however an editor saved it, or the message says how to save it.
+    /// Checks that common encodings and line endings decode to the same text, and that the error for others
+    /// recommends UTF-8.
     #[test]
     fn a_file_is_read_as_editors_save_it() {
         let text = "name = \"ä\"\n";

@@ -1,21 +1,21 @@
-//! Numbers, durations, words and lists. Where a value could mean two things, it is refused with what to write.
+//! Parses numbers, durations, sizes, keywords and lists. An ambiguous value is rejected with a suggestion.
 
 use std::str::FromStr;
 use std::time::Duration;
 
 use crate::text::{clean, is_blank};
 
-/// A whole number. Digits may stand in groups, with underscores or blanks between them.
+/// Parses an integer. Digits may be grouped with underscores or spaces.
 ///
 /// # Errors
-/// It is none, or does not fit.
+/// The text is not an integer, or is out of range for `T`.
 pub fn number<T: FromStr>(text: &str) -> Result<T, String> {
     let text = clean(text);
     let digits: String = text.chars().filter(|c| *c != '_' && !is_blank(*c)).collect();
     if let Ok(number) = digits.parse() {
         return Ok(number);
     }
-    // 10,000 is ten thousand to some, and ten to others.
+    // Commas and periods are rejected: depending on the locale, 10,000 means ten thousand or ten.
     let only_digits: String = digits.chars().filter(char::is_ascii_digit).collect();
     let grouped = digits.chars().all(|c| c.is_ascii_digit() || matches!(c, ',' | '.' | '\''));
     let hint = match () {
@@ -28,14 +28,14 @@ pub fn number<T: FromStr>(text: &str) -> Result<T, String> {
     Err(format!("must be a whole number{hint}"))
 }
 
-/// A duration with its unit: `5s`, `500ms`, `1m 30s`, `1.5 s`.
+/// Parses a duration with its unit, such as `5s`, `500ms`, `1m 30s` or `1.5 s`.
 ///
 /// # Errors
-/// It is none, or has no unit.
+/// The text is not a duration, or has no unit.
 pub fn duration(text: &str) -> Result<Duration, String> {
     let text = clean(text);
     let plain: String = text.chars().map(|c| if is_blank(c) { ' ' } else { c }).collect();
-    // `M` is a month; all other units have one meaning, however they are written.
+    // Try the original case first, because `M` means months. All other units are case-insensitive.
     let meant =
         humantime::parse_duration(&plain).or_else(|_| humantime::parse_duration(&plain.to_lowercase()));
     meant.map_err(|_| {
@@ -45,10 +45,10 @@ pub fn duration(text: &str) -> Result<Duration, String> {
     })
 }
 
-/// A size: bytes, or a number with a unit.
+/// Parses a size in bytes, with an optional unit such as `MiB` or `GB`.
 ///
 /// # Errors
-/// The text is not a size, or the size does not fit.
+/// The text is not a size, or the size overflows a `u64`.
 pub fn bytes(text: &str) -> Result<u64, String> {
     const HOW: &str = "write a number with KiB, MiB, GiB or TiB (or kB, MB, GB, TB), such as 10GiB";
     let text = clean(text);
@@ -69,7 +69,7 @@ pub fn bytes(text: &str) -> Result<u64, String> {
     number.checked_mul(unit).ok_or_else(|| "is too large".to_owned())
 }
 
-/// A key on a command line: text, or `0x` and hexadecimal digits.
+/// Parses a key from the command line: literal text, or `0x` followed by hexadecimal digits.
 ///
 /// # Errors
 /// `0x` is not followed by pairs of hexadecimal digits.
@@ -84,10 +84,10 @@ pub fn key(text: &str) -> Result<Vec<u8>, String> {
     if key.is_empty() { Err(wrong()) } else { Ok(key) }
 }
 
-/// Yes or no.
+/// Parses a boolean such as `true`, `no`, `on` or `0`, ignoring case.
 ///
 /// # Errors
-/// It is neither.
+/// The text is not a known spelling of true or false.
 pub fn boolean(text: &str) -> Result<bool, String> {
     match clean(text).to_lowercase().as_str() {
         "true" | "1" | "yes" | "on" | "y" | "t" | "enabled" => Ok(true),
@@ -96,25 +96,26 @@ pub fn boolean(text: &str) -> Result<bool, String> {
     }
 }
 
-/// Whether something is used where it works: `auto` or `off`, or any [`boolean`].
+/// Parses the switch of a feature that is used only where available: `auto` (true), `off` (false), or any
+/// [`boolean`].
 ///
 /// # Errors
-/// It is none of these.
+/// The text is neither `auto` nor a boolean.
 pub fn auto_or_off(text: &str) -> Result<bool, String> {
     word(text, &["auto"])
         .map_or_else(|| boolean(text), |_| Ok(true))
         .map_err(|_| "must be auto or off".to_owned())
 }
 
-/// One of these words, in capitals or not.
+/// Returns the entry of `words` that equals `text`, ignoring ASCII case.
 pub fn word(text: &str, words: &[&'static str]) -> Option<&'static str> {
     words.iter().find(|word| word.eq_ignore_ascii_case(clean(text))).copied()
 }
 
-/// The parts of a list: with commas, semicolons, blanks or line ends between them, each in quotes or not. None of ours may
-/// contain any of these.
+/// Splits a list at commas, semicolons, whitespace and line breaks. Items may be quoted, but cannot contain a
+/// separator.
 pub fn list(text: &str) -> Vec<&str> {
-    // As JSON and TOML write a list. A bracket alone begins an IPv6 address.
+    // Accept a JSON or TOML array. A bracket that no quote follows starts an IPv6 address instead.
     let text = clean(text);
     let inside = text.strip_prefix('[').and_then(|text| text.strip_suffix(']')).map(str::trim);
     let text = inside.filter(|inside| inside.starts_with(['"', '\''])).unwrap_or(text);

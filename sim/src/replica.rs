@@ -69,7 +69,7 @@ pub async fn run(
     let incoming = network.listen(PORT);
     let lanes = vec![network.lane(PORT)];
     let dialer = Dialer::over(Arc::new(network));
-    let environment = Environment { lanes, ..Environment::plain(clock, dialer, incoming) };
+    let environment = Environment { udp_sockets: lanes, ..Environment::plain(clock, dialer, incoming) };
     METRICS.with_borrow_mut(|all| all.push(Arc::clone(&environment.metrics)));
     match serve_in(environment, config, Some(faults), shutdown).await {
         Ok(()) => trace.say(&name, "the replica has ended"),

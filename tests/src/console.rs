@@ -3,35 +3,29 @@
 use std::time::Duration;
 
 use http_body_util::BodyExt as _;
+use hyper::Response;
 use hyper::body::Incoming;
-use hyper::{Request, Response};
-use hyper_util::rt::TokioIo;
 use metasrv_tls::ClientTls;
-use metasrv_tls::dial::Connection;
 use serde_json::Value;
 use tokio::net::TcpStream;
 
 use crate::binaries::binary;
 use crate::cluster::Cluster;
+use crate::http::{Client, Reply};
 use crate::process::Process;
 use crate::wait::{eventually, within};
 
 /// What takes seconds has failed after so long, also on a loaded machine.
 pub const LONG: Duration = Duration::from_secs(50);
 
-/// An HTTP server on this machine, and the headers that it is sent.
+/// A client of the console's API. Waits for the server to listen, and panics if a request gets no response.
 #[derive(Clone)]
-pub struct Http {
-    addr: String,
-    headers: hyper::HeaderMap,
-    tls: Option<ClientTls>,
-}
+pub struct Http(Client);
 
 impl Http {
     /// At `127.0.0.1:PORT`, with the headers that the page sends.
     pub fn at(addr: &str) -> Http {
-        let bare = Http { addr: addr.to_owned(), headers: hyper::HeaderMap::new(), tls: None };
-        bare.with("host", addr).with("content-type", "application/json").with("metasrv-console", "1")
+        Http(Client::new(addr)).with("content-type", "application/json").with("metasrv-console", "1")
     }
 
     /// Behind a link with a key.
@@ -42,43 +36,27 @@ impl Http {
 
     /// The same with this header, or without it if the value is empty.
     pub fn with(&self, name: &'static str, value: &str) -> Http {
-        let mut other = self.clone();
-        match value {
-            "" => other.headers.remove(name),
-            _ => other.headers.insert(name, value.parse().expect("a header")),
-        };
-        other
+        Http(self.0.clone().with_header(name, value))
     }
 
     /// The same over TLS.
     pub fn secured(self, tls: ClientTls) -> Http {
-        Http { tls: Some(tls), ..self }
+        Http(self.0.with_tls(tls))
     }
 
     /// Sends a request, and returns as soon as the headers of the answer are there.
     pub async fn send(&self, method: &str, path: &str, body: String) -> Response<Incoming> {
-        let what = format!("{method} {path} at {}", self.addr);
-        let socket = eventually(LONG, &what, async || TcpStream::connect(&self.addr).await).await;
-        let socket: Connection = match &self.tls {
-            Some(tls) => Box::new(tls.connect("127.0.0.1", socket).await.expect(&what)),
-            None => Box::new(socket),
-        };
-        let (mut sender, connection) =
-            hyper::client::conn::http1::handshake(TokioIo::new(socket)).await.expect(&what);
-        tokio::spawn(connection);
-        let mut request = Request::builder().method(method).uri(path).body(body).expect(&what);
-        *request.headers_mut() = self.headers.clone();
-        within(LONG, &what, sender.send_request(request)).await.expect(&what)
+        let addr = self.0.addr();
+        let what = format!("{method} {path} at {addr}");
+        let socket = eventually(LONG, &what, async || TcpStream::connect(addr).await).await;
+        within(LONG, &what, self.0.send_on(socket, method, path, body)).await.expect(&what)
     }
 
     /// The status of the answer and its JSON; a string if it is no JSON.
     pub async fn exchange(&self, method: &str, path: &str, body: String) -> (u16, Value) {
-        let (head, body) = self.send(method, path, body).await.into_parts();
-        let body = within(LONG, path, body.collect()).await.expect(path).to_bytes();
-        (
-            head.status.as_u16(),
-            serde_json::from_slice(&body).unwrap_or_else(|_| String::from_utf8_lossy(&body).into()),
-        )
+        let response = self.send(method, path, body).await;
+        let Reply { status, body } = within(LONG, path, Reply::read(response)).await.expect(path);
+        (status, serde_json::from_str(&body).unwrap_or_else(|_| body.as_str().into()))
     }
 
     /// Reads a route of the API.

@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use rustix::process::Signal;
 
+use crate::http;
 use crate::place::Place;
 use crate::ports::free_port;
 use crate::process::Process;
-use crate::replica::http_exchange;
 use crate::wait::eventually;
 
 /// Names the program of another etcd than the one on the PATH, as `make test-current-etcd` does.
@@ -79,8 +79,8 @@ impl Etcd {
         for member in self.members.iter().filter(|member| member.process.is_some()) {
             let what = format!("{} is healthy", member.name);
             eventually(READY, &what, async || {
-                let answer = http_exchange(&member.client_addr(), "GET", "/health", "").await?;
-                if answer.contains("\"health\":\"true\"") { Ok(()) } else { Err(answer) }
+                let answer = http::get(&member.client_addr(), "/health").await?;
+                if answer.body.contains("\"health\":\"true\"") { Ok(()) } else { Err(answer.to_string()) }
             })
             .await;
         }

@@ -8,17 +8,14 @@ use metasrv_proto::admin::operations_client::OperationsClient;
 use metasrv_proto::admin::{GetStatusRequest, GetStatusResponse};
 use metasrv_proto::meta::heartbeat_client::HeartbeatClient;
 use metasrv_proto::meta::{AskLeaderRequest, AskLeaderResponse, RequestHeader};
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tonic::transport::{Channel, Endpoint};
 
 use crate::binaries::Programs;
+use crate::http::{self, Reply};
 use crate::place::Place;
 use crate::ports::free_port;
 use crate::process::Process;
 use crate::wait::eventually;
-
-/// Deadline of one call.
-const CALL: Duration = Duration::from_secs(10);
 
 /// Large enough for the answers about the largest nodes that the tests make.
 const MESSAGE_LIMIT: usize = 64 << 20;
@@ -148,18 +145,23 @@ impl Replica {
     /// Makes it suffer a fault for so long; it must have been started with `--fault-injection`.
     pub async fn suffer(&self, fault: &str, duration: Duration) {
         let path = format!("/faults/{fault}?ms={}", duration.as_millis());
-        let answer = http_exchange(&self.http_addr(), "POST", &path, "").await;
-        assert!(answer.as_ref().is_ok_and(|page| page.starts_with("HTTP/1.1 200 ")), "{path}: {answer:?}");
+        let reply = http::post(&self.http_addr(), &path, "").await;
+        assert!(reply.as_ref().is_ok_and(|reply| reply.status == 200), "{path}: {reply:?}");
     }
 
-    /// Reads a page of its HTTP service: status line, headers and body. An error where nobody answers.
-    pub async fn http(&self, path: &str) -> Result<String, String> {
-        http_exchange(&self.http_addr(), "GET", path, "").await
+    /// Sends a GET request to the replica's HTTP port. Fails if no response arrives.
+    pub async fn http(&self, path: &str) -> Result<Reply, String> {
+        http::get(&self.http_addr(), path).await
+    }
+
+    /// Returns the text of `/metrics`. Fails if no response arrives.
+    pub async fn metrics(&self) -> Result<String, String> {
+        Ok(self.http("/metrics").await?.body)
     }
 
     /// The value of a metric: the sum over its labels. An error where it is not there.
     pub async fn metric(&self, name: &str) -> Result<f64, String> {
-        let page = self.http("/metrics").await?;
+        let page = self.metrics().await?;
         let values: Vec<f64> = page
             .lines()
             .filter_map(|line| line.strip_prefix(name))
@@ -177,46 +179,4 @@ pub fn channel(addr: &str) -> Channel {
         .connect_timeout(Duration::from_secs(2))
         .tcp_nodelay(true)
         .connect_lazy()
-}
-
-/// Reads a page from a port of this machine.
-pub async fn http_get(port: u16, path: &str) -> Result<String, String> {
-    http_exchange(&format!("127.0.0.1:{port}"), "GET", path, "").await
-}
-
-/// Sends a request and reads all of its answer: status line, headers and body.
-///
-/// # Errors
-/// Nobody answers there in time.
-pub async fn http_exchange(addr: &str, method: &str, path: &str, body: &str) -> Result<String, String> {
-    http_exchange_with(addr, method, path, "", body).await
-}
-
-/// The same with further headers, a line each.
-///
-/// # Errors
-/// Nobody answers there in time.
-pub async fn http_exchange_with(
-    addr: &str,
-    method: &str,
-    path: &str,
-    headers: &str,
-    body: &str,
-) -> Result<String, String> {
-    let exchange = async {
-        let mut socket = tokio::net::TcpStream::connect(addr).await?;
-        let length = body.len();
-        let request = format!(
-            "{method} {path} HTTP/1.1\r\nHost: {addr}\r\nConnection: close\r\nContent-Length: {length}\r\n{headers}\r\n{body}"
-        );
-        socket.write_all(request.as_bytes()).await?;
-        let mut page = Vec::new();
-        socket.read_to_end(&mut page).await?;
-        Ok::<_, std::io::Error>(String::from_utf8_lossy(&page).into_owned())
-    };
-    match tokio::time::timeout(CALL, exchange).await {
-        Ok(Ok(page)) => Ok(page),
-        Ok(Err(error)) => Err(format!("{addr}: {error}")),
-        Err(_) => Err(format!("{addr}: no answer within {CALL:?}")),
-    }
 }

@@ -6,12 +6,12 @@ use std::time::Duration;
 use metasrv_proto::admin::GetStatusRequest;
 use metasrv_proto::admin::admin_client::AdminClient;
 use metasrv_tls::client::Connector;
-use metasrv_tls::{ClientTls, Own, TlsFiles};
+use metasrv_tls::{ClientTls, OwnCertificate, TlsFiles};
 use tempfile::TempDir;
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tonic::transport::{Channel, Endpoint};
 
 use crate::binaries::binary;
+use crate::http::{Client, Reply};
 use crate::metactl::{Run, bare, command, run};
 use crate::ports::free_port;
 use crate::process::Process;
@@ -173,7 +173,7 @@ impl Secured {
     /// A metric of a replica, with these labels as they stand there; 0 where it is not there yet.
     pub async fn metric(&self, replica: usize, series: &str) -> f64 {
         let page = self.page(replica, Some("admin"), "/metrics").await.expect("metrics are served");
-        let line = page.lines().find_map(|line| line.strip_prefix(series)?.strip_prefix(' '));
+        let line = page.body.lines().find_map(|line| line.strip_prefix(series)?.strip_prefix(' '));
         line.map_or(0.0, |value| value.parse().expect("a number"))
     }
 
@@ -181,21 +181,14 @@ impl Secured {
     ///
     /// # Errors
     /// There is no connection.
-    pub async fn page(&self, replica: usize, name: Option<&str>, path: &str) -> std::io::Result<String> {
+    pub async fn page(&self, replica: usize, name: Option<&str>, path: &str) -> Result<Reply, String> {
         let mut files = self.files(name.unwrap_or("admin"));
         if name.is_none() {
             files.own = None;
         }
         let tls = ClientTls::with_protocol(files, b"http/1.1").expect("the certificates are there");
-        let mut stream = tls.open(HOST, self.replicas[replica].http).await?;
-        let request = format!("GET {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n");
-        stream.write_all(request.as_bytes()).await?;
-        let mut page = Vec::new();
-        match stream.read_to_end(&mut page).await {
-            Err(error) if page.is_empty() => Err(error),
-            // Some end a connection without a word.
-            _ => Ok(String::from_utf8_lossy(&page).into_owned()),
-        }
+        let client = Client::new(&format!("{HOST}:{}", self.replicas[replica].http));
+        client.with_tls(tls).with_header("host", "x").request("GET", path, "").await
     }
 }
 
@@ -209,7 +202,10 @@ pub async fn certificates(directory: &Path, name: &str) {
 /// The files of this name in a directory.
 pub fn files(directory: &Path, name: &str) -> TlsFiles {
     let of = |ending: &str| directory.join(format!("{name}.{ending}"));
-    TlsFiles { ca: directory.join("ca.pem"), own: Some(Own { certificate: of("pem"), key: of("key") }) }
+    TlsFiles {
+        ca: directory.join("ca.pem"),
+        own: Some(OwnCertificate { certificate: of("pem"), key: of("key") }),
+    }
 }
 
 /// A gRPC connection to a port of this machine that is made when it is used; plain without certificates.

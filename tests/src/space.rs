@@ -7,7 +7,7 @@ use metasrv::store::{Change, Store as _, StoreError, Txn};
 use serde_json::{Value, json};
 
 use crate::etcd::Etcd;
-use crate::replica::http_exchange_with;
+use crate::http::Client;
 use crate::wait::eventually;
 
 /// A quota of the etcd of a test: little enough to be filled in a moment, room enough for what a test stores.
@@ -69,17 +69,13 @@ async fn ask(etcd: &Etcd, member: usize, path: &str, body: &Value) -> Value {
 
 /// The same with this token.
 pub(crate) async fn ask_as(etcd: &Etcd, member: usize, token: &str, path: &str, body: &Value) -> Value {
-    let header = if token.is_empty() { String::new() } else { format!("Authorization: {token}\r\n") };
+    let client = Client::new(&etcd.addr(member)).with_header("authorization", token);
     let path = format!("/v3/{path}");
     eventually(LIMIT, &format!("etcd does {path} {body}"), async || {
-        let page = http_exchange_with(&etcd.addr(member), "POST", &path, &header, &body.to_string()).await?;
-        // Chunked or not, the answer is one JSON object.
-        let object = page.find("\r\n\r\n{").or_else(|| page.find("\r\n{")).map(|at| page[at..].trim_start());
-        let answer = object
-            .and_then(|object| serde_json::Deserializer::from_str(object).into_iter::<Value>().next()?.ok());
-        match answer {
-            Some(answer) if page.starts_with("HTTP/1.1 200") => Ok(answer),
-            _ => Err(page),
+        let reply = client.request("POST", &path, &body.to_string()).await?;
+        match serde_json::from_str::<Value>(&reply.body) {
+            Ok(answer) if reply.status == 200 => Ok(answer),
+            _ => Err(reply.to_string()),
         }
     })
     .await

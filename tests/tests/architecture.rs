@@ -137,10 +137,24 @@ fn the_core_depends_on_nothing() {
     );
 }
 
-/// Goal: the direction of dependencies between the crates.
-#[test]
-fn crates_depend_in_one_direction() {
-    let allowed: BTreeMap<&str, &[&str]> = BTreeMap::from([
+/// The crates of the server, and the others of them that each may use. Only tools use the client: a replica that
+/// calls replicas through it builds cycles of waiting that no deadline explains.
+const SERVER_CRATES: [(&str, &str); 10] = [
+    ("metasrv-base", ""),
+    ("metasrv-store", "base"),
+    ("metasrv-leader", "store base"),
+    ("metasrv-control", "leader store base"),
+    ("metasrv-report", "base"),
+    ("metasrv-console", "report base"),
+    ("metasrv-server", "control leader console report store base"),
+    ("metasrv-playground", "console report base client"),
+    ("metasrv-ctl", "playground console report store base client"),
+    ("metasrv", "ctl playground server console report control leader store base"),
+];
+
+/// Returns the workspace crates that each crate outside the server may use.
+fn allowed_dependencies() -> BTreeMap<&'static str, &'static [&'static str]> {
+    BTreeMap::from([
         ("metasrv-proto", &[][..]),
         ("metasrv-core", &[]),
         ("metasrv-tls", &[]),
@@ -163,17 +177,7 @@ fn crates_depend_in_one_direction() {
                 "datanode",
             ],
         ),
-        (
-            "metasrv",
-            &[
-                "metasrv-proto",
-                "metasrv-core",
-                "metasrv-client",
-                "metasrv-tls",
-                "metasrv-trace",
-                "metasrv-settings",
-            ],
-        ),
+        ("metasrv-fakes", &["metasrv-proto"]),
         (
             "metasrv-tests",
             &[
@@ -204,12 +208,27 @@ fn crates_depend_in_one_direction() {
         ),
         ("accounts", &["datanode", "datanode-postgres"]),
         ("embed", &["datanode"]),
-        ("queue", &["datanode"]),
+        ("queue", &["datanode", "embed"]),
         ("metasrv-core-proof", &[]),
         ("metasrv-proof", &["metasrv-core-proof"]),
-    ]);
+    ])
+}
+
+/// Goal: the direction of dependencies between the crates.
+#[test]
+fn crates_depend_in_one_direction() {
+    let allowed = allowed_dependencies();
+    let mut allowed: BTreeMap<String, Vec<String>> = allowed
+        .into_iter()
+        .map(|(package, uses)| (package.to_owned(), uses.iter().map(ToString::to_string).collect()))
+        .collect();
+    allowed.extend(SERVER_CRATES.map(|(package, uses)| {
+        let uses = ["core", "proto", "tls", "trace", "settings"].into_iter().chain(uses.split_whitespace());
+        (package.to_owned(), uses.map(|name| format!("metasrv-{name}")).collect())
+    }));
     let mut violations = Vec::new();
     for kind in [Kind::Normal, Kind::Build, Kind::Dev] {
+        let is_dev = matches!(kind, Kind::Dev);
         let all = dependencies(kind);
         let ours: BTreeSet<&String> = all.keys().collect();
         for (package, uses) in &all {
@@ -218,7 +237,7 @@ fn crates_depend_in_one_direction() {
                 continue;
             };
             for used in uses.iter().filter(|used| ours.contains(used)) {
-                if !allowed.contains(&used.as_str()) {
+                if !(allowed.contains(used) || is_dev && used == "metasrv-fakes") {
                     violations.push(format!("{package} -> {used}"));
                 }
             }
@@ -237,7 +256,7 @@ fn crates_depend_in_one_direction() {
 fn only_the_etcd_module_names_its_client() {
     let mut violations = Vec::new();
     for source in sources(&["proto", "tls", "trace", "settings", "metasrv", "client", "datanode"]) {
-        if source.path.starts_with("metasrv/src/etcd/") {
+        if source.path.starts_with("metasrv/store/src/etcd/") {
             continue;
         }
         for (number, line) in code(&source) {
@@ -248,39 +267,17 @@ fn only_the_etcd_module_names_its_client() {
     }
     report(
         violations,
-        "etcd's client is named outside metasrv/src/etcd/. It has no deadlines, no retries and other traps of its \
+        "etcd's client is named outside metasrv/store/src/etcd/. It has no deadlines, no retries and other traps of its \
          own; they are handled once, behind the Store trait and the election:",
     );
     for kind in [Kind::Normal, Kind::Dev] {
         let users: Vec<_> = dependencies(kind)
             .into_iter()
-            .filter(|(package, uses)| package != "metasrv" && uses.contains("etcd-client"))
+            .filter(|(package, uses)| package != "metasrv-store" && uses.contains("etcd-client"))
             .map(|(package, _)| package)
             .collect();
-        report(users, "a package other than metasrv depends on etcd-client:");
+        report(users, "a package other than metasrv-store depends on etcd-client:");
     }
-}
-
-/// Goal: a server never asks itself through its own front door.
-#[test]
-fn the_server_does_not_use_the_client() {
-    let allowed = ["metasrv/src/metactl/", "metasrv/src/playground/"];
-    let mut violations = Vec::new();
-    for source in sources(&["metasrv/src"]) {
-        if allowed.iter().any(|prefix| source.path.starts_with(prefix)) {
-            continue;
-        }
-        for (number, line) in code(&source) {
-            if mentions(line, "metasrv_client") {
-                violations.push(format!("{}:{number}: {}", source.path, line.trim()));
-            }
-        }
-    }
-    report(
-        violations,
-        "the server uses MetaClient outside metactl and the playground. A replica that calls replicas builds cycles \
-         of waiting that no deadline explains:",
-    );
 }
 
 /// Goal: the same input gives the same output, always.

@@ -256,7 +256,7 @@ async fn a_certificate_decides_who_reads_and_who_presses() {
     ] {
         assert_eq!(reader.with("host", host).get("/session").await.0, status, "{host}");
     }
-    assert!(secured.page(0, None, "/api/v1/overview").await.unwrap().starts_with("HTTP/1.1 403"));
+    assert_eq!(secured.page(0, None, "/api/v1/overview").await.unwrap().status, 403);
     let (status, answer) = at(&secured, 1).get("/overview").await;
     assert!(status == 403 && answer["error"]["command"] == "metactl console", "{answer}");
     for (path, status) in [("/", 404), ("/api/v1/overview", 404), ("/livez", 200)] {

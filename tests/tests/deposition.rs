@@ -43,7 +43,7 @@ async fn queued(cluster: &Cluster, leader: Leadership, count: usize) -> Vec<Stri
 async fn depositions(cluster: &Cluster, but: usize) -> usize {
     let mut sum = 0;
     for (index, replica) in cluster.replicas.iter().enumerate().filter(|(index, _)| *index != but) {
-        let page = replica.http("/metrics").await.unwrap_or_else(|why| panic!("replica {index}: {why}"));
+        let page = replica.metrics().await.unwrap_or_else(|why| panic!("replica {index}: {why}"));
         sum += page.matches("metasrv_depositions_total{evidence=\"silent\"}").count();
     }
     sum
@@ -143,7 +143,7 @@ async fn a_leader_that_serves_no_heartbeat_makes_room() {
     cluster.replicas[leader.replica].suffer("hold-heartbeats", Duration::from_secs(20)).await;
     let next = cluster.leader_after(leader.term).await;
     assert_ne!(next.replica, leader.replica);
-    let metrics = cluster.replicas[leader.replica].http("/metrics").await.unwrap();
+    let metrics = cluster.replicas[leader.replica].metrics().await.unwrap();
     assert!(metrics.contains("metasrv_step_downs_total{reason=\"unproved\"} 1"), "{metrics}");
 }
 

@@ -183,7 +183,7 @@ async fn etcd_killed_and_back_costs_one_election_and_moves_no_region() {
     .await;
     for replica in &cluster.replicas {
         let live = replica.http("/livez").await.unwrap();
-        assert!(live.starts_with("HTTP/1.1 200"), "an outage of etcd must not restart replicas: {live}");
+        assert_eq!(live.status, 200, "an outage of etcd must not restart replicas: {live}");
     }
 
     cluster.etcd.as_mut().unwrap().start_member(0);

@@ -78,7 +78,7 @@ async fn the_whole_system_works_without_etcd() {
     cluster.create_regions(6, None).await;
     cluster.all_writable(6, LONG).await;
     let ready = cluster.replicas[0].http("/readyz").await.unwrap();
-    assert!(ready.starts_with("HTTP/1.1 200"), "{ready}");
+    assert_eq!(ready.status, 200, "{ready}");
     let request = TransferLeadershipRequest::default();
     let refused = cluster.admin().await.transfer_leadership(request).await.expect_err("there is nobody else");
     assert!(!refused.message().is_empty());
@@ -137,7 +137,7 @@ async fn a_full_disk_is_shown_and_writes_go_on_when_it_has_room() {
         let full = replica.metric("metasrv_store_out_of_space").await?;
         let found = replica.status().await.map_err(|status| status.to_string())?.conditions;
         let shown = found.iter().any(|it| it.name == "store_failed" && it.what.contains("no space"));
-        let says = ready.starts_with("HTTP/1.1 503") && ready.contains("no space");
+        let says = ready.status == 503 && ready.body.contains("no space");
         if says && full == 1.0 && shown { Ok(()) } else { Err(format!("{full} {found:?} {ready}")) }
     })
     .await;
@@ -149,7 +149,7 @@ async fn a_full_disk_is_shown_and_writes_go_on_when_it_has_room() {
     eventually(LONG, "writes go on by themselves", async || {
         known.extend(create(&replica, &mut node, 1).await?);
         let ready = replica.http("/readyz").await?;
-        if ready.starts_with("HTTP/1.1 200") { Ok(()) } else { Err(ready) }
+        if ready.status == 200 { Ok(()) } else { Err(ready.to_string()) }
     })
     .await;
     let term = replica.status().await.unwrap().term;

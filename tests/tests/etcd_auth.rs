@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use metasrv::config::EtcdLogin;
 use metasrv::etcd::connection::Members;
-use metasrv::etcd::election::{EtcdElection, KeptAlive, Revoked};
+use metasrv::etcd::election::{EtcdElection, KeepAliveResult, RevokeResult};
 use metasrv::etcd::login::Login;
 use metasrv::etcd::store::EtcdStore;
 use metasrv::etcd::watch::EtcdSource;
-use metasrv::store::reflector::Source as _;
+use metasrv::store::reflector::ReflectorSource as _;
 use metasrv::store::{Change, Outcome, Store as _, StoreError, Txn};
 use metasrv_tests::cluster::Cluster;
 use metasrv_tests::etcd::Etcd;
@@ -64,7 +64,7 @@ async fn a_token_that_ends_costs_nothing() {
         let store = EtcdStore::new(&members).unwrap();
         let election = Arc::new(EtcdElection::new(&members).unwrap());
         let (from, end) = ("/metasrv/v1/region/".to_owned(), "/metasrv/v1/region0".to_owned());
-        let source = EtcdSource::over(&members, (from, end)).unwrap();
+        let source = EtcdSource::with_range(&members, (from, end)).unwrap();
         let name = format!("/metasrv/v1/election-{user}");
         let lasting = Duration::from_secs(600);
         let (first, _) = election.grant(lasting).await.unwrap();
@@ -92,7 +92,7 @@ async fn a_token_that_ends_costs_nothing() {
                 _ => tokio::time::sleep(EXPIRED).await,
             }
             let what = format!("{user}, {event}");
-            assert_eq!(election.keep_alive_once(first, LONG).await, Ok(KeptAlive::Yes), "{what}");
+            assert_eq!(election.keep_alive_once(first, LONG).await, Ok(KeepAliveResult::Renewed), "{what}");
             let Ok(Outcome::Done { revision }) = store.commit(put(value)).await else {
                 panic!("{what}: no write")
             };
@@ -112,7 +112,7 @@ async fn a_token_that_ends_costs_nothing() {
         }
         tokio::time::sleep(EXPIRED).await;
         assert!(!waiting.is_finished(), "{user}: {:?}", waiting.await);
-        assert_eq!(election.revoke(first).await.unwrap(), Revoked::Done);
+        assert_eq!(election.revoke(first).await.unwrap(), RevokeResult::Revoked);
         let next = within(LONG, "the second one wins", waiting).await.unwrap().unwrap();
         assert_eq!(next.key, format!("{name}/{second:x}"), "{user}");
     }

@@ -8,11 +8,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use metasrv::clock::SystemClock;
-use metasrv::etcd::election::{EtcdElection, KeptAlive, Revoked};
+use metasrv::etcd::election::{EtcdElection, KeepAliveResult, RevokeResult};
 use metasrv::etcd::store::EtcdStore;
 use metasrv::etcd::watch::EtcdSource;
 use metasrv::store::reflector::Event;
-use metasrv::store::reflector::{Source as _, Watch, WatchEnd};
+use metasrv::store::reflector::{ReflectorSource as _, Watch, WatchEnd};
 use metasrv::store::{Change, Compare, Outcome, Store as _, StoreError, Txn};
 use metasrv_core::time::Clock as _;
 use metasrv_sim::etcd::served::Served;
@@ -112,7 +112,7 @@ async fn a_lease_expires_unless_it_is_kept() {
         let leaves = election.campaign("/left", left, b"x".to_vec()).await.unwrap();
         let stays = election.campaign("/kept", kept, b"x".to_vec()).await.unwrap();
         eventually(LIMIT, "the lease is over", async || {
-            assert_eq!(election.keep_alive_once(kept, TTL).await.unwrap(), KeptAlive::Yes);
+            assert_eq!(election.keep_alive_once(kept, TTL).await.unwrap(), KeepAliveResult::Renewed);
             match store.get(&leaves.key).await.unwrap() {
                 None => Ok(()),
                 Some(_) => Err("its key is there"),
@@ -122,9 +122,9 @@ async fn a_lease_expires_unless_it_is_kept() {
         let lasted = SystemClock.now().since(began);
         assert!(lasted >= TTL, "{}: over after {lasted:?}", subject.name());
         assert!(store.get(&stays.key).await.unwrap().is_some());
-        assert_eq!(election.keep_alive_once(left, TTL).await.unwrap(), KeptAlive::Gone);
-        assert_eq!(election.revoke(left).await.unwrap(), Revoked::NotFound);
-        assert_eq!(election.revoke(kept).await.unwrap(), Revoked::Done);
+        assert_eq!(election.keep_alive_once(left, TTL).await.unwrap(), KeepAliveResult::Gone);
+        assert_eq!(election.revoke(left).await.unwrap(), RevokeResult::NotFound);
+        assert_eq!(election.revoke(kept).await.unwrap(), RevokeResult::Revoked);
         assert_eq!(store.get(&stays.key).await.unwrap(), None);
     }
 }
@@ -158,12 +158,12 @@ async fn candidates_lead_in_the_order_of_the_queue() {
         // Who has won and asks again has won.
         let again = election.campaign("/queue", leases[0], b"x".to_vec()).await.unwrap();
         assert_eq!(again.create_revision, first.create_revision);
-        assert_eq!(election.revoke(leases[1]).await.unwrap(), Revoked::Done);
+        assert_eq!(election.revoke(leases[1]).await.unwrap(), RevokeResult::Revoked);
         let third = campaigns.remove(1);
         // A read that is answered: whatever the revocation causes has been caused.
         assert_eq!(election.candidates("/queue").await.unwrap().records.len(), 2);
         assert!(!third.is_finished(), "{}: the third leads beside the first", subject.name());
-        assert_eq!(election.revoke(leases[0]).await.unwrap(), Revoked::Done);
+        assert_eq!(election.revoke(leases[0]).await.unwrap(), RevokeResult::Revoked);
         let third = tokio::time::timeout(LIMIT, third).await.unwrap().unwrap().unwrap();
         assert_eq!(third.key, keys[2]);
     }
@@ -204,7 +204,7 @@ async fn an_update_keeps_a_key_on_its_lease() {
         let off = election.campaign("/off", lease, b"x".to_vec()).await.unwrap();
         let update = Change::Update { key: one.key.clone(), value: b"y".to_vec() };
         let revision = done(&store, vec![update, put(&off.key, "y")]).await;
-        assert_eq!(election.revoke(lease).await.unwrap(), Revoked::Done);
+        assert_eq!(election.revoke(lease).await.unwrap(), RevokeResult::Revoked);
         assert_eq!(store.get(&one.key).await.unwrap(), None);
         assert_eq!(store.get(&two.key).await.unwrap(), None);
         assert!(store.get(&off.key).await.unwrap().is_some());
@@ -227,7 +227,8 @@ async fn next(watch: &mut Box<dyn Watch>) -> Vec<Event> {
 async fn a_watch_tells_everything_once_from_where_it_begins() {
     for subject in Subject::both().await {
         let store = subject.store();
-        let source = EtcdSource::over(&subject.endpoints(), ("/w/".to_owned(), "/w0".to_owned())).unwrap();
+        let source =
+            EtcdSource::with_range(&subject.endpoints(), ("/w/".to_owned(), "/w0".to_owned())).unwrap();
         let begin = done(&store, vec![put("/w/a", "1")]).await;
         done(&store, vec![put("/w/b", "1"), put("/elsewhere", "1")]).await;
         let mut watch = source.watch(begin).await.unwrap();
@@ -286,10 +287,10 @@ async fn without_space_only_what_needs_none_is_done() {
         assert!(store.get("/a").await.unwrap().is_some(), "{}: half a transaction", subject.name());
         let granted = election.grant(TTL).await;
         assert_eq!(granted.err(), Some(StoreError::OutOfSpace), "{}", subject.name());
-        assert_eq!(election.keep_alive_once(lease, TTL).await.unwrap(), KeptAlive::Yes);
+        assert_eq!(election.keep_alive_once(lease, TTL).await.unwrap(), KeepAliveResult::Renewed);
         let delete = Txn { compares: vec![guard], changes: vec![Change::Delete { key: "/a".to_owned() }] };
         assert!(matches!(store.commit(delete).await, Ok(Outcome::Done { .. })), "{}", subject.name());
-        assert_eq!(election.revoke(lease).await.unwrap(), Revoked::Done);
+        assert_eq!(election.revoke(lease).await.unwrap(), RevokeResult::Revoked);
         assert_eq!(store.get(&fence.key).await.unwrap(), None);
     }
 }

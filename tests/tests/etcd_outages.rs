@@ -140,7 +140,7 @@ async fn a_leader_whose_key_was_deleted_steps_down_with_its_next_write() {
     let second = cluster.leader_after(1).await;
     assert_eq!(second.term, 2);
     assert_eq!(cluster.regions(0).await.unwrap(), [], "written without a fence");
-    let metrics = cluster.replicas[0].http("/metrics").await.unwrap();
+    let metrics = cluster.replicas[0].metrics().await.unwrap();
     assert!(metrics.contains(r#"metasrv_step_downs_total{reason="fence_lost"} 1"#), "{metrics}");
 }
 

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use metasrv::clock::SystemClock;
-use metasrv::etcd::election::{EtcdElection, KeptAlive};
+use metasrv::etcd::election::{EtcdElection, KeepAliveResult};
 use metasrv::etcd::store::EtcdStore;
 use metasrv::store::{Change, Store as _, Txn};
 use metasrv_core::time::Clock as _;
@@ -17,7 +17,7 @@ use metasrv_tests::wait::{eventually, throughout};
 async fn restarts(cluster: &Cluster) -> Vec<String> {
     let mut restarts = Vec::new();
     for replica in &cluster.replicas {
-        let metrics = replica.http("/metrics").await.unwrap();
+        let metrics = replica.metrics().await.unwrap();
         let counted = |line: &&str| {
             ["metasrv_route_board_restarts_total", "metasrv_mirror_restarts_total"]
                 .iter()
@@ -97,7 +97,7 @@ async fn a_forgotten_connection_is_replaced_before_a_lease_is_over() {
         let began = SystemClock.now();
         eventually(Duration::from_secs(3), "the lease is kept", async || {
             match election.keep_alive_once(lease, Duration::from_secs(1)).await {
-                Ok(KeptAlive::Yes) => Ok(()),
+                Ok(KeepAliveResult::Renewed) => Ok(()),
                 other => Err(format!("{other:?}")),
             }
         })

@@ -1,42 +1,24 @@
-//! The floors of `metasrv/src`: every import points down. Whoever changes a module looks at those above it, and a module is understood, and
-//! tested, with those below it alone.
+//! Checks that imports point down inside the crates that have several layers. The compiler checks this between crates.
 //!
-//! Method: the text of the sources without comments and tests, whose imports are their own.
+//! Reads the sources without their comments and tests.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::architecture::{Source, code, report, sources};
 
-/// From the roof to the ground. Modules of one line do not import each other. `metactl` and `main` stand beside the house.
-const FLOORS: &[&str] = &[
-    "command",
-    "playground server",
-    "console",
-    "heartbeat report",
-    "election",
-    "control",
-    "leader",
-    "installation",
-    "routes",
-    "mirror snapshot",
-    "etcd",
-    "schema",
-    "store",
-    "mailbox limits",
-    "wire peer authorization",
-    "http logging",
-    "faults config",
-    "metrics",
-    "conditions certificates clock actor words",
-    "durable",
+/// The layers of each crate, from the top down. Modules of one layer do not import each other.
+const LAYERS: [(&str, &[&str]); 3] = [
+    ("metasrv/store/src", &["installation", "routes", "mirror snapshot", "etcd", "schema", "store"]),
+    (
+        "metasrv/control/src",
+        &["controller", "commands", "state", "schedulers", "monitors", "failover", "procedures", "context"],
+    ),
+    ("metasrv/server/src", &["server", "heartbeat", "election"]),
 ];
 
-/// What stands beside it.
-const BESIDE: [&str; 3] = ["lib", "main", "metactl"];
-
-/// The module that a file is part of, and how many modules it stands below the top of the crate.
+/// Returns the top-level module of a file, and the file's depth below the root of its crate.
 fn place(path: &str) -> Option<(&str, usize)> {
-    let parts: Vec<&str> = path.strip_prefix("metasrv/src/")?.strip_suffix(".rs")?.split('/').collect();
+    let parts: Vec<&str> = path.split_once("/src/")?.1.strip_suffix(".rs")?.split('/').collect();
     let depth = parts.iter().filter(|part| **part != "mod").count();
     Some((*parts.first()?, depth))
 }
@@ -82,8 +64,8 @@ fn first_names(path: &str) -> Vec<String> {
 }
 
 /// Imports that do not point down, and modules that have no floor.
-fn wrong(sources: &[Source]) -> Vec<String> {
-    let floors: BTreeMap<&str, usize> = FLOORS
+fn wrong(layers: &[&str], sources: &[Source]) -> Vec<String> {
+    let floors: BTreeMap<&str, usize> = layers
         .iter()
         .enumerate()
         .flat_map(|(floor, modules)| modules.split(' ').map(move |module| (module, floor)))
@@ -92,7 +74,7 @@ fn wrong(sources: &[Source]) -> Vec<String> {
     for source in sources {
         let Some((module, _)) = place(&source.path) else { continue };
         // Tests that stand beside the code in files of their own.
-        if BESIDE.contains(&module) || source.path.contains("tests") {
+        if module == "lib" || source.path.contains("tests") {
             continue;
         }
         let Some(floor) = floors.get(module) else {
@@ -110,17 +92,22 @@ fn wrong(sources: &[Source]) -> Vec<String> {
 
 #[test]
 fn every_import_points_down() {
-    report(
-        wrong(&sources(&["metasrv/src"])),
-        "imports that point up, or beside. What both need belongs below both; what only the upper one knows is handed down to the lower one:",
-    );
+    for (directory, layers) in LAYERS {
+        // `sources` fails if it finds none.
+        report(
+            wrong(layers, &sources(&[directory])),
+            "these imports point up or sideways. Move what both modules need below both, or pass it down as an argument:",
+        );
+    }
 }
 
 /// Goal: an import in the wrong direction is found, however it is written. Method: one of each kind, and those that are none.
 #[test]
 fn an_import_that_points_up_is_found() {
     let found = |path: &str, text: &str| {
-        wrong(&[Source { path: format!("metasrv/src/{path}"), text: text.to_owned() }]).len()
+        let layers =
+            ["playground server", "control", "leader", "mirror", "schema", "store", "metrics", "clock"];
+        wrong(&layers, &[Source { path: format!("metasrv/src/{path}"), text: text.to_owned() }]).len()
     };
     for (path, text) in [
         ("store/mod.rs", "use crate::leader::Leader;"),
@@ -142,7 +129,7 @@ fn an_import_that_points_up_is_found() {
         ("store/mod.rs", "// use crate::leader::Leader;"),
         ("store/mod.rs", "#[cfg(test)]\nmod tests {\n    use crate::leader::Leader;\n}"),
         ("store/mod.rs", "use othercrate::leader::Leader;"),
-        ("metactl/main.rs", "use crate::server;"),
+        ("lib.rs", "use crate::server;"),
     ] {
         assert_eq!(found(path, text), 0, "{path}: {text}");
     }

@@ -4,13 +4,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use metasrv::etcd::election::{EtcdElection, Revoked};
+use metasrv::etcd::election::{EtcdElection, RevokeResult};
 use metasrv::etcd::store::EtcdStore;
-use metasrv::leader::{NextTerm, NoSuccession, Resignation, resign};
+use metasrv::leader::{NextTerm, Resignation, SuccessionError, resign};
 use metasrv::schema::keys::Keys;
 use metasrv::schema::record;
 use metasrv::store::{Change, Outcome, Record, Store as _, StoreError, Txn};
-use metasrv_core::handover::Nobody;
+use metasrv_core::handover::NoSuccessorReason;
 use metasrv_core::id::{Fence, Term};
 use metasrv_proto::admin::{CandidateRecord, ListMembersRequest, TermRecord, TransferLeadershipRequest};
 use metasrv_tests::cluster::{Cluster, Leadership};
@@ -200,7 +200,7 @@ async fn an_older_successor_wins_by_the_queue_alone() {
         let next = NextTerm::prepare(&store, &keys(), &first.fence.key).await;
         assert_eq!(next.is_ok(), takes_begun_term);
         if let Err(why) = &next {
-            assert_eq!(*why, NoSuccession::Nobody(Nobody::Older));
+            assert_eq!(*why, SuccessionError::NoSuccessor(NoSuccessorReason::Older));
         }
         let next = next.ok();
         let resigned = resign(&store, &keys(), &first.fence, Some(own), next.as_ref()).await;
@@ -214,7 +214,7 @@ async fn an_older_successor_wins_by_the_queue_alone() {
         assert_eq!((key.create_revision, says.term), (second.fence.create_revision, in_key));
         // The key still hangs on its lease.
         for lease in [first.lease, second.lease] {
-            assert_eq!(election.revoke(lease).await, Ok(Revoked::Done));
+            assert_eq!(election.revoke(lease).await, Ok(RevokeResult::Revoked));
         }
         assert_eq!(store.list(&keys().election()).await.unwrap().records, []);
         let forget = vec![Change::Delete { key: keys().term_record(Term(1)) }];
@@ -240,7 +240,7 @@ async fn a_hand_over_of_unknown_outcome_is_whole_or_nothing() {
     etcd.resume_member(0);
     etcd.ready().await;
     eventually(LONG, "the leader's lease is gone", async || match election.revoke(first.lease).await {
-        Ok(Revoked::Done | Revoked::NotFound) => Ok(()),
+        Ok(RevokeResult::Revoked | RevokeResult::NotFound) => Ok(()),
         Err(error) => Err(error.to_string()),
     })
     .await;

@@ -36,7 +36,7 @@ async fn unhealthy(cluster: &Cluster, parts: &[&str], unready: &[usize]) {
     for replica in unready.iter().map(|index| &cluster.replicas[*index]) {
         eventually(LONG, "it is not ready", async || {
             let ready = replica.http("/readyz").await?;
-            if ready.starts_with("HTTP/1.1 503") { Ok(()) } else { Err(format!("{}: {ready}", replica.name)) }
+            if ready.status == 503 { Ok(()) } else { Err(format!("{}: {ready}", replica.name)) }
         })
         .await;
     }
@@ -59,7 +59,7 @@ async fn an_emptied_etcd_is_no_new_installation() {
     for replica in &cluster.replicas {
         eventually(LONG, "it has seen the installation", async || {
             let ready = replica.http("/readyz?verbose").await?;
-            if ready.contains("none was seen yet") { Err(ready) } else { Ok(()) }
+            if ready.body.contains("none was seen yet") { Err(ready.to_string()) } else { Ok(()) }
         })
         .await;
     }

@@ -2,11 +2,11 @@
 //! And: the mistakes that these tests are there for are found.
 
 use metasrv_tests::cluster::Cluster;
+use metasrv_tests::http;
 use metasrv_tests::manifests::container::Container;
 use metasrv_tests::manifests::object::{containers, name, of_kind, text};
 use metasrv_tests::manifests::tools::{etcd_settings, overlay, parse, top, validate};
 use metasrv_tests::manifests::{pods, programs, wiring};
-use metasrv_tests::replica::http_exchange;
 use serde_json::{Value, json};
 
 const OVERLAYS: [&str; 4] = ["dev", "production", "observe", "s3"];
@@ -98,21 +98,21 @@ async fn every_path_that_is_asked_for_is_answered() {
             "etcd" => cluster.etcd.as_ref().expect("an etcd").addr(0),
             other => panic!("nobody is asked here who is called {other}"),
         };
-        http_exchange(&addr, "GET", path, "").await.unwrap()
+        http::get(&addr, path).await.unwrap()
     };
     for (program, path, asker) in asked {
-        if program == "etcd" && !has_readyz(&answer("etcd", "/version").await) {
+        if program == "etcd" && !has_readyz(&answer("etcd", "/version").await.body) {
             eprintln!(
                 "note: this etcd is older than those of the manifests, and has no {path}: it is not asked"
             );
             continue;
         }
         let said = answer(&program, &path).await;
-        assert!(said.starts_with("HTTP/1.1 200 "), "{asker} of {program} asks for {path}: {said}");
+        assert_eq!(said.status, 200, "{asker} of {program} asks for {path}: {said}");
     }
     for program in ["metasrv", "etcd"] {
         let said = answer(program, "/healthz").await;
-        assert!(!said.starts_with("HTTP/1.1 200 "), "{program} answers whatever it is asked: {said}");
+        assert_ne!(said.status, 200, "{program} answers whatever it is asked: {said}");
     }
 }
 

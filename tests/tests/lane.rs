@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use datanode::RegionId;
-use metasrv_proto::lane::{BYTES, Datagram, Key, Kind};
+use metasrv_proto::udp_renewal::{BYTES, Datagram, Key, Kind};
 use metasrv_tests::cluster::Cluster;
 use metasrv_tests::load::node::{Datanode, NodeClient};
 use metasrv_tests::load::silence::{fleet, metric, on_lane};
@@ -33,7 +33,7 @@ async fn wrong_and_repeated_datagrams_renew_nothing() {
         let length = within(LIMIT, "an answer", socket.recv(&mut buffer)).await.unwrap();
         let bytes = buffer[..length].try_into().expect("as long as its request");
         let answer = Datagram::read(bytes).unwrap();
-        assert!(key.has_signed(bytes) && answer.sequence == sequence, "{answer:?}");
+        assert!(key.verify(bytes) && answer.sequence == sequence, "{answer:?}");
         answer.lease_ms
     };
     assert_eq!(lease_ms(first).await, 60_000);

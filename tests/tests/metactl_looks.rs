@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use crate::metactl_leader::{Does, Leader, event};
+use crate::metactl_leader::{Leader, ScriptedReply, event};
 use metasrv_proto::admin::*;
 use metasrv_tests::metactl::{bare, fields, sorted};
 use metasrv_tests::wait::eventually;
@@ -26,7 +26,7 @@ async fn events_are_followed_and_each_is_shown_once() {
             _ => &[50, 51, 52, 53],
         };
         let events = ids.iter().map(|id| event(*id, "region_created", 0)).collect();
-        Does::answer(ListEventsResponse { events })
+        ScriptedReply::answer(ListEventsResponse { events })
     })
     .await;
     let directory = tempfile::tempdir().unwrap();
@@ -38,7 +38,7 @@ async fn events_are_followed_and_each_is_shown_once() {
     };
     eventually(LONG, "the late one is shown", async || {
         let log = following.log();
-        if log.contains("\"id\":52") && leader.operations.asked().len() > 5 { Ok(()) } else { Err(log) }
+        if log.contains("\"id\":52") && leader.operations.calls().len() > 5 { Ok(()) } else { Err(log) }
     })
     .await;
     assert_eq!(ids(&following.log()), [51, 53, 52], "one that was there, and the new ones");
@@ -60,7 +60,7 @@ async fn history_tells_who_held_a_region() {
             ..event(id, kind, 0)
         };
         let events = vec![held(1, "region_created", 0, 1), held(1_000, "region_failed_over", 1, 2)];
-        Does::answer(ListEventsResponse { events })
+        ScriptedReply::answer(ListEventsResponse { events })
     })
     .await;
     let rows = leader.run("history region 7 -o json").await.rows();
@@ -76,14 +76,15 @@ async fn history_tells_who_held_a_region() {
 /// Goal: a finding is exit code 10, and is data. Method: a leader that finds something, and one that does not.
 #[tokio::test(flavor = "multi_thread")]
 async fn fsck_is_unhealthy_when_it_finds_something() {
-    let leader =
-        Leader::start(|_| Does::answer(CheckStoreResponse { revision: 7, records: 3, findings: vec![] }))
-            .await;
+    let leader = Leader::start(|_| {
+        ScriptedReply::answer(CheckStoreResponse { revision: 7, records: 3, findings: vec![] })
+    })
+    .await;
     let well = leader.run("fsck -o json").await.json();
     assert_eq!((&well["records"], &well["findings"]), (&3.into(), &Value::Array(Vec::new())));
-    leader.operations.plan(|_| {
+    leader.operations.set_plan(|_| {
         let finding = Finding { key: "/metasrv/v1/x".to_owned(), what: "an unknown key".to_owned() };
-        Does::answer(CheckStoreResponse { revision: 7, records: 3, findings: vec![finding] })
+        ScriptedReply::answer(CheckStoreResponse { revision: 7, records: 3, findings: vec![finding] })
     });
     let found = leader.run("fsck").await;
     assert_eq!(found.code, 10, "{found:?}");
@@ -97,12 +98,12 @@ async fn fsck_is_unhealthy_when_it_finds_something() {
 async fn a_watched_list_is_shown_again_when_it_changes() {
     let list = |id| {
         let view = ProcedureView { id, kind: "drain".to_owned(), ..Default::default() };
-        Does::answer(ListProceduresResponse { procedures: vec![view], term: 1 })
+        ScriptedReply::answer(ListProceduresResponse { procedures: vec![view], term: 1 })
     };
     let mut looked = 0;
     let leader = Leader::start(move |_| {
         looked += 1;
-        if looked <= 2 { list(8) } else { Does::Says(Code::Unavailable, "a bad moment".to_owned()) }
+        if looked <= 2 { list(8) } else { ScriptedReply::Error(Code::Unavailable, "a bad moment".to_owned()) }
     })
     .await;
     let directory = tempfile::tempdir().unwrap();
@@ -116,9 +117,9 @@ async fn a_watched_list_is_shown_again_when_it_changes() {
         .await;
     };
     shows("a bad moment").await;
-    leader.operations.plan(move |_| list(9));
+    leader.operations.set_plan(move |_| list(9));
     shows("\"procedure_id\":9").await;
-    leader.operations.plan(|_| Does::Says(Code::InvalidArgument, "cannot be meant".to_owned()));
+    leader.operations.set_plan(|_| ScriptedReply::Error(Code::InvalidArgument, "cannot be meant".to_owned()));
     let status = watching.ended(LONG).await;
     let log = watching.log();
     assert_eq!(status.code(), Some(2), "{log}");

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use crate::metactl_leader::{Asked, Does, Leader, event};
+use crate::metactl_leader::{Leader, RecordedCall, ScriptedReply, event};
 use metasrv_proto::admin::*;
 use metasrv_tests::metactl::{assert_time, fields, sorted};
 use metasrv_tests::wait::eventually;
@@ -21,17 +21,19 @@ fn stuck(region_id: u64, why: &str) -> StuckRegion {
 #[tokio::test(flavor = "multi_thread")]
 async fn each_change_makes_its_request_and_prints_what_holds() {
     let leader = Leader::start(|asked| match asked.call {
-        "migrate_region" => Does::answer(MigrateRegionResponse { procedure_id: 9, from_node: 1, to_node: 2 }),
-        "drop_region" => Does::answer(DropRegionResponse { epoch: 4 }),
-        "announce_restart" => Does::answer(AnnounceRestartResponse { until_ms: 1_700_000_000_000 }),
+        "migrate_region" => {
+            ScriptedReply::answer(MigrateRegionResponse { procedure_id: 9, from_node: 1, to_node: 2 })
+        }
+        "drop_region" => ScriptedReply::answer(DropRegionResponse { epoch: 4 }),
+        "announce_restart" => ScriptedReply::answer(AnnounceRestartResponse { until_ms: 1_700_000_000_000 }),
         "set_failover" | "set_maintenance" => {
-            Does::answer(GetFailoverResponse { verdict: "hold".to_owned(), ..Default::default() })
+            ScriptedReply::answer(GetFailoverResponse { verdict: "hold".to_owned(), ..Default::default() })
         }
         "rebalance" => {
             let moved = PlannedMove { region_id: 7, from_node: 3, to_node: 1 };
-            Does::answer(RebalanceResponse { moves: vec![moved], left_out: Vec::new() })
+            ScriptedReply::answer(RebalanceResponse { moves: vec![moved], left_out: Vec::new() })
         }
-        _ => Does::Nothing,
+        _ => ScriptedReply::Empty,
     })
     .await;
     for (line, call, request, names) in [
@@ -108,16 +110,16 @@ async fn each_change_makes_its_request_and_prints_what_holds() {
 /// Goal: what destroys is not done unless somebody says so. Method: no terminal; the leader is asked nothing.
 #[tokio::test(flavor = "multi_thread")]
 async fn without_a_terminal_nothing_is_destroyed_unless_told() {
-    let leader = Leader::start(|_| Does::Nothing).await;
+    let leader = Leader::start(|_| ScriptedReply::Empty).await;
     leader.run("region drop 7").await.fails(2, &["region 7", "--yes"]);
     leader.run("node decommission 3").await.fails(2, &["datanode 3", "--yes"]);
-    assert_eq!(leader.operations.asked(), []);
+    assert_eq!(leader.operations.calls(), []);
 }
 
 /// Goal: how the leader refuses is the exit code, and what it says is said. Method: one change, all refusals.
 #[tokio::test(flavor = "multi_thread")]
 async fn refusals_have_their_exit_codes() {
-    let leader = Leader::start(|_| Does::Nothing).await;
+    let leader = Leader::start(|_| ScriptedReply::Empty).await;
     for (code, message, exit) in [
         (Code::NotFound, "no region 7", 4),
         (Code::FailedPrecondition, "node 2 is cordoned", 5),
@@ -125,24 +127,24 @@ async fn refusals_have_their_exit_codes() {
         (Code::InvalidArgument, "reason: longer than 1024 bytes", 2),
         (Code::Unavailable, "too many commands wait", 1),
     ] {
-        leader.operations.plan(move |_| Does::Says(code, message.to_owned()));
+        leader.operations.set_plan(move |_| ScriptedReply::Error(code, message.to_owned()));
         leader.run("region migrate 7").await.fails(exit, &[message]);
     }
-    leader.operations.plan(|_| Does::Says(Code::Aborted, "leadership ended".to_owned()));
+    leader.operations.set_plan(|_| ScriptedReply::Error(Code::Aborted, "leadership ended".to_owned()));
     let lost = leader.run("region migrate 7").await;
     lost.fails(1, &["may or may not have been done", "metactl region show 7", "look before you repeat it"]);
-    leader.operations.plan(|_| Does::Hangs);
+    leader.operations.set_plan(|_| ScriptedReply::Hang);
     leader.run("region drop 7 --yes --timeout 1s").await.fails(1, &["may or may not have been done"]);
     leader.run("procedure list --timeout 1s").await.fails(6, &["--timeout"]);
-    leader.operations.plan(|_| Does::Nothing);
+    leader.operations.set_plan(|_| ScriptedReply::Empty);
     leader.run("procedure show 9").await.fails(4, &["no procedure 9", "metactl events"]);
 }
 
 /// A drain of node 3 that has ended after so many looks, by an event of this kind.
-fn drain(looks: usize, end: &'static str) -> impl FnMut(&Asked) -> Does + Send + 'static {
+fn drain(looks: usize, end: &'static str) -> impl FnMut(&RecordedCall) -> ScriptedReply + Send + 'static {
     let mut looked = 0;
     move |asked| match asked.call {
-        "drain_node" => Does::answer(DrainNodeResponse {
+        "drain_node" => ScriptedReply::answer(DrainNodeResponse {
             procedure_id: 9,
             moves: vec![PlannedMove { region_id: 7, from_node: 3, to_node: 1 }],
             stuck: vec![stuck(8, "no node may take it")],
@@ -162,11 +164,11 @@ fn drain(looks: usize, end: &'static str) -> impl FnMut(&Asked) -> Does + Send +
                 ..Default::default()
             };
             let procedures = if looked <= looks { vec![view] } else { Vec::new() };
-            Does::answer(ListProceduresResponse { procedures, term: 1 })
+            ScriptedReply::answer(ListProceduresResponse { procedures, term: 1 })
         }
         _ => {
             let ended = Event { why: "the disks have not come".to_owned(), ..event(3, end, 9) };
-            Does::answer(ListEventsResponse { events: vec![event(1, "drain_begun", 9), ended] })
+            ScriptedReply::answer(ListEventsResponse { events: vec![event(1, "drain_begun", 9), ended] })
         }
     }
 }
@@ -189,12 +191,12 @@ async fn a_drain_is_waited_for_to_its_end_whatever_it_is() {
 
     let left = leader.run("node drain 3").await;
     assert!(left.said.contains("metactl procedure show 9 --watch"), "whoever does not wait can: {left:?}");
-    leader.operations.plan(drain(0, "drain_cancelled"));
+    leader.operations.set_plan(drain(0, "drain_cancelled"));
     let cancelled = leader.run("node drain 3 --wait -o json").await;
     assert_eq!((cancelled.code, cancelled.document()["procedure_id"].as_u64()), (1, Some(9)));
     assert!(cancelled.said.contains("ended undone: the disks have not come"), "{cancelled:?}");
 
-    leader.operations.plan(drain(usize::MAX, "drain_done"));
+    leader.operations.set_plan(drain(usize::MAX, "drain_done"));
     let late = leader.run("node drain 3 --wait --timeout 1s").await;
     assert_eq!(late.code, 6, "{late:?}");
     for part in ["goes on: 12 of 50", "metactl procedure show 9 --watch", "metactl procedure cancel 9"] {
@@ -231,28 +233,28 @@ async fn ctrl_c_says_that_the_drain_goes_on() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_migration_that_was_undone_is_a_failure() {
     let plan = |end: &'static str| {
-        move |asked: &Asked| match asked.call {
+        move |asked: &RecordedCall| match asked.call {
             "migrate_region" => {
-                Does::answer(MigrateRegionResponse { procedure_id: 9, from_node: 1, to_node: 2 })
+                ScriptedReply::answer(MigrateRegionResponse { procedure_id: 9, from_node: 1, to_node: 2 })
             }
             "list_events" => {
                 assert!(asked.request.contains("region_id: 7"), "{asked:?}");
                 let why = if end == "migration_undone" { "node 2 was lost" } else { "" };
                 let ended = Event { why: why.to_owned(), ..event(3, end, 9) };
-                Does::answer(ListEventsResponse { events: vec![ended] })
+                ScriptedReply::answer(ListEventsResponse { events: vec![ended] })
             }
-            "explain_region" => Does::answer(ExplainRegionResponse {
+            "explain_region" => ScriptedReply::answer(ExplainRegionResponse {
                 node_id: 2,
                 writer: "confirmed".to_owned(),
                 ..Default::default()
             }),
-            _ => Does::Nothing,
+            _ => ScriptedReply::Empty,
         }
     };
     let leader = Leader::start(plan("migration_done")).await;
     let done = leader.run("region migrate 7 --wait -o json").await;
     assert_eq!(done.json()["to_node_id"], 2);
-    leader.operations.plan(plan("migration_undone"));
+    leader.operations.set_plan(plan("migration_undone"));
     let undone = leader.run("region migrate 7 --wait").await;
     assert_eq!(undone.code, 1, "{undone:?}");
     assert!(undone.said.contains("region 7 (procedure 9) has ended undone: node 2 was lost"), "{undone:?}");

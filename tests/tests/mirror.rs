@@ -8,11 +8,11 @@ use metasrv::clock::SystemClock;
 use metasrv::etcd::store::EtcdStore;
 use metasrv::etcd::watch::EtcdSource;
 use metasrv::metrics::Metrics;
-use metasrv::mirror::state::State;
+use metasrv::mirror::state::MirroredState;
 use metasrv::mirror::{Mirror, follow};
 use metasrv::schema::keys::Keys;
 use metasrv::schema::record::encode;
-use metasrv::store::reflector::{Event, Source as _, WatchEnd};
+use metasrv::store::reflector::{Event, ReflectorSource as _, WatchEnd};
 use metasrv::store::{Change, Outcome, Store as _, Txn};
 use metasrv_core::id::RegionId;
 use metasrv_proto::admin::{
@@ -21,7 +21,7 @@ use metasrv_proto::admin::{
 use metasrv_tests::cluster::Cluster;
 use metasrv_tests::etcd::Etcd;
 use metasrv_tests::fleet::Fleet;
-use metasrv_tests::replica::http_exchange;
+use metasrv_tests::http;
 use metasrv_tests::wait::{eventually, within};
 use tokio::sync::watch;
 use tonic::Code;
@@ -123,7 +123,7 @@ async fn followers_list_what_the_leader_lists() {
         let bare = replica.status().await.unwrap();
         assert_eq!((bare.nodes, bare.regions), (0, 0), "{bare:?}");
         let ready = replica.http("/readyz?verbose").await.unwrap();
-        assert!(ready.contains("mirror") && ready.contains("at revision"), "{ready}");
+        assert!(ready.body.contains("mirror") && ready.body.contains("at revision"), "{ready}");
     }
 }
 
@@ -258,10 +258,10 @@ impl Mirrored {
         let since = tokio::time::Instant::now();
         eventually(LONG, "the mirror is what the store has", async || {
             let page = self.store.list("/mirror/v1/").await.map_err(|error| error.to_string())?;
-            let Some((mirrored, _)) = self.mirror.look(State::clone) else {
+            let Some((mirrored, _)) = self.mirror.with_state(MirroredState::clone) else {
                 return Err("it holds nothing".to_owned());
             };
-            let listed = State::of(&self.keys, mirrored.revision, &page.records);
+            let listed = MirroredState::from_records(&self.keys, mirrored.revision, &page.records);
             if mirrored == listed { Ok(()) } else { Err(format!("{:?}", mirrored.difference(&listed))) }
         })
         .await;
@@ -273,8 +273,8 @@ async fn compact(etcd: &Etcd, revision: i64) {
     let endpoint = etcd.endpoints().remove(0);
     let addr = endpoint.strip_prefix("http://").unwrap();
     let body = format!(r#"{{"revision":"{revision}"}}"#);
-    let answer = http_exchange(addr, "POST", "/v3/kv/compaction", &body).await.unwrap();
-    assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
+    let answer = http::post(addr, "/v3/kv/compaction", &body).await.unwrap();
+    assert_eq!(answer.status, 200, "{answer}");
 }
 
 /// Goal: what a watch can deliver no more is not missed, deletes above all. Method: the mirror's task is ended while it
@@ -288,11 +288,11 @@ async fn what_was_compacted_away_is_not_missed() {
     let old = mirrored.commit((1..=100).map(|region| mirrored.put(region)).collect()).await;
     mirrored.agrees().await;
     mirrored.running.abort();
-    let stopped_at = mirrored.mirror.standing().unwrap().revision;
+    let stopped_at = mirrored.mirror.freshness().unwrap().revision;
     mirrored.commit((1..=50).map(|region| mirrored.delete(region)).collect()).await;
     let last = mirrored.commit(vec![mirrored.put(101), mirrored.put(60)]).await;
     compact(&etcd, last).await;
-    assert_eq!(mirrored.mirror.standing().unwrap().revision, stopped_at, "it had not been stopped");
+    assert_eq!(mirrored.mirror.freshness().unwrap().revision, stopped_at, "it had not been stopped");
 
     let source = EtcdSource::new(&etcd.endpoints(), &mirrored.keys).unwrap();
     let mut lost = source.watch(old).await.unwrap();
@@ -309,7 +309,7 @@ async fn what_was_compacted_away_is_not_missed() {
     let (_leader, seen) = watch::channel(None::<()>);
     let again = tokio::spawn(follow(mirrored.mirror.clone(), source, seen));
     mirrored.agrees().await;
-    assert_eq!(mirrored.mirror.look(|state| state.routes.len()).unwrap().0, 51);
+    assert_eq!(mirrored.mirror.with_state(|state| state.routes.len()).unwrap().0, 51);
     again.abort();
 }
 

@@ -224,11 +224,10 @@ async fn every_query_names_metrics_that_exist_and_every_panel_has_an_answer() {
     cluster.connected(&[1, 2]).await;
     cluster.create_regions(6, None).await;
     cluster.all_writable(6, Duration::from_secs(30)).await;
-    let page = cluster.replicas[0].http("/metrics").await.unwrap();
-    let (_, exposition) = page.split_once("\r\n\r\n").unwrap();
-    promtool(&["check", "metrics"], exposition).unwrap();
+    let exposition = cluster.replicas[0].metrics().await.unwrap();
+    promtool(&["check", "metrics"], &exposition).unwrap();
 
-    let announced = queries::announced(exposition);
+    let announced = queries::announced(&exposition);
     assert_eq!(announced.keys().cloned().collect::<BTreeSet<_>>(), labels().into_keys().collect());
     let shipped = dashboard::expressions(&shipped_dashboard());
     let rules = alerts().into_iter().map(|alert| text(&alert, "/expr").to_owned());

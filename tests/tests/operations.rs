@@ -34,30 +34,30 @@ fn text(bytes: &[u8]) -> String {
 #[tokio::test(flavor = "multi_thread")]
 async fn live_does_not_depend_on_etcd_and_ready_does() {
     let cluster = Cluster::builder().replicas(2).timing("2s", "2s", "200ms").start().await;
-    let answers = async |path: &str, expected: &str| {
+    let answers = async |path: &str, expected: u16| {
         for replica in &cluster.replicas {
             let what = format!("{} answers {path} with {expected}", replica.name);
             eventually(LONG, &what, async || {
                 let page = replica.http(path).await?;
-                if page.starts_with(&format!("HTTP/1.1 {expected}")) { Ok(()) } else { Err(page) }
+                if page.status == expected { Ok(()) } else { Err(page.to_string()) }
             })
             .await;
         }
     };
-    answers("/livez", "200").await;
-    answers("/readyz", "200").await;
+    answers("/livez", 200).await;
+    answers("/readyz", 200).await;
     let verbose = cluster.replicas[0].http("/readyz?verbose").await.unwrap();
-    assert!(verbose.contains("etcd"), "the checks are listed: {verbose}");
+    assert!(verbose.body.contains("etcd"), "the checks are listed: {verbose}");
     let health = ["health", "--ready", "--http-addr"];
     let port = cluster.replicas[1].http_port;
     let probe = run("metasrv", &[&health[..], &[&format!("127.0.0.1:{port}")]].concat());
     assert!(probe.status.success(), "{} {}", text(&probe.stdout), text(&probe.stderr));
 
     cluster.etcd.as_ref().unwrap().pause_member(0);
-    answers("/readyz", "503").await;
-    answers("/livez", "200").await;
+    answers("/readyz", 503).await;
+    answers("/livez", 200).await;
     cluster.etcd.as_ref().unwrap().resume_member(0);
-    answers("/readyz", "200").await;
+    answers("/readyz", 200).await;
     let nobody = run("metasrv", &["health", "--ready", "--http-addr", &format!("127.0.0.1:{}", free_port())]);
     assert!(!nobody.status.success(), "nobody is there to be well");
 }

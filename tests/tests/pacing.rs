@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use metasrv_tests::cluster::Cluster;
 use metasrv_tests::node::{FakeNode, Identity};
-use metasrv_tests::replica::http_get;
 use metasrv_tests::wait::eventually;
 
 const LONG: Duration = Duration::from_secs(30);
@@ -37,7 +36,6 @@ async fn a_fleet_beyond_its_stated_size_is_slowed_down_visibly() {
         assert_eq!(config.heartbeat_interval_ms, 1_500);
         assert_eq!(node.beat().await.unwrap().response.heartbeat_config, None, "and told once");
     }
-    let port = cluster.replicas[0].http_addr().rsplit(':').next().unwrap().parse().unwrap();
-    let page = http_get(port, "/metrics").await.unwrap();
+    let page = cluster.replicas[0].metrics().await.unwrap();
     assert!(page.lines().any(|line| line == "metasrv_heartbeat_interval_seconds 1.5"), "{page}");
 }

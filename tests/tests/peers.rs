@@ -37,7 +37,7 @@ async fn silent_connections_end_and_probes_are_answered_meanwhile() {
     })
     .await;
     let ready = within(Duration::from_secs(5), "a probe is answered", replica.http("/readyz")).await.unwrap();
-    assert!(ready.starts_with("HTTP/1.1 200"), "{ready}");
+    assert_eq!(ready.status, 200, "{ready}");
     assert_eq!(node.beat().await.unwrap().error_code(), 0);
     within(LONG * 2, "they are sent away", async {
         for mut connection in silent {

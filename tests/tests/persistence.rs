@@ -6,8 +6,8 @@ use metasrv_proto::admin::{CreateRegionsRequest, Region};
 use metasrv_proto::code;
 use metasrv_tests::cluster::Cluster;
 use metasrv_tests::fleet::Fleet;
+use metasrv_tests::http;
 use metasrv_tests::node::{FakeNode, Identity};
-use metasrv_tests::replica::http_get;
 use metasrv_tests::wait::{eventually, throughout};
 use tokio::task::JoinHandle;
 
@@ -28,8 +28,8 @@ async fn heartbeats_are_never_one_write_each() {
     .await;
     let puts = async || {
         let endpoint = cluster.etcd.as_ref().unwrap().endpoints().remove(0);
-        let port = endpoint.rsplit(':').next().unwrap().parse().unwrap();
-        let page = http_get(port, "/metrics").await.unwrap();
+        let addr = endpoint.strip_prefix("http://").unwrap();
+        let page = http::get(addr, "/metrics").await.unwrap().body;
         let line = page.lines().find_map(|line| line.strip_prefix("etcd_debugging_mvcc_put_total "));
         line.expect("etcd counts its puts").parse::<f64>().unwrap()
     };

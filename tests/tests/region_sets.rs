@@ -5,12 +5,11 @@ use std::time::Duration;
 
 use metasrv_core::digest::Digest;
 use metasrv_core::id::{Epoch, RegionId};
-use metasrv_core::procedure::instruction::{Held, HeldAs};
+use metasrv_core::procedure::instruction::{HeldAs, OpenRegion};
 use metasrv_proto::admin::{Capability, RegionSet, RenewedSet};
 use metasrv_proto::meta::{HeartbeatRequest, HeartbeatResponse};
 use metasrv_tests::cluster::Cluster;
 use metasrv_tests::node::{FakeNode, Identity};
-use metasrv_tests::replica::http_get;
 use metasrv_tests::wait::eventually;
 use prost::Message as _;
 
@@ -35,8 +34,9 @@ async fn node_with(cluster: &Cluster, id: u64, regions: u32) -> FakeNode {
 
 /// All that a node holds.
 fn set(node: &FakeNode, version: u64, complete: bool) -> RegionSet {
-    let held = |epoch: &u64| Held { role: HeldAs::Leader, epoch: Epoch(*epoch) };
-    let digest = Digest::of(node.regions.iter().map(|(region, epoch)| (RegionId(*region), held(epoch))));
+    let held = |epoch: &u64| OpenRegion { role: HeldAs::Leader, epoch: Epoch(*epoch) };
+    let digest =
+        Digest::from_regions(node.regions.iter().map(|(region, epoch)| (RegionId(*region), held(epoch))));
     RegionSet { digest: digest.sum, count: digest.count, version, complete, ..RegionSet::default() }
 }
 
@@ -152,8 +152,7 @@ async fn a_datanode_and_its_leader_never_need_the_list_again() {
         })
         .await;
     }
-    let port = cluster.replicas[0].http_addr().rsplit(':').next().unwrap().parse().unwrap();
-    let page = http_get(port, "/metrics").await.unwrap();
+    let page = cluster.replicas[0].metrics().await.unwrap();
     let wanted = page.lines().find_map(|line| line.strip_prefix("metasrv_region_lists_wanted_total "));
     assert_eq!(wanted, Some("0"), "{page}");
 }

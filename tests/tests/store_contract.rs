@@ -1,37 +1,25 @@
 //! One contract, four stores: what the server relies on, asked of the memory store (the model), of the embedded store, of a
 //! real etcd, and of the simulation's model of one. Whatever one of them cannot do is not in the contract, and whatever is in
 //! it, all of them do. What is asked of etcd only (leases, campaigns, watches) is in `etcd_model.rs`.
-//!
-//! | file | what |
-//! | --- | --- |
-//! | `store_contract.rs` | the stores, what only one of them has, and the table of clauses |
-//! | `store_contract/reads.rs` | clauses about get and list |
-//! | `store_contract/changes.rs` | clauses about transactions |
-//! | `store_contract/random.rs` | random operations, the same outcomes everywhere |
 
-// A test fails by panicking.
-#[path = "store_contract/changes.rs"]
 mod changes;
-#[path = "store_contract/random.rs"]
 mod random;
-#[path = "store_contract/reads.rs"]
 mod reads;
 
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use metasrv::etcd::election::{EtcdElection, Revoked};
+use metasrv::etcd::election::{EtcdElection, RevokeResult};
 use metasrv::etcd::store::EtcdStore;
 use metasrv::store::embedded::EmbeddedStore;
 use metasrv::store::memory::MemoryStore;
 use metasrv::store::{Change, Compare, Outcome, Page, Record, Store, StoreError, Txn};
 use metasrv_sim::etcd::served::Served;
 use metasrv_tests::etcd::Etcd;
+use metasrv_tests::http;
 use metasrv_tests::wait::eventually;
 use tempfile::TempDir;
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::net::TcpStream;
 
 /// A clause of the contract. It gets a prefix of its own and must not mind what stands under others.
 type Clause = fn(Arc<dyn Store>, String) -> Pin<Box<dyn Future<Output = ()> + Send>>;
@@ -152,7 +140,7 @@ async fn the_embedded_store_keeps_what_it_acknowledged() {
     let last = done(&store, vec![], vec![put("/b", "2"), delete("/a")]).await;
     let before = list(&store, "/").await;
     let second = EmbeddedStore::open(directory.path()).err();
-    assert!(matches!(second, Some(StoreError::Unavailable { .. })), "{second:?}");
+    assert!(matches!(second, Some(StoreError::Locked { .. })), "{second:?}");
     drop(store);
     let store = EmbeddedStore::open(directory.path()).unwrap();
     assert_eq!(list(&store, "/").await, before);
@@ -189,10 +177,10 @@ async fn an_updated_key_stays_on_its_lease_and_a_put_one_does_not() {
         done(store.as_ref(), vec![created_at(&fence.key, fence.create_revision)], vec![change]).await;
         let found = store.get(&fence.key).await.unwrap().unwrap();
         assert_eq!((found.value.as_slice(), found.create_revision), (&b"second"[..], fence.create_revision));
-        assert_eq!(election.revoke(lease).await.unwrap(), Revoked::Done);
+        assert_eq!(election.revoke(lease).await.unwrap(), RevokeResult::Revoked);
         let left = store.get(&fence.key).await.unwrap();
         assert_eq!(left.is_none(), keeps, "{name}: {left:?}");
-        assert_eq!(election.revoke(lease).await.unwrap(), Revoked::NotFound);
+        assert_eq!(election.revoke(lease).await.unwrap(), RevokeResult::NotFound);
     }
 }
 
@@ -204,7 +192,7 @@ async fn a_silent_etcd_leaves_a_write_unknown_and_a_read_unavailable() {
     let before = done(store.as_ref(), vec![], vec![put("/k", "1")]).await;
     etcd.pause_member(0);
     let read = store.get("/k").await;
-    assert!(matches!(read, Err(StoreError::Unavailable { .. })), "{read:?}");
+    assert!(matches!(read, Err(StoreError::TimedOut { .. })), "{read:?}");
     let txn = Txn { compares: vec![changed_at("/k", before)], changes: vec![put("/k", "2")] };
     let written = store.commit(txn.clone()).await;
     assert!(matches!(written, Err(StoreError::Unknown { .. })), "{written:?}");
@@ -235,15 +223,8 @@ async fn a_list_that_is_overtaken_by_a_compaction_is_begun_again() {
         let compact = async {
             let revision = done(store.as_ref(), vec![], vec![put("/other", &round.to_string())]).await;
             let body = format!(r#"{{"revision":"{revision}"}}"#);
-            let request = format!(
-                "POST /v3/kv/compaction HTTP/1.1\r\nHost: {gateway}\r\nConnection: close\r\nContent-Length: {}\r\n\r\n{body}",
-                body.len()
-            );
-            let mut socket = TcpStream::connect(gateway).await.unwrap();
-            socket.write_all(request.as_bytes()).await.unwrap();
-            let mut answer = String::new();
-            socket.read_to_string(&mut answer).await.unwrap();
-            assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
+            let answer = http::post(gateway, "/v3/kv/compaction", &body).await.unwrap();
+            assert_eq!(answer.status, 200, "{answer}");
         };
         let (listed, ()) = tokio::join!(store.list("/list/"), compact);
         let listed: Vec<String> = listed.unwrap().records.into_iter().map(|record| record.key).collect();

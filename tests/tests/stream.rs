@@ -341,7 +341,7 @@ async fn a_slow_reader_blocks_nobody_else() {
     let created = within(Duration::from_secs(10), "creating ends", cluster.create_regions(1, Some(1))).await;
     assert_eq!(created.len(), 1);
     eventually(Duration::from_secs(20), "the slow reader loses its stream", async || {
-        let page = cluster.replicas[0].http("/metrics").await?;
+        let page = cluster.replicas[0].metrics().await?;
         let lost = page.contains(r#"metasrv_heartbeat_refused_total{reason="too_slow"} 1"#);
         if lost { Ok(()) } else { Err("it is open".to_owned()) }
     })

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
-use metasrv::certificates::{Authority, Wanted};
+use metasrv::certificates::{Authority, CertificateSpec};
 use metasrv_proto::admin::keyspaces_client::KeyspacesClient;
 use metasrv_proto::admin::supervisor_client::SupervisorClient;
 use metasrv_proto::admin::{CertifyEndRequest, certify_end_request::How};
@@ -26,8 +26,8 @@ fn expire(secured: &Secured, name: &str, uris: &[String]) {
 
 pub fn sign(secured: &Secured, name: &str, uris: &[String], valid: std::ops::Range<SystemTime>) {
     let directory = secured.directory().join("certificates");
-    let authority = Authority::of_key(&std::fs::read_to_string(directory.join("ca.key")).unwrap()).unwrap();
-    let wanted = Wanted { name, hosts: &["127.0.0.1".to_owned()], uris, valid };
+    let authority = Authority::from_key(&std::fs::read_to_string(directory.join("ca.key")).unwrap()).unwrap();
+    let wanted = CertificateSpec { name, hosts: &["127.0.0.1".to_owned()], uris, valid };
     let issued = authority.issue(&wanted).unwrap();
     for (ending, text) in [("key", issued.key), ("pem", issued.certificate)] {
         let beside = directory.join("beside");
@@ -72,10 +72,10 @@ async fn with_certificates_everything_works() {
 
     for path in ["/livez", "/readyz"] {
         let page = secured.page(0, None, path).await.unwrap();
-        assert!(page.starts_with("HTTP/1.1 200 "), "{path} without a certificate: {page}");
+        assert_eq!(page.status, 200, "{path} without a certificate: {page}");
     }
     let page = secured.page(0, None, "/metrics").await.unwrap();
-    assert!(page.starts_with("HTTP/1.1 403 "), "{page}");
+    assert_eq!(page.status, 403, "{page}");
     assert!(secured.metric(0, "metasrv_tls_certificate_expiry_timestamp_seconds").await > 1.7e9);
     let own = secured.files("replica").own.unwrap();
     let health = std::process::Command::new(binary("metasrv"))

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use metasrv::peer::Peers;
+use metasrv::peer::PeerConnector;
 use metasrv_proto::admin::key_value_client::KeyValueClient;
 use metasrv_proto::admin::{DatanodeStatusRequest, PutRequest};
 use metasrv_tests::binaries::binary;
@@ -117,8 +117,9 @@ async fn an_address_is_dialed_and_its_name_is_checked() {
     .await;
     let advertised = format!("pod.invalid@127.0.0.1:{port}");
     assert_eq!(metactl("node list").await.rows()[0]["addr"], advertised);
-    let peers =
-        Peers::new(Dialer::default().secured(ClientTls::new(files(directory.path(), "frontend")).ok()));
+    let peers = PeerConnector::new(
+        Dialer::default().secured(ClientTls::new(files(directory.path(), "frontend")).ok()),
+    );
     KeyValueClient::new(peers.connect(&advertised).await.unwrap())
         .status(DatanodeStatusRequest {})
         .await

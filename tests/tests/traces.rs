@@ -25,10 +25,10 @@ async fn what_is_done_for_a_trace_is_found_under_its_name() {
     let log = || cluster.replicas[0].process().log();
     let client = |trace: Option<TraceContext>| {
         let mut config = MetaClientConfig::new(cluster.addrs(), Role::Frontend, 0);
-        config.trace = TraceSource::of(move || trace);
+        config.trace = TraceSource::from_fn(move || trace);
         MetaClient::try_new(config).unwrap()
     };
-    let trace = TraceContext::of_numbers(0xfeed, 0xbeef, false).unwrap();
+    let trace = TraceContext::from_numbers(0xfeed, 0xbeef, false).unwrap();
     let name = trace.trace_id();
     for client in [client(None), client(Some(trace))] {
         client.admin().create_regions(CreateRegionsRequest { count: 1, ..Default::default() }).await.unwrap();
@@ -63,7 +63,7 @@ async fn a_procedure_is_one_trace_on_leader_and_datanodes() {
     let request = MigrateRegionRequest { region_id: region, to_node: Some(2), reason: "a test".to_owned() };
     let begun = cluster.operations().await.migrate_region(request).await.unwrap().into_inner();
     let installation = cluster.replicas[0].status().await.unwrap().installation;
-    let trace = TraceContext::of_numbers(installation, begun.procedure_id, false).unwrap().trace_id();
+    let trace = TraceContext::from_numbers(installation, begun.procedure_id, false).unwrap().trace_id();
     eventually(SOON, "the region has moved", async || {
         let regions = cluster.regions(0).await.map_err(|status| status.to_string())?;
         if regions[0].node_id == 2 && regions[0].writable { Ok(()) } else { Err(format!("{regions:?}")) }

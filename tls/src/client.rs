@@ -1,12 +1,12 @@
-//! The side that connects: it checks the other one's certificate, by its name, and shows its own where it has one.
+//! The client side of TLS: verifies the server's certificate and host name, and presents a client certificate
+//! if one is configured.
 
-use std::fmt;
 use std::future::Future;
-use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::SystemTime;
+use std::{fmt, io};
 
 use http::Uri;
 use hyper_util::rt::TokioIo;
@@ -20,18 +20,19 @@ use tokio_rustls::rustls::version::{TLS12, TLS13};
 use tokio_rustls::rustls::{ClientConfig, SupportedProtocolVersion};
 
 use crate::dial::dialed;
-use crate::files::{Material, TlsError, TlsFiles, in_full};
+use crate::files::{TlsError, TlsFiles, TlsMaterial, format_error_chain};
 use crate::reload::Reloading;
 
-static AMONG_US: [&SupportedProtocolVersion; 1] = [&TLS13];
-static TO_ETCD: [&SupportedProtocolVersion; 2] = [&TLS13, &TLS12];
+static DEFAULT_TLS_VERSIONS: [&SupportedProtocolVersion; 1] = [&TLS13];
+static ETCD_TLS_VERSIONS: [&SupportedProtocolVersion; 2] = [&TLS13, &TLS12];
 
-/// See the module. Clones share what was read.
+/// A TLS client configuration that reloads its certificate files when they change. Clones share the loaded
+/// certificates.
 #[derive(Clone)]
 pub struct ClientTls {
     reloading: Arc<Reloading<ClientConfig>>,
     files: TlsFiles,
-    /// Protocols that are offered; those of HTTP/2 below gRPC.
+    /// Name to expect in the server's certificate. `None` expects the dialed host.
     name: Option<String>,
 }
 
@@ -45,28 +46,29 @@ impl fmt::Debug for ClientTls {
 }
 
 impl ClientTls {
-    /// For gRPC: HTTP/2 is offered.
+    /// Creates a TLS 1.3 client for gRPC, which offers HTTP/2 through ALPN.
     ///
     /// # Errors
-    /// The files cannot be used.
+    /// The files cannot be read, or their contents are invalid.
     pub fn new(files: TlsFiles) -> Result<ClientTls, TlsError> {
         ClientTls::with_protocol(files, b"h2")
     }
 
-    /// For gRPC to etcd, which speaks TLS 1.2 alone up to 3.5.1, or where it is told to.
+    /// Creates a gRPC client for etcd, which also allows TLS 1.2. Up to version 3.5.1 etcd supports nothing
+    /// newer, and later versions can be configured that way.
     ///
     /// # Errors
-    /// The files cannot be used.
+    /// The files cannot be read, or their contents are invalid.
     pub fn to_etcd(files: TlsFiles) -> Result<ClientTls, TlsError> {
-        ClientTls::with_versions(files, b"h2", &TO_ETCD)
+        ClientTls::with_versions(files, b"h2", &ETCD_TLS_VERSIONS)
     }
 
-    /// For this protocol.
+    /// Creates a TLS 1.3 client that offers `protocol` through ALPN.
     ///
     /// # Errors
-    /// The files cannot be used.
+    /// The files cannot be read, or their contents are invalid.
     pub fn with_protocol(files: TlsFiles, protocol: &'static [u8]) -> Result<ClientTls, TlsError> {
-        ClientTls::with_versions(files, protocol, &AMONG_US)
+        ClientTls::with_versions(files, protocol, &DEFAULT_TLS_VERSIONS)
     }
 
     fn with_versions(
@@ -74,27 +76,33 @@ impl ClientTls {
         protocol: &'static [u8],
         versions: &'static [&'static SupportedProtocolVersion],
     ) -> Result<ClientTls, TlsError> {
-        let settings = move |material| settings(material, protocol, versions);
+        let settings = move |material| build_client_config(material, protocol, versions);
         let reloading = Reloading::new(files.clone(), settings)?;
         Ok(ClientTls { reloading: Arc::new(reloading), files, name: None })
     }
 
-    /// The same, expecting this name in the certificate instead of the host that is connected to: for whoever goes to
-    /// itself by way of the loopback address.
+    /// Returns a copy that expects `name` in the server's certificate instead of the dialed host. A process
+    /// needs this to connect to itself over the loopback address.
     pub fn expecting(&self, name: &str) -> ClientTls {
         ClientTls { name: Some(name.to_owned()), ..self.clone() }
     }
 
-    /// Until when one's own certificate is valid; `None` where there is none.
-    pub fn ends(&self) -> Option<SystemTime> {
+    /// Returns the expiry time of the client certificate, or `None` if there is no client certificate.
+    pub fn expires_at(&self) -> Option<SystemTime> {
         self.reloading.current().1
     }
 
-    /// Shakes hands on a connection to this host, without a port. Of `NAME@IP`, the name is checked.
+    #[doc(hidden)]
+    pub fn ends(&self) -> Option<SystemTime> {
+        self.expires_at()
+    }
+
+    /// Performs the TLS handshake on `io`. `host` is the server's name without a port. For `NAME@IP`, the
+    /// certificate must be valid for `NAME`.
     ///
     /// # Errors
-    /// The other side is not who it has to be, or the connection fails. That the other side refuses *our* certificate is
-    /// heard with the first read after it.
+    /// The server's certificate is rejected, or the connection fails. If the server rejects the client's
+    /// certificate, the error appears only on the first read after the handshake.
     pub async fn connect<IO: AsyncRead + AsyncWrite + Unpin>(
         &self,
         host: &str,
@@ -109,10 +117,10 @@ impl ClientTls {
         TlsConnector::from(settings).connect(name, io).await
     }
 
-    /// Connects to a port and shakes hands.
+    /// Opens a TCP connection to `host:port` and performs the TLS handshake.
     ///
     /// # Errors
-    /// As those of [`ClientTls::connect`], and those of TCP.
+    /// The TCP connection fails, or [`ClientTls::connect`] does.
     pub async fn open(&self, host: &str, port: u16) -> io::Result<TlsStream<TcpStream>> {
         let stream = TcpStream::connect((dialed(host).trim_matches(['[', ']']), port)).await?;
         stream.set_nodelay(true)?;
@@ -120,12 +128,12 @@ impl ClientTls {
     }
 }
 
-fn settings(
-    material: Material,
+fn build_client_config(
+    material: TlsMaterial,
     protocol: &[u8],
     versions: &[&'static SupportedProtocolVersion],
 ) -> Result<ClientConfig, TlsError> {
-    let unfit = |error: &dyn std::error::Error| TlsError::Unfit(in_full(error));
+    let unfit = |error: &dyn std::error::Error| TlsError::Unfit(format_error_chain(error));
     let builder = ClientConfig::builder_with_provider(crate::provider())
         .with_protocol_versions(versions)
         .map_err(|error| unfit(&error))?
@@ -139,7 +147,7 @@ fn settings(
     Ok(settings)
 }
 
-/// Below a gRPC channel: what makes its connections.
+/// A connector that opens TLS connections for a gRPC channel.
 #[derive(Clone, Debug)]
 pub struct Connector(pub ClientTls);
 
@@ -172,7 +180,8 @@ mod tests {
 
     use super::*;
 
-    /// Goal: an etcd that speaks TLS 1.2 alone is spoken to, and nobody else who does. Method: a server of that kind, and both kinds of clients.
+    /// Checks that the etcd client connects to a server that supports only TLS 1.2, and that the default
+    /// client does not.
     #[tokio::test]
     async fn tls_1_2_is_for_etcd_alone() {
         let directory = tempfile::tempdir().unwrap();

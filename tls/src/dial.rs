@@ -1,17 +1,16 @@
-//! How others are reached: over TCP, plain or with certificates, and in the simulation over whatever is put in its place.
+//! Opens outgoing connections: plaintext TCP, TLS, or connections over a simulated network.
 //!
-//! Everything that a replica opens (to etcd, to other replicas, to its own listener) and everything that a client opens is
-//! opened here, so that a simulated network sees all of it.
+//! Replicas and clients open every connection through this module (to etcd, to replicas, and to their own
+//! listener), so that a simulated network sees all traffic.
 
 use std::borrow::Cow;
-use std::fmt;
 use std::future::Future;
-use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll};
+use std::{fmt, io};
 
 use async_trait::async_trait;
 use hyper_util::client::legacy::connect::HttpConnector;
@@ -23,41 +22,43 @@ use tonic::codegen::{BoxFuture, Service, StdError};
 use tonic::transport::{Channel, Endpoint, Error, Uri};
 
 use crate::client::{ClientTls, Connector as TlsConnector};
-use crate::hangup::DeferredClose;
+use crate::deferred_close::DeferredClose;
 
-/// The bytes of a connection, in both directions.
+/// A bidirectional byte stream.
 pub trait Wire: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Wire for T {}
 
-/// An open connection.
+/// An open connection over TCP or over a custom [`Network`].
 pub type Connection = Box<dyn Wire>;
 
-/// What stands in for TCP.
+/// A replacement for the operating system's TCP and UDP, such as a simulated network.
 #[async_trait]
 pub trait Network: Send + Sync + 'static {
     /// Opens a connection to `host:port`.
     ///
     /// # Errors
-    /// As TCP has them: [`io::ErrorKind::ConnectionRefused`] where nobody listens. What is swallowed has no answer.
+    /// Errors match those of TCP: [`io::ErrorKind::ConnectionRefused`] if the port has no listener. If the
+    /// network drops the attempt, the future never completes.
     async fn connect(&self, addr: &str) -> io::Result<Connection>;
 
-    /// What stands in for UDP to `host:port`.
+    /// Opens the equivalent of a UDP socket that is connected to `host:port`.
     ///
     /// # Errors
-    /// By default there is nothing.
+    /// The default implementation always returns [`io::ErrorKind::Unsupported`].
     async fn datagrams(&self, _addr: &str) -> io::Result<Box<dyn Datagrams>> {
         Err(io::ErrorKind::Unsupported.into())
     }
 }
 
-/// Datagrams to and from one peer. Errors are those of a connected UDP socket.
+/// A datagram socket that is connected to one peer. Its errors match those of a connected UDP socket.
 #[async_trait]
 pub trait Datagrams: Send {
-    /// Sends one.
+    /// Sends one datagram, and returns the number of bytes sent.
     async fn send(&mut self, datagram: &[u8]) -> io::Result<usize>;
 
-    /// Receives one, and returns its length. Dropping the future loses none.
+    /// Receives one datagram into `buffer`, and returns its length. Dropping the future does not lose a
+    /// datagram.
     async fn receive(&mut self, buffer: &mut [u8]) -> io::Result<usize>;
 }
 
@@ -72,7 +73,7 @@ impl Datagrams for UdpSocket {
     }
 }
 
-/// Opens connections. Clones open them in the same way; the default is TCP without certificates.
+/// Opens outgoing connections and gRPC channels. The default dialer uses plaintext TCP.
 #[derive(Clone, Default)]
 pub struct Dialer {
     network: Option<Arc<dyn Network>>,
@@ -80,34 +81,36 @@ pub struct Dialer {
 }
 
 impl Dialer {
-    /// Over this network instead of TCP.
+    /// Creates a dialer that uses `network` instead of TCP.
     pub fn over(network: Arc<dyn Network>) -> Dialer {
         Dialer { network: Some(network), tls: None }
     }
 
-    /// The same with these certificates, or without. What stands in for TCP is plain.
+    /// Returns a copy of this dialer that uses `tls`, or plaintext for `None`. Connections over a custom
+    /// [`Network`] are always plaintext.
     pub fn secured(&self, tls: Option<ClientTls>) -> Dialer {
         Dialer { network: self.network.clone(), tls }
     }
 
-    /// How hands are shaken; `None`: connections are plain.
+    /// Returns the TLS configuration, or `None` if connections are plaintext.
     pub fn tls(&self) -> Option<&ClientTls> {
         self.tls.as_ref()
     }
 
-    /// The scheme of addresses.
+    /// Returns the URI scheme for this dialer's endpoints: `https` with TLS, otherwise `http`.
     pub fn scheme(&self) -> &'static str {
         if self.tls.is_some() { "https" } else { "http" }
     }
 
-    /// A channel that connects when it is used. `rest`: when the ends of its connections are told.
+    /// Returns a channel that connects on first use. `rest` controls when the channel learns that a
+    /// connection has closed.
     pub fn channel(&self, endpoint: &Endpoint, rest: &DeferredClose) -> Channel {
-        let endpoint = &addressed(endpoint);
+        let endpoint = &without_name_prefix(endpoint);
         match (&self.network, &self.tls) {
-            (None, None) => endpoint.connect_with_connector_lazy(rest.above(tcp(endpoint))),
-            (None, Some(tls)) => endpoint.connect_with_connector_lazy(rest.above(TlsConnector(tls.clone()))),
+            (None, None) => endpoint.connect_with_connector_lazy(rest.wrap(tcp_connector(endpoint))),
+            (None, Some(tls)) => endpoint.connect_with_connector_lazy(rest.wrap(TlsConnector(tls.clone()))),
             (Some(network), _) => {
-                endpoint.connect_with_connector_lazy(rest.above(Connector(Arc::clone(network))))
+                endpoint.connect_with_connector_lazy(rest.wrap(NetworkConnector(Arc::clone(network))))
             }
         }
     }
@@ -116,37 +119,39 @@ impl Dialer {
     ///
     /// Use it where the peer is checked once: a second connection to the same address could reach another server.
     pub fn single_connection(&self, endpoint: &Endpoint) -> Channel {
-        let (endpoint, close) = (&addressed(endpoint), DeferredClose::default());
+        let (endpoint, close) = (&without_name_prefix(endpoint), DeferredClose::default());
         match (&self.network, &self.tls) {
-            (None, None) => endpoint.connect_with_connector_lazy(Once::new(close.above(tcp(endpoint)))),
-            (None, Some(tls)) => {
-                endpoint.connect_with_connector_lazy(Once::new(close.above(TlsConnector(tls.clone()))))
-            }
-            (Some(network), _) => {
-                endpoint.connect_with_connector_lazy(Once::new(close.above(Connector(Arc::clone(network)))))
-            }
+            (None, None) => endpoint
+                .connect_with_connector_lazy(SingleUseConnector::new(close.wrap(tcp_connector(endpoint)))),
+            (None, Some(tls)) => endpoint
+                .connect_with_connector_lazy(SingleUseConnector::new(close.wrap(TlsConnector(tls.clone())))),
+            (Some(network), _) => endpoint.connect_with_connector_lazy(SingleUseConnector::new(
+                close.wrap(NetworkConnector(Arc::clone(network))),
+            )),
         }
     }
 
-    /// A channel that is connected when this returns.
+    /// Connects to `endpoint` and returns the channel. `rest` controls when the channel learns that a
+    /// connection has closed.
     ///
     /// # Errors
-    /// As the transport has them.
+    /// The connection or the TLS handshake fails.
     pub async fn connected(&self, endpoint: &Endpoint, rest: &DeferredClose) -> Result<Channel, Error> {
-        let endpoint = &addressed(endpoint);
+        let endpoint = &without_name_prefix(endpoint);
         match (&self.network, &self.tls) {
-            (None, None) => endpoint.connect_with_connector(rest.above(tcp(endpoint))).await,
-            (None, Some(tls)) => endpoint.connect_with_connector(rest.above(TlsConnector(tls.clone()))).await,
+            (None, None) => endpoint.connect_with_connector(rest.wrap(tcp_connector(endpoint))).await,
+            (None, Some(tls)) => endpoint.connect_with_connector(rest.wrap(TlsConnector(tls.clone()))).await,
             (Some(network), _) => {
-                endpoint.connect_with_connector(rest.above(Connector(Arc::clone(network)))).await
+                endpoint.connect_with_connector(rest.wrap(NetworkConnector(Arc::clone(network)))).await
             }
         }
     }
 
-    /// A socket for datagrams to `host:port`. If the host has several addresses, each attempt takes the next.
+    /// Opens a datagram socket that is connected to `host:port`. If the host resolves to several addresses,
+    /// `attempt` selects one in round-robin order.
     ///
     /// # Errors
-    /// The name has no address, or there is no socket.
+    /// The host does not resolve, or the socket cannot be created.
     pub async fn datagrams(&self, addr: &str, attempt: usize) -> io::Result<Box<dyn Datagrams>> {
         if let Some(network) = &self.network {
             return network.datagrams(addr).await;
@@ -158,10 +163,10 @@ impl Dialer {
         Ok(Box::new(socket))
     }
 
-    /// A connection on which nothing is said yet.
+    /// Opens a raw connection to `host:port`, without a TLS handshake and without sending anything.
     ///
     /// # Errors
-    /// As TCP has them.
+    /// The TCP connection fails.
     pub async fn connect(&self, addr: &str) -> io::Result<Connection> {
         match &self.network {
             None => Ok(Box::new(TcpStream::connect(dialed(addr)).await?)),
@@ -176,8 +181,10 @@ impl fmt::Debug for Dialer {
     }
 }
 
-/// Where a connection to an address goes. `NAME@IP:PORT` is dialed at `IP:PORT`, and its certificate must have `NAME`: a new pod is reached at
-/// once by its IP address, which no certificate names, while DNS caches still lead to the old one. Every other address is returned as it is.
+/// Returns the address to dial: `IP:PORT` for `NAME@IP:PORT`, and any other address unchanged.
+///
+/// With `NAME@IP:PORT`, the server's certificate must be valid for `NAME`. This form makes a new pod
+/// reachable at once: DNS caches still point to the old pod, and no certificate contains the new IP address.
 pub fn dialed(addr: &str) -> &str {
     let is_name = |name: &str| DnsName::try_from(name).is_ok();
     let is_ip =
@@ -185,8 +192,8 @@ pub fn dialed(addr: &str) -> &str {
     addr.split_once('@').filter(|(name, at)| is_name(name) && is_ip(at)).map_or(addr, |(_, at)| at)
 }
 
-/// HTTP/2 allows no `@` in the authority of a request.
-fn addressed(endpoint: &Endpoint) -> Cow<'_, Endpoint> {
+/// Removes `NAME@` from the origin of the endpoint's requests. HTTP/2 allows no `@` in a request's authority.
+fn without_name_prefix(endpoint: &Endpoint) -> Cow<'_, Endpoint> {
     let origin = |uri: &Uri| {
         let (_, at) = uri.authority()?.as_str().split_once('@')?;
         format!("{}://{at}", uri.scheme()?).parse().ok()
@@ -195,8 +202,8 @@ fn addressed(endpoint: &Endpoint) -> Cow<'_, Endpoint> {
         .map_or(Cow::Borrowed(endpoint), |origin| Cow::Owned(endpoint.clone().origin(origin)))
 }
 
-/// Name resolution, and one address after the other, are the library's.
-fn tcp(endpoint: &Endpoint) -> HttpConnector {
+/// Returns hyper's TCP connector, which resolves the host name and tries each address in turn.
+fn tcp_connector(endpoint: &Endpoint) -> HttpConnector {
     let mut connector = HttpConnector::new();
     connector.enforce_http(false);
     connector.set_nodelay(true);
@@ -205,18 +212,18 @@ fn tcp(endpoint: &Endpoint) -> HttpConnector {
 }
 
 /// A connector that fails after its first successful connection.
-struct Once<C> {
+struct SingleUseConnector<C> {
     connector: C,
     has_connected: Arc<AtomicBool>,
 }
 
-impl<C> Once<C> {
-    fn new(connector: C) -> Once<C> {
-        Once { connector, has_connected: Arc::default() }
+impl<C> SingleUseConnector<C> {
+    fn new(connector: C) -> SingleUseConnector<C> {
+        SingleUseConnector { connector, has_connected: Arc::default() }
     }
 }
 
-impl<C: Service<Uri, Error: Into<StdError>, Future: Send + 'static>> Service<Uri> for Once<C> {
+impl<C: Service<Uri, Error: Into<StdError>, Future: Send + 'static>> Service<Uri> for SingleUseConnector<C> {
     type Response = C::Response;
     type Error = StdError;
     type Future = BoxFuture<C::Response, StdError>;
@@ -237,11 +244,11 @@ impl<C: Service<Uri, Error: Into<StdError>, Future: Send + 'static>> Service<Uri
     }
 }
 
-/// A network as gRPC's transport wants it.
+/// Adapts a [`Network`] to the connector interface of tonic's transport.
 #[derive(Clone)]
-struct Connector(Arc<dyn Network>);
+struct NetworkConnector(Arc<dyn Network>);
 
-impl Service<Uri> for Connector {
+impl Service<Uri> for NetworkConnector {
     type Response = TokioIo<Connection>;
     type Error = io::Error;
     type Future = Pin<Box<dyn Future<Output = io::Result<TokioIo<Connection>>> + Send>>;

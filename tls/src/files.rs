@@ -1,4 +1,4 @@
-//! The files that keys and certificates come from, all in PEM.
+//! Locates and loads the PEM files that hold certificates and private keys.
 
 use std::fmt::Write as _;
 use std::os::unix::fs::MetadataExt as _;
@@ -10,46 +10,48 @@ use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
 use crate::{pem, validity};
 
-/// Why certificates cannot be used.
+/// An error in loading certificates or keys.
 #[derive(Debug, thiserror::Error)]
 pub enum TlsError {
-    /// A file cannot be read, or is not what it has to be.
+    /// A file cannot be read, or has invalid contents.
     #[error("{}: {why}", path.display())]
     File {
-        /// Which.
+        /// Path of the unusable file.
         path: PathBuf,
-        /// What is wrong with it.
+        /// Description of the problem with the file.
         why: String,
     },
-    /// Certificate and key, or the certificates among themselves, do not fit.
+    /// The certificates and the key do not form a valid TLS configuration, for example because the key does
+    /// not match.
     #[error("{0}")]
     Unfit(String),
 }
 
-/// Where keys and certificates are.
+/// Paths of the PEM files that configure one side of a TLS connection.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct TlsFiles {
-    /// The authorities that the other side's certificate has to come from.
+    /// File with the certificate authorities that are trusted to sign the peer's certificate.
     pub ca: PathBuf,
-    /// This side's own. `None`: it has none, and says nothing of itself.
-    pub own: Option<Own>,
+    /// This side's certificate and key. `None` means that this side presents no certificate.
+    pub own: Option<OwnCertificate>,
 }
 
-/// One's own certificate.
+/// Paths of the certificate that a process presents to its peers, and of its private key.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Own {
-    /// It, and the authorities between it and the root, in this order.
+pub struct OwnCertificate {
+    /// File with the certificate, followed by any intermediate certificates in order towards the root.
     pub certificate: PathBuf,
-    /// Its private key.
+    /// File with the certificate's private key.
     pub key: PathBuf,
 }
 
 impl TlsFiles {
-    /// From three settings, each of which may be missing. `Ok(None)`: all are, so no TLS.
+    /// Combines three optional path settings. Returns `Ok(None)` if none is set, which means that TLS is off.
     ///
     /// # Errors
-    /// Which of the three is missing: 0 the authority, 1 the certificate, 2 the key.
-    pub fn of(
+    /// Returns the index of a setting that is required but missing: 0 for `ca`, 1 for `certificate`, 2 for
+    /// `key`.
+    pub fn from_paths(
         ca: Option<PathBuf>,
         certificate: Option<PathBuf>,
         key: Option<PathBuf>,
@@ -61,9 +63,18 @@ impl TlsFiles {
             (Some(_), Some(_), None) => Err(2),
             (Some(ca), None, None) => Ok(Some(TlsFiles { ca, own: None })),
             (Some(ca), Some(certificate), Some(key)) => {
-                Ok(Some(TlsFiles { ca, own: Some(Own { certificate, key }) }))
+                Ok(Some(TlsFiles { ca, own: Some(OwnCertificate { certificate, key }) }))
             }
         }
+    }
+
+    #[doc(hidden)]
+    pub fn of(
+        ca: Option<PathBuf>,
+        certificate: Option<PathBuf>,
+        key: Option<PathBuf>,
+    ) -> Result<Option<TlsFiles>, usize> {
+        Self::from_paths(ca, certificate, key)
     }
 
     fn paths(&self) -> impl Iterator<Item = &Path> {
@@ -71,9 +82,9 @@ impl TlsFiles {
         std::iter::once(self.ca.as_path()).chain(own)
     }
 
-    /// What tells that a file was changed: time, size and number. A link that leads elsewhere (as Kubernetes mounts secrets)
-    /// is another file.
-    pub(crate) fn stamps(&self) -> Stamps {
+    /// Returns each file's modification time, size and inode, to detect changes. The inode catches a symlink
+    /// that now points to another file, which is how Kubernetes updates a mounted secret.
+    pub(crate) fn stamps(&self) -> FileStamps {
         let stamp = |path: &Path| {
             let found = std::fs::metadata(path).ok()?;
             Some((found.modified().ok()?, found.len(), found.ino()))
@@ -81,8 +92,8 @@ impl TlsFiles {
         self.paths().map(stamp).collect()
     }
 
-    /// Reads them all.
-    pub(crate) fn load(&self) -> Result<Material, TlsError> {
+    /// Reads and parses the CA file, the certificate chain and the private key.
+    pub(crate) fn load(&self) -> Result<TlsMaterial, TlsError> {
         let mut roots = RootCertStore::empty();
         for authority in pem::certificates(&self.ca)? {
             let wrong = |error: tokio_rustls::rustls::Error| TlsError::File {
@@ -91,31 +102,31 @@ impl TlsFiles {
             };
             roots.add(authority).map_err(wrong)?;
         }
-        let Some(own) = &self.own else { return Ok(Material { roots, own: None, ends: None }) };
+        let Some(own) = &self.own else { return Ok(TlsMaterial { roots, own: None, expires_at: None }) };
         let chain = pem::certificates(&own.certificate)?;
-        let ends = chain.first().and_then(|first| validity::ends(first));
+        let ends = chain.first().and_then(|first| validity::expiry_time(first));
         let key = pem::key(&own.key)?;
-        Ok(Material { roots, own: Some((chain, key)), ends })
+        Ok(TlsMaterial { roots, own: Some((chain, key)), expires_at: ends })
     }
 }
 
-pub(crate) type Stamps = Vec<Option<(SystemTime, u64, u64)>>;
+pub(crate) type FileStamps = Vec<Option<(SystemTime, u64, u64)>>;
 
-/// What stands in the files.
-pub(crate) struct Material {
+/// The parsed contents of [`TlsFiles`].
+pub(crate) struct TlsMaterial {
     pub(crate) roots: RootCertStore,
     pub(crate) own: Option<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>)>,
-    /// Until when one's own certificate is valid.
-    pub(crate) ends: Option<SystemTime>,
+    /// Expiry time of this side's certificate.
+    pub(crate) expires_at: Option<SystemTime>,
 }
 
-/// An error with its innermost cause, in one line.
-pub(crate) fn in_full(error: &dyn std::error::Error) -> String {
+/// Formats an error and its chain of causes as one line, without repeating any cause.
+pub(crate) fn format_error_chain(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut next = error.source();
     while let Some(cause) = next {
         if !text.contains(&cause.to_string()) {
-            // Writing to a text does not fail.
+            // Writing to a `String` cannot fail.
             let _ = write!(text, ": {cause}");
         }
         next = cause.source();

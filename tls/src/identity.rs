@@ -1,89 +1,96 @@
-//! Whom a certificate names: URIs among its subject alternative names, in the manner of SPIFFE.
+//! Extracts a peer's identity from the SPIFFE-style URIs among its certificate's subject alternative names.
 //!
-//! | URI | who |
+//! | URI | holder |
 //! | --- | --- |
 //! | `spiffe://DOMAIN/metasrv/admin` | an operator |
-//! | `spiffe://DOMAIN/metasrv/operator/NAME` | an operator whom the history names |
-//! | `spiffe://DOMAIN/metasrv/viewer` | somebody who may read the web console |
+//! | `spiffe://DOMAIN/metasrv/operator/NAME` | an operator whose name is recorded in the event log |
+//! | `spiffe://DOMAIN/metasrv/viewer` | a user with read access to the web console |
 //! | `spiffe://DOMAIN/metasrv/replica` | a replica of metasrv |
 //! | `spiffe://DOMAIN/metasrv/frontend` | a frontend |
-//! | `spiffe://DOMAIN/metasrv/datanode/CLUSTER/ID` | this datanode; likewise `flownode` |
+//! | `spiffe://DOMAIN/metasrv/datanode/CLUSTER/ID` | the datanode with this id; likewise `flownode` |
 //!
-//! The domain is the authority's to choose: whoever it signs for is trusted for what it says. A certificate may name several.
+//! Any non-empty domain is accepted: every URI that a trusted authority has signed is trusted. A certificate
+//! may carry several identities.
 
 use tokio_rustls::rustls::pki_types::CertificateDer;
 
 const SCHEME: &str = "spiffe://";
-const PLACE: &str = "metasrv";
+const PATH_PREFIX: &str = "metasrv";
 
-/// What a certificate says of its holder.
+/// The metasrv roles and node ids that a certificate grants to its holder.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct Identity {
-    /// What follows `spiffe://DOMAIN/metasrv/` in each of its URIs.
+    /// The part after `spiffe://DOMAIN/metasrv/` of each identity URI.
     names: Vec<String>,
 }
 
 impl Identity {
-    /// Of a certificate that was checked before. One that says nothing names nobody.
-    pub fn of(certificate: &CertificateDer<'_>) -> Identity {
+    /// Returns the identity in a certificate, which the caller must already have verified. The identity is
+    /// empty if the certificate has no metasrv URI.
+    pub fn from_certificate(certificate: &CertificateDer<'_>) -> Identity {
         let Ok(parsed) = webpki::EndEntityCert::try_from(certificate) else { return Identity::default() };
         Identity::named(parsed.valid_uri_names())
     }
 
-    /// Of these URIs.
+    #[doc(hidden)]
+    pub fn of(certificate: &CertificateDer<'_>) -> Identity {
+        Self::from_certificate(certificate)
+    }
+
+    /// Builds an identity from URIs, ignoring those that do not match `spiffe://DOMAIN/metasrv/NAME`.
     pub fn named<'a>(uris: impl Iterator<Item = &'a str>) -> Identity {
         let ours = |uri: &str| {
             let (domain, path) = uri.strip_prefix(SCHEME)?.split_once('/')?;
-            let name = path.strip_prefix(PLACE)?.strip_prefix('/')?;
+            let name = path.strip_prefix(PATH_PREFIX)?.strip_prefix('/')?;
             (!domain.is_empty() && !name.is_empty()).then(|| name.to_owned())
         };
         Identity { names: uris.filter_map(ours).collect() }
     }
 
-    /// Whoever has this name: `admin`, `replica`, `datanode/0/7`.
+    /// Returns whether the identity includes `name`, such as `admin`, `replica` or `datanode/0/7`.
     pub fn has(&self, name: &str) -> bool {
         self.names.iter().any(|own| own == name)
     }
 
-    /// An operator.
+    /// Returns whether the holder is an operator: `admin` or `operator/NAME`.
     pub fn is_admin(&self) -> bool {
         self.has("admin") || self.operator().is_some()
     }
 
-    /// The name of an operator who has one.
+    /// Returns the `NAME` of an `operator/NAME` identity, if there is one.
     pub fn operator(&self) -> Option<&str> {
         self.names.iter().find_map(|own| own.strip_prefix("operator/").filter(|name| !name.is_empty()))
     }
 
-    /// Somebody who may read the web console.
+    /// Returns whether the identity includes `viewer`, which grants read access to the web console.
     pub fn is_viewer(&self) -> bool {
         self.has("viewer")
     }
 
-    /// A replica of metasrv.
+    /// Returns whether the holder is a replica of metasrv.
     pub fn is_replica(&self) -> bool {
         self.has("replica")
     }
 
-    /// A frontend.
+    /// Returns whether the holder is a frontend.
     pub fn is_frontend(&self) -> bool {
         self.has("frontend")
     }
 
-    /// The node of this role, cluster and id.
+    /// Returns whether the holder is the node with this role, cluster and id.
     pub fn is_node(&self, role: &str, cluster: u64, id: u64) -> bool {
         let wanted = format!("{role}/{cluster}/{id}");
         self.names.contains(&wanted)
     }
 
-    /// The URI of the node of this role, cluster and id, for a certificate that is made.
+    /// Returns the identity URI to put into the certificate of the node with this role, cluster and id.
     pub fn uri_of_node(domain: &str, role: &str, cluster: u64, id: u64) -> String {
         Identity::uri(domain, &format!("{role}/{cluster}/{id}"))
     }
 
-    /// The URI of this name: `admin`, `replica`, `frontend`.
+    /// Returns the identity URI for a name such as `admin`, `replica` or `frontend`.
     pub fn uri(domain: &str, name: &str) -> String {
-        format!("{SCHEME}{domain}/{PLACE}/{name}")
+        format!("{SCHEME}{domain}/{PATH_PREFIX}/{name}")
     }
 }
 

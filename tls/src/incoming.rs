@@ -1,8 +1,9 @@
-//! Connections to a gRPC port: with TLS, hands are shaken before the server sees them, each beside the others, so that whoever is slow,
-//! or is refused, holds up nobody.
+//! Accepts connections for a gRPC server. TLS handshakes run concurrently before the server sees a
+//! connection, so a slow or rejected client delays no other.
 //!
-//! Whoever connects and says nothing is sent away, with TLS or without. And the last file descriptors are left to others: the process
-//! answers probes, and reaches its store, however many connect.
+//! A connection that sends nothing is closed after a timeout, with or without TLS. The last file descriptors
+//! are kept in reserve, so that the process can answer health probes and reach its store however many clients
+//! connect.
 
 use std::io;
 use std::net::SocketAddr;
@@ -23,82 +24,87 @@ use tonic::transport::server::Connected;
 use crate::identity::Identity;
 use crate::server::{ServerTls, Stream, reason};
 
-/// Hands that are being shaken at a time. One takes a millisecond of CPU at most; those beyond wait.
-const HANDSHAKES: usize = 256;
+/// Maximum number of concurrent TLS handshakes; further ones wait. A handshake takes at most a millisecond of
+/// CPU time.
+const MAX_CONCURRENT_HANDSHAKES: usize = 256;
 
-/// Connections that the server has not taken yet. It takes them at once.
-const READY: usize = 64;
+/// Capacity of the queue of accepted connections. The server normally takes each one at once.
+const ACCEPT_QUEUE_CAPACITY: usize = 64;
 
-/// Whoever takes longer to shake hands, or to say the first words of HTTP/2, is no client. A standby, which listens for the end of a
-/// leader and says nothing, takes a new connection every three seconds.
-const PATIENCE: Duration = Duration::from_secs(5);
+/// Time limit for the TLS handshake, and for the HTTP/2 preface. A standby keeps an idle connection to detect
+/// the leader's exit, and stays within this limit by reconnecting every three seconds.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Bytes with which every client of HTTP/2 begins.
-const PREFACE: usize = 24;
+/// Length in bytes of the HTTP/2 client connection preface.
+const PREFACE_BYTES: usize = 24;
 
-/// Pause after a connection that could not be taken for want of file descriptors.
+/// Pause before the next accept after file descriptors have run out.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// Whom the certificate of a connection names. Stands in the extensions of its requests.
+/// The identity in the client certificate of a connection, if there is one. Available in the extensions of
+/// each request.
 #[derive(Clone, Default, Debug)]
 pub struct Peer(pub Option<Arc<Identity>>);
 
-/// Why a connection is not served.
+/// The reason for which an incoming connection was dropped.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Unserved {
-    /// No hands were shaken, for this reason.
+    /// The TLS handshake failed. The value is the label from [`reason`].
     Handshake(&'static str),
-    /// Nothing was said on it for too long.
+    /// The client did not complete the TLS handshake or the HTTP/2 preface in time.
     Silent,
-    /// There are no file descriptors left for it.
+    /// The process has no file descriptor to spare for the connection.
     Exhausted,
 }
 
-/// Hears of everybody who is not served: why, from where, and why in full.
-pub type Told = Arc<dyn Fn(Unserved, &str, &str) + Send + Sync>;
+/// A callback for each dropped connection. The arguments are the reason, the peer's address (empty if
+/// unknown) and a detailed message.
+pub type UnservedCallback = Arc<dyn Fn(Unserved, &str, &str) + Send + Sync>;
 
-/// What a port does with whoever connects.
+/// Options for accepting the connections of a gRPC port.
 #[derive(Clone)]
-pub struct Door {
-    /// How hands are shaken; they are not where it is absent.
+pub struct ListenerOptions {
+    /// The server's TLS configuration. `None` accepts plaintext connections.
     pub tls: Option<ServerTls>,
-    /// A connection with a higher file descriptor is not kept. The kernel gives out the lowest that is free, so that so many are in use.
+    /// Highest file descriptor that a connection may have; above it, the connection is closed. The kernel
+    /// assigns the lowest free descriptor, so this limits the number in use.
     pub highest: RawFd,
-    /// Who hears of those that are not served.
-    pub told: Told,
+    /// Callback that is invoked for each dropped connection.
+    pub told: UnservedCallback,
 }
 
-/// One connection, and whom its certificate names.
+/// An accepted connection, with the identity from the client's certificate.
 pub struct Incoming {
-    line: Line,
+    line: AcceptedStream,
     peer: Peer,
-    /// Until the first words have come.
-    awaited: Option<Awaited>,
+    /// `Some` until the whole HTTP/2 preface has arrived.
+    awaited: Option<PendingPreface>,
 }
 
-enum Line {
+enum AcceptedStream {
     Plain(TcpStream),
     Secured(Box<Stream<TcpStream>>),
 }
 
-struct Awaited {
+struct PendingPreface {
     bytes: usize,
     until: Pin<Box<Sleep>>,
     from: SocketAddr,
-    told: Told,
+    on_unserved: UnservedCallback,
 }
 
-/// The connections as the server takes them, and what accepts them until the server takes no more.
+/// Returns a stream of accepted connections for the server, and the accept loop that feeds it. The caller
+/// must run the loop, which ends when the stream is dropped.
 pub fn incoming(
     listener: TcpListener,
-    door: Door,
+    door: ListenerOptions,
 ) -> (ReceiverStream<io::Result<Incoming>>, impl Future<Output = ()> + Send) {
-    let (sender, ready) = mpsc::channel(READY);
+    let (sender, ready) = mpsc::channel(ACCEPT_QUEUE_CAPACITY);
     (ReceiverStream::new(ready), accept(listener, door, sender))
 }
 
-async fn accept(listener: TcpListener, door: Door, sender: mpsc::Sender<io::Result<Incoming>>) {
-    let places = Arc::new(Semaphore::new(HANDSHAKES));
+async fn accept(listener: TcpListener, door: ListenerOptions, sender: mpsc::Sender<io::Result<Incoming>>) {
+    let places = Arc::new(Semaphore::new(MAX_CONCURRENT_HANDSHAKES));
     let mut handshakes = JoinSet::new();
     loop {
         let (stream, from) = tokio::select! {
@@ -121,31 +127,31 @@ async fn accept(listener: TcpListener, door: Door, sender: mpsc::Sender<io::Resu
                 }
             },
         };
-        // Nothing waits for whom this fails: the connection is gone.
+        // Setting the option fails only on a connection that is already closed.
         let _ = stream.set_nodelay(true);
         let Some(tls) = door.tls.clone() else {
-            let plain = Incoming::new(Line::Plain(stream), Peer::default(), from, &door.told);
-            // The server is gone only when its process ends.
+            let plain = Incoming::new(AcceptedStream::Plain(stream), Peer::default(), from, &door.told);
+            // The send fails only if the server has stopped, which happens at process exit.
             let _ = sender.send(Ok(plain)).await;
             continue;
         };
         let (places, told, sender) = (Arc::clone(&places), Arc::clone(&door.told), sender.clone());
         handshakes.spawn(async move {
-            match shake(&tls, &places, stream).await {
+            match handshake(&tls, &places, stream).await {
                 Ok((stream, identity)) => {
                     let peer = Peer(identity.map(Arc::new));
-                    let line = Line::Secured(Box::new(stream));
-                    // As above.
+                    let line = AcceptedStream::Secured(Box::new(stream));
+                    // The send fails only if the server has stopped.
                     let _ = sender.send(Ok(Incoming::new(line, peer, from, &told))).await;
                 }
                 Err(error) if error.kind() == io::ErrorKind::TimedOut => {
                     told(Unserved::Silent, &from.to_string(), "no hands were shaken in time");
                 }
                 Err(error) => match reason(&error) {
-                    // Such as another replica that watches this port, or a probe of TCP alone.
                     Some(reason) => {
                         told(Unserved::Handshake(reason), &from.to_string(), &error.to_string());
                     }
+                    // The peer began no handshake. It may be a standby that watches this port, or a TCP probe.
                     None => tracing::debug!(peer = %from, %error, "no handshake"),
                 },
             }
@@ -153,22 +159,27 @@ async fn accept(listener: TcpListener, door: Door, sender: mpsc::Sender<io::Resu
     }
 }
 
-/// Who says nothing waits for nothing: a place is for those who have begun.
-async fn shake(
+/// Performs the TLS handshake. Takes a permit only after the first bytes arrive, so that idle connections
+/// block no handshake.
+async fn handshake(
     tls: &ServerTls,
     places: &Semaphore,
     stream: TcpStream,
 ) -> io::Result<(Stream<TcpStream>, Option<Identity>)> {
-    timeout(PATIENCE, stream.readable()).await.map_err(|_| io::ErrorKind::TimedOut)??;
-    // Nobody closes the semaphore.
+    timeout(HANDSHAKE_TIMEOUT, stream.readable()).await.map_err(|_| io::ErrorKind::TimedOut)??;
+    // The semaphore is never closed.
     let _place = places.acquire().await.map_err(|_| io::ErrorKind::Other)?;
-    timeout(PATIENCE, tls.accept(stream)).await.map_err(|_| io::ErrorKind::TimedOut)?
+    timeout(HANDSHAKE_TIMEOUT, tls.accept(stream)).await.map_err(|_| io::ErrorKind::TimedOut)?
 }
 
 impl Incoming {
-    fn new(line: Line, peer: Peer, from: SocketAddr, told: &Told) -> Incoming {
-        let (until, told) = (Box::pin(sleep(PATIENCE)), Arc::clone(told));
-        Incoming { line, peer, awaited: Some(Awaited { bytes: PREFACE, until, from, told }) }
+    fn new(line: AcceptedStream, peer: Peer, from: SocketAddr, told: &UnservedCallback) -> Incoming {
+        let (until, told) = (Box::pin(sleep(HANDSHAKE_TIMEOUT)), Arc::clone(told));
+        Incoming {
+            line,
+            peer,
+            awaited: Some(PendingPreface { bytes: PREFACE_BYTES, until, from, on_unserved: told }),
+        }
     }
 }
 
@@ -180,12 +191,12 @@ impl Connected for Incoming {
     }
 }
 
-/// Hands a call on to what the connection is made of.
+/// Forwards a method call to the plaintext or TLS stream.
 macro_rules! on {
     ($line:expr, $call:ident($($argument:expr),*)) => {
         match $line {
-            Line::Plain(stream) => Pin::new(stream).$call($($argument),*),
-            Line::Secured(stream) => Pin::new(stream.as_mut()).$call($($argument),*),
+            AcceptedStream::Plain(stream) => Pin::new(stream).$call($($argument),*),
+            AcceptedStream::Secured(stream) => Pin::new(stream.as_mut()).$call($($argument),*),
         }
     };
 }
@@ -202,7 +213,11 @@ impl AsyncRead for Incoming {
         let Some(first) = awaited else { return read };
         if read.is_pending() {
             ready!(first.until.as_mut().poll(cx));
-            (first.told)(Unserved::Silent, &first.from.to_string(), "nothing was said on the connection");
+            (first.on_unserved)(
+                Unserved::Silent,
+                &first.from.to_string(),
+                "nothing was said on the connection",
+            );
             *awaited = None;
             return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
         }
@@ -238,11 +253,17 @@ impl AsyncWrite for Incoming {
 
     fn is_write_vectored(&self) -> bool {
         match &self.line {
-            Line::Plain(stream) => stream.is_write_vectored(),
-            Line::Secured(stream) => stream.is_write_vectored(),
+            AcceptedStream::Plain(stream) => stream.is_write_vectored(),
+            AcceptedStream::Secured(stream) => stream.is_write_vectored(),
         }
     }
 }
+
+// Names in released versions.
+#[doc(hidden)]
+pub use ListenerOptions as Door;
+#[doc(hidden)]
+pub use UnservedCallback as Told;
 
 #[cfg(test)]
 mod tests {
@@ -253,20 +274,20 @@ mod tests {
 
     use super::*;
 
-    type Heard = Arc<Mutex<Vec<Unserved>>>;
+    type RecordedReasons = Arc<Mutex<Vec<Unserved>>>;
 
-    async fn door(highest: RawFd) -> (SocketAddr, ReceiverStream<io::Result<Incoming>>, Heard) {
+    async fn door(highest: RawFd) -> (SocketAddr, ReceiverStream<io::Result<Incoming>>, RecordedReasons) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let (addr, heard) = (listener.local_addr().unwrap(), Heard::default());
+        let (addr, heard) = (listener.local_addr().unwrap(), RecordedReasons::default());
         let hears = Arc::clone(&heard);
-        let told: Told = Arc::new(move |why, _, _| hears.lock().unwrap().push(why));
-        let (incoming, accepting) = incoming(listener, Door { tls: None, highest, told });
+        let told: UnservedCallback = Arc::new(move |why, _, _| hears.lock().unwrap().push(why));
+        let (incoming, accepting) = incoming(listener, ListenerOptions { tls: None, highest, told });
         tokio::spawn(accepting);
         (addr, incoming, heard)
     }
 
-    /// Goal: who says nothing, or not all of the first words, is sent away in time; who has begun may be silent for as long as he
-    /// likes. Method: a connection of each kind, side by side, in real time.
+    /// Checks that a connection without a complete HTTP/2 preface is closed after the timeout, while one that
+    /// has sent the preface may stay idle. Runs in real time.
     #[tokio::test]
     async fn a_silent_connection_ends_and_one_that_has_begun_does_not() {
         let (addr, mut incoming, heard) = door(RawFd::MAX).await;
@@ -275,26 +296,26 @@ mod tests {
             TcpStream::connect(addr).await.unwrap(),
             TcpStream::connect(addr).await.unwrap(),
         );
-        half.write_all(&[b'x'; PREFACE - 1]).await.unwrap();
-        quiet.write_all(&[b'x'; PREFACE]).await.unwrap();
+        half.write_all(&[b'x'; PREFACE_BYTES - 1]).await.unwrap();
+        quiet.write_all(&[b'x'; PREFACE_BYTES]).await.unwrap();
         let mut reading = JoinSet::new();
         for _ in 0..3 {
             let mut taken = incoming.next().await.unwrap().unwrap();
             reading.spawn(async move { taken.read_to_end(&mut Vec::new()).await });
         }
         let ended = async { (silent.read(&mut [0]).await, half.read(&mut [0]).await) };
-        let (silent, half) = timeout(PATIENCE * 3, ended).await.expect("they are sent away");
+        let (silent, half) = timeout(HANDSHAKE_TIMEOUT * 3, ended).await.expect("they are sent away");
         assert!(!silent.is_ok_and(|read| read > 0) && !half.is_ok_and(|read| read > 0));
         assert_eq!(*heard.lock().unwrap(), [Unserved::Silent; 2]);
-        assert!(timeout(PATIENCE / 5, quiet.read(&mut [0])).await.is_err(), "it may be silent");
+        assert!(timeout(HANDSHAKE_TIMEOUT / 5, quiet.read(&mut [0])).await.is_err(), "it may be silent");
     }
 
-    /// Goal: the last file descriptors are left to others. Method: a port that may keep none.
+    /// Checks that a connection whose file descriptor is above the limit is closed and reported.
     #[tokio::test]
     async fn a_connection_beyond_the_room_is_not_kept() {
         let (addr, _incoming, heard) = door(0).await;
         let mut connection = TcpStream::connect(addr).await.unwrap();
-        let ended = timeout(PATIENCE, connection.read(&mut [0])).await.expect("it is closed");
+        let ended = timeout(HANDSHAKE_TIMEOUT, connection.read(&mut [0])).await.expect("it is closed");
         assert!(!ended.is_ok_and(|read| read > 0));
         assert_eq!(*heard.lock().unwrap(), [Unserved::Exhausted]);
     }

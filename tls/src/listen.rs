@@ -1,26 +1,26 @@
-//! Listening on every address of a machine, whichever protocols it has.
+//! Binds TCP listeners so that the wildcard address `[::]` works with or without IPv6.
 //!
-//! | the machine has | `[::]` |
+//! | the machine has | binding `[::]` |
 //! | --- | --- |
-//! | IPv4 and IPv6, or IPv6 alone | listens to both |
-//! | IPv6 switched off (`net.ipv6.conf.all.disable_ipv6`), as containers often have it | listens to IPv4, by way of the same socket |
-//! | a kernel without IPv6 (`ipv6.disable=1`) | is refused by the system: `0.0.0.0` is taken in its place |
+//! | IPv4 and IPv6, or only IPv6 | accepts both protocols |
+//! | IPv6 disabled (`net.ipv6.conf.all.disable_ipv6`), as is common in containers | accepts IPv4 on the same socket |
+//! | a kernel without IPv6 (`ipv6.disable=1`) | fails, so `0.0.0.0` is bound instead |
 
 use std::io::{Error, Result};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use tokio::net::TcpListener;
 
-/// Linux' EAFNOSUPPORT.
-const NO_SUCH_PROTOCOL: i32 = 97;
+/// The Linux error number for an unsupported address family.
+const EAFNOSUPPORT: i32 = 97;
 
-/// Listens at this address.
+/// Binds a TCP listener to `addr`. Falls back from `[::]` to `0.0.0.0` if the kernel has no IPv6.
 ///
 /// # Errors
-/// What the system says.
+/// The operating system refuses to bind the address.
 pub async fn listen(addr: SocketAddr) -> Result<TcpListener> {
     match TcpListener::bind(addr).await {
-        Err(error) => match instead(addr, &error) {
+        Err(error) => match ipv4_fallback(addr, &error) {
             Some(other) => TcpListener::bind(other).await,
             None => Err(error),
         },
@@ -28,10 +28,10 @@ pub async fn listen(addr: SocketAddr) -> Result<TcpListener> {
     }
 }
 
-fn instead(addr: SocketAddr, error: &Error) -> Option<SocketAddr> {
+fn ipv4_fallback(addr: SocketAddr, error: &Error) -> Option<SocketAddr> {
     let is_every = addr.is_ipv6() && addr.ip().is_unspecified();
     let every = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), addr.port());
-    (is_every && error.raw_os_error() == Some(NO_SUCH_PROTOCOL)).then_some(every)
+    (is_every && error.raw_os_error() == Some(EAFNOSUPPORT)).then_some(every)
 }
 
 #[cfg(test)]
@@ -52,7 +52,7 @@ mod tests {
         let listener = listen(addr(&format!("[::]:{port}"))).await.unwrap();
         assert_eq!(listener.local_addr().unwrap().port(), port);
         TcpStream::connect(("127.0.0.1", port)).await.unwrap();
-        // Where IPv6 is switched off, nobody has this address.
+        // The address `::1` does not exist if IPv6 is disabled.
         match TcpStream::connect(("::1", port)).await {
             Err(error) => assert_eq!(error.kind(), ErrorKind::AddrNotAvailable),
             Ok(connected) => drop(connected),
@@ -61,9 +61,9 @@ mod tests {
 
     #[test]
     fn only_what_the_kernel_does_not_know_is_replaced() {
-        let unknown = Error::from_raw_os_error(NO_SUCH_PROTOCOL);
-        assert_eq!(instead(addr("[::]:3002"), &unknown), Some(addr("0.0.0.0:3002")));
-        assert_eq!(instead(addr("[fd00::1]:3002"), &unknown), None);
-        assert_eq!(instead(addr("[::]:3002"), &ErrorKind::AddrInUse.into()), None);
+        let unknown = Error::from_raw_os_error(EAFNOSUPPORT);
+        assert_eq!(ipv4_fallback(addr("[::]:3002"), &unknown), Some(addr("0.0.0.0:3002")));
+        assert_eq!(ipv4_fallback(addr("[fd00::1]:3002"), &unknown), None);
+        assert_eq!(ipv4_fallback(addr("[::]:3002"), &ErrorKind::AddrInUse.into()), None);
     }
 }

@@ -1,5 +1,7 @@
-//! Keys and certificates out of PEM files, as people and tools save them: with a byte-order mark, in UTF-16, with line ends of Windows,
-//! indented, or in one line with `\n` in it. What is no such file is refused with what it is, and what to do.
+//! Reads certificates and private keys from PEM files.
+//!
+//! The parser tolerates a byte-order mark, UTF-16, Windows line endings, indentation, and a single line with
+//! literal `\n` escapes. For any other format, the error names the format and explains how to convert it.
 
 use std::path::Path;
 
@@ -8,14 +10,14 @@ use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
 use crate::files::TlsError;
 
-/// How a certificate begins in PEM.
+/// The first line of a PEM certificate.
 const CERTIFICATE: &str = "-----BEGIN CERTIFICATE-----";
 
-/// The first element of a certificate or key in DER.
+/// The first byte of a DER certificate or key: the ASN.1 `SEQUENCE` tag.
 const SEQUENCE: u8 = 0x30;
 
-/// `-----BEGIN` in Base64, as Kubernetes shows a secret.
-const TWICE_ENCODED: &str = "LS0tLS1CRUdJTi";
+/// `-----BEGIN` in Base64, the encoding in which Kubernetes displays a secret.
+const BASE64_PEM_PREFIX: &str = "LS0tLS1CRUdJTi";
 
 /// Reads every certificate in a file.
 ///
@@ -24,7 +26,7 @@ const TWICE_ENCODED: &str = "LS0tLS1CRUdJTi";
 pub fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
     let text = read(path, "x509")?;
     let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(text.as_bytes()).collect();
-    let found = found.map_err(|error| wrong(path, error))?;
+    let found = found.map_err(|error| file_error(path, error))?;
     if !found.is_empty() {
         return Ok(found);
     }
@@ -35,7 +37,7 @@ pub fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsErro
         }
         labels => format!("there is no certificate in it (PEM, {CERTIFICATE}), but {}", labels.join(", ")),
     };
-    Err(wrong(path, why))
+    Err(file_error(path, why))
 }
 
 /// Reads the first private key in a file.
@@ -50,20 +52,21 @@ pub fn key(path: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
         _ if is_encrypted => {
             let file = path.display();
             let why = format!("the private key is encrypted, and nobody is there to type its passphrase: openssl pkey -in {file} -out NEW writes it without, for its owner alone to read");
-            wrong(path, why)
+            file_error(path, why)
         }
         Error::NoItemsFound if labels.contains(&"CERTIFICATE") => {
-            wrong(path, "there is a certificate in it and no private key: are the files of certificate and key in each other's place?")
+            file_error(path, "there is a certificate in it and no private key: are the files of certificate and key in each other's place?")
         }
-        Error::NoItemsFound => wrong(path, "there is no private key in it (PEM, -----BEGIN PRIVATE KEY-----)"),
-        error => wrong(path, error),
+        Error::NoItemsFound => file_error(path, "there is no private key in it (PEM, -----BEGIN PRIVATE KEY-----)"),
+        error => file_error(path, error),
     })
 }
 
-/// The text of a file in PEM, which is ASCII, a line each. `tool` is openssl's command for what should be in it.
+/// Reads a PEM file and normalizes it to trimmed ASCII lines. `tool` is the `openssl` subcommand to suggest
+/// in error messages.
 fn read(path: &Path, tool: &str) -> Result<String, TlsError> {
-    let bytes = std::fs::read(path).map_err(|error| wrong(path, error))?;
-    // What is left of UTF-16 and of a byte-order mark is the same text.
+    let bytes = std::fs::read(path).map_err(|error| file_error(path, error))?;
+    // Dropping NUL and non-ASCII bytes decodes UTF-16 and removes a byte-order mark.
     let text: String =
         bytes.iter().filter(|byte| byte.is_ascii() && **byte != 0).map(|byte| char::from(*byte)).collect();
     let text = text.replace("\\n", "\n").replace('\r', "\n");
@@ -73,10 +76,10 @@ fn read(path: &Path, tool: &str) -> Result<String, TlsError> {
             let why = format!(
                 "is DER or PKCS #12, and has to be PEM: openssl {tool} -inform der -in {file} -out NEW writes it as PEM, if it is DER"
             );
-            return Err(wrong(path, why));
+            return Err(file_error(path, why));
         }
-        if text.trim_start().starts_with(TWICE_ENCODED) {
-            return Err(wrong(
+        if text.trim_start().starts_with(BASE64_PEM_PREFIX) {
+            return Err(file_error(
                 path,
                 format!("is Base64 of a PEM file: base64 -d {file} has the file itself"),
             ));
@@ -84,19 +87,19 @@ fn read(path: &Path, tool: &str) -> Result<String, TlsError> {
     }
     let mut lines = String::with_capacity(text.len() + 1);
     for line in text.lines() {
-        // An older name of the same.
+        // `X509 CERTIFICATE` is a legacy label for `CERTIFICATE`.
         lines.push_str(&line.trim().replace(" X509 CERTIFICATE-----", " CERTIFICATE-----"));
         lines.push('\n');
     }
     Ok(lines)
 }
 
-/// What its blocks are called.
+/// Returns the label of each PEM block, such as `CERTIFICATE`.
 fn labels(text: &str) -> Vec<&str> {
     text.lines().filter_map(|line| line.strip_prefix("-----BEGIN ")?.strip_suffix("-----")).collect()
 }
 
-fn wrong(path: &Path, why: impl ToString) -> TlsError {
+fn file_error(path: &Path, why: impl ToString) -> TlsError {
     TlsError::File { path: path.to_owned(), why: why.to_string() }
 }
 
@@ -110,7 +113,7 @@ mod tests {
         file
     }
 
-    /// Goal: a file says the same however it was saved.
+    /// Checks that the encoding, line endings and indentation of a PEM file do not change the parsed result.
     #[test]
     fn a_file_may_be_saved_in_many_ways() {
         let key_pair = rcgen::KeyPair::generate().unwrap();

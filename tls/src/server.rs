@@ -1,4 +1,4 @@
-//! The side that accepts: it shows its certificate, and wants one of the other side, or not.
+//! The server side of TLS: presents the server's certificate, and optionally verifies client certificates.
 
 use std::io;
 use std::sync::Arc;
@@ -11,46 +11,54 @@ use tokio_rustls::rustls::version::TLS13;
 use tokio_rustls::rustls::{CertificateError, Error, ServerConfig};
 pub use tokio_rustls::server::TlsStream as Stream;
 
-use crate::files::{Material, TlsError, TlsFiles, in_full};
+use crate::files::{TlsError, TlsFiles, TlsMaterial, format_error_chain};
 use crate::identity::Identity;
 use crate::reload::Reloading;
 
-/// What is wanted of the other side.
+/// A TLS server's policy for client certificates.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Clients {
-    /// A certificate of one of the authorities. Without one, or with another one, there is no connection.
+    /// Every client must present a certificate from a trusted authority.
     Required,
-    /// If it has one, it has to be of one of the authorities.
+    /// A client may omit its certificate. A certificate that is presented must come from a trusted authority.
     Optional,
-    /// Nothing.
+    /// The server does not request client certificates.
     None,
 }
 
-/// See the module. Clones share what was read.
+/// A TLS server configuration that reloads its certificate files when they change. Clones share the loaded
+/// certificates.
 #[derive(Clone)]
 pub struct ServerTls {
     reloading: Arc<Reloading<ServerConfig>>,
 }
 
 impl ServerTls {
-    /// For this protocol, such as `h2`.
+    /// Creates a TLS 1.3 server that offers `protocol`, such as `h2`, through ALPN.
     ///
     /// # Errors
-    /// The files cannot be used, or there is no certificate of one's own among them.
+    /// The files cannot be read, are invalid, or include no server certificate.
     pub fn new(files: TlsFiles, clients: Clients, protocol: &'static [u8]) -> Result<ServerTls, TlsError> {
-        let reloading = Reloading::new(files, move |material| settings(material, clients, protocol))?;
+        let reloading =
+            Reloading::new(files, move |material| build_server_config(material, clients, protocol))?;
         Ok(ServerTls { reloading: Arc::new(reloading) })
     }
 
-    /// Until when the certificate is valid.
-    pub fn ends(&self) -> Option<SystemTime> {
+    /// Returns the expiry time of the server's certificate.
+    pub fn expires_at(&self) -> Option<SystemTime> {
         self.reloading.current().1
     }
 
-    /// Shakes hands; returns whom the other side's certificate names. `None`: it showed none.
+    #[doc(hidden)]
+    pub fn ends(&self) -> Option<SystemTime> {
+        self.expires_at()
+    }
+
+    /// Performs the TLS handshake on `io`. Returns the stream and the client's identity, which is `None` if
+    /// the client presented no certificate.
     ///
     /// # Errors
-    /// The other side is refused, or refuses, or the connection fails.
+    /// Either side rejects the handshake, or the connection fails.
     pub async fn accept<IO: AsyncRead + AsyncWrite + Unpin>(
         &self,
         io: IO,
@@ -58,13 +66,17 @@ impl ServerTls {
         let (settings, _) = self.reloading.current();
         let stream = TlsAcceptor::from(settings).accept(io).await?;
         let shown = stream.get_ref().1.peer_certificates().and_then(|chain| chain.first());
-        let identity = shown.map(Identity::of);
+        let identity = shown.map(Identity::from_certificate);
         Ok((stream, identity))
     }
 }
 
-fn settings(material: Material, clients: Clients, protocol: &[u8]) -> Result<ServerConfig, TlsError> {
-    let unfit = |error: &dyn std::error::Error| TlsError::Unfit(in_full(error));
+fn build_server_config(
+    material: TlsMaterial,
+    clients: Clients,
+    protocol: &[u8],
+) -> Result<ServerConfig, TlsError> {
+    let unfit = |error: &dyn std::error::Error| TlsError::Unfit(format_error_chain(error));
     let Some((chain, key)) = material.own else {
         return Err(TlsError::Unfit("a server needs a certificate of its own".to_owned()));
     };
@@ -91,7 +103,8 @@ fn settings(material: Material, clients: Clients, protocol: &[u8]) -> Result<Ser
     Ok(settings)
 }
 
-/// Why a handshake failed, in a word; `None` where nobody began one.
+/// Returns a short label for the cause of a failed handshake, such as `expired`. Returns `None` for a plain
+/// I/O error, as when the peer closes without starting a handshake.
 pub fn reason(error: &io::Error) -> Option<&'static str> {
     let inner = error.get_ref().and_then(|inner| inner.downcast_ref::<Error>());
     Some(match inner {

@@ -1,4 +1,5 @@
-//! Until when a certificate is valid, read off its DER: for a metric and the log. Whether it *is* valid, rustls decides.
+//! Reads a certificate's expiry time from its DER encoding, for metrics and logs. Validation is left to
+//! rustls.
 //!
 //! ```text
 //! Certificate  ::= SEQUENCE { tbs SEQUENCE { [0] version, serial, algorithm, issuer, validity, … }, … }
@@ -12,14 +13,14 @@ const VERSION: u8 = 0xa0;
 const UTC_TIME: u8 = 0x17;
 const GENERALIZED_TIME: u8 = 0x18;
 
-/// The end of its validity; `None` where it cannot be read.
-pub(crate) fn ends(certificate: &[u8]) -> Option<SystemTime> {
+/// Returns the `notAfter` time of a DER certificate, or `None` if it cannot be parsed.
+pub(crate) fn expiry_time(certificate: &[u8]) -> Option<SystemTime> {
     let (_, certificate, _) = element(certificate).filter(|(tag, ..)| *tag == SEQUENCE)?;
     let (_, mut rest, _) = element(certificate).filter(|(tag, ..)| *tag == SEQUENCE)?;
     if element(rest)?.0 == VERSION {
         rest = element(rest)?.2;
     }
-    // Serial, algorithm, issuer.
+    // Skip the serial number, the signature algorithm and the issuer.
     for _ in 0..3 {
         rest = element(rest)?.2;
     }
@@ -29,14 +30,14 @@ pub(crate) fn ends(certificate: &[u8]) -> Option<SystemTime> {
     time(tag, std::str::from_utf8(text).ok()?)
 }
 
-/// The first element: its tag, its content, and what follows it.
+/// Parses the first DER element. Returns its tag, its content and the remaining bytes.
 fn element(bytes: &[u8]) -> Option<(u8, &[u8], &[u8])> {
     let (&tag, rest) = bytes.split_first()?;
     let (&first, rest) = rest.split_first()?;
     let (length, rest) = if first < 0x80 {
         (usize::from(first), rest)
     } else {
-        // No certificate is larger than what three bytes count.
+        // Three length bytes are enough for any certificate.
         let count = usize::from(first & 0x7f);
         if !(1..=3).contains(&count) {
             return None;
@@ -112,10 +113,10 @@ mod tests {
         let mut bytes = vec![SEQUENCE, 0x82, 0xff, 0xff];
         bytes.extend([SEQUENCE; 40]);
         for end in 0..bytes.len() {
-            assert_eq!(ends(&bytes[..end]), None);
+            assert_eq!(expiry_time(&bytes[..end]), None);
         }
         for length in [0x80, 0x84, 0xff] {
-            assert_eq!(ends(&[SEQUENCE, length, 1, 2, 3, 4, 5]), None);
+            assert_eq!(expiry_time(&[SEQUENCE, length, 1, 2, 3, 4, 5]), None);
         }
     }
 
@@ -125,7 +126,8 @@ mod tests {
         for year in [2031, 2051] {
             parameters.not_after = rcgen::date_time_ymd(year, 2, 3);
             let made = parameters.clone().self_signed(&rcgen::KeyPair::generate().unwrap()).unwrap();
-            let ends = ends(made.der()).unwrap().duration_since(SystemTime::UNIX_EPOCH).unwrap().as_secs();
+            let ends =
+                expiry_time(made.der()).unwrap().duration_since(SystemTime::UNIX_EPOCH).unwrap().as_secs();
             assert_eq!(i64::try_from(ends).unwrap(), parameters.not_after.unix_timestamp());
         }
     }

@@ -1,7 +1,8 @@
-//! The trace context of W3C, <https://www.w3.org/TR/trace-context/>: `00-TRACE-SPAN-FLAGS`, in hexadecimal.
+//! The W3C `traceparent` value, <https://www.w3.org/TR/trace-context/>: `00-TRACE-SPAN-FLAGS` in hexadecimal.
 //!
-//! What cannot be understood is no context: a peer's mistake costs a trace, and nothing else. Of a later version the part is
-//! read that this one knows, as the standard wants it. `tracestate` is not carried: nothing here reads it.
+//! A malformed value is treated as absent, so a peer's mistake loses only the trace. For a later version of
+//! the format, the known fields are parsed and the rest is ignored, as the standard requires. `tracestate` is
+//! not propagated, because metasrv does not use it.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -10,47 +11,65 @@ use std::str::FromStr;
 
 use http::HeaderMap;
 
-/// Its name, in headers and in the maps of the protocol.
+/// Key of the trace context in HTTP headers and in the protocol's `tracing_context` maps.
 pub const KEY: &str = "traceparent";
 
-/// Lengths of the parts.
-const PARTS: [usize; 4] = [2, 32, 16, 2];
+/// Number of hex digits in the version, the trace id, the span id and the flags.
+const FIELD_LENGTHS: [usize; 4] = [2, 32, 16, 2];
 
-/// Which span of which trace something is done for.
+/// A W3C trace context: the trace and the parent span that a request belongs to.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct Context {
-    /// The trace.
+    /// Id of the trace.
     pub trace: NonZeroU128,
-    /// The span in it that is the parent of what is done.
+    /// Id of the parent span.
     pub span: NonZeroU64,
-    /// Whether its spans are kept by whoever began it.
+    /// Whether the originator of the trace records its spans.
     pub sampled: bool,
 }
 
 impl Context {
-    /// The trace of something that has two numbers of its own, such as an installation and its procedure: whoever knows them
-    /// knows the trace, also after a change of leader.
-    pub fn of_numbers(high: u64, low: u64, sampled: bool) -> Option<Context> {
+    /// Derives a context from two ids, such as an installation id and a procedure id. Returns `None` if `low`
+    /// is 0.
+    ///
+    /// The result is deterministic, so a new leader continues the same trace.
+    pub fn from_numbers(high: u64, low: u64, sampled: bool) -> Option<Context> {
         let trace = NonZeroU128::new((u128::from(high) << 64) | u128::from(low))?;
         Some(Context { trace, span: NonZeroU64::new(low)?, sampled })
     }
 
-    /// The one in a map of the protocol. An empty map is the usual case.
-    pub fn of_map(map: &HashMap<String, String>) -> Option<Context> {
+    #[doc(hidden)]
+    pub fn of_numbers(high: u64, low: u64, sampled: bool) -> Option<Context> {
+        Self::from_numbers(high, low, sampled)
+    }
+
+    /// Parses the context in a message's `tracing_context` map. Returns `None` if it is missing or malformed.
+    /// The map is usually empty.
+    pub fn from_map(map: &HashMap<String, String>) -> Option<Context> {
         if map.is_empty() { None } else { map.get(KEY)?.parse().ok() }
     }
 
-    /// As a map of the protocol.
+    #[doc(hidden)]
+    pub fn of_map(map: &HashMap<String, String>) -> Option<Context> {
+        Self::from_map(map)
+    }
+
+    /// Returns the context as a `tracing_context` map for a protocol message.
     pub fn to_map(self) -> HashMap<String, String> {
         HashMap::from([(KEY.to_owned(), self.to_string())])
     }
 
-    /// The one in the headers of a call.
-    pub fn of_headers(headers: &HeaderMap) -> Option<Context> {
+    /// Parses the `traceparent` header of a request. Returns `None` if it is missing or malformed.
+    pub fn from_headers(headers: &HeaderMap) -> Option<Context> {
         headers.get(KEY)?.to_str().ok()?.parse().ok()
     }
 
-    /// The trace's name, as logs and collectors write it.
+    #[doc(hidden)]
+    pub fn of_headers(headers: &HeaderMap) -> Option<Context> {
+        Self::from_headers(headers)
+    }
+
+    /// Returns the trace id as 32 hex digits, the form that logs and collectors display.
     pub fn trace_id(&self) -> String {
         format!("{:032x}", self.trace)
     }
@@ -62,7 +81,7 @@ impl fmt::Display for Context {
     }
 }
 
-/// It is no context.
+/// The error for a string that is not a valid `traceparent` value.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct NoContext;
 
@@ -70,14 +89,18 @@ impl FromStr for Context {
     type Err = NoContext;
 
     fn from_str(text: &str) -> Result<Context, NoContext> {
-        let mut parts = text.splitn(PARTS.len() + 1, '-');
+        let mut parts = text.splitn(FIELD_LENGTHS.len() + 1, '-');
         let mut part = |length: usize| {
             let is_hex = |c: char| c.is_ascii_digit() || ('a'..='f').contains(&c);
             parts.next().filter(|part| part.len() == length && part.chars().all(is_hex)).ok_or(NoContext)
         };
-        let [version, trace, span, flags] =
-            [part(PARTS[0])?, part(PARTS[1])?, part(PARTS[2])?, part(PARTS[3])?];
-        // Only a later version may have more.
+        let [version, trace, span, flags] = [
+            part(FIELD_LENGTHS[0])?,
+            part(FIELD_LENGTHS[1])?,
+            part(FIELD_LENGTHS[2])?,
+            part(FIELD_LENGTHS[3])?,
+        ];
+        // Version `ff` is invalid, and only versions after `00` may have further fields.
         if version == "ff" || (version == "00" && parts.next().is_some()) {
             return Err(NoContext);
         }
@@ -99,16 +122,16 @@ mod tests {
         let context: Context = RIGHT.parse().unwrap();
         assert_eq!(context.trace_id(), "4bf92f3577b34da6a3ce929d0e0e4736");
         assert_eq!(context.to_string(), RIGHT);
-        assert_eq!(Context::of_map(&context.to_map()), Some(context));
+        assert_eq!(Context::from_map(&context.to_map()), Some(context));
         let other = RIGHT.replace("-01", "-00").parse::<Context>().unwrap();
         assert!(context.sampled && !other.sampled);
         let later = RIGHT.replacen("00-", "cc-", 1) + "-what-is-new";
         assert_eq!(later.parse(), Ok(context), "of a later version what this one knows");
-        assert_eq!(Context::of_map(&HashMap::new()), None);
+        assert_eq!(Context::from_map(&HashMap::new()), None);
         let mut headers = HeaderMap::new();
-        assert_eq!(Context::of_headers(&headers), None);
+        assert_eq!(Context::from_headers(&headers), None);
         headers.insert(KEY, RIGHT.parse().unwrap());
-        assert_eq!(Context::of_headers(&headers), Some(context));
+        assert_eq!(Context::from_headers(&headers), Some(context));
     }
 
     #[test]
@@ -133,8 +156,8 @@ mod tests {
 
     #[test]
     fn two_numbers_name_a_trace() {
-        let context = Context::of_numbers(0xabc, 7, true).unwrap();
+        let context = Context::from_numbers(0xabc, 7, true).unwrap();
         assert_eq!(context.to_string(), "00-0000000000000abc0000000000000007-0000000000000007-01");
-        assert_eq!(Context::of_numbers(0, 0, true), None);
+        assert_eq!(Context::from_numbers(0, 0, true), None);
     }
 }

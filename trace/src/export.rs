@@ -1,29 +1,30 @@
-//! Where spans go: nowhere, or by OTLP over gRPC to a collector, where that is built in (feature `otlp`) and asked for.
+//! Exports spans to a collector with OTLP over gRPC. Export needs the cargo feature `otlp`, and is off until
+//! it is started.
 //!
-//! Spans wait in a bounded queue and are sent in batches by a thread of their own. A collector that is away or slow costs
-//! spans, and holds up nothing.
+//! Spans wait in a bounded queue, and a dedicated thread sends them in batches. If the collector is slow or
+//! unreachable, spans are dropped and no request is delayed.
 
 #[cfg(feature = "export")]
 use tracing::Subscriber;
 #[cfg(feature = "export")]
 use tracing_subscriber::{Layer, registry::LookupSpan};
 
-/// What is asked for.
+/// Options for exporting spans.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Export {
-    /// `http://HOST:PORT` of a collector that takes OTLP over gRPC.
+    /// `http://HOST:PORT` of a collector that accepts OTLP over gRPC.
     pub endpoint: String,
-    /// Which program this is.
+    /// Name of the program, exported as `service.name`.
     pub service: &'static str,
-    /// Which of them.
+    /// Name of this process, exported as `service.instance.id`.
     pub instance: String,
 }
 
-/// What logs are made of is made of these.
+/// A type-erased layer for a `tracing` subscriber.
 #[cfg(feature = "export")]
 pub type BoxedLayer<S> = Box<dyn Layer<S> + Send + Sync>;
 
-/// Whether this build can export.
+/// Whether this build includes the OTLP exporter.
 pub const IS_BUILT_IN: bool = cfg!(feature = "otlp");
 
 #[cfg(not(feature = "otlp"))]
@@ -31,10 +32,10 @@ mod nowhere {
     #[cfg(feature = "export")]
     use super::*;
 
-    /// Nothing.
+    /// Placeholder for the export guard in builds without the feature `otlp`.
     pub struct Exporting;
 
-    /// Cannot be: this build has no export.
+    /// Fails, because this build lacks the feature `otlp`.
     ///
     /// # Errors
     /// Always.
@@ -46,7 +47,7 @@ mod nowhere {
         Err("this build exports no spans: build it with the cargo feature `otlp`".to_owned())
     }
 
-    /// Never.
+    /// Returns whether spans are being exported: always `false` without the feature `otlp`.
     pub fn is_on() -> bool {
         false
     }
@@ -80,43 +81,45 @@ mod otlp {
     use super::*;
     use crate::Context;
 
-    /// A batch that takes longer is lost.
-    const PATIENCE: Duration = Duration::from_secs(5);
+    /// Time limit for sending one batch of spans. A batch that takes longer is dropped.
+    const EXPORT_TIMEOUT: Duration = Duration::from_secs(5);
 
     static ON: AtomicBool = AtomicBool::new(false);
 
-    /// Sends what is left when it is dropped, within a few seconds.
+    /// A guard for the running exporter. Dropping it flushes the remaining spans, which takes at most a few
+    /// seconds.
     pub struct Exporting(SdkTracerProvider);
 
     impl Drop for Exporting {
         fn drop(&mut self) {
             ON.store(false, Ordering::Relaxed);
             if let Err(error) = self.0.shutdown() {
-                // There may be nobody left who writes logs.
+                // Print to stderr, because logging may already have shut down.
                 eprintln!("some spans were not exported: {error}");
             }
         }
     }
 
-    /// Begins to export what is handed to this layer. To be called within a tokio runtime, which does the sending.
+    /// Starts the exporter. Returns the layer to add to the subscriber, and a guard that stops the export
+    /// when dropped. Must be called within a tokio runtime, which sends the batches.
     ///
     /// # Errors
-    /// The address is none.
+    /// The endpoint is not a valid URL.
     pub fn start<S>(to: &Export) -> Result<(BoxedLayer<S>, Exporting), String>
     where
         S: Subscriber + for<'a> LookupSpan<'a> + Send + Sync,
     {
         let exporter =
-            SpanExporter::builder().with_tonic().with_endpoint(&to.endpoint).with_timeout(PATIENCE);
+            SpanExporter::builder().with_tonic().with_endpoint(&to.endpoint).with_timeout(EXPORT_TIMEOUT);
         let exporter = exporter.build().map_err(|error| format!("{:?}: {error}", to.endpoint))?;
         let who = Resource::builder()
             .with_service_name(to.service)
             .with_attribute(KeyValue::new("service.instance.id", to.instance.clone()))
             .with_attribute(KeyValue::new("service.version", env!("CARGO_PKG_VERSION")))
             .build();
-        // The sampler that is there by default: what its parent says, and all that has none.
+        // The default sampler follows the parent's sampling flag, and samples every root span.
         let provider = SdkTracerProvider::builder().with_batch_exporter(exporter).with_resource(who).build();
-        // Our own spans. Those of the transport below would be exported for each export.
+        // Export only metasrv's spans. Otherwise each export would produce transport spans to export.
         let ours = ["metasrv", "metasrv_trace", "metasrv_client", "datanode"].map(|name| (name, Level::INFO));
         let layer = tracing_opentelemetry::layer()
             .with_tracer(provider.tracer("metasrv"))
@@ -125,7 +128,7 @@ mod otlp {
         Ok((Box::new(layer), Exporting(provider)))
     }
 
-    /// Whether spans are exported now.
+    /// Returns whether spans are being exported.
     pub fn is_on() -> bool {
         ON.load(Ordering::Relaxed)
     }
@@ -137,7 +140,7 @@ mod otlp {
         let flags = if context.sampled { TraceFlags::SAMPLED } else { TraceFlags::default() };
         let (trace, parent) = (TraceId::from(context.trace.get()), SpanId::from(context.span.get()));
         let remote = SpanContext::new(trace, parent, flags, true, TraceState::default());
-        // A span that no layer takes has no parent, and needs none.
+        // Setting the parent fails only for a span that is not exported, which needs no parent.
         let _ = span.set_parent(OtelContext::new().with_remote_span_context(remote));
     }
 

@@ -1,17 +1,17 @@
-//! Trace context: which request, of all systems together, something is done for. docs/traces.md is the page for users.
+//! Propagates W3C trace contexts, and exports spans with OTLP. The user documentation is `docs/traces.md`.
 //!
-//! | file | what |
-//! | --- | --- |
-//! | `context.rs` | the context as W3C writes it, in maps and in headers |
-//! | `span.rs` | spans that join a context that came, and the context that goes on |
-//! | `export.rs` | where spans go: nowhere, or to a collector by OTLP |
-//!
-//! Without a context that came, and without an export, nothing is made: no span, no number, no allocation. A heartbeat pays
-//! for the question whether its map is empty.
+//! If a request carries no context and export is off, no span or id is created and nothing is allocated. A
+//! heartbeat then costs only a check that its context map is empty.
 
 mod context;
 pub mod export;
 mod span;
 
 pub use context::{Context, KEY};
-pub use span::{context_of, join, of_call, of_message};
+pub use span::{call_span, context_of, join, message_span};
+
+// Names in released versions.
+#[doc(hidden)]
+pub use call_span as of_call;
+#[doc(hidden)]
+pub use message_span as of_message;

@@ -1,4 +1,4 @@
-//! Spans on their way to a collector. Runs with the feature `collector` alone: docs/traces.md.
+//! Tests the export of spans to an OTLP collector. Needs the feature `collector`; see `docs/traces.md`.
 
 #![cfg(feature = "collector")]
 #![allow(clippy::unwrap_used, clippy::panic)]
@@ -20,7 +20,7 @@ use tonic::{Request, Response, Status};
 use tracing::field::Empty;
 use tracing_subscriber::layer::SubscriberExt as _;
 
-/// A collector that keeps what it is sent.
+/// An OTLP collector that stores the requests that it receives.
 #[derive(Clone, Default)]
 struct Collector(Arc<Mutex<Vec<ExportTraceServiceRequest>>>);
 
@@ -64,9 +64,8 @@ fn call(path: &str, context: Option<&Context>) -> http::Request<()> {
     request.body(()).unwrap()
 }
 
-/// Goal: spans join the trace that came, and reach the collector; the context that goes on is the span's own; a trace that is not
-/// kept is not sent, and what nobody asked about is no span. Method: a collector in this process; the subscriber as programs
-/// have it; what was sent when the export has ended.
+/// Checks that spans join the incoming trace and reach an in-process collector, and that the outgoing context
+/// names the new span. Unsampled traces are not exported, and untraced calls between replicas create no span.
 #[tokio::test(flavor = "multi_thread")]
 async fn spans_join_the_trace_that_came_and_reach_the_collector() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -90,7 +89,7 @@ async fn spans_join_the_trace_that_came_and_reach_the_collector() {
         drop(of_call(&call("/metasrv.v1.Admin/GetStatus", Some(&unkept))).entered());
         assert!(of_call(&call("/metasrv.v1.Replica/Vote", None)).is_none(), "many times a second");
         let beat = of_message(&on.to_map(), || {
-            // Only our own spans are sent, and this one is made where metasrv makes it.
+            // The exporter filters by target, so use the target of metasrv's real heartbeat span.
             tracing::info_span!(target: "metasrv::wire", "heartbeat", trace_id = Empty)
         });
         drop(beat.entered());
@@ -119,7 +118,7 @@ async fn spans_join_the_trace_that_came_and_reach_the_collector() {
     assert!(collector.services().contains("\"metasrv\"") && collector.services().contains("\"m1\""));
 }
 
-/// Goal: an address that is none is said at once. Method: such an address.
+/// Checks that starting the export fails at once for an invalid endpoint.
 #[tokio::test]
 async fn an_address_that_is_none_is_refused() {
     let to =

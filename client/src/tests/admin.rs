@@ -1,9 +1,10 @@
-//! Admin calls: what is tried again, and what is not.
+//! Tests of which `Admin` calls are retried.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use metasrv_fakes::replica::{FakeMetasrv, ResettingProxy, SilentPeer, reserved_addr, within};
 use metasrv_proto::admin::admin_server::{Admin, AdminServer};
 use metasrv_proto::admin::{
     CreateRegionsRequest, CreateRegionsResponse, GetStatusRequest, GetStatusResponse, ListMembersRequest,
@@ -15,10 +16,9 @@ use tokio_stream::Iter;
 use tonic::{Code, Request, Response, Status};
 
 use super::client_with;
-use crate::fake::{Ending, FakeMetasrv, Silent, reserved_addr, within};
 use crate::{AdminClient, ClientError};
 
-/// What the fake does with a call that only the leader answers.
+/// The fake's response to a call that only the leader serves.
 #[derive(Clone)]
 enum Does {
     Answers,
@@ -149,7 +149,7 @@ async fn calls_reach_the_leader_and_lists_are_collected() {
     assert_eq!(status[1].1.as_ref().expect("a status").role, "leader");
 }
 
-/// Goal: a replica that does not lead sends us on, and nothing is done twice.
+/// Checks that a call follows a standby's redirect, and is executed only once.
 #[tokio::test]
 async fn the_named_leader_is_followed() {
     let (leader, on_leader) = replica(Does::Answers).await;
@@ -162,8 +162,8 @@ async fn the_named_leader_is_followed() {
     assert_eq!((calls(&on_follower), calls(&on_leader)), (1, 2), "the leader is remembered");
 }
 
-/// Goal: a change whose answer was lost is reported as unknown and not repeated, whether the answer never comes, the
-/// connection breaks, or the leader is not sure itself.
+/// Checks that a non-idempotent call returns `Unknown` without a retry after a timeout, a broken connection
+/// or an `ABORTED` status.
 #[tokio::test]
 async fn a_change_of_unknown_outcome_is_not_repeated() {
     let (fake, script) = replica(Does::Hangs).await;
@@ -176,26 +176,27 @@ async fn a_change_of_unknown_outcome_is_not_repeated() {
     script.does(Does::Hangs);
     let admin = admin([fake.addr.as_str()], LONG);
     let dies = async {
-        crate::fake::eventually("the call is there", || script.calls.load(Ordering::SeqCst) == 3).await;
+        metasrv_fakes::replica::eventually("the call is there", || script.calls.load(Ordering::SeqCst) == 3)
+            .await;
         fake.kill();
     };
     let (error, ()) = within("it is seen", async { tokio::join!(admin.create_regions(three()), dies) }).await;
     assert!(matches!(error, Err(ClientError::Unknown { .. })), "{error:?}");
 }
 
-/// Goal: a replica that ends, and resets connections that it has not taken, costs no change its outcome. Method: the first
-/// connections are reset when the first bytes have come, the later ones go through.
+/// Checks that a non-idempotent call succeeds exactly once if its first connections are reset, as by a
+/// replica that is shutting down.
 #[tokio::test]
 async fn a_change_is_sent_to_nobody_who_has_not_answered_yet() {
     let (fake, script) = replica(Does::Answers).await;
-    let ending = Ending::before(&fake.addr, 2).await;
-    fake.names(Some((&ending.addr, 1)));
+    let ending = ResettingProxy::before(&fake.addr, 2).await;
+    fake.set_leader(Some((&ending.addr, 1)));
     admin([fake.addr.as_str()], LONG).create_regions(three()).await.expect("created");
     assert_eq!(script.calls.load(Ordering::SeqCst), 1);
     assert_eq!(ending.left(), 0, "it was not reset: this would prove nothing");
 }
 
-/// Goal: a read is repeated, and ends by its deadline.
+/// Checks that a read is retried until it succeeds or its deadline passes.
 #[tokio::test]
 async fn a_read_is_repeated_until_the_deadline() {
     let (fake, script) = replica(Does::Says(Code::Unavailable)).await;
@@ -205,7 +206,8 @@ async fn a_read_is_repeated_until_the_deadline() {
     let admin = admin([fake.addr.as_str()], LONG);
     let heals = async {
         let before = script.calls.load(Ordering::SeqCst);
-        crate::fake::eventually("asked again", || script.calls.load(Ordering::SeqCst) > before).await;
+        metasrv_fakes::replica::eventually("asked again", || script.calls.load(Ordering::SeqCst) > before)
+            .await;
         script.does(Does::Answers);
     };
     let (listed, ()) = tokio::join!(admin.list_nodes(), heals);
@@ -236,10 +238,10 @@ async fn refusals_are_typed_and_final() {
 #[tokio::test]
 async fn without_a_leader_or_anybody_the_error_says_so() {
     let (fake, _) = replica(Does::Answers).await;
-    fake.names(None);
+    fake.set_leader(None);
     let error = admin([fake.addr.as_str()], SHORT).list_nodes().await.expect_err("no leader");
     assert!(matches!(error, ClientError::NoLeader { .. }), "{error}");
-    let silent = Silent::start();
+    let silent = SilentPeer::start();
     let error =
         admin([reserved_addr().as_str(), &silent.addr], SHORT).list_nodes().await.expect_err("nobody");
     assert!(matches!(error, ClientError::NobodyReachable { .. }), "{error}");

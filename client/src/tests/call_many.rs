@@ -1,4 +1,4 @@
-//! Many keys at once, beside regions that are split and merged. Time is virtual, and datanodes are in memory.
+//! Tests of `call_many` while regions split and merge, with virtual time and in-memory datanodes.
 
 use std::collections::BTreeMap;
 
@@ -7,10 +7,10 @@ use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 use tonic::{Code, Status};
 
-use super::fake_regions::{ANSWER, LIMIT, Regions, bounds, key};
+use super::fake_regions::{LIMIT, RESPONSE_DELAY, Regions, bounds, key};
 use crate::{CallError, Part, Route, Router};
 
-/// What became of each key; panics where a key is in no part, or in two.
+/// Returns the result for each key. Panics if a key is in two parts.
 fn by_key<T: Clone>(parts: &[Part<Vec<u8>, T>]) -> BTreeMap<Vec<u8>, Result<T, String>> {
     let mut all = BTreeMap::new();
     for part in parts {
@@ -22,8 +22,8 @@ fn by_key<T: Clone>(parts: &[Part<Vec<u8>, T>]) -> BTreeMap<Vec<u8>, Result<T, S
     all
 }
 
-/// Goal: many keys take one request for each region, also beside splits and merges, and each is put once. Method: the same 1,000 keys, put again and again;
-/// regions change while the requests are on their way, and the watch tells it sooner or later. In a task of its own, as servers call it.
+/// Checks that 1,000 keys take one request per region, and that each key is written exactly once while
+/// regions split and merge and the watch lags.
 #[tokio::test(start_paused = true)]
 async fn many_keys_take_a_request_for_each_region() {
     for hashed in [false, true] {
@@ -43,12 +43,12 @@ async fn many_keys_take_a_request_for_each_region() {
                 router.call_many(&keys, LIMIT, async |route, keys| to.put(route, keys).await).await
             });
             for _ in 0..random.random_range(0..4) {
-                tokio::time::sleep(ANSWER / 3).await;
+                tokio::time::sleep(RESPONSE_DELAY / 3).await;
                 let at = place(&key(random.random_range(0..100_000)), hashed).into_owned();
                 if random.random_bool(0.5) { regions.split(&at) } else { regions.merge(&at) }
             }
-            tokio::time::sleep(ANSWER * random.random_range(0..20)).await;
-            regions.tell();
+            tokio::time::sleep(RESPONSE_DELAY * random.random_range(0..20)).await;
+            regions.flush_changes();
             let parts = putting.await.unwrap();
             let outcomes = by_key(&parts);
             assert!(outcomes.len() == 1_000 && outcomes.values().all(Result::is_ok), "{outcomes:?}");
@@ -58,7 +58,8 @@ async fn many_keys_take_a_request_for_each_region() {
     }
 }
 
-/// Goal: each part fails alone, and says why. Method: of four regions one has a full disk, one has no writer, and one does not answer.
+/// Checks that each part reports its own error. Of four regions, one has a full disk, one has no writer, and
+/// one hangs.
 #[tokio::test(start_paused = true)]
 async fn each_part_fails_alone() {
     let (regions, router) = Regions::new(false, &bounds(false));

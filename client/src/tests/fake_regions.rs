@@ -1,4 +1,5 @@
-//! Datanodes in memory that have the regions of one keyspace, split and merge them, and refuse what a region does not have, as the SDK does.
+//! In-memory datanodes for router tests. They host one keyspace, split and merge its regions, and reject
+//! foreign keys as the datanode SDK does.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -8,23 +9,23 @@ use metasrv_proto::admin::{KeyRange, Route as WireRoute, WatchRoutesResponse};
 use metasrv_proto::key::refusal;
 use tonic::Status;
 
-use crate::routes::Shared;
+use crate::route_cache::SharedRoutes;
 use crate::{Route, RouteCache, Router, Served};
 
 const KEYSPACE: u64 = 9;
 
-/// How long a datanode takes to answer.
-pub const ANSWER: Duration = Duration::from_millis(1);
+/// Time that a fake datanode takes to respond.
+pub const RESPONSE_DELAY: Duration = Duration::from_millis(1);
 
-/// How long something is tried.
+/// Deadline for each routed call.
 pub const LIMIT: Duration = Duration::from_secs(5);
 
-/// A key: one of 100,000, in their order.
+/// Returns the key with this number. Keys below 100,000 sort in numeric order.
 pub fn key(number: usize) -> Vec<u8> {
     format!("{number:05}").into_bytes()
 }
 
-/// Bounds of regions for keys of [`key`], or for their hashes.
+/// Returns three split points that divide the keys from [`key`], or their hashes, into four regions.
 pub fn bounds(hashed: bool) -> [&'static [u8]; 3] {
     if hashed {
         [&[0x40, 0, 0, 0, 0, 0, 0, 0], &[0x80, 0, 0, 0, 0, 0, 0, 0], &[0xc0, 0, 0, 0, 0, 0, 0, 0]]
@@ -33,31 +34,32 @@ pub fn bounds(hashed: bool) -> [&'static [u8]; 3] {
     }
 }
 
-/// All datanodes, and the watch of their regions. Clones are the same ones.
+/// All fake datanodes, and the route watch for their regions. Clones share the state.
 #[derive(Clone)]
 pub struct Regions {
     state: Arc<Mutex<State>>,
-    watch: Arc<Shared>,
+    watch: Arc<SharedRoutes>,
 }
 
 #[derive(Default)]
 pub struct State {
-    /// By the first place of each.
+    /// The regions, keyed by the start of their range.
     regions: BTreeMap<Vec<u8>, WireRoute>,
     last_id: u64,
-    /// What was put, and how often, by where it stands.
+    /// Each written key and its write count, keyed by position in the keyspace.
     pub puts: BTreeMap<Vec<u8>, (Vec<u8>, usize)>,
-    /// Requests that have arrived.
+    /// Number of requests received.
     pub requests: usize,
-    /// Changes that the watch was not told yet.
-    untold: Vec<WatchRoutesResponse>,
+    /// Route changes that have not been delivered to the watch yet.
+    pending_changes: Vec<WatchRoutesResponse>,
     revision: u64,
 }
 
 impl Regions {
-    /// With these bounds between them, on two datanodes in turn; the router knows all of them.
+    /// Creates regions split at `bounds`, alternating between two datanodes. Returns them with a router that
+    /// has all their routes.
     pub fn new(hashed: bool, bounds: &[&[u8]]) -> (Regions, Router) {
-        let (cache, watch) = RouteCache::of_a_test();
+        let (cache, watch) = RouteCache::for_test();
         let mut state = State::default();
         state.regions = state.create(KEYSPACE, hashed, bounds);
         state.revision = 1;
@@ -69,7 +71,7 @@ impl Regions {
             changed: all,
             ..WatchRoutesResponse::default()
         };
-        watch.take(snapshot).unwrap();
+        watch.apply(snapshot).unwrap();
         let regions = Regions { state: Arc::new(Mutex::new(state)), watch };
         (regions, Router::new("orders", KEYSPACE, hashed, &cache))
     }
@@ -78,33 +80,33 @@ impl Regions {
         self.state.lock().unwrap()
     }
 
-    /// The watch tells of all changes so far.
-    pub fn tell(&self) {
-        let untold = std::mem::take(&mut self.state().untold);
-        untold.into_iter().for_each(|message| self.watch.take(message).unwrap());
+    /// Delivers all pending route changes to the watch.
+    pub fn flush_changes(&self) {
+        let untold = std::mem::take(&mut self.state().pending_changes);
+        untold.into_iter().for_each(|message| self.watch.apply(message).unwrap());
     }
 
-    /// Drops the keyspace, and tells the watch.
+    /// Drops the keyspace, and delivers the change to the watch.
     pub fn drop_keyspace(&self) {
         let mut state = self.state();
         let all = state.regions.values().map(|region| region.region_id).collect();
         state.change(vec![], all);
         state.puts.clear();
         drop(state);
-        self.tell();
+        self.flush_changes();
     }
 
-    /// Creates the keyspace again with another id, and tells the watch.
+    /// Creates the keyspace again with another id, and delivers the change to the watch.
     pub fn create_keyspace(&self, hashed: bool) {
         let mut state = self.state();
         let id = KEYSPACE + state.revision;
         let created = state.create(id, hashed, &bounds(hashed));
         state.change(created.into_values().collect(), vec![]);
         drop(state);
-        self.tell();
+        self.flush_changes();
     }
 
-    /// Splits the region that has this place there; not where it begins there already.
+    /// Splits the region that contains `at` at that position. Does nothing if a region already starts there.
     pub fn split(&self, at: &[u8]) {
         let mut state = self.state();
         let (_, parent) = state.regions.range(..=at.to_vec()).next_back().unwrap();
@@ -123,7 +125,8 @@ impl Regions {
         state.change(vec![left, right], vec![]);
     }
 
-    /// Merges the region that has this place with the next one, which comes to its datanode; not the last one.
+    /// Merges the region that contains `at` with its right neighbour, on the left region's datanode. Does
+    /// nothing for the last region.
     pub fn merge(&self, at: &[u8]) {
         let mut state = self.state();
         let mut left = state.regions.range(..=at.to_vec()).next_back().unwrap().1.clone();
@@ -136,9 +139,9 @@ impl Regions {
         state.change(vec![left], vec![right.region_id]);
     }
 
-    /// Puts all of these keys, or none.
+    /// Writes all keys atomically, and returns the region's epoch.
     pub async fn put(&self, route: Route, keys: Vec<Vec<u8>>) -> Result<u64, Status> {
-        tokio::time::sleep(ANSWER).await;
+        tokio::time::sleep(RESPONSE_DELAY).await;
         let mut state = self.state();
         state.requests += 1;
         for key in &keys {
@@ -153,14 +156,14 @@ impl Regions {
         Ok(epoch)
     }
 
-    /// The next keys of a range, so many at most, as far as the region has them.
+    /// Reads at most `most` keys from the start of a range, up to the end of the region.
     pub async fn read(
         &self,
         route: Route,
         wanted: KeyRange,
         most: usize,
     ) -> Result<Served<Vec<Vec<u8>>>, Status> {
-        tokio::time::sleep(ANSWER).await;
+        tokio::time::sleep(RESPONSE_DELAY).await;
         let mut state = self.state();
         state.requests += 1;
         state.admit(&route, |_| wanted.start.clone())?;
@@ -174,7 +177,7 @@ impl Regions {
 }
 
 impl State {
-    /// New regions for a keyspace, by their first places.
+    /// Creates the regions of a keyspace, keyed by the start of their range.
     fn create(&mut self, keyspace_id: u64, hashed: bool, bounds: &[&[u8]]) -> BTreeMap<Vec<u8>, WireRoute> {
         let mut regions = BTreeMap::new();
         let starts = [&b""[..]].into_iter().chain(bounds.iter().copied());
@@ -203,7 +206,7 @@ impl State {
             self.regions.insert(route.range.as_ref().unwrap().start.clone(), route.clone());
         }
         self.revision += 1;
-        self.untold.push(WatchRoutesResponse {
+        self.pending_changes.push(WatchRoutesResponse {
             revision: self.revision,
             complete: true,
             changed,
@@ -216,7 +219,8 @@ impl State {
         self.regions.values().find(|region| region.region_id == region_id)
     }
 
-    /// Refuses what the region does not have; names the region of the same datanode that has it.
+    /// Rejects a key that the region does not contain. Adds a route hint if another region of the same
+    /// datanode contains it.
     fn admit(&self, asked: &Route, place: impl Fn(&KeyRange) -> Vec<u8>) -> Result<(), Status> {
         let region = self.region(asked.region_id).filter(|region| region.node_id == asked.node_id);
         let Some(region) = region else {

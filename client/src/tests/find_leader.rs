@@ -1,11 +1,11 @@
-//! Who leads?
+//! Tests of leader discovery.
 
 use std::time::Duration;
 
+use metasrv_fakes::replica::{FakeMetasrv, SilentPeer, eventually, reserved_addr, within};
 use metasrv_proto::meta::Role;
 
 use super::{client, client_with};
-use crate::fake::{FakeMetasrv, Silent, eventually, reserved_addr, within};
 use crate::{ClientError, Leader, MetaClient, MetaClientConfig};
 
 fn leader(addr: &str, term: u64) -> Leader {
@@ -32,7 +32,7 @@ async fn a_peer_that_does_not_parse_is_an_error_that_names_the_field() {
     assert!(error.contains("peers: \"nonsense\" is not host:port"), "{error}");
 }
 
-/// Goal: the leader that a replica names is remembered, and not asked for again.
+/// Checks that a discovered leader is cached, and not queried again.
 #[tokio::test]
 async fn the_leader_is_asked_for_once_and_remembered() {
     let fake = FakeMetasrv::start().await;
@@ -41,15 +41,14 @@ async fn the_leader_is_asked_for_once_and_remembered() {
     assert_eq!(client.ask_leader().await.expect("a leader"), leader(&fake.addr, 1));
     assert_eq!(client.leader(), Some(leader(&fake.addr, 1)));
     assert_eq!(client.find_leader(Duration::from_secs(1)).await.expect("a leader"), leader(&fake.addr, 1));
-    assert_eq!((fake.asked(), client.highest_term()), (1, 1));
+    assert_eq!((fake.leader_queries(), client.highest_term()), (1, 1));
 }
 
-/// Goal: neither a dead nor a silent replica costs more than a moment. Method: two of three never answer, and the
-/// deadline of one answer is far longer than what the race may take.
+/// Checks that discovery does not wait for the timeout of a dead or silent replica.
 #[tokio::test]
 async fn dead_and_silent_peers_delay_the_race_by_a_stagger_only() {
     let fake = FakeMetasrv::start().await;
-    let (silent, dead) = (Silent::start(), reserved_addr());
+    let (silent, dead) = (SilentPeer::start(), reserved_addr());
     for _ in 0..5 {
         let client = client_with([silent.addr.as_str(), &dead, &fake.addr], Role::Datanode, |config| {
             config.timeouts.ask = Duration::from_secs(15);
@@ -59,27 +58,26 @@ async fn dead_and_silent_peers_delay_the_race_by_a_stagger_only() {
     }
 }
 
-/// Goal: all peers are used, in changing order.
 #[tokio::test]
 async fn peers_are_asked_in_shuffled_order() {
     let (a, b) = (FakeMetasrv::start().await, FakeMetasrv::start().await);
     for fake in [&a, &b] {
-        fake.names(Some((&a.addr, 3)));
+        fake.set_leader(Some((&a.addr, 3)));
     }
     for round in 0.. {
         assert!(round < 200, "one of two peers was never asked first");
         client([a.addr.as_str(), &b.addr]).ask_leader().await.expect("a leader");
-        if a.asked() > 0 && b.asked() > 0 {
+        if a.leader_queries() > 0 && b.leader_queries() > 0 {
             return;
         }
     }
 }
 
-/// Goal: a replica that lags behind does not send anybody to an old leader.
+/// Checks that a lagging replica cannot redirect the client to an old leader.
 #[tokio::test]
 async fn an_answer_of_a_lower_term_is_refused() {
     let (old, new) = (FakeMetasrv::start().await, FakeMetasrv::start().await);
-    new.names(Some((&new.addr, 5)));
+    new.set_leader(Some((&new.addr, 5)));
     let client = client([old.addr.as_str(), &new.addr]);
     while client.highest_term() < 5 {
         client.ask_leader().await.expect("a leader");
@@ -94,12 +92,11 @@ async fn an_answer_of_a_lower_term_is_refused() {
     assert!(client.lower_terms_refused() > 0);
 }
 
-/// Goal: a node is not bound to the replica that it happened to ask first. Method: one that lags behind has its only
-/// connection; after as many questions as chance cannot explain away, the other one was heard.
+/// Checks that the client does not stick to a lagging replica just because it has a connection to it.
 #[tokio::test]
 async fn a_replica_that_was_asked_before_is_not_always_asked_first() {
     let (old, new) = (FakeMetasrv::start().await, FakeMetasrv::start().await);
-    new.names(Some((&new.addr, 5)));
+    new.set_leader(Some((&new.addr, 5)));
     let client = client([old.addr.as_str(), &new.addr]);
     client.channels().get(&old.addr).expect("a connection");
     for _ in 0..64 {
@@ -108,12 +105,13 @@ async fn a_replica_that_was_asked_before_is_not_always_asked_first() {
     assert_eq!(client.highest_term(), 5);
 }
 
-/// Goal: a leader that just failed is not believed as long as anybody knows another one, in whatever order they answer.
+/// Checks that a failed leader is not chosen if any replica names another leader, regardless of response
+/// order.
 #[tokio::test]
 async fn a_leader_that_failed_wins_only_if_nobody_names_another_one() {
     let (old, stale, new) = (reserved_addr(), FakeMetasrv::start().await, FakeMetasrv::start().await);
     for fake in [&stale, &new] {
-        fake.names(Some((&old, 1)));
+        fake.set_leader(Some((&old, 1)));
     }
     let client = client([stale.addr.as_str(), &new.addr]);
     assert_eq!(client.ask_leader().await.expect("the only one"), leader(&old, 1));
@@ -122,35 +120,35 @@ async fn a_leader_that_failed_wins_only_if_nobody_names_another_one() {
     assert_eq!(client.ask_leader().await.expect("still the only one"), leader(&old, 1));
     assert_eq!((stale.failed_term(), new.failed_term()), (1, 1), "a replica may wait for a later term");
     client.forget_leader(&leader(&old, 1));
-    new.names(Some((&new.addr, 2)));
-    new.answers_after(Duration::from_millis(100));
+    new.set_leader(Some((&new.addr, 2)));
+    new.set_reply_delay(Duration::from_millis(100));
     assert_eq!(client.ask_leader().await.expect("the new one"), leader(&new.addr, 2));
 }
 
-/// Goal: without a store nobody goes to and fro between a replica that led and those who still name it. Method: one that
-/// knows of no leader, and one that names it.
+/// Checks that the client does not return to a former leader that denies leading, even if a lagging replica
+/// still names it.
 #[tokio::test]
 async fn a_leader_that_says_itself_that_it_does_not_lead_is_not_followed() {
     let (ended, behind) = (FakeMetasrv::start().await, FakeMetasrv::start().await);
-    ended.names(None);
-    behind.names(Some((&ended.addr, 1)));
+    ended.set_leader(None);
+    behind.set_leader(Some((&ended.addr, 1)));
     let client = client([ended.addr.as_str(), &behind.addr]);
     client.forget_leader(&leader(&ended.addr, 1));
     let error = client.ask_leader().await.expect_err("nobody leads");
     assert!(matches!(error, ClientError::NoLeader { .. }), "{error}");
-    behind.names(Some((&behind.addr, 2)));
+    behind.set_leader(Some((&behind.addr, 2)));
     assert_eq!(client.ask_leader().await.expect("the next one"), leader(&behind.addr, 2));
 }
 
-/// Goal: a fleet that waits for a leader asks little, and hears of it at once. Method: how often any
-/// of three replicas is asked in a round after one that found nobody, where each keeps a question for ten staggers.
+/// Checks that after a round without a leader, the client sends one long poll at a time instead of querying
+/// all replicas.
 #[tokio::test]
 async fn where_nobody_leads_one_question_at_a_time_waits_for_that_to_change() {
     let fakes = [FakeMetasrv::start().await, FakeMetasrv::start().await, FakeMetasrv::start().await];
     for fake in &fakes {
-        fake.names(None);
+        fake.set_leader(None);
     }
-    let asked = || fakes.iter().map(FakeMetasrv::asked).sum::<usize>();
+    let asked = || fakes.iter().map(FakeMetasrv::leader_queries).sum::<usize>();
     let client = client_with(fakes.each_ref().map(|fake| fake.addr.as_str()), Role::Datanode, |config| {
         config.timeouts.ask = Duration::from_secs(15);
     });
@@ -158,49 +156,49 @@ async fn where_nobody_leads_one_question_at_a_time_waits_for_that_to_change() {
     assert_eq!(asked(), 3);
     for fake in &fakes {
         assert_eq!(fake.wait_ms(), 12_000, "of the 15 s that an answer may take");
-        fake.answers_after(Duration::from_millis(500));
-        fake.names(Some((&fakes[0].addr, 1)));
+        fake.set_reply_delay(Duration::from_millis(500));
+        fake.set_leader(Some((&fakes[0].addr, 1)));
     }
     client.ask_leader().await.expect("the first one knows");
     assert_eq!(asked(), 4);
 }
 
-/// Goal: a leader that lives is found again at once when only its connections have ended. Method: the other replica has an hour to
-/// hear of a later leader.
+/// Checks that a live leader is found again at once after a broken connection, without waiting for another
+/// replica's long poll.
 #[tokio::test]
 async fn a_leader_that_answers_for_itself_is_believed_at_once() {
     let (leading, following) = (FakeMetasrv::start().await, FakeMetasrv::start().await);
-    leading.names(Some((&leading.addr, 3)));
-    following.names(Some((&leading.addr, 3)));
-    following.answers_after(Duration::from_secs(3_600));
+    leading.set_leader(Some((&leading.addr, 3)));
+    following.set_leader(Some((&leading.addr, 3)));
+    following.set_reply_delay(Duration::from_secs(3_600));
     let client = client([leading.addr.as_str(), &following.addr]);
     client.forget_leader(&leader(&leading.addr, 3));
     let found = within("it is found", client.ask_leader()).await;
     assert_eq!(found.expect("the same one"), leader(&leading.addr, 3));
-    assert_eq!(leading.asked(), 1);
+    assert_eq!(leading.leader_queries(), 1);
 }
 
 #[tokio::test]
 async fn nobody_reachable_and_no_leader_are_told_apart() {
-    let (dead, silent) = (reserved_addr(), Silent::start());
+    let (dead, silent) = (reserved_addr(), SilentPeer::start());
     let error = client([dead.as_str(), &silent.addr]).ask_leader().await.expect_err("nobody");
     assert!(matches!(&error, ClientError::NobodyReachable { why } if why.contains(&dead)), "{error}");
     let fake = FakeMetasrv::start().await;
-    fake.names(None);
+    fake.set_leader(None);
     let error = client([dead.as_str(), &fake.addr]).ask_leader().await.expect_err("no leader");
     assert!(matches!(error, ClientError::NoLeader { .. }), "{error}");
 }
 
-/// Goal: a leader that is elected while we search is found.
+/// Checks that a leader is found if it is elected during the search.
 #[tokio::test]
 async fn searching_goes_on_until_there_is_a_leader() {
     let fake = FakeMetasrv::start().await;
-    fake.names(None);
+    fake.set_leader(None);
     let client = client([fake.addr.as_str()]);
     let search = client.find_leader(Duration::from_secs(20));
     let election = async {
-        crate::fake::eventually("asked three times", || fake.asked() >= 3).await;
-        fake.names(Some((&fake.addr, 9)));
+        metasrv_fakes::replica::eventually("asked three times", || fake.leader_queries() >= 3).await;
+        fake.set_leader(Some((&fake.addr, 9)));
     };
     let (found, ()) = within("the search ends", async { tokio::join!(search, election) }).await;
     assert_eq!(found.expect("a leader"), leader(&fake.addr, 9));
@@ -216,12 +214,12 @@ async fn hints_are_followed_unless_their_term_is_lower() {
     assert_eq!(client.leader(), Some(leader("10.0.0.1:3002", 4)));
 }
 
-/// Goal: all clones keep to the installation that the first answer named.
+/// Checks that all clones of a client reject replicas of another installation.
 #[tokio::test]
 async fn another_installation_is_refused_by_all_clones() {
     let (ours, theirs) = (FakeMetasrv::start().await, FakeMetasrv::start().await);
-    theirs.belongs_to(0xbad);
-    theirs.names(Some((&theirs.addr, 99)));
+    theirs.set_installation(0xbad);
+    theirs.set_leader(Some((&theirs.addr, 99)));
     let client = client_with([theirs.addr.as_str()], Role::Datanode, |config| config.installation = 1);
     let error = client.clone().ask_leader().await.expect_err("refused");
     assert!(error.to_string().contains("another metasrv installation"), "{error}");

@@ -1,7 +1,10 @@
-//! One stream, from the handshake to its end.
+//! Tests of a single heartbeat stream, from the handshake to its end.
 
 use std::time::Duration;
 
+use metasrv_fakes::replica::{
+    CuttableProxy, FakeMetasrv, INSTALLATION, SilentPeer, answer, error, header, within,
+};
 use metasrv_proto::code;
 use metasrv_proto::meta::{
     GrantedRegion, HeartbeatRequest, HeartbeatResponse, RegionLease, RegionStat, Role,
@@ -9,15 +12,14 @@ use metasrv_proto::meta::{
 use tonic::Status;
 
 use super::{client, client_with};
-use crate::fake::{FakeMetasrv, INSTALLATION, Silent, Wire, answer, error, header, within};
 use crate::{ClientError, HeartbeatSender, HeartbeatStream, MetaClient};
 
-/// Opens a stream to a replica that welcomes it in this term.
+/// Opens a stream to a fake replica that accepts it in `term`.
 pub(super) async fn opened(
     client: &MetaClient,
     fake: &mut FakeMetasrv,
     term: u64,
-) -> (HeartbeatSender, HeartbeatStream, crate::fake::FakeStream) {
+) -> (HeartbeatSender, HeartbeatStream, metasrv_fakes::replica::FakeStream) {
     let serve = async {
         let mut stream = fake.stream().await;
         stream.welcome(term).await;
@@ -28,11 +30,11 @@ pub(super) async fn opened(
     (sender, stream, theirs)
 }
 
-/// What a handshake comes to when the replica answers it by `refuse`.
+/// Returns the client's error when the fake replica responds to the handshake with `refuse`.
 async fn refused(
     client: &MetaClient,
     fake: &mut FakeMetasrv,
-    refuse: impl AsyncFnOnce(crate::fake::FakeStream),
+    refuse: impl AsyncFnOnce(metasrv_fakes::replica::FakeStream),
 ) -> ClientError {
     let serve = async {
         let mut stream = fake.stream().await;
@@ -43,8 +45,8 @@ async fn refused(
     ours.err().expect("refused")
 }
 
-/// Goal: the first request is the handshake with a complete header, the first response is yielded first, and requests
-/// are numbered from 1.
+/// Checks that the handshake is sent first with a complete header, that its response is yielded first, and
+/// that requests are numbered from 1.
 #[tokio::test]
 async fn the_handshake_comes_first_and_requests_are_numbered() {
     let mut fake = FakeMetasrv::start().await;
@@ -77,7 +79,8 @@ async fn the_handshake_comes_first_and_requests_are_numbered() {
     );
 }
 
-/// Goal: an answer that the replica does not lead is a typed error at once, and its hint is followed.
+/// Checks that a NOT_LEADER response becomes a typed error at once, and that the next stream follows its
+/// redirect.
 #[tokio::test]
 async fn not_leader_is_an_error_and_its_hint_is_followed() {
     let (mut old, mut new) = (FakeMetasrv::start().await, FakeMetasrv::start().await);
@@ -94,22 +97,23 @@ async fn not_leader_is_an_error_and_its_hint_is_followed() {
     assert!(error.names_leader() && error.is_retryable());
     let (_, stream, _) = opened(&client, &mut new, 2).await;
     assert_eq!(stream.leader().addr, new.addr);
-    assert_eq!(old.asked(), 1, "the hint made asking unnecessary");
+    assert_eq!(old.leader_queries(), 1, "the hint made asking unnecessary");
 }
 
-/// Goal: a hint that leads nowhere costs one attempt; then everybody is asked again.
+/// Checks that a redirect to a dead address costs one attempt, after which the client discovers the leader
+/// again.
 #[tokio::test]
 async fn a_hint_that_fails_leads_to_asking_again() {
     let mut fake = FakeMetasrv::start().await;
     let client = client([fake.addr.as_str()]);
-    let dead = crate::fake::reserved_addr();
+    let dead = metasrv_fakes::replica::reserved_addr();
     refused(&client, &mut fake, async |stream| {
         stream.refuse(1, error(code::NOT_LEADER, 0), Some(&dead)).await
     })
     .await;
     assert!(client.heartbeat(HeartbeatRequest::default()).await.is_err(), "nobody is there");
     opened(&client, &mut fake, 1).await;
-    assert_eq!(fake.asked(), 2);
+    assert_eq!(fake.leader_queries(), 2);
 }
 
 #[tokio::test]
@@ -139,14 +143,15 @@ async fn errors_about_incarnations_and_installations_are_typed() {
     assert!(matches!(foreign, ClientError::OtherInstallation { theirs: 5, .. }), "{foreign}");
 }
 
-/// Goal: an end without an error is reported as an end, errors of whatever code as a loss; both lead to asking again.
+/// Checks that a clean close yields `Ended` and any error status yields `Transport`, and that both trigger a
+/// new discovery.
 #[tokio::test]
 async fn every_end_of_a_stream_is_reported_and_leads_to_asking_again() {
     let mut fake = FakeMetasrv::start().await;
     let client = client([fake.addr.as_str()]);
     for round in 1..=4_usize {
         let (_sender, mut stream, theirs) = opened(&client, &mut fake, 1).await;
-        assert_eq!(fake.asked(), round);
+        assert_eq!(fake.leader_queries(), round);
         stream.next().await.expect("the handshake's response");
         match round {
             1 => drop(theirs),
@@ -164,7 +169,7 @@ async fn every_end_of_a_stream_is_reported_and_leads_to_asking_again() {
     }
 }
 
-/// Goal: a leader of a lower term is not listened to, and counted.
+/// Checks that a response with a lower term is rejected and counted.
 #[tokio::test]
 async fn a_response_of_a_lower_term_ends_the_stream() {
     let mut fake = FakeMetasrv::start().await;
@@ -175,15 +180,15 @@ async fn a_response_of_a_lower_term_ends_the_stream() {
     let error = within("the response comes", stream.next()).await.expect_err("refused");
     assert!(matches!(error, ClientError::LowerTerm { term: 5, highest: 6, .. }), "{error}");
     assert_eq!((client.lower_terms_refused(), client.leader()), (1, None));
-    // The replica goes on naming itself, in term 1: nobody opens a stream to it any more.
+    // The replica still reports itself as leader in term 1, so the client opens no new stream to it.
     let error = client.heartbeat(HeartbeatRequest::default()).await.err().expect("refused");
     assert!(matches!(error, ClientError::NoLeader { .. }), "{error}");
 }
 
-/// Goal: a leader that takes connections but never answers costs the handshake's deadline, not for ever.
+/// Checks that the handshake times out if the leader accepts connections but never responds.
 #[tokio::test]
 async fn a_silent_leader_fails_by_the_deadline() {
-    let silent = Silent::start();
+    let silent = SilentPeer::start();
     let client = client(["127.0.0.1:1"]);
     client.hint(&silent.addr, 1);
     let error = within("the deadline passes", client.heartbeat(HeartbeatRequest::default()))
@@ -194,16 +199,16 @@ async fn a_silent_leader_fails_by_the_deadline() {
     assert_eq!(client.leader(), None);
 }
 
-/// Goal: while a hung leader keeps us waiting, a newer one is found. Method: the deadline of the handshake is longer
-/// than this test may take.
+/// Checks that the client finds a newer leader while its handshake hangs. The handshake timeout is longer
+/// than the test may take.
 #[tokio::test]
 async fn a_hung_leader_is_left_as_soon_as_there_is_another_one() {
-    let (silent, fake) = (Silent::start(), FakeMetasrv::start().await);
+    let (silent, fake) = (SilentPeer::start(), FakeMetasrv::start().await);
     let client = client_with([fake.addr.as_str()], Role::Datanode, |config| {
         config.timeouts.handshake = Duration::from_secs(60);
     });
     client.hint(&silent.addr, 1);
-    fake.names(Some((&fake.addr, 2)));
+    fake.set_leader(Some((&fake.addr, 2)));
     let error = within("the new leader is found", client.heartbeat(HeartbeatRequest::default()))
         .await
         .err()
@@ -212,12 +217,12 @@ async fn a_hung_leader_is_left_as_soon_as_there_is_another_one() {
     assert_eq!(client.leader().map(|leader| leader.addr), Some(fake.addr.clone()));
 }
 
-/// Goal: HTTP/2 keep-alive finds a peer that fell silent without a reset, while nobody sends anything.
+/// Checks that HTTP/2 keep-alive detects a peer that vanished without a reset, while the stream is idle.
 #[tokio::test]
 async fn a_peer_that_falls_silent_is_found_by_keep_alive() {
     let mut fake = FakeMetasrv::start().await;
-    let wire = Wire::to(&fake.addr).await;
-    fake.names(Some((&wire.addr, 1)));
+    let wire = CuttableProxy::to(&fake.addr).await;
+    fake.set_leader(Some((&wire.addr, 1)));
     let client = client_with([fake.addr.as_str()], Role::Datanode, |config| {
         config.keep_alive.interval = Duration::from_millis(100);
         config.keep_alive.timeout = Duration::from_millis(200);
@@ -232,8 +237,8 @@ async fn a_peer_that_falls_silent_is_found_by_keep_alive() {
     );
 }
 
-/// Goal: a peer that does not read delays a sender by its deadline, not for ever. Method: requests larger than all
-/// windows on the way.
+/// Checks that sending times out if the peer does not read. The requests are large enough to fill all
+/// flow-control windows.
 #[tokio::test]
 async fn sending_to_a_peer_that_does_not_read_fails_by_the_deadline() {
     let mut fake = FakeMetasrv::start().await;
@@ -253,8 +258,9 @@ async fn sending_to_a_peer_that_does_not_read_fails_by_the_deadline() {
     assert!(error.to_string().contains("does not read"), "{error}");
 }
 
-/// Goal: messages of 4 MiB and more, in both directions, do not break the stream.
-// A thread that decodes one for seconds, in a debug build on a slow host, must not keep the connection from answering pings.
+/// Checks that messages above 4 MiB pass in both directions.
+// Decoding takes seconds in a debug build on a slow host. Multiple threads keep the connection responding to
+// pings meanwhile.
 #[tokio::test(flavor = "multi_thread")]
 async fn large_messages_pass() {
     let mut fake = FakeMetasrv::start().await;

@@ -1,16 +1,16 @@
-//! The client against small replicas that say what each test needs.
+//! Tests of the client against fake replicas and in-memory datanodes.
 
 mod admin;
 mod call_many;
 mod fake_regions;
 mod find_leader;
-mod frontend;
 mod heartbeat;
 mod operations;
 mod process_end;
-mod recreated;
+mod recreated_keyspace;
+mod registration;
+mod route_cache;
 mod router;
-mod routes;
 mod scan;
 mod silent_leader;
 mod standby;
@@ -21,7 +21,7 @@ use metasrv_proto::meta::Role;
 
 use crate::{MetaClient, MetaClientConfig};
 
-/// A client of datanode 7 with short deadlines.
+/// Returns a client for datanode 7 with short timeouts.
 fn client<'a>(peers: impl IntoIterator<Item = &'a str>) -> MetaClient {
     client_with(peers, Role::Datanode, |_| {})
 }

@@ -1,7 +1,9 @@
-//! Operations: which calls are sent again when their answer is lost, which never, and which need no leader.
+//! Tests of which `Operations` calls are retried after a lost response, and which need no leader.
 
 use std::time::Duration;
 
+use metasrv_fakes::operations::{FakeOperations, ScriptedReply};
+use metasrv_fakes::replica::{FakeMetasrv, SilentPeer, reserved_addr, within};
 use metasrv_proto::admin::operations_client::OperationsClient as OperationsStub;
 use metasrv_proto::admin::{
     AnnounceRestartRequest, CancelProcedureRequest, CordonNodeRequest, DecommissionNodeRequest,
@@ -13,13 +15,11 @@ use tonic::Code;
 
 use super::client_with;
 use crate::error::never_sent;
-use crate::fake::{FakeMetasrv, Silent, reserved_addr, within};
-use crate::fake_operations::{Does, FakeOperations};
 use crate::{ClientError, OperationsClient};
 
 const LONG: Duration = Duration::from_secs(15);
 
-async fn replica(plan: impl FnMut() -> Does + Send + 'static) -> (FakeMetasrv, FakeOperations) {
+async fn replica(plan: impl FnMut() -> ScriptedReply + Send + 'static) -> (FakeMetasrv, FakeOperations) {
     let mut plan = plan;
     let operations = FakeOperations::new(move |_| plan());
     let service = operations.service();
@@ -34,7 +34,7 @@ fn client<'a>(peers: impl IntoIterator<Item = &'a str>) -> OperationsClient {
     client_with(peers, Role::Frontend, |_| {}).operations().with_deadline(LONG)
 }
 
-/// Every call by its name.
+/// Makes the call with the RPC name `name`, using a default request.
 async fn call(client: &OperationsClient, name: &str) -> Result<(), ClientError> {
     match name {
         "migrate_region" => client.migrate_region(MigrateRegionRequest::default()).await.map(drop),
@@ -69,47 +69,50 @@ const NEVER_TWICE: [&str; 6] =
     ["migrate_region", "drop_region", "drain_node", "decommission_node", "rebalance", "cancel_procedure"];
 const ANY_REPLICA: [&str; 2] = ["list_events", "check_store"];
 
-/// Goal: each call reaches the call of its name. Method: a replica that answers everything.
+/// Checks that each client method invokes the matching RPC.
 #[tokio::test]
 async fn every_call_reaches_its_namesake() {
-    let (fake, operations) = replica(|| Does::Nothing).await;
+    let (fake, operations) = replica(|| ScriptedReply::Empty).await;
     let client = client([fake.addr.as_str()]);
     let names = || TWICE_IS_ONCE.into_iter().chain(NEVER_TWICE).chain(ANY_REPLICA);
     for name in names() {
         call(&client, name).await.expect(name);
     }
-    let asked: Vec<_> = operations.asked().into_iter().map(|asked| asked.call).collect();
+    let asked: Vec<_> = operations.calls().into_iter().map(|asked| asked.call).collect();
     assert_eq!(asked, names().collect::<Vec<_>>());
 }
 
-/// Goal: whether a lost answer is asked for again depends on what a second time would do.
-/// Method: the leader says of its first answer that it is not sure, and answers the second.
+/// Checks that only idempotent calls are retried after the leader reports an unknown outcome.
 #[tokio::test]
 async fn a_lost_answer_is_asked_for_again_only_where_twice_is_once() {
     let mut first = true;
     let (fake, operations) = replica(move || {
         first = !first;
-        if first { Does::Nothing } else { Does::Says(Code::Aborted, "leadership ended".to_owned()) }
+        if first {
+            ScriptedReply::Empty
+        } else {
+            ScriptedReply::Error(Code::Aborted, "leadership ended".to_owned())
+        }
     })
     .await;
     let client = client([fake.addr.as_str()]);
     for name in TWICE_IS_ONCE {
         call(&client, name).await.expect(name);
     }
-    assert_eq!(operations.asked().len(), 2 * TWICE_IS_ONCE.len());
-    operations.plan(|_| Does::Says(Code::Aborted, "leadership ended".to_owned()));
+    assert_eq!(operations.calls().len(), 2 * TWICE_IS_ONCE.len());
+    operations.set_plan(|_| ScriptedReply::Error(Code::Aborted, "leadership ended".to_owned()));
     for name in NEVER_TWICE {
         let error = call(&client, name).await.expect_err(name);
         assert!(matches!(error, ClientError::Unknown { .. }), "{name}: {error}");
     }
-    assert_eq!(operations.asked().len(), 2 * TWICE_IS_ONCE.len() + NEVER_TWICE.len());
+    assert_eq!(operations.calls().len(), 2 * TWICE_IS_ONCE.len() + NEVER_TWICE.len());
 }
 
-/// Goal: a change that never left is told apart from one whose answer was lost: only the first may be sent again. Method: a
-/// replica dies over one call; later ones on the same connection find nobody to send anything to.
+/// Checks that `never_sent` is false for a call in flight when the replica dies, and true for later calls on
+/// that channel.
 #[tokio::test]
 async fn what_was_never_sent_is_told_apart_from_a_lost_answer() {
-    let (fake, operations) = replica(|| Does::Hangs).await;
+    let (fake, operations) = replica(|| ScriptedReply::Hang).await;
     let client = client_with([fake.addr.as_str()], Role::Frontend, |_| {});
     let channel = client.channels().connect(&fake.addr).await.expect("connected");
     let mut stub = OperationsStub::new(channel);
@@ -118,7 +121,7 @@ async fn what_was_never_sent_is_told_apart_from_a_lost_answer() {
         async move { stub.drop_region(DropRegionRequest::default()).await }
     });
     let came = async {
-        while operations.asked().is_empty() {
+        while operations.calls().is_empty() {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
     };
@@ -126,45 +129,51 @@ async fn what_was_never_sent_is_told_apart_from_a_lost_answer() {
     fake.kill();
     let lost = within("the call fails", under_way).await.expect("no panic").expect_err("nobody answered");
     assert!(!never_sent(&lost), "it was taken, and may have been done: {lost:?}");
-    // Its listener may be open for a moment longer than its connections.
+    // The replica's listener may stay open slightly longer than its connections.
     let kept = async {
         while !never_sent(&stub.drop_region(DropRegionRequest::default()).await.expect_err("dead")) {}
     };
     within("nobody is there to send it to", kept).await;
 }
 
-/// Goal: a dry run changes nothing, so its lost answer is asked for again.
+/// Checks that a dry run is retried after an unknown outcome, because it changes nothing.
 #[tokio::test]
 async fn a_dry_run_is_a_read() {
     let mut first = true;
     let (fake, operations) = replica(move || {
         first = !first;
-        if first { Does::Nothing } else { Does::Says(Code::Aborted, "leadership ended".to_owned()) }
+        if first {
+            ScriptedReply::Empty
+        } else {
+            ScriptedReply::Error(Code::Aborted, "leadership ended".to_owned())
+        }
     })
     .await;
     let client = client([fake.addr.as_str()]);
     client.drain_node(DrainNodeRequest { dry_run: true, ..Default::default() }).await.expect("planned");
     client.rebalance(RebalanceRequest { dry_run: true, ..Default::default() }).await.expect("planned");
-    assert_eq!(operations.asked().len(), 4);
+    assert_eq!(operations.calls().len(), 4);
 }
 
 #[tokio::test]
 async fn the_leader_is_found_and_its_refusal_is_final() {
-    let (leader, on_leader) =
-        replica(|| Does::answer(MigrateRegionResponse { procedure_id: 9, from_node: 1, to_node: 2 })).await;
+    let (leader, on_leader) = replica(|| {
+        ScriptedReply::answer(MigrateRegionResponse { procedure_id: 9, from_node: 1, to_node: 2 })
+    })
+    .await;
     let addr = leader.addr.clone();
-    let (follower, on_follower) = replica(move || Does::NamesLeader(addr.clone())).await;
+    let (follower, on_follower) = replica(move || ScriptedReply::Redirect(addr.clone())).await;
     let client = client([follower.addr.as_str()]);
     let begun = client.migrate_region(MigrateRegionRequest::default()).await.expect("begun");
     assert_eq!(begun.procedure_id, 9);
-    assert_eq!((on_follower.asked().len(), on_leader.asked().len()), (1, 1));
-    follower.names(Some((&leader.addr, 1)));
+    assert_eq!((on_follower.calls().len(), on_leader.calls().len()), (1, 1));
+    follower.set_leader(Some((&leader.addr, 1)));
     for (code, message) in [
         (Code::FailedPrecondition, "node 2 is cordoned"),
         (Code::NotFound, "no region 7"),
         (Code::InvalidArgument, "reason: too long"),
     ] {
-        on_leader.plan(move |_| Does::Says(code, message.to_owned()));
+        on_leader.set_plan(move |_| ScriptedReply::Error(code, message.to_owned()));
         let error = client.migrate_region(MigrateRegionRequest::default()).await.expect_err("refused");
         assert_eq!(error.to_string(), message);
         let typed = match code {
@@ -174,25 +183,26 @@ async fn the_leader_is_found_and_its_refusal_is_final() {
         };
         assert!(typed, "{code:?}: {error:?}");
     }
-    assert_eq!(on_leader.asked().len(), 4, "none was repeated");
+    assert_eq!(on_leader.calls().len(), 4, "none was repeated");
 }
 
-/// Goal: what any replica answers needs no leader, and a replica that is silent, gone or cannot answer costs little.
-/// Method: nobody leads; three peers that are no use stand before the one that answers.
+/// Checks that listing events needs no leader, and quickly skips replicas that are silent, dead or
+/// unavailable.
 #[tokio::test]
 async fn events_come_from_whichever_replica_answers() {
-    let (cannot, _) = replica(|| Does::Says(Code::Unavailable, "etcd does not answer".to_owned())).await;
+    let (cannot, _) =
+        replica(|| ScriptedReply::Error(Code::Unavailable, "etcd does not answer".to_owned())).await;
     let event = Event { id: 5, ..Default::default() };
     let (fake, operations) =
-        replica(move || Does::answer(ListEventsResponse { events: vec![event.clone()] })).await;
+        replica(move || ScriptedReply::answer(ListEventsResponse { events: vec![event.clone()] })).await;
     for replica in [&cannot, &fake] {
-        replica.names(None);
+        replica.set_leader(None);
     }
-    let (silent, gone) = (Silent::start(), reserved_addr());
+    let (silent, gone) = (SilentPeer::start(), reserved_addr());
     let all = client([silent.addr.as_str(), gone.as_str(), &cannot.addr, &fake.addr]);
     let events = within("the last one answers", all.events(ListEventsRequest::default())).await;
     assert_eq!(events.expect("listed").len(), 1);
-    assert_eq!(operations.asked().len(), 1);
+    assert_eq!(operations.calls().len(), 1);
 
     let error = client([gone.as_str(), &cannot.addr]).events(ListEventsRequest::default()).await;
     match error {
@@ -201,7 +211,7 @@ async fn events_come_from_whichever_replica_answers() {
     }
     let error = client([gone.as_str()]).check_store().await.expect_err("nobody");
     assert!(matches!(error, ClientError::NobodyReachable { .. }), "{error}");
-    operations.plan(|_| Does::Says(Code::InvalidArgument, "limit: at most 10000".to_owned()));
+    operations.set_plan(|_| ScriptedReply::Error(Code::InvalidArgument, "limit: at most 10000".to_owned()));
     let error = client([fake.addr.as_str()]).events(ListEventsRequest::default()).await.expect_err("refused");
     assert!(matches!(error, ClientError::InvalidArgument(_)), "{error}");
 }

@@ -1,9 +1,10 @@
-//! Certificates: told to the leader until it has taken them.
+//! Tests that `certify_end` and `leave` are retried until the leader accepts them.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use metasrv_fakes::replica::{FakeMetasrv, within};
 use metasrv_proto::admin::certify_end_request::How;
 use metasrv_proto::admin::supervisor_server::{Supervisor, SupervisorServer};
 use metasrv_proto::admin::{CertifyEndRequest, CertifyEndResponse, LeaveRequest, LeaveResponse};
@@ -11,12 +12,12 @@ use tonic::{Code, Request, Response, Status};
 
 use super::client;
 use crate::ClientError;
-use crate::fake::{FakeMetasrv, within};
 
 const LONG: Duration = Duration::from_secs(20);
 
-/// Refuses so often with this code, then takes what it is told.
-struct Clerk {
+/// A fake `Supervisor` service that rejects the first `refusals` exit reports with `code`, and accepts later
+/// ones.
+struct FakeSupervisor {
     refusals: usize,
     code: Code,
     leader: Option<String>,
@@ -25,7 +26,7 @@ struct Clerk {
 }
 
 #[tonic::async_trait]
-impl Supervisor for Clerk {
+impl Supervisor for FakeSupervisor {
     async fn certify_end(
         &self,
         request: Request<CertifyEndRequest>,
@@ -63,7 +64,7 @@ async fn replica(
     term: u64,
 ) -> (FakeMetasrv, Arc<AtomicUsize>) {
     let calls = Arc::new(AtomicUsize::new(0));
-    let clerk = Clerk { refusals, code, leader, term, calls: Arc::clone(&calls) };
+    let clerk = FakeSupervisor { refusals, code, leader, term, calls: Arc::clone(&calls) };
     let fake = FakeMetasrv::start_with(|routes| {
         routes.add_service(SupervisorServer::new(clerk));
     })
@@ -71,7 +72,7 @@ async fn replica(
     (fake, calls)
 }
 
-/// Goal: a certificate is told until it is taken, whatever goes wrong in between. Method: a replica that fails twice.
+/// Checks that an exit report is retried after each kind of transient error.
 #[tokio::test]
 async fn a_certificate_is_told_until_it_is_taken() {
     for code in [Code::Unavailable, Code::Internal, Code::DeadlineExceeded, Code::FailedPrecondition] {
@@ -82,21 +83,21 @@ async fn a_certificate_is_told_until_it_is_taken() {
     }
 }
 
-/// Goal: a replica that does not lead sends it on to the leader. Method: two replicas, both of which are named once.
+/// Checks that an exit report follows a standby's redirect to the leader.
 #[tokio::test]
 async fn a_certificate_goes_to_the_leader_that_is_named() {
     let (leader, taken) = replica(0, Code::Ok, None, 2).await;
     let (follower, refused) =
         replica(usize::MAX, Code::FailedPrecondition, Some(leader.addr.clone()), 0).await;
-    follower.names(Some((&follower.addr, 1)));
+    follower.set_leader(Some((&follower.addr, 1)));
     let client = client([&follower.addr[..]]);
     let response = within("it is taken", client.certify_end(&certificate(), LONG)).await;
     assert_eq!(response.expect("by the leader").term, 2);
     assert_eq!((refused.load(Ordering::SeqCst), taken.load(Ordering::SeqCst)), (1, 1));
 }
 
-/// Goal: a refusal that every attempt would meet is final, a leader of the past is not believed, and there is a deadline.
-/// Method: each of them.
+/// Checks that permanent rejections are not retried, and that a deposed leader's confirmation is ignored
+/// until the deadline passes.
 #[tokio::test]
 async fn what_no_attempt_would_change_is_not_repeated() {
     for code in [Code::InvalidArgument, Code::PermissionDenied, Code::Unimplemented] {
@@ -116,17 +117,17 @@ async fn what_no_attempt_would_change_is_not_repeated() {
     assert!(calls.load(Ordering::SeqCst) > 1);
 }
 
-/// Goal: every replica learns of an orderly stop while none leads. Method: two replicas that know no leader.
+/// Checks that every replica receives the `Leave` request while there is no leader.
 #[tokio::test]
 async fn a_leave_goes_to_every_replica_once_if_there_is_no_leader() {
     let (one, one_calls) = replica(0, Code::FailedPrecondition, None, 0).await;
     let (other, other_calls) = replica(0, Code::FailedPrecondition, None, 0).await;
-    one.names(None);
-    other.names(None);
+    one.set_leader(None);
+    other.set_leader(None);
     let (client, request) = (client([&one.addr[..], &other.addr]), LeaveRequest::default());
     let calls = || [&one_calls, &other_calls].map(|calls| calls.load(Ordering::SeqCst));
     tokio::select! {
         result = client.leave(&request, LONG) => panic!("no leader took it: {result:?}"),
-        () = crate::fake::eventually("both replicas got it", || calls() == [1, 1]) => {}
+        () = metasrv_fakes::replica::eventually("both replicas got it", || calls() == [1, 1]) => {}
     }
 }

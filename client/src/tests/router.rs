@@ -1,4 +1,4 @@
-//! The router beside regions that are split, merged, and hang. Time is virtual, and datanodes are in memory.
+//! Tests of the router while regions split, merge and hang, with virtual time and in-memory datanodes.
 
 use std::cell::{Cell, RefCell};
 use std::collections::HashMap;
@@ -9,18 +9,19 @@ use metasrv_proto::key::place;
 use tokio::time::Instant;
 use tonic::{Code, Status};
 
-use super::fake_regions::{ANSWER, LIMIT, Regions, bounds, key};
+use super::fake_regions::{LIMIT, RESPONSE_DELAY, Regions, bounds, key};
 use crate::{CallError, KeyRange, Route};
 
-/// Goal: without its watch, a router sends hardly a request in vain beside splits, and never one for a key under a lower epoch than an earlier one. Method: a
-/// watch that tells nothing after the first snapshot; ten writers put 10,000 keys, and the key that was put last is where a region is split, 20 times.
+/// Checks that route hints alone keep rejected requests rare during splits, and that a key's epoch never
+/// decreases. The watch delivers only the first snapshot, while ten writers make 10,000 writes and split a
+/// region 20 times.
 #[tokio::test(start_paused = true)]
 async fn a_router_without_its_watch_learns_of_splits_from_datanodes() {
     for hashed in [false, true] {
         let (regions, router) = Regions::new(hashed, &bounds(hashed));
         let epochs: RefCell<HashMap<Vec<u8>, u64>> = RefCell::default();
         let put = async |number: usize| {
-            // Two puts or three for each of 4,999 keys.
+            // Each of 4,999 keys is written two or three times.
             let key = key(number * 7919 % 4_999 * 20);
             let put = async |route: Route| {
                 let before = epochs.borrow_mut().insert(key.clone(), route.epoch);
@@ -45,8 +46,8 @@ async fn a_router_without_its_watch_learns_of_splits_from_datanodes() {
     }
 }
 
-/// Goal: a datanode that names a region of a lower epoch, or of another keyspace, is not listened to; the watch has the last word where it tells as much.
-/// Method: one key, whose region is split and merged while the watch lags behind.
+/// Checks that a hint with a lower epoch, or for another keyspace, is ignored, and that the watch wins once
+/// it has caught up.
 #[tokio::test(start_paused = true)]
 async fn the_higher_epoch_counts_whoever_tells_it() {
     let (regions, router) = Regions::new(false, &bounds(false));
@@ -58,11 +59,15 @@ async fn the_higher_epoch_counts_whoever_tells_it() {
     regions.split(b"01");
     assert_eq!((put(b"02").await.unwrap(), at(b"02"), at(b"00")), (2, (5, 2, 2), (1, 1, 2)));
     regions.merge(b"00");
-    regions.tell();
+    regions.flush_changes();
     assert_eq!((at(b"02"), at(b"00")), ((1, 3, 2), (1, 3, 2)));
-    // An answer from before the merge arrives late.
-    let range =
-        KeyRange { keyspace_id: router.first.id, start: b"01".to_vec(), end: b"25".to_vec(), hashed: false };
+    // Simulate a late response from before the merge.
+    let range = KeyRange {
+        keyspace_id: router.initial_keyspace.id,
+        start: b"01".to_vec(),
+        end: b"25".to_vec(),
+        hashed: false,
+    };
     let late = |epoch, keyspace_id| metasrv_proto::admin::Route {
         region_id: 5,
         epoch,
@@ -70,13 +75,13 @@ async fn the_higher_epoch_counts_whoever_tells_it() {
         ..Default::default()
     };
     let asked = Route { epoch: 1, ..router.locate(b"02").unwrap() };
-    for named in [late(2, router.first.id), late(9, router.first.id + 1)] {
-        router.hear(&asked, &metasrv_proto::key::refusal(String::new(), &named));
+    for named in [late(2, router.initial_keyspace.id), late(9, router.initial_keyspace.id + 1)] {
+        router.record_hint(&asked, &metasrv_proto::key::refusal(String::new(), &named));
         assert_eq!(at(b"02"), (1, 3, 2), "{named:?}");
     }
 }
 
-/// Goal: an error that says that nothing was done is right. Method: a connection that breaks once, and a region without a writer afterwards.
+/// Checks that a call never reports "not executed" after an attempt with an unknown outcome.
 #[tokio::test(start_paused = true)]
 async fn what_may_have_been_done_is_not_called_undone() {
     let (_, router) = Regions::new(false, &[]);
@@ -92,7 +97,8 @@ async fn what_may_have_been_done_is_not_called_undone() {
     assert!(matches!(&ended, Err(CallError::TimedOut { why, .. }) if why == "no writer"), "{ended:?}");
 }
 
-/// Goal: servers answer requests in tasks, so that calls have to move between threads. Method: both kinds in a task; it compiles.
+/// Checks that the futures of `call` and `call_idempotent` are `Send`, so that servers can run them in
+/// spawned tasks.
 #[tokio::test(start_paused = true)]
 async fn calls_run_in_tasks() {
     let (regions, router) = Regions::new(true, &bounds(true));
@@ -104,8 +110,8 @@ async fn calls_run_in_tasks() {
     assert_eq!(put.await.unwrap(), 2);
 }
 
-/// Goal: a region that hangs slows calls to no other one, and holds so many calls and no more. Method: one region does not answer a thousand calls, another
-/// has no writer; the others are without one for a moment, so that calls to them wait too.
+/// Checks that a hung region and a region without a writer do not delay calls to other regions, and that at
+/// most 256 calls wait per region.
 #[tokio::test(start_paused = true)]
 async fn a_region_that_hangs_slows_no_other() {
     let (regions, router) = Regions::new(false, &bounds(false));
@@ -134,6 +140,6 @@ async fn a_region_that_hangs_slows_no_other() {
     assert_eq!(busy.clone().count(), 1_000 - 256);
     assert!(busy.clone().all(|(_, after)| after.is_zero()), "they are told at once");
     let slowest = others.iter().map(|(ended, after)| (ended.is_ok(), *after)).max_by_key(|(_, after)| *after);
-    let within = ANSWER + Duration::from_millis(5 + 1);
+    let within = RESPONSE_DELAY + Duration::from_millis(5 + 1);
     assert!(others.iter().all(|(ended, after)| ended.is_ok() && *after <= within), "{slowest:?}");
 }

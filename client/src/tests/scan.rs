@@ -1,15 +1,15 @@
-//! Scans beside regions that are split and merged. Time is virtual, and datanodes are in memory.
+//! Tests of scans while regions split and merge, with virtual time and in-memory datanodes.
 
 use metasrv_proto::key::place;
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 use tonic::Status;
 
-use super::fake_regions::{ANSWER, LIMIT, Regions, bounds, key};
+use super::fake_regions::{LIMIT, RESPONSE_DELAY, Regions, bounds, key};
 use crate::{CallError, KeyRange, Served};
 
-/// Goal: a scan finds each key once and in order, whatever becomes of the regions meanwhile. Method: 2,000 keys, and twice 100,000, read in some 40 and 200 parts, in both kinds of
-/// keyspaces; between and during the requests regions are split and merged at random, and the watch is late.
+/// Checks that a scan returns each key once and in order, in range and hash keyspaces, while regions split
+/// and merge at random and the watch lags.
 #[tokio::test(start_paused = true)]
 async fn a_scan_finds_each_key_once() {
     for seed in 0..40 {
@@ -24,12 +24,12 @@ async fn a_scan_finds_each_key_once() {
             let (regions, mut random) = (regions.clone(), StdRng::seed_from_u64(seed));
             tokio::spawn(async move {
                 loop {
-                    tokio::time::sleep(ANSWER.mul_f64(random.random_range(0.1..4.0))).await;
+                    tokio::time::sleep(RESPONSE_DELAY.mul_f64(random.random_range(0.1..4.0))).await;
                     let at = place(&key(random.random_range(0..100_000)), hashed).into_owned();
                     match random.random_range(0..5) {
                         0 | 1 => regions.split(&at),
                         2 | 3 => regions.merge(&at),
-                        _ => regions.tell(),
+                        _ => regions.flush_changes(),
                     }
                 }
             })
@@ -49,8 +49,8 @@ async fn a_scan_finds_each_key_once() {
     }
 }
 
-/// Goal: a scan has its bounds, stays where it is after an error, and goes on in another process. Method: 100 keys in four regions; a datanode that fails, and
-/// one that serves nothing at all.
+/// Checks that a scan respects its bounds, keeps its position after an error or an empty page, and can be
+/// resumed from `rest`.
 #[tokio::test(start_paused = true)]
 async fn a_scan_goes_on_where_it_was() {
     let (regions, router) = Regions::new(false, &bounds(false));
@@ -70,7 +70,7 @@ async fn a_scan_goes_on_where_it_was() {
     );
     let rest = scan.rest().unwrap().clone();
     assert!(router.scan(b"b", b"a").next(LIMIT, read).await.unwrap().is_none());
-    // In a task, as servers do it.
+    // Resume in a spawned task, which also checks that the scan is `Send`.
     let other = tokio::spawn(async move {
         let (mut other, mut found) = (router.scan(&rest.start, &rest.end), Vec::new());
         let read = async |route, range| regions.read(route, range, 20).await;

@@ -1,44 +1,42 @@
-//! A leader that falls silent while its connection lives.
+//! Tests of a leader that stops responding while its connection stays open.
 
 use std::pin::pin;
 use std::time::Duration;
 
+use metasrv_fakes::replica::{FakeMetasrv, eventually, reserved_addr, within};
 use metasrv_proto::meta::{HeartbeatRequest, Role};
 use tokio::time::Instant;
 
 use super::client_with;
 use super::heartbeat::opened;
-use crate::fake::{FakeMetasrv, eventually, reserved_addr, within};
-use crate::silent_leader::Suspicion;
-use crate::silent_leader::Unanswered;
+use crate::silent_leader::{Suspicion, UnansweredRequests};
 use crate::{ClientError, Leader, MetaClient};
 
-/// So long that no stream is given up for silence alone within a test.
-const SELDOM: Duration = Duration::from_secs(300);
+/// A heartbeat interval long enough that no stream reaches the silence limit during a test.
+const LONG_INTERVAL: Duration = Duration::from_secs(300);
 
-/// A client of these replicas that suspects a leader soon.
+/// Returns a client that suspects a leader after 50 ms without a response.
 fn client<'a>(peers: impl IntoIterator<Item = &'a str>) -> MetaClient {
     client_with(peers, Role::Datanode, |config| config.timeouts.response = Duration::from_millis(50))
 }
 
-/// Goal: a silent leader is left for one of a higher term as soon as somebody names one, with its stream still open;
-/// what it says from then on is not heard. Method: a leader that reads and does not answer, and a second replica that
-/// names itself after the suspicion began.
+/// Checks that the client leaves a silent leader as soon as a replica names one with a higher term, and
+/// rejects late responses on the old stream.
 #[tokio::test]
 async fn a_silent_leader_is_left_for_one_of_a_higher_term() {
     let (mut old, new) = (FakeMetasrv::start().await, FakeMetasrv::start().await);
-    new.names(Some((&old.addr, 1)));
+    new.set_leader(Some((&old.addr, 1)));
     let client = client([old.addr.as_str(), &new.addr]);
     let (mut sender, mut stream, mut theirs) = opened(&client, &mut old, 1).await;
     stream.next().await.expect("the handshake's response");
     let suspicion = stream.suspicion();
-    let mut left = pin!(suspicion.confirmed(SELDOM));
+    let mut left = pin!(suspicion.confirmed(LONG_INTERVAL));
     sender.send(HeartbeatRequest::default()).await.expect("sent");
     let request = theirs.request().await;
-    let asked = new.asked();
+    let asked = new.leader_queries();
     let successor = async {
-        eventually("the other replica is asked", || new.asked() > asked + 1).await;
-        new.names(Some((&new.addr, 2)));
+        eventually("the other replica is asked", || new.leader_queries() > asked + 1).await;
+        new.set_leader(Some((&new.addr, 2)));
     };
     let (error, ()) = within("it is left", async { tokio::join!(&mut left, successor) }).await;
     assert!(matches!(&error, ClientError::LeaderChanged { addr, term: 2 } if *addr == new.addr), "{error}");
@@ -51,17 +49,16 @@ async fn a_silent_leader_is_left_for_one_of_a_higher_term() {
     assert_eq!(client.leader(), Some(Leader { addr: new.addr.clone(), term: 2 }), "it is followed on");
 }
 
-/// Goal: a leader that answers late, before there is a successor, is trusted again, and nobody else is asked any more.
-/// Method: a late answer; then a second leader that is not looked for until a request waits again.
+/// Checks that a late response ends the suspicion, and that the client then stops polling the other replicas.
 #[tokio::test]
 async fn a_late_answer_ends_the_suspicion() {
     let (mut old, other) = (FakeMetasrv::start().await, FakeMetasrv::start().await);
-    other.names(Some((&old.addr, 1)));
+    other.set_leader(Some((&old.addr, 1)));
     let client = client([old.addr.as_str(), &other.addr]);
     let (mut sender, mut stream, mut theirs) = opened(&client, &mut old, 1).await;
     stream.next().await.expect("the handshake's response");
     let suspicion = stream.suspicion();
-    let mut left = pin!(suspicion.confirmed(SELDOM));
+    let mut left = pin!(suspicion.confirmed(LONG_INTERVAL));
     sender.send(HeartbeatRequest::default()).await.expect("sent");
     let request = theirs.request().await;
     let answered = async {
@@ -73,35 +70,35 @@ async fn a_late_answer_ends_the_suspicion() {
         error = &mut left => panic!("left: {error}"),
         () = within("it answers", answered) => {}
     }
-    other.names(Some((&other.addr, 2)));
-    let asked = other.asked();
+    other.set_leader(Some((&other.addr, 2)));
+    let asked = other.leader_queries();
     let trusted = tokio::time::timeout(Duration::from_secs(1), &mut left).await;
     assert!(trusted.is_err(), "it was left though it owed nothing: {trusted:?}");
-    assert!(other.asked() <= asked + 1, "a question that was under way is the last one");
+    assert!(other.leader_queries() <= asked + 1, "a question that was under way is the last one");
     assert_eq!((client.suspicions(), client.highest_term()), (1, 1));
     sender.send(HeartbeatRequest::default()).await.expect("sent");
     let error = within("it is left", left).await;
     assert!(matches!(error, ClientError::LeaderChanged { term: 2, .. }), "{error}");
 }
 
-/// Goal: nobody of an equal or a lower term is followed. Method: a replica that names another one in either.
+/// Checks that the client does not switch from a suspected leader to one with an equal or lower term.
 #[tokio::test]
 async fn equal_and_lower_terms_are_not_followed() {
     for named in [4, 5] {
         let (mut old, other) = (FakeMetasrv::start().await, FakeMetasrv::start().await);
-        old.names(Some((&old.addr, 5)));
-        other.names(Some((&other.addr, named)));
+        old.set_leader(Some((&old.addr, 5)));
+        other.set_leader(Some((&other.addr, named)));
         let client = client([old.addr.as_str(), &other.addr]);
         client.hint(&old.addr, 5);
         let (mut sender, mut stream, mut theirs) = opened(&client, &mut old, 5).await;
         stream.next().await.expect("the handshake's response");
         let suspicion = stream.suspicion();
-        let mut left = pin!(suspicion.confirmed(SELDOM));
+        let mut left = pin!(suspicion.confirmed(LONG_INTERVAL));
         sender.send(HeartbeatRequest::default()).await.expect("sent");
         let request = theirs.request().await;
         tokio::select! {
             error = &mut left => panic!("left for term {named}: {error}"),
-            () = eventually("it was asked three times", || other.asked() >= 3) => {}
+            () = eventually("it was asked three times", || other.leader_queries() >= 3) => {}
         }
         assert_eq!(client.leader(), Some(Leader { addr: old.addr.clone(), term: 5 }));
         theirs.acknowledge(&request, 5).await;
@@ -109,12 +106,12 @@ async fn equal_and_lower_terms_are_not_followed() {
     }
 }
 
-/// Goal: the deadline and the last limit pass by a timer, each exactly, counted from the oldest request that waits.
-/// Method: a paused clock; nobody else can be reached; more requests follow the first.
+/// Checks that the response deadline and the silence limit both count from the oldest unanswered request,
+/// even if more requests follow.
 #[tokio::test(start_paused = true)]
 async fn deadline_and_limit_count_from_the_oldest_unanswered_request() {
     let client = client_with([reserved_addr().as_str()], Role::Datanode, |_| {});
-    let unanswered = Unanswered::new();
+    let unanswered = UnansweredRequests::new();
     let leader = Leader { addr: "127.0.0.1:9".to_owned(), term: 3 };
     let lent = client.channels().get(&leader.addr).expect("an address");
     client.hint(&leader.addr, 3);
@@ -122,12 +119,12 @@ async fn deadline_and_limit_count_from_the_oldest_unanswered_request() {
     let second = Duration::from_secs(1);
     let task = tokio::spawn(async move { suspicion.confirmed(second).await });
     let requests = async {
-        unanswered.send(1);
+        unanswered.record_sent(1);
         let sent = Instant::now();
         let deadline = client.config().timeouts.response;
         tokio::time::sleep(deadline - Duration::from_millis(2)).await;
         assert_eq!(client.suspicions(), 0);
-        unanswered.send(2);
+        unanswered.record_sent(2);
         tokio::time::sleep(Duration::from_millis(4)).await;
         assert_eq!(client.suspicions(), 1);
         sent

@@ -1,11 +1,12 @@
-//! The replica that is next to lead: a connection to it is made before it leads, and used when it does.
-
-use metasrv_proto::meta::{HeartbeatConfig, HeartbeatRequest, HeartbeatResponse, Peer, Role};
+//! Tests of the connection to the standby that is next to lead, which is opened in advance and used after a
+//! leader failure.
 
 use std::time::Duration;
 
+use metasrv_fakes::replica::{CuttableProxy, FakeMetasrv, answer, error, eventually, within};
+use metasrv_proto::meta::{HeartbeatConfig, HeartbeatRequest, HeartbeatResponse, Peer, Role};
+
 use super::client;
-use crate::fake::{FakeMetasrv, Wire, answer, error, eventually, within};
 use crate::{ClientError, HeartbeatStream, MetaClient};
 
 fn naming(request: &HeartbeatRequest, term: u64, standby: &str) -> HeartbeatResponse {
@@ -20,15 +21,14 @@ fn naming(request: &HeartbeatRequest, term: u64, standby: &str) -> HeartbeatResp
     }
 }
 
-/// Goal: what a change of leader needs is there before it. Method: a leader names a standby that the client was not
-/// configured with, twice; the standby is asked once, which makes the connection, and no connection but those two is kept.
-/// An address that does not parse changes nothing.
+/// Checks that the client connects once to a standby that the leader names, even an unconfigured one, and
+/// keeps only the connections to those two. A malformed address is ignored.
 #[tokio::test]
 async fn a_connection_to_the_replica_that_is_next_is_there_before_it_leads() {
     let (mut leader, standby) = (FakeMetasrv::start().await, FakeMetasrv::start().await);
     let other = FakeMetasrv::start().await;
-    leader.names(Some((&leader.addr, 1)));
-    standby.names(Some((&leader.addr, 1)));
+    leader.set_leader(Some((&leader.addr, 1)));
+    standby.set_leader(Some((&leader.addr, 1)));
     let client = client([leader.addr.as_str()]);
     assert!(client.channels().get(&other.addr).is_ok());
     let opening = tokio::spawn({
@@ -48,21 +48,22 @@ async fn a_connection_to_the_replica_that_is_next_is_there_before_it_leads() {
         responses.next().await.expect("a response");
     }
     assert_eq!(client.standby().as_deref(), Some(standby.addr.as_str()));
-    eventually("the standby is asked", || standby.asked() == 1).await;
-    eventually("other connections are given up", || !client.channels().has(&other.addr)).await;
-    assert!(client.channels().has(&standby.addr) && client.channels().has(&leader.addr));
+    eventually("the standby is asked", || standby.leader_queries() == 1).await;
+    eventually("other connections are given up", || !client.channels().contains(&other.addr)).await;
+    assert!(client.channels().contains(&standby.addr) && client.channels().contains(&leader.addr));
     assert_eq!(client.leader().map(|leader| leader.addr), Some(leader.addr.clone()), "the leader leads on");
     assert_eq!(client.config().role, Role::Datanode);
 }
 
-/// A client whose leader, at this address, has named the replica that is next; there is a connection to that, and a stream.
+/// Returns a client with a stream to the leader at `addr`, and a connection to the standby that the leader
+/// named.
 async fn with_standby(
     leader: &mut FakeMetasrv,
     addr: &str,
     standby: &FakeMetasrv,
 ) -> (MetaClient, HeartbeatStream) {
     for replica in [&*leader, standby] {
-        replica.names(Some((addr, 1)));
+        replica.set_leader(Some((addr, 1)));
     }
     let client = client([leader.addr.as_str()]);
     let serve = async {
@@ -73,7 +74,7 @@ async fn with_standby(
     };
     let (opened, _theirs) = tokio::join!(client.heartbeat(HeartbeatRequest::default()), serve);
     let (_, responses) = opened.expect("a stream");
-    eventually("the standby is asked", || standby.asked() == 1).await;
+    eventually("the standby is asked", || standby.leader_queries() == 1).await;
     (client, responses)
 }
 
@@ -81,8 +82,8 @@ async fn ended(mut responses: HeartbeatStream) {
     while within("the stream ends", responses.next()).await.is_ok() {}
 }
 
-/// Goal: who has lost its leader asks nobody, and is answered by the next one as soon as that leads. Method: the leader dies; the
-/// standby is handed the next handshake, which says whose leader is gone.
+/// Checks that after the leader dies, the client skips discovery and sends its handshake, with the failed
+/// term, to the standby.
 #[tokio::test]
 async fn the_replica_that_is_next_is_handed_the_handshake() {
     let (mut leader, mut standby) = (FakeMetasrv::start().await, FakeMetasrv::start().await);
@@ -95,7 +96,7 @@ async fn the_replica_that_is_next_is_handed_the_handshake() {
         let handshake = stream.welcome(2).await;
         (handshake, stream)
     };
-    // A port that is about to close may take a connection yet.
+    // Retry, because the dead leader's port may still accept a connection briefly.
     let opening = async {
         loop {
             if let Ok(opened) = client.heartbeat(HeartbeatRequest::default()).await {
@@ -104,7 +105,7 @@ async fn the_replica_that_is_next_is_handed_the_handshake() {
         }
     };
     let (_ours, (handshake, _theirs)) = tokio::join!(opening, serve);
-    assert_eq!((handshake.failed_term, standby.asked()), (1, 1), "nobody was asked who leads");
+    assert_eq!((handshake.failed_term, standby.leader_queries()), (1, 1), "nobody was asked who leads");
     assert_eq!(client.leader().map(|leader| (leader.addr, leader.term)), Some((standby.addr.clone(), 2)));
 
     let (_again, next) = tokio::join!(client.heartbeat(HeartbeatRequest::default()), async {
@@ -113,24 +114,24 @@ async fn the_replica_that_is_next_is_handed_the_handshake() {
     assert_eq!(next.failed_term, 0, "no leader was lost");
 }
 
-/// Goal: a leader that only lost its connections is returned to, and nobody is asked. Method: they end, and its port takes new ones.
+/// Checks that the client reconnects to the same leader, without discovery, if only the connection broke.
 #[tokio::test]
 async fn a_leader_that_lives_on_is_returned_to() {
     let (mut leader, mut standby) = (FakeMetasrv::start().await, FakeMetasrv::start().await);
-    let wire = Wire::to(&leader.addr).await;
+    let wire = CuttableProxy::to(&leader.addr).await;
     let (client, responses) = with_standby(&mut leader, &wire.addr, &standby).await;
     wire.end_connections();
     ended(responses).await;
-    let asked = leader.asked();
+    let asked = leader.leader_queries();
     let (opened, handshake) = tokio::join!(client.heartbeat(HeartbeatRequest::default()), async {
         leader.stream().await.welcome(1).await
     });
     opened.expect("it leads on");
-    assert_eq!((handshake.failed_term, leader.asked()), (0, asked));
+    assert_eq!((handshake.failed_term, leader.leader_queries()), (0, asked));
     assert!(standby.stream_within(Duration::ZERO).await.is_none());
 }
 
-/// Goal: a wrong guess costs one answer. Method: the standby says that it does not lead, and who does.
+/// Checks that the client follows the standby's redirect if a third replica became leader.
 #[tokio::test]
 async fn a_replica_that_does_not_lead_after_all_says_who_does() {
     let (mut leader, mut standby) = (FakeMetasrv::start().await, FakeMetasrv::start().await);

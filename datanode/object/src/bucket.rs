@@ -1,6 +1,6 @@
 //! The store through which every request goes, ours and the engine's.
 //!
-//! It adds a time limit, tracks the bucket's health, removes response bodies from errors, and verifies "already exists". Each database
+//! The store adds a time limit, tracks the bucket's health, removes response bodies from errors, and verifies "already exists". Each database
 //! gets a handle of its own that can be cancelled, because the engine otherwise retries for ever.
 
 use std::fmt;
@@ -24,7 +24,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::diagnosis::{self, permanent, transient};
 use crate::health::{Access, Health};
-use crate::lock;
+use crate::mutex::lock;
 
 /// A small request that takes longer counts against the bucket's health.
 const SLOW: Duration = Duration::from_secs(2);

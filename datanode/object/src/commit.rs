@@ -3,7 +3,6 @@
 //! A write is reported as refused only if it never reached the engine, or if a successor's fence has its log number. After any other
 //! failure its outcome is unknown.
 
-use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
@@ -12,113 +11,26 @@ use bytes::Bytes;
 use datanode::fencing::Point;
 use datanode::{Epoch, NotWritable, RegionId, WriteGuard};
 use slatedb::WriteBatch;
-use tokio::sync::{OwnedSemaphorePermit, oneshot};
+use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, sleep_until, timeout_at};
 
 use crate::bucket::LogWrite;
 use crate::engine::{Engine, MAX_L0_TABLES, fresh_path};
 use crate::error::Error;
+use crate::mutex::lock;
 use crate::node::Node;
 use crate::open::{self, Attempt};
+use crate::queue::{Change, MAX_WRITE_BYTES, Queue, Write};
 use crate::region::{Claim, Region};
-use crate::{keys, lock, records};
+use crate::{keys, records};
 
 pub(crate) const MAX_KEY_BYTES: usize = 16 << 10;
-
-/// The limit of one write. A batch ends when it reaches this size, so a log object has less than twice as much.
-const MAX_WRITE_BYTES: usize = 4 << 20;
-
-/// The memory that one change takes besides its key and value.
-const CHANGE_OVERHEAD: usize = 128;
 
 /// Commits that a quiet region may start without waiting for the commit interval.
 const BURST: u32 = 8;
 
 /// A writer reads its record at most this often.
 const WATCH_INTERVAL: Duration = Duration::from_millis(50);
-
-/// A put or a delete.
-#[derive(Clone, Debug)]
-pub struct Change {
-    key: Bytes,
-    value: Option<Bytes>,
-}
-
-impl Change {
-    /// Sets the value of a key.
-    pub fn put(key: &[u8], value: impl Into<Bytes>) -> Change {
-        Change { key: Bytes::copy_from_slice(key), value: Some(value.into()) }
-    }
-
-    /// Removes a key. Removing a missing key succeeds.
-    pub fn delete(key: &[u8]) -> Change {
-        Change { key: Bytes::copy_from_slice(key), value: None }
-    }
-
-    fn bytes(&self) -> usize {
-        CHANGE_OVERHEAD + self.key.len() + self.value.as_ref().map_or(0, Bytes::len)
-    }
-}
-
-/// The writes of one region that wait for a commit.
-#[derive(Default)]
-pub(crate) struct Queue {
-    writes: VecDeque<Write>,
-    bytes: usize,
-    next_number: u64,
-    has_task: bool,
-    /// When the next commit would be due if all earlier ones had kept the commit interval.
-    due: Option<Instant>,
-    /// When the last read of the record began, and whether it is still running.
-    watch: Option<(Instant, bool)>,
-}
-
-struct Write {
-    number: u64,
-    epoch: Epoch,
-    /// Kept until the commit has ended, also if the caller has gone.
-    guard: Option<WriteGuard>,
-    changes: Vec<Change>,
-    deadline: Instant,
-    room: OwnedSemaphorePermit,
-    reply: oneshot::Sender<Result<(), Error>>,
-}
-
-impl Queue {
-    fn remove(&mut self, index: usize) -> Option<Write> {
-        let write = self.writes.remove(index)?;
-        self.bytes -= write.room.num_permits();
-        Some(write)
-    }
-
-    /// Drops writes whose time limit has passed. Their callers learn that nothing was written.
-    fn expire(&mut self, node: &Node) {
-        while self.writes.front().is_some_and(|write| write.deadline <= Instant::now()) {
-            self.remove(0).into_iter().for_each(|write| write.answer(Err(not_started(node))));
-        }
-    }
-
-    fn take_batch(&mut self) -> Vec<Write> {
-        let (mut batch, before) = (Vec::new(), self.bytes);
-        while before - self.bytes < MAX_WRITE_BYTES
-            && let Some(write) = self.remove(0)
-        {
-            batch.push(write);
-        }
-        batch
-    }
-}
-
-impl Write {
-    fn answer(self, result: Result<(), Error>) {
-        // The caller may have gone.
-        let _ = self.reply.send(result);
-    }
-
-    fn check_guard(&self) -> Result<(), NotWritable> {
-        self.guard.as_ref().map_or(Ok(()), WriteGuard::check)
-    }
-}
 
 fn not_started(node: &Node) -> Error {
     Error::Unavailable(format!(
@@ -152,7 +64,7 @@ pub(crate) async fn write(
     let deadline = Instant::now() + node.options.request_timeout;
     let number = {
         let mut queue = lock(&region.queue);
-        queue.expire(node);
+        queue.expire(|| not_started(node));
         let room = Arc::clone(&node.queue_room)
             .try_acquire_many_owned(bytes as u32)
             .map_err(|_| Error::Overloaded)?;
@@ -197,7 +109,7 @@ async fn run(node: Arc<Node>, region: Arc<Region>) {
     loop {
         let start = {
             let mut queue = lock(&region.queue);
-            queue.expire(&node);
+            queue.expire(|| not_started(&node));
             if queue.writes.is_empty() {
                 queue.has_task = false;
                 return;
@@ -271,7 +183,7 @@ async fn commit(node: &Arc<Node>, region: &Arc<Region>) -> u64 {
     let ready = writable_engine(node, region).await;
     let writes = {
         let mut queue = lock(&region.queue);
-        queue.expire(node);
+        queue.expire(|| not_started(node));
         queue.take_batch()
     };
     let (epoch, claim, engine) = match ready {
@@ -348,8 +260,9 @@ async fn writable_engine(node: &Node, region: &Region) -> Result<(Epoch, Arc<Cla
     }
     if claim.engine.is_none() {
         let engine = node.engines.open_fresh(region.id, &fresh_path(region.id, epoch)).await?;
-        let swap =
-            region.update(node, &claim.stored, |record| record.database = Some(engine.path.clone())).await?;
+        let swap = region
+            .update(node.bucket(), &claim.stored, |record| record.database = Some(engine.path.clone()))
+            .await?;
         // The swap has just checked the record.
         lock(&region.queue).watch.get_or_insert((Instant::now(), false));
         claim = match Attempt::from_swap(swap, Some(engine)) {

@@ -27,7 +27,7 @@ use tokio::time::timeout;
 use crate::engine::{BLOCK_SIZE, Engine};
 use crate::error::Error;
 use crate::keys::Span;
-use crate::lock;
+use crate::mutex::lock;
 use crate::node::Node;
 
 /// The number of level-0 tables at which they are compacted.
@@ -186,7 +186,7 @@ pub(crate) async fn collect_garbage(node: &Node, region: RegionId, engine: &Engi
     // Read before the manifest, so that a compaction which ends in between shows its checkpoint.
     let replaced = lock(&engine.replaced_tables).clone();
     engine.db.refresh_manifest().await.map_err(failed)?;
-    // Each compaction leaves a checkpoint for `gc_delay`. Without any checkpoint, nobody reads a replaced table.
+    // Each compaction leaves a checkpoint for `gc_delay`. Without any checkpoint, a replaced table has no readers.
     let manifest = engine.db.manifest();
     if !manifest.checkpoints().is_empty() {
         return Ok(());

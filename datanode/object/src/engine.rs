@@ -21,9 +21,9 @@ use tokio::time::Instant;
 
 use crate::bucket::{Bucket, CancelOnDrop};
 use crate::error::Error;
-use crate::lock;
+use crate::mutex::lock;
 use crate::options::Options;
-use crate::region::MAX_CONFLICTS;
+use crate::records::MAX_CONFLICTS;
 
 /// The folder of all databases.
 pub(crate) const FOLDER: &str = "db";
@@ -255,7 +255,7 @@ impl Engine {
         *lock(&self.activity)
     }
 
-    /// Looks at the manifest without copying it.
+    /// Passes the current manifest to a closure, without copying it.
     pub fn with_manifest<T>(&self, look: impl FnOnce(&VersionedManifest) -> T) -> T {
         look(&self.status.borrow().current_manifest)
     }

@@ -15,7 +15,7 @@ pub enum Error {
         "region {region} has another writer: its record in the bucket has epoch {stored}; look up its route again"
     )]
     Fenced {
-        /// The region.
+        /// Id of the region that this process has lost.
         region: RegionId,
         /// The highest epoch that is known to be in the bucket.
         stored: Epoch,
@@ -26,11 +26,11 @@ pub enum Error {
     /// A key or a write exceeds its limit.
     #[error("{what} has {bytes} bytes, and the limit is {limit}")]
     TooLarge {
-        /// "the key" or "the write".
+        /// The oversized item, for the error message: "the key" or "the write".
         what: &'static str,
-        /// The size.
+        /// The size of the key or write in bytes.
         bytes: usize,
-        /// The limit.
+        /// The largest allowed size in bytes.
         limit: usize,
     },
     /// Too many bytes wait for the bucket.
@@ -50,7 +50,7 @@ pub enum Error {
          metactl region accept-loss {region} --reason TEXT"
     )]
     Missing {
-        /// The region.
+        /// Id of the damaged region.
         region: RegionId,
         /// The missing or damaged object.
         why: String,

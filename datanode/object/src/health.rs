@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::lock;
+use crate::mutex::lock;
 
 /// Requests must fail for this long, with no success, before that counts as an outage.
 const OUTAGE_AFTER: Duration = Duration::from_secs(2);
@@ -22,7 +22,7 @@ pub(crate) struct Health(Mutex<State>);
 
 #[derive(Default, Debug)]
 struct State {
-    /// By [`Access`]: the first failure since the last success, and the latest message.
+    /// For each kind of [`Access`]: the first failure since the last success, and the latest message.
     failures: [Option<(Instant, String)>; 2],
     last_success: Option<Instant>,
     latency: Option<Duration>,

@@ -29,24 +29,6 @@
 //! # drop(value); Ok(())
 //! # }
 //! ```
-//!
-//! | file | job |
-//! | --- | --- |
-//! | `server.rs` | [`ObjectRegions`]: the public calls and the SDK's traits |
-//! | `location.rs`, `options.rs`, `error.rs` | where the bucket is, the settings, the errors |
-//! | `node.rs`, `region.rs` | the state of this process, and of one region in it |
-//! | `record.rs`, `records.rs` | a region's record and its rules; reading and swapping records |
-//! | `open.rs` | the open protocol |
-//! | `take_over.rs` | splits, merges and their undo |
-//! | `commit.rs` | group commit |
-//! | `read.rs`, `keys.rs` | gets and scans; how keys are stored |
-//! | `engine.rs`, `clone.rs`, `clock.rs` | one SlateDB database; cloning databases; their clock |
-//! | `maintenance.rs`, `compaction.rs`, `sizes.rs` | background work |
-//! | `sweep.rs` | deletes the data of dropped and merged regions |
-//! | `bucket.rs`, `health.rs`, `diagnosis.rs` | every request: time limits, status 409, outages, error messages |
-//! | `check.rs`, `identity.rs` | the checks at the start; the storage's id and installation |
-//! | `file_store.rs` | a directory as a bucket |
-//! | `testing.rs` | a store that counts, delays, holds and fails requests (feature `testing`) |
 
 mod bucket;
 mod check;
@@ -63,13 +45,16 @@ mod identity;
 mod keys;
 mod location;
 mod maintenance;
+mod mutex;
 mod node;
 mod open;
 mod options;
+mod queue;
 mod read;
 mod record;
 mod records;
 mod region;
+mod schedule;
 mod server;
 mod sizes;
 mod sweep;
@@ -82,16 +67,11 @@ mod tests;
 
 pub use bytes::Bytes;
 pub use check::{CheckReport, check};
-pub use commit::Change;
 pub use error::Error;
 pub use location::Location;
 pub use object_store;
 pub use options::Options;
+pub use queue::Change;
 pub use read::Page;
 pub use server::ObjectRegions;
 pub use sweep::{LiveRegions, SweepReport};
-
-/// Locks a mutex. Every critical section in this crate leaves its data valid, so a poisoned lock is still usable.
-fn lock<T>(mutex: &std::sync::Mutex<T>) -> std::sync::MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
-}

@@ -232,7 +232,7 @@ fn check_keys(variables: &BTreeMap<String, String>, has_endpoint: bool) -> Resul
     match (has("AWS_ACCESS_KEY_ID"), has("AWS_SECRET_ACCESS_KEY")) {
         (true, false) => invalid("AWS_ACCESS_KEY_ID is set, but AWS_SECRET_ACCESS_KEY is not"),
         (false, true) => invalid("AWS_SECRET_ACCESS_KEY is set, but AWS_ACCESS_KEY_ID is not"),
-        // The client would otherwise ask the instance metadata service, and send the machine's credentials to the endpoint.
+        // The client would otherwise query the instance metadata service, and send the machine's credentials to the endpoint.
         (false, false) if has_endpoint && !(has("AWS_WEB_IDENTITY_TOKEN_FILE") && has("AWS_ROLE_ARN")) => {
             invalid("an endpoint is set, but no keys. Set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY")
         }

@@ -4,7 +4,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use chrono::{DateTime, Utc};
+use metasrv_core::backoff::Backoff;
 use object_store::ObjectStoreExt as _;
 use slatedb::VersionedManifest;
 use tokio::sync::Semaphore;
@@ -13,13 +13,15 @@ use tokio::time::{Instant, sleep};
 use crate::compaction::{self, Scope};
 use crate::engine::{Engine, MAX_L0_TABLES};
 use crate::error::Error;
-use crate::keys::Span;
+use crate::mutex::lock;
 use crate::node::Node;
 use crate::open::Attempt;
 use crate::region::{Claim, Region};
-use crate::{identity, lock, open, records, sizes, take_over};
+use crate::schedule::{Lane, LaneState, Survey, TICK};
+use crate::{identity, open, records, sizes, take_over};
 
-const TICK: Duration = Duration::from_millis(250);
+/// Pauses before a failed job is retried.
+const JOB_BACKOFF: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(128));
 
 /// Work starts this long after an open, so that it does not compete with a failover or a drain.
 const SETTLE: Duration = Duration::from_secs(2);
@@ -43,44 +45,6 @@ const MAX_REOPEN_FAILURES: u32 = 5;
 /// The number of ancestors at which a region declines a split or merge. Each one adds five requests in a row to the next clone.
 pub(crate) const MAX_ANCESTORS: usize = 8;
 
-/// The background state of one region. It is reset when the region gets another engine.
-#[derive(Debug)]
-pub(crate) struct Schedule {
-    created: Instant,
-    /// By [`Lane`].
-    lanes: [LaneState; 2],
-    survey: Option<Survey>,
-    /// The next read of a record with hand-offs, and the pause before it.
-    poll: (Instant, Duration),
-    /// When the next collection can free something.
-    collect_at: Option<DateTime<Utc>>,
-    collected_at: Option<DateTime<Utc>>,
-}
-
-#[derive(Clone, Copy, Default, Debug)]
-struct LaneState {
-    is_running: bool,
-    failures: u32,
-    retry_at: Option<Instant>,
-}
-
-/// A region runs one job of each lane at a time.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Lane {
-    Quick,
-    Compaction,
-}
-
-/// Facts from one version of a region's manifest, which decide its next compaction and collection.
-#[derive(Clone, Debug)]
-struct Survey {
-    manifest: u64,
-    span: Span,
-    /// The id of the last flushed log object, and the number of checkpoints without an expiry.
-    garbage_marks: (u64, usize),
-    has_many_tombstones: bool,
-}
-
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Job {
     Reopen,
@@ -89,20 +53,6 @@ enum Job {
     Survey,
     Compact(Scope),
     Collect,
-}
-
-impl Default for Schedule {
-    fn default() -> Schedule {
-        let now = Instant::now();
-        Schedule {
-            created: now,
-            lanes: Default::default(),
-            survey: None,
-            poll: (now, TICK),
-            collect_at: None,
-            collected_at: None,
-        }
-    }
 }
 
 /// Runs until the storage is dropped.
@@ -246,7 +196,7 @@ async fn run_job(node: Arc<Node>, region: Arc<Region>, job: Job) -> Result<(), E
         (Job::PollRecord, _) => {
             {
                 let poll = &mut lock(&region.schedule).poll;
-                let pause = (poll.1 * 2).min(node.options.gc_delay);
+                let pause = Backoff::new(TICK, node.options.gc_delay).after(poll.1);
                 *poll = (Instant::now() + pause, pause);
             }
             refresh_record(node, region).await
@@ -272,9 +222,9 @@ async fn run_job(node: Arc<Node>, region: Arc<Region>, job: Job) -> Result<(), E
             (schedule.collected_at, schedule.collect_at) = (Some(began), None);
             // Log objects from the last `gc_delay` are still there.
             if engine.activity().last_write.elapsed() < node.options.gc_delay + IDLE {
-                schedule.collect_by(node, began + node.options.gc_delay);
+                schedule.collect_by(node.options.gc_delay, began + node.options.gc_delay);
             }
-            engine.with_manifest(|manifest| schedule.collect_after_expiry(node, manifest));
+            engine.with_manifest(|manifest| schedule.collect_after_expiry(node.options.gc_delay, manifest));
             Ok(())
         }
         (_, None) => Ok(()),
@@ -295,7 +245,7 @@ fn finish(
     let Err(error) = result else { return *state = LaneState::default() };
     let is_outage = node.bucket().health().failure().is_some();
     let failures = state.failures + u32::from(!is_outage);
-    let pause = Duration::from_secs(1 << failures.min(8)) / 2;
+    let pause = JOB_BACKOFF.delay(failures);
     *state = LaneState { is_running: false, failures, retry_at: Some(Instant::now() + pause) };
     drop(schedule);
     let Some(epoch) = Some(region.state()).filter(|state| state.is_writable).and_then(|state| state.epoch)
@@ -344,7 +294,9 @@ async fn release(node: &Node, region: &Region) -> Result<(), Error> {
     let forget = async {
         let Some(claim) = region.claim() else { return Ok(()) };
         let swap = region
-            .update(node, &claim.stored, |record| record.sources.retain(|source| !sources.contains(source)))
+            .update(node.bucket(), &claim.stored, |record| {
+                record.sources.retain(|source| !sources.contains(source))
+            })
             .await?;
         match Attempt::from_swap(swap, claim.engine.clone()) {
             Attempt::Done(claim) if claim.is_current() => region.set_claim(claim),
@@ -390,30 +342,12 @@ async fn survey(node: &Node, region: &Region, claim: &Claim, engine: &Engine) ->
     let (flushed, pinned) = schedule.survey.as_ref().map_or((0, 0), |old| old.garbage_marks);
     let now = node.engines.clock.now();
     if pins < pinned {
-        schedule.collect_by(node, now);
+        schedule.collect_by(node.options.gc_delay, now);
     } else if garbage_marks.0 != flushed || (schedule.survey.is_none() && !manifest.external_dbs().is_empty())
     {
-        schedule.collect_by(node, now + node.options.gc_delay);
+        schedule.collect_by(node.options.gc_delay, now + node.options.gc_delay);
     }
-    schedule.collect_after_expiry(node, &manifest);
+    schedule.collect_after_expiry(node.options.gc_delay, &manifest);
     schedule.survey = Some(Survey { manifest: manifest.id(), span, garbage_marks, has_many_tombstones });
     Ok(())
-}
-
-impl Schedule {
-    /// Schedules a collection just after `at`. Two collections are at least a third of `gc_delay` apart.
-    fn collect_by(&mut self, node: &Node, at: DateTime<Utc>) {
-        let earliest = self.collected_at.map_or(at, |last| at.max(last + node.options.gc_delay / 3))
-            + Duration::from_secs(1);
-        self.collect_at = Some(self.collect_at.map_or(earliest, |known| known.min(earliest)));
-    }
-
-    /// A compaction keeps its inputs with a checkpoint that expires.
-    fn collect_after_expiry(&mut self, node: &Node, manifest: &VersionedManifest) {
-        if let Some(expiry) =
-            manifest.checkpoints().iter().filter_map(|checkpoint| checkpoint.expire_time).min()
-        {
-            self.collect_by(node, expiry);
-        }
-    }
 }

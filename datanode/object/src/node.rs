@@ -11,16 +11,17 @@ use tokio::sync::Semaphore;
 use crate::bucket::Bucket;
 use crate::engine::Engines;
 use crate::error::Error;
+use crate::identity;
+use crate::mutex::lock;
 use crate::options::Options;
 use crate::region::Region;
-use crate::{identity, lock};
 
 pub(crate) struct Node {
     pub options: Options,
     pub engines: Engines,
     pub runtime: Handle,
     pub storage_id: String,
-    /// Random. Names this process in the records that it owns.
+    /// A random id that identifies this process in the records that it owns.
     pub process: u64,
     /// One permit for each byte that may wait for a commit.
     pub queue_room: Arc<Semaphore>,
@@ -57,7 +58,7 @@ impl Node {
         Ok(())
     }
 
-    /// Asks metasrv to give the region another epoch, here or elsewhere.
+    /// Gives up the region, so that metasrv assigns it a new epoch on this or another node.
     pub fn give_up(&self, region: RegionId, epoch: Epoch, why: String) {
         if let Some(keeper) = self.keeper.get().and_then(Weak::upgrade) {
             keeper.give_up(region, epoch, why);

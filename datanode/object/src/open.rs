@@ -22,8 +22,8 @@ use crate::error::Error;
 use crate::keys::Span;
 use crate::node::Node;
 use crate::record::{Piece, RangeChange, Record, RecordedRange};
-use crate::records::{self, Swap, Versioned};
-use crate::region::{Claim, MAX_CONFLICTS, Region};
+use crate::records::{self, MAX_CONFLICTS, Swap, Versioned};
+use crate::region::{Claim, Region};
 use crate::{engine, identity, sizes, take_over};
 
 /// The result of one attempt.
@@ -126,7 +126,7 @@ async fn attempt(
     let claim = match own.as_ref().filter(is_ours) {
         Some(claim) if change == RangeChange::None => {
             node.options.pauses.reach(Point::BeforeRaise).await;
-            let swap = region.update(node, &stored, lead).await?;
+            let swap = region.update(node.bucket(), &stored, lead).await?;
             node.options.pauses.reach(Point::AfterRaise).await;
             return Ok(Attempt::from_swap(swap, claim.engine.clone()));
         }

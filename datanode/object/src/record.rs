@@ -13,12 +13,13 @@ use crate::keys::Span;
 pub(crate) struct Record {
     /// The version of the bucket layout.
     pub layout: u32,
-    /// Random in every version, so that a writer can recognize its own swap after a lost answer.
+    /// A new random value in every version, so that a writer can recognize its own swap after a lost answer.
     pub nonce: u64,
     pub epoch: u64,
     /// The process that leads under `epoch`. `None` is a seal: the rightful leader of that epoch may still open the region.
     pub owner: Option<u64>,
-    /// Random, and replaced by every process before it opens the database. While it is unchanged, no other process has opened it.
+    /// A random value that every process replaces before it opens the database. While the value is unchanged,
+    /// no other process has opened the database.
     pub claim: u64,
     /// The path of the database. `None` until the first write.
     pub database: Option<String>,
@@ -70,7 +71,7 @@ pub(crate) struct Piece {
     pub span: Span,
 }
 
-/// What an open must do to adopt a range.
+/// The work that an open must do to adopt a range.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum RangeChange {
     /// The keys stay the same.

@@ -20,6 +20,9 @@ const ATTEMPTS: u32 = 3;
 
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
+/// Attempts of a step that other processes keep overtaking.
+pub(crate) const MAX_CONFLICTS: usize = 16;
+
 /// One version of a record.
 #[derive(Clone, Default, Debug)]
 pub(crate) struct Versioned {

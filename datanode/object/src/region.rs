@@ -7,20 +7,17 @@ use std::time::Duration;
 use datanode::{Epoch, RegionId};
 use tokio::sync::Notify;
 
-use crate::commit::Queue;
+use crate::bucket::Bucket;
 use crate::engine::Engine;
 use crate::error::Error;
-use crate::lock;
-use crate::maintenance::Schedule;
-use crate::node::Node;
+use crate::mutex::lock;
+use crate::queue::Queue;
 use crate::record::Record;
-use crate::records::{self, Swap, Versioned};
+use crate::records::{self, MAX_CONFLICTS, Swap, Versioned};
+use crate::schedule::Schedule;
 
 /// The time for which an open or a close waits for a running commit before it aborts that commit.
 const COMMIT_GRACE: Duration = Duration::from_secs(1);
-
-/// Attempts of a step that other processes keep overtaking.
-pub(crate) const MAX_CONFLICTS: usize = 16;
 
 pub(crate) struct Region {
     pub id: RegionId,
@@ -152,7 +149,7 @@ impl Region {
     /// Changes the record while it still has the claim of `stored`. Returns the newer record as a conflict if the claim is gone.
     pub async fn update(
         &self,
-        node: &Node,
+        bucket: &Bucket,
         stored: &Versioned,
         edit: impl Fn(&mut Record),
     ) -> Result<Swap, Error> {
@@ -160,7 +157,7 @@ impl Region {
         for _ in 0..MAX_CONFLICTS {
             let mut record = current.record.clone();
             edit(&mut record);
-            match records::swap(node.bucket(), self.id, &current, record).await? {
+            match records::swap(bucket, self.id, &current, record).await? {
                 // A taker has released a hand-off meanwhile.
                 Swap::Conflict(found) if found.record.claim == stored.record.claim => current = found,
                 swap => return Ok(swap),

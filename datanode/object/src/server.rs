@@ -17,19 +17,20 @@ use tokio::sync::Semaphore;
 
 use crate::bucket::Bucket;
 use crate::clock::EngineClock;
-use crate::commit::{self, Change};
 use crate::engine::{Engines, MAX_L0_TABLES};
 use crate::error::Error;
 use crate::keys::Span;
 use crate::location::Location;
 use crate::maintenance::{self, MAX_ANCESTORS};
+use crate::mutex::lock;
 use crate::node::Node;
 use crate::options::Options;
+use crate::queue::Change;
 use crate::read::{self, Page};
 use crate::records::Swap;
 use crate::region::Region;
 use crate::sweep::{self, LiveRegions, SweepReport};
-use crate::{check, identity, lock, open, records, sizes};
+use crate::{check, commit, identity, open, records, sizes};
 
 /// The time limit of an open, including its take-over.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(30);
@@ -222,7 +223,7 @@ impl ObjectRegions {
 
     /// Finds the data of dropped and merged regions that were unused for `keep`, and deletes it if `delete` is set.
     ///
-    /// `live` must ask metasrv when it is polled, not earlier. The sweep is safe while datanodes run, and can be repeated.
+    /// `live` must query metasrv when it is polled, not earlier. The sweep is safe while datanodes run, and can be repeated.
     ///
     /// # Errors
     /// `live` or the bucket fails, or they belong to different installations.
@@ -304,7 +305,7 @@ async fn close(node: Arc<Node>, region: Arc<Region>) -> Result<(), Error> {
     let Some(claim) = claim else { return Ok(()) };
     let flush = async {
         // The sweep counts a dropped region's age from this swap. It also fails for a replaced writer, whose flush would only log errors.
-        let is_owner = matches!(region.update(&node, &claim.stored, |_| {}).await?, Swap::Done(_));
+        let is_owner = matches!(region.update(node.bucket(), &claim.stored, |_| {}).await?, Swap::Done(_));
         match &claim.engine {
             // A flush shortens the next open.
             Some(engine) if is_owner && engine.has_unflushed_writes() => engine.flush().await,

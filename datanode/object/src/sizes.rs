@@ -148,5 +148,5 @@ pub(crate) async fn halves(
         samples.iter().map(|(key, bytes)| (keys::place(key, range.hashed), *bytes)).collect();
     // These are already hashes in a hash keyspace, and must not be hashed again.
     let by_place = KeyRange { hashed: false, ..range.clone() };
-    Ok(Halves::of(&by_place, places.iter().map(|(place, bytes)| (place.as_slice(), *bytes))))
+    Ok(Halves::from_sizes(&by_place, places.iter().map(|(place, bytes)| (place.as_slice(), *bytes))))
 }

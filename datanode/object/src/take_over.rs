@@ -18,8 +18,8 @@ use crate::keys::Span;
 use crate::node::Node;
 use crate::open::{Attempt, acquire};
 use crate::record::{Availability, Piece, RangeChange, Record, RecordedRange, Source};
-use crate::records::{self, Swap, Versioned};
-use crate::region::{Claim, MAX_CONFLICTS, Region};
+use crate::records::{self, MAX_CONFLICTS, Swap, Versioned};
+use crate::region::{Claim, Region};
 
 /// The time for which the taker of a split waits for the source's leader to hand off. It then flushes the source itself, which makes
 /// that leader reopen its database.
@@ -76,7 +76,7 @@ pub(crate) async fn change_range(
             record.sources.extend_from_slice(&taken.inherited);
         }
     };
-    let swap = region.update(node, &claim.stored, commit).await?;
+    let swap = region.update(node.bucket(), &claim.stored, commit).await?;
     Ok(Attempt::from_swap(swap, engine))
 }
 
@@ -157,9 +157,10 @@ async fn take(node: &Node, request: &OpenRequest, part: &RegionPart, span: &Span
                 continue;
             }
             None => match seal(node, &source, &stored, fence).await {
-                Err(Error::Missing { .. }) if request.loss_accepted => {
-                    Attempt::from_swap(source.update(node, &stored, |record| record.seal(fence)).await?, None)
-                }
+                Err(Error::Missing { .. }) if request.loss_accepted => Attempt::from_swap(
+                    source.update(node.bucket(), &stored, |record| record.seal(fence)).await?,
+                    None,
+                ),
                 Err(Error::Missing { why, .. }) => {
                     return Err(Error::Missing {
                         region: request.region,
@@ -201,7 +202,7 @@ async fn seal_in_place(node: &Node, source: &Region, claim: &Claim, fence: Epoch
     }
     node.options.pauses.reach(Point::BeforeRaise).await;
     let attempt = Attempt::from_swap(
-        source.update(node, &claim.stored, |record| record.seal(fence)).await?,
+        source.update(node.bucket(), &claim.stored, |record| record.seal(fence)).await?,
         claim.engine.clone(),
     );
     if let Attempt::Done(sealed) = &attempt {

@@ -16,11 +16,12 @@ use object_store::{
     PutMultipartOptions, PutOptions, PutPayload, PutResult, Result,
 };
 
-use crate::commit::{self, Change};
 use crate::compaction::{self, Scope};
 use crate::error::Error;
+use crate::mutex::lock;
+use crate::queue::Change;
 use crate::server::ObjectRegions;
-use crate::{diagnosis, lock};
+use crate::{commit, diagnosis};
 
 /// The time limit of [`compact`] and [`collect_garbage`].
 const JOB_TIMEOUT: Duration = Duration::from_secs(600);

@@ -18,7 +18,7 @@ const PREPARE_TRANSACTION: &str = "PREPARE metasrv_check_settings (boolean) AS S
 const SELECT_EPOCHS: &str =
     "SELECT id, epoch FROM metasrv.regions WHERE NOT pg_is_in_recovery() AND id = ANY";
 
-/// Shared by all connections of a store.
+/// The decision whether to prepare statements, shared by all connections of a store.
 pub(crate) struct Statements {
     /// Never changes from false to true, so a transaction that commits with a prepared statement has also begun with one.
     is_caching: AtomicBool,

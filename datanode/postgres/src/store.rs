@@ -19,7 +19,8 @@ use crate::{Tx, schema};
 /// Time that a new owner waits for a region's lock before it terminates the holder.
 const RAISE_LOCK_WAIT: Duration = Duration::from_millis(200);
 
-/// The same for the owner's next transaction. The holder is then an earlier transaction whose connection was lost or abandoned.
+/// Time that the owner's next transaction waits for the region's lock before it terminates the holder. That
+/// holder is an earlier transaction whose connection was lost or abandoned.
 const BEGIN_LOCK_WAIT: Duration = Duration::from_secs(1);
 
 /// Time limit for the statement that terminates a lock's holder. It is repeated while the lock is held.
@@ -36,9 +37,9 @@ struct Inner {
     id: String,
     trust_storage: bool,
     transactions: Pool,
-    /// For raises while all other connections are busy.
+    /// The connection reserved for raising epochs while all other connections are busy.
     reserve: Pool,
-    /// For statements that never wait for a lock.
+    /// The connection reserved for statements that never wait for a lock.
     monitor: Pool,
     epochs: EpochReader,
     statements: Arc<Statements>,

@@ -1,4 +1,4 @@
-//! What the `KeyValue` service needs of a storage, and its implementation for a directory.
+//! The storage interface of the `KeyValue` service, and its implementation for a directory.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,7 +7,7 @@ use async_trait::async_trait;
 use datanode::{KeyRange, RegionAliveKeeper, RegionId, RegionServer, WriteGuard};
 use tonic::Status;
 
-use super::content::Scanned;
+use super::content::ScannedPage;
 use super::error::KeyValueError;
 use super::regions::Regions;
 
@@ -23,7 +23,7 @@ pub trait Backend: RegionServer {
         value: Option<Vec<u8>>,
     ) -> Result<(), Status>;
 
-    /// Reads a key.
+    /// Returns the value of `key`, if it has one.
     async fn get(&self, region: RegionId, key: &[u8]) -> Result<Option<Vec<u8>>, Status>;
 
     /// Reads one page of the pairs in `range`.
@@ -33,12 +33,12 @@ pub trait Backend: RegionServer {
         start: &[u8],
         limit: usize,
         range: Option<&KeyRange>,
-    ) -> Result<Scanned, Status>;
+    ) -> Result<ScannedPage, Status>;
 
-    /// Brings a candidate up to date, unless that was done within `age`.
+    /// Catches a candidate region up with its leader, unless that was done within `age`.
     async fn follow(&self, region: RegionId, age: Duration) -> Result<(), Status>;
 
-    /// The time limit of a read, including its confirmation.
+    /// Returns the time limit of a read, including the confirmation of its epoch.
     fn read_timeout(&self) -> Option<Duration> {
         None
     }
@@ -48,12 +48,12 @@ pub trait Backend: RegionServer {
         None
     }
 
-    /// An expired right to write, on a datanode that is faulty on purpose.
-    fn kept_right(&self, _region: RegionId) -> Option<WriteGuard> {
+    /// Returns the last write guard of a region, even if expired. Only for `--write-without-right`.
+    fn stale_guard(&self, _region: RegionId) -> Option<WriteGuard> {
         None
     }
 
-    /// Called once, when the heartbeat task exists.
+    /// Gives the storage access to the lease keeper. Called once, after the heartbeat task is created.
     fn attach(&self, _keeper: &Arc<RegionAliveKeeper>) {}
 }
 
@@ -80,7 +80,7 @@ impl Backend for Regions {
         start: &[u8],
         limit: usize,
         range: Option<&KeyRange>,
-    ) -> Result<Scanned, Status> {
+    ) -> Result<ScannedPage, Status> {
         self.read(region, |store| store.scan(start, limit, range)).map_err(status)
     }
 
@@ -88,8 +88,8 @@ impl Backend for Regions {
         Regions::follow(self, region, age).await.map_err(status)
     }
 
-    fn kept_right(&self, region: RegionId) -> Option<WriteGuard> {
-        Regions::kept_right(self, region)
+    fn stale_guard(&self, region: RegionId) -> Option<WriteGuard> {
+        Regions::stale_guard(self, region)
     }
 }
 

@@ -12,33 +12,36 @@ use metasrv_settings::value;
 use tonic::Status;
 
 use super::backend::Backend;
-use super::content::Scanned;
+use super::content::ScannedPage;
 use super::flags::Reader;
 
 pub use commands::StorageCommand;
 
 /// The settings that have no effect without `--storage`.
-const DEPENDENT: [&str; 6] =
+const BUCKET_ONLY_SETTINGS: [&str; 6] =
     ["storage-endpoint", "storage-region", "commit-interval", "cache", "write-buffer", "gc-delay"];
 
-/// Where the regions are, and how they are written.
+/// The bucket's location, and the options of the storage engine.
 pub struct BucketSettings {
     location: Location,
     options: Options,
 }
 
 impl BucketSettings {
-    /// Returns `None` without `--storage`, or after reporting a problem to the reader.
+    /// Parses the bucket settings. Returns `None` without `--storage`, or after reporting a problem to
+    /// `reader`.
     pub fn read(reader: &mut Reader) -> Option<BucketSettings> {
         if !reader.is_given("storage") {
-            for name in DEPENDENT.into_iter().filter(|name| reader.is_given(name)).collect::<Vec<_>>() {
+            for name in
+                BUCKET_ONLY_SETTINGS.into_iter().filter(|name| reader.is_given(name)).collect::<Vec<_>>()
+            {
                 reader.problems.push(format!("--{name}: needs --storage s3://BUCKET/PREFIX"));
             }
             return None;
         }
         for name in ["shared", "write-intervals"] {
             if reader.is_given(name) {
-                reader.wrong(name, "cannot be combined with --storage");
+                reader.report_problem(name, "cannot be combined with --storage");
             }
         }
         let location = read_location(reader);
@@ -71,22 +74,23 @@ impl BucketSettings {
     /// Checks the bucket and opens the storage.
     ///
     /// # Errors
-    /// The cause, and its cure.
+    /// A message that explains why the bucket cannot be used, and how to fix it.
     pub async fn connect(&self) -> Result<Arc<dyn Backend>, String> {
         let regions = ObjectRegions::connect(&self.location, self.options.clone())
             .await
-            .map_err(|error| unusable(&self.location, &error))?;
+            .map_err(|error| unusable_message(&self.location, &error))?;
         let storage = regions.storage().map(|storage| storage.id);
         tracing::info!(storage, location = %self.location, "the regions are in this storage");
         Ok(Arc::new(regions))
     }
 }
 
-fn unusable(location: &Location, error: &Error) -> String {
+fn unusable_message(location: &Location, error: &Error) -> String {
     format!("the storage {location} cannot be used: {error}")
 }
 
-/// The problems do not quote the values: a URL that is refused may contain a key.
+/// Parses the bucket's location. Error messages do not quote the values, because a rejected URL may contain
+/// credentials.
 fn read_location(reader: &mut Reader) -> Option<Location> {
     let Some(text) = reader.text("storage") else {
         reader.problems.push("--storage: must be set, or DATANODE_STORAGE in the environment".to_owned());
@@ -138,9 +142,9 @@ impl Backend for ObjectRegions {
         start: &[u8],
         limit: usize,
         _: Option<&KeyRange>,
-    ) -> Result<Scanned, Status> {
+    ) -> Result<ScannedPage, Status> {
         let page = ObjectRegions::scan(self, region, start, limit).await.map_err(status)?;
-        Ok(Scanned {
+        Ok(ScannedPage {
             pairs: page.pairs.into_iter().map(|(key, value)| (key.into(), value.into())).collect(),
             more: page.more,
         })

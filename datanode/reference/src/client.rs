@@ -1,4 +1,5 @@
-//! `datanode put`, `get`, `delete` and `scan`: a client for people. Requests go through a [`Router`] to the datanode that has the key.
+//! The command-line client: `datanode put`, `get`, `delete` and `scan`. A [`Router`] sends each request to
+//! the datanode that owns the key.
 
 use std::io::{ErrorKind, Read as _, Write as _};
 use std::time::Duration;
@@ -15,13 +16,12 @@ use metasrv_tls::{DeferredClose, Dialer};
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};
 
-use super::flags::{ClientFlags, Reader};
-use super::options::METASRV;
-use super::secure::Secure;
-use super::service::VALUE_BYTES;
-use super::{Failure, NOT_FOUND, USAGE};
+use super::exit::{CommandFailure, EXIT_NOT_FOUND, EXIT_USAGE};
+use super::flags::{ClientFlags, METASRV_PORT, Reader};
+use super::service::MAX_VALUE_BYTES;
+use super::tls::DatanodeTls;
 
-/// The replica that is asked if none is given.
+/// Address of the metasrv replica to use if `--metasrv` is not set.
 const LOCAL_REPLICA: &str = "127.0.0.1:3002";
 
 /// A key on the command line.
@@ -40,14 +40,14 @@ fn parse_timeout(text: &str) -> Result<Duration, String> {
 }
 
 #[derive(Args)]
-struct Target {
-    /// The keyspace
+struct KeyspaceFlags {
+    /// Name of the keyspace
     #[arg(long, short, value_name = "NAME")]
     keyspace: String,
     /// The time limit of each request, including its retries
     #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = parse_timeout)]
     timeout: Duration,
-    /// Connect to datanodes without TLS, also if metasrv needs it
+    /// Connect to datanodes without TLS, even if metasrv requires it
     #[arg(long)]
     plain_datanodes: bool,
     #[command(flatten)]
@@ -60,11 +60,11 @@ pub struct PutOptions {
     /// The key: text, or 0x and hexadecimal digits
     #[arg(value_parser = parse_key)]
     key: Key,
-    /// The value, as it is; - reads it from standard input
+    /// The value, stored verbatim; - reads it from standard input
     #[arg(allow_negative_numbers = true)]
     value: String,
     #[command(flatten)]
-    target: Target,
+    target: KeyspaceFlags,
 }
 
 /// The arguments of `datanode get`.
@@ -77,7 +77,7 @@ pub struct GetOptions {
     #[arg(long)]
     raw: bool,
     #[command(flatten)]
-    target: Target,
+    target: KeyspaceFlags,
 }
 
 /// The arguments of `datanode delete`.
@@ -87,35 +87,35 @@ pub struct DeleteOptions {
     #[arg(value_parser = parse_key)]
     key: Key,
     #[command(flatten)]
-    target: Target,
+    target: KeyspaceFlags,
 }
 
 /// The arguments of `datanode scan`.
 #[derive(Args)]
 pub struct ScanOptions {
-    /// The first key
+    /// Start at this key
     #[arg(long, value_name = "KEY", value_parser = parse_key)]
     start: Option<Key>,
     /// Stop before this key
     #[arg(long, value_name = "KEY", value_parser = parse_key)]
     end: Option<Key>,
-    /// Print only keys that start with this
+    /// Print only keys with this prefix
     #[arg(long, value_name = "KEY", value_parser = parse_key)]
     prefix: Option<Key>,
     /// Stop after this many keys [default: all]
     #[arg(long, value_name = "N", value_parser = value::number::<usize>)]
     limit: Option<usize>,
     #[command(flatten)]
-    target: Target,
+    target: KeyspaceFlags,
 }
 
-/// Returns the failure for a wrong command line.
-pub(crate) fn usage(problems: &[String]) -> Failure {
-    Failure { code: USAGE, why: problems.join("\nerror: ") }
+/// Returns the usage error that lists `problems`.
+pub(crate) fn usage_error(problems: &[String]) -> CommandFailure {
+    CommandFailure { code: EXIT_USAGE, why: problems.join("\nerror: ") }
 }
 
 /// Writes to standard output. Returns `false` if the reader has closed it, as `head` does.
-pub(crate) fn print(bytes: &[u8]) -> Result<bool, Failure> {
+pub(crate) fn print(bytes: &[u8]) -> Result<bool, CommandFailure> {
     let mut stdout = std::io::stdout().lock();
     match stdout.write_all(bytes).and_then(|()| stdout.flush()) {
         Ok(()) => Ok(true),
@@ -125,12 +125,14 @@ pub(crate) fn print(bytes: &[u8]) -> Result<bool, Failure> {
 }
 
 /// Builds a client of metasrv from flags and `DATANODE_` variables.
-pub(crate) fn connect(flags: &ClientFlags) -> Result<MetaClient, Failure> {
+pub(crate) fn connect(flags: &ClientFlags) -> Result<MetaClient, CommandFailure> {
     let mut reader = Reader::new(&flags.0, std::env::vars_os());
-    let replicas = reader.get("metasrv", |text| address::each_to_connect_to(text, METASRV, parse_address));
-    let (cluster_id, secure) = (reader.get("cluster-id", value::number), Secure::of(&mut reader, None));
+    let replicas =
+        reader.get("metasrv", |text| address::each_to_connect_to(text, METASRV_PORT, parse_address));
+    let (cluster_id, secure) =
+        (reader.get("cluster-id", value::number), DatanodeTls::read(&mut reader, None));
     if !reader.problems.is_empty() {
-        return Err(usage(&reader.problems));
+        return Err(usage_error(&reader.problems));
     }
     let replicas = replicas.unwrap_or_else(|| vec![LOCAL_REPLICA.to_owned()]);
     let mut config = MetaClientConfig::new(replicas, Role::Frontend, rand::random_range(1..=u64::MAX));
@@ -138,7 +140,7 @@ pub(crate) fn connect(flags: &ClientFlags) -> Result<MetaClient, Failure> {
     Ok(MetaClient::try_new(config).map_err(|error| error.to_string())?)
 }
 
-/// A router, and the means to reach the datanodes that it names.
+/// A client for one keyspace: its router, and the dialer for its datanodes.
 struct Keyspace {
     router: Router,
     dialer: Dialer,
@@ -146,14 +148,14 @@ struct Keyspace {
 }
 
 impl Keyspace {
-    async fn open(target: &Target) -> Result<Keyspace, Failure> {
+    async fn open(target: &KeyspaceFlags) -> Result<Keyspace, CommandFailure> {
         let client = connect(&target.flags)?;
         let router =
             client.keyspace(&target.keyspace, target.timeout).await.map_err(|error| match error {
                 ClientError::NotFound(_) => {
                     let name = &target.keyspace;
-                    Failure {
-                        code: NOT_FOUND,
+                    CommandFailure {
+                        code: EXIT_NOT_FOUND,
                         why: format!(
                             "keyspace {name} does not exist. Create it: metactl keyspace create {name} --hash"
                         ),
@@ -162,13 +164,14 @@ impl Keyspace {
                 ClientError::NobodyReachable { .. } => {
                     format!("{error}. Set --metasrv to the address of a replica").into()
                 }
-                error => Failure::from(error.to_string()),
+                error => CommandFailure::from(error.to_string()),
             })?;
         let tls = client.config().tls.clone().filter(|_| !target.plain_datanodes);
         Ok(Keyspace { router, dialer: Dialer::default().secured(tls), timeout: target.timeout })
     }
 
-    /// A failure to connect counts as a refusal: nothing was sent, so the router may try again.
+    /// Connects to the route's datanode. A connection failure is returned as a refusal, so that the router
+    /// retries: nothing was sent.
     async fn datanode(&self, route: &Route) -> Result<KeyValueClient<Channel>, Status> {
         let unreachable = |error: &dyn std::error::Error| {
             let cause = std::iter::successors(Some(error), |error| (*error).source()).last().unwrap_or(error);
@@ -183,7 +186,7 @@ impl Keyspace {
         channel.map(KeyValueClient::new).map_err(|error| unreachable(&error))
     }
 
-    fn failure(&self, key: &[u8], error: &CallError) -> Failure {
+    fn failure(&self, key: &[u8], error: &CallError) -> CommandFailure {
         match self.router.locate(key) {
             Some(route) if matches!(error, CallError::TimedOut { .. }) => {
                 format!("{error}. See: metactl why region {}", route.region_id).into()
@@ -192,8 +195,9 @@ impl Keyspace {
         }
     }
 
-    /// Routes a put or a delete. It is not repeated after an unknown outcome, because it could overwrite a newer value.
-    async fn write<T, F>(&self, key: &[u8], send: impl FnMut(Route) -> F) -> Result<(), Failure>
+    /// Routes a put or a delete. The request is not retried after an unknown outcome, because it could
+    /// overwrite a newer value.
+    async fn write<T, F>(&self, key: &[u8], send: impl FnMut(Route) -> F) -> Result<(), CommandFailure>
     where
         F: Future<Output = Result<T, Status>>,
     {
@@ -207,16 +211,16 @@ impl Keyspace {
     }
 }
 
-/// Sets a key.
-pub(crate) async fn put(options: PutOptions) -> Result<(), Failure> {
+/// Runs `datanode put`, which sets the value of a key.
+pub(crate) async fn put(options: PutOptions) -> Result<(), CommandFailure> {
     let (Key(key), mut value) = (&options.key, options.value.into_bytes());
     if value == b"-" {
         value.clear();
-        let read = std::io::stdin().lock().take(VALUE_BYTES as u64 + 1).read_to_end(&mut value);
+        let read = std::io::stdin().lock().take(MAX_VALUE_BYTES as u64 + 1).read_to_end(&mut value);
         read.map_err(|error| format!("cannot read standard input: {error}"))?;
     }
-    if value.len() > VALUE_BYTES {
-        return Err(usage(&[format!("the value has more than {VALUE_BYTES} bytes")]));
+    if value.len() > MAX_VALUE_BYTES {
+        return Err(usage_error(&[format!("the value has more than {MAX_VALUE_BYTES} bytes")]));
     }
     let keyspace = Keyspace::open(&options.target).await?;
     let send = async |route: Route| {
@@ -226,8 +230,8 @@ pub(crate) async fn put(options: PutOptions) -> Result<(), Failure> {
     keyspace.write(key, send).await
 }
 
-/// Removes a key.
-pub(crate) async fn delete(options: DeleteOptions) -> Result<(), Failure> {
+/// Runs `datanode delete`, which removes a key.
+pub(crate) async fn delete(options: DeleteOptions) -> Result<(), CommandFailure> {
     let (Key(key), keyspace) = (&options.key, Keyspace::open(&options.target).await?);
     let send = async |route: Route| {
         keyspace
@@ -240,7 +244,7 @@ pub(crate) async fn delete(options: DeleteOptions) -> Result<(), Failure> {
 }
 
 /// Prints the value of a key.
-pub(crate) async fn get(options: GetOptions) -> Result<(), Failure> {
+pub(crate) async fn get(options: GetOptions) -> Result<(), CommandFailure> {
     let (Key(key), keyspace) = (&options.key, Keyspace::open(&options.target).await?);
     let send = async |route: Route| {
         let request = GetRequest { region_id: route.region_id, key: key.clone(), max_age_ms: None };
@@ -248,8 +252,8 @@ pub(crate) async fn get(options: GetOptions) -> Result<(), Failure> {
     };
     let answer = keyspace.router.call_idempotent(key, keyspace.timeout, send).await;
     let Some(mut value) = answer.map_err(|error| keyspace.failure(key, &error))?.into_inner().value else {
-        return Err(Failure {
-            code: NOT_FOUND,
+        return Err(CommandFailure {
+            code: EXIT_NOT_FOUND,
             why: format!("keyspace {} has no key {}", keyspace.router.name(), printable(key)),
         });
     };
@@ -258,11 +262,11 @@ pub(crate) async fn get(options: GetOptions) -> Result<(), Failure> {
 }
 
 /// Prints one line for each pair. Splits and merges during the scan neither hide nor repeat a key.
-pub(crate) async fn scan(options: ScanOptions) -> Result<(), Failure> {
+pub(crate) async fn scan(options: ScanOptions) -> Result<(), CommandFailure> {
     let keyspace = Keyspace::open(&options.target).await?;
-    let wanted = wanted_keys(&options);
+    let wanted = selected_keys(&options);
     let Some(all) = keyspace.router.scan(b"", b"").rest().cloned() else { return Ok(()) };
-    // A hash keyspace has no order of keys, so all of it is read and filtered.
+    // A hash keyspace is not in key order, so scan all of it and filter the keys.
     let first = if all.hashed {
         all
     } else {
@@ -306,7 +310,7 @@ async fn read_page(
     range: &KeyRange,
     cursor: &[u8],
     limit: u32,
-) -> Result<Option<ScanResponse>, Failure> {
+) -> Result<Option<ScanResponse>, CommandFailure> {
     let send = async |route: Route, _| {
         let request =
             ScanRequest { region_id: route.region_id, start: cursor.to_vec(), limit, max_age_ms: None };
@@ -321,7 +325,7 @@ async fn read_page(
 }
 
 /// Returns the keys that `--start`, `--end` and `--prefix` select.
-fn wanted_keys(options: &ScanOptions) -> KeyRange {
+fn selected_keys(options: &ScanOptions) -> KeyRange {
     let [start, end, prefix] =
         [&options.start, &options.end, &options.prefix].map(|key| key.clone().unwrap_or_default().0);
     let mut after_prefix = prefix.clone();
@@ -331,7 +335,8 @@ fn wanted_keys(options: &ScanOptions) -> KeyRange {
     KeyRange { start: start.max(prefix), end, ..KeyRange::default() }
 }
 
-/// Returns text as it is, and anything else in hexadecimal. A printed key can be typed back.
+/// Formats bytes as text if they are printable, and in hexadecimal otherwise. The result parses back to the
+/// same key.
 fn printable(bytes: &[u8]) -> String {
     match std::str::from_utf8(bytes) {
         Ok(text) if !text.starts_with("0x") && !text.chars().any(char::is_control) => text.to_owned(),

@@ -1,4 +1,4 @@
-//! What a region holds: its pairs, in memory and in the order of keys.
+//! The in-memory content of a region: its key-value pairs in key order.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -6,46 +6,47 @@ use std::collections::BTreeMap;
 use datanode::{KeyRange, RegionPart};
 use metasrv_core::guard::{self, Rule};
 
-use super::record::{Put, Taking};
+use super::record::{Put, TakeOverHeader};
 
-/// Pairs of one scan, and their bytes.
-const SCAN: (usize, usize) = (1_000, 1 << 20);
+/// Maximum number of pairs in one scan page, and the size in bytes at which a page ends.
+const SCAN_LIMITS: (usize, usize) = (1_000, 1 << 20);
 
-/// Keys with their values, in the order of keys.
+/// Key-value pairs in key order.
 pub type Pairs = Vec<(Vec<u8>, Vec<u8>)>;
 
-/// See the module.
+/// A region's key-value pairs, key range and completed take-overs.
 #[derive(Default, Debug)]
-pub struct Content {
+pub struct RegionContent {
     pairs: BTreeMap<Vec<u8>, Vec<u8>>,
-    /// The region's keys. Pairs outside of them belong to another region, and may still have to be given to it.
+    /// The key range that the region owns. Pairs outside it belong to another region, which may still have to
+    /// copy them.
     range: Option<KeyRange>,
-    /// Of the pairs within.
+    /// Total size of the keys and values inside `range`.
     bytes: u64,
     /// The completed take-overs, each with the epoch under which this region wrote it.
     taken: Vec<RegionPart>,
 }
 
-/// A part of a region, in the order of keys.
+/// One page of a scan.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Scanned {
-    /// The pairs.
+pub struct ScannedPage {
+    /// The page's pairs in key order.
     pub pairs: Pairs,
-    /// There are more after them.
+    /// Whether more pairs follow this page.
     pub more: bool,
 }
 
-impl Content {
+impl RegionContent {
     /// Applies a put. The frames of a take-over must be applied all together, or not at all.
     pub fn apply(&mut self, put: Put<'_>) {
-        if let Some(Taking { from, hashed, .. }) = put.taking {
+        if let Some(TakeOverHeader { from, hashed, .. }) = put.taking {
             let range = KeyRange { keyspace_id: 0, start: put.key.into(), end: put.value.into(), hashed };
             self.pairs.retain(|key, _| !range.has_key(key));
-            self.count();
+            self.recount_bytes();
             self.taken.push(RegionPart { from, epoch: put.epoch, range });
             return;
         }
-        let counts = self.has(&put.key);
+        let counts = self.owns_key(&put.key);
         if put.is_delete {
             let removed = self.pairs.remove(&*put.key).filter(|_| counts);
             self.bytes = self.bytes.saturating_sub(removed.map_or(0, |old| put.key.len() + old.len()) as u64);
@@ -73,7 +74,8 @@ impl Content {
         }
     }
 
-    /// Whether this take-over is complete. A mark from before the part's epoch belongs to an earlier take-over.
+    /// Returns whether the take-over of `part` is complete. An entry from before the part's epoch belongs to
+    /// an earlier take-over.
     pub fn has_taken(&self, part: &RegionPart) -> bool {
         let is_same = |mark: &RegionPart| {
             mark.epoch >= part.epoch
@@ -85,18 +87,18 @@ impl Content {
             .any(|mark| mark.from == part.from && (is_same(mark) || !guard::enabled(Rule::MarkNamesEpoch)))
     }
 
-    /// The region has these keys from now on.
+    /// Sets the key range that the region owns, and recomputes its size.
     pub fn set_range(&mut self, range: &KeyRange) {
         self.range = Some(range.clone());
-        self.count();
+        self.recount_bytes();
     }
 
-    /// All pairs in this range, whether they are the region's or not.
+    /// Returns copies of all pairs in `range`, including pairs outside the region's own range.
     pub fn part(&self, range: &KeyRange) -> Pairs {
         self.within(range).map(|(key, value)| (key.clone(), value.clone())).collect()
     }
 
-    /// The same, without a copy.
+    /// Iterates over all pairs in `range`, including pairs outside the region's own range.
     pub fn within(&self, range: &KeyRange) -> impl Iterator<Item = (&Vec<u8>, &Vec<u8>)> {
         self.pairs.iter().filter(|(key, _)| range.has_key(key))
     }
@@ -104,28 +106,29 @@ impl Content {
     /// Divides the pairs in `range` into two parts of equal size.
     pub fn halves(&self, range: &KeyRange) -> datanode::Halves {
         let sizes = self.pairs.iter().map(|(key, value)| (key.as_slice(), (key.len() + value.len()) as u64));
-        datanode::Halves::of(range, sizes)
+        datanode::Halves::from_sizes(range, sizes)
     }
 
-    fn has(&self, key: &[u8]) -> bool {
+    fn owns_key(&self, key: &[u8]) -> bool {
         self.range.as_ref().is_none_or(|range| range.has_key(key))
     }
 
-    fn count(&mut self) {
-        let own = self.pairs.iter().filter(|(key, _)| self.has(key));
+    fn recount_bytes(&mut self) {
+        let own = self.pairs.iter().filter(|(key, _)| self.owns_key(key));
         self.bytes = own.map(|(key, value)| (key.len() + value.len()) as u64).sum();
     }
 
-    /// One value.
+    /// Returns the value of `key`.
     pub fn get(&self, key: &[u8]) -> Option<Vec<u8>> {
         self.pairs.get(key).cloned()
     }
 
-    /// Pairs in this range (`None`: in any) from `start` on, up to `limit` (0: as many as are allowed).
-    pub fn scan(&self, start: &[u8], limit: usize, range: Option<&KeyRange>) -> Scanned {
-        let (most_pairs, most_bytes) = SCAN;
+    /// Returns up to `limit` pairs from `start` on, restricted to `range` if given. A `limit` of 0 selects
+    /// the maximum page size.
+    pub fn scan(&self, start: &[u8], limit: usize, range: Option<&KeyRange>) -> ScannedPage {
+        let (most_pairs, most_bytes) = SCAN_LIMITS;
         let limit = if limit == 0 { most_pairs } else { limit.min(most_pairs) };
-        let mut scanned = Scanned { pairs: Vec::new(), more: false };
+        let mut scanned = ScannedPage { pairs: Vec::new(), more: false };
         let mut bytes = 0_usize;
         let first = range.filter(|range| !range.hashed).map_or(start, |range| start.max(&range.start));
         for (key, value) in self.pairs.range(first.to_vec()..) {
@@ -144,7 +147,7 @@ impl Content {
         scanned
     }
 
-    /// Bytes of keys and values.
+    /// Returns the total size of the keys and values in the region's range.
     pub fn bytes(&self) -> u64 {
         self.bytes
     }
@@ -158,7 +161,7 @@ mod tests {
 
     #[test]
     fn a_value_is_replaced_by_one_of_any_length() {
-        let mut content = Content::default();
+        let mut content = RegionContent::default();
         for value in ["one", "two", "three", "", "4"].map(str::as_bytes) {
             let key = b"key".into();
             content.apply(Put {

@@ -1,45 +1,46 @@
-//! Why a region did not do what was asked.
+//! Errors of regions that are stored in a directory.
 
 use std::io::{Error, ErrorKind};
 
 use datanode::{Epoch, NotWritable, RegionId};
 
-/// See the module.
+/// The reason why an operation on a region failed.
 #[derive(Debug, thiserror::Error)]
 pub enum KeyValueError {
-    /// The right to write was gone, or never there. Nothing was written.
+    /// This node holds no valid write lease for the region. Nothing was written.
     #[error(transparent)]
     NotWritable(#[from] NotWritable),
-    /// The region was claimed under another epoch since, or by another node. Nothing was written.
+    /// The region has been claimed under another epoch, or by another node. Nothing was written.
     #[error("the region's storage is at epoch {stored}, which is not {offered} of this node")]
     Fenced {
-        /// The storage's epoch.
+        /// Newest epoch claimed in the storage.
         stored: Epoch,
-        /// The writer's.
+        /// Epoch of the refused writer.
         offered: Epoch,
     },
-    /// The right ended while the storage was at work.
+    /// The lease ended, or the epoch could not be confirmed, during the write. The outcome is unknown.
     #[error("the right to write ended while the storage was at work: whether it was written is unknown")]
     Unknown,
-    /// Another node is about to lead the region: what it will have is not certain yet.
+    /// Another node has claimed the region but not sealed its segment, so the region's content is not final
+    /// yet.
     #[error("another node is about to lead the region: read it there, or here again in a moment")]
     BetweenLeaders,
-    /// There is no room for it. Nothing was written.
+    /// The disk is full. Nothing was written.
     #[error(
         "the disk of the region's storage is full: nothing was written. Free some space, and the region takes puts again ({0})"
     )]
     Full(String),
-    /// It was led before, and what was written then is not all there.
+    /// The region has had a leader before, and some of its data is missing or damaged.
     #[error(
         "files of region {region} are missing or damaged: {why}. Restore {folder} from a backup, and the region opens by itself; or go on \
          with what is left of it: metactl region accept-loss {region}"
     )]
     Missing {
-        /// The region.
+        /// Id of the damaged region.
         region: RegionId,
-        /// Its folder.
+        /// Path of the region's folder.
         folder: String,
-        /// The missing or damaged file.
+        /// Description of the missing or damaged file.
         why: String,
     },
     /// The region cannot finish a split or merge, because files of the source are missing.
@@ -48,13 +49,13 @@ pub enum KeyValueError {
          the region opens by itself; or go on with what is left: metactl region accept-loss {region}"
     )]
     SourceMissing {
-        /// The region that takes over.
+        /// Id of the region that takes over the keys.
         region: RegionId,
-        /// The source.
+        /// Id of the source region, whose files are missing.
         from: RegionId,
-        /// The source's folder.
+        /// Path of the source region's folder.
         folder: String,
-        /// The missing or damaged file.
+        /// Description of the missing or damaged file.
         why: String,
     },
     /// The copy of a split or merge does not fit on the disk. Nothing was written.
@@ -63,33 +64,33 @@ pub enum KeyValueError {
          space, or enlarge the file system"
     )]
     NoRoomForCopy {
-        /// The source.
+        /// Id of the region whose keys would be copied.
         from: RegionId,
-        /// The size of the copy.
+        /// Size of the copy in bytes.
         bytes: u64,
-        /// The bytes that must stay free.
+        /// Bytes that must stay free after the copy.
         reserve: u64,
-        /// The bytes that are free.
+        /// Free bytes on the file system.
         free: u64,
-        /// The shared directory.
+        /// Path of the shared directory.
         path: String,
     },
-    /// The files do not work.
+    /// An I/O operation on the region's files failed.
     #[error("the region's files: {0}")]
     Storage(String),
 }
 
-/// Files that do not work.
-pub fn storage(error: impl std::fmt::Display) -> KeyValueError {
+/// Wraps an I/O failure in [`KeyValueError::Storage`].
+pub fn storage_error(error: impl std::fmt::Display) -> KeyValueError {
     KeyValueError::Storage(error.to_string())
 }
 
-/// There is no room for what was written.
-pub fn is_full(error: &Error) -> bool {
+/// Returns whether the error means a full disk or an exceeded quota.
+pub fn is_disk_full(error: &Error) -> bool {
     matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded)
 }
 
-/// What is there cannot be what was written.
-pub fn is_lost(error: &Error) -> bool {
+/// Returns whether the error means that a file is missing, damaged or truncated.
+pub fn is_data_loss(error: &Error) -> bool {
     matches!(error.kind(), ErrorKind::NotFound | ErrorKind::InvalidData | ErrorKind::UnexpectedEof)
 }

@@ -1,10 +1,14 @@
-//! What the reference datanode can be told: flags, variables and help texts come from this list.
+//! The table of the reference datanode's settings, from which its flags, environment variables and help texts
+//! are generated.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 
 use clap::{ArgMatches, Command};
 use metasrv_settings::{Environment, Problem, Program, Setting, Settings, Source, setting};
+
+/// Default gRPC port of metasrv, which error messages suggest.
+pub const METASRV_PORT: u16 = 3002;
 
 /// The settings of `datanode run`.
 const SETTINGS: &[Setting] = &[
@@ -112,11 +116,11 @@ const SETTINGS: &[Setting] = &[
 
 const PROGRAM: Program = Program { prefix: "DATANODE", settings: SETTINGS, others: &[] };
 
-/// What `datanode health` needs to know: where to ask, and how hands are shaken there.
-const OF_PROBES: [&str; 6] =
+/// The settings that `datanode health` needs: the datanode's addresses and TLS files.
+const PROBE_SETTINGS: [&str; 6] =
     ["grpc-addr", "advertise-addr", "tls-ca", "tls-certificate", "tls-key", "tls-clients"];
 
-/// What was said on the command line, not looked at yet.
+/// Unvalidated command-line values, by setting name.
 #[derive(Clone, Default, Debug)]
 pub struct Flags(BTreeMap<&'static str, String>);
 
@@ -132,7 +136,7 @@ impl clap::Args for Flags {
 
 impl clap::FromArgMatches for Flags {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Flags, clap::Error> {
-        Ok(Flags(PROGRAM.said(matches)))
+        Ok(Flags(PROGRAM.flag_values(matches)))
     }
 
     fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
@@ -141,7 +145,7 @@ impl clap::FromArgMatches for Flags {
     }
 }
 
-/// Defines a set of flags with some of the settings.
+/// Defines a clap argument group with a subset of the settings.
 macro_rules! some_flags {
     ($(#[$attribute:meta])* $name:ident, $names:expr) => {
         $(#[$attribute])*
@@ -171,8 +175,8 @@ macro_rules! some_flags {
 }
 
 some_flags! {
-    /// The flags of a probe.
-    ProbeFlags, OF_PROBES
+    /// The settings that `datanode health` accepts.
+    ProbeFlags, PROBE_SETTINGS
 }
 
 some_flags! {
@@ -186,39 +190,40 @@ some_flags! {
     BucketFlags, ["storage", "storage-endpoint", "storage-region"]
 }
 
-/// Takes values one by one, and collects what is wrong with them.
+/// Parses settings one by one, and collects their errors and warnings.
 pub struct Reader {
     settings: Settings,
-    /// What keeps the datanode from starting.
+    /// Errors that prevent the datanode from starting.
     pub problems: Vec<String>,
-    /// What works, or may work, and is probably not what was meant.
+    /// Warnings about settings that are accepted but probably unintended.
     pub warnings: Vec<String>,
 }
 
 impl Reader {
-    /// Of the command line and these variables.
+    /// Creates a reader over the flags and environment variables. Flags take precedence.
     pub fn new(flags: &Flags, environment: impl IntoIterator<Item = (OsString, OsString)>) -> Reader {
         let environment = Environment::read(&PROGRAM, environment);
-        let mut settings = Settings::of(&PROGRAM);
+        let mut settings = Settings::with_defaults(&PROGRAM);
         settings.overlay(&PROGRAM, &environment, &flags.0);
         let said = |problems: &[Problem]| problems.iter().map(Problem::to_string).collect::<Vec<_>>();
         let warnings = [said(&environment.misspelt), said(&environment.ignored)].concat();
         Reader { settings, problems: said(&environment.unreadable), warnings }
     }
 
-    /// The value of a setting that was given, or has a default.
+    /// Parses a setting's value or default with `read`. Returns `None` if there is neither, or after
+    /// recording a parse error.
     pub fn get<T>(&mut self, name: &str, read: impl FnOnce(&str) -> Result<T, String>) -> Option<T> {
         let read = read(self.settings.text(name)?);
-        read.map_err(|rule| self.wrong(name, &rule)).ok()
+        read.map_err(|rule| self.report_problem(name, &rule)).ok()
     }
 
-    /// The text of a setting.
+    /// Returns the unparsed value or default of a setting.
     pub fn text(&self, name: &str) -> Option<String> {
         self.settings.text(name).map(str::to_owned)
     }
 
-    /// The value of a setting that has to be given.
-    pub fn must<T>(&mut self, name: &str, read: impl FnOnce(&str) -> Result<T, String>) -> Option<T> {
+    /// Like [`Reader::get`], but also records an error if the setting is missing.
+    pub fn require<T>(&mut self, name: &str, read: impl FnOnce(&str) -> Result<T, String>) -> Option<T> {
         if self.settings.text(name).is_none() {
             self.problems
                 .push(format!("--{name}: must be set, or {} in the environment", PROGRAM.variable(name)));
@@ -226,23 +231,23 @@ impl Reader {
         self.get(name, read)
     }
 
-    /// Whether a flag or a variable has set this setting.
+    /// Returns whether a flag or an environment variable has set the setting `name`.
     #[cfg(feature = "object")]
     pub fn is_given(&self, name: &str) -> bool {
         self.settings.get(name).is_some_and(|value| !matches!(value.source, Source::Default))
     }
 
-    /// A value cannot be used.
-    pub fn wrong(&mut self, name: &str, rule: &str) {
-        self.problems.push(self.of(name, rule));
+    /// Records an error: the setting `name` violates `rule`.
+    pub fn report_problem(&mut self, name: &str, rule: &str) {
+        self.problems.push(self.format_problem(name, rule));
     }
 
-    /// A value is probably not meant.
-    pub fn doubtful(&mut self, name: &str, rule: &str) {
-        self.warnings.push(self.of(name, rule));
+    /// Records a warning about the setting `name`.
+    pub fn report_warning(&mut self, name: &str, rule: &str) {
+        self.warnings.push(self.format_problem(name, rule));
     }
 
-    fn of(&self, name: &str, rule: &str) -> String {
+    fn format_problem(&self, name: &str, rule: &str) -> String {
         match self.settings.get(name).map(|value| &value.source) {
             None | Some(Source::Default) => format!("--{name}: {rule}"),
             Some(_) => format!("--{}: {rule}", self.settings.subject(name)),

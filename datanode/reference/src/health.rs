@@ -1,9 +1,11 @@
-//! `datanode health`: asks the datanode on this machine, as an image's health check does that has no shell.
+//! `datanode health`: probes the datanode on this machine, for health checks in images without a shell.
 //!
-//! The question is the standard one of gRPC, so a probe that speaks it can ask the same without this command. Whether
-//! regions may be written to does not decide: that is their leases' business, and restarting a node gives it none. `-v` says it.
+//! The probe is the standard gRPC health check, so any gRPC prober can replace this command. The result does
+//! not depend on whether regions are writable, because a restart gives a node no lease. `-v` prints the
+//! number of writable regions.
 //!
-//! An outage of the bucket makes the answer no. A restart does not cure that either, so a liveness probe passes `--live`.
+//! The probe fails during an outage of the bucket. A restart does not fix that either, so a liveness probe
+//! should pass `--live`.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Duration;
@@ -19,31 +21,32 @@ use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_client::HealthClient;
 
 use super::flags::{ProbeFlags, Reader};
-use super::secure::Secure;
+use super::tls::DatanodeTls;
 
-/// What to ask, and how long to wait.
+/// The flags of `datanode health`.
 #[derive(Args)]
 pub struct HealthOptions {
-    /// How long to wait for the answer
+    /// How long to wait for the response
     #[arg(long, value_name = "DURATION", default_value = "2s", value_parser = value::duration)]
     timeout: Duration,
-    /// Say also how many regions are open, and which are written to without a lease because metasrv does not answer
+    /// Also print how many regions are open, and which take writes without a lease because metasrv is
+    /// unreachable
     #[arg(long, short)]
     verbose: bool,
-    /// Succeed also during an outage of the bucket, for a probe that restarts the datanode
+    /// Succeed even during an outage of the bucket, for a probe that restarts the datanode
     #[arg(long)]
     live: bool,
     #[command(flatten)]
     flags: ProbeFlags,
 }
 
-/// Asks once. Says what there is to be printed.
+/// Probes the datanode once. Returns the text to print, which is empty without `--verbose`.
 ///
 /// # Errors
-/// Why the answer is not yes.
-pub async fn ask(options: &HealthOptions) -> Result<String, String> {
-    let (grpc_addr, dialer) = place(options)?;
-    let addr = here(grpc_addr);
+/// The reason why the datanode is unhealthy or unreachable.
+pub async fn probe(options: &HealthOptions) -> Result<String, String> {
+    let (grpc_addr, dialer) = read_target(options)?;
+    let addr = local_address(grpc_addr);
     let because = |why: String| format!("{addr}: {why}; does the datanode run, and is this its --grpc-addr?");
     let answer = async {
         let endpoint = Endpoint::from_shared(format!("{}://{addr}", dialer.scheme()));
@@ -51,7 +54,7 @@ pub async fn ask(options: &HealthOptions) -> Result<String, String> {
         let channel = dialer
             .connected(&endpoint, &DeferredClose::default())
             .await
-            .map_err(|error| innermost(&error))?;
+            .map_err(|error| root_cause(&error))?;
         let request = HealthCheckRequest { service: String::new() };
         let answer = HealthClient::new(channel.clone()).check(request).await;
         let health = answer.map_err(|status| status.message().to_owned())?.into_inner().status();
@@ -60,7 +63,7 @@ pub async fn ask(options: &HealthOptions) -> Result<String, String> {
         }
         match KeyValueClient::new(channel).status(DatanodeStatusRequest {}).await {
             Ok(status) => Ok((health, status.into_inner())),
-            // The first release does not have this call.
+            // Datanodes of the first release do not implement `Status`.
             Err(_) if !options.verbose => Ok((health, DatanodeStatusResponse::default())),
             Err(status) => Err(format!("it does not say more: {}", status.message())),
         }
@@ -78,7 +81,7 @@ pub async fn ask(options: &HealthOptions) -> Result<String, String> {
     }
 }
 
-/// What `--verbose` says.
+/// Formats the output of `--verbose`.
 fn describe(status: &DatanodeStatusResponse) -> String {
     let DatanodeStatusResponse { node_id, open_regions, writable_regions, .. } = status;
     let mut text =
@@ -102,11 +105,12 @@ fn count(named: &[String]) -> u64 {
     u64::try_from(named.len()).unwrap_or(u64::MAX)
 }
 
-/// Where it listens, and how hands are shaken there, by the datanode's own settings: its certificate has the name that others use.
-fn place(options: &HealthOptions) -> Result<(SocketAddr, Dialer), String> {
+/// Returns the datanode's listen address and a dialer for it, from the datanode's own settings. TLS expects
+/// the advertised host name, because the certificate is issued for that.
+fn read_target(options: &HealthOptions) -> Result<(SocketAddr, Dialer), String> {
     let mut reader = Reader::new(&options.flags.0, std::env::vars_os());
     let grpc_addr = reader.get("grpc-addr", |text| address::to_listen_on(text, 4001));
-    let secure = Secure::of(&mut reader, None);
+    let secure = DatanodeTls::read(&mut reader, None);
     let Some(grpc_addr) = grpc_addr.filter(|_| reader.problems.is_empty()) else {
         return Err(reader.problems.join("\n"));
     };
@@ -116,17 +120,17 @@ fn place(options: &HealthOptions) -> Result<(SocketAddr, Dialer), String> {
     Ok((grpc_addr, Dialer::default().secured(tls)))
 }
 
-/// Where a process on this machine reaches what listens on this address.
-fn here(addr: SocketAddr) -> SocketAddr {
+/// Returns the address at which a local process reaches a listener that is bound to `addr`.
+fn local_address(addr: SocketAddr) -> SocketAddr {
     let ip = match addr.ip() {
-        // Also for [::]: where IPv6 is switched off, as in many containers, there is no ::1.
+        // Use IPv4 loopback for [::] too, because many containers have IPv6 disabled and lack ::1.
         ip if ip.is_unspecified() => IpAddr::V4(Ipv4Addr::LOCALHOST),
         ip => ip,
     };
     SocketAddr::new(ip, addr.port())
 }
 
-fn innermost(error: &dyn std::error::Error) -> String {
+fn root_cause(error: &dyn std::error::Error) -> String {
     let mut error = error;
     while let Some(source) = error.source() {
         error = source;
@@ -140,7 +144,7 @@ mod tests {
 
     #[test]
     fn every_address_is_asked_by_way_of_loopback() {
-        let asked = |addr: &str| here(addr.parse().unwrap()).to_string();
+        let asked = |addr: &str| local_address(addr.parse().unwrap()).to_string();
         assert_eq!(asked("0.0.0.0:4001"), "127.0.0.1:4001");
         assert_eq!(asked("[::]:4001"), "127.0.0.1:4001");
         assert_eq!(asked("127.0.0.7:1"), "127.0.0.7:1");

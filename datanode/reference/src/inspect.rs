@@ -1,10 +1,13 @@
-//! `datanode inspect DIR`: what the regions' own files say about who wrote what, a second witness beside the leases.
+//! `datanode inspect DIR`: reports from the segment files which node wrote what, independently of the leases.
 //!
-//! It reads the shared directory and nothing else, also while datanodes write to it. One line of JSON for each segment,
-//! ordered by region and epoch: `region`, `epoch`, `node`, `sealed`, `previous` (the segment that it follows), `puts`,
-//! `counted` (those that are the region; `null`: the segment is in nobody's chain), and the positions `first` and `last` of
-//! its puts. It fails where a put is not of its segment's epoch and node, where positions are missing or stand twice,
-//! where the chain does not go from older epochs to newer ones, and where the newest segment under which a region was led is missing.
+//! The command reads only the shared directory, and may run while datanodes write. It prints one line of JSON
+//! per segment, ordered by region and epoch, with the fields `region`, `epoch`, `node`, `sealed`, `previous`
+//! (the preceding segment), `puts`, `counted` (the puts that belong to the region, or `null` if the segment
+//! is not in the chain), and the put positions `first` and `last`.
+//!
+//! The command fails if a put does not match its segment's epoch and node, if positions are missing or
+//! duplicated, if the epochs in the chain do not increase, or if the segment of the region's latest leader is
+//! missing.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{Error, ErrorKind, Result, Write};
@@ -13,30 +16,30 @@ use std::path::{Path, PathBuf};
 use clap::Args;
 use datanode::{Epoch, RegionId};
 
-use super::marker::{self, Marker};
+use super::marker::{self, EpochMarker};
 use super::record::Put;
-use super::segment::{Part, Segments};
+use super::segment::{SegmentPart, Segments};
 
-/// What `datanode inspect` is told.
+/// The arguments of `datanode inspect`.
 #[derive(Args, Debug)]
 pub struct InspectOptions {
-    /// The shared directory
+    /// The directory that stores the regions
     #[arg(value_name = "DIR")]
     shared: PathBuf,
 }
 
 #[cfg(test)]
 impl InspectOptions {
-    /// Of this directory.
-    pub fn of(shared: &Path) -> InspectOptions {
+    /// Returns options that inspect the directory `shared`.
+    pub fn new(shared: &Path) -> InspectOptions {
         InspectOptions { shared: shared.to_owned() }
     }
 }
 
-/// Describes every segment below the directory in `out`.
+/// Writes one line of JSON to `out` for each segment in the shared directory.
 ///
 /// # Errors
-/// The files cannot be read, or contradict themselves; what was described before that is in `out`.
+/// The files cannot be read, or are inconsistent. `out` keeps the lines written before the error.
 pub fn inspect(options: &InspectOptions, out: &mut impl Write) -> Result<()> {
     let named = |error: Error| Error::new(error.kind(), format!("{}: {error}", options.shared.display()));
     let mut regions = BTreeSet::new();
@@ -49,13 +52,13 @@ pub fn inspect(options: &InspectOptions, out: &mut impl Write) -> Result<()> {
 }
 
 fn inspect_region(shared: &Path, region: RegionId, out: &mut impl Write) -> Result<()> {
-    let segments = Segments::of(shared, region);
-    let led = Marker::of(shared, region).newest()?;
+    let segments = Segments::new(shared, region);
+    let led = EpochMarker::new(shared, region).newest()?;
     let parts = segments.parts(Epoch(u64::MAX))?;
-    let mut counted: BTreeMap<Epoch, Part> = parts.iter().map(|part| (part.epoch, *part)).collect();
+    let mut counted: BTreeMap<Epoch, SegmentPart> = parts.iter().map(|part| (part.epoch, *part)).collect();
     let mut position = 0;
     for epoch in segments.epochs()?.into_iter().rev() {
-        let beginning = segments.beginning(epoch)?;
+        let beginning = segments.read_head(epoch)?;
         let node = beginning.header.owner.node;
         let Some((seal, begin)) = beginning.seal else {
             writeln!(
@@ -65,10 +68,10 @@ fn inspect_region(shared: &Path, region: RegionId, out: &mut impl Write) -> Resu
             )?;
             continue;
         };
-        let whole = Part { epoch, begin, end: None, position: seal.position };
+        let whole = SegmentPart { epoch, begin, end: None, position: seal.position };
         let mut foreign = None;
-        let look = |put: Put<'_>| foreign = foreign.or((put.node != node).then_some(put.node));
-        let puts = segments.puts(&whole, begin, seal.position, look)?.count;
+        let check_node = |put: Put<'_>| foreign = foreign.or((put.node != node).then_some(put.node));
+        let puts = segments.read_puts(&whole, begin, seal.position, check_node)?.count;
         if let Some(foreign) = foreign {
             let why = format!("region {region}, epoch {epoch} of node {node}: a put of node {foreign}");
             return Err(Error::new(ErrorKind::InvalidData, why));
@@ -83,7 +86,7 @@ fn inspect_region(shared: &Path, region: RegionId, out: &mut impl Write) -> Resu
                 return Err(Error::new(ErrorKind::InvalidData, why));
             }
             Some(part) => {
-                let found = segments.puts(&part, begin, position, |_| ())?.count;
+                let found = segments.read_puts(&part, begin, position, |_| ())?.count;
                 position += found;
                 Some(usize::try_from(found).unwrap_or(usize::MAX))
             }
@@ -100,10 +103,11 @@ fn inspect_region(shared: &Path, region: RegionId, out: &mut impl Write) -> Resu
             number((puts > 0).then(|| seal.position + puts)),
         )?;
     }
-    // The marker was read before the segments: what it names was there.
+    // The marker was read before the segments, so the segment that it names must exist even if a datanode is
+    // running.
     let is_missing = |led: &Epoch| match led {
         Epoch(0) => parts.is_empty(),
-        led => !segments.beginning(*led).is_ok_and(|beginning| beginning.seal.is_some()),
+        led => !segments.read_head(*led).is_ok_and(|beginning| beginning.seal.is_some()),
     };
     match led.filter(is_missing) {
         None => Ok(()),
@@ -119,7 +123,7 @@ mod tests {
     use super::*;
     use crate::record::{Header, Owner, Record, Seal};
 
-    /// A segment with these puts, each by its node and position.
+    /// Writes a segment with the given `(node, position)` puts. Returns its length, or 0 if it has no seal.
     fn segment(segments: &Segments, epoch: u64, seal: Option<Seal>, puts: &[(u64, u64)]) -> u64 {
         let owner = Owner { node: epoch, directory: epoch };
         segments.claim(Header { region: RegionId(1), epoch: Epoch(epoch), owner }).unwrap();
@@ -143,27 +147,27 @@ mod tests {
         end
     }
 
-    fn said(place: &Path) -> (String, Result<()>) {
+    fn run_inspect(place: &Path) -> (String, Result<()>) {
         let mut out = Vec::new();
         let result = inspect(&InspectOptions { shared: place.to_owned() }, &mut out);
         (String::from_utf8(out).unwrap(), result)
     }
 
-    /// Goal: the witness sees what was counted, what was not, and what contradicts itself. Method: segments of a region
-    /// that was taken over twice, one claim that came to nothing; then a put of another node.
+    /// Checks the output for counted puts, a late put and an unsealed claim, and that a put from the wrong
+    /// node is an error.
     #[test]
     fn segments_are_described_and_contradictions_found() {
         let place = tempfile::tempdir().unwrap();
-        let segments = Segments::of(place.path(), RegionId(1));
+        let segments = Segments::new(place.path(), RegionId(1));
         let seal = |previous, counted, position| Seal { previous: Epoch(previous), counted, position };
         let counted = segment(&segments, 1, Some(seal(0, 0, 0)), &[(1, 1), (1, 2)]);
-        let mut late = segments.writable(Epoch(1), counted).unwrap();
+        let mut late = segments.open_writable(Epoch(1), counted).unwrap();
         let (key, value) = (b"k".into(), b"late".into());
         let put = Put { epoch: Epoch(1), node: 1, position: 3, key, value, taking: None, is_delete: false };
         late.write_all(&Record::Put(put).frame()).unwrap();
         segment(&segments, 2, None, &[]);
         segment(&segments, 3, Some(seal(1, counted, 2)), &[(3, 3)]);
-        let (text, result) = said(place.path());
+        let (text, result) = run_inspect(place.path());
         result.unwrap();
         let lines: Vec<_> = text.lines().collect();
         let expected = [
@@ -174,7 +178,7 @@ mod tests {
         assert_eq!(lines, expected);
 
         segment(&segments, 4, Some(seal(1, counted, 2)), &[(3, 3)]);
-        let error = said(place.path()).1.unwrap_err().to_string();
+        let error = run_inspect(place.path()).1.unwrap_err().to_string();
         assert!(error.contains("epoch 4 of node 4: a put of node 3"), "{error}");
     }
 }

@@ -1,35 +1,7 @@
-//! The reference datanode, `datanode run`: an embedder of the SDK like any other. Its regions are persistent key-value stores, in a
-//! directory or on a bucket, and a write is accepted only while the region's lease says so. This is how the world sees that leases mean something.
+//! The reference datanode, `datanode run`: a key-value store built on the SDK's public API.
 //!
-//! | file | what |
-//! | --- | --- |
-//! | `lib.rs` | the command line; build, run, drain |
-//! | `flags.rs`, `options.rs` | what can be set; checked as a whole |
-//! | `storage.rs` | the directory that the regions are in: its identity |
-//! | `record.rs` | what the regions' files are made of |
-//! | `segment.rs` | the files of one region: a segment for each epoch, claimed, then sealed |
-//! | `region.rs` | one region: a key-value store whose older writers are fenced; the argument why nothing is lost |
-//! | `region/reading.rs` | reading it from its segments, and noticing that some are missing |
-//! | `region/take_over.rs` | copying the pairs of a split or merge |
-//! | `region/last_listing.rs` | its newest epoch, without listing a directory that has not changed |
-//! | `content.rs`, `error.rs` | its pairs; why it does not do what is asked |
-//! | `marker.rs` | what tells a new region from one whose files are missing |
-//! | `range_log.rs`, `listing.rs` | the ranges that regions have had, and the list of stored regions |
-//! | `regions.rs` | all open regions, as the SDK's `RegionServer` |
-//! | `backend.rs` | what the service needs of a storage |
-//! | `bucket.rs`, `bucket/` | `--storage`: regions on a bucket, through the crate `datanode-object`; `datanode storage` |
-//! | `client.rs` | `datanode put`, `get`, `delete` and `scan` |
-//! | `logging.rs` | what is logged, and spans where they are exported |
-//! | `worker.rs` | `--supervised`: how the worker is started, and what it is told |
-//! | `health.rs` | a probe for images without a shell |
-//! | `inspect.rs` | what the regions' files say about who wrote what |
-//! | `write_intervals.rs` | a witness for tests: when was written, by whom |
-//! | `interception.rs` | hooks before file operations, for the interruption test |
-//! | `kept_rights.rs` | a node that breaks the rule, for a test of the tests |
-//! | `service.rs` | the gRPC service `KeyValue` |
-//! | `put_stream.rs` | the gRPC service `KeyValueStream`: many puts on one call |
-//! | `port.rs` | where they are served, plain or with TLS |
-//! | `secure.rs` | the flags of TLS |
+//! Each region is a persistent key-value store in a directory or on a bucket, and accepts writes only while
+//! its lease allows them. This file parses the command line, and starts, runs and drains the datanode.
 
 mod backend;
 #[cfg_attr(not(feature = "object"), path = "bucket/absent.rs")]
@@ -37,12 +9,13 @@ mod bucket;
 mod client;
 mod content;
 mod error;
+mod exit;
 mod flags;
 mod health;
 mod inspect;
 #[doc(hidden)]
 pub mod interception;
-mod kept_rights;
+mod io_hooks;
 mod listing;
 mod logging;
 mod marker;
@@ -53,15 +26,13 @@ mod range_log;
 mod record;
 mod region;
 mod regions;
-mod secure;
 mod segment;
 mod service;
+mod stale_guards;
 mod storage;
+mod tls;
 mod worker;
 mod write_intervals;
-
-#[cfg(test)]
-mod loss_tests;
 
 use std::io::Write as _;
 use std::path::PathBuf;
@@ -80,6 +51,7 @@ use tokio::sync::watch;
 use tonic_health::ServingStatus;
 
 use backend::Backend;
+use exit::{CommandFailure, EXIT_FAILURE, EXIT_SUPERSEDED, EXIT_USAGE};
 use health::HealthOptions;
 use inspect::InspectOptions;
 use options::{Options, Settings};
@@ -91,29 +63,18 @@ use storage::StorageDirectory;
 use worker::WorkerOptions;
 use write_intervals::WriteIntervals;
 
-/// The command line is wrong: EX_USAGE of sysexits.h. Nothing was started.
-const USAGE: u8 = 64;
+/// Time that in-flight requests get to finish during shutdown, after the regions have moved away.
+const REQUEST_DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// It did not work, or ended without being asked to.
-const FAILED: u8 = 1;
+/// Interval between checks for whether metasrv has sent its installation id.
+const INSTALLATION_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// A newer process with the same id took over: starting this one again would take it back, and so on for ever.
-const SUPERSEDED: u8 = 3;
+/// Number of blocking threads reserved for work other than region I/O.
+const SPARE_BLOCKING_THREADS: usize = 8;
 
-/// `datanode get` found no value, or the keyspace does not exist.
-const NOT_FOUND: u8 = 4;
-
-/// Requests that are under way when the regions have gone have so long.
-const REQUESTS_END: Duration = Duration::from_secs(1);
-
-/// Time between two looks whether metasrv has told its identity.
-const LOOK: Duration = Duration::from_millis(200);
-
-/// Threads for what may block and is no work of regions.
-const OTHERS: usize = 8;
-
-/// A thread that blocked is kept for so long: after a pause of some seconds as many puts come at once as before.
-const IDLE: Duration = Duration::from_secs(60);
+/// Time for which an idle blocking thread is kept. The same burst of puts usually returns after a pause of a
+/// few seconds.
+const THREAD_KEEP_ALIVE: Duration = Duration::from_secs(60);
 
 #[derive(Parser)]
 #[command(name = "datanode", version, about = "The reference datanode: regions that are key-value stores")]
@@ -139,37 +100,27 @@ enum Command {
     #[cfg(feature = "object")]
     #[command(subcommand)]
     Storage(bucket::StorageCommand),
-    /// Say what the files of all regions contain, and whether they are consistent
+    /// Describe the files of all regions, and check that they are consistent
     Inspect(InspectOptions),
-    /// Ask the datanode on this machine whether it serves: exit code 0 or 1
+    /// Check whether the datanode on this machine is serving: exit code 0 or 1
     Health(HealthOptions),
-    /// Print a script that completes commands and flags in a shell
+    /// Print a shell completion script
     Completions {
-        /// Which shell
+        /// The shell to generate completions for
         shell: clap_complete::Shell,
     },
-    /// What `run --supervised` starts
-    #[command(name = worker::WORKER, hide = true)]
+    /// Run the worker process of `run --supervised`
+    #[command(name = worker::WORKER_COMMAND, hide = true)]
     Worker(Box<WorkerOptions>),
 }
 
-/// Why it ended without being asked to.
-struct Failure {
-    code: u8,
-    why: String,
-}
-
-impl From<String> for Failure {
-    fn from(why: String) -> Failure {
-        Failure { code: FAILED, why }
-    }
-}
-
-/// Linux doubles the table of file descriptors when it is full. In a process with threads, every `open` then waits for tens of milliseconds:
-/// just when regions arrive. So it is grown once, at the start.
-fn make_room_for_files() {
+/// Grows the file descriptor table once, at startup.
+///
+/// Linux doubles the table when it is full. In a multithreaded process that stalls every `open` for tens of
+/// milliseconds, just when new regions arrive.
+fn grow_fd_table() {
     let allowed = rustix::process::getrlimit(rustix::process::Resource::Nofile).current.unwrap_or(u64::MAX);
-    // If this fails, the table grows later.
+    // On failure, the kernel grows the descriptor table on demand instead.
     let _ = rustix::io::fcntl_dupfd_cloexec(
         std::io::stderr(),
         i32::from(u16::try_from(allowed).unwrap_or(u16::MAX)) - 1,
@@ -178,15 +129,16 @@ fn make_room_for_files() {
 
 /// Runs the command that the process was started with.
 pub fn main() -> ExitCode {
-    // The allocator asks for pages of 2 MiB. Clearing one stalls a thread for milliseconds in a virtual machine, and many are needed just when
-    // regions arrive. A kernel without such pages refuses.
+    // Disable the 2 MiB pages that the allocator requests. In a virtual machine, zeroing one stalls a thread
+    // for milliseconds, and many are needed just when regions arrive. The call fails on a kernel without huge
+    // pages.
     let _ = rustix::thread::disable_transparent_huge_pages(true);
     let cli = match Cli::try_parse() {
         Ok(cli) => cli,
         Err(error) => {
-            // There is nobody left to tell if the terminal is gone.
+            // A failure to print cannot be reported anywhere.
             let _ = error.print();
-            return if error.use_stderr() { ExitCode::from(USAGE) } else { ExitCode::SUCCESS };
+            return if error.use_stderr() { ExitCode::from(EXIT_USAGE) } else { ExitCode::SUCCESS };
         }
     };
     let (options, incarnation) = match cli.command {
@@ -203,13 +155,13 @@ pub fn main() -> ExitCode {
         Command::Inspect(options) => {
             return match inspect::inspect(&options, &mut std::io::stdout().lock()) {
                 Ok(()) => ExitCode::SUCCESS,
-                Err(error) => failed(FAILED, &error.to_string()),
+                Err(error) => report_failure(EXIT_FAILURE, &error.to_string()),
             };
         }
         Command::Health(options) => {
             return run_command(async {
                 // A failed write to stdout is ignored, because the exit code reports the result.
-                let _ = std::io::stdout().write_all(health::ask(&options).await?.as_bytes());
+                let _ = std::io::stdout().write_all(health::probe(&options).await?.as_bytes());
                 Ok(())
             });
         }
@@ -220,9 +172,9 @@ pub fn main() -> ExitCode {
         #[cfg(feature = "object")]
         Command::Storage(command) => return run_command(command.run()),
         Command::Run(options) => (*options, None),
-        Command::Worker(worker) => match worker.tie() {
+        Command::Worker(worker) => match worker.tie_to_parent() {
             Ok(()) => (worker.options, Some(worker.incarnation)),
-            Err(error) => return failed(FAILED, &error),
+            Err(error) => return report_failure(EXIT_FAILURE, &error),
         },
     };
     let settings = match options.check() {
@@ -231,51 +183,51 @@ pub fn main() -> ExitCode {
             for problem in problems {
                 eprintln!("error: {problem}");
             }
-            return ExitCode::from(USAGE);
+            return ExitCode::from(EXIT_USAGE);
         }
     };
-    make_room_for_files();
+    grow_fd_table();
     let result = match settings.supervised && incarnation.is_none() {
-        true => begin_supervisor(settings),
-        false => begin(settings, incarnation).map(|()| 0),
+        true => run_supervisor(settings),
+        false => run_datanode(settings, incarnation).map(|()| 0),
     };
     match result {
         Ok(code) => ExitCode::from(code),
-        Err(Failure { code, why }) => failed(code, &why),
+        Err(CommandFailure { code, why }) => report_failure(code, &why),
     }
 }
 
-/// Runs a command other than `run` on one thread.
-fn run_command(command: impl Future<Output = Result<(), Failure>>) -> ExitCode {
+/// Runs a command other than `run` on a single-threaded runtime.
+fn run_command(command: impl Future<Output = Result<(), CommandFailure>>) -> ExitCode {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     match runtime.map_err(|error| error.to_string().into()).and_then(|runtime| runtime.block_on(command)) {
         Ok(()) => ExitCode::SUCCESS,
-        Err(Failure { code, why }) => failed(code, &why),
+        Err(CommandFailure { code, why }) => report_failure(code, &why),
     }
 }
 
-fn failed(code: u8, why: &str) -> ExitCode {
+fn report_failure(code: u8, why: &str) -> ExitCode {
     eprintln!("error: {why}");
     ExitCode::from(code)
 }
 
-fn begin_supervisor(settings: Settings) -> Result<u8, Failure> {
-    // One thread: see the module.
+fn run_supervisor(settings: Settings) -> Result<u8, CommandFailure> {
+    // The supervisor only waits for its worker and calls metasrv, so one thread is enough.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(|error| error.to_string())?;
-    // Its worker does what there is to be traced.
+    // The supervisor exports no spans, because the worker does all traced work.
     logging::start(&settings.log_level, None)?;
-    // What follows `run` is the worker's as well.
+    // The worker receives every argument that follows `run`.
     let arguments = std::env::args_os().skip(2).collect();
     Ok(runtime.block_on(worker::supervise(settings, arguments))?)
 }
 
-fn begin(settings: Settings, incarnation: Option<Incarnation>) -> Result<(), Failure> {
+fn run_datanode(settings: Settings, incarnation: Option<Incarnation>) -> Result<(), CommandFailure> {
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
-        // Names of replicas are looked up there too, also while the disk hangs.
-        .max_blocking_threads(regions::AT_WORK + regions::OPENING + OTHERS)
-        .thread_keep_alive(IDLE)
+        // DNS lookups of metasrv replicas also use this pool, and need a free thread while the disk hangs.
+        .max_blocking_threads(regions::MAX_IO_THREADS + regions::MAX_OPEN_THREADS + SPARE_BLOCKING_THREADS)
+        .thread_keep_alive(THREAD_KEEP_ALIVE)
         .build();
     let runtime = runtime.map_err(|error| error.to_string())?;
     let exporting = {
@@ -285,16 +237,16 @@ fn begin(settings: Settings, incarnation: Option<Incarnation>) -> Result<(), Fai
         exporting
     };
     let result = {
-        // At its end it sends what is left, by the runtime.
+        // Dropping the exporter flushes the remaining spans, which needs the runtime to be alive.
         let _exporting = exporting;
         runtime.block_on(run(settings, incarnation))
     };
-    // Whatever still blocks a thread has had its time.
+    // Do not wait for threads that are still blocked: the shutdown timeout has passed.
     runtime.shutdown_background();
     result
 }
 
-async fn run(settings: Settings, incarnation: Option<Incarnation>) -> Result<(), Failure> {
+async fn run(settings: Settings, incarnation: Option<Incarnation>) -> Result<(), CommandFailure> {
     let mut terminate = signal(SignalKind::terminate()).map_err(|error| error.to_string())?;
     let mut interrupt = signal(SignalKind::interrupt()).map_err(|error| error.to_string())?;
     let directory = DataDirectory::open(&settings.data).map_err(|error| format!("--data: {error}"))?;
@@ -332,11 +284,13 @@ async fn run(settings: Settings, incarnation: Option<Incarnation>) -> Result<(),
     let key_value = Arc::new(KeyValueService::new(node, regions, Arc::clone(task.keeper())));
     let streams = PutStreams::new(Arc::clone(&key_value), closed.clone());
     let router = port::builder()
-        .add_service(KeyValueServer::from_arc(key_value).max_decoding_message_size(service::MESSAGE_BYTES))
-        .add_service(KeyValueStreamServer::new(streams).max_decoding_message_size(service::MESSAGE_BYTES))
+        .add_service(
+            KeyValueServer::from_arc(key_value).max_decoding_message_size(service::MAX_MESSAGE_BYTES),
+        )
+        .add_service(KeyValueStreamServer::new(streams).max_decoding_message_size(service::MAX_MESSAGE_BYTES))
         .add_service(health_service)
-        .add_service(reflection()?);
-    let mut server = port::serve(router, listener, settings.port_tls, port::told(closed));
+        .add_service(reflection_service()?);
+    let mut server = port::serve(router, listener, settings.port_tls, port::wait_for_shutdown(closed));
     let remember = remember_installation(&client, &directory);
     tokio::pin!(remember);
     let mut remembered = false;
@@ -350,7 +304,7 @@ async fn run(settings: Settings, incarnation: Option<Incarnation>) -> Result<(),
                 TaskEnd::Stopped => Ok(()),
                 TaskEnd::Superseded(why) => {
                     let why = format!("this process is superseded: {why}");
-                    Err(Failure { code: SUPERSEDED, why })
+                    Err(CommandFailure { code: EXIT_SUPERSEDED, why })
                 }
                 TaskEnd::Failed(why) => Err(why.into()),
             },
@@ -363,7 +317,7 @@ async fn run(settings: Settings, incarnation: Option<Incarnation>) -> Result<(),
     };
     let ending = async {
         if ended.is_ok() {
-            let limit = settings.shutdown_timeout.saturating_sub(REQUESTS_END);
+            let limit = settings.shutdown_timeout.saturating_sub(REQUEST_DRAIN_TIMEOUT);
             tracing::info!(
                 ?limit,
                 "ending: regions move to other datanodes; a second signal ends it at once"
@@ -373,7 +327,7 @@ async fn run(settings: Settings, incarnation: Option<Incarnation>) -> Result<(),
             }
         }
         close.send_replace(true);
-        let _ = tokio::time::timeout(REQUESTS_END, &mut server).await;
+        let _ = tokio::time::timeout(REQUEST_DRAIN_TIMEOUT, &mut server).await;
     };
     tokio::select! {
         biased;
@@ -424,11 +378,12 @@ fn open_storage(shared: Option<PathBuf>, directory: &DataDirectory) -> Result<St
     Ok(storage)
 }
 
-/// Writes down which installation this node belongs to, once it was told: a later start refuses another one.
+/// Waits for metasrv's installation id and stores it in the data directory. Later starts refuse any other
+/// installation.
 async fn remember_installation(client: &MetaClient, directory: &DataDirectory) -> std::io::Result<()> {
     loop {
         match client.installation() {
-            0 => tokio::time::sleep(LOOK).await,
+            0 => tokio::time::sleep(INSTALLATION_POLL_INTERVAL).await,
             installation => return directory.remember(installation),
         }
     }
@@ -445,7 +400,7 @@ fn describe_this_process() -> NodeInfo {
     }
 }
 
-fn reflection() -> Result<
+fn reflection_service() -> Result<
     tonic_reflection::server::v1::ServerReflectionServer<impl tonic_reflection::server::v1::ServerReflection>,
     String,
 > {
@@ -454,4 +409,9 @@ fn reflection() -> Result<
         .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
         .build_v1()
         .map_err(|error| format!("our own descriptor does not decode: {error}"))
+}
+
+#[cfg(test)]
+mod tests {
+    mod loss;
 }

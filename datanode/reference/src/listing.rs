@@ -6,9 +6,9 @@ use std::path::Path;
 
 use datanode::{Epoch, KeyRange, RegionId, StoredRegion};
 
-use super::error::is_lost;
-use super::interception::before;
-use super::marker::{self, Marker};
+use super::error::is_data_loss;
+use super::io_hooks::before;
+use super::marker::{self, EpochMarker};
 use super::range_log::{self, RangeLog};
 use super::segment::Segments;
 
@@ -40,7 +40,7 @@ pub fn stored_regions(shared: &Path, after: RegionId, limit: usize) -> Result<Ve
 fn describe(shared: &Path, region: RegionId) -> Result<StoredRegion> {
     let newest =
         |ranges: &[(Epoch, KeyRange)]| ranges.iter().map(|(epoch, _)| *epoch).max().unwrap_or_default();
-    let (segments, log) = (Segments::of(shared, region), RangeLog::new(shared, region));
+    let (segments, log) = (Segments::new(shared, region), RangeLog::new(shared, region));
     let mut ranges = log.read()?;
     let epochs = segments.epochs()?;
     let written = newest_write(&segments, &epochs, newest(&ranges))?;
@@ -48,20 +48,21 @@ fn describe(shared: &Path, region: RegionId) -> Result<StoredRegion> {
         // An open may have recorded its range, and accepted a put, since the first read.
         ranges = log.read()?;
     }
-    let claimed = epochs.first().copied().max(Marker::of(shared, region).newest()?).unwrap_or_default();
+    let claimed = epochs.first().copied().max(EpochMarker::new(shared, region).newest()?).unwrap_or_default();
     let mut stored = StoredRegion::new(region, claimed.max(newest(&ranges)));
     stored.unrecorded_writes = written.is_some_and(|epoch| epoch > newest(&ranges));
     stored.ranges = ranges;
     Ok(stored)
 }
 
-/// Returns the newest epoch above `recorded` under which a client may have written. `epochs` has the newest first.
+/// Returns the newest epoch above `recorded` under which a client may have written. `epochs` has the newest
+/// first.
 fn newest_write(segments: &Segments, epochs: &[Epoch], recorded: Epoch) -> Result<Option<Epoch>> {
     for epoch in epochs.iter().copied().take_while(|epoch| *epoch > recorded) {
         // A damaged segment may have had writes.
         if segments
             .has_client_puts(epoch)
-            .or_else(|error| if is_lost(&error) { Ok(true) } else { Err(error) })?
+            .or_else(|error| if is_data_loss(&error) { Ok(true) } else { Err(error) })?
         {
             return Ok(Some(epoch));
         }

@@ -1,4 +1,4 @@
-//! Log lines, to stderr; and spans, where they are exported.
+//! Sets up logging to stderr, and the optional export of spans.
 
 use std::io::IsTerminal as _;
 
@@ -7,10 +7,11 @@ use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
 use tracing_subscriber::{EnvFilter, Layer as _};
 
-/// Begins. Within a runtime, where spans are exported; what is left of them is sent when the result is dropped.
+/// Installs the global subscriber. With `otlp`, this must run inside a runtime, and dropping the result
+/// flushes the remaining spans.
 ///
 /// # Errors
-/// The filter does not parse, or the collector's address is none.
+/// The filter does not parse, or the collector's address is invalid.
 pub fn start(level: &str, otlp: Option<&Export>) -> Result<Option<Exporting>, String> {
     let filter = EnvFilter::try_new(with_quiet_engine(&metasrv_settings::without_libraries(level)))
         .map_err(|error| format!("--log-level: {error}"))?;
@@ -32,8 +33,8 @@ pub fn start(level: &str, otlp: Option<&Export>) -> Result<Option<Exporting>, St
     Ok(exporting)
 }
 
-/// Silences the storage's libraries, unless a rule names them. They log every retry, and each ordinary failover as an error. The storage
-/// reports their failures itself.
+/// Silences the storage's libraries, unless a rule names them. They log every retry, and each ordinary
+/// failover as an error. The storage reports their failures itself.
 fn with_quiet_engine(filter: &str) -> String {
     let unnamed = ["slatedb", "object_store"].into_iter().filter(|library| !filter.contains(library));
     unnamed.fold(filter.to_owned(), |all, library| format!("{all},{library}=off"))

@@ -1,4 +1,4 @@
-//! The binary `datanode`: see `datanode_reference`.
+//! Entry point of the `datanode` binary. The implementation is in the `datanode_reference` library.
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;

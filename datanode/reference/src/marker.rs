@@ -1,8 +1,10 @@
-//! Markers: `SHARED/led/REGION` has the newest epoch under which a region was led, outside of the region's own folder.
+//! The marker file `SHARED/led/REGION`, which stores the epoch of a region's latest leader outside the
+//! region's folder.
 //!
-//! They tell a region that is new from one whose files are missing. A marker is written when its epoch's segment is on the disk, and
-//! before anything is put under that epoch. So the segment that a marker names is there, unless somebody removed it. Regions that were
-//! led by versions without markers get one when they are led next.
+//! A marker distinguishes a new region from one whose files are missing. It is written after its epoch's
+//! segment is durable, and before the first put under that epoch. The segment that a marker names therefore
+//! exists, unless it was deleted. Regions written by versions without markers get one at their next open for
+//! writing.
 
 use std::fs::{File, OpenOptions};
 use std::io::{Error, ErrorKind, Read as _, Result, Write as _};
@@ -10,35 +12,36 @@ use std::path::{Path, PathBuf};
 
 use datanode::{Epoch, RegionId};
 
-use super::interception::before;
-use super::segment::readable;
+use super::io_hooks::before;
+use super::segment::open_readable;
 
-/// The folder of the markers.
+/// Name of the folder in the shared directory that holds the markers.
 pub const FOLDER: &str = "led";
 
-/// See the module.
+/// Access to the file that stores the epoch of a region's latest leader.
 #[derive(Clone, Debug)]
-pub struct Marker {
+pub struct EpochMarker {
     folder: PathBuf,
     path: PathBuf,
 }
 
-impl Marker {
-    /// That of this region, below the directory that all nodes share.
-    pub fn of(shared: &Path, region: RegionId) -> Marker {
+impl EpochMarker {
+    /// Returns a handle to the marker of `region` in the shared directory.
+    pub fn new(shared: &Path, region: RegionId) -> EpochMarker {
         let folder = shared.join(FOLDER);
-        Marker { path: folder.join(region.to_string()), folder }
+        EpochMarker { path: folder.join(region.to_string()), folder }
     }
 
-    /// The newest epoch under which the region was led, as far as is known; 0: under some epoch. `None`: under none.
+    /// Returns the epoch of the region's latest leader, 0 if the marker is damaged, or `None` if there is no
+    /// marker.
     ///
     /// # Errors
-    /// It cannot be read.
+    /// The marker cannot be read.
     pub fn newest(&self) -> Result<Option<Epoch>> {
         before("read the marker", &self.path)?;
         let mut text = String::new();
-        match readable(&self.path).and_then(|file| file.take(64).read_to_string(&mut text)) {
-            // A marker that was torn is one all the same.
+        match open_readable(&self.path).and_then(|file| file.take(64).read_to_string(&mut text)) {
+            // A torn marker still proves that the region has had a leader.
             Ok(_) => Ok(Some(Epoch(text.trim().parse().unwrap_or(0)))),
             Err(error) if error.kind() == ErrorKind::InvalidData => Ok(Some(Epoch(0))),
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
@@ -46,23 +49,24 @@ impl Marker {
         }
     }
 
-    /// The region was led under this epoch: its segment is on the disk.
+    /// Records `epoch` durably in the marker. The epoch's segment must be durable already.
     ///
     /// # Errors
-    /// That is not noted durably.
-    pub fn note(&self, epoch: Epoch) -> Result<()> {
+    /// The marker cannot be written or synced.
+    pub fn record_epoch(&self, epoch: Epoch) -> Result<()> {
         before("write the marker", &self.path)?;
         let named = |error: Error| Error::new(error.kind(), format!("{}: {error}", self.path.display()));
-        // Over what is there, in the same few bytes: neither the file's length nor its name changes, so that one sync is enough.
+        // Overwrite in place at a fixed width. The file's length and name do not change, so one sync is
+        // enough.
         let text = format!("{:020}\n", epoch.0);
         match OpenOptions::new().write(true).open(&self.path) {
             Ok(mut file) => file.write_all(text.as_bytes()).and_then(|()| file.sync_data()).map_err(named),
-            Err(error) if error.kind() == ErrorKind::NotFound => self.make(&text).map_err(named),
+            Err(error) if error.kind() == ErrorKind::NotFound => self.create_file(&text).map_err(named),
             Err(error) => Err(named(error)),
         }
     }
 
-    fn make(&self, text: &str) -> Result<()> {
+    fn create_file(&self, text: &str) -> Result<()> {
         match std::fs::create_dir(&self.folder) {
             Ok(()) => self.folder.parent().map_or(Ok(()), |shared| File::open(shared)?.sync_all())?,
             Err(error) if error.kind() == ErrorKind::AlreadyExists => {}

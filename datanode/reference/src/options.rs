@@ -1,4 +1,4 @@
-//! What can be set, by flag or environment, and the check of all of it at once.
+//! Reads and validates the settings of `datanode run`, from flags and environment variables.
 
 use std::ffi::OsString;
 use std::net::SocketAddr;
@@ -15,71 +15,70 @@ use metasrv_tls::ServerTls;
 use metasrv_trace::export::Export;
 
 use super::bucket::BucketSettings;
-use super::flags::{Flags, Reader};
-use super::secure::{Holder, Secure};
+use super::flags::{Flags, METASRV_PORT, Reader};
+use super::tls::{CertificateSubject, DatanodeTls};
 
-/// Bytes of a label: metasrv accepts no more.
-const LABEL_BYTES: usize = 256;
+/// Maximum length of a zone or host label that metasrv accepts.
+const MAX_LABEL_BYTES: usize = 256;
 
-/// The usual ports, for what an error proposes.
-pub const METASRV: u16 = 3002;
-const OWN: u16 = 4001;
+/// Default gRPC port of a datanode.
+const DATANODE_PORT: u16 = 4001;
 
 /// The flags of `datanode run`.
 #[derive(Args, Debug)]
 pub struct Options {
     #[command(flatten)]
     flags: Flags,
-    /// Write on when the right to has ended, whatever the storage says: a test sees to it that this is noticed
+    /// Keep writing after the lease has ended, ignoring fencing; for tests that must detect this
     #[arg(long, hide = true)]
     write_without_right: bool,
-    /// Stand still at a point of the program, as the crate fail writes it: put=1*sleep(1000)
+    /// Set a failpoint, in the syntax of the `fail` crate: put=1*sleep(1000)
     #[cfg(feature = "failpoints")]
     #[arg(long = "failpoint", hide = true, value_name = "POINT=ACTIONS", value_parser = failpoint)]
     _failpoint: Option<()>,
 }
 
-/// Options that make sense together.
+/// The validated settings of `datanode run`.
 pub struct Settings {
-    /// Where to listen.
+    /// Address that the gRPC server listens on.
     pub grpc_addr: SocketAddr,
-    /// What metasrv is told.
+    /// Address that is reported to metasrv, at which clients reach this node.
     pub advertise_addr: String,
-    /// This node's own directory.
+    /// This node's private data directory.
     pub data: PathBuf,
-    /// Where the regions are; `None`: within `data`.
+    /// Directory that stores the regions. `None` selects `DATA/regions`.
     pub shared: Option<PathBuf>,
-    /// The bucket that has the regions, instead of a directory.
+    /// Bucket that stores the regions instead of a directory.
     pub bucket: Option<BucketSettings>,
-    /// Zone, for placement; empty: not said.
+    /// Zone label for placement, or empty if not set.
     pub zone: String,
-    /// Machine, for placement; `None`: the host name.
+    /// Host label for placement. `None` selects the machine's host name.
     pub host: Option<String>,
-    /// Capacity relative to other nodes; not 0.
+    /// Capacity relative to other nodes, at least 1.
     pub weight: u32,
-    /// The keyspaces that it serves; empty: all regions.
+    /// Keyspaces that this node serves. If empty, the node serves all regions.
     pub keyspaces: Vec<String>,
-    /// Where acknowledged writes are noted.
+    /// File to which acknowledged writes are logged, for tests.
     pub write_intervals: Option<PathBuf>,
-    /// Breaks the rule, for a test of the tests.
+    /// Whether to write without a valid lease, for tests that must detect this.
     pub write_without_right: bool,
-    /// Under a parent.
+    /// Whether the datanode runs as the worker of a supervisor process.
     pub supervised: bool,
     /// Whether leases are also renewed by UDP.
     pub renewal_lane: bool,
-    /// From the signal to end to the end.
+    /// Maximum time from the shutdown signal until the process exits.
     pub shutdown_timeout: Duration,
-    /// Time between two heartbeats at first.
+    /// Heartbeat interval until metasrv sends its own.
     pub heartbeat_interval: Duration,
-    /// What is logged.
+    /// Log filter, such as `warn,datanode=debug`.
     pub log_level: String,
-    /// The collector that spans are exported to; `None`: none are.
+    /// Collector that spans are exported to. `None` disables the export.
     pub otlp: Option<Export>,
-    /// TLS of the port where it listens; `None`: that is plain.
+    /// TLS settings of the gRPC port. `None` serves plaintext.
     pub port_tls: Option<ServerTls>,
-    /// How the leader is found, and who this node is.
+    /// Settings of the metasrv client: the replicas' addresses, TLS and this node's id.
     pub client: MetaClientConfig,
-    /// What works, or may work, and is probably not what was meant.
+    /// Warnings about settings that are accepted but probably unintended.
     pub warnings: Vec<String>,
 }
 
@@ -97,8 +96,8 @@ fn node_id(text: &str) -> Result<u64, String> {
 }
 
 fn label(text: &str) -> Result<String, String> {
-    if text.len() > LABEL_BYTES {
-        return Err(format!("must have at most {LABEL_BYTES} bytes"));
+    if text.len() > MAX_LABEL_BYTES {
+        return Err(format!("must have at most {MAX_LABEL_BYTES} bytes"));
     }
     Ok(text.to_owned())
 }
@@ -117,10 +116,10 @@ fn path(text: &str) -> Result<PathBuf, String> {
 }
 
 impl Options {
-    /// Checks everything.
+    /// Validates all flags and environment variables.
     ///
     /// # Errors
-    /// Everything that is wrong, a sentence each, naming the flag and who set it.
+    /// One message per problem, naming the flag and the source of its value.
     pub fn check(self) -> Result<Settings, Vec<String>> {
         self.check_with(std::env::vars_os())
     }
@@ -130,10 +129,10 @@ impl Options {
         environment: impl IntoIterator<Item = (OsString, OsString)>,
     ) -> Result<Settings, Vec<String>> {
         let mut reader = Reader::new(&self.flags, environment);
-        let node_id = reader.must("node-id", node_id);
+        let node_id = reader.require("node-id", node_id);
         let metasrv =
-            reader.must("metasrv", |text| address::each_to_connect_to(text, METASRV, parse_address));
-        let grpc_addr = reader.get("grpc-addr", |text| address::to_listen_on(text, OWN));
+            reader.require("metasrv", |text| address::each_to_connect_to(text, METASRV_PORT, parse_address));
+        let grpc_addr = reader.get("grpc-addr", |text| address::to_listen_on(text, DATANODE_PORT));
         let weight = reader.get("weight", |text| match value::number(text)? {
             0 => Err("must be at least 1; cordon a node that is to get no regions".to_owned()),
             weight => Ok(weight),
@@ -146,29 +145,29 @@ impl Options {
         let shutdown_timeout = reader.get("shutdown-timeout", value::duration).unwrap_or_default();
         let advertise_addr = match (reader.text("advertise-addr"), grpc_addr) {
             (Some(_), _) => reader.get("advertise-addr", |text| match parse_address(text) {
-                Ok(plain) => address::to_advertise(&plain, OWN),
-                Err(_) => address::to_advertise(text, OWN),
+                Ok(plain) => address::to_advertise(&plain, DATANODE_PORT),
+                Err(_) => address::to_advertise(text, DATANODE_PORT),
             }),
             (None, Some(own)) if own.ip().is_unspecified() => {
                 let rule = format!(
                     "must be set, because --grpc-addr {own} is every address, and no address that others can use"
                 );
-                reader.wrong("advertise-addr", &rule);
+                reader.report_problem("advertise-addr", &rule);
                 None
             }
             (None, own) => own.map(|own| own.to_string()),
         };
-        let (data, served) = (reader.must("data", path), reader.get("keyspaces", keyspaces));
+        let (data, served) = (reader.require("data", path), reader.get("keyspaces", keyspaces));
         let (zone, host) = (reader.get("zone", label), reader.get("host", label));
         let supervised = reader.get("supervised", value::boolean).unwrap_or(false);
         let renewal_lane = reader.get("renewal-lane", value::auto_or_off).unwrap_or(true);
         let cluster_id = reader.get("cluster-id", value::number);
         let log_level = reader.get("log-level", log_filter);
-        let holder = Holder { cluster_id, node_id, host: advertise_addr.as_deref() };
-        let secure = Secure::of(&mut reader, Some(&holder));
+        let holder = CertificateSubject { cluster_id, node_id, host: advertise_addr.as_deref() };
+        let secure = DatanodeTls::read(&mut reader, Some(&holder));
         let (bucket, otlp_endpoint) = (BucketSettings::read(&mut reader), reader.text("otlp-endpoint"));
         if otlp_endpoint.is_some() && !metasrv_trace::export::IS_BUILT_IN {
-            reader.wrong("otlp-endpoint", "needs a build that can export: --features otlp");
+            reader.report_problem("otlp-endpoint", "needs a build that can export: --features otlp");
         }
         let given = (
             node_id,
@@ -232,8 +231,9 @@ impl Options {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use clap::Parser;
+
+    use super::*;
 
     #[derive(Parser)]
     struct Line {
@@ -281,8 +281,8 @@ mod tests {
         );
     }
 
-    /// Goal: variables as people and tools write them. Method: what `docker --env-file` and files of Windows leave, empty ones, and
-    /// other words for yes.
+    /// Checks that variables may have quotes (`docker --env-file`), Windows line endings, empty values and
+    /// other spellings of true.
     #[test]
     fn variables_are_read_as_they_are_written() {
         let settings = check_with(

@@ -1,4 +1,4 @@
-//! The datanode's own port, plain or with TLS.
+//! Serves the datanode's gRPC port, with or without TLS.
 
 use std::os::fd::RawFd;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -6,50 +6,52 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use metasrv_tls::ServerTls;
-use metasrv_tls::incoming::{Door, Told, Unserved, incoming};
+use metasrv_tls::incoming::{ListenerOptions, Unserved, UnservedCallback, incoming};
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tonic::transport::server::Router;
 
-/// HTTP/2 pings find a peer that fell silent.
-const KEEPALIVE: Duration = Duration::from_secs(5);
+/// Interval and timeout of the HTTP/2 pings that detect an unresponsive peer.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Want of file descriptors is told no more often than this.
-const TOLD: Duration = Duration::from_secs(10);
+/// Minimum time between two log lines about running out of file descriptors.
+const EXHAUSTION_LOG_INTERVAL: Duration = Duration::from_secs(10);
 
-/// What services are added to.
+/// Returns a gRPC server builder with the datanode's TCP and keepalive settings.
 pub fn builder() -> tonic::transport::Server {
     tonic::transport::Server::builder()
         .tcp_nodelay(true)
-        .http2_keepalive_interval(Some(KEEPALIVE))
-        .http2_keepalive_timeout(Some(KEEPALIVE))
+        .http2_keepalive_interval(Some(KEEPALIVE_INTERVAL))
+        .http2_keepalive_timeout(Some(KEEPALIVE_INTERVAL))
 }
 
-/// Serves on this port until `told`.
+/// Serves `router` on `listener` until `shutdown` resolves.
 pub fn serve(
     router: Router,
     listener: TcpListener,
     tls: Option<ServerTls>,
-    told: impl Future<Output = ()> + Send + 'static,
+    shutdown: impl Future<Output = ()> + Send + 'static,
 ) -> BoxFuture<'static, Result<(), tonic::transport::Error>> {
-    // Ends when the server takes no more connections.
-    let (incoming, accepting) = incoming(listener, Door { tls, highest: RawFd::MAX, told: unserved() });
+    // `accepting` ends when the server stops taking connections.
+    let (incoming, accepting) =
+        incoming(listener, ListenerOptions { tls, highest: RawFd::MAX, told: unserved_logger() });
     Box::pin(async move {
-        let (served, ()) = tokio::join!(router.serve_with_incoming_shutdown(incoming, told), accepting);
+        let (served, ()) = tokio::join!(router.serve_with_incoming_shutdown(incoming, shutdown), accepting);
         served
     })
 }
 
-/// Logs why connections are not served: want of file descriptors comes ten times a second, and is told once.
-fn unserved() -> Told {
+/// Returns a callback that logs why a connection was not served. Running out of file descriptors recurs ten
+/// times a second, so that message is rate-limited.
+fn unserved_logger() -> UnservedCallback {
     let last = Mutex::new(None::<Instant>);
     Arc::new(move |unserved, peer, why| match unserved {
         Unserved::Handshake(reason) => tracing::warn!(peer, reason, why, "refused by its certificate"),
         Unserved::Silent => tracing::debug!(peer, why, "a connection is not served"),
         Unserved::Exhausted => {
             let mut last = last.lock().unwrap_or_else(PoisonError::into_inner);
-            if last.is_none_or(|last| last.elapsed() >= TOLD) {
+            if last.is_none_or(|last| last.elapsed() >= EXHAUSTION_LOG_INTERVAL) {
                 *last = Some(Instant::now());
                 tracing::error!(why, "no more connections can be accepted: raise the limit of open files");
             }
@@ -57,8 +59,8 @@ fn unserved() -> Told {
     })
 }
 
-/// Returns when the port is to be closed.
-pub async fn told(mut closed: watch::Receiver<bool>) {
-    // The sender is gone only when the process ends.
+/// Waits until the gRPC port should close.
+pub async fn wait_for_shutdown(mut closed: watch::Receiver<bool>) {
+    // The sender is dropped only when the process exits.
     let _ = closed.wait_for(|closed| *closed).await.map(|closed| *closed);
 }

@@ -1,4 +1,5 @@
-//! The gRPC service `KeyValueStream`: many puts on one call. A call for each put costs about as much as writing it.
+//! The gRPC service `KeyValueStream`, which carries many puts on one call. A separate call costs about as
+//! much as the write itself.
 
 use std::sync::Arc;
 
@@ -10,20 +11,22 @@ use metasrv_proto::admin::{PutOutcome, StreamedPut};
 use tokio::sync::{mpsc, watch};
 use tonic::{Request, Response, Status, Streaming};
 
-use super::port::told;
+use super::port::wait_for_shutdown;
 use super::service::KeyValueService;
 
-/// Puts of one stream that are under way at the same time, and as many outcomes that wait for the client. Further puts are not read.
-const UNDER_WAY: usize = 64;
+/// Maximum number of concurrent puts per stream, and of outcomes buffered for the client. At this limit, the
+/// stream stops reading.
+const MAX_IN_FLIGHT_PUTS: usize = 64;
 
-/// See the module.
+/// Implements the `KeyValueStream` service on top of [`KeyValueService`].
 pub struct PutStreams {
     service: Arc<KeyValueService>,
     closed: watch::Receiver<bool>,
 }
 
 impl PutStreams {
-    /// Over this service. Once `closed` is true, each stream answers the puts that are under way, and ends.
+    /// Creates the streaming service. Once `closed` is true, each stream finishes its in-flight puts and
+    /// ends.
     pub fn new(service: Arc<KeyValueService>, closed: watch::Receiver<bool>) -> PutStreams {
         PutStreams { service, closed }
     }
@@ -38,16 +41,17 @@ impl KeyValueStream for PutStreams {
         request: Request<Streaming<StreamedPut>>,
     ) -> Result<Response<Self::PutStream>, Status> {
         let service = Arc::clone(&self.service);
-        let puts = request.into_inner().take_until(told(self.closed.clone()));
-        let (sender, mut outcomes) = mpsc::channel(UNDER_WAY);
-        // A task of its own. The response is polled only while the client reads: a put that stood still in it would keep its region's turn.
+        let puts = request.into_inner().take_until(wait_for_shutdown(self.closed.clone()));
+        let (sender, mut outcomes) = mpsc::channel(MAX_IN_FLIGHT_PUTS);
+        // Run the puts in a separate task. The response stream is polled only while the client reads, and a
+        // put stalled there would keep its region's write lock.
         tokio::spawn(async move {
             let answer = async |put| {
                 let sent = sender.send(Ok(outcome(&service, put).await)).await;
                 sent.map_err(|_| Status::cancelled("the client has gone"))
             };
-            if let Err(status) = puts.try_for_each_concurrent(UNDER_WAY, answer).await {
-                // Nobody may be left to tell.
+            if let Err(status) = puts.try_for_each_concurrent(MAX_IN_FLIGHT_PUTS, answer).await {
+                // The send fails if the client has disconnected.
                 let _ = sender.send(Err(status)).await;
             }
         });

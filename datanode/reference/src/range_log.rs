@@ -1,14 +1,14 @@
 //! `SHARED/ranges/REGION`: the key ranges that a region has had as a leader.
 //!
-//! Each open with a range appends one line, after its take-over is complete. The file lies outside the region's folder, so it outlives
-//! the loss of that folder. Versions that record no ranges never read it.
+//! Each open with a range appends one line, after its take-over is complete. The file lies outside the
+//! region's folder, so it outlives the loss of that folder. Versions that record no ranges never read it.
 //!
 //! ```text
 //! VERSION EPOCH KEYSPACE key|hash xSTART xEND CRC        bounds and CRC-32 in hexadecimal; the CRC covers the text before it
 //! ```
 //!
-//! Several processes may append at once, and a crash may tear a line. So each append begins with a newline, and a reader skips lines
-//! with a wrong checksum.
+//! Several processes may append at once, and a crash may tear a line. So each append begins with a newline,
+//! and a reader skips lines with a wrong checksum.
 
 use std::fs::{File, OpenOptions};
 use std::io::{BufRead as _, BufReader, Error, ErrorKind, Result, Write as _};
@@ -16,13 +16,13 @@ use std::path::{Path, PathBuf};
 
 use datanode::{Epoch, KeyRange, RegionId};
 
-use super::interception::before;
-use super::segment::readable;
+use super::io_hooks::before;
+use super::segment::open_readable;
 
-/// The folder of these files, below the shared directory.
+/// Name of the folder in the shared directory that holds the range logs.
 pub const FOLDER: &str = "ranges";
 
-/// The format of a line.
+/// Format version at the start of each line.
 const VERSION: &str = "1";
 
 /// The range records of one region.
@@ -33,12 +33,14 @@ pub struct RangeLog {
 }
 
 impl RangeLog {
-    /// The records of `region` below the shared directory. Reads and creates nothing.
+    /// Returns a handle to the range log of `region` in the shared directory, without touching the file
+    /// system.
     pub fn new(shared: &Path, region: RegionId) -> RangeLog {
         RangeLog { shared: shared.to_owned(), path: shared.join(FOLDER).join(region.to_string()) }
     }
 
-    /// Records durably that the region has `range` under `epoch`. This costs one sync, and two more for a region's first record.
+    /// Records durably that the region has `range` under `epoch`. This costs one sync, and two more for a
+    /// region's first record.
     ///
     /// # Errors
     /// The record is not durable. It may be visible.
@@ -51,7 +53,8 @@ impl RangeLog {
                 Ok(()) | Err(_) => {}
             }
             let mut file = OpenOptions::new().create(true).append(true).open(&self.path)?;
-            // The names are synced before the first line, so a file with content is known to have a durable name.
+            // The names are synced before the first line, so a file with content is known to have a durable
+            // name.
             if file.metadata()?.len() == 0 {
                 File::open(&folder)?.sync_all()?;
                 File::open(&self.shared)?.sync_all()?;
@@ -69,7 +72,7 @@ impl RangeLog {
     /// The file cannot be read, or has a line of a newer format.
     pub fn read(&self) -> Result<Vec<(Epoch, KeyRange)>> {
         before("read the ranges", &self.path)?;
-        let file = match readable(&self.path) {
+        let file = match open_readable(&self.path) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
             opened => opened?,
         };
@@ -96,7 +99,7 @@ fn encode(epoch: Epoch, range: &KeyRange) -> String {
     format!("{text} {:08x}", crc32fast::hash(text.as_bytes()))
 }
 
-/// Returns a line without its checksum, if that is right.
+/// Returns the line's text without its checksum, or `None` if the checksum is wrong.
 fn verified(line: &[u8]) -> Option<&str> {
     let (text, checksum) = std::str::from_utf8(line).ok()?.trim_end().rsplit_once(' ')?;
     (checksum == format!("{:08x}", crc32fast::hash(text.as_bytes()))).then_some(text)
@@ -134,7 +137,7 @@ mod tests {
         );
     }
 
-    /// Goal: a torn record is skipped and hides no later one. Method: a record cut at each length, between two whole ones.
+    /// Checks that a record cut at any length is skipped, and does not hide the next record.
     #[test]
     fn a_torn_record_hides_no_other() {
         let place = tempfile::tempdir().unwrap();

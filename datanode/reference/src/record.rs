@@ -1,21 +1,22 @@
-//! What a region's files are made of: frames, each of which says how long it is and carries a CRC-32.
+//! The format of segment files: a sequence of frames, each with a length and a CRC-32.
 //!
 //! ```text
 //! length u32 | checksum u32 | payload          all numbers little-endian
 //! payload:  1 | region u64 | epoch u64 | node u64 | directory u64             the header, first in a file
 //!           2 | previous epoch u64 | counted bytes u64 | position u64         the seal, second
 //!           3 | epoch u64 | node u64 | position u64 | key length u32 | key | value
-//!           4 | the same, where key and value are the bounds of a range | region u64 | pairs u64 | hashed u8
+//!           4 | as kind 3, with the bounds of a range as key and value | region u64 | pairs u64 | hashed u8
 //! ```
 //!
-//! The fourth kind says that the region takes over a range of another one: its own pairs in that range are gone, and so many puts follow that take
-//! their place. Where fewer follow, nothing was taken over, and it begins anew. Only regions of keyspaces have such frames.
+//! Kind 4 starts a take-over of a range from another region. The region's own pairs in that range are
+//! removed, and the next `pairs` puts replace them. If fewer follow, the take-over has no effect and is
+//! repeated. Only regions of keyspaces have such frames.
 //!
-//! A delete is a frame of the third kind with the top bit of its position set. Versions without deletes refuse such a region as damaged.
-//! They would take a new kind of frame for a torn end, and drop every put after it.
+//! A delete is a frame of kind 3 with the top bit of its position set, so versions without deletes reject the
+//! region as damaged. They would mistake a new kind of frame for a torn tail, and drop every put after it.
 //!
-//! A frame that was torn by the end of its process, or of the machine, fails its length or its checksum; what follows it
-//! is not looked at. Every put names its epoch and its node, so that a reader of the bare files can tell who wrote what.
+//! A frame that was torn by a process or machine crash fails its length or checksum test, and reading stops
+//! there. Every put carries its epoch and node id, so the files alone show which node wrote each put.
 
 use std::borrow::Cow;
 use std::io::Read;
@@ -23,86 +24,90 @@ use std::io::Read;
 use crc32fast::hash as checksum;
 use datanode::{Epoch, RegionId};
 
-/// Bytes of a frame before its payload.
-const HEAD: usize = 8;
+/// Size of the length and checksum that precede a frame's payload.
+const FRAME_HEAD_BYTES: usize = 8;
 
-/// Bytes of a put's frame besides its key and value: the head, the kind, three numbers and the key's length.
-pub const PUT_OVERHEAD: usize = HEAD + 1 + 3 * 8 + 4;
+/// Size of a put's frame without its key and value: the frame head, the kind, three numbers and the key
+/// length.
+pub const PUT_OVERHEAD: usize = FRAME_HEAD_BYTES + 1 + 3 * 8 + 4;
 
-/// Bytes of a payload: the largest pair that the service takes, and room. What claims to be longer is torn.
-const LARGEST: usize = 2 << 20;
+/// Maximum payload size: the largest pair that the service accepts, plus headroom. A frame with a larger
+/// length counts as torn.
+const MAX_PAYLOAD_BYTES: usize = 2 << 20;
 
 /// The bit of a stored position that marks a delete.
-const DELETE: u64 = 1 << 63;
+const DELETE_BIT: u64 = 1 << 63;
 
-/// Who writes a file: a node, and the data directory that the kernel lets one process of it use at a time.
+/// The writer of a segment: a node and its data directory. A file lock limits that directory to one process
+/// at a time.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Owner {
-    /// The node's id.
+    /// Id of the writing node.
     pub node: u64,
-    /// Identity of its data directory.
+    /// Identity of the node's data directory.
     pub directory: u64,
 }
 
-/// The first frame of a file.
+/// The first frame of a segment, which identifies the segment and its writer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Header {
-    /// The region.
+    /// Region that the segment belongs to.
     pub region: RegionId,
-    /// The epoch under which the file is written.
+    /// Epoch under which the segment is written.
     pub epoch: Epoch,
-    /// By whom.
+    /// The node that claimed the segment.
     pub owner: Owner,
 }
 
-/// The second frame: what of the region was there before.
+/// The second frame of a segment, which links it to the previous segment.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Seal {
-    /// The file before this one; 0: this is the first.
+    /// Epoch of the previous segment, or 0 in a region's first segment.
     pub previous: Epoch,
-    /// So many bytes of it belong to the region. What was appended later does not.
+    /// Number of bytes of the previous segment that belong to the region. Bytes appended later do not.
     pub counted: u64,
-    /// The last position before this file.
+    /// Position of the last put before this segment.
     pub position: u64,
 }
 
-/// A region takes over pairs of another one.
+/// Marks the start of a take-over: a copy of pairs from another region in a split or merge.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Taking {
-    /// Whose they were.
+pub struct TakeOverHeader {
+    /// Region that the pairs are copied from.
     pub from: RegionId,
-    /// So many puts that follow are they.
+    /// Number of copied pairs, which follow as puts.
     pub pairs: u64,
-    /// The range is of hashes.
+    /// Whether the range's bounds are key hashes.
     pub hashed: bool,
 }
 
-/// A pair that was put. One that is read borrows its bytes: most puts of a long log are overwritten, and never kept.
+/// A put, a delete, or the start of a take-over. A decoded frame borrows its bytes, because most puts of a
+/// long log are overwritten and never kept.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Put<'a> {
-    /// The epoch of the writer.
+    /// Epoch under which the frame was written.
     pub epoch: Epoch,
-    /// The node of the writer.
+    /// Id of the node that wrote the frame.
     pub node: u64,
-    /// The number of this put in the region, from 1.
+    /// Sequence number of this put in the region, starting at 1.
     pub position: u64,
-    /// The key.
+    /// The pair's key, or the start of a take-over's range.
     pub key: Cow<'a, [u8]>,
-    /// The value.
+    /// The pair's value, or the end of a take-over's range.
     pub value: Cow<'a, [u8]>,
-    /// It is no pair, but the range, from `key` to `value`, of those that follow.
-    pub taking: Option<Taking>,
-    /// Whether the frame removes the key. Its value is empty then.
+    /// Set if the frame starts a take-over of the range from `key` to `value`, instead of storing a pair.
+    pub taking: Option<TakeOverHeader>,
+    /// Whether the frame removes the key. A delete has an empty value.
     pub is_delete: bool,
 }
 
 impl Put<'_> {
-    /// The same, with the bytes of this one.
+    /// Returns a copy that borrows this put's key and value.
     pub fn borrowed(&self) -> Put<'_> {
         Put { key: Cow::Borrowed(&self.key), value: Cow::Borrowed(&self.value), ..*self }
     }
 
-    /// The same with bytes of its own.
+    /// Converts the put into one that owns its key and value.
     pub fn into_owned(self) -> Put<'static> {
         let Put { epoch, node, position, key, value, taking, is_delete } = self;
         Put {
@@ -117,19 +122,19 @@ impl Put<'_> {
     }
 }
 
-/// A payload.
+/// The decoded payload of a frame.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Record<'a> {
-    /// First in a file.
+    /// The first frame of a segment.
     Header(Header),
-    /// Second.
+    /// The second frame of a segment.
     Seal(Seal),
-    /// All others.
+    /// Any frame after the seal.
     Put(Put<'a>),
 }
 
 impl Record<'_> {
-    /// The frame that carries it.
+    /// Encodes the record as a frame with length and checksum.
     pub fn frame(&self) -> Vec<u8> {
         let mut payload = Vec::new();
         let mut numbers = |kind: u8, numbers: &[u64]| {
@@ -145,19 +150,19 @@ impl Record<'_> {
             }
             Record::Put(put) => {
                 let kind = if put.taking.is_some() { 4 } else { 3 };
-                let position = if put.is_delete { put.position | DELETE } else { put.position };
+                let position = if put.is_delete { put.position | DELETE_BIT } else { put.position };
                 numbers(kind, &[put.epoch.0, put.node, position]);
                 payload.extend(u32::try_from(put.key.len()).unwrap_or(u32::MAX).to_le_bytes());
                 payload.extend_from_slice(&put.key);
                 payload.extend_from_slice(&put.value);
-                if let Some(Taking { from, pairs, hashed }) = put.taking {
+                if let Some(TakeOverHeader { from, pairs, hashed }) = put.taking {
                     payload.extend(from.0.to_le_bytes());
                     payload.extend(pairs.to_le_bytes());
                     payload.push(hashed.into());
                 }
             }
         }
-        let mut frame = Vec::with_capacity(HEAD + payload.len());
+        let mut frame = Vec::with_capacity(FRAME_HEAD_BYTES + payload.len());
         frame.extend(u32::try_from(payload.len()).unwrap_or(u32::MAX).to_le_bytes());
         frame.extend(checksum(&payload).to_le_bytes());
         frame.extend(payload);
@@ -165,7 +170,7 @@ impl Record<'_> {
     }
 
     fn decode(payload: &[u8]) -> Option<Record<'_>> {
-        let mut rest = Rest(payload);
+        let mut rest = ByteCursor(payload);
         let record = match rest.bytes(1)?[0] {
             1 => Record::Header(Header {
                 region: RegionId(rest.number()?),
@@ -181,9 +186,9 @@ impl Record<'_> {
                 let (epoch, node, position) = (Epoch(rest.number()?), rest.number()?, rest.number()?);
                 let length = u32::from_le_bytes(rest.bytes(4)?.try_into().ok()?);
                 let key = rest.bytes(usize::try_from(length).ok()?)?.into();
-                let taking = if kind == 4 { Some(Taking::decode(&mut rest)?) } else { None };
+                let taking = if kind == 4 { Some(TakeOverHeader::decode(&mut rest)?) } else { None };
                 let value = std::mem::take(&mut rest.0).into();
-                let (position, is_delete) = (position & !DELETE, position & DELETE != 0);
+                let (position, is_delete) = (position & !DELETE_BIT, position & DELETE_BIT != 0);
                 Record::Put(Put { epoch, node, position, key, value, taking, is_delete })
             }
             _ => return None,
@@ -192,48 +197,53 @@ impl Record<'_> {
     }
 }
 
-/// Takes the first frame off the front; `None` where the bytes do not begin with a whole one.
-pub fn next<'a>(bytes: &mut &'a [u8]) -> Option<(Record<'a>, u64)> {
-    let mut rest = Rest(bytes);
+/// Decodes the first frame of `bytes` and advances past it. Returns the record and the frame's length, or
+/// `None` if no complete, valid frame is there.
+pub fn next_frame<'a>(bytes: &mut &'a [u8]) -> Option<(Record<'a>, u64)> {
+    let mut rest = ByteCursor(bytes);
     let length = usize::try_from(u32::from_le_bytes(rest.bytes(4)?.try_into().ok()?)).ok()?;
     let expected = u32::from_le_bytes(rest.bytes(4)?.try_into().ok()?);
-    if length > LARGEST {
+    if length > MAX_PAYLOAD_BYTES {
         return None;
     }
     let payload = rest.bytes(length)?;
     let record = Record::decode(payload).filter(|_| checksum(payload) == expected)?;
     *bytes = rest.0;
-    Some((record, u64::try_from(HEAD + length).ok()?))
+    Some((record, u64::try_from(FRAME_HEAD_BYTES + length).ok()?))
 }
 
 /// Reads the next frame of a file into `buffer`, and decodes it. Returns `None` if no whole frame follows.
 ///
 /// # Errors
 /// The file cannot be read.
-pub fn read<'a>(file: &mut impl Read, buffer: &'a mut Vec<u8>) -> std::io::Result<Option<Record<'a>>> {
+pub fn read_frame<'a>(file: &mut impl Read, buffer: &'a mut Vec<u8>) -> std::io::Result<Option<Record<'a>>> {
     buffer.clear();
-    file.by_ref().take(HEAD as u64).read_to_end(buffer)?;
+    file.by_ref().take(FRAME_HEAD_BYTES as u64).read_to_end(buffer)?;
     let length = buffer.first_chunk().map_or(0, |length| u32::from_le_bytes(*length));
-    file.by_ref().take(u64::from(length).min(LARGEST as u64)).read_to_end(buffer)?;
-    Ok(next(&mut &buffer[..]).map(|(record, _)| record))
+    file.by_ref().take(u64::from(length).min(MAX_PAYLOAD_BYTES as u64)).read_to_end(buffer)?;
+    Ok(next_frame(&mut &buffer[..]).map(|(record, _)| record))
 }
 
-impl Taking {
+impl TakeOverHeader {
     const BYTES: usize = 17;
 
-    /// From the end of what is left.
-    fn decode(rest: &mut Rest<'_>) -> Option<Taking> {
-        let (value, own) = rest.0.split_at_checked(rest.0.len().checked_sub(Taking::BYTES)?)?;
+    /// Decodes the take-over fields from the end of the payload, and removes them from `rest`.
+    fn decode(rest: &mut ByteCursor<'_>) -> Option<TakeOverHeader> {
+        let (value, own) = rest.0.split_at_checked(rest.0.len().checked_sub(TakeOverHeader::BYTES)?)?;
         rest.0 = value;
-        let mut own = Rest(own);
-        Some(Taking { from: RegionId(own.number()?), pairs: own.number()?, hashed: own.bytes(1)? != [0] })
+        let mut own = ByteCursor(own);
+        Some(TakeOverHeader {
+            from: RegionId(own.number()?),
+            pairs: own.number()?,
+            hashed: own.bytes(1)? != [0],
+        })
     }
 }
 
-/// What is still to be decoded.
-struct Rest<'a>(&'a [u8]);
+/// A cursor over the bytes that have not been decoded yet.
+struct ByteCursor<'a>(&'a [u8]);
 
-impl<'a> Rest<'a> {
+impl<'a> ByteCursor<'a> {
     fn bytes(&mut self, count: usize) -> Option<&'a [u8]> {
         let (taken, rest) = self.0.split_at_checked(count)?;
         self.0 = rest;
@@ -266,8 +276,8 @@ mod tests {
         assert_eq!(checksum(b"123456789"), 0xCBF4_3926);
     }
 
-    /// Goal: what was written is read, and nothing that was torn or altered is. Method: every kind of record, cut at
-    /// each length and with each byte changed.
+    /// Checks that every kind of record round-trips, and is rejected when cut at any length or altered in any
+    /// byte.
     #[test]
     fn whole_frames_are_read_and_torn_or_altered_ones_are_not() {
         let owner = Owner { node: 7, directory: 8 };
@@ -291,14 +301,14 @@ mod tests {
                 position: 10,
                 key: b"a".into(),
                 value: b"m".into(),
-                taking: Some(Taking { from: RegionId(5), pairs: 2, hashed: true }),
+                taking: Some(TakeOverHeader { from: RegionId(5), pairs: 2, hashed: true }),
                 is_delete: false,
             }),
         ];
         let bytes: Vec<u8> = records.iter().flat_map(Record::frame).collect();
         let mut rest = &bytes[..];
         let mut seen = Vec::new();
-        while let Some((record, length)) = next(&mut rest) {
+        while let Some((record, length)) = next_frame(&mut rest) {
             assert_eq!(length, u64::try_from(record.frame().len()).unwrap());
             seen.push(record);
         }
@@ -307,12 +317,12 @@ mod tests {
         for record in &records {
             let frame = record.frame();
             for cut in 0..frame.len() {
-                assert_eq!(next(&mut &frame[..cut]), None, "cut at {cut}");
+                assert_eq!(next_frame(&mut &frame[..cut]), None, "cut at {cut}");
                 let mut altered = frame.clone();
                 altered[cut] ^= 0x10;
-                assert_eq!(next(&mut &altered[..]), None, "altered at {cut}");
+                assert_eq!(next_frame(&mut &altered[..]), None, "altered at {cut}");
             }
         }
-        assert_eq!(next(&mut &[0; 64][..]), None, "zeroes that a crash left behind");
+        assert_eq!(next_frame(&mut &[0; 64][..]), None, "zeroes that a crash left behind");
     }
 }

@@ -1,23 +1,26 @@
-//! One region: an ordered key-value store in memory, rebuilt from the append-only segments on the shared directory.
+//! One region: an ordered key-value store in memory, rebuilt from the append-only segments in the shared
+//! directory.
 //!
-//! # Why a put that was acknowledged is found after a failover
+//! # Why an acknowledged put survives a failover
 //!
-//! A put under epoch e is acknowledged after, in this order: **(1)** no newer epoch than e is claimed; **(2)** the put is
-//! written to segment e, durably; **(3)** once more no newer epoch is claimed. Whoever takes the region over under epoch
-//! f > e does, in this order: **(a)** claims f, so that everybody sees it; **(b)** reads segment e to its end; **(c)** seals
-//! f with the number of bytes that it found; then it writes.
+//! A put under epoch e is acknowledged after these steps, in order: **(1)** check that no epoch above e is
+//! claimed; **(2)** write the put durably to segment e; **(3)** check again that no newer epoch is claimed. A
+//! node that takes over the region under epoch f > e runs these steps before it writes: **(a)** claim f,
+//! visibly to all nodes; **(b)** read segment e to its end; **(c)** seal f with the number of bytes read.
 //!
-//! If (3) saw no claim, then it came before (a), so (2) came before (b): the put was whole when segment e was read, and
-//! it is counted. It does not matter where either process was paused, or killed, or for how long: an old writer that was
-//! stopped between (1) and (2) wakes up, appends behind the counted bytes, and is told so by (3). It acknowledges
-//! nothing, and nobody reads what it appended. A put that fails at (3) may have been counted: its outcome is unknown.
+//! If (3) found no claim, it ran before (a), so (2) ran before (b). The put was therefore complete when
+//! segment e was read, and the seal counts it. This holds wherever either process is paused or killed, and
+//! for any length of time. An old writer that was paused between (1) and (2) appends after the counted bytes,
+//! and then fails (3). It does not acknowledge the put, and no node reads it. A put that fails (3) may also
+//! have been counted, so its outcome is unknown.
 //!
-//! A claimant that is paused between (a) and (c) while a newer one does all of it is no danger either: it is not in the
-//! newer one's chain unless its seal was there at the newer one's (b), and everything that it would acknowledge has to
-//! pass (3), which sees the newer claim. So nothing rests on (1): it lets most puts that come too late be refused, with a known outcome.
+//! A claimant that is paused between (a) and (c) while a newer one completes all steps is harmless too. Its
+//! segment joins the newer chain only if its seal existed at the newer claimant's (b), and each of its puts
+//! must pass (3), which finds the newer claim. Safety therefore does not depend on (1). That step only lets
+//! most late puts fail with a known outcome.
 //!
-//! The lease is what makes this rare; the segments are what makes it safe. Of the file system it needs what one machine
-//! gives: a link that appears at once for all processes, and reads that see completed writes.
+//! Leases make these races rare, and the segments make them safe. The file system must provide what a single
+//! machine does: a hard link appears atomically for all processes, and reads see completed writes.
 
 use std::fs::File;
 use std::io::Write as _;
@@ -30,86 +33,88 @@ use datanode::fencing::{Pauses, Point};
 use datanode::{BootTime, Clock as _, Epoch, KeyRange, NotWritable, RegionId, SystemClock, WriteGuard};
 use metasrv_core::guard::{self, Rule};
 
-use super::content::{Content, Scanned};
-use super::error::{KeyValueError, is_full, storage};
-use super::interception::before;
-use super::marker::Marker;
+use super::content::{RegionContent, ScannedPage};
+use super::error::{KeyValueError, is_disk_full, storage_error};
+use super::io_hooks::before;
+use super::marker::EpochMarker;
 use super::range_log::RangeLog;
-use super::record::{Header, Owner, Put, Record, Seal, Taking};
+use super::record::{Header, Owner, Put, Record, Seal, TakeOverHeader};
 use super::segment::Segments;
 
-mod last_listing;
+mod listing_cache;
 mod reading;
 mod take_over;
 
-use last_listing::LastListing;
+use listing_cache::ListingCache;
 
-/// A region on a full disk is given up when it took no put for so long. Until then there may be room again, and a region that stays is
-/// writable at once: another node has the same disk, most often.
-const FULL: Duration = Duration::from_secs(300);
+/// Time for which puts may fail on a full disk before the node gives up the region. If space is freed sooner,
+/// the region is writable again at once. Moving rarely helps, because other nodes usually share the disk.
+const DISK_FULL_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// An open region. Its calls block: they belong on a thread of their own.
+/// The store of one open region. Its methods block, so call them on a blocking thread.
 #[derive(Debug)]
 pub struct RegionStore {
     shared: PathBuf,
     segments: Segments,
-    marker: Marker,
+    marker: EpochMarker,
     ranges: RangeLog,
     region: RegionId,
     owner: Owner,
-    log: Mutex<Log>,
-    content: RwLock<Content>,
-    /// Those of the content, for heartbeats: they must not wait for its lock.
+    log: Mutex<LogState>,
+    content: RwLock<RegionContent>,
+    /// Copy of the content's size, so that heartbeats need not wait for the content lock.
     bytes: AtomicU64,
-    /// Where the contract test of storages that fence holds its requests.
+    /// Points at which the fencing contract test can hold a request.
     pauses: Pauses,
     /// Returns the free bytes of a file system. Tests replace it.
     free_space: fn(&Path) -> std::io::Result<Option<u64>>,
 }
 
-/// What is to be written.
-struct Pair {
+/// A put, delete or take-over header that has not been appended yet.
+struct PendingFrame {
     key: Vec<u8>,
     /// `None` deletes the key.
     value: Option<Vec<u8>>,
-    taking: Option<Taking>,
+    taking: Option<TakeOverHeader>,
 }
 
-impl Pair {
-    fn new(key: &[u8], value: Option<&[u8]>) -> Pair {
-        Pair { key: key.to_vec(), value: value.map(<[u8]>::to_vec), taking: None }
+impl PendingFrame {
+    fn new(key: &[u8], value: Option<&[u8]>) -> PendingFrame {
+        PendingFrame { key: key.to_vec(), value: value.map(<[u8]>::to_vec), taking: None }
     }
 }
 
-/// How far the segments were read, and the one that is written.
+/// The read progress through the region's segments, and the segment that is open for writing.
 #[derive(Default, Debug)]
-struct Log {
-    /// The parts that were read, and up to where, the oldest first. While it leads, the last one is its own.
+struct LogState {
+    /// Epoch and end offset of each segment read so far, oldest first. On a leader, the last entry is its own
+    /// segment.
     read: Vec<(Epoch, u64)>,
-    /// The last position that was read or written.
+    /// Position of the last put that was read or written.
     position: u64,
-    /// An unfinished take-over follows the last part that was read.
+    /// Whether an unfinished take-over follows the last part that was read.
     has_torn_copy: bool,
     writer: Option<Writer>,
-    /// A write under this epoch failed so that nobody knows what is on the disk: nothing is appended to its segment. And why.
+    /// Epoch and cause of a write that left the segment in an unknown state. Nothing more is appended under
+    /// that epoch.
     failed: Option<(Epoch, String)>,
-    /// Since when the disk is full.
+    /// Time of the first put that failed on a full disk. A successful write clears it.
     full_since: Option<BootTime>,
-    listing: LastListing,
+    listing: ListingCache,
 }
 
 #[derive(Debug)]
 struct Writer {
     epoch: Epoch,
     segment: File,
-    /// Where the next put goes.
+    /// Offset at which the next put is appended.
     end: u64,
 }
 
 impl RegionStore {
-    /// A region below the shared directory; nothing is read yet.
+    /// Creates the store of a region in the shared directory, without reading any file.
     pub fn new(shared: &Path, region: RegionId, owner: Owner) -> RegionStore {
-        let (segments, marker) = (Segments::of(shared, region), Marker::of(shared, region));
+        let (segments, marker) = (Segments::new(shared, region), EpochMarker::new(shared, region));
         RegionStore {
             shared: shared.to_owned(),
             segments,
@@ -125,63 +130,66 @@ impl RegionStore {
         }
     }
 
-    /// Claims this epoch, reads what was written under lower ones, and may write from now on; writers of lower epochs
-    /// are acknowledged nothing any more.
+    /// Becomes the region's writer: claims `epoch` and reads all data of lower epochs. Writers of lower
+    /// epochs can no longer acknowledge a put.
     ///
     /// # Errors
-    /// [`KeyValueError::Fenced`] where a higher one is claimed, or this one by another node; [`KeyValueError::Missing`].
+    /// [`KeyValueError::Fenced`] if a higher epoch is claimed, or another node has claimed this one.
+    /// [`KeyValueError::Missing`] if files are lost.
     pub fn lead(&self, epoch: Epoch) -> Result<(), KeyValueError> {
-        self.lead_by(epoch, |log| {
-            self.is_there()?;
+        self.lead_with(epoch, |log| {
+            self.check_present()?;
             self.claim(epoch)?;
             self.read_before(log, epoch)
         })
     }
 
-    /// The same, also where files are missing: the region goes on with what is left. Where nothing is missing, it is all there.
+    /// Like [`RegionStore::lead`], but continues with the surviving data if files are missing. An intact
+    /// region loses nothing.
     ///
     /// # Errors
-    /// As of [`RegionStore::lead`].
-    pub fn lead_what_is_left(&self, epoch: Epoch) -> Result<(), KeyValueError> {
-        self.lead_by(epoch, |log| {
+    /// As for [`RegionStore::lead`].
+    pub fn lead_accepting_loss(&self, epoch: Epoch) -> Result<(), KeyValueError> {
+        self.lead_with(epoch, |log| {
             self.claim(epoch)?;
-            self.read_what_is_left(log, self.below(epoch)?)
+            self.read_surviving(log, self.read_limit(epoch)?)
         })
     }
 
-    fn lead_by(
+    fn lead_with(
         &self,
         epoch: Epoch,
-        read: impl FnOnce(&mut Log) -> Result<(), KeyValueError>,
+        read: impl FnOnce(&mut LogState) -> Result<(), KeyValueError>,
     ) -> Result<(), KeyValueError> {
         let mut log = self.log();
-        // Orders are repeated. A writer that was overtaken does not lead.
+        // metasrv may repeat an open. The repeat succeeds only if no newer epoch has been claimed.
         if log.writer.as_ref().is_some_and(|writer| writer.epoch == epoch) {
-            return self.not_newer(epoch);
+            return self.check_not_fenced(epoch);
         }
-        // Before anything else: an order that comes late ends no writer. Also where the segment of the newest epoch is missing.
-        not_overtaken(epoch, self.newest()?)?;
+        // Check the epoch first, so that a stale open does not stop the current writer. The marker covers a
+        // missing newest segment.
+        check_epoch(epoch, self.newest_epoch()?)?;
         (log.writer, log.full_since) = (None, None);
-        not_failed(&log, epoch)?;
+        check_not_failed(&log, epoch)?;
         read(&mut log)?;
-        self.begin(&mut log, epoch)
+        self.start_writer(&mut log, epoch)
     }
 
-    /// The newest epoch under which any node has claimed the region; 0: none.
+    /// Returns the newest epoch under which any node has claimed the region, or 0 if there is none.
     ///
     /// # Errors
-    /// [`KeyValueError::Storage`].
-    pub fn newest(&self) -> Result<Epoch, KeyValueError> {
-        let marked = self.marker.newest().map_err(storage)?;
-        Ok(self.segments.newest().map_err(storage)?.max(marked.unwrap_or_default()))
+    /// [`KeyValueError::Storage`] if the marker or the directory cannot be read.
+    pub fn newest_epoch(&self) -> Result<Epoch, KeyValueError> {
+        let marked = self.marker.newest().map_err(storage_error)?;
+        Ok(self.segments.newest_epoch().map_err(storage_error)?.max(marked.unwrap_or_default()))
     }
 
-    /// (a) of the module's argument.
+    /// Takeover step (a): claims the segment of `epoch` for this node.
     fn claim(&self, epoch: Epoch) -> Result<(), KeyValueError> {
         self.pauses.reach_blocking(Point::BeforeRaise);
-        self.not_newer(epoch)?;
+        self.check_not_fenced(epoch)?;
         let header = Header { region: self.region, epoch, owner: self.owner };
-        let claimed = self.segments.claim(header).map_err(storage)?;
+        let claimed = self.segments.claim(header).map_err(storage_error)?;
         if claimed.owner != self.owner {
             return Err(KeyValueError::Fenced { stored: epoch, offered: epoch });
         }
@@ -189,103 +197,110 @@ impl RegionStore {
         Ok(())
     }
 
-    /// (b). Where a former process of this node got as far as sealing its segment, that one is read as well.
-    fn read_before(&self, log: &mut Log, epoch: Epoch) -> Result<(), KeyValueError> {
-        self.read_to_end(log, self.below(epoch)?)
+    /// Takeover step (b): reads the segments below `epoch`. Also reads the segment of `epoch`, if an earlier
+    /// process of this node has sealed it.
+    fn read_before(&self, log: &mut LogState, epoch: Epoch) -> Result<(), KeyValueError> {
+        self.read_to_end(log, self.read_limit(epoch)?)
     }
 
-    fn below(&self, epoch: Epoch) -> Result<Epoch, KeyValueError> {
-        let is_sealed = self.segments.beginning(epoch).map_err(storage)?.seal.is_some();
+    fn read_limit(&self, epoch: Epoch) -> Result<Epoch, KeyValueError> {
+        let is_sealed = self.segments.read_head(epoch).map_err(storage_error)?.seal.is_some();
         Ok(if is_sealed { epoch.next() } else { epoch })
     }
 
-    /// (c).
-    fn begin(&self, log: &mut Log, epoch: Epoch) -> Result<(), KeyValueError> {
+    /// Takeover step (c): seals the segment of `epoch`, and opens it for writing.
+    fn start_writer(&self, log: &mut LogState, epoch: Epoch) -> Result<(), KeyValueError> {
         let (previous, counted) = log.read.last().copied().unwrap_or_default();
         let (segment, end) = if previous == epoch {
-            // The former process has ended: this one holds the lock on its directory.
-            (self.segments.writable(epoch, counted).map_err(storage)?, counted)
+            // Reuse the segment. The process that wrote it has exited, because this process holds the data
+            // directory's lock.
+            (self.segments.open_writable(epoch, counted).map_err(storage_error)?, counted)
         } else {
-            // What is counted has to be on the disk: its writer may have ended before it was.
-            self.segments.sync(previous).map_err(storage)?;
+            // The sealed bytes must be durable, and their writer may have died before syncing them.
+            self.segments.sync(previous).map_err(storage_error)?;
             let seal = Seal { previous, counted, position: log.position };
-            let (segment, end) = self.segments.seal(epoch, seal).map_err(storage)?;
+            let (segment, end) = self.segments.seal(epoch, seal).map_err(storage_error)?;
             log.read.push((epoch, end));
             (segment, end)
         };
-        self.not_newer(epoch)?;
-        // Only now is the cut safe: every later claimant finds this seal, and counts the same bytes.
+        self.check_not_fenced(epoch)?;
+        // Truncating the unfinished copy is safe only now: every later claimant finds this seal, and counts
+        // the same bytes.
         if std::mem::take(&mut log.has_torn_copy)
             && previous != epoch
-            && let Err(error) = self.segments.writable(previous, counted)
+            && let Err(error) = self.segments.open_writable(previous, counted)
         {
             tracing::warn!(region = %self.region, epoch = %previous, %error, "an unfinished copy stays on the disk");
         }
-        self.marker.note(epoch).map_err(storage)?;
+        self.marker.record_epoch(epoch).map_err(storage_error)?;
         log.writer = Some(Writer { epoch, segment, end });
         Ok(())
     }
 
-    /// Reads what was written since the last time, without claiming anything. Returns the position it reached.
+    /// Reads new puts from the segments without claiming an epoch. Returns the position of the last put.
     ///
     /// # Errors
-    /// [`KeyValueError::Storage`].
+    /// The segments are missing or cannot be read.
     pub fn follow(&self) -> Result<u64, KeyValueError> {
         self.refresh().map(|(position, _)| position)
     }
 
-    /// The same, and whether that is all that was written before: it is not while another node is about to lead the region.
+    /// Like [`RegionStore::follow`], and also returns whether the content is up to date. That is false while
+    /// another node has an unsealed claim.
     ///
     /// # Errors
-    /// As of [`RegionStore::follow`].
+    /// As for [`RegionStore::follow`].
     pub fn refresh(&self) -> Result<(u64, bool), KeyValueError> {
         let mut log = self.log();
         // A writer's memory is up to date only until another process claims a higher epoch.
         if let Some(epoch) = log.writer.as_ref().map(|writer| writer.epoch)
             && guard::enabled(Rule::WriterChecksEpoch)
-            && self.newest()? != epoch
+            && self.newest_epoch()? != epoch
         {
             log.writer = None;
         }
         let is_whole = log.writer.is_some() || {
-            self.is_there()?;
-            self.read_beside(&mut log)?
+            self.check_present()?;
+            self.read_confirmed(&mut log)?
         };
         Ok((log.position, is_whole))
     }
 
-    /// Writes nothing any more before it is told to lead again. Returns the last position.
-    pub fn rest(&self) -> u64 {
+    /// Stops accepting writes until the next [`RegionStore::lead`]. Returns the position of the last put.
+    pub fn stop_writing(&self) -> u64 {
         let mut log = self.log();
         log.writer = None;
         log.position
     }
 
-    /// Writes one pair, durably, if the guard and the region's epoch allow it. Returns an instant at which the storage had no newer epoch.
+    /// Writes one pair durably, if the guard and the stored epoch allow it. Returns an instant at which the
+    /// storage had no newer epoch.
     ///
     /// # Errors
-    /// [`KeyValueError`]; only [`KeyValueError::Unknown`] and [`KeyValueError::Storage`] leave open whether it was written.
+    /// Only [`KeyValueError::Unknown`] and [`KeyValueError::Storage`] leave open whether the pair was
+    /// written.
     pub fn put(&self, guard: &WriteGuard, key: &[u8], value: &[u8]) -> Result<BootTime, KeyValueError> {
         self.append(guard.epoch(), key, value, || guard.check())
     }
 
-    /// Removes a key, as [`RegionStore::put`] writes one.
+    /// Removes a key, with the guarantees of [`RegionStore::put`].
     ///
     /// # Errors
-    /// As for a put.
+    /// As for [`RegionStore::put`].
     pub fn delete(&self, guard: &WriteGuard, key: &[u8]) -> Result<BootTime, KeyValueError> {
-        self.append_pair(guard.epoch(), Pair::new(key, None), || guard.check())
+        self.append_pair(guard.epoch(), PendingFrame::new(key, None), || guard.check())
     }
 
-    /// What no node may do: writes whoever leads and whatever the clock says. See `kept_rights.rs`.
+    /// Writes a pair without checking the lease or the epoch. This is unsafe by design, for
+    /// `--write-without-right` and tests.
     ///
     /// # Errors
-    /// [`KeyValueError`].
+    /// The region has no open segment, or the write fails.
     pub fn put_without_right(&self, key: &[u8], value: &[u8]) -> Result<BootTime, KeyValueError> {
-        self.write(&mut self.log(), vec![Pair::new(key, Some(value))]).map(|_| SystemClock.now())
+        self.write(&mut self.log(), vec![PendingFrame::new(key, Some(value))]).map(|_| SystemClock.now())
     }
 
-    /// What a put does, whoever has the right.
+    /// Writes a pair with the storage's epoch checks, but without checking a lease.
     #[cfg(test)]
     pub fn put_without_lease(&self, epoch: Epoch, key: &[u8], value: &[u8]) -> Result<(), KeyValueError> {
         self.append(epoch, key, value, || Ok(())).map(drop)
@@ -298,19 +313,19 @@ impl RegionStore {
         value: &[u8],
         right: impl Fn() -> Result<(), NotWritable>,
     ) -> Result<BootTime, KeyValueError> {
-        self.append_pair(epoch, Pair::new(key, Some(value)), right)
+        self.append_pair(epoch, PendingFrame::new(key, Some(value)), right)
     }
 
     fn append_pair(
         &self,
         epoch: Epoch,
-        pair: Pair,
+        pair: PendingFrame,
         right: impl Fn() -> Result<(), NotWritable>,
     ) -> Result<BootTime, KeyValueError> {
         self.pauses.reach_blocking(Point::BeforeSend);
         let mut log = self.log();
         self.admit(&mut log, epoch)?;
-        // It waited for the writer before it: the right is compared with the clock at the last moment.
+        // The put may have waited for the log's lock, so check the lease as late as possible.
         right()?;
         #[cfg(feature = "failpoints")]
         fail::fail_point!("put");
@@ -324,10 +339,10 @@ impl RegionStore {
         Ok(confirmed)
     }
 
-    /// (1) of the module's argument.
-    fn admit(&self, log: &mut Log, epoch: Epoch) -> Result<(), KeyValueError> {
-        not_overtaken(epoch, log.listing.newest(&self.segments, SystemClock.now()).map_err(storage)?)?;
-        not_failed(log, epoch)?;
+    /// Put step (1): fails unless this store is the writer of `epoch` and no newer epoch is claimed.
+    fn admit(&self, log: &mut LogState, epoch: Epoch) -> Result<(), KeyValueError> {
+        check_epoch(epoch, log.listing.newest(&self.segments, SystemClock.now()).map_err(storage_error)?)?;
+        check_not_failed(log, epoch)?;
         match &log.writer {
             Some(writer) if writer.epoch == epoch => Ok(()),
             Some(writer) => Err(KeyValueError::Fenced { stored: writer.epoch, offered: epoch }),
@@ -336,23 +351,27 @@ impl RegionStore {
     }
 
     fn apply(&self, puts: Vec<Put<'_>>) {
-        self.change(|content| puts.into_iter().for_each(|put| content.apply(put)));
+        self.update_content(|content| puts.into_iter().for_each(|put| content.apply(put)));
     }
 
-    fn change(&self, change: impl FnOnce(&mut Content)) {
+    fn update_content(&self, change: impl FnOnce(&mut RegionContent)) {
         let mut content = self.content.write().unwrap_or_else(PoisonError::into_inner);
         change(&mut content);
         self.bytes.store(content.bytes(), Ordering::Relaxed);
     }
 
-    /// (2): appends them, durably, all or nothing.
-    fn write(&self, log: &mut Log, pairs: Vec<Pair>) -> Result<Vec<Put<'static>>, KeyValueError> {
+    /// Put step (2): appends the pairs durably, all or nothing.
+    fn write(
+        &self,
+        log: &mut LogState,
+        pairs: Vec<PendingFrame>,
+    ) -> Result<Vec<Put<'static>>, KeyValueError> {
         let Some(mut writer) = log.writer.take() else {
             return Err(KeyValueError::NotWritable(NotWritable::NotLeased(self.region)));
         };
         let (mut position, mut frames) = (log.position, Vec::new());
         let mut puts = Vec::with_capacity(pairs.len());
-        for Pair { key, value, taking } in pairs {
+        for PendingFrame { key, value, taking } in pairs {
             position += 1;
             let (is_delete, key, value) = (value.is_none(), key.into(), value.unwrap_or_default().into());
             let put =
@@ -362,20 +381,20 @@ impl RegionStore {
         }
         let folder = self.segments.folder();
         if let Err(error) = before("append", folder).and_then(|()| writer.segment.write_all(&frames)) {
-            // A part of a frame is not whole, so it counts nowhere; but nothing may follow it.
-            match self.segments.writable(writer.epoch, writer.end) {
-                Ok(segment) if is_full(&error) => {
+            // Readers stop at a torn frame, so truncate it before anything else is appended.
+            match self.segments.open_writable(writer.epoch, writer.end) {
+                Ok(segment) if is_disk_full(&error) => {
                     log.full_since.get_or_insert_with(|| SystemClock.now());
                     log.writer = Some(Writer { segment, ..writer });
                     return Err(KeyValueError::Full(error.to_string()));
                 }
                 _ => log.failed = Some((writer.epoch, format!("a write failed: {error}"))),
             }
-            return Err(storage(error));
+            return Err(storage_error(error));
         }
         if let Err(error) = before("sync the append", folder).and_then(|()| writer.segment.sync_data()) {
             log.failed = Some((writer.epoch, format!("a write may not have reached the disk: {error}")));
-            return Err(storage(error));
+            return Err(storage_error(error));
         }
         log.full_since = None;
         writer.end += u64::try_from(frames.len()).unwrap_or(u64::MAX);
@@ -387,9 +406,9 @@ impl RegionStore {
         Ok(puts)
     }
 
-    /// It has these keys from now on.
+    /// Sets the key range that the region owns.
     pub fn set_range(&self, range: &KeyRange) {
-        self.change(|content| content.set_range(range));
+        self.update_content(|content| content.set_range(range));
     }
 
     /// Divides the pairs in `range` into two parts of equal size.
@@ -397,9 +416,10 @@ impl RegionStore {
         self.content().halves(range)
     }
 
-    /// (3). Its own epoch is still the newest: a segment that somebody removed is found by nobody.
-    fn confirm(&self, log: &mut Log, epoch: Epoch) -> Result<(), KeyValueError> {
-        let why = match self.segments.newest() {
+    /// Put step (3): checks that `epoch` is still exactly the newest. A lower result means that this writer's
+    /// segment was deleted, and the put with it.
+    fn confirm(&self, log: &mut LogState, epoch: Epoch) -> Result<(), KeyValueError> {
+        let why = match self.segments.newest_epoch() {
             Ok(newest) if newest == epoch => return Ok(()),
             Ok(newest) if newest > epoch => format!("another leader has claimed epoch {newest}"),
             Ok(_) => {
@@ -408,56 +428,59 @@ impl RegionStore {
             Err(error) => format!("whether another leader came cannot be read: {error}"),
         };
         tracing::warn!(region = %self.region, %epoch, why, "a put could not be confirmed");
-        // What it wrote may not be counted: it must not be built upon.
-        *log = Log { failed: Some((epoch, why)), ..Log::default() };
+        // The next leader may not count the put, so discard the log state and refuse further writes under
+        // this epoch.
+        *log = LogState { failed: Some((epoch, why)), ..LogState::default() };
         Err(KeyValueError::Unknown)
     }
 
-    /// Why nothing will be written under this epoch any more, though nobody told the region to rest.
-    pub fn hopeless(&self, epoch: Epoch) -> Option<String> {
+    /// Returns the reason why the region should be given up under `epoch`: a failed write, or a disk that
+    /// stays full.
+    pub fn give_up_reason(&self, epoch: Epoch) -> Option<String> {
         let log = self.log();
-        let full = log.full_since.filter(|since| SystemClock.now().since(*since) >= FULL);
+        let full = log.full_since.filter(|since| SystemClock.now().since(*since) >= DISK_FULL_TIMEOUT);
         let failed = log.failed.as_ref().filter(|(failed, _)| *failed == epoch);
         failed
             .map(|(_, why)| why.clone())
-            .or_else(|| full.map(|_| format!("its disk is full since {FULL:?}")))
+            .or_else(|| full.map(|_| format!("its disk is full since {DISK_FULL_TIMEOUT:?}")))
     }
 
-    fn not_newer(&self, epoch: Epoch) -> Result<(), KeyValueError> {
-        not_overtaken(epoch, self.segments.newest().map_err(storage)?)
+    fn check_not_fenced(&self, epoch: Epoch) -> Result<(), KeyValueError> {
+        check_epoch(epoch, self.segments.newest_epoch().map_err(storage_error)?)
     }
 
-    /// Reads one value.
+    /// Returns the value of `key` from memory.
     pub fn get(&self, key: &[u8]) -> Option<Vec<u8>> {
         self.content().get(key)
     }
 
-    /// Reads pairs in this range (`None`: in any) from `start` on, up to `limit` (0: as many as are allowed).
-    pub fn scan(&self, start: &[u8], limit: usize, range: Option<&KeyRange>) -> Scanned {
+    /// Returns up to `limit` pairs from `start` on, restricted to `range` if given. A `limit` of 0 selects
+    /// the maximum page size.
+    pub fn scan(&self, start: &[u8], limit: usize, range: Option<&KeyRange>) -> ScannedPage {
         self.content().scan(start, limit, range)
     }
 
-    /// Bytes of keys and values. It does not block.
+    /// Returns the total size of the region's keys and values, without blocking.
     pub fn bytes(&self) -> u64 {
         self.bytes.load(Ordering::Relaxed)
     }
 
-    fn log(&self) -> MutexGuard<'_, Log> {
+    fn log(&self) -> MutexGuard<'_, LogState> {
         self.log.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn content(&self) -> RwLockReadGuard<'_, Content> {
+    fn content(&self) -> RwLockReadGuard<'_, RegionContent> {
         self.content.read().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-fn not_overtaken(offered: Epoch, stored: Epoch) -> Result<(), KeyValueError> {
+fn check_epoch(offered: Epoch, stored: Epoch) -> Result<(), KeyValueError> {
     if stored > offered { Err(KeyValueError::Fenced { stored, offered }) } else { Ok(()) }
 }
 
-fn not_failed(log: &Log, epoch: Epoch) -> Result<(), KeyValueError> {
+fn check_not_failed(log: &LogState, epoch: Epoch) -> Result<(), KeyValueError> {
     match &log.failed {
-        Some((failed, why)) if *failed == epoch => Err(storage(format!(
+        Some((failed, why)) if *failed == epoch => Err(storage_error(format!(
             "an earlier write failed: the region is read-only until it gets another epoch ({why})"
         ))),
         _ => Ok(()),
@@ -465,13 +488,4 @@ fn not_failed(log: &Log, epoch: Epoch) -> Result<(), KeyValueError> {
 }
 
 #[cfg(test)]
-#[path = "region_tests.rs"]
 mod tests;
-
-#[cfg(test)]
-#[path = "region_contract_tests.rs"]
-mod contract_tests;
-
-#[cfg(test)]
-#[path = "region_parts_tests.rs"]
-mod parts_tests;

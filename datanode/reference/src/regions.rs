@@ -1,4 +1,4 @@
-//! All open regions of this process, as the SDK's [`RegionServer`].
+//! Implements the SDK's [`RegionServer`] for regions that are stored in a directory.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::{AtomicI64, Ordering};
@@ -13,74 +13,75 @@ use datanode::{
 };
 use tokio::sync::{Mutex as AsyncMutex, Semaphore};
 
-use super::error::{KeyValueError, storage};
-use super::kept_rights::KeptRights;
+use super::error::{KeyValueError, storage_error};
 use super::listing;
 use super::record::Owner;
 use super::region::RegionStore;
+use super::stale_guards::StaleGuards;
 use super::storage::StorageDirectory;
 use super::write_intervals::WriteIntervals;
 
-/// Calls that block a thread at the same time: puts wait for the disk. Each thread keeps some memory of its own, and a crowd of
-/// them that comes at once keeps the others from theirs, for as long as a tenth of a second.
-pub const AT_WORK: usize = 16;
+/// Maximum number of concurrent blocking calls, such as puts that wait for the disk. Each thread keeps memory
+/// of its own, and a burst of new threads can stall the others' allocations for up to 100 ms.
+pub const MAX_IO_THREADS: usize = 16;
 
-/// The same for regions that are opened. Files that hang keep their threads, and none of those that puts need.
-pub const OPENING: usize = 16;
+/// Maximum number of concurrent opens. The limit is separate, so that opens stuck on hanging files take no
+/// threads from puts.
+pub const MAX_OPEN_THREADS: usize = 16;
 
-/// Name of the engine, as the heartbeat reports it.
+/// Storage engine name that heartbeats report.
 const ENGINE: &str = "kv";
 
-/// Says which installation this node belongs to; 0: it was not told yet.
-pub type Installation = Box<dyn Fn() -> u64 + Send + Sync>;
+/// Returns the id of this node's metasrv installation, or 0 until metasrv has sent it.
+pub type InstallationSource = Box<dyn Fn() -> u64 + Send + Sync>;
 
-/// One open region.
+/// The store and request counters of one open region.
 #[derive(Debug)]
 struct Region {
     store: Arc<RegionStore>,
-    /// Puts are written one after another. Those that wait need no thread for it.
-    turn: Arc<AsyncMutex<()>>,
-    /// What was written before this instant was read, where another node leads it.
+    /// Serializes the region's puts. The lock is async, so a waiting put occupies no thread.
+    write_lock: Arc<AsyncMutex<()>>,
+    /// On a candidate, the start time of the last refresh. All writes acknowledged before it are in memory.
     followed_at: AsyncMutex<Option<BootTime>>,
     reads: AtomicI64,
     writes: AtomicI64,
 }
 
-/// See the module.
+/// The open regions of this process, stored in a directory.
 pub struct Regions {
-    files: Arc<Files>,
+    files: Arc<RegionStores>,
     open: RwLock<BTreeMap<RegionId, Arc<Region>>>,
-    at_work: Arc<Semaphore>,
-    opening: Arc<Semaphore>,
+    io_permits: Arc<Semaphore>,
+    open_permits: Arc<Semaphore>,
     intervals: Option<Arc<WriteIntervals>>,
-    /// Those of a node that is faulty on purpose.
-    kept_rights: Option<KeptRights>,
+    /// Expired write guards. Set only with `--write-without-right`.
+    stale_guards: Option<StaleGuards>,
 }
 
-/// The regions' stores. There is one for each region: a request may still use it when its region was closed meanwhile.
-struct Files {
+/// Creates and shares the regions' stores. A region has at most one, because a request may still use the
+/// store after the region is closed and reopened.
+struct RegionStores {
     storage: StorageDirectory,
-    /// The installation that this node belongs to; 0 where it was not told yet.
-    installation: Installation,
-    /// The storage is that installation's.
+    installation: InstallationSource,
+    /// Set once the storage is known to belong to this node's installation.
     is_ours: OnceLock<()>,
     owner: Owner,
     in_use: Mutex<HashMap<RegionId, Weak<RegionStore>>>,
-    /// Regions that may begin with what is left of them, under this epoch.
+    /// Regions whose data loss an operator has accepted, with the epoch that may open the surviving data.
     accepted: Mutex<HashMap<RegionId, Epoch>>,
 }
 
 impl Regions {
-    /// No region is open; they are in this storage, and written in the name of this owner. What is acknowledged is
-    /// noted in `intervals`. A faulty node writes without a right.
+    /// Creates a server without open regions, which writes to `storage` as `owner`. Acknowledged writes are
+    /// logged to `intervals`. If `faulty` is set, the server writes without a valid lease.
     pub fn new(
         storage: StorageDirectory,
         owner: Owner,
-        installation: Installation,
+        installation: InstallationSource,
         intervals: Option<WriteIntervals>,
         faulty: bool,
     ) -> Regions {
-        let files = Arc::new(Files {
+        let files = Arc::new(RegionStores {
             storage,
             installation,
             is_ours: OnceLock::new(),
@@ -89,16 +90,24 @@ impl Regions {
             accepted: Mutex::default(),
         });
         let intervals = intervals.map(Arc::new);
-        let kept_rights = faulty.then(KeptRights::default);
+        let kept_rights = faulty.then(StaleGuards::default);
         let places = |count| Arc::new(Semaphore::new(count));
-        let (at_work, opening) = (places(AT_WORK), places(OPENING));
-        Regions { files, open: RwLock::default(), at_work, opening, intervals, kept_rights }
+        let (at_work, opening) = (places(MAX_IO_THREADS), places(MAX_OPEN_THREADS));
+        Regions {
+            files,
+            open: RwLock::default(),
+            io_permits: at_work,
+            open_permits: opening,
+            intervals,
+            stale_guards: kept_rights,
+        }
     }
 
-    /// Writes one pair, or deletes the key if there is no value. `give_up` is told why, where the region will take no put under this epoch any more.
+    /// Writes one pair, or deletes the key if `value` is `None`. Calls `give_up` with the reason if the
+    /// region can take no more puts under this epoch.
     ///
     /// # Errors
-    /// [`KeyValueError`].
+    /// The region is not open, or the write fails as in [`RegionStore::put`].
     pub async fn put(
         &self,
         guard: WriteGuard,
@@ -110,9 +119,10 @@ impl Regions {
         let region = self.region(id)?;
         region.writes.fetch_add(1, Ordering::Relaxed);
         let intervals = self.intervals.clone();
-        let faulty = self.kept_rights.as_ref().inspect(|kept| kept.keep(&guard)).is_some();
-        let turn = Arc::clone(&region.turn).lock_owned().await;
-        // The guard and the turn end with the write, also where nobody waits for the answer any more.
+        let faulty = self.stale_guards.as_ref().inspect(|kept| kept.keep(&guard)).is_some();
+        let turn = Arc::clone(&region.write_lock).lock_owned().await;
+        // The closure owns the guard and the write lock, so both last until the write ends, even if the
+        // caller is cancelled.
         self.on_store(&region, move |store| {
             let _turn = turn;
             let written = match value {
@@ -121,43 +131,46 @@ impl Regions {
                 Some(value) => store.put(&guard, &key, &value),
             };
             if written.is_err()
-                && let Some(why) = store.hopeless(epoch)
+                && let Some(why) = store.give_up_reason(epoch)
             {
                 give_up(why);
             }
             let confirmed = written?;
             let Some(intervals) = intervals else { return Ok(()) };
-            // The right was there when the storage confirmed it, and never later than its end.
+            // The write interval ends when the storage confirmed the put, or when the lease ends if that is
+            // earlier.
             let until = if faulty { confirmed } else { confirmed.min(guard.until()) };
-            let noted = intervals.note(id, epoch, from, until);
+            let noted = intervals.record(id, epoch, from, until);
             noted.map_err(|error| KeyValueError::Storage(format!("--write-intervals: {error}")))
         })
         .await
     }
 
-    /// A right to a region that has ended, on a node that is faulty on purpose.
-    pub fn kept_right(&self, region: RegionId) -> Option<WriteGuard> {
-        self.kept_rights.as_ref()?.of(region)
+    /// Returns the last write guard of `region`, even if expired. Always `None` without
+    /// `--write-without-right`.
+    pub fn stale_guard(&self, region: RegionId) -> Option<WriteGuard> {
+        self.stale_guards.as_ref()?.get(region)
     }
 
-    /// Reads from what this node has in memory. A [`datanode::ReadGuard`] that was taken before proves that it is up to date.
+    /// Calls `read` on the region's in-memory store. To rule out a stale result, take a
+    /// [`datanode::ReadGuard`] first and confirm it afterwards.
     ///
     /// # Errors
-    /// [`NotWritable::NotOpen`].
+    /// [`NotWritable::NotOpen`] if the region is not open.
     pub fn read<T>(
         &self,
         region: RegionId,
-        look: impl FnOnce(&RegionStore) -> T,
+        read: impl FnOnce(&RegionStore) -> T,
     ) -> Result<T, KeyValueError> {
         let region = self.region(region)?;
         region.reads.fetch_add(1, Ordering::Relaxed);
-        Ok(look(&region.store))
+        Ok(read(&region.store))
     }
 
-    /// Reads, beside the region's leader, what was written since the last time, unless that was within `age`.
+    /// Reads the leader's new writes into a candidate region, unless the last refresh was within `age`.
     ///
     /// # Errors
-    /// [`KeyValueError`].
+    /// The region is not open, its files cannot be read, or its leader is changing.
     pub async fn follow(&self, region: RegionId, age: Duration) -> Result<(), KeyValueError> {
         let region = self.region(region)?;
         let mut followed_at = region.followed_at.lock().await;
@@ -186,15 +199,15 @@ impl Regions {
         self.on_thread(move || work(&store)).await
     }
 
-    /// Runs blocking work off the runtime's threads.
+    /// Runs blocking work on the thread pool that puts use.
     async fn on_thread<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> Result<T, KeyValueError> + Send + 'static,
     ) -> Result<T, KeyValueError> {
-        blocking(&self.at_work, work).await
+        run_blocking(&self.io_permits, work).await
     }
 
-    /// Opens the region, or leads it under a higher epoch.
+    /// Opens the region, or reopens it under a higher epoch. The work takes a permit from `threads`.
     async fn open_on(
         &self,
         threads: &Arc<Semaphore>,
@@ -202,19 +215,27 @@ impl Regions {
         options: OpenOptions,
     ) -> Result<(), RegionError> {
         let files = Arc::clone(&self.files);
-        let store = blocking(threads, move || files.open(region, options)).await.map_err(refused)?;
+        let store =
+            run_blocking(threads, move || files.open(region, options)).await.map_err(to_region_error)?;
         let mut open = self.open.write().unwrap_or_else(PoisonError::into_inner);
         open.entry(region).or_insert_with(|| {
             let turn = Arc::default();
             let followed_at = AsyncMutex::default();
-            Arc::new(Region { store, turn, followed_at, reads: AtomicI64::new(0), writes: AtomicI64::new(0) })
+            Arc::new(Region {
+                store,
+                write_lock: turn,
+                followed_at,
+                reads: AtomicI64::new(0),
+                writes: AtomicI64::new(0),
+            })
         });
         Ok(())
     }
 }
 
-/// Runs blocking work on one of so many threads. It keeps its place until it has ended, also where nobody waits for it any more.
-async fn blocking<T: Send + 'static>(
+/// Runs blocking work under a permit from `threads`. The permit is held until the work ends, even if the
+/// caller is cancelled.
+async fn run_blocking<T: Send + 'static>(
     threads: &Arc<Semaphore>,
     work: impl FnOnce() -> Result<T, KeyValueError> + Send + 'static,
 ) -> Result<T, KeyValueError> {
@@ -224,25 +245,25 @@ async fn blocking<T: Send + 'static>(
         let _place = place;
         work()
     };
-    super::interception::spawn_blocking(work).await.map_err(|error| failed(&error))?
+    super::io_hooks::spawn_blocking(work).await.map_err(|error| failed(&error))?
 }
 
-impl Files {
-    /// The region's store, opened as it is asked for.
+impl RegionStores {
+    /// Opens the region's store as a leader or a candidate, according to `options`.
     fn open(&self, region: RegionId, options: OpenOptions) -> Result<Arc<RegionStore>, KeyValueError> {
-        self.storage.is_there().map_err(storage)?;
+        self.storage.verify_identity().map_err(storage_error)?;
         if options.kind == OpenAs::Leader {
             self.bind_installation()?;
         }
         let store = self.store(region);
         match options.kind {
             OpenAs::Leader if self.accepted().get(&region) == Some(&options.epoch) => {
-                store.lead_what_is_left(options.epoch)?;
+                store.lead_accepting_loss(options.epoch)?;
                 self.accepted().remove(&region);
             }
             OpenAs::Leader => store.lead(options.epoch)?,
             OpenAs::Candidate => {
-                store.rest();
+                store.stop_writing();
                 store.follow()?;
             }
         }
@@ -252,15 +273,15 @@ impl Files {
     /// Fails if the storage has the regions of another installation.
     fn bind_installation(&self) -> Result<(), KeyValueError> {
         if let (None, installation @ 1..) = (self.is_ours.get(), (self.installation)()) {
-            self.storage.belong_to(installation).map_err(storage)?;
+            self.storage.bind_installation(installation).map_err(storage_error)?;
             self.is_ours.get_or_init(|| ());
         }
         Ok(())
     }
 
-    /// Fails if the storage was exchanged, or belongs to another installation.
+    /// Fails if the storage directory was replaced, or belongs to another installation.
     fn verify(&self) -> Result<(), KeyValueError> {
-        self.storage.is_there().map_err(storage)?;
+        self.storage.verify_identity().map_err(storage_error)?;
         self.bind_installation()
     }
 
@@ -280,7 +301,7 @@ impl Files {
     }
 }
 
-fn refused(error: KeyValueError) -> RegionError {
+fn to_region_error(error: KeyValueError) -> RegionError {
     let storage_epoch = match &error {
         KeyValueError::Fenced { stored, .. } => Some(*stored),
         _ => None,
@@ -291,12 +312,12 @@ fn refused(error: KeyValueError) -> RegionError {
 #[async_trait]
 impl RegionServer for Regions {
     async fn open(&self, region: RegionId, options: OpenOptions) -> Result<(), RegionError> {
-        self.open_on(&self.opening, region, options).await
+        self.open_on(&self.open_permits, region, options).await
     }
 
     async fn upgrade(&self, region: RegionId, epoch: Epoch) -> Result<(), RegionError> {
-        // Nobody can write meanwhile: it does not wait for files that hang.
-        self.open_on(&self.at_work, region, OpenOptions::leader(epoch)).await
+        // The region has no writer during an upgrade, so do not queue behind opens whose files hang.
+        self.open_on(&self.io_permits, region, OpenOptions::leader(epoch)).await
     }
 
     async fn accept_loss(&self, region: RegionId, epoch: Epoch) -> Result<(), RegionError> {
@@ -307,23 +328,26 @@ impl RegionServer for Regions {
     async fn close(&self, region: RegionId) -> Result<(), RegionError> {
         let closed = self.open.write().unwrap_or_else(PoisonError::into_inner).remove(&region);
         if let Some(closed) = closed {
-            self.on_store(&closed, |store| Ok(store.rest())).await.map_err(refused)?;
+            self.on_store(&closed, |store| Ok(store.stop_writing())).await.map_err(to_region_error)?;
         }
         Ok(())
     }
 
     async fn set_role(&self, _: RegionId, _: Epoch, _: RegionRole) {
-        // Whether a put is accepted is decided by its guard, and there is no work in the background.
+        // The write guard alone decides whether a put is accepted, and there are no background tasks to stop.
     }
 
     async fn flush(&self, region: RegionId) -> Result<(), RegionError> {
         // Every put is durable before it is acknowledged.
-        self.region(region).map(drop).map_err(refused)
+        self.region(region).map(drop).map_err(to_region_error)
     }
 
     async fn end_writes(&self, region: RegionId, _: Epoch) -> Result<Option<Position>, RegionError> {
-        let region = self.region(region).map_err(refused)?;
-        self.on_store(&region, |store| Ok(store.rest())).await.map(Position::new).map_err(refused)
+        let region = self.region(region).map_err(to_region_error)?;
+        self.on_store(&region, |store| Ok(store.stop_writing()))
+            .await
+            .map(Position::new)
+            .map_err(to_region_error)
     }
 
     async fn read_up_to(
@@ -331,9 +355,10 @@ impl RegionServer for Regions {
         region: RegionId,
         _: Option<Position>,
     ) -> Result<Option<Position>, RegionError> {
-        // What was acknowledged is on the shared directory: the end is never before the position.
-        let region = self.region(region).map_err(refused)?;
-        self.on_store(&region, RegionStore::follow).await.map(Position::new).map_err(refused)
+        // Every acknowledged put is in the shared directory, so reading to the end always reaches the
+        // requested position.
+        let region = self.region(region).map_err(to_region_error)?;
+        self.on_store(&region, RegionStore::follow).await.map(Position::new).map_err(to_region_error)
     }
 
     fn takes_ranges(&self) -> bool {
@@ -343,7 +368,7 @@ impl RegionServer for Regions {
     async fn open_for_writing(&self, request: &OpenRequest) -> Result<(), RegionError> {
         let (id, epoch) = (request.region, request.epoch);
         // A migrating region has no writer meanwhile, so it does not queue behind opens whose files hang.
-        let threads = if request.is_upgrade { &self.at_work } else { &self.opening };
+        let threads = if request.is_upgrade { &self.io_permits } else { &self.open_permits };
         let source = request.take_over.as_ref().map(|part| self.files.store(part.from));
         if request.loss_accepted {
             if let Some(source) = source.clone() {
@@ -352,7 +377,7 @@ impl RegionServer for Regions {
                     files.verify()?;
                     files.store(id).record_older_take_over(&request, &source)
                 };
-                blocking(threads, record).await.map_err(refused)?;
+                run_blocking(threads, record).await.map_err(to_region_error)?;
             }
             self.accept_loss(id, epoch).await?;
         }
@@ -361,7 +386,9 @@ impl RegionServer for Regions {
             return Ok(());
         }
         let (store, request) = (self.files.store(id), request.clone());
-        blocking(threads, move || store.finish_open(&request, source.as_deref())).await.map_err(refused)
+        run_blocking(threads, move || store.finish_open(&request, source.as_deref()))
+            .await
+            .map_err(to_region_error)
     }
 
     fn abilities(&self) -> Abilities<'_> {
@@ -395,7 +422,7 @@ impl RegionServer for Regions {
 
     async fn newest_epoch(&self, region: RegionId) -> Result<Epoch, RegionError> {
         let store = self.files.store(region);
-        self.on_thread(move || store.newest()).await.map_err(refused)
+        self.on_thread(move || store.newest_epoch()).await.map_err(to_region_error)
     }
 }
 
@@ -405,9 +432,9 @@ impl Recovery for Regions {
         let files = Arc::clone(&self.files);
         let list = move || {
             files.verify()?;
-            listing::stored_regions(files.storage.path(), after, limit).map_err(storage)
+            listing::stored_regions(files.storage.path(), after, limit).map_err(storage_error)
         };
-        blocking(&self.opening, list).await.map_err(refused)
+        run_blocking(&self.open_permits, list).await.map_err(to_region_error)
     }
 }
 
@@ -415,8 +442,8 @@ impl Recovery for Regions {
 impl TakeOverCheck for Regions {
     async fn check_take_over(&self, proposal: &TakeOverProposal) -> Result<(), RegionError> {
         let (source, range) =
-            (self.region(proposal.part.from).map_err(refused)?, proposal.part.range.clone());
-        self.on_store(&source, move |store| store.check_copy(&range)).await.map_err(refused)
+            (self.region(proposal.part.from).map_err(to_region_error)?, proposal.part.range.clone());
+        self.on_store(&source, move |store| store.check_copy(&range)).await.map_err(to_region_error)
     }
 }
 
@@ -430,8 +457,9 @@ impl RegionSizes for Regions {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use datanode::DataDirectory;
+
+    use super::*;
 
     fn regions(place: &std::path::Path, node: u64) -> Regions {
         let data = DataDirectory::open(place.join(format!("data-{node}"))).unwrap();
@@ -458,8 +486,8 @@ mod tests {
         assert_eq!(regions.stats()[0].engine, ENGINE);
     }
 
-    /// Goal: a split is checked, carried out and listed through the traits of the SDK. Method: the calls that the SDK makes, with the child
-    /// on another node; then the child loses its folder.
+    /// Checks a split through the SDK's traits, with the child on another node, and then the loss of the
+    /// child's folder.
     #[tokio::test(flavor = "multi_thread")]
     async fn a_split_is_checked_carried_out_and_listed() {
         let place = tempfile::tempdir().unwrap();
@@ -486,8 +514,8 @@ mod tests {
         assert_eq!(first.read(child, |store| store.get(b"z")).unwrap(), None);
     }
 
-    /// Goal: a region moves between two nodes on one shared directory, in the order of a migration. Method: the calls that
-    /// the SDK makes, and puts without a lease, which only the storage judges.
+    /// Runs the SDK's calls of a migration between two nodes that share a directory, and checks that the old
+    /// epoch is fenced.
     #[tokio::test(flavor = "multi_thread")]
     async fn a_region_moves_from_one_node_to_another() {
         let place = tempfile::tempdir().unwrap();

@@ -1,18 +1,19 @@
-//! The files of one region: one append-only segment for each epoch, and the order in which they are the region.
+//! The files of one region: one append-only segment per epoch, linked into a chain by seals.
 //!
-//! Segment `EPOCH.log` is written by one node only, the one that was given this epoch. Every node reads all of them.
-//! A segment comes to be in two steps, and this order is what fences an older writer:
+//! Only the node that was assigned an epoch writes the segment `EPOCH.log`. Every node can read all segments.
+//! A segment is created in two steps, whose order fences the previous writer:
 //!
-//! 1. it is **claimed**: the file appears under its name, whole with its header, by a link that fails where the name
-//!    is taken;
-//! 2. it is **sealed**: whoever claimed it reads the segment before it to the end of what is whole there, and writes down
-//!    how many bytes that was. What is appended to that segment later is not part of the region.
+//! 1. **Claim.** The file appears atomically with its header, through a hard link that fails if the name is
+//!    taken.
+//! 2. **Seal.** The claimant reads the previous segment up to its last complete frame, and records that
+//!    length. Bytes appended to the previous segment later are not part of the region.
 //!
-//! A region is what the chain of seals says, from the newest sealed segment back to the first. A segment that was claimed
-//! and never sealed is in nobody's chain: its claimant died, and had acknowledged nothing.
+//! The region's content is the chain of seals from the newest sealed segment back to the first. A segment
+//! that was claimed but never sealed is in no chain: its claimant died before it acknowledged a write.
 //!
-//! A take-over counts as a whole or not at all, so a seal never counts an unfinished one. Its writer can therefore cut it off after a
-//! failed write, and the next leader after a crash. That cut is the only change that a node makes to another node's segment.
+//! A take-over (the copy of a split or merge) is atomic, so a seal never counts an unfinished one. Its writer
+//! can therefore truncate it after a failed write, and so can the next leader after a crash. That truncation
+//! is the only change that a node makes to another node's segment.
 
 use std::fs::{File, OpenOptions};
 use std::io::{BufReader, Error, ErrorKind, Read as _, Result, Seek as _, SeekFrom, Write as _};
@@ -24,70 +25,71 @@ use datanode::{Epoch, RegionId};
 use rustix::fs::{Mode, OFlags, RawDir};
 use rustix::io::Errno;
 
-use super::interception::before;
+use super::io_hooks::before;
 use super::record::{self, Header, Put, Record, Seal};
 
-/// Bytes of a directory that are read at a time: the names of 680 segments.
-const LISTING_BYTES: usize = 32 << 10;
+/// Size of the buffer for listing a directory, enough for the names of 680 segments.
+const LISTING_BUFFER_BYTES: usize = 32 << 10;
 
-/// The segments of one region.
+/// Access to the segment files of one region.
 #[derive(Clone, Debug)]
 pub struct Segments {
     directory: PathBuf,
     region: RegionId,
 }
 
-/// The beginning of one segment.
+/// The header and seal at the start of a segment.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Beginning {
-    /// Who writes it.
+pub struct SegmentHead {
+    /// The segment's region, epoch and writer.
     pub header: Header,
-    /// What was before it, and where its puts begin; `None` where it is not sealed.
+    /// The seal, and the offset of the first put. `None` if the segment is not sealed.
     pub seal: Option<(Seal, u64)>,
-    /// Bytes of the header.
+    /// Length of the header frame in bytes.
     pub header_bytes: u64,
 }
 
-/// A part of a region: puts of one segment.
+/// The byte range of one segment that belongs to the region.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Part {
-    /// The segment.
+pub struct SegmentPart {
+    /// Epoch of the segment.
     pub epoch: Epoch,
-    /// Where its puts begin.
+    /// Offset of the segment's first put.
     pub begin: u64,
-    /// Where the next segment says that they end; `None` in the last part.
+    /// End offset, as recorded in the next segment's seal. `None` for the newest segment.
     pub end: Option<u64>,
-    /// The last position before it.
+    /// Position of the last put before this segment.
     pub position: u64,
 }
 
-/// Puts of one segment that were read.
+/// The result of reading the puts of one segment.
 #[derive(Debug)]
-pub struct Puts {
-    /// How many.
+pub struct PutsSummary {
+    /// Number of puts that were read.
     pub count: u64,
-    /// Where the last whole one ends.
+    /// Offset just past the last complete put.
     pub end: u64,
-    /// An unfinished take-over begins at `end`.
+    /// Whether an unfinished take-over begins at `end`.
     pub has_torn_copy: bool,
 }
 
-/// Opens a file to read it. What is no file, a fifo say, may let its reader wait for ever.
+/// Opens a regular file for reading. Other file types are rejected, because a FIFO could block the reader
+/// forever.
 ///
 /// # Errors
-/// They name it.
-pub fn readable(path: &Path) -> Result<File> {
+/// The file cannot be opened, or is not a regular file. The error includes the path.
+pub fn open_readable(path: &Path) -> Result<File> {
     let flags = i32::try_from(OFlags::NONBLOCK.bits()).unwrap_or(0);
     let file = OpenOptions::new().read(true).custom_flags(flags).open(path);
     let file = file.map_err(|error| Error::new(error.kind(), format!("{}: {error}", path.display())))?;
-    if file.metadata()?.is_file() { Ok(file) } else { Err(damaged(path, "it is no regular file")) }
+    if file.metadata()?.is_file() { Ok(file) } else { Err(damage_error(path, "it is no regular file")) }
 }
 
-fn damaged(path: &Path, why: &str) -> Error {
+fn damage_error(path: &Path, why: &str) -> Error {
     Error::new(ErrorKind::InvalidData, format!("{}: {why}", path.display()))
 }
 
-/// How much of a take-over is in a segment.
+/// How much of a take-over's copy a segment contains.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum CopyState {
     Complete,
@@ -97,10 +99,10 @@ enum CopyState {
     Restarted,
 }
 
-/// Checks the frames that follow the first frame of a take-over of so many pairs.
+/// Checks whether `rest`, the frames after a take-over's header, starts with all `pairs` copied pairs.
 fn copy_state(mut rest: &[u8], pairs: u64) -> CopyState {
     for _ in 0..pairs {
-        match record::next(&mut rest) {
+        match record::next_frame(&mut rest) {
             Some((Record::Put(Put { taking: None, .. }), _)) => {}
             Some(_) => return CopyState::Restarted,
             None => return CopyState::Torn,
@@ -110,12 +112,13 @@ fn copy_state(mut rest: &[u8], pairs: u64) -> CopyState {
 }
 
 impl Segments {
-    /// The segments of a region below the directory that all nodes share; there may be none yet. Nothing is made or read.
-    pub fn of(shared: &Path, region: RegionId) -> Segments {
+    /// Returns a handle to the segments of `region` in the shared directory, without touching the file
+    /// system.
+    pub fn new(shared: &Path, region: RegionId) -> Segments {
         Segments { directory: shared.join(region.to_string()), region }
     }
 
-    /// The epochs that were ever claimed, the newest first. What is claimed before this is called is in it.
+    /// Returns all claimed epochs, newest first, including every claim that completed before the call.
     ///
     /// # Errors
     /// The directory cannot be listed.
@@ -126,17 +129,18 @@ impl Segments {
         Ok(epochs)
     }
 
-    /// The newest epoch that was ever claimed; 0: none.
+    /// Returns the newest claimed epoch, or 0 if there is none.
     ///
     /// # Errors
     /// The directory cannot be listed.
-    pub fn newest(&self) -> Result<Epoch> {
+    pub fn newest_epoch(&self) -> Result<Epoch> {
         let mut newest = Epoch(0);
         self.list(|epoch| newest = newest.max(epoch))?;
         Ok(newest)
     }
 
-    /// Hands out the epoch of each segment, in any order. It allocates nothing, because every put does this and every move adds a name.
+    /// Calls `take` with the epoch of each segment, in any order. Does not allocate, because every put lists
+    /// the directory and every migration adds a segment.
     fn list(&self, mut take: impl FnMut(Epoch)) -> Result<()> {
         before("list", &self.directory)?;
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
@@ -144,11 +148,11 @@ impl Segments {
             Err(Errno::NOENT) => return Ok(()),
             opened => opened?,
         };
-        let mut buffer = [MaybeUninit::uninit(); LISTING_BYTES];
+        let mut buffer = [MaybeUninit::uninit(); LISTING_BUFFER_BYTES];
         let mut entries = RawDir::new(directory, &mut buffer);
         while let Some(entry) = entries.next() {
             let entry = match entry {
-                // The directory was removed meanwhile.
+                // The region's directory was removed during the listing.
                 Err(Errno::NOENT) => break,
                 entry => entry?,
             };
@@ -160,10 +164,11 @@ impl Segments {
         Ok(())
     }
 
-    /// The first step: the segment is there for everybody to see, or was there before. Returns its header.
+    /// Claims an epoch by creating its segment, unless that exists already. Returns the stored header, which
+    /// names the actual owner.
     ///
     /// # Errors
-    /// The file cannot be made.
+    /// The file cannot be created.
     pub fn claim(&self, header: Header) -> Result<Header> {
         let path = self.path(header.epoch);
         before("claim", &path)?;
@@ -172,20 +177,20 @@ impl Segments {
             let own = format!("{:020}.{:016x}.new", header.epoch.0, header.owner.directory);
             let own = self.directory.join(own);
             let linked = self.write_header(&own, header).and_then(|()| std::fs::hard_link(&own, &path));
-            // Nothing is left behind on a full disk.
+            // Remove the temporary file after a failure too, such as a full disk.
             let removed = std::fs::remove_file(&own);
             match linked {
                 Err(error) if error.kind() != ErrorKind::AlreadyExists => {
                     return Err(Error::new(error.kind(), format!("{}: {error}", path.display())));
                 }
-                // Taken meanwhile, or ours: its header says which.
+                // The segment exists now. Its header shows whether this node or another one created it.
                 Ok(()) | Err(_) => removed?,
             }
         }
         before("sync the claim", &path)?;
-        // Also where it was there: its maker may have ended before this line.
+        // Sync even if the segment existed: the process that created it may have died before syncing.
         File::open(&self.directory)?.sync_all()?;
-        Ok(self.beginning(header.epoch)?.header)
+        Ok(self.read_head(header.epoch)?.header)
     }
 
     fn write_header(&self, own: &Path, header: Header) -> Result<()> {
@@ -194,7 +199,7 @@ impl Segments {
         file.sync_all()
     }
 
-    /// Where they are.
+    /// Returns the directory that holds the region's segments.
     pub fn folder(&self) -> &Path {
         &self.directory
     }
@@ -207,26 +212,27 @@ impl Segments {
         }
     }
 
-    /// Brings a segment to the disk, whoever wrote it; 0: there is none.
+    /// Syncs the segment of `epoch` to disk, regardless of which node wrote it. Does nothing for epoch 0.
     ///
     /// # Errors
-    /// It is not on the disk.
+    /// The segment cannot be opened or synced.
     pub fn sync(&self, epoch: Epoch) -> Result<()> {
         if epoch == Epoch(0) {
             return Ok(());
         }
         let path = self.path(epoch);
         before("sync", &path)?;
-        readable(&path)?.sync_data()
+        open_readable(&path)?.sync_data()
     }
 
-    /// The second step, by the claimant only.
+    /// Writes the seal of a claimed segment. Only the claimant may call this. Returns the open file and the
+    /// offset of its first put.
     ///
     /// # Errors
-    /// The seal is not durable; it may be there.
+    /// The seal is not durable, but may be visible.
     pub fn seal(&self, epoch: Epoch, seal: Seal) -> Result<(File, u64)> {
-        let header_bytes = self.beginning(epoch)?.header_bytes;
-        let mut file = self.writable(epoch, header_bytes)?;
+        let header_bytes = self.read_head(epoch)?.header_bytes;
+        let mut file = self.open_writable(epoch, header_bytes)?;
         let frame = Record::Seal(seal).frame();
         before("seal", &self.directory)?;
         file.write_all(&frame)?;
@@ -235,11 +241,11 @@ impl Segments {
         Ok((file, header_bytes + u64::try_from(frame.len()).unwrap_or(u64::MAX)))
     }
 
-    /// The segment, for its own writer, cut to so many bytes: what follows was torn by its predecessor's end.
+    /// Opens a segment for writing, and truncates it to `bytes` to remove a torn tail.
     ///
     /// # Errors
-    /// It cannot be opened or cut.
-    pub fn writable(&self, epoch: Epoch, bytes: u64) -> Result<File> {
+    /// The segment cannot be opened or truncated.
+    pub fn open_writable(&self, epoch: Epoch, bytes: u64) -> Result<File> {
         before("truncate", &self.directory)?;
         let mut file = OpenOptions::new().write(true).open(self.path(epoch))?;
         file.set_len(bytes)?;
@@ -247,35 +253,36 @@ impl Segments {
         Ok(file)
     }
 
-    /// The header of a segment, and its seal.
+    /// Reads the header and the seal of a segment.
     ///
     /// # Errors
-    /// It cannot be read, or is no segment of this region.
-    pub fn beginning(&self, epoch: Epoch) -> Result<Beginning> {
+    /// The file cannot be read, or is not a segment of this region and epoch.
+    pub fn read_head(&self, epoch: Epoch) -> Result<SegmentHead> {
         let path = self.path(epoch);
         before("read the header", &path)?;
-        // Header and seal have 74 bytes together.
+        // The header and seal frames take 74 bytes together.
         let mut bytes = Vec::with_capacity(128);
-        readable(&path)?.take(128).read_to_end(&mut bytes)?;
+        open_readable(&path)?.take(128).read_to_end(&mut bytes)?;
         let mut rest = &bytes[..];
-        let Some((Record::Header(header), header_bytes)) = record::next(&mut rest) else {
-            return Err(damaged(&path, "its header is no header"));
+        let Some((Record::Header(header), header_bytes)) = record::next_frame(&mut rest) else {
+            return Err(damage_error(&path, "its header is no header"));
         };
         if (header.region, header.epoch) != (self.region, epoch) {
-            return Err(damaged(&path, "its header speaks of another region or epoch"));
+            return Err(damage_error(&path, "its header speaks of another region or epoch"));
         }
-        let seal = match record::next(&mut rest) {
+        let seal = match record::next_frame(&mut rest) {
             Some((Record::Seal(seal), length)) => Some((seal, header_bytes + length)),
             _ => None,
         };
-        Ok(Beginning { header, seal, header_bytes })
+        Ok(SegmentHead { header, seal, header_bytes })
     }
 
-    /// What the region is made of below this epoch, the oldest part first; empty for a new region.
+    /// Returns the chain of the newest sealed segment with an epoch less than `below`, oldest part first. The
+    /// chain of a new region is empty.
     ///
     /// # Errors
     /// A file cannot be read, or the chain of seals is broken.
-    pub fn parts(&self, below: Epoch) -> Result<Vec<Part>> {
+    pub fn parts(&self, below: Epoch) -> Result<Vec<SegmentPart>> {
         for epoch in self.epochs()?.into_iter().filter(|epoch| *epoch < below) {
             if let Some(parts) = self.chain(epoch)? {
                 return Ok(parts);
@@ -284,52 +291,66 @@ impl Segments {
         Ok(Vec::new())
     }
 
-    /// What the region was made of when this was its newest segment; `None`: it never was, because it is not sealed.
+    /// Returns the chain that ends in the segment `newest`, oldest part first, or `None` if that segment is
+    /// not sealed.
     ///
     /// # Errors
-    /// As of [`Segments::parts`].
-    pub fn chain(&self, newest: Epoch) -> Result<Option<Vec<Part>>> {
-        let Some((seal, begin)) = self.beginning(newest)?.seal else { return Ok(None) };
-        let mut parts = vec![Part { epoch: newest, begin, end: None, position: seal.position }];
-        self.follow(seal, &mut parts)?;
+    /// As for [`Segments::parts`].
+    pub fn chain(&self, newest: Epoch) -> Result<Option<Vec<SegmentPart>>> {
+        let Some((seal, begin)) = self.read_head(newest)?.seal else { return Ok(None) };
+        let mut parts = vec![SegmentPart { epoch: newest, begin, end: None, position: seal.position }];
+        self.follow_seals(seal, &mut parts)?;
         parts.reverse();
         Ok(Some(parts))
     }
 
-    /// The parts before a seal, the newest first.
-    fn follow(&self, mut seal: Seal, parts: &mut Vec<Part>) -> Result<()> {
+    /// Follows the chain backwards from `seal`, and appends each earlier part to `parts`.
+    fn follow_seals(&self, mut seal: Seal, parts: &mut Vec<SegmentPart>) -> Result<()> {
         while seal.previous != Epoch(0) {
             let epoch = seal.previous;
-            let Some((earlier, begin)) = self.beginning(epoch)?.seal else {
-                return Err(damaged(&self.path(epoch), "a later segment counts it, but it was never sealed"));
+            let Some((earlier, begin)) = self.read_head(epoch)?.seal else {
+                return Err(damage_error(
+                    &self.path(epoch),
+                    "a later segment counts it, but it was never sealed",
+                ));
             };
             if earlier.previous >= epoch {
-                return Err(damaged(&self.path(epoch), "it follows a segment that is not older"));
+                return Err(damage_error(&self.path(epoch), "it follows a segment that is not older"));
             }
-            parts.push(Part { epoch, begin, end: Some(seal.counted), position: earlier.position });
+            parts.push(SegmentPart { epoch, begin, end: Some(seal.counted), position: earlier.position });
             seal = earlier;
         }
         Ok(())
     }
 
-    /// Hands out the puts of a part in their order, from this byte on. After an error none of them counts.
+    /// Calls `take` with each put of `part` in order, starting at offset `from`. After an error, the caller
+    /// must discard the puts that it received.
     ///
     /// # Errors
-    /// The segment cannot be read; it is not whole up to where a later one counts it; a put in it is not its own.
-    pub fn puts(&self, part: &Part, from: u64, position: u64, mut take: impl FnMut(Put<'_>)) -> Result<Puts> {
+    /// The segment cannot be read, is incomplete before the offset in the next seal, or has a put with the
+    /// wrong epoch or position.
+    pub fn read_puts(
+        &self,
+        part: &SegmentPart,
+        from: u64,
+        position: u64,
+        mut take: impl FnMut(Put<'_>),
+    ) -> Result<PutsSummary> {
         let path = self.path(part.epoch);
         before("read the puts", &path)?;
-        let mut file = readable(&path)?;
+        let mut file = open_readable(&path)?;
         file.seek(SeekFrom::Start(from))?;
         let mut bytes = Vec::new();
         file.take(part.end.map_or(u64::MAX, |end| end.saturating_sub(from))).read_to_end(&mut bytes)?;
         let (mut rest, mut end, mut count) = (&bytes[..], from, 0);
         let (mut is_skipped, mut has_torn_copy) = (false, false);
-        while let Some((record, length)) = record::next(&mut rest) {
+        while let Some((record, length)) = record::next_frame(&mut rest) {
             let expected = position + count + 1;
             let put = match record {
                 Record::Put(put) if put.epoch == part.epoch && put.position == expected => put,
-                other => return Err(damaged(&path, &format!("byte {end}: not put {expected}: {other:?}"))),
+                other => {
+                    return Err(damage_error(&path, &format!("byte {end}: not put {expected}: {other:?}")));
+                }
             };
             if let Some(taking) = put.taking {
                 let copy = copy_state(rest, taking.pairs);
@@ -337,7 +358,8 @@ impl Segments {
                     has_torn_copy = true;
                     break;
                 }
-                // Earlier versions counted the frames of an unfinished take-over. They keep their positions, and have no effect.
+                // Earlier versions sealed unfinished take-overs into the chain. Such frames keep their
+                // positions, but are not applied.
                 is_skipped = copy != CopyState::Complete;
             }
             if !is_skipped {
@@ -347,26 +369,27 @@ impl Segments {
             end += length;
         }
         if part.end.is_some_and(|counted| counted != end) {
-            return Err(damaged(
+            return Err(damage_error(
                 &path,
                 &format!("it is whole up to byte {end} only: {:?} are counted", part.end),
             ));
         }
-        Ok(Puts { count, end, has_torn_copy })
+        Ok(PutsSummary { count, end, has_torn_copy })
     }
 
-    /// Returns whether a segment has a put that is not part of a take-over. Holds one frame in memory at a time.
+    /// Returns whether a segment has a put that is not part of a take-over. Holds one frame in memory at a
+    /// time.
     ///
     /// # Errors
     /// The segment cannot be read.
     pub fn has_client_puts(&self, epoch: Epoch) -> Result<bool> {
-        let Some((_, begin)) = self.beginning(epoch)?.seal else { return Ok(false) };
+        let Some((_, begin)) = self.read_head(epoch)?.seal else { return Ok(false) };
         let path = self.path(epoch);
         before("read the puts", &path)?;
-        let mut file = BufReader::new(readable(&path)?);
+        let mut file = BufReader::new(open_readable(&path)?);
         file.seek(SeekFrom::Start(begin))?;
         let (mut buffer, mut copied) = (Vec::new(), 0);
-        while let Some(Record::Put(put)) = record::read(&mut file, &mut buffer)? {
+        while let Some(Record::Put(put)) = record::read_frame(&mut file, &mut buffer)? {
             copied = match put.taking {
                 Some(taking) => taking.pairs,
                 None if copied == 0 => return Ok(true),
@@ -388,10 +411,10 @@ mod tests {
     #[test]
     fn all_segments_are_listed_and_nothing_else() {
         let place = tempfile::tempdir().unwrap();
-        let segments = Segments::of(place.path(), RegionId(1));
-        assert_eq!(segments.newest().unwrap(), Epoch(0));
+        let segments = Segments::new(place.path(), RegionId(1));
+        assert_eq!(segments.newest_epoch().unwrap(), Epoch(0));
         std::fs::create_dir(segments.folder()).unwrap();
-        // More names than are read at a time.
+        // Create more segments than fit in the listing buffer.
         let epochs: Vec<Epoch> = (1..=2_000).rev().map(Epoch).collect();
         let others = ["00000000000000003000.0000000000000001.new", "notes.log", "3000"];
         let paths = epochs.iter().map(|epoch| segments.path(*epoch));
@@ -399,9 +422,12 @@ mod tests {
             File::create(path).unwrap();
         }
         assert_eq!(segments.epochs().unwrap(), epochs);
-        assert_eq!(segments.newest().unwrap(), Epoch(2_000));
+        assert_eq!(segments.newest_epoch().unwrap(), Epoch(2_000));
 
         File::create(place.path().join("2")).unwrap();
-        assert!(Segments::of(place.path(), RegionId(2)).newest().is_err(), "a file is no empty region");
+        assert!(
+            Segments::new(place.path(), RegionId(2)).newest_epoch().is_err(),
+            "a file is no empty region"
+        );
     }
 }

@@ -1,4 +1,4 @@
-//! The gRPC service `KeyValue`: what a client of a sharded system would call.
+//! The gRPC service `KeyValue`, through which clients read and write the datanode's regions.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,24 +13,25 @@ use tonic::{Request, Response, Status};
 
 use super::backend::Backend;
 
-/// Bytes of one request: the largest pair, and room.
-pub const MESSAGE_BYTES: usize = 2 << 20;
-/// Bytes of a key.
-const KEY_BYTES: usize = 4 << 10;
-/// Bytes of a value.
-pub const VALUE_BYTES: usize = 1 << 20;
+/// Maximum size of a gRPC request: the largest pair, plus headroom.
+pub const MAX_MESSAGE_BYTES: usize = 2 << 20;
+/// Maximum size of a key in bytes.
+const MAX_KEY_BYTES: usize = 4 << 10;
+/// Maximum size of a value in bytes.
+pub const MAX_VALUE_BYTES: usize = 1 << 20;
 
-/// A put waits so long while its region is split, merged, or given to this datanode.
-const GAP: Duration = Duration::from_secs(1);
+/// Maximum time that a put waits while its region is being split, merged, or moved to this datanode.
+const ADMIT_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// On a bucket the wait is longer by this many opens, which covers a merge, but by no more than [`MAX_EXTRA_GAP`].
-const OPENS_PER_GAP: u32 = 4;
-const MAX_EXTRA_GAP: Duration = Duration::from_secs(3);
+/// On a bucket, a put also waits for the duration of this many opens, which covers a merge.
+/// [`MAX_EXTRA_WAIT`] caps the addition.
+const EXTRA_WAIT_OPENS: u32 = 4;
+const MAX_EXTRA_WAIT: Duration = Duration::from_secs(3);
 
-/// Regions that an answer names.
-const MOST_NAMED: usize = 1_000;
+/// Maximum number of region ids in a status response.
+const MAX_LISTED_REGIONS: usize = 1_000;
 
-/// See the module.
+/// Implements the `KeyValue` service: checks sizes, admits writes and confirms reads.
 pub struct KeyValueService {
     node: u64,
     regions: Arc<dyn Backend>,
@@ -38,28 +39,28 @@ pub struct KeyValueService {
 }
 
 impl KeyValueService {
-    /// Of this node, over these regions; the keeper says which of them may be written to.
+    /// Creates the service of node `node`. `keeper` decides which of the regions are writable.
     pub fn new(node: u64, regions: Arc<dyn Backend>, keeper: Arc<RegionAliveKeeper>) -> KeyValueService {
         regions.attach(&keeper);
         KeyValueService { node, regions, keeper }
     }
 
-    /// Writes one pair, and returns the epoch under which it did.
+    /// Writes one pair, and returns the epoch of the write.
     ///
     /// # Errors
-    /// What the client is told: docs/datanode.md.
+    /// The gRPC status for the client, as listed in docs/datanode.md.
     pub async fn write(&self, put: PutRequest) -> Result<Epoch, Status> {
         self.change(put.region_id, put.key, Some(put.value)).await
     }
 
     async fn change(&self, region_id: u64, key: Vec<u8>, value: Option<Vec<u8>>) -> Result<Epoch, Status> {
-        limited("key", &key, KEY_BYTES)?;
-        limited("value", value.as_deref().unwrap_or_default(), VALUE_BYTES)?;
+        check_size("key", &key, MAX_KEY_BYTES)?;
+        check_size("value", value.as_deref().unwrap_or_default(), MAX_VALUE_BYTES)?;
         let region = region(region_id)?;
         let open_time = self.regions.abilities().remote_storage.map(|storage| storage.open_time());
-        let gap = GAP + (open_time.unwrap_or_default() * OPENS_PER_GAP).min(MAX_EXTRA_GAP);
+        let gap = ADMIT_TIMEOUT + (open_time.unwrap_or_default() * EXTRA_WAIT_OPENS).min(MAX_EXTRA_WAIT);
         let guard = self.keeper.admit(region, &key, gap).await;
-        let guard = guard.or_else(|error| self.regions.kept_right(region).ok_or(error))?;
+        let guard = guard.or_else(|error| self.regions.stale_guard(region).ok_or(error))?;
         let epoch = guard.epoch();
         self.regions.write(&self.keeper, guard, key, value).await?;
         Ok(epoch)
@@ -80,7 +81,8 @@ impl KeyValueService {
         })
     }
 
-    /// Reads, and proves that what was acknowledged `max_age_ms` before is in it.
+    /// Runs `read`, and confirms that the result includes every write acknowledged more than `max_age_ms`
+    /// ago. `None` requires all acknowledged writes.
     async fn read_and_confirm<T>(
         &self,
         region: RegionId,
@@ -122,7 +124,7 @@ fn region(region_id: u64) -> Result<RegionId, Status> {
     }
 }
 
-fn limited(field: &str, bytes: &[u8], limit: usize) -> Result<(), Status> {
+fn check_size(field: &str, bytes: &[u8], limit: usize) -> Result<(), Status> {
     if bytes.len() > limit {
         return Err(Status::resource_exhausted(format!(
             "{field} (bytes): at most {limit} are accepted, not {}",
@@ -147,19 +149,20 @@ impl KeyValue for KeyValueService {
 
     async fn get(&self, request: Request<GetRequest>) -> Result<Response<GetResponse>, Status> {
         let GetRequest { region_id, key, max_age_ms } = request.into_inner();
-        limited("key", &key, KEY_BYTES)?;
+        check_size("key", &key, MAX_KEY_BYTES)?;
         let region = region(region_id)?;
         self.keeper.covers(region, &key)?;
         let value = self.read(region, max_age_ms, self.regions.get(region, &key)).await?;
-        // It may have been another region's when it was read.
+        // Check again, because a split may have moved the key to another region during the read.
         self.keeper.covers(region, &key)?;
         Ok(Response::new(GetResponse { value }))
     }
 
     async fn scan(&self, request: Request<ScanRequest>) -> Result<Response<ScanResponse>, Status> {
         let ScanRequest { region_id, start, limit, max_age_ms } = request.into_inner();
-        // A scan continues with the last key and one more byte.
-        limited("start", start.strip_suffix(&[0]).unwrap_or(&start), KEY_BYTES)?;
+        // A client continues a scan at the last key plus a zero byte, so `start` may exceed the key limit by
+        // that byte.
+        check_size("start", start.strip_suffix(&[0]).unwrap_or(&start), MAX_KEY_BYTES)?;
         let limit = usize::try_from(limit).unwrap_or(usize::MAX);
         let region = region(region_id)?;
         let range = self.keeper.range(region);
@@ -183,7 +186,7 @@ impl KeyValue for KeyValueService {
             open_regions: count(self.keeper.len()),
             writable_regions: count(self.keeper.writable()),
             regions_past_lease: count(past.len()),
-            region_ids_past_lease: past.into_iter().take(MOST_NAMED).map(|region| region.0).collect(),
+            region_ids_past_lease: past.into_iter().take(MAX_LISTED_REGIONS).map(|region| region.0).collect(),
             storage_outage: self.regions.outage().unwrap_or_default(),
         }))
     }

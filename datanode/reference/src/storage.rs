@@ -1,19 +1,20 @@
-//! The storage that the regions are in: the directory `--shared`, or `DATA/regions`; and its identity.
+//! The directory that stores the regions (`--shared`, or `DATA/regions`), and its identity.
 //!
-//! | name | what |
+//! | name | content |
 //! | --- | --- |
-//! | `storage` | the identity: random, written once by whichever datanode came first; thirty-two hexadecimal digits. And which file that was |
-//! | `installation` | the installation whose regions are here: sixteen hexadecimal digits, written by the first datanode that opened one. Others are refused: their regions have the same numbers |
-//! | `REGION/` | the segments of a region |
-//! | `led/REGION` | the newest epoch under which it was led: `marker.rs` |
-//! | `ranges/REGION` | the key ranges that it has had: `range_log.rs` |
+//! | `storage` | The storage id: 32 random hexadecimal digits, written once by the first datanode. Also identifies the file that it was written to. |
+//! | `installation` | The metasrv installation that owns the regions: 16 hexadecimal digits, written by the first datanode that opens a region. Other installations are refused, because they use the same region ids. |
+//! | `REGION/` | The segments of a region. |
+//! | `led/REGION` | The epoch of the region's latest leader; see `marker.rs`. |
+//! | `ranges/REGION` | The key ranges that the region has had; see `range_log.rs`. |
 //!
-//! A copy of the directory is another storage: what is written to the one is missing in the other. It is known by its file `storage`, which
-//! is another file than the one that was written, and has an identity of its own that follows from both.
+//! A copy of the directory is a different storage, because writes to one are missing in the other. A copy is
+//! detected because its `storage` file is not the file that was originally written. Its id is derived from
+//! the original id and the new file.
 //!
-//! metasrv moves regions only between datanodes whose storage has the same identity. A datanode also remembers, in its own
-//! directory, which storage it used last and where that was mounted. Without that, a mount point that is not mounted would
-//! be taken for a new storage.
+//! metasrv moves regions only between datanodes with the same storage id. A datanode also records the id and
+//! mount point of its last storage in its data directory. Otherwise it would mistake an unmounted mount point
+//! for a new storage.
 
 use std::fs::File;
 use std::io::{Error, ErrorKind, Result, Write as _};
@@ -22,13 +23,13 @@ use std::path::{Path, PathBuf};
 
 use datanode::{DataDirectory, Storage, StorageId, is_local};
 
-/// Name of the file that has the identity.
-const IDENTITY: &str = "storage";
+/// Name of the file that holds the storage id.
+const IDENTITY_FILE: &str = "storage";
 
-/// Name of the file that has the installation.
-const INSTALLATION: &str = "installation";
+/// Name of the file that holds the id of the owning metasrv installation.
+const INSTALLATION_FILE: &str = "installation";
 
-/// A storage whose identity is known.
+/// A directory of regions whose storage id has been read.
 #[derive(Clone, Debug)]
 pub struct StorageDirectory {
     path: PathBuf,
@@ -37,13 +38,14 @@ pub struct StorageDirectory {
 }
 
 impl StorageDirectory {
-    /// The storage at this path, which is made where there is none.
+    /// Opens the storage at `path`, and creates it if there is none.
     ///
     /// # Errors
-    /// It cannot be used; or it is not there, and `data` remembers another one that was mounted at this path.
+    /// The directory cannot be used, or it has no storage and `data` records one on a file system that is no
+    /// longer mounted there.
     pub fn open(path: &Path, data: &DataDirectory) -> Result<StorageDirectory> {
         let used = data.last_storage()?;
-        let known = identity(path)?;
+        let known = read_identity(path)?;
         if let (None, Some((id, mount))) = (&known, &used)
             && mount_point(path) != *mount
             && std::path::absolute(path)?.starts_with(mount)
@@ -68,7 +70,7 @@ impl StorageDirectory {
                 original,
                 "this directory was copied: what was written to the original since is missing here, so it counts as another storage. Where \
                  the original is not used any more, give the copy its identity, and start its datanodes again: echo {original} > {}",
-                path.join(IDENTITY).display()
+                path.join(IDENTITY_FILE).display()
             );
         } else if let Some((last, _)) = used.filter(|(last, _)| *last != id) {
             tracing::warn!(
@@ -83,14 +85,14 @@ impl StorageDirectory {
         Ok(StorageDirectory { path: path.to_owned(), id, instance })
     }
 
-    /// Whether this is still the storage that it was. A file system may be unmounted while a datanode runs, and a directory emptied: what
-    /// is opened there would begin anew.
+    /// Checks that the directory still has the storage id that it had at startup. If the file system was
+    /// unmounted or the directory emptied, regions would otherwise open as empty.
     ///
     /// # Errors
-    /// It is not; or nobody can tell.
-    pub fn is_there(&self) -> Result<()> {
-        super::interception::before("read the storage id", &self.path)?;
-        let found = identity(&self.path)?.map(|found| found.id);
+    /// The id has changed, is missing, or cannot be read.
+    pub fn verify_identity(&self) -> Result<()> {
+        super::io_hooks::before("read the storage id", &self.path)?;
+        let found = read_identity(&self.path)?.map(|found| found.id);
         if found.as_ref() == Some(&self.id) {
             return Ok(());
         }
@@ -104,17 +106,17 @@ impl StorageDirectory {
         Err(Error::new(ErrorKind::NotFound, why))
     }
 
-    /// The regions of this installation are here, and of no other one: who comes first decides.
+    /// Binds the storage to a metasrv installation. The first installation to call this owns the storage.
     ///
     /// # Errors
-    /// It is another one's; or nobody can tell.
-    pub fn belong_to(&self, installation: u64) -> Result<()> {
-        let file = self.path.join(INSTALLATION);
+    /// The storage belongs to another installation, or the binding cannot be read or written.
+    pub fn bind_installation(&self, installation: u64) -> Result<()> {
+        let file = self.path.join(INSTALLATION_FILE);
         let wanted = format!("{installation:016x}");
         let found = match std::fs::read_to_string(&file) {
             Ok(found) => found,
             Err(error) if error.kind() == ErrorKind::NotFound => {
-                publish(&self.path, INSTALLATION, |file| writeln!(file, "{wanted}"))?;
+                publish(&self.path, INSTALLATION_FILE, |file| writeln!(file, "{wanted}"))?;
                 std::fs::read_to_string(&file)?
             }
             Err(error) => return Err(error),
@@ -132,25 +134,25 @@ impl StorageDirectory {
         Err(Error::new(ErrorKind::InvalidData, why))
     }
 
-    /// Where the regions' files are.
+    /// Returns the directory that holds the regions' files.
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// The boot id and device of the file system, if it is local.
+    /// Returns the boot id and device of the file system, if it is local.
     pub fn instance(&self) -> Option<&str> {
         self.instance.as_deref()
     }
 
-    /// What metasrv is told. Segments fence an older writer where every process sees a new name at once: names that another
-    /// machine made may be seen late.
+    /// Returns the storage description that is sent to metasrv. Only a local file system counts as fencing,
+    /// because a segment that another machine creates may become visible late.
     pub fn describe(&self) -> Storage {
         Storage { id: self.id.clone(), fences: is_local(&self.path) }
     }
 }
 
 /// Returns the identity of the storage at this path, or `None` if it has none yet.
-fn identity(path: &Path) -> Result<Option<StorageId>> {
+fn read_identity(path: &Path) -> Result<Option<StorageId>> {
     StorageId::read(path).map_err(|error| match error.kind() {
         ErrorKind::InvalidData => {
             let why =
@@ -161,31 +163,31 @@ fn identity(path: &Path) -> Result<Option<StorageId>> {
     })
 }
 
-/// Writes a file of this name, unless there is one: for all who look it is there whole, from its first moment on.
+/// Creates the file `name` atomically with its full content, unless it exists already.
 fn publish(folder: &Path, name: &str, write: impl FnOnce(&mut File) -> Result<()>) -> Result<()> {
     let own = folder.join(format!("{name}.{:016x}.new", rand::random::<u64>()));
     let written = File::create_new(&own).and_then(|mut file| {
         write(&mut file)?;
         file.sync_all()?;
-        // Fails where the name is taken.
+        // Unlike a rename, the link fails if the name is taken.
         match std::fs::hard_link(&own, folder.join(name)) {
             Err(error) if error.kind() != ErrorKind::AlreadyExists => Err(error),
             Ok(()) | Err(_) => Ok(()),
         }
     });
-    // Where it cannot be removed it is in nobody's way.
+    // A leftover temporary file is harmless.
     let _ = std::fs::remove_file(&own);
     written?;
-    // Also where another process made it, which may have ended before this line.
+    // Sync even if another process created the file: it may have died before syncing.
     File::open(folder)?.sync_all()
 }
 
-/// The highest directory above this path, or the path itself, that is on the same file system.
+/// Returns the highest ancestor of `path`, or `path` itself, that is on the same file system.
 fn mount_point(path: &Path) -> PathBuf {
     let absolute = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
     let mut found: Option<(u64, PathBuf)> = None;
     for place in absolute.ancestors() {
-        // What does not exist yet will be made where its parent is.
+        // A missing directory will be created on its parent's file system.
         let Ok(metadata) = std::fs::metadata(place) else { continue };
         if found.as_ref().is_some_and(|(device, _)| *device != metadata.dev()) {
             break;
@@ -203,8 +205,7 @@ mod tests {
         StorageId::open(path)
     }
 
-    /// Goal: datanodes that begin at the same moment on one new directory agree on its identity. Method: eight threads, again and
-    /// again.
+    /// Checks that eight threads that initialize the same new directory concurrently agree on its storage id.
     #[test]
     fn whoever_begins_at_the_same_moment_finds_the_same_identity() {
         for _ in 0..20 {
@@ -219,7 +220,8 @@ mod tests {
         }
     }
 
-    /// Goal: a storage keeps its identity, another one has another, and one that is damaged is none. Method: two directories.
+    /// Checks that a storage keeps its id, that another directory gets a different one, and that a missing or
+    /// damaged id is an error.
     #[test]
     fn a_storage_has_one_identity_for_ever() {
         let place = tempfile::tempdir().unwrap();
@@ -229,49 +231,48 @@ mod tests {
         assert_eq!(open("a").unwrap().describe(), first);
         assert_ne!(open("b").unwrap().describe().id, first.id);
         let running = open("a").unwrap();
-        running.is_there().unwrap();
+        running.verify_identity().unwrap();
         std::fs::rename(place.path().join("a/storage"), place.path().join("kept")).unwrap();
-        let gone = running.is_there().unwrap_err().to_string();
+        let gone = running.verify_identity().unwrap_err().to_string();
         assert!(gone.contains("is none now") && gone.contains(&first.id), "{gone}");
         std::fs::write(place.path().join("a/storage"), "\n").unwrap();
         let damaged = open("a").unwrap_err().to_string();
         assert!(damaged.contains("a/storage") && damaged.contains("last-storage"), "{damaged}");
     }
 
-    /// Goal: regions of two installations, which have the same numbers, are never taken for each other. Method: the second one comes, also to a storage
-    /// that was used before installations were written down.
+    /// Checks that a storage refuses a second installation, whose region ids would collide with those of the
+    /// first.
     #[test]
     fn a_storage_belongs_to_one_installation() {
         let place = tempfile::tempdir().unwrap();
         let data = DataDirectory::open(place.path().join("data")).unwrap();
         let storage = StorageDirectory::open(&place.path().join("a"), &data).unwrap();
-        storage.belong_to(0xfeed).unwrap();
-        storage.belong_to(0xfeed).unwrap();
-        let refused = storage.belong_to(0xbeef).unwrap_err().to_string();
+        storage.bind_installation(0xfeed).unwrap();
+        storage.bind_installation(0xfeed).unwrap();
+        let refused = storage.bind_installation(0xbeef).unwrap_err().to_string();
         assert!(refused.contains("000000000000feed") && refused.contains("delete"), "{refused}");
     }
 
-    /// Goal: a copy of a storage is another one, the same for all who use it, until somebody vouches for it; a storage that was renamed is the
-    /// same. Method: the file is copied, renamed, and written by hand.
+    /// Checks that a copied storage gets a different, stable id until an operator writes the original id into
+    /// it, and that a renamed storage keeps its id.
     #[test]
     fn a_copy_is_another_storage() {
         let place = tempfile::tempdir().unwrap();
         let [original, copy, moved] = ["a", "b", "c"].map(|name| place.path().join(name));
         let made = make(&original).unwrap();
         std::fs::create_dir(&copy).unwrap();
-        std::fs::copy(original.join(IDENTITY), copy.join(IDENTITY)).unwrap();
-        let found = identity(&copy).unwrap().unwrap();
-        assert_eq!(identity(&copy).unwrap().as_ref(), Some(&found));
+        std::fs::copy(original.join(IDENTITY_FILE), copy.join(IDENTITY_FILE)).unwrap();
+        let found = read_identity(&copy).unwrap().unwrap();
+        assert_eq!(read_identity(&copy).unwrap().as_ref(), Some(&found));
         assert_eq!(found.copy_of.as_ref(), Some(&made.id));
         assert!(found.id != made.id && found.id.len() == 32, "{found:?}");
         std::fs::rename(&original, &moved).unwrap();
-        assert_eq!(identity(&moved).unwrap().as_ref(), Some(&made));
-        std::fs::write(copy.join(IDENTITY), format!("{}\n", made.id)).unwrap();
-        assert_eq!(identity(&copy).unwrap(), Some(made));
+        assert_eq!(read_identity(&moved).unwrap().as_ref(), Some(&made));
+        std::fs::write(copy.join(IDENTITY_FILE), format!("{}\n", made.id)).unwrap();
+        assert_eq!(read_identity(&copy).unwrap(), Some(made));
     }
 
-    /// Goal: a mount point that is not mounted is no new storage, and an emptied directory is one. Method: what a datanode remembers
-    /// of a storage that was on a file system of its own.
+    /// Checks that an unmounted mount point is refused, while an emptied directory becomes a new storage.
     #[test]
     fn a_mount_point_that_is_not_mounted_is_no_new_storage() {
         let place = tempfile::tempdir().unwrap();
@@ -284,7 +285,7 @@ mod tests {
         assert!(refused.contains("is not mounted") && refused.contains("storage 0123"), "{refused}");
         assert!(!shared.exists(), "nothing was made");
         data.remember_storage("0123", &mount_point(&mount)).unwrap();
-        let anew = StorageDirectory::open(&shared, &data).unwrap();
-        assert_eq!(data.last_storage().unwrap(), Some((anew.id, mount_point(&mount))));
+        let reopened = StorageDirectory::open(&shared, &data).unwrap();
+        assert_eq!(data.last_storage().unwrap(), Some((reopened.id, mount_point(&mount))));
     }
 }

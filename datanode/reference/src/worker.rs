@@ -1,4 +1,5 @@
-//! `datanode run --supervised`: the parent that certifies the end of its worker ([`datanode::supervise`]), and what the worker is told.
+//! `datanode run --supervised`: a parent process that reports its worker's exit to metasrv
+//! ([`datanode::supervise`]), and the worker's flags.
 
 use std::ffi::OsString;
 use std::os::unix::process::CommandExt as _;
@@ -8,22 +9,22 @@ use clap::Args;
 use datanode::{Incarnation, Supervisor, end_with_parent};
 use metasrv_client::MetaClient;
 
+use super::exit::{EXIT_FAILURE, EXIT_SUPERSEDED, EXIT_USAGE};
 use super::options::{Options, Settings};
-use super::{FAILED, SUPERSEDED, USAGE};
 
-/// The command that the worker is started with.
-pub const WORKER: &str = "worker";
+/// Name of the hidden subcommand that runs the worker.
+pub const WORKER_COMMAND: &str = "worker";
 
-/// What a worker is told by its parent.
+/// The flags that the supervisor passes to its worker.
 #[derive(Args, Debug)]
 pub struct WorkerOptions {
-    /// Who it is: node epoch and nonce
+    /// The worker's incarnation: node epoch and nonce
     #[arg(long, value_name = "EPOCH:NONCE", value_parser = parse_incarnation)]
     pub incarnation: Incarnation,
     /// The parent's process id
     #[arg(long, value_name = "PID")]
     parent: u32,
-    /// As the parent was told
+    /// The flags that the supervisor was started with
     #[command(flatten)]
     pub options: Options,
 }
@@ -36,38 +37,40 @@ fn parse_incarnation(text: &str) -> Result<Incarnation, String> {
 }
 
 impl WorkerOptions {
-    /// Ties this process to its parent. To be called before anything else is done.
+    /// Makes the kernel kill this process when its parent exits. Call this before anything else.
     ///
     /// # Errors
-    /// The parent has ended already, or the kernel does not tie.
-    pub fn tie(&self) -> Result<(), String> {
+    /// The parent has exited already, or the kernel rejects the request.
+    pub fn tie_to_parent(&self) -> Result<(), String> {
         end_with_parent(self.parent).map_err(|error| error.to_string())
     }
 }
 
-/// Keeps a worker running until it is told to end; `arguments` are those of `run`. Returns the exit code.
+/// Runs a worker and restarts it until shutdown. `arguments` are the flags of `datanode run`. Returns the
+/// worker's last exit code.
 ///
 /// # Errors
-/// It cannot begin.
+/// The metasrv client or the supervisor cannot start.
 pub async fn supervise(settings: Settings, arguments: Vec<OsString>) -> Result<u8, String> {
     let client = MetaClient::try_new(settings.client).map_err(|error| error.to_string())?;
-    // With wrong flags the next worker would fare no better; and the newer process of a node, elsewhere, has it.
+    // Do not restart after invalid flags, which would fail again, or after a newer process has taken over the
+    // node id.
     let supervisor = Supervisor::new(client)
         .data_directory(settings.data)
-        .gives_up_after([i32::from(USAGE), i32::from(SUPERSEDED)]);
+        .gives_up_after([i32::from(EXIT_USAGE), i32::from(EXIT_SUPERSEDED)]);
     let ended = supervisor.run(|incarnation| {
-        // The program that runs, also where its file was replaced by a newer one since.
+        // Run the current executable, even if an upgrade has replaced its file.
         let mut command = Command::new("/proc/self/exe");
         command
             .arg0("datanode")
-            .arg(WORKER)
+            .arg(WORKER_COMMAND)
             .arg(format!("--incarnation={}:{}", incarnation.epoch, incarnation.nonce))
             .arg(format!("--parent={}", std::process::id()))
             .args(&arguments);
         command
     });
     let status = ended.await.map_err(|error| error.to_string())?;
-    Ok(status.code().and_then(|code| u8::try_from(code).ok()).unwrap_or(FAILED))
+    Ok(status.code().and_then(|code| u8::try_from(code).ok()).unwrap_or(EXIT_FAILURE))
 }
 
 #[cfg(test)]

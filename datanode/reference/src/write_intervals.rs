@@ -1,9 +1,10 @@
-//! A witness for tests: every acknowledged write, with the time that it took, in a file (`--write-intervals FILE`).
+//! Logs the time interval of every acknowledged write to a file (`--write-intervals FILE`), for tests.
 //!
-//! One line of JSON for each put: node, process id, region, epoch, and two instants in nanoseconds since the machine was
-//! started: `from`, after the right to write was found, and `until`, just before the acknowledgement. All processes of a
-//! machine share that clock. Between two writes of one epoch nobody else may write either, so a checker may join the lines
-//! of one process and one epoch to one interval: those of different processes must not overlap for a region.
+//! Each put adds one line of JSON with the node, process id, region, epoch and two instants: `from`, after
+//! the write was admitted, and `until`, before it is acknowledged. Instants are nanoseconds since boot, a
+//! clock that all processes of a machine share. No other node may write between two writes of one epoch, so a
+//! checker can join the lines of one process and epoch into one interval. For each region, the intervals of
+//! different processes must not overlap.
 
 use std::fs::{File, OpenOptions};
 use std::io::{Result, Write as _};
@@ -11,7 +12,7 @@ use std::path::Path;
 
 use datanode::{BootTime, Epoch, RegionId};
 
-/// The file. Lines of several processes may go into one.
+/// The log file of `--write-intervals`. Several processes may append to the same file.
 #[derive(Debug)]
 pub struct WriteIntervals {
     file: File,
@@ -19,26 +20,26 @@ pub struct WriteIntervals {
 }
 
 impl WriteIntervals {
-    /// Appends to this file, in the name of this node.
+    /// Opens the file at `path` for appending. Each line will carry the id `node`.
     ///
     /// # Errors
-    /// It cannot be opened.
+    /// The file cannot be opened.
     pub fn open(path: &Path, node: u64) -> Result<WriteIntervals> {
         let file = OpenOptions::new().create(true).append(true).open(path)?;
         Ok(WriteIntervals { file, node })
     }
 
-    /// Notes one write. It has to be there before the write is acknowledged: the process may end in between.
+    /// Logs one write. Call this before acknowledging the write, because the process may die in between.
     ///
     /// # Errors
-    /// It is not noted.
-    pub fn note(&self, region: RegionId, epoch: Epoch, from: BootTime, until: BootTime) -> Result<()> {
+    /// The line cannot be written.
+    pub fn record(&self, region: RegionId, epoch: Epoch, from: BootTime, until: BootTime) -> Result<()> {
         let (node, process, from, until) = (self.node, std::process::id(), from.as_nanos(), until.as_nanos());
         let line = format!(
             "{{\"node\":{node},\"process\":{process},\"region\":{region},\"epoch\":{epoch},\"from\":{from},\
              \"until\":{until}}}\n"
         );
-        // One call: lines of several threads and processes do not mix.
+        // A single write call keeps lines from different threads and processes from interleaving.
         (&self.file).write_all(line.as_bytes())
     }
 }
@@ -54,7 +55,7 @@ mod tests {
         for node in [1, 2] {
             let intervals = WriteIntervals::open(&path, node).unwrap();
             intervals
-                .note(RegionId(7), Epoch(3), BootTime::from_nanos(10), BootTime::from_nanos(20))
+                .record(RegionId(7), Epoch(3), BootTime::from_nanos(10), BootTime::from_nanos(20))
                 .unwrap();
         }
         let process = std::process::id();

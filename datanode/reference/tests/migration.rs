@@ -1,18 +1,15 @@
-//! Two datanodes as processes on one shared directory, and a region that moves from one to the other.
+//! Tests of region migration between datanode processes that share a directory.
 //!
-//! Method throughout: the real binaries; a small replica in this process gives the instructions in the order of a migration
-//! and grants what is reported; the regions' files and the notes of the nodes are the witnesses.
+//! Each test runs the real binary. A fake metasrv in the test process sends the instructions and grants every
+//! lease. The segment files and the `--write-intervals` log show which node wrote when.
 
 #![allow(clippy::unwrap_used, clippy::panic)]
-
-#[path = "../../../client/src/fake.rs"]
-#[allow(dead_code)]
-mod fake;
 
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
+use metasrv_fakes::replica::{FakeMetasrv, FakeStream, header, renewal, within};
 use metasrv_proto::admin::instruction::Action;
 use metasrv_proto::admin::key_value_client::KeyValueClient;
 use metasrv_proto::admin::key_value_stream_client::KeyValueStreamClient;
@@ -24,11 +21,9 @@ use metasrv_proto::meta::{HeartbeatRequest, HeartbeatResponse, MailboxMessage, R
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};
 
-use fake::{FakeMetasrv, FakeStream, header, renewal, within};
-
 const REGION: u64 = 3;
 
-/// One datanode and the replica's end of its stream.
+/// A datanode process, and the fake metasrv's end of its heartbeat stream.
 struct Node {
     process: Child,
     stream: FakeStream,
@@ -39,7 +34,7 @@ struct Node {
 
 impl Node {
     async fn start(fake: &mut FakeMetasrv, place: &Path, id: u64) -> Node {
-        let addr = fake::reserved_addr();
+        let addr = metasrv_fakes::replica::reserved_addr();
         let process = Command::new(env!("CARGO_BIN_EXE_datanode"))
             .args(["run", "--node-id", &id.to_string(), "--metasrv", &fake.addr, "--grpc-addr", &addr])
             .args(["--heartbeat-interval", "60s", "--data"])
@@ -58,15 +53,15 @@ impl Node {
         Node { process, stream, kv: KeyValueClient::new(channel.clone()), channel, sent: 0 }
     }
 
-    /// Tells it something that it does.
-    async fn tell(&mut self, action: Action) -> RegionOutcome {
-        let outcome = self.ask(action).await;
+    /// Sends an instruction, and asserts that it succeeds.
+    async fn instruct_ok(&mut self, action: Action) -> RegionOutcome {
+        let outcome = self.instruct(action).await;
         assert_eq!(outcome.error, "");
         outcome
     }
 
-    /// Tells it something and waits for its reply; heartbeats that come before are answered.
-    async fn ask(&mut self, action: Action) -> RegionOutcome {
+    /// Sends an instruction and returns its outcome. Renews the leases of heartbeats that arrive first.
+    async fn instruct(&mut self, action: Action) -> RegionOutcome {
         self.sent += 1;
         let instruction = Instruction { term: 1, action: Some(action), ..Instruction::default() };
         let payload = Some(mailbox_message::Payload::Instruction(instruction));
@@ -91,12 +86,13 @@ impl Node {
         }
     }
 
-    /// Grants everything that it reports, for a minute: what it may not write to, it has to refuse itself.
+    /// Grants a one-minute lease for every reported region, so that the datanode itself must refuse forbidden
+    /// writes.
     async fn renew(&self, request: &HeartbeatRequest) {
         self.stream.respond(renewal(request, 1)).await;
     }
 
-    /// Answers heartbeats until it reports that it writes under this epoch.
+    /// Renews leases until the datanode reports that it leads a region under `epoch`.
     async fn leads(&mut self, epoch: u64) {
         loop {
             let request = self.stream.request().await;
@@ -146,26 +142,25 @@ fn inspect(shared: &Path) -> Vec<String> {
     String::from_utf8(output.stdout).unwrap().lines().map(str::to_owned).collect()
 }
 
-/// A number of a line of JSON.
+/// Returns the numeric field `name` from a line of JSON.
 fn field(line: &str, name: &str) -> u64 {
     let rest = line.split_once(&format!("\"{name}\":")).unwrap_or_else(|| panic!("{name}: {line}")).1;
     rest.split([',', '}']).next().unwrap().parse().unwrap_or_else(|_| panic!("{name}: {line}"))
 }
 
-/// Goal: a region moves under constant writes: nothing that was acknowledged is lost, and no two nodes write at one time.
-/// Method: a writer that puts as fast as it is answered, at whichever node takes it; the instructions of a migration; then
-/// every acknowledged key is read at the new leader, and the witnesses are asked.
+/// Migrates a region under continuous writes. Checks that the new leader has every acknowledged key, and that
+/// the two nodes never wrote at the same time.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_region_moves_under_constant_writes_and_loses_nothing() {
     let mut fake = FakeMetasrv::start().await;
     let place = tempfile::tempdir().unwrap();
     let mut from = Node::start(&mut fake, place.path(), 1).await;
     let mut to = Node::start(&mut fake, place.path(), 2).await;
-    from.tell(Action::OpenRegions(OpenRegions { regions: vec![target(5)] })).await;
+    from.instruct_ok(Action::OpenRegions(OpenRegions { regions: vec![target(5)] })).await;
     from.leads(5).await;
     from.put("first").await.unwrap();
     let candidate = RegionTarget { candidate: true, ..target(5) };
-    to.tell(Action::OpenRegions(OpenRegions { regions: vec![candidate] })).await;
+    to.instruct_ok(Action::OpenRegions(OpenRegions { regions: vec![candidate] })).await;
     assert_eq!(to.put("x").await.unwrap_err().code(), Code::FailedPrecondition);
     let strict = GetRequest { region_id: REGION, key: "first".into(), ..GetRequest::default() };
     assert_eq!(to.kv.clone().get(strict).await.unwrap_err().code(), Code::FailedPrecondition);
@@ -196,13 +191,14 @@ async fn a_region_moves_under_constant_writes_and_loses_nothing() {
     while from.get("000005").await.is_none() {
         tokio::task::yield_now().await;
     }
-    let stopped = from.tell(Action::DowngradeRegions(DowngradeRegions { regions: vec![target(5)] })).await;
+    let stopped =
+        from.instruct_ok(Action::DowngradeRegions(DowngradeRegions { regions: vec![target(5)] })).await;
     assert!(stopped.position > 5);
     assert_eq!(from.put("late").await.unwrap_err().code(), Code::FailedPrecondition);
     let behind = RegionTarget { position: stopped.position, ..target(5) };
-    let caught_up = to.tell(Action::CatchUpRegions(CatchUpRegions { regions: vec![behind] })).await;
+    let caught_up = to.instruct_ok(Action::CatchUpRegions(CatchUpRegions { regions: vec![behind] })).await;
     assert_eq!(caught_up.position, stopped.position, "nobody writes meanwhile");
-    to.tell(Action::UpgradeRegions(UpgradeRegions { regions: vec![target(6)] })).await;
+    to.instruct_ok(Action::UpgradeRegions(UpgradeRegions { regions: vec![target(6)] })).await;
     to.leads(6).await;
     within("the new leader takes puts", async { while to.put("second").await.is_err() {} }).await;
     tokio::time::timeout(Duration::from_millis(100), std::future::pending::<()>()).await.unwrap_err();
@@ -230,15 +226,15 @@ async fn a_region_moves_under_constant_writes_and_loses_nothing() {
     println!("nobody wrote for {:?}", Duration::from_nanos(first - last));
 }
 
-/// Goal: on a stream, a put that waits for a moving region holds up no other. Method: the first put is for a candidate, where it waits; the second is
-/// for a region that is not there, and is refused at once.
+/// Checks that a streamed put that waits for a candidate region does not delay the next put, which is refused
+/// at once.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_streamed_put_overtakes_one_that_waits_for_its_region() {
     let mut fake = FakeMetasrv::start().await;
     let place = tempfile::tempdir().unwrap();
     let mut node = Node::start(&mut fake, place.path(), 1).await;
     let candidate = RegionTarget { candidate: true, ..target(5) };
-    node.tell(Action::OpenRegions(OpenRegions { regions: vec![candidate] })).await;
+    node.instruct_ok(Action::OpenRegions(OpenRegions { regions: vec![candidate] })).await;
     let puts = [REGION, REGION + 1]
         .map(|id| StreamedPut { id, put: Some(PutRequest { region_id: id, ..PutRequest::default() }) });
     let outcomes = KeyValueStreamClient::new(node.channel.clone()).put(tokio_stream::iter(puts)).await;
@@ -249,15 +245,15 @@ async fn a_streamed_put_overtakes_one_that_waits_for_its_region() {
     }
 }
 
-/// Goal: a datanode whose region's files vanish acknowledges no put, gives the region up, does not begin it anew by itself, and goes on with
-/// what is left when an operator has accepted the loss. Method: the region's folder is removed under its writer.
+/// Deletes a region's folder under its writer. Checks that the datanode fails the put, gives up the region,
+/// and reopens it only after an operator accepts the loss.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_region_whose_files_vanish_is_given_up_and_not_begun_anew() {
     let mut fake = FakeMetasrv::start().await;
     let place = tempfile::tempdir().unwrap();
     let mut node = Node::start(&mut fake, place.path(), 1).await;
     let open = |target| Action::OpenRegions(OpenRegions { regions: vec![target] });
-    node.tell(open(target(5))).await;
+    node.instruct_ok(open(target(5))).await;
     node.leads(5).await;
     node.put("first").await.unwrap();
     std::fs::remove_dir_all(place.path().join("shared").join(REGION.to_string())).unwrap();
@@ -273,9 +269,9 @@ async fn a_region_whose_files_vanish_is_given_up_and_not_begun_anew() {
     assert!(given_up.why.contains("is gone"), "{given_up:?}");
     assert_eq!(node.put("later").await.unwrap_err().code(), Code::FailedPrecondition);
 
-    let missing = node.ask(open(target(6))).await;
+    let missing = node.instruct(open(target(6))).await;
     assert!(missing.error.contains("metactl region accept-loss 3"), "{missing:?}");
-    node.tell(open(RegionTarget { loss_accepted: true, ..target(7) })).await;
+    node.instruct_ok(open(RegionTarget { loss_accepted: true, ..target(7) })).await;
     node.leads(7).await;
     assert_eq!(node.get("first").await, None);
     node.put("anew").await.unwrap();

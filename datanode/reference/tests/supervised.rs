@@ -1,17 +1,14 @@
-//! The reference datanode as a process: supervised, named, and holding the lock of its directory.
+//! Tests of the `datanode` process: supervision, placement labels and the data directory's lock.
 //!
-//! Method throughout: the real binary, and a small replica in this process that says what each test needs and keeps the
-//! certificates that it is told.
+//! Each test runs the real binary against a fake metasrv in the test process, which records the exit
+//! certificates that it receives.
 
 #![allow(clippy::unwrap_used, clippy::panic)]
-
-#[path = "../../../client/src/fake.rs"]
-#[allow(dead_code)]
-mod fake;
 
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::Duration;
 
+use metasrv_fakes::replica::{FakeMetasrv, FakeStream, error, eventually, within};
 use metasrv_proto::admin::certify_end_request::How;
 use metasrv_proto::admin::supervisor_server::{Supervisor, SupervisorServer};
 use metasrv_proto::admin::{CertifyEndRequest, CertifyEndResponse, LeaveRequest, LeaveResponse};
@@ -21,13 +18,11 @@ use rustix::process::{Pid, Signal, kill_process};
 use tokio::sync::mpsc;
 use tonic::{Request, Response, Status};
 
-use fake::{FakeMetasrv, FakeStream, error, eventually, within};
-
-/// Keeps what it is told.
-struct Clerk(mpsc::Sender<CertifyEndRequest>);
+/// A fake `Supervisor` service that passes each exit certificate to the test.
+struct CertificateRecorder(mpsc::Sender<CertifyEndRequest>);
 
 #[tonic::async_trait]
-impl Supervisor for Clerk {
+impl Supervisor for CertificateRecorder {
     async fn certify_end(
         &self,
         request: Request<CertifyEndRequest>,
@@ -42,7 +37,7 @@ impl Supervisor for Clerk {
     }
 }
 
-/// A replica, a datanode that was started against it, and its directories.
+/// A fake metasrv, a datanode process connected to it, and the datanode's directories.
 struct Bench {
     fake: FakeMetasrv,
     certificates: mpsc::Receiver<CertifyEndRequest>,
@@ -54,11 +49,11 @@ impl Bench {
     async fn start(further: &[&str]) -> Bench {
         let (sender, certificates) = mpsc::channel(16);
         let fake = FakeMetasrv::start_with(|routes| {
-            routes.add_service(SupervisorServer::new(Clerk(sender)));
+            routes.add_service(SupervisorServer::new(CertificateRecorder(sender)));
         })
         .await;
         let place = tempfile::tempdir().unwrap();
-        let port = fake::reserved_addr();
+        let port = metasrv_fakes::replica::reserved_addr();
         let node = Command::new(env!("CARGO_BIN_EXE_datanode"))
             .args(["run", "--node-id", "7", "--metasrv", &fake.addr, "--grpc-addr", &port, "--data"])
             .arg(place.path().join("data"))
@@ -70,7 +65,7 @@ impl Bench {
         Bench { fake, certificates, node, place }
     }
 
-    /// The stream of its next process, and the handshake.
+    /// Accepts the heartbeat stream of the next datanode process. Returns the handshake and the stream.
     async fn process(&mut self) -> (HeartbeatRequest, FakeStream) {
         let mut stream = self.fake.stream().await;
         let handshake = stream.welcome(1).await;
@@ -85,7 +80,7 @@ impl Bench {
         kill_process(Pid::from_child(&self.node), signal).unwrap();
     }
 
-    /// The process ids of its children.
+    /// Returns the process ids of the supervisor's children.
     fn workers(&self) -> Vec<i32> {
         let id = self.node.id();
         let children = std::fs::read_to_string(format!("/proc/{id}/task/{id}/children")).unwrap_or_default();
@@ -105,7 +100,7 @@ impl Bench {
 
 impl Drop for Bench {
     fn drop(&mut self) {
-        // It may have ended already. Its worker ends with it.
+        // The supervisor may have exited already. Killing it also kills its worker.
         let _ = self.node.kill();
         let _ = self.node.wait();
         if std::thread::panicking() {
@@ -116,13 +111,13 @@ impl Drop for Bench {
 }
 
 fn is_alive(pid: i32) -> bool {
-    // A process that nobody reaped yet has ended all the same.
+    // A zombie process counts as dead.
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
     stat.rsplit_once(") ").is_some_and(|(_, rest)| !rest.starts_with('Z'))
 }
 
-/// Goal: the end of a worker that is killed is certified, by its incarnation and its signal, and another one is started
-/// under a new incarnation. Method: kill -9 of the worker, twice.
+/// Kills the worker twice. Checks that each exit is certified with its incarnation and signal, and that a new
+/// incarnation starts.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_killed_worker_is_certified_and_started_again() {
     let mut bench = Bench::start(&["--supervised"]).await;
@@ -145,7 +140,6 @@ async fn a_killed_worker_is_certified_and_started_again() {
     }
 }
 
-/// Goal: no worker outlives its supervisor, whatever ends that. Method: kill -9 of the supervisor.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_killed_supervisor_leaves_no_worker_behind() {
     let mut bench = Bench::start(&["--supervised"]).await;
@@ -158,7 +152,7 @@ async fn a_killed_supervisor_leaves_no_worker_behind() {
     assert!(bench.certificates.try_recv().is_err(), "nobody was there to see its end");
 }
 
-/// Goal: a supervisor that is told to end ends its worker in good order, and certifies that as well. Method: SIGTERM.
+/// Checks that SIGTERM to the supervisor shuts the worker down cleanly, and that the exit is certified.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_supervisor_passes_signals_on() {
     let mut bench = Bench::start(&["--supervised"]).await;
@@ -171,7 +165,7 @@ async fn a_supervisor_passes_signals_on() {
     assert!(bench.ended().await.success());
 }
 
-/// Goal: a node that was taken over by a newer process elsewhere is not started again. Method: a refusal by the fake.
+/// Checks that the supervisor exits instead of restarting a worker that metasrv has refused as superseded.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_superseded_worker_is_not_started_again() {
     let mut bench = Bench::start(&["--supervised"]).await;
@@ -182,8 +176,8 @@ async fn a_superseded_worker_is_not_started_again() {
     assert!(bench.fake.stream_within(Duration::from_millis(500)).await.is_none());
 }
 
-/// Goal: a node says what it fails together with, what it can carry, and which lock it holds; without a supervisor
-/// nothing is certified. Method: the handshake against the files.
+/// Checks that the handshake carries the zone, host, weight and directory lock, and that no exit is certified
+/// without a supervisor.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_says_where_it_is_and_which_lock_it_holds() {
     use std::os::unix::fs::MetadataExt as _;

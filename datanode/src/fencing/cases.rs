@@ -1,6 +1,8 @@
-//! The cases of the contract test but for the last one: a few processes in a region of its own, one step after another.
+//! The sequential cases of the contract test, all except [`Case::History`]. Each runs a few processes step by
+//! step in a new region.
 //!
-//! Process A leads first. Keys are small numbers; each is written once, but in the case of a late write.
+//! Process A is the first writer. Keys are small numbers, and each is written once, except in
+//! [`Case::LateWrite`].
 
 use std::ops::Range;
 use std::time::Duration;
@@ -9,56 +11,60 @@ use metasrv_core::id::{Epoch, RegionId};
 
 use super::connection::{Connection, Failure, Record};
 use super::pauses::Point;
+use super::process_handle::{CaseFailure, HoldOutcome, ProcessHandle, RecordSet, expect, record};
 use super::report::Case;
-use super::side::{Held, Shown, Side, Wrong, expect, record};
 
-/// What a case works with.
-pub(super) struct Trial<C> {
-    /// Process A and the others.
-    pub processes: Vec<Side<C>>,
-    /// The last region that was given to a case.
+/// The processes, limits and state that all cases share.
+pub(super) struct CaseContext<C> {
+    /// The connected processes, starting with process A.
+    pub processes: Vec<ProcessHandle<C>>,
+    /// The region id that was most recently assigned to a case.
     pub region: RegionId,
-    /// How long a write that is held may take to time out.
-    pub patience: Duration,
+    /// Time to wait for a held write to time out.
+    pub write_timeout: Duration,
     /// Time limit of one call.
     pub limit: Duration,
-    /// What this case could not try, and why.
+    /// Reasons why parts of the current case were skipped.
     pub untried: Vec<String>,
 }
 
-impl<C: Connection> Trial<C> {
-    /// The processes in a region that nobody has opened yet.
-    pub fn in_new_region(&mut self) -> Vec<Side<C>> {
+impl<C: Connection> CaseContext<C> {
+    /// Returns handles of all processes for a region that has never been opened.
+    pub fn in_new_region(&mut self) -> Vec<ProcessHandle<C>> {
         // Odd ids are left for `Side::in_sibling_region`.
         self.region = RegionId(self.region.0.saturating_add(2));
         self.processes.iter().map(|side| side.in_region(self.region)).collect()
     }
 
-    /// Processes A, B and C in a new region.
-    pub fn three(&mut self) -> Result<[Side<C>; 3], Wrong> {
+    /// Returns handles of the processes A, B and C for a new region.
+    pub fn three_processes(&mut self) -> Result<[ProcessHandle<C>; 3], CaseFailure> {
         let sides = self.in_new_region().into_iter().take(3).collect::<Vec<_>>();
-        sides.try_into().map_err(|_| Wrong {
+        sides.try_into().map_err(|_| CaseFailure {
             expected: "three processes are connected".to_owned(),
             happened: "there are fewer".to_owned(),
             advice: None,
         })
     }
 
-    fn leave_out(&mut self, reason: impl Into<String>) {
+    fn record_skip(&mut self, reason: impl Into<String>) {
         self.untried.push(reason.into());
     }
 
-    /// Whether the storage can do it. What else went wrong is for the caller to judge.
+    /// Returns `false`, and records the skip, if the call returned [`Failure::Unsupported`]. The caller must
+    /// handle other failures.
     fn is_supported<T>(&mut self, ended: &Result<T, Failure>) -> bool {
         if let Err(Failure::Unsupported(reason)) = ended {
-            self.leave_out(reason);
+            self.record_skip(reason);
         }
         !matches!(ended, Err(Failure::Unsupported(_)))
     }
 }
 
-/// Tries any case but the last.
-pub(super) async fn try_case<C: Connection>(case: Case, trial: &mut Trial<C>) -> Result<(), Wrong> {
+/// Runs one case. Does nothing for [`Case::History`], which runs separately.
+pub(super) async fn try_case<C: Connection>(
+    case: Case,
+    trial: &mut CaseContext<C>,
+) -> Result<(), CaseFailure> {
     match case {
         Case::NextOpen => next_open(trial).await,
         Case::HeldWriter => held_writer(trial).await,
@@ -76,8 +82,12 @@ pub(super) async fn try_case<C: Connection>(case: Case, trial: &mut Trial<C>) ->
     }
 }
 
-/// Every one of these acknowledged records is there.
-pub(super) fn has_all(shown: &Shown, keys: impl IntoIterator<Item = u64>, by: &str) -> Result<(), Wrong> {
+/// Checks that `shown` contains all of the acknowledged `keys`. `by` names the read in the error message.
+pub(super) fn has_all(
+    shown: &RecordSet,
+    keys: impl IntoIterator<Item = u64>,
+    by: &str,
+) -> Result<(), CaseFailure> {
     for key in keys {
         expect(
             shown.has(key),
@@ -88,8 +98,8 @@ pub(super) fn has_all(shown: &Shown, keys: impl IntoIterator<Item = u64>, by: &s
     Ok(())
 }
 
-async fn next_open<C: Connection>(trial: &mut Trial<C>) -> Result<(), Wrong> {
-    let [a, b, c] = trial.three()?;
+async fn next_open<C: Connection>(trial: &mut CaseContext<C>) -> Result<(), CaseFailure> {
+    let [a, b, c] = trial.three_processes()?;
     let found = a.open(1).await?;
     expect(found.keys().next().is_none(), "a new region is empty", "it has records")?;
     a.write(1, 1).await?;
@@ -99,44 +109,47 @@ async fn next_open<C: Connection>(trial: &mut Trial<C>) -> Result<(), Wrong> {
     has_all(&c.open(3).await?, [1, 2], "the open of process C")
 }
 
-async fn held_writer<C: Connection>(trial: &mut Trial<C>) -> Result<(), Wrong> {
+async fn held_writer<C: Connection>(trial: &mut CaseContext<C>) -> Result<(), CaseFailure> {
     for point in [Point::BeforeSend, Point::BeforeLand, Point::BeforeConfirm] {
         if !is_overtaken(trial, (point, 0), 1).await? {
-            trial.leave_out(format!("no write reached Point::{point:?}"));
+            trial.record_skip(format!("no write reached Point::{point:?}"));
         }
     }
     Ok(())
 }
 
-async fn batch<C: Connection>(trial: &mut Trial<C>) -> Result<(), Wrong> {
+async fn batch<C: Connection>(trial: &mut CaseContext<C>) -> Result<(), CaseFailure> {
     const RECORDS: u64 = 8;
     if !is_overtaken(trial, (Point::BeforeLand, 0), RECORDS).await? {
-        trial.leave_out("no write reached Point::BeforeLand");
+        trial.record_skip("no write reached Point::BeforeLand");
     }
-    // Where a batch is one request, it never comes there: half of it is never written.
+    // Hold the batch halfway. A storage that sends a batch as one request never gets there, which is fine.
     is_overtaken(trial, (Point::BeforeLand, 4), RECORDS).await?;
     for point in [Point::BeforeRaise, Point::AfterRaise] {
         if !is_written_meanwhile(trial, point, RECORDS).await? {
-            trial.leave_out(format!("no open reached Point::{point:?}"));
+            trial.record_skip(format!("no open reached Point::{point:?}"));
         }
     }
     Ok(())
 }
 
-/// Process B is held while it opens the region, and A writes so many records. `false`: it could not be held.
+/// Holds process B's open at `point` while process A writes `count` records. Returns `false` if the open
+/// never reached that point.
 async fn is_written_meanwhile<C: Connection>(
-    trial: &mut Trial<C>,
+    trial: &mut CaseContext<C>,
     point: Point,
     count: u64,
-) -> Result<bool, Wrong> {
-    let [a, b, c] = trial.three()?;
+) -> Result<bool, CaseFailure> {
+    let [a, b, c] = trial.three_processes()?;
     a.open(1).await?;
     a.write(1, 1).await?;
-    let Held::At(hold, call) = b.held(point, 0, || b.begin_open(2)).await? else { return Ok(false) };
+    let HoldOutcome::At(hold, call) = b.begin_held(point, 0, || b.begin_open(2)).await? else {
+        return Ok(false);
+    };
     let keys = 10..10_u64.saturating_add(count);
     let answer = a.begin_append(1, keys.clone().map(record).collect()).end().await?;
     drop(hold);
-    let found = Shown::new(call.succeeds().await?);
+    let found = RecordSet::new(call.succeeds().await?);
     let last = c.open(3).await?;
     has_all(&found, [1], "the open of process B")?;
     let whose = format!("process A, which wrote while the open of process B was held at Point::{point:?},");
@@ -144,22 +157,23 @@ async fn is_written_meanwhile<C: Connection>(
     Ok(true)
 }
 
-/// Process A writes so many records at once and is held on the way, B opens the region, and A goes on. `false`: it could not be held.
+/// Holds process A's batch of `count` records at `point`, lets process B open the region, and resumes A.
+/// Returns `false` if the batch never reached that point.
 async fn is_overtaken<C: Connection>(
-    trial: &mut Trial<C>,
+    trial: &mut CaseContext<C>,
     (point, pass): (Point, usize),
     count: u64,
-) -> Result<bool, Wrong> {
+) -> Result<bool, CaseFailure> {
     const KEPT: [u64; 2] = [1, 2];
-    let [a, b, c] = trial.three()?;
+    let [a, b, c] = trial.three_processes()?;
     a.open(1).await?;
     a.write(1, 1).await?;
     let keys = 10..10_u64.saturating_add(count);
     let begin = || a.begin_append(1, keys.clone().map(record).collect());
-    let (hold, call) = match a.held(point, pass, begin).await? {
-        Held::At(hold, call) => (hold, call),
-        Held::Never(Ok(())) => return Ok(false),
-        Held::Never(Err(failure)) => {
+    let (hold, call) = match a.begin_held(point, pass, begin).await? {
+        HoldOutcome::At(hold, call) => (hold, call),
+        HoldOutcome::Never(Ok(())) => return Ok(false),
+        HoldOutcome::Never(Err(failure)) => {
             expect(false, "process A writes, as nobody else has opened the region", failure)?;
             return Ok(false);
         }
@@ -181,14 +195,15 @@ async fn is_overtaken<C: Connection>(
     Ok(true)
 }
 
-/// What became of these records of an older epoch was settled by the open of the newer one, which found this.
+/// Checks that a newer epoch's open decided the fate of an older epoch's `keys`. The open's result `found`
+/// must agree with the writer's `answer` and with all `later` reads.
 fn is_settled_by_open(
     whose: &str,
     keys: Range<u64>,
     answer: &Result<(), Failure>,
-    found: &Shown,
-    later: &[&Shown],
-) -> Result<(), Wrong> {
+    found: &RecordSet,
+    later: &[&RecordSet],
+) -> Result<(), CaseFailure> {
     for key in keys {
         let before = found.has(key);
         match answer {
@@ -218,25 +233,25 @@ fn is_settled_by_open(
     Ok(())
 }
 
-async fn lower_epoch<C: Connection>(trial: &mut Trial<C>) -> Result<(), Wrong> {
-    let [a, b, c] = trial.three()?;
+async fn lower_epoch<C: Connection>(trial: &mut CaseContext<C>) -> Result<(), CaseFailure> {
+    let [a, b, c] = trial.three_processes()?;
     a.open(3).await?;
     b.open(5).await?;
     b.write(5, 1).await?;
-    // Also the one that it had, and a late order to the process that leads.
+    // The stale opens include A's own earlier epoch, and a late open on the current leader B.
     for (side, epoch) in [(&a, 3), (&a, 4), (&b, 4)] {
         side.open_is_refused(epoch, 5).await?;
     }
     a.write_is_refused(3, 2, 5).await?;
-    // What was refused has changed nothing.
+    // The refused calls must not have disturbed the leader or stored anything.
     b.write(5, 3).await?;
     let found = c.open(6).await?;
     has_all(&found, [1, 3], "the open of process C")?;
     expect(!found.has(2), "nothing is written under a lower epoch", "record 2 was, under epoch 3")
 }
 
-async fn same_epoch<C: Connection>(trial: &mut Trial<C>) -> Result<(), Wrong> {
-    let [a, b, c] = trial.three()?;
+async fn same_epoch<C: Connection>(trial: &mut CaseContext<C>) -> Result<(), CaseFailure> {
+    let [a, b, c] = trial.three_processes()?;
     a.open(1).await?;
     a.write(1, 1).await?;
     b.open_is_refused(1, 1).await?;
@@ -244,18 +259,18 @@ async fn same_epoch<C: Connection>(trial: &mut Trial<C>) -> Result<(), Wrong> {
     has_all(&c.open(2).await?, [1, 2], "the open of process C")
 }
 
-async fn repeated_open<C: Connection>(trial: &mut Trial<C>) -> Result<(), Wrong> {
-    let [a, b, c] = trial.three()?;
+async fn repeated_open<C: Connection>(trial: &mut CaseContext<C>) -> Result<(), CaseFailure> {
+    let [a, b, c] = trial.three_processes()?;
     a.open(1).await?;
     a.write(1, 1).await?;
     has_all(&a.open(1).await?, [1], "a repeated open")?;
     a.write(1, 2).await?;
     for (side, epoch) in [(&b, 2), (&c, 3)] {
-        match side.held(Point::AfterRaise, 0, || side.begin_open(epoch)).await? {
-            // First the call ends, then what is left of it goes on.
-            Held::At(hold, call) => drop((call, hold)),
-            Held::Never(_) => {
-                trial.leave_out("no open reached Point::AfterRaise, so none was cut off there");
+        match side.begin_held(Point::AfterRaise, 0, || side.begin_open(epoch)).await? {
+            // Cancel the call first, and only then release any request that it left behind.
+            HoldOutcome::At(hold, call) => drop((call, hold)),
+            HoldOutcome::Never(_) => {
+                trial.record_skip("no open reached Point::AfterRaise, so none was cut off there");
                 return Ok(());
             }
         }
@@ -267,8 +282,8 @@ async fn repeated_open<C: Connection>(trial: &mut Trial<C>) -> Result<(), Wrong>
     has_all(&a.open(4).await?, [1, 2, 3], "the open that follows one that was cut off")
 }
 
-async fn restart<C: Connection>(trial: &mut Trial<C>) -> Result<(), Wrong> {
-    let [a, b, c] = trial.three()?;
+async fn restart<C: Connection>(trial: &mut CaseContext<C>) -> Result<(), CaseFailure> {
+    let [a, b, c] = trial.three_processes()?;
     a.open(1).await?;
     a.write(1, 1).await?;
     b.open(2).await?;
@@ -288,36 +303,39 @@ async fn restart<C: Connection>(trial: &mut Trial<C>) -> Result<(), Wrong> {
     )
 }
 
-async fn late_write<C: Connection>(trial: &mut Trial<C>) -> Result<(), Wrong> {
+async fn late_write<C: Connection>(trial: &mut CaseContext<C>) -> Result<(), CaseFailure> {
     const KEY: u64 = 1;
-    let [a, b, c] = trial.three()?;
+    let [a, b, c] = trial.three_processes()?;
     let value = |value| vec![Record { key: KEY, value }];
     a.open(1).await?;
-    let Held::At(hold, mut call) = a.held(Point::BeforeLand, 0, || a.begin_append(1, value(1))).await? else {
-        trial.leave_out("no write reached Point::BeforeLand");
+    let HoldOutcome::At(hold, mut call) =
+        a.begin_held(Point::BeforeLand, 0, || a.begin_append(1, value(1))).await?
+    else {
+        trial.record_skip("no write reached Point::BeforeLand");
         return Ok(());
     };
-    let late = if call.ends_within(trial.patience).await {
+    let late = if call.ends_within(trial.write_timeout).await {
         Some(call.end().await?)
     } else {
-        // The storage has no time limit of its own: the caller gives up.
+        // The storage has no timeout of its own, so the caller cancels the write.
         drop(call);
         None
     };
     a.settle().await;
     if hold.is_gone() {
-        trial.leave_out("a write ends with its caller at Point::BeforeLand: send it from a task of its own");
+        trial
+            .record_skip("a write ends with its caller at Point::BeforeLand: send it from a task of its own");
         return Ok(());
     }
     let is_early = matches!(late, Some(Ok(())));
     expect(!is_early, "a write is acknowledged when it has landed", "it was acknowledged before")?;
     let mut successor = a.begin_append(1, value(2));
-    // It may wait for the late one.
-    successor.ends_within(trial.patience).await;
+    // The second write may block until the held one is resolved.
+    successor.ends_within(trial.write_timeout).await;
     drop(hold);
     let is_acknowledged = successor.end().await?.is_ok();
     a.settle().await;
-    let is_covered = |shown: &Shown, by: &str| {
+    let is_covered = |shown: &RecordSet, by: &str| {
         expect(
             !is_acknowledged || shown.value(KEY) == Some(2),
             "a write that timed out does not cover the acknowledged one after it",
@@ -340,15 +358,15 @@ async fn late_write<C: Connection>(trial: &mut Trial<C>) -> Result<(), Wrong> {
     expect(last == Some(3), "the last acknowledged value counts", format!("value {last:?} does, not 3"))
 }
 
-async fn comes_back<C: Connection>(trial: &mut Trial<C>) -> Result<(), Wrong> {
-    let [a, b, _] = trial.three()?;
+async fn comes_back<C: Connection>(trial: &mut CaseContext<C>) -> Result<(), CaseFailure> {
+    let [a, b, _] = trial.three_processes()?;
     a.open(1).await?;
     a.write(1, 1).await?;
     b.open(2).await?;
     b.write(2, 2).await?;
     a.write_is_refused(1, 3, 2).await?;
     has_all(&a.open(3).await?, [1, 2], "the open of process A, which gets the region back,")?;
-    // A write that began long ago: the process is the right one, and its epoch is not.
+    // Simulate a delayed write: it comes from the current owner, but carries an old epoch.
     a.write_is_refused(1, 4, 3).await?;
     a.write(3, 5).await?;
     let seen = a.read().await?;
@@ -366,8 +384,8 @@ async fn comes_back<C: Connection>(trial: &mut Trial<C>) -> Result<(), Wrong> {
     Ok(())
 }
 
-async fn newest_epoch<C: Connection>(trial: &mut Trial<C>) -> Result<(), Wrong> {
-    let sides = trial.three()?;
+async fn newest_epoch<C: Connection>(trial: &mut CaseContext<C>) -> Result<(), CaseFailure> {
+    let sides = trial.three_processes()?;
     for epoch in 0..=3_usize {
         if let Some(side) = epoch.checked_sub(1).and_then(|index| sides.get(index)) {
             side.open(epoch as u64).await?;
@@ -384,17 +402,17 @@ async fn newest_epoch<C: Connection>(trial: &mut Trial<C>) -> Result<(), Wrong> 
     Ok(())
 }
 
-async fn held_compaction<C: Connection>(trial: &mut Trial<C>) -> Result<(), Wrong> {
-    let [a, b, c] = trial.three()?;
+async fn held_compaction<C: Connection>(trial: &mut CaseContext<C>) -> Result<(), CaseFailure> {
+    let [a, b, c] = trial.three_processes()?;
     a.open(1).await?;
     for key in 1..=8 {
         a.write(1, key).await?;
     }
-    let (hold, call) = match a.held(Point::BeforeDelete, 0, || a.begin_compact(1)).await? {
-        Held::At(hold, call) => (hold, call),
-        Held::Never(ended) => {
+    let (hold, call) = match a.begin_held(Point::BeforeDelete, 0, || a.begin_compact(1)).await? {
+        HoldOutcome::At(hold, call) => (hold, call),
+        HoldOutcome::Never(ended) => {
             if trial.is_supported(&ended) {
-                trial.leave_out("no compaction reached Point::BeforeDelete");
+                trial.record_skip("no compaction reached Point::BeforeDelete");
             }
             return Ok(());
         }
@@ -402,15 +420,15 @@ async fn held_compaction<C: Connection>(trial: &mut Trial<C>) -> Result<(), Wron
     has_all(&b.open(2).await?, 1..=8, "the open of process B")?;
     b.write(2, 9).await?;
     drop(hold);
-    // Whether it was refused is its own matter.
+    // The compaction may succeed or be refused, as long as no record is lost.
     let _ = call.end().await?;
     a.settle().await;
     has_all(&b.read().await?, 1..=9, "a strict read of process B")?;
     has_all(&c.open(3).await?, 1..=9, "the open of process C")
 }
 
-async fn other_installation<C: Connection>(trial: &mut Trial<C>) -> Result<(), Wrong> {
-    let [a, b, c] = trial.three()?;
+async fn other_installation<C: Connection>(trial: &mut CaseContext<C>) -> Result<(), CaseFailure> {
+    let [a, b, c] = trial.three_processes()?;
     a.open(1).await?;
     a.write(1, 1).await?;
     let opened = b.open_for_another_installation(2).await?;

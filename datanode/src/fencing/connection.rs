@@ -1,4 +1,4 @@
-//! What an embedder implements for the contract test: [`Connection`], the storage as one process sees it.
+//! [`Connection`], the trait that a storage implements for the contract test, and its argument types.
 
 use std::ops::Range;
 
@@ -7,29 +7,32 @@ use metasrv_core::id::{Epoch, RegionId};
 
 use super::pauses::Pauses;
 
-/// The process that a connection stands for.
+/// The simulated process that a [`Connection`] belongs to.
 #[derive(Clone, Debug)]
 pub struct Process {
-    /// A random number below 2⁶³, drawn when the process started. It owns the epochs that it opens.
+    /// A random number below 2⁶³ that identifies the process. Store it as the owner of each epoch that the
+    /// process opens.
     pub number: u64,
-    /// To be told of each [`Point`](super::Point) that a request of this process reaches.
+    /// The process's pause points. Call [`Pauses::reach`] at each [`Point`](super::Point) that a request
+    /// passes.
     pub pauses: Pauses,
 }
 
-/// What the test writes: a pair of a key-value store. In a log, where a key may stand more than once, its last record counts.
+/// A key-value pair that the test writes. If a log has several records for a key, the last one counts.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Record {
-    /// Names it within its region.
+    /// Identifies the record within its region.
     pub key: u64,
-    /// Its value.
+    /// The value stored under `key`.
     pub value: u64,
 }
 
-/// Records that a region takes over from another one: a [`RegionPart`](crate::RegionPart) with the test's keys.
+/// Records that a region takes over from another one: a [`RegionPart`](crate::RegionPart) with the test's
+/// keys.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct Part {
-    /// The region that has the records.
+    /// The source region, which has the records.
     pub from: RegionId,
     /// Writers of `from` under lower epochs must be refused before the records are read.
     pub epoch: Epoch,
@@ -37,51 +40,58 @@ pub struct Part {
     pub keys: Range<u64>,
 }
 
-/// Why a call did not do what was asked.
+/// The error of a [`Connection`] call.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum Failure {
-    /// The storage has a newer epoch, or this one belongs to another process. Nothing was written, and nothing will be.
+    /// The storage has a newer epoch, or the epoch belongs to another process. Nothing was written, and
+    /// nothing will be.
     #[error("refused, because the storage has epoch {newest}")]
     Refused {
         /// The newest epoch that the storage has for this region.
         newest: Epoch,
     },
-    /// It failed or timed out. What was to be written may be there, or may still come.
+    /// The call failed or timed out. The write may have been stored, or may still be.
     #[error("its outcome is unknown: {0}")]
     Unknown(String),
-    /// The storage has nothing of the kind, or a test cannot bring it about. The reason stands in the report.
+    /// The storage lacks this operation, or a test cannot trigger it. The report lists the reason.
     #[error("not supported: {0}")]
     Unsupported(String),
 }
 
-/// A storage as one process sees it, with caches of its own. Better still, it is a process of its own, on another host.
+/// One process's connection to the storage under test, with its own caches. Ideally it drives a real process
+/// on another host.
 ///
-/// Calls come beside each other, also for one region. Each needs a time limit where the storage may not answer. What blocks a thread belongs
-/// into `spawn_blocking`.
+/// Calls run concurrently, even for one region. Give each call a timeout if the storage can hang, and run
+/// blocking work in `spawn_blocking`.
 #[async_trait]
 pub trait Connection: Send + Sync + 'static {
-    /// Opens the region under this epoch, to write to it. Returns everything that is in it. A region that nobody has opened yet is empty.
+    /// Opens the region for writing under `epoch`, and returns all its records. A region that was never
+    /// opened is empty.
     ///
     /// # Errors
-    /// [`Failure::Refused`] where the storage has a newer epoch, or this one of another process.
+    /// [`Failure::Refused`] if the storage has a newer epoch, or another process owns this one.
     async fn open(&self, region: RegionId, epoch: Epoch) -> Result<Vec<Record>, Failure>;
 
-    /// Writes these records under this epoch, which this process has opened at some time. `Ok`: they are acknowledged.
+    /// Writes `batch` under `epoch`, which this process has opened at some earlier time. `Ok` acknowledges
+    /// the records.
     ///
     /// # Errors
-    /// [`Failure::Refused`] where none of them is written, nor ever will be; else [`Failure::Unknown`].
+    /// [`Failure::Refused`] if no record was written and none ever will be. Otherwise [`Failure::Unknown`].
     async fn append(&self, region: RegionId, epoch: Epoch, batch: Vec<Record>) -> Result<(), Failure>;
 
-    /// A strict read of the whole region, which this process has opened: it shows all that was acknowledged before it began, by whomever.
+    /// Reads all records of a region that this process has opened. The read is strict: it includes every
+    /// write that any process acknowledged before the call.
     ///
     /// # Errors
-    /// [`Failure::Refused`] where another process has opened the region since, and this one therefore cannot know.
+    /// [`Failure::Refused`] if another process has opened the region since.
     async fn read(&self, region: RegionId) -> Result<Vec<Record>, Failure>;
 
-    /// What [`RegionServer::newest_epoch`](crate::RegionServer::newest_epoch) returns; 0 for a region that nobody has opened.
+    /// Returns the region's newest epoch, as
+    /// [`RegionServer::newest_epoch`](crate::RegionServer::newest_epoch) does, or 0 if the region was never
+    /// opened.
     ///
     /// # Errors
-    /// [`Failure::Unknown`].
+    /// [`Failure::Unknown`] if the storage cannot be read.
     async fn newest_epoch(&self, region: RegionId) -> Result<Epoch, Failure>;
 
     /// Opens the region under this epoch with these keys, and takes over `part` as
@@ -101,26 +111,27 @@ pub trait Connection: Send + Sync + 'static {
         Err(Failure::Unsupported("Connection::open_range is not implemented".to_owned()))
     }
 
-    /// Restarts the storage as a power failure would, and returns when it answers again.
+    /// Restarts the storage as a power failure would, and returns when it is available again.
     ///
     /// # Errors
-    /// [`Failure::Unsupported`]: the case is not tried.
+    /// [`Failure::Unsupported`], the default, skips the case.
     async fn restart_storage(&self) -> Result<(), Failure> {
         Err(Failure::Unsupported("Connection::restart_storage is not implemented".to_owned()))
     }
 
-    /// Compacts the region, or does whatever else deletes files in the background, under this epoch.
+    /// Runs a compaction, or any other background task that deletes the region's files, under the given
+    /// epoch.
     ///
     /// # Errors
-    /// [`Failure::Unsupported`]: the case is not tried.
+    /// [`Failure::Unsupported`], the default, skips the case.
     async fn compact(&self, _region: RegionId, _epoch: Epoch) -> Result<(), Failure> {
         Err(Failure::Unsupported("Connection::compact is not implemented".to_owned()))
     }
 
-    /// Opens the region as a process of another installation of metasrv would.
+    /// Opens the region as a process of another metasrv installation would.
     ///
     /// # Errors
-    /// [`Failure::Refused`], as it should be. [`Failure::Unsupported`]: the case is not tried.
+    /// [`Failure::Refused`] is the correct result. [`Failure::Unsupported`], the default, skips the case.
     async fn open_for_another_installation(&self, _region: RegionId, _epoch: Epoch) -> Result<(), Failure> {
         Err(Failure::Unsupported("Connection::open_for_another_installation is not implemented".to_owned()))
     }

@@ -1,7 +1,7 @@
-//! A storage in memory that keeps the contract, and everything that it can do wrong, one mistake at a time.
+//! An in-memory storage that keeps the fencing contract, with flaws that can be injected one at a time.
 //!
-//! It is a database: what is written is compared and stored in one step. Its requests travel in tasks of their own, so that they land also
-//! where nobody waits for them any more.
+//! Like a database, it checks and stores a write in one step. Each request runs in its own task, so it
+//! completes even if its caller is cancelled.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -14,48 +14,48 @@ use tokio::time::{sleep, timeout};
 
 use super::{Case, Connection, Failure, Part, Pauses, Point, Process, Record};
 
-/// How long a process waits for an answer. In the time of the tests, which passes only where nobody has anything to do.
-const REQUEST: Duration = Duration::from_secs(1);
+/// Timeout of a write request, in virtual time.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long a write holds its shared lock under [`Flaw::StarvesOpen`].
-const SHARED_LOCK: Duration = Duration::from_millis(400);
+const SHARED_LOCK_TIME: Duration = Duration::from_millis(400);
 
-/// A mistake of the storage.
+/// A bug that can be injected into the storage.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Flaw {
-    /// A write is acknowledged when it is in the process's buffer.
+    /// A write is acknowledged while it is only in the process's buffer.
     AcknowledgesBuffered,
-    /// The epoch is compared before the request is sent, and not where it lands.
+    /// The epoch is checked before the request is sent, instead of when it is stored.
     ComparesBeforeSending,
     /// An open under a lower epoch succeeds.
     OpensLower,
-    /// Whoever owns an epoch is not compared.
+    /// An open does not check which process owns the epoch.
     SharesEpoch,
-    /// An open has to raise the epoch, also a repeated one.
+    /// A repeated open under the same epoch is refused, even for its owner.
     RefusesRepeatedOpen,
     /// A raised epoch is durable only with the first write after it.
     ForgetsRaise,
-    /// A batch lands record by record, and the epoch is compared for the first one.
+    /// A batch is stored record by record, and the epoch is checked only for the first record.
     ComparesOncePerBatch,
     /// An open reads the region before it raises the epoch.
     ReadsBeforeRaise,
-    /// What a write replaces is not compared.
+    /// A write does not check the value that it replaces, so a late write overwrites a newer one.
     AcceptsOvertaken,
-    /// A write is accepted from the owner, whatever its epoch.
+    /// A write from the owning process is accepted under any epoch.
     ComparesOwnerOnly,
-    /// A process keeps the newest epoch that it was told first.
+    /// A process caches the first result of `newest_epoch` forever.
     KeepsNewestEpoch,
     /// A compaction deletes files before its manifest is accepted.
     DeletesBeforeManifest,
-    /// Installations are not told apart.
+    /// An open by another installation is accepted.
     SharesInstallation,
-    /// A strict read is answered from what the process knows.
+    /// A strict read is served from the process's cache, without checking the epoch.
     ReadsUnconfirmed,
     /// An open compares the epoch in one step, and stores it in another.
     RaisesUnconditionally,
     /// After the raise, an open starts an engine that accepts writes only from its last opener.
     LastOpenerWins,
-    /// A raise waits until no write holds a shared lock, and new writes pass it.
+    /// A raise waits until no write holds a shared lock, and new writes can overtake it.
     StarvesOpen,
     /// A take-over does not raise the epoch of its source.
     TakesWithoutFence,
@@ -73,7 +73,8 @@ pub enum Flaw {
     MarksRegionOnly,
 }
 
-/// Mistakes in overlapping opens and in take-overs, each with its case and the situation that the violation has to name.
+/// Flaws in overlapping opens and take-overs, each with the case that must detect it and text that the
+/// violation must contain.
 pub const COMBINED_FLAWS: [(Flaw, Case, &str); 10] = [
     (Flaw::RaisesUnconditionally, Case::RepeatedOpen, "held at Point::BeforeRaise while epoch 3"),
     (Flaw::LastOpenerWins, Case::RepeatedOpen, "held at Point::AfterRaise while epoch 3"),
@@ -87,7 +88,7 @@ pub const COMBINED_FLAWS: [(Flaw, Case, &str); 10] = [
     (Flaw::MarksRegionOnly, Case::RepeatedOpen, "later part.epoch"),
 ];
 
-/// Every mistake, and the case that has to find it.
+/// Flaws that break a single rule, each with the case that must detect it.
 pub const FLAWS: [(Flaw, Case); 14] = [
     (Flaw::AcknowledgesBuffered, Case::NextOpen),
     (Flaw::ComparesBeforeSending, Case::HeldWriter),
@@ -105,7 +106,7 @@ pub const FLAWS: [(Flaw, Case); 14] = [
     (Flaw::ReadsUnconfirmed, Case::History),
 ];
 
-/// The storage.
+/// The regions that all processes share.
 #[derive(Clone, Default)]
 pub struct Storage(Arc<Mutex<BTreeMap<RegionId, Region>>>);
 
@@ -113,17 +114,17 @@ pub struct Storage(Arc<Mutex<BTreeMap<RegionId, Region>>>);
 struct Region {
     /// The newest epoch, and the process that owns it.
     led: (Epoch, u64),
-    /// What a restart leaves of that.
+    /// The durable copy of `led`, which survives a restart.
     led_on_disk: (Epoch, u64),
     files: BTreeMap<u64, Vec<Record>>,
-    /// The files that count, in their order.
+    /// Ids of the live files, in write order.
     manifest: Vec<u64>,
     last_file: u64,
     /// The highest `part.epoch` that was taken over from each region.
     marks: BTreeMap<RegionId, Epoch>,
     /// The process whose open ended last.
     last_opener: u64,
-    /// Writes that hold a shared lock.
+    /// Number of writes that hold a shared lock.
     shared_locks: u32,
 }
 
@@ -156,28 +157,28 @@ impl Storage {
         work(self.regions().entry(region).or_default())
     }
 
-    /// The storage as this process sees it.
+    /// Returns a connection for the given process, with an optional injected flaw.
     pub fn connect(&self, Process { number, pauses }: Process, flaw: Option<Flaw>) -> Memory {
-        Memory { storage: self.clone(), number, pauses, flaw, known: Arc::default() }
+        Memory { storage: self.clone(), number, pauses, flaw, cache: Arc::default() }
     }
 }
 
-/// A process's view of it.
+/// One process's connection to the in-memory storage.
 #[derive(Clone)]
 pub struct Memory {
     storage: Storage,
     number: u64,
     pauses: Pauses,
     flaw: Option<Flaw>,
-    known: Arc<Mutex<BTreeMap<RegionId, Known>>>,
+    cache: Arc<Mutex<BTreeMap<RegionId, ProcessCache>>>,
 }
 
-/// What a process knows of a region.
+/// A process's cached state of one region.
 #[derive(Default)]
-struct Known {
-    /// The epoch under which it opened the region last.
+struct ProcessCache {
+    /// The epoch under which the process last opened the region.
     epoch: Epoch,
-    /// Only for the mistakes.
+    /// Cached records. Only injected flaws read this and the following fields.
     records: Vec<Record>,
     buffer: Vec<Record>,
     newest: Option<Epoch>,
@@ -185,19 +186,19 @@ struct Known {
 }
 
 impl Memory {
-    fn is(&self, flaw: Flaw) -> bool {
+    fn has_flaw(&self, flaw: Flaw) -> bool {
         self.flaw == Some(flaw)
     }
 
-    fn know<T>(&self, region: RegionId, work: impl FnOnce(&mut Known) -> T) -> T {
-        work(self.known.lock().unwrap_or_else(PoisonError::into_inner).entry(region).or_default())
+    fn with_cache<T>(&self, region: RegionId, work: impl FnOnce(&mut ProcessCache) -> T) -> T {
+        work(self.cache.lock().unwrap_or_else(PoisonError::into_inner).entry(region).or_default())
     }
 
-    /// Whether the storage takes a write of this process under this epoch.
+    /// Fails unless the storage accepts this process's writes under `epoch`.
     fn is_accepted(&self, region: &Region, epoch: Epoch) -> Result<(), Failure> {
         let is_newest = region.led == (epoch, self.number)
-            || (self.is(Flaw::ComparesOwnerOnly) && region.led.1 == self.number);
-        let is_displaced = self.is(Flaw::LastOpenerWins) && region.last_opener != self.number;
+            || (self.has_flaw(Flaw::ComparesOwnerOnly) && region.led.1 == self.number);
+        let is_displaced = self.has_flaw(Flaw::LastOpenerWins) && region.last_opener != self.number;
         if is_newest && !is_displaced { Ok(()) } else { Err(region.refused()) }
     }
 
@@ -207,7 +208,7 @@ impl Memory {
             region.shared_locks += 1;
             region.shared_locks
         });
-        sleep(SHARED_LOCK + Duration::from_millis(7) * others).await;
+        sleep(SHARED_LOCK_TIME + Duration::from_millis(7) * others).await;
         self.storage.with(id, |region| region.shared_locks -= 1);
     }
 
@@ -216,18 +217,18 @@ impl Memory {
         let before = self.storage.with(part.from, |source| source.records());
         self.pauses.reach(Point::BeforeRaise).await;
         let after = self.storage.with(part.from, |source| {
-            if source.led.0 < part.epoch && !self.is(Flaw::TakesWithoutFence) {
+            if source.led.0 < part.epoch && !self.has_flaw(Flaw::TakesWithoutFence) {
                 (source.led, source.led_on_disk) = ((part.epoch, 0), (part.epoch, 0));
             }
             source.records()
         });
-        let cached = self.know(part.from, |known| known.records.clone());
+        let cached = self.with_cache(part.from, |known| known.records.clone());
         let mut records = match self.flaw {
             Some(Flaw::TakesBeforeFence) => before,
             Some(Flaw::TakesFromCache) if !cached.is_empty() => cached,
             _ => after,
         };
-        let remembered = self.know(id, |known| known.marks.insert(part.from, part.epoch));
+        let remembered = self.with_cache(id, |known| known.marks.insert(part.from, part.epoch));
         self.storage.with(id, |region| {
             self.is_accepted(region, epoch)?;
             let mark = match self.flaw {
@@ -235,10 +236,10 @@ impl Memory {
                 Some(Flaw::KeepsMarkInMemory) => remembered,
                 _ => region.marks.get(&part.from).copied(),
             };
-            if mark.is_some_and(|mark| mark >= part.epoch || self.is(Flaw::MarksRegionOnly)) {
+            if mark.is_some_and(|mark| mark >= part.epoch || self.has_flaw(Flaw::MarksRegionOnly)) {
                 return Ok(());
             }
-            let is_kept = |key| self.is(Flaw::KeepsStaleRecords) && region.value(key).is_some();
+            let is_kept = |key| self.has_flaw(Flaw::KeepsStaleRecords) && region.value(key).is_some();
             records.retain(|record| part.keys.contains(&record.key) && !is_kept(record.key));
             let file = region.add_file(records);
             region.manifest.push(file);
@@ -247,21 +248,22 @@ impl Memory {
         })
     }
 
-    /// The way of a batch to the storage, and what happens there. Each record comes with the value that it replaces.
-    async fn lands(
+    /// Delivers a batch to the storage and stores it. Each record comes with the value that it expects to
+    /// replace.
+    async fn deliver_batch(
         self,
         id: RegionId,
         epoch: Epoch,
         batch: Vec<(Record, Option<u64>)>,
     ) -> Result<(), Failure> {
-        let compares_before = self.is(Flaw::ComparesBeforeSending);
+        let compares_before = self.has_flaw(Flaw::ComparesBeforeSending);
         if compares_before {
             self.storage.with(id, |region| self.is_accepted(region, epoch))?;
         }
-        if self.is(Flaw::StarvesOpen) {
+        if self.has_flaw(Flaw::StarvesOpen) {
             self.hold_shared_lock(id).await;
         }
-        let size = if self.is(Flaw::ComparesOncePerBatch) { 1 } else { batch.len().max(1) };
+        let size = if self.has_flaw(Flaw::ComparesOncePerBatch) { 1 } else { batch.len().max(1) };
         for (index, part) in batch.chunks(size).enumerate() {
             self.pauses.reach(Point::BeforeLand).await;
             self.storage.with(id, |region| {
@@ -269,7 +271,7 @@ impl Memory {
                     self.is_accepted(region, epoch)?;
                 }
                 let is_overtaken = |(record, replaced): &(Record, _)| region.value(record.key) != *replaced;
-                if !self.is(Flaw::AcceptsOvertaken) && part.iter().any(is_overtaken) {
+                if !self.has_flaw(Flaw::AcceptsOvertaken) && part.iter().any(is_overtaken) {
                     return Err(Failure::Unknown("another write was faster".to_owned()));
                 }
                 let file = region.add_file(part.iter().map(|(record, _)| *record).collect());
@@ -290,19 +292,20 @@ impl Connection for Memory {
         self.pauses.reach(Point::BeforeRaise).await;
         // A lone writer does not delay the open, so that only the check with many writers finds this flaw.
         while self.storage.with(region, |region| region.shared_locks > 2) {
-            sleep(SHARED_LOCK).await;
+            sleep(SHARED_LOCK_TIME).await;
         }
         self.storage.with(region, |region| {
-            let (newest, owner) = if self.is(Flaw::RaisesUnconditionally) { led_before } else { region.led };
-            let is_older = epoch < newest && !self.is(Flaw::OpensLower);
+            let (newest, owner) =
+                if self.has_flaw(Flaw::RaisesUnconditionally) { led_before } else { region.led };
+            let is_older = epoch < newest && !self.has_flaw(Flaw::OpensLower);
             let is_taken = epoch == newest
-                && (self.is(Flaw::RefusesRepeatedOpen)
-                    || (owner != self.number && !self.is(Flaw::SharesEpoch)));
+                && (self.has_flaw(Flaw::RefusesRepeatedOpen)
+                    || (owner != self.number && !self.has_flaw(Flaw::SharesEpoch)));
             if is_older || is_taken {
                 return Err(region.refused());
             }
             region.led = (epoch, self.number);
-            if !self.is(Flaw::ForgetsRaise) {
+            if !self.has_flaw(Flaw::ForgetsRaise) {
                 region.led_on_disk = region.led;
             }
             Ok(())
@@ -312,34 +315,34 @@ impl Connection for Memory {
             region.last_opener = self.number;
             region.records()
         });
-        let records = if self.is(Flaw::ReadsBeforeRaise) { before } else { after };
-        self.know(region, |known| (known.epoch, known.records) = (epoch, records.clone()));
+        let records = if self.has_flaw(Flaw::ReadsBeforeRaise) { before } else { after };
+        self.with_cache(region, |known| (known.epoch, known.records) = (epoch, records.clone()));
         Ok(records)
     }
 
     async fn append(&self, region: RegionId, epoch: Epoch, mut batch: Vec<Record>) -> Result<(), Failure> {
         self.pauses.reach(Point::BeforeSend).await;
-        if self.is(Flaw::AcknowledgesBuffered) {
-            self.know(region, |known| std::mem::swap(&mut known.buffer, &mut batch));
+        if self.has_flaw(Flaw::AcknowledgesBuffered) {
+            self.with_cache(region, |known| std::mem::swap(&mut known.buffer, &mut batch));
         }
         let replaces = |record: &Record| self.storage.with(region, |region| region.value(record.key));
         let compared = batch.iter().map(|record| (*record, replaces(record))).collect();
-        let request = tokio::spawn(self.clone().lands(region, epoch, compared));
+        let request = tokio::spawn(self.clone().deliver_batch(region, epoch, compared));
         let unknown = |why: &str| Failure::Unknown(why.to_owned());
-        timeout(REQUEST, request)
+        timeout(REQUEST_TIMEOUT, request)
             .await
             .map_err(|_| unknown("timed out"))?
             .map_err(|_| unknown("cut off"))??;
         self.pauses.reach(Point::BeforeConfirm).await;
-        self.know(region, |known| known.records.append(&mut batch));
+        self.with_cache(region, |known| known.records.append(&mut batch));
         Ok(())
     }
 
     async fn read(&self, region: RegionId) -> Result<Vec<Record>, Failure> {
-        if self.is(Flaw::ReadsUnconfirmed) {
-            return Ok(self.know(region, |known| known.records.clone()));
+        if self.has_flaw(Flaw::ReadsUnconfirmed) {
+            return Ok(self.with_cache(region, |known| known.records.clone()));
         }
-        let epoch = self.know(region, |known| known.epoch);
+        let epoch = self.with_cache(region, |known| known.epoch);
         self.storage.with(region, |region| {
             if region.led == (epoch, self.number) { Ok(region.records()) } else { Err(region.refused()) }
         })
@@ -347,8 +350,8 @@ impl Connection for Memory {
 
     async fn newest_epoch(&self, region: RegionId) -> Result<Epoch, Failure> {
         let newest = self.storage.with(region, |region| region.led.0);
-        let first = self.know(region, |known| *known.newest.get_or_insert(newest));
-        Ok(if self.is(Flaw::KeepsNewestEpoch) { first } else { newest })
+        let first = self.with_cache(region, |known| *known.newest.get_or_insert(newest));
+        Ok(if self.has_flaw(Flaw::KeepsNewestEpoch) { first } else { newest })
     }
 
     async fn open_range(
@@ -377,7 +380,7 @@ impl Connection for Memory {
             Ok(std::mem::replace(&mut region.manifest, vec![merged]))
         };
         let delete = |region: &mut Region, files: Vec<u64>| region.files.retain(|id, _| !files.contains(id));
-        if self.is(Flaw::DeletesBeforeManifest) {
+        if self.has_flaw(Flaw::DeletesBeforeManifest) {
             let replaced = self.storage.with(region, |region| region.manifest.clone());
             self.pauses.reach(Point::BeforeDelete).await;
             return self.storage.with(region, |region| {
@@ -392,7 +395,7 @@ impl Connection for Memory {
     }
 
     async fn open_for_another_installation(&self, region: RegionId, epoch: Epoch) -> Result<(), Failure> {
-        if self.is(Flaw::SharesInstallation) {
+        if self.has_flaw(Flaw::SharesInstallation) {
             return self.open(region, epoch).await.map(drop);
         }
         self.storage.with(region, |region| Err(region.refused()))

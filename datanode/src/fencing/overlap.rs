@@ -1,4 +1,5 @@
-//! Checks of an open that overlaps other work: a slower open under a lower epoch, and many concurrent writers.
+//! Checks of an open that overlaps other work: a slower open under a lower epoch, and many concurrent
+//! writers.
 
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
@@ -7,25 +8,28 @@ use futures_util::future::{try_join, try_join_all};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
-use super::cases::{Trial, has_all};
+use super::cases::{CaseContext, has_all};
 use super::connection::{Connection, Failure};
 use super::pauses::Point;
-use super::side::{Held, Shown, Side, Wrong, expect, record};
+use super::process_handle::{CaseFailure, HoldOutcome, ProcessHandle, RecordSet, expect, record};
 
-/// Number of concurrent writers that an open has to get past.
+/// Number of concurrent writers that must not starve an open.
 const WRITERS: u64 = 16;
 
-/// Number of opens that are tried under those writers. A storage that starves opens may let one through by chance.
+/// Number of opens that are tried under those writers. A storage that starves opens may let one through by
+/// chance.
 const BUSY_OPENS: usize = 3;
 
-/// Number of writes that must overtake an open before it counts as starved. On a slow machine, time alone proves nothing.
+/// Number of writes that must overtake an open before it counts as starved. On a slow machine, time alone
+/// proves nothing.
 const STARVING_WRITES: usize = 1_000;
 
 /// Delay after a write that took no time. Without it, the writers would keep a paused clock from advancing.
 const INSTANT_WRITE_DELAY: Duration = Duration::from_millis(20);
 
-/// Holds an open under epoch 2, completes one under epoch 3, and releases the first. The owner of epoch 3 must stay the only writer.
-pub(super) async fn overtaken_open<C: Connection>(trial: &mut Trial<C>) -> Result<(), Wrong> {
+/// Holds an open under epoch 2, completes one under epoch 3, and releases the first. The owner of epoch 3
+/// must stay the only writer.
+pub(super) async fn overtaken_open<C: Connection>(trial: &mut CaseContext<C>) -> Result<(), CaseFailure> {
     const ADVICE: &str = "Make every step of an open conditional on its epoch, also the steps after the raise. An engine that lets its \
                           last opener win must be told which writer it replaces.";
     for point in [Point::BeforeRaise, Point::AfterRaise] {
@@ -36,12 +40,14 @@ pub(super) async fn overtaken_open<C: Connection>(trial: &mut Trial<C>) -> Resul
     Ok(())
 }
 
-async fn overtake_at<C: Connection>(trial: &mut Trial<C>, point: Point) -> Result<(), Wrong> {
-    let [a, b, c] = trial.three()?;
+async fn overtake_at<C: Connection>(trial: &mut CaseContext<C>, point: Point) -> Result<(), CaseFailure> {
+    let [a, b, c] = trial.three_processes()?;
     a.open(1).await?;
     a.write(1, 1).await?;
-    // Earlier cases have reported a point that no open reaches.
-    let Held::At(hold, lower) = b.held(point, 0, || b.begin_open(2)).await? else { return Ok(()) };
+    // If no open reaches this pause point, an earlier case has reported that already.
+    let HoldOutcome::At(hold, lower) = b.begin_held(point, 0, || b.begin_open(2)).await? else {
+        return Ok(());
+    };
     has_all(&c.open(3).await?, [1], "the open of process C")?;
     c.write(3, 2).await?;
     drop(hold);
@@ -59,8 +65,9 @@ async fn overtake_at<C: Connection>(trial: &mut Trial<C>, point: Point) -> Resul
     expect(!last.has(4), "nothing is written under the lower epoch", "record 4 was")
 }
 
-/// Opens a region while its owner writes from many tasks. The open must finish, and find every acknowledged write.
-pub(super) async fn open_under_writers<C: Connection>(trial: &mut Trial<C>) -> Result<(), Wrong> {
+/// Opens a region while its owner writes from many tasks. The open must finish, and find every acknowledged
+/// write.
+pub(super) async fn open_under_writers<C: Connection>(trial: &mut CaseContext<C>) -> Result<(), CaseFailure> {
     const ADVICE: &str = "Do not let new writers pass a waiting open. In PostgreSQL, lock the region's row FOR UPDATE, not FOR SHARE. In \
                           a numbered log, store the new epoch where writers check it before competing for a number.";
     for _ in 0..BUSY_OPENS {
@@ -70,8 +77,8 @@ pub(super) async fn open_under_writers<C: Connection>(trial: &mut Trial<C>) -> R
     Ok(())
 }
 
-async fn open_busy_region<C: Connection>(trial: &mut Trial<C>) -> Result<(), Wrong> {
-    let [a, b, _] = trial.three()?;
+async fn open_busy_region<C: Connection>(trial: &mut CaseContext<C>) -> Result<(), CaseFailure> {
+    let [a, b, _] = trial.three_processes()?;
     a.open(1).await?;
     let load = Load { answers: Mutex::default(), progress: watch::Sender::default() };
     let writers = try_join_all((0..WRITERS).map(|writer| load.write(&a, writer)));
@@ -102,14 +109,14 @@ struct Load {
 #[derive(Default)]
 struct Progress {
     acknowledged: usize,
-    /// Writers that have stopped after a failure.
+    /// Number of writers that have stopped after a failure.
     stopped: u64,
     is_opened: bool,
 }
 
 impl Load {
     /// Writes new keys under epoch 1 until a write fails or the open has finished.
-    async fn write<C: Connection>(&self, side: &Side<C>, writer: u64) -> Result<(), Wrong> {
+    async fn write<C: Connection>(&self, side: &ProcessHandle<C>, writer: u64) -> Result<(), CaseFailure> {
         let mut key = writer;
         while !self.progress.borrow().is_opened {
             let began = Instant::now();
@@ -129,8 +136,13 @@ impl Load {
         Ok(())
     }
 
-    /// Opens the region under epoch 2 once the writers are busy. Fails if they keep overtaking the open for longer than `bound`.
-    async fn open<C: Connection>(&self, side: &Side<C>, bound: Duration) -> Result<Shown, Wrong> {
+    /// Opens the region under epoch 2 once the writers are busy. Fails if they keep overtaking the open for
+    /// longer than `bound`.
+    async fn open<C: Connection>(
+        &self,
+        side: &ProcessHandle<C>,
+        bound: Duration,
+    ) -> Result<RecordSet, CaseFailure> {
         let mut progress = self.progress.subscribe();
         let is_busy = |now: &Progress| now.acknowledged as u64 >= 2 * WRITERS || now.stopped == WRITERS;
         let before = progress.wait_for(is_busy).await.map_or(0, |now| now.acknowledged);
@@ -141,7 +153,7 @@ impl Load {
         let found = tokio::select! {
             biased;
             found = side.open(2) => found,
-            () = starved => Err(Wrong {
+            () = starved => Err(CaseFailure {
                 expected: "process B opens the region under epoch 2".to_owned(),
                 happened: format!("it waited for over {bound:?}, and {STARVING_WRITES} newer writes were acknowledged"),
                 advice: None,

@@ -1,21 +1,25 @@
-//! Points at which a storage lets the contract test hold one of its requests, as a stopped process or a slow network would.
+//! Points at which the contract test can hold a storage's request, to simulate a stopped process or a slow
+//! network.
 //!
-//! A storage calls [`Pauses::reach`] at each of them that it has. Outside of the test that is one comparison.
+//! A storage calls [`Pauses::reach`] at each point that applies to it. Outside the test, the call costs one
+//! comparison.
 
 use std::fmt;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use tokio::sync::oneshot;
 
-/// A moment in the life of a request.
+/// A point in a request at which the contract test can hold it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Point {
-    /// A write was begun under its epoch, and the process has asked the storage for nothing yet.
+    /// A write has begun under its epoch, and the process has sent nothing to the storage yet.
     BeforeSend,
-    /// Everything that the process checks before a write is checked, and nothing of the write is in the storage yet. Where a batch reaches
-    /// the storage in several requests, each of them passes this point. A request that its caller gave up should stay here too.
+    /// The process has finished its checks for a write, and none of the write is stored yet. If a batch takes
+    /// several requests, each passes this point. A held request should stay here even if its caller is
+    /// cancelled.
     BeforeLand,
-    /// The write is durable, and its caller has no answer yet. Storages that confirm a write afterwards have not begun to.
+    /// The write is durable, but not acknowledged yet. A storage that confirms its epoch after writing has
+    /// not begun that check.
     BeforeConfirm,
     /// An open is about to raise the region's epoch.
     BeforeRaise,
@@ -25,36 +29,37 @@ pub enum Point {
     BeforeDelete,
 }
 
-/// What a storage tells of the points that its requests reach. The default holds nothing, for normal use.
+/// A handle through which a storage reports each [`Point`] that a request reaches. The default never holds a
+/// request, and is meant for production.
 #[derive(Clone, Default)]
-pub struct Pauses(Option<Arc<Mutex<Vec<Armed>>>>);
+pub struct Pauses(Option<Arc<Mutex<Vec<PendingHold>>>>);
 
-/// Somebody waits for a request to come to this point.
-struct Armed {
+/// A hold that is waiting for a request to reach its pause point.
+struct PendingHold {
     point: Point,
-    /// So many requests pass before one is held.
+    /// Number of requests to let through before one is held.
     pass: usize,
     reached: oneshot::Sender<()>,
     released: oneshot::Receiver<()>,
 }
 
 impl Pauses {
-    /// A request is at this point. Returns at once, unless the test holds it there.
+    /// Reports that a request has reached `point`. Returns at once, unless the test holds the request there.
     pub async fn reach(&self, point: Point) {
-        if let Some(released) = self.held(point) {
-            // Also where the test has ended.
+        if let Some(released) = self.try_hold(point) {
+            // The test releases the request by dropping the sender, which also happens when the test ends.
             let _ = released.await;
         }
     }
 
-    /// The same for a storage whose calls block. Must not be called from asynchronous code.
+    /// Blocking version of [`Pauses::reach`]. Must not be called from asynchronous code.
     pub fn reach_blocking(&self, point: Point) {
-        if let Some(released) = self.held(point) {
+        if let Some(released) = self.try_hold(point) {
             let _ = released.blocking_recv();
         }
     }
 
-    fn held(&self, point: Point) -> Option<oneshot::Receiver<()>> {
+    fn try_hold(&self, point: Point) -> Option<oneshot::Receiver<()>> {
         let mut armed = self.0.as_ref()?.lock().unwrap_or_else(PoisonError::into_inner);
         armed.retain(|armed| !armed.reached.is_closed());
         let at = armed.iter().position(|armed| armed.point == point)?;
@@ -62,21 +67,21 @@ impl Pauses {
             *pass -= 1;
             return None;
         }
-        let Armed { reached, released, .. } = armed.swap_remove(at);
+        let PendingHold { reached, released, .. } = armed.swap_remove(at);
         reached.send(()).is_ok().then_some(released)
     }
 
-    /// Some that can hold requests.
-    pub(super) fn of_test() -> Pauses {
+    /// Creates pause points that can hold requests, unlike the default.
+    pub(super) fn for_test() -> Pauses {
         Pauses(Some(Arc::default()))
     }
 
-    /// Holds the next request that comes to this point after so many others.
+    /// Lets `pass` requests through at `point`, and holds the next one.
     pub(super) fn hold(&self, point: Point, pass: usize) -> Hold {
         let ((reached, is_reached), (release, released)) = (oneshot::channel(), oneshot::channel());
         if let Some(armed) = &self.0 {
             let mut armed = armed.lock().unwrap_or_else(PoisonError::into_inner);
-            armed.push(Armed { point, pass, reached, released });
+            armed.push(PendingHold { point, pass, reached, released });
         }
         Hold { is_reached, release }
     }
@@ -88,7 +93,7 @@ impl fmt::Debug for Pauses {
     }
 }
 
-/// A request that is held, or will be. It goes on when this is dropped.
+/// A guard that holds a request at a pause point. Dropping the guard releases the request.
 #[must_use = "what is not kept holds nothing"]
 pub(super) struct Hold {
     is_reached: oneshot::Receiver<()>,
@@ -99,12 +104,12 @@ impl Hold {
     /// Resolves once a request is held.
     pub(super) async fn reached(&mut self) {
         if (&mut self.is_reached).await.is_err() {
-            // Nobody will ever come: the storage has dropped its pauses.
+            // The storage has dropped its `Pauses`, so no request will ever be held.
             std::future::pending::<()>().await;
         }
     }
 
-    /// Whether the request that was held is there no more: it has ended with its caller.
+    /// Returns whether the held request was cancelled together with its caller.
     pub(super) fn is_gone(&self) -> bool {
         self.release.is_closed()
     }

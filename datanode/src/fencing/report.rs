@@ -1,41 +1,45 @@
-//! What the contract test says in the end: a [`Report`] of its cases, or the [`Violation`] that it found.
+//! The results of the contract test: a [`Report`] of its cases, or the [`Violation`] that it found.
 
 use std::fmt;
 
 /// One case of the contract test.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Case {
-    /// An acknowledged write is found by the next open. If the storage takes ranges, that includes the open of a split or merge.
+    /// An acknowledged write is found by the next open. If the storage takes ranges, that includes the open
+    /// of a split or merge.
     NextOpen = 1,
-    /// A writer is held before it sends, before its write lands, and before it is confirmed, while another process opens the region.
+    /// A writer is held while another process opens the region: before it sends, before its write is stored,
+    /// and before it is confirmed.
     HeldWriter,
-    /// A lower epoch opens nothing and writes nothing.
+    /// Opens and writes under a lower epoch are refused.
     LowerEpoch,
-    /// An epoch belongs to one process.
+    /// A second process cannot open a region under an epoch that is already in use.
     SameEpoch,
-    /// An open is repeated, cut off after it has raised the epoch, or held while a higher one completes. If the storage takes ranges, a
-    /// take-over is repeated under the same epoch and under a later one.
+    /// An open is repeated, cancelled after it has raised the epoch, or held while a higher one completes. If
+    /// the storage takes ranges, a take-over is repeated under the same epoch and under a later one.
     RepeatedOpen,
     /// The storage restarts right after an epoch was raised.
     Restart,
-    /// A batch is written while another process opens the region; either of them is held.
+    /// A batch is written while another process opens the region. The test holds the batch, and then the
+    /// open.
     Batch,
-    /// A write that timed out lands when its successor was acknowledged.
+    /// A write that timed out reaches the storage after the next write was acknowledged.
     LateWrite,
-    /// A process that was refused gets the region back.
+    /// A fenced process reopens the region under a newer epoch. Writes of its old epoch must stay refused.
     ComesBack,
-    /// Every process knows the newest epoch right after an open.
+    /// Every process reads the newest epoch right after an open.
     NewestEpoch,
     /// A compaction is held before it deletes files, while another process opens the region.
     HeldCompaction,
-    /// A second installation uses the same storage.
+    /// A second metasrv installation tries to open a region in the same storage, and must be refused.
     OtherInstallation,
-    /// An open gets past many overlapping writers. Then many opens run beside writers and strict readers, and their history is checked.
+    /// An open must complete under many overlapping writers. Then many opens run concurrently with writers
+    /// and strict readers, and the history is checked.
     History,
 }
 
 impl Case {
-    /// All of them, in the order in which they are tried.
+    /// All cases, in the order in which they run.
     pub const ALL: [Case; 13] = [
         Case::NextOpen,
         Case::HeldWriter,
@@ -52,7 +56,7 @@ impl Case {
         Case::History,
     ];
 
-    /// Its name, and what to do where it fails.
+    /// Returns the case's description, and the advice for a storage that fails it.
     fn texts(self) -> (&'static str, &'static str) {
         match self {
             Case::NextOpen => (
@@ -113,7 +117,7 @@ impl Case {
         }
     }
 
-    /// What to do where it fails.
+    /// Returns the advice for a storage that fails this case.
     pub(super) fn advice(self) -> &'static str {
         self.texts().1
     }
@@ -125,45 +129,46 @@ impl fmt::Display for Case {
     }
 }
 
-/// The storage breaks the contract.
+/// A breach of the fencing contract that the test has found.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("{case}: expected that {expected}, but {happened}. {advice}")]
 pub struct Violation {
-    /// The case that found it.
+    /// The case that detected the violation.
     pub case: Case,
-    /// What the contract asks for.
+    /// The behavior that the contract requires.
     pub expected: String,
-    /// What the storage did instead.
+    /// The behavior that the storage showed instead.
     pub happened: String,
-    /// What to do about it.
+    /// Advice on how to fix the storage.
     pub advice: String,
 }
 
-/// A case, or a part of one, that the storage gave no opportunity to try.
+/// A case that was skipped in whole or in part, because the storage lacks a pause point or an optional
+/// method.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Untried {
-    /// The case.
+    /// The case that was skipped.
     pub case: Case,
-    /// Why.
+    /// Description of the missing pause point or method.
     pub reason: String,
 }
 
-/// No violation was found in what was tried.
+/// The result of a contract test that found no violation.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
 #[must_use = "what was not tried may not hold"]
 pub struct Report {
-    /// What was not tried. Empty: everything was.
+    /// The skipped cases. Empty if every case ran in full.
     pub untried: Vec<Untried>,
-    /// Opens in the last case.
+    /// Number of opens in [`Case::History`].
     pub opens: usize,
-    /// Writes that were acknowledged in the last case.
+    /// Number of acknowledged writes in [`Case::History`].
     pub writes: usize,
-    /// Strict reads that succeeded in the last case.
+    /// Number of successful strict reads in [`Case::History`].
     pub reads: usize,
 }
 
 impl Report {
-    /// The cases that were tried as a whole, and hold.
+    /// Returns the cases that ran in full and passed.
     pub fn passed(&self) -> Vec<Case> {
         let is_whole = |case: &Case| self.untried.iter().all(|untried| untried.case != *case);
         Case::ALL.into_iter().filter(is_whole).collect()

@@ -1,7 +1,7 @@
 //! Runs the contract test against a [`RegionServer`], through the calls that the SDK makes in production.
 //!
-//! Regions `2n` and `2n + 1` form the range keyspace `n`, and each key starts with `n`. So the test also suits a storage that keeps the
-//! pairs of all regions in one table.
+//! Regions `2n` and `2n + 1` form the range keyspace `n`, and each key starts with `n`. So the test also
+//! suits a storage that keeps the pairs of all regions in one table.
 
 use std::collections::HashMap;
 use std::ops::Range;
@@ -14,53 +14,57 @@ use metasrv_proto::admin::KeyRange;
 use super::connection::{Connection, Failure, Part, Record};
 use crate::{OpenRequest, RegionError, RegionPart, RegionServer};
 
-/// The installation that opens regions in the test.
+/// Id of the metasrv installation that opens regions in the test.
 pub(super) const INSTALLATION: u64 = 1;
 
 /// All keys that the test writes.
 const ALL_KEYS: Range<u64> = 0..u64::MAX;
 
-/// The reads and writes of a [`RegionServer`], which the contract test needs besides the server's own methods. Keys and values are short
-/// ASCII strings without white space.
+/// The reads and writes of a [`RegionServer`], which the contract test needs besides the server's own
+/// methods. Keys and values are short ASCII strings without white space.
 #[async_trait]
 pub trait TestedServer: RegionServer {
-    /// Writes these pairs under this epoch, as the service does with a [`WriteGuard`](crate::WriteGuard). `Ok` acknowledges them.
+    /// Writes `pairs` under `epoch`, as the service does with a [`WriteGuard`](crate::WriteGuard). `Ok`
+    /// acknowledges them.
     ///
     /// # Errors
     /// As for [`Connection::append`].
     async fn put(&self, region: RegionId, epoch: Epoch, pairs: Vec<(String, String)>) -> Result<(), Failure>;
 
-    /// Returns the pairs of an open region, as the service reads them. If a key appears twice, its last value counts. The test drops keys
-    /// outside the region's range, and confirms the read as a [`ReadGuard`](crate::ReadGuard) does.
+    /// Returns the pairs of an open region, as the service reads them. If a key appears twice, its last value
+    /// counts. The test drops keys outside the region's range, and confirms the read as a
+    /// [`ReadGuard`](crate::ReadGuard) does.
     ///
     /// # Errors
     /// The region cannot be read.
     async fn scan(&self, region: RegionId) -> Result<Vec<(String, String)>, Failure>;
 
-    /// Whether the server refuses an [`OpenRequest`] of another installation. If `false`, that case is not tried.
+    /// Returns whether the server refuses an [`OpenRequest`] of another installation. If `false`, that case
+    /// is skipped.
     fn checks_installation(&self) -> bool {
         false
     }
 
-    /// As [`Connection::restart_storage`].
+    /// Restarts the storage as a power failure would. See [`Connection::restart_storage`].
     ///
     /// # Errors
-    /// [`Failure::Unsupported`]: the case is not tried.
+    /// [`Failure::Unsupported`], the default, skips the case.
     async fn restart_storage(&self) -> Result<(), Failure> {
         Err(Failure::Unsupported("TestedServer::restart_storage is not implemented".to_owned()))
     }
 
-    /// As [`Connection::compact`].
+    /// Compacts the region under the given epoch. See [`Connection::compact`].
     ///
     /// # Errors
-    /// [`Failure::Unsupported`]: the case is not tried.
+    /// [`Failure::Unsupported`], the default, skips the case.
     async fn compact(&self, _region: RegionId, _epoch: Epoch) -> Result<(), Failure> {
         Err(Failure::Unsupported("TestedServer::compact is not implemented".to_owned()))
     }
 }
 
-/// A [`Connection`] that opens regions with [`RegionServer::open_for_writing`], and confirms reads with [`RegionServer::newest_epoch`].
-/// Take-overs are checked if the server [takes ranges](RegionServer::takes_ranges). `examples/embed/src/tests.rs` shows its use.
+/// A [`Connection`] that opens regions with [`RegionServer::open_for_writing`], and confirms reads with
+/// [`RegionServer::newest_epoch`]. Take-overs are checked if the server [takes
+/// ranges](RegionServer::takes_ranges). `examples/embed/src/tests.rs` shows its use.
 #[derive(Debug)]
 pub struct ServerConnection<S> {
     server: S,
@@ -156,7 +160,8 @@ impl<S: TestedServer> Connection for ServerConnection<S> {
         }
         let mut request = self.request(region, epoch, &ALL_KEYS);
         request.installation = INSTALLATION + 1;
-        // Any error is a refusal here. The server should name no epoch, because metasrv would retry with a higher one.
+        // Any error is a refusal here. The server should name no epoch, because metasrv would retry with a
+        // higher one.
         let opened = self.server.open_for_writing(&request).await;
         opened.map_err(|error| Failure::Refused { newest: error.storage_epoch.unwrap_or_default() })
     }
@@ -169,7 +174,7 @@ fn failure(error: RegionError) -> Failure {
     }
 }
 
-/// Returns the text of a key. Texts sort as their numbers do.
+/// Formats a numeric test key as a string. The strings sort in numeric order.
 fn key(region: RegionId, number: u64) -> String {
     format!("{:020}-{number:020}", region.0 / 2)
 }

@@ -1,4 +1,5 @@
-//! Runs the contract test against a [`Store`] of the shard layer, through the layer's own code for opening regions.
+//! Runs the contract test against a [`Store`] of the shard layer, through the layer's own code for opening
+//! regions.
 
 use std::collections::HashMap;
 use std::marker::PhantomData;
@@ -15,7 +16,8 @@ use crate::shard::server::Server;
 use crate::shard::{Claim, Error, KeyRange, NodeOptions, Result, Shard, Store};
 use crate::{OpenOptions, OpenRequest, RegionError, RegionRole, RegionServer, RegionStat};
 
-/// A scratch table of pairs in a [`Store`], which the contract test writes to. Keys and values are short ASCII strings.
+/// A scratch table of pairs in a [`Store`], which the contract test writes to. Keys and values are short
+/// ASCII strings.
 pub trait TestedStore: Store {
     /// Inserts or replaces a pair.
     ///
@@ -29,7 +31,7 @@ pub trait TestedStore: Store {
     /// The statement failed.
     fn scan(tx: &Self::Tx, keys: &KeyRange) -> impl Future<Output = Result<Vec<(String, String)>>> + Send;
 
-    /// Restarts the store as a power failure would, and returns when it answers again.
+    /// Restarts the store as a power failure would, and returns when it is available again.
     ///
     /// # Errors
     /// [`Failure::Unsupported`], the default, skips that case.
@@ -38,8 +40,9 @@ pub trait TestedStore: Store {
     }
 }
 
-/// Tests a store against the contract. `connect` is called four times, and must return independent connections to one scratch store.
-/// The test holds requests between the store's calls, so the store needs no [`Pauses`].
+/// Tests a store against the contract. `connect` is called four times, and must return independent
+/// connections to one scratch store. The test holds requests between the store's calls, so the store needs no
+/// [`Pauses`].
 ///
 /// # Errors
 /// The first [`Violation`].
@@ -59,20 +62,20 @@ pub async fn test_store_with<St: TestedStore, F: Future<Output = St>>(
 ) -> Result<Report, Violation> {
     let connect = &connect;
     test_with(options, async |process| {
-        let store = Pausing { store: connect().await, pauses: process.pauses };
+        let store = PausingStore { store: connect().await, pauses: process.pauses };
         let server = Arc::new(Server::new(store, NodeOptions::default()));
         ServerConnection::new(Adapter::<St> { server, opened: Mutex::default() })
     })
     .await
 }
 
-/// Lets the test hold a store's raises.
-struct Pausing<St> {
+/// Wraps a store with pause points before and after each raise of an epoch.
+struct PausingStore<St> {
     store: St,
     pauses: Pauses,
 }
 
-impl<St: Store> Store for Pausing<St> {
+impl<St: Store> Store for PausingStore<St> {
     type Tx = St::Tx;
 
     fn id(&self) -> String {
@@ -99,7 +102,7 @@ impl<St: Store> Store for Pausing<St> {
     }
 
     async fn record_range(&self, claim: Claim, _: &str, range: &KeyRange) -> Result<()> {
-        // The test uses many keyspaces at once.
+        // The contract test uses many keyspaces at once, so each gets its own name.
         self.store.record_range(claim, &format!("contract-{}", range.keyspace_id), range).await
     }
 }
@@ -108,7 +111,7 @@ struct Pairs<St>(Vec<(String, String)>, PhantomData<St>);
 
 impl<St: TestedStore> Shard for Pairs<St> {
     const KEYSPACE: &'static str = "contract";
-    type Store = Pausing<St>;
+    type Store = PausingStore<St>;
     type Change = ();
 
     async fn load(tx: &St::Tx, keys: &KeyRange) -> Result<Self> {
@@ -164,9 +167,9 @@ impl<St: TestedStore> RegionServer for Adapter<St> {
 impl<St: TestedStore> TestedServer for Adapter<St> {
     async fn put(&self, region: RegionId, epoch: Epoch, pairs: Vec<(String, String)>) -> Result<(), Failure> {
         let server = Arc::clone(&self.server);
-        // A task of its own lets a held commit land after its caller has given up.
+        // Commit in a separate task, so that a held commit can still complete after its caller is cancelled.
         let write = tokio::spawn(async move {
-            let Pausing { store, pauses } = &server.store;
+            let PausingStore { store, pauses } = &server.store;
             pauses.reach(Point::BeforeSend).await;
             let tx = store.begin(server.claim(INSTALLATION, region, epoch)).await?;
             for (key, value) in &pairs {

@@ -1,6 +1,7 @@
-//! The contract test itself: a storage that keeps the contract passes, and each mistake is found by the case that is there for it.
+//! Tests of the contract test: a correct storage passes, and each injected flaw fails the case meant to
+//! detect it.
 //!
-//! Time is virtual: it passes only where nobody has anything to do, so that a slow machine changes nothing.
+//! The tests run in virtual time, so a slow machine does not affect them.
 
 use std::sync::Arc;
 
@@ -17,7 +18,6 @@ async fn try_memory(flaw: Option<Flaw>, opens: usize) -> Result<Report, Violatio
     test_with(options, async |process| storage.connect(process, flaw)).await
 }
 
-/// Goal: a storage that keeps the contract passes every case, and each was tried. Method: one in memory, with the defaults.
 #[tokio::test(start_paused = true)]
 async fn a_storage_that_fences_passes_all_cases() {
     let report = try_memory(None, TestOptions::default().opens).await.unwrap();
@@ -26,7 +26,7 @@ async fn a_storage_that_fences_passes_all_cases() {
     assert!(report.opens >= 1_000 && report.writes > 0 && report.reads > 0, "{report}");
 }
 
-/// Goal: each mistake is found, by its own case. Method: storages with one mistake each, and at least one for each case.
+/// Checks that each flaw fails its expected case, and that every case has at least one flaw.
 #[tokio::test(start_paused = true)]
 async fn each_mistake_of_a_storage_is_found_by_its_case() {
     for (flaw, case) in FLAWS {
@@ -37,7 +37,7 @@ async fn each_mistake_of_a_storage_is_found_by_its_case() {
     assert!(Case::ALL.iter().all(|case| FLAWS.iter().any(|(_, finds)| finds == case)));
 }
 
-/// Goal: mistakes in overlapping opens and in take-overs are found, each by the check that is meant for it. Method: one store for each.
+/// Checks that each flaw in overlapping opens or take-overs fails the check meant to detect it.
 #[tokio::test(start_paused = true)]
 async fn mistakes_in_overlapping_opens_and_take_overs_are_found() {
     for (flaw, case, situation) in COMBINED_FLAWS {
@@ -47,14 +47,14 @@ async fn mistakes_in_overlapping_opens_and_take_overs_are_found() {
     }
 }
 
-/// What an embedder begins with: the methods that have no default.
-struct Plain {
+/// A connection that implements only the required methods.
+struct MinimalConnection {
     memory: Memory,
-    /// Held by whoever uses the storage.
+    /// If set, every open and append holds this lock.
     lock: Option<Arc<Mutex<()>>>,
 }
 
-impl Plain {
+impl MinimalConnection {
     async fn lock(&self) -> Option<tokio::sync::MutexGuard<'_, ()>> {
         match &self.lock {
             Some(lock) => Some(lock.lock().await),
@@ -64,7 +64,7 @@ impl Plain {
 }
 
 #[async_trait]
-impl Connection for Plain {
+impl Connection for MinimalConnection {
     async fn open(&self, region: RegionId, epoch: Epoch) -> Result<Vec<Record>, Failure> {
         let _lock = self.lock().await;
         self.memory.open(region, epoch).await
@@ -84,14 +84,14 @@ impl Connection for Plain {
     }
 }
 
-/// Goal: what a storage gives no opportunity to try does not count as passed. Method: one that never says where its requests are, and has
-/// no method but those that are needed.
+/// Checks that a storage without pause points or optional methods has those cases reported as untried, not as
+/// passed.
 #[tokio::test(start_paused = true)]
 async fn what_could_not_be_tried_is_said_so() {
     let storage = Storage::default();
     let connect = async |process| {
         let process = Process { pauses: Pauses::default(), ..process };
-        Plain { memory: storage.connect(process, None), lock: None }
+        MinimalConnection { memory: storage.connect(process, None), lock: None }
     };
     let options = TestOptions { opens: 100, ..TestOptions::default() };
     let report = test_with(options, connect).await.unwrap();
@@ -103,12 +103,15 @@ async fn what_could_not_be_tried_is_said_so() {
     }
 }
 
-/// Goal: a storage that hangs fails a case, and not the test. Method: a lock that a writer keeps while it stands still.
+/// Checks that a hanging storage causes a violation instead of hanging the test. A held writer keeps a global
+/// lock.
 #[tokio::test(start_paused = true)]
 async fn a_storage_that_hangs_fails_the_case_in_which_it_does() {
     let (storage, lock) = (Storage::default(), Arc::default());
-    let connect =
-        async |process| Plain { memory: storage.connect(process, None), lock: Some(Arc::clone(&lock)) };
+    let connect = async |process| MinimalConnection {
+        memory: storage.connect(process, None),
+        lock: Some(Arc::clone(&lock)),
+    };
     let violation = test(connect).await.unwrap_err();
     assert_eq!(violation.case, Case::HeldWriter, "{violation}");
     assert!(violation.happened.contains("no answer within 30s"), "{violation}");

@@ -1,4 +1,4 @@
-//! The errors of the shard layer, and how they travel between nodes.
+//! The errors of the shard layer, and their encoding in replies between nodes.
 
 use std::any::Any;
 use std::fmt::Display;
@@ -9,11 +9,11 @@ use metasrv_core::id::Epoch;
 use tonic::Status;
 use tonic::metadata::MetadataValue;
 
-use crate::region_work::panic_message;
+use crate::instructions::region_work::panic_message;
 use crate::{NotAdmitted, RegionError};
 
-/// The gRPC metadata key and HTTP header that mark a reply as [`RETRY`] or [`UNKNOWN`]. Forwarding repeats only marked replies, so a
-/// service may use any status code for its own errors.
+/// The gRPC metadata key and HTTP header that mark a reply as [`RETRY`] or [`UNKNOWN`]. Forwarding repeats
+/// only marked replies, so a service may use any status code for its own errors.
 pub(super) const OUTCOME: &str = "metasrv-outcome";
 pub(super) const RETRY: &str = "retry";
 pub(super) const UNKNOWN: &str = "unknown";

@@ -14,14 +14,15 @@ use tonic::Status;
 use super::error::{RETRY, UNKNOWN, has_outcome};
 use super::{Error, Node, Shard};
 
-/// Interval at which a node looks for its keyspace until that exists.
+/// Interval at which a node checks whether its keyspace has been created.
 const KEYSPACE_POLL: Duration = Duration::from_millis(500);
 
-/// Interval at which an attempt checks that its node still owns the key. It is abandoned after two failed checks, because a paused
-/// process accepts connections and never answers.
+/// Interval at which a forwarded request checks that its target still owns the key. The attempt is abandoned
+/// after two failed checks, because a paused process accepts connections but never responds.
 const OWNER_POLL: Duration = Duration::from_millis(500);
 
-/// Time that a stopping node keeps serving after its regions have left, until other nodes have the new routes.
+/// Time that a stopping node keeps serving after its regions have left, until other nodes have the new
+/// routes.
 const LINGER: Duration = Duration::from_millis(250);
 
 /// Longest wait for requests in progress at the end of a stop.
@@ -43,7 +44,7 @@ pub(super) struct Forwarder {
     pub limit: Duration,
     routes: RouteCache,
     router: OnceCell<Router>,
-    /// Each request in progress holds a clone.
+    /// Counts the requests in progress: each holds a clone of this `Arc`.
     requests: Arc<()>,
     pub is_stopping: AtomicBool,
 }
@@ -55,7 +56,8 @@ impl Forwarder {
         Forwarder { client, keyspace, limit, routes, router, requests, is_stopping }
     }
 
-    /// Creates the router as soon as the keyspace exists, because the first request may arrive while metasrv is down.
+    /// Creates the router as soon as the keyspace exists, because the first request may arrive while metasrv
+    /// is down.
     pub async fn prefetch_routes(self: Arc<Self>) {
         while self.router().await.is_err() {
             sleep(KEYSPACE_POLL).await;
@@ -115,7 +117,8 @@ impl Forwarder {
         sleep(LINGER).await;
         let is_idle = || Arc::strong_count(&self.requests) == 1;
         let drained = async {
-            // The last pause lets the server write its replies.
+            // Require idleness before and after a sleep, so that the server has time to write its last
+            // replies.
             loop {
                 let was_idle = is_idle();
                 sleep(DRAIN_POLL).await;
@@ -128,7 +131,8 @@ impl Forwarder {
     }
 }
 
-/// Returns `Ok` for a final reply, which includes the service's own errors, and `Err` for a failure that the router may repeat.
+/// Returns `Ok` for a final reply, which includes the service's own errors, and `Err` for a failure that the
+/// router may repeat.
 fn classify<T>(reply: Result<T, Status>) -> Result<Result<T, Status>, Status> {
     match reply {
         Err(status) if has_outcome(&status, RETRY) || has_outcome(&status, UNKNOWN) => Err(status),
@@ -155,12 +159,12 @@ async fn owner_changed(router: &Router, key: &[u8], node_id: u64) {
 }
 
 impl<S: Shard> Node<S> {
-    /// Calls `send` with the route of the key's owner, and again while the request certainly had no effect. For axum, use
-    /// `http::forward` instead.
+    /// Calls `send` with the route of the key's owner, and retries as long as the request certainly had no
+    /// effect. For axum, use `http::forward` instead.
     ///
-    /// The owner must reply with the [`Status`] that an [`Error`] converts to. Any other status is returned as it is, whatever its
-    /// code. tonic's connection errors are recognized. On another transport, return [`Error::Retry`] if the request was not sent, and
-    /// [`Error::Unknown`] if its reply is lost.
+    /// The owner must reply with the [`Status`] that an [`Error`] converts to. Any other status is returned
+    /// unchanged, whatever its code. tonic's connection errors are recognized. On another transport, return
+    /// [`Error::Retry`] if the request was not sent, and [`Error::Unknown`] if its reply is lost.
     ///
     /// # Errors
     /// The owner's error, or the status of [`Error::Retry`] or [`Error::Unknown`].
@@ -172,7 +176,8 @@ impl<S: Shard> Node<S> {
         self.forwarder.forward(key.as_ref(), false, send).await
     }
 
-    /// Like [`Node::forward`], but also repeats a request whose outcome is unknown. Use it for reads, and for writes with a request id.
+    /// Like [`Node::forward`], but also repeats a request whose outcome is unknown. Use it for reads, and for
+    /// writes with a request id.
     ///
     /// # Errors
     /// As for [`Node::forward`].
@@ -184,10 +189,11 @@ impl<S: Shard> Node<S> {
         self.forwarder.forward(key.as_ref(), true, send).await
     }
 
-    /// Runs the handler of a forwarded request. An orderly stop waits for it.
+    /// Runs the handler of a forwarded request. A graceful shutdown waits for the handler.
     ///
-    /// If the handler has committed a write and a later call returns [`Error::Retry`], repeating the request would repeat that write.
-    /// The reply then becomes [`Error::Unknown`]. Writes in spawned tasks are not tracked.
+    /// If the handler has committed a write and a later call returns [`Error::Retry`], repeating the request
+    /// would repeat that write. The reply then becomes [`Error::Unknown`]. Writes in spawned tasks are not
+    /// tracked.
     ///
     /// # Errors
     /// The handler's error.

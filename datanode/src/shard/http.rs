@@ -33,7 +33,7 @@ use super::error::{OUTCOME, RETRY, UNKNOWN, has_outcome, status_with_outcome};
 use super::{Error, Node, Shard};
 use crate::Route;
 
-/// Marks a request that another node has forwarded. It is never forwarded again.
+/// Header that marks a request as forwarded by another node. Such a request is never forwarded again.
 const FORWARDED: &str = "metasrv-forwarded";
 
 /// Headers that describe one connection, and are not passed on.
@@ -44,15 +44,16 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 const MAX_IDLE_CONNECTIONS_PER_NODE: usize = 256;
 
-/// Largest error message that is read from another node.
+/// Maximum size of an error message that is read from another node.
 const MAX_MESSAGE_BYTES: usize = 64 << 10;
 
-/// Runs each route of `routes` on the node that owns the key in the path parameter `key_parameter`. Routes without that parameter
-/// run locally. Handlers must pass the same key to `read` and `write`, and return [`Error`] for their failures.
+/// Runs each route of `routes` on the node that owns the key in the path parameter `key_parameter`. Routes
+/// without that parameter run locally. Handlers must pass the same key to `read` and `write`, and return
+/// [`Error`] for their failures.
 ///
-/// A request is sent again if it certainly had no effect. After an unknown outcome, only methods that HTTP defines as idempotent are
-/// repeated, such as GET, PUT and DELETE. Nodes talk plain HTTP/1.1. The body is buffered, up to the `DefaultBodyLimit` of an outer
-/// layer, or 2 MiB.
+/// A request is sent again if it certainly had no effect. After an unknown outcome, only methods that HTTP
+/// defines as idempotent are repeated, such as GET, PUT and DELETE. Nodes talk plain HTTP/1.1. The body is
+/// buffered, up to the `DefaultBodyLimit` of an outer layer, or 2 MiB.
 ///
 /// # Panics
 /// If `routes` has no route yet.

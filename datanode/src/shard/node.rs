@@ -1,4 +1,4 @@
-//! [`Node`]: its start and stop, and the care for regions that requests share.
+//! [`Node`]: startup, shutdown, and the region handling that reads and writes share.
 
 use std::fmt::Display;
 use std::pin::pin;
@@ -32,7 +32,7 @@ pub(super) const ADMIT_WAIT: Duration = Duration::from_secs(1);
 /// Interval at which a request checks whether the new epoch of its region is ready.
 pub(super) const REOPEN_POLL: Duration = Duration::from_millis(1);
 
-/// Time that metasrv has to close a fenced region before the node reports it.
+/// Time that metasrv has to close a fenced region before the node reports the region as given up.
 const CLOSE_WAIT: Duration = Duration::from_secs(1);
 
 const START_POLL: Duration = Duration::from_millis(5);
@@ -40,14 +40,15 @@ const START_POLL: Duration = Duration::from_millis(5);
 /// Compares the state in memory with a freshly loaded one, and describes any difference.
 pub(crate) type Compare<S> = fn(&S, &S) -> Option<String>;
 
-/// One process of a sharded service. Clones are cheap. Dropping the last clone stops the node as a crash would.
+/// One process of a sharded service. Clones are cheap. Dropping the last clone stops the node as a crash
+/// would.
 pub struct Node<S: Shard> {
     pub(super) shared: Arc<Shared<S>>,
     pub(super) forwarder: Arc<Forwarder>,
     running: Arc<Running>,
 }
 
-/// The parts that background tasks use. They do not keep the node running.
+/// The state that a node shares with its background tasks. Holding it does not keep the node running.
 pub(super) struct Shared<S: Shard> {
     pub server: Arc<Server<S>>,
     pub keeper: Arc<RegionAliveKeeper>,
@@ -79,11 +80,12 @@ impl<S: Shard> std::fmt::Debug for Node<S> {
 }
 
 impl<S: Shard> Node<S> {
-    /// Joins the cluster, and returns when metasrv and the store have answered. `client` comes from [`MetaClient::datanode`]. `addr`
-    /// is the `host:port` at which other nodes reach your server; bind it first.
+    /// Joins the cluster, and returns when metasrv and the store have responded. `client` comes from
+    /// [`MetaClient::datanode`]. `addr` is the `host:port` at which other nodes reach your server; bind it
+    /// first.
     ///
     /// # Errors
-    /// The arguments are invalid, metasrv does not answer in time, or the store fails its probe.
+    /// The arguments are invalid, metasrv does not respond in time, or the store fails its probe.
     pub async fn start(client: MetaClient, addr: impl Into<String>, store: S::Store) -> Result<Node<S>> {
         Node::start_with(client, addr, store, NodeOptions::default()).await
     }
@@ -137,7 +139,8 @@ impl<S: Shard> Node<S> {
         self.running.heartbeats.node_id()
     }
 
-    /// Runs your `server` until SIGTERM or SIGINT, then stops in order: the server keeps running while the regions move away.
+    /// Runs your `server` until SIGTERM or SIGINT, then shuts down gracefully: the server keeps running while
+    /// the regions move away.
     ///
     /// # Errors
     /// The server failed, or a newer process has taken this node's id.
@@ -153,7 +156,8 @@ impl<S: Shard> Node<S> {
         self.run_until(server, stop).await
     }
 
-    /// Like [`Node::run`], for a program that handles signals itself. The orderly stop begins when `stop` resolves.
+    /// Like [`Node::run`], for a program that handles signals itself. The graceful shutdown begins when
+    /// `stop` resolves.
     ///
     /// # Errors
     /// As for [`Node::run`].
@@ -184,8 +188,8 @@ impl<S: Shard> Node<S> {
         served
     }
 
-    /// Moves the regions to other nodes, leaves the cluster, and waits for requests in progress. Regions that cannot move are logged,
-    /// and fail over once another node is available.
+    /// Moves the regions to other nodes, leaves the cluster, and waits for requests in progress. Regions that
+    /// cannot move are logged, and fail over once another node is available.
     pub async fn shutdown(&self) {
         self.forwarder.begin_stop();
         if let Err(error) = self.running.heartbeats.shutdown(self.shared.server.options.stop_timeout).await {
@@ -196,10 +200,11 @@ impl<S: Shard> Node<S> {
 }
 
 impl<S: Shard> Shared<S> {
-    /// Returns the id of the open region that has `key`, and the region unless it is still arriving.
+    /// Returns the id of the open region that contains `key`, and the region itself unless it is still being
+    /// opened.
     pub fn locate(&self, key: &[u8]) -> Result<(RegionId, Option<Arc<Region<S>>>)> {
         self.panic_on_mismatch();
-        let id = self.keeper.open().find(key);
+        let id = self.keeper.open_regions().find(key);
         let id = id.ok_or_else(|| Error::Retry("this node does not own the key".to_owned()))?;
         match self.server.region(id) {
             Some(region) if region.is_given_up() => Err(Error::Retry(format!(
@@ -209,7 +214,8 @@ impl<S: Shard> Shared<S> {
         }
     }
 
-    /// Waits until `wait_until` for the right to write `key`. Returns `None` if the caller should locate the key again.
+    /// Waits until `wait_until` for a write guard that covers `key`. Returns `None` if the caller should
+    /// locate the key again.
     pub async fn admit(&self, id: RegionId, key: &[u8], wait_until: Instant) -> Result<Option<WriteGuard>> {
         match self.keeper.admit(id, key, wait_until.saturating_duration_since(Instant::now())).await {
             Ok(guard) => Ok(Some(guard)),
@@ -218,9 +224,10 @@ impl<S: Shard> Shared<S> {
         }
     }
 
-    /// Takes the region's turn, and loads its state if that was discarded. The load continues if the caller is dropped.
-    pub async fn take_turn(self: &Arc<Self>, region: &Arc<Region<S>>) -> Result<OwnedMutexGuard<()>> {
-        let turn = Arc::clone(&region.turn).lock_owned().await;
+    /// Takes the region's write lock, and reloads the state if it was discarded. The load continues if the
+    /// caller is dropped.
+    pub async fn lock_region(self: &Arc<Self>, region: &Arc<Region<S>>) -> Result<OwnedMutexGuard<()>> {
+        let turn = Arc::clone(&region.write_lock).lock_owned().await;
         if region.with_state(|state| state.is_some()) {
             return Ok(turn);
         }
@@ -229,7 +236,8 @@ impl<S: Shard> Shared<S> {
         reload.await.map_err(|error| Error::Retry(error.to_string()))?
     }
 
-    /// Loads a discarded state, or gives the region up. The caller holds the turn, and no write guard.
+    /// Reloads a discarded state, or gives up the region if that fails. The caller must hold the write lock,
+    /// and no write guard.
     pub async fn reload(&self, region: &Region<S>) -> Result<()> {
         let id = region.claim.region;
         let gone = || Error::Retry(format!("region {id} has left this node"));
@@ -250,7 +258,7 @@ impl<S: Shard> Shared<S> {
         Ok(())
     }
 
-    /// Stops serving the region, and asks metasrv to open it under a higher epoch.
+    /// Stops serving the region, and reports that to metasrv, which reopens it under a higher epoch.
     pub fn give_up(&self, region: &Region<S>, why: &str) {
         let (id, epoch) = (region.claim.region, region.claim.epoch);
         self.keeper.give_up(id, epoch, why);
@@ -260,8 +268,8 @@ impl<S: Shard> Shared<S> {
         }
     }
 
-    /// Stops serving a region that the store has fenced. In a migration that is routine, and metasrv closes the region at once. If it
-    /// does not, metasrv is told.
+    /// Stops serving a region that the store has fenced. In a migration that is routine, and metasrv closes
+    /// the region at once. Otherwise the node reports the region as given up after [`CLOSE_WAIT`].
     pub fn give_up_if_fenced(&self, region: &Arc<Region<S>>, error: &Error) {
         if !matches!(error, Error::Fenced { .. }) || region.mark_given_up() {
             return;
@@ -274,7 +282,8 @@ impl<S: Shard> Shared<S> {
         });
     }
 
-    /// Fails the test after a verification has failed. Every later call fails too, so that a retry cannot hide the mistake.
+    /// Fails the test after a verification has failed. Every later call fails too, so that a retry cannot
+    /// hide the mistake.
     #[allow(clippy::panic)]
     pub fn panic_on_mismatch(&self) {
         if let Some(mismatch) = self.mismatch.get() {

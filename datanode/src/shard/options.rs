@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::{Error, Result};
+use super::error::{Error, Result};
 use crate::NodeInfo;
 
 /// Longest accepted time limit. It keeps deadlines from overflowing.
@@ -12,22 +12,24 @@ const MAX_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct NodeOptions {
-    /// Time from the call of `write` to the start of its commit; also the limit of a read. Default: 3 s.
+    /// Time limit of a read, and of a write up to the start of its commit. Default: 3 s.
     pub request_timeout: Duration,
-    /// Time for a commit. After that its outcome is unknown. Default: 3 s.
+    /// Time limit of a commit. A commit that exceeds it has an unknown outcome. Default: 3 s.
     pub commit_timeout: Duration,
-    /// Time for [`Shard::load`](super::Shard::load). Default: 5 minutes.
+    /// Time limit of [`Shard::load`](super::Shard::load). Default: 5 minutes.
     pub load_timeout: Duration,
-    /// Time for forwarding a request, with all attempts. It should outlast a failover. Default: 15 s.
+    /// Time limit for forwarding a request, including all retries. Should exceed the duration of a failover.
+    /// Default: 15 s.
     pub forward_timeout: Duration,
-    /// Time for metasrv's first answer. Default: 30 s.
+    /// Time to wait for metasrv's first response at startup. Default: 30 s.
     pub start_timeout: Duration,
-    /// Time for moving the regions away in an orderly stop. Default: 25 s.
+    /// Time limit for moving the regions away during a graceful shutdown. Default: 25 s.
     pub stop_timeout: Duration,
-    /// Number of writes that one region holds, running or waiting. Further ones get [`Error::Retry`]. Default: 1,024.
+    /// Maximum number of running and waiting writes per region. Further writes fail with [`Error::Retry`].
+    /// Default: 1,024.
     pub max_queued_writes: usize,
-    /// Time between probes of the store. After three failures in a row, the node gives up its regions. `None` switches probes off.
-    /// Default: 1 s.
+    /// Time between probes of the store. After three failures in a row, the node gives up its regions. `None`
+    /// switches probes off. Default: 1 s.
     pub probe_interval: Option<Duration>,
     /// The node's version, and its zone, host and weight for placement.
     pub info: NodeInfo,

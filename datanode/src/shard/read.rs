@@ -1,4 +1,4 @@
-//! The read path: look at the state, then confirm with the store that this node still owned the region.
+//! The read path: read the in-memory state, then confirm with the store that this node still owns the region.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -12,19 +12,20 @@ use super::{Error, Result, Shard};
 use crate::{NotConfirmed, ReadGuard};
 
 impl<S: Shard> Node<S> {
-    /// Returns what `look` finds in the state of the key's region. The result includes every write that was acknowledged before this
-    /// call. It costs one query to the store, which concurrent reads share.
+    /// Calls `view` on the state of the key's region, and returns its result. The state includes every write
+    /// that was acknowledged before this call. A read costs one query to the store, which concurrent reads
+    /// share.
     ///
-    /// `look` must use only the data of `key`, and should be quick: the region applies no change meanwhile.
+    /// `view` must use only the data of `key`, and should be quick: the region applies no change meanwhile.
     ///
     /// # Errors
-    /// [`Error::Retry`] or [`Error::Fenced`] if another node owns the key, or the store does not answer.
-    pub async fn read<T>(&self, key: impl AsRef<[u8]>, look: impl FnOnce(&S) -> T) -> Result<T> {
-        self.shared.read(key.as_ref(), None, look).await
+    /// [`Error::Retry`] or [`Error::Fenced`] if another node owns the key, or the store does not respond.
+    pub async fn read<T>(&self, key: impl AsRef<[u8]>, view: impl FnOnce(&S) -> T) -> Result<T> {
+        self.shared.read(key.as_ref(), None, view).await
     }
 
-    /// Like [`Node::read`], but may miss writes that another node acknowledged within the last `age`. It queries the store at most once
-    /// per `age` and region.
+    /// Like [`Node::read`], but may miss writes that another node acknowledged within the last `age`. It
+    /// queries the store at most once per `age` and region.
     ///
     /// # Errors
     /// As for [`Node::read`].
@@ -32,9 +33,9 @@ impl<S: Shard> Node<S> {
         &self,
         key: impl AsRef<[u8]>,
         age: Duration,
-        look: impl FnOnce(&S) -> T,
+        view: impl FnOnce(&S) -> T,
     ) -> Result<T> {
-        self.shared.read(key.as_ref(), Some(age), look).await
+        self.shared.read(key.as_ref(), Some(age), view).await
     }
 }
 
@@ -43,11 +44,11 @@ impl<S: Shard> Shared<S> {
         self: &Arc<Self>,
         key: &[u8],
         age: Option<Duration>,
-        look: impl FnOnce(&S) -> T,
+        view: impl FnOnce(&S) -> T,
     ) -> Result<T> {
         let limit = self.server.options.request_timeout;
         let read = async {
-            let (region, guard, output) = self.read_state(key, look).await?;
+            let (region, guard, output) = self.read_state(key, view).await?;
             region.reads.fetch_add(1, Ordering::Relaxed);
             let confirmed = match age {
                 Some(age) => guard.confirm_within(age).await,
@@ -66,17 +67,18 @@ impl<S: Shard> Shared<S> {
             .map_err(|_| Error::Retry(format!("the read did not finish within {limit:?}")))?
     }
 
-    /// Calls `look` on the in-memory state of the key's region. Returns the region, a read guard for that state's epoch, and the
-    /// result. The result may be stale until the caller confirms the guard.
+    /// Calls `view` on the in-memory state of the key's region. Returns the region, a read guard for that
+    /// state's epoch, and the result. The result may be stale until the caller confirms the guard.
     async fn read_state<T>(
         self: &Arc<Self>,
         key: &[u8],
-        mut look: impl FnOnce(&S) -> T,
+        mut view: impl FnOnce(&S) -> T,
     ) -> Result<(Arc<Region<S>>, ReadGuard, T)> {
         let wait_until = Instant::now() + ADMIT_WAIT;
         loop {
             let (id, region) = self.locate(key)?;
-            // The keeper changes a range only with the epoch, so a guard taken before `covers` has the range that was checked.
+            // The keeper changes a range only with the epoch, so a guard taken before `covers` has the range
+            // that was checked.
             let guard = self.keeper.read_guard(id).ok().filter(|_| self.keeper.covers(id, key).is_ok());
             let is_current = |(region, guard): &(Arc<Region<S>>, ReadGuard)| {
                 guard.epoch() == region.claim.epoch && region.range.has_key(key)
@@ -86,15 +88,15 @@ impl<S: Shard> Shared<S> {
                 sleep(REOPEN_POLL).await;
                 continue;
             };
-            let looked = region.with_state(|state| match state {
-                Some(state) => Ok(look(state)),
-                None => Err(look),
+            let viewed = region.with_state(|state| match state {
+                Some(state) => Ok(view(state)),
+                None => Err(view),
             });
-            match looked {
+            match viewed {
                 Ok(output) => return Ok((region, guard, output)),
-                Err(unused) => look = unused,
+                Err(unused) => view = unused,
             }
-            drop(self.take_turn(&region).await?);
+            drop(self.lock_region(&region).await?);
         }
     }
 }

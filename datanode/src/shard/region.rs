@@ -9,17 +9,19 @@ use tokio::sync::{Mutex, Semaphore, watch};
 use super::{Claim, Error, KeyRange, Shard};
 use crate::RegionStat;
 
-/// A region that this node has opened for writing. A higher epoch gets a new value, so no state crosses an epoch.
+/// A region that this node has opened for writing. Each epoch gets a new instance, so no state carries over
+/// between epochs.
 pub(super) struct Region<S> {
     pub claim: Claim,
     pub range: KeyRange,
-    /// Held by a write until its change is applied, and by a reload.
-    pub turn: Arc<Mutex<()>>,
-    /// One permit for each write that runs or waits.
+    /// Serializes writes and reloads. A write holds the lock until its change is applied.
+    pub write_lock: Arc<Mutex<()>>,
+    /// Bounds the region's write queue: each running or waiting write holds one permit.
     pub queue: Arc<Semaphore>,
     pub reads: AtomicU64,
     pub writes: AtomicU64,
-    /// `None` while the state may differ from the store. Only the holder of `turn` clones the `Arc`.
+    /// The in-memory state, or `None` while it may differ from the store. Only the holder of `write_lock`
+    /// clones the `Arc`.
     state: RwLock<Option<Arc<S>>>,
     bytes: AtomicU64,
     is_given_up: AtomicBool,
@@ -31,7 +33,7 @@ impl<S: Shard> Region<S> {
         Region {
             claim,
             range,
-            turn: Arc::default(),
+            write_lock: Arc::default(),
             queue: Arc::new(Semaphore::new(max_queued_writes)),
             reads: AtomicU64::new(0),
             writes: AtomicU64::new(0),
@@ -42,14 +44,15 @@ impl<S: Shard> Region<S> {
         }
     }
 
-    /// Returns the state. The caller must hold `turn`, and drop the result before it calls [`Region::apply`].
+    /// Returns the state. The caller must hold `write_lock`, and drop the result before it calls
+    /// [`Region::apply`].
     pub fn state(&self) -> Option<Arc<S>> {
         self.state.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Calls `look` with the state, or with `None` if it must be loaded first.
-    pub fn with_state<T>(&self, look: impl FnOnce(Option<&S>) -> T) -> T {
-        look(self.state.read().unwrap_or_else(PoisonError::into_inner).as_deref())
+    /// Calls `view` with the state, or with `None` if the state must be loaded first.
+    pub fn with_state<T>(&self, view: impl FnOnce(Option<&S>) -> T) -> T {
+        view(self.state.read().unwrap_or_else(PoisonError::into_inner).as_deref())
     }
 
     pub fn set_state(&self, state: Option<S>) {
@@ -85,7 +88,8 @@ impl<S: Shard> Region<S> {
         }
     }
 
-    /// Refuses further requests. Returns whether the region was marked already.
+    /// Marks the region as given up, so that it refuses further requests. Returns whether it was marked
+    /// already.
     pub fn mark_given_up(&self) -> bool {
         self.is_given_up.swap(true, Ordering::AcqRel)
     }
@@ -103,7 +107,7 @@ impl<S: Shard> Region<S> {
         let _ = self.is_closed.subscribe().wait_for(|is_closed| *is_closed).await;
     }
 
-    /// Returns the size, and the requests since the last call.
+    /// Returns the region's size, and its request counts since the last call.
     pub fn take_stat(&self) -> RegionStat {
         let signed = |count: u64| i64::try_from(count).unwrap_or(i64::MAX);
         RegionStat {

@@ -48,7 +48,8 @@ impl<S: Shard> Server<S> {
         self.regions.read().unwrap_or_else(PoisonError::into_inner).values().cloned().collect()
     }
 
-    /// Loads a state in a fenced transaction. Beginning it settles every earlier commit of the region.
+    /// Loads a region's state in a fenced transaction. Beginning the transaction resolves the outcome of
+    /// every earlier commit of the region.
     pub(crate) async fn load(&self, claim: Claim, range: &KeyRange) -> Result<S> {
         let load = async {
             let tx = self.store.begin(claim).await?;
@@ -97,7 +98,8 @@ impl<S: Shard> RegionServer for Server<S> {
         if options.kind == OpenAs::Leader {
             return self.open_for_writing(&OpenRequest::new(region, options.epoch)).await;
         }
-        // A node without its store must fail here, while the present owner still writes.
+        // Probe the store when opening a candidate, so that a migration to a node without store access fails
+        // while the current owner still writes.
         self.remove(region);
         Ok(self.probe().await?)
     }

@@ -3,7 +3,7 @@
 use metasrv_core::id::{Epoch, RegionId};
 use metasrv_proto::admin::KeyRange;
 
-use super::Result;
+use super::error::Result;
 use crate::Recovery;
 
 /// A process's claim to be the only writer of a region.
@@ -12,9 +12,9 @@ use crate::Recovery;
 pub struct Claim {
     /// The metasrv installation, or 0 if it is unknown. Region ids repeat across installations.
     pub installation: u64,
-    /// The region.
+    /// Id of the claimed region.
     pub region: RegionId,
-    /// A higher epoch replaces a lower one.
+    /// Epoch of the claim. A claim with a higher epoch replaces one with a lower epoch.
     pub epoch: Epoch,
     /// A random number from 1 to 2⁶³ − 1 that identifies the process.
     pub process: u64,
@@ -29,52 +29,56 @@ impl Claim {
 
 /// A transactional store that all nodes of a service share. `fencing::test_store` checks an implementation.
 ///
-/// The runtime limits the time of each call by dropping its future. Return [`Error::Retry`](super::Error::Retry) while the store is
-/// unavailable, and wrap each network request in [`wait_for_io`](super::wait_for_io).
+/// The runtime limits the time of each call by dropping its future. Return
+/// [`Error::Retry`](super::Error::Retry) while the store is unavailable, and wrap each network request in
+/// [`wait_for_io`](super::wait_for_io).
 pub trait Store: Send + Sync + 'static {
-    /// A transaction. Dropping it must roll it back.
+    /// The store's transaction type. Dropping a transaction must roll it back.
     type Tx: Send + Sync + 'static;
 
     /// Returns an id that is equal on all nodes that see the same data: 1 to 256 bytes of printable ASCII.
     fn id(&self) -> String;
 
-    /// Durably makes `claim` the owner of its region, and creates the region if it is new. Afterwards no transaction of an older claim
-    /// may commit. The call must finish even if an older owner is paused inside a transaction. The same claim may repeat it.
+    /// Durably makes `claim` the owner of its region, and creates the region if it is new. Afterwards no
+    /// transaction of an older claim may commit. The call must finish even if an older owner is paused inside
+    /// a transaction. The same claim may repeat it.
     ///
     /// # Errors
-    /// [`Error::Fenced`](super::Error::Fenced) if the store has a higher epoch, or this epoch with another process.
-    /// [`Error::Failed`](super::Error::Failed) if the store belongs to another installation.
+    /// [`Error::Fenced`](super::Error::Fenced) if the store has a higher epoch, or this epoch with another
+    /// process. [`Error::Failed`](super::Error::Failed) if the store belongs to another installation.
     fn raise(&self, claim: Claim) -> impl Future<Output = Result<()>> + Send;
 
-    /// Begins a transaction that can commit only while `claim` owns its region. When this returns, every earlier transaction of the
-    /// region must be visible to the new one, or unable to commit.
+    /// Begins a transaction that can commit only while `claim` owns its region. When this returns, every
+    /// earlier transaction of the region must be visible to the new one, or unable to commit.
     ///
     /// # Errors
     /// [`Error::Fenced`](super::Error::Fenced) if `claim` does not own the region.
     fn begin(&self, claim: Claim) -> impl Future<Output = Result<Self::Tx>> + Send;
 
-    /// Commits durably.
+    /// Commits the transaction durably.
     ///
     /// # Errors
     /// [`Error::Unknown`](super::Error::Unknown), unless the transaction is certain never to commit.
     fn commit(&self, tx: Self::Tx) -> impl Future<Output = Result<()>> + Send;
 
-    /// Returns the region's epoch, read after this call began, or 0 for an unknown region. It must not wait for transactions.
+    /// Returns the region's epoch, read after this call began, or 0 for an unknown region. It must not wait
+    /// for transactions.
     ///
     /// # Errors
     /// The store is unavailable.
     fn newest_epoch(&self, region: RegionId) -> impl Future<Output = Result<Epoch>> + Send;
 
-    /// Checks that this installation could commit now. A node calls it at its start, periodically, and before it accepts a region.
+    /// Checks that this installation could commit now. A node probes at startup, periodically, and before it
+    /// accepts a region.
     ///
     /// # Errors
-    /// The cause, for an operator.
+    /// The store cannot be used. The message should explain the cause to an operator.
     fn probe(&self, _installation: u64) -> impl Future<Output = Result<()>> + Send {
         async { self.newest_epoch(RegionId(0)).await.map(drop) }
     }
 
-    /// Durably records that the region has `range` of `keyspace` under the claim's epoch. Implement it together with
-    /// [`recovery`](Store::recovery).
+    /// Durably records that the region has `range` of `keyspace` under the claim's epoch. Implement it
+    /// together with [`recovery`](Store::recovery).
     ///
     /// # Errors
     /// [`Error::Fenced`](super::Error::Fenced) if `claim` does not own the region.
@@ -87,8 +91,9 @@ pub trait Store: Send + Sync + 'static {
         async { Ok(()) }
     }
 
-    /// Offers the list of recorded ranges. Without it, stop all nodes before you restore a snapshot of metasrv: metasrv cannot fence
-    /// regions that were created after the snapshot.
+    /// Returns the interface that lists the recorded ranges, if the store has one. Without it, stop all nodes
+    /// before you restore a snapshot of metasrv: metasrv cannot fence regions that were created after the
+    /// snapshot.
     fn recovery(&self) -> Option<&dyn Recovery> {
         None
     }

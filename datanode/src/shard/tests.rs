@@ -1,4 +1,5 @@
-//! The shard layer under `TestMetasrv` in virtual time, on a store in memory. `tests/tests/shard/` repeats the faults on PostgreSQL.
+//! Tests of the shard layer under `TestMetasrv`, in virtual time and on an in-memory store.
+//! `tests/tests/shard/` repeats the faults on PostgreSQL.
 
 mod forwarding;
 mod guarantees;

@@ -1,4 +1,5 @@
-//! The write path: take the region's turn, run the user's work in a fenced transaction, commit, and apply the change.
+//! The write path: take the region's write lock, run the user's work in a fenced transaction, commit, and
+//! apply the change.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -15,38 +16,43 @@ use super::region::Region;
 use super::{Error, Result, Shard, Store};
 use crate::WriteGuard;
 
-/// Interval at which a running write checks that its region has not been told to stop. A migration waits 200 ms for writes.
+/// Interval at which a running write checks that its region still admits writes. A migration waits 200 ms for
+/// running writes.
 const STOP_POLL: Duration = Duration::from_millis(100);
 
 type Tx<S> = <<S as Shard>::Store as Store>::Tx;
 
-/// The argument of a write. No other write runs in the region meanwhile.
+/// The context that [`Node::write`] passes to its closure. No other write runs in the region meanwhile.
 #[non_exhaustive]
 pub struct Turn<'a, S: Shard> {
     /// The region's state, with every earlier write applied.
     pub state: &'a S,
-    /// The transaction. Touch only rows that belong to the key.
+    /// The fenced transaction of this write. Touch only rows that belong to the key.
     pub tx: &'a <S::Store as Store>::Tx,
-    /// The key's position in the keyspace: the key itself, or its hash. Store it in each row that [`Shard::load`] reads.
+    /// The key's position in the keyspace: the key itself, or its hash. Store it in each row that
+    /// [`Shard::load`] reads.
     pub place: &'a [u8],
 }
 
-/// The right to run the next write of a region.
+/// The lock, write guard and queue slot that a write holds while it runs.
 struct Permit<S> {
     region: Arc<Region<S>>,
-    turn: OwnedMutexGuard<()>,
+    write_lock: OwnedMutexGuard<()>,
     guard: WriteGuard,
     _slot: OwnedSemaphorePermit,
 }
 
 impl<S: Shard> Node<S> {
-    /// Runs `work` in a transaction, commits it, and applies the change that `work` returned. Returns `work`'s second value.
+    /// Runs `work` in a transaction, commits it, and applies the change that `work` returned. Returns
+    /// `work`'s second value.
     ///
-    /// `work` returns `None` as its change only if it changed no row that the state depends on. If `work` fails or panics, or this
-    /// future is dropped before the commit, nothing is written. Once the commit has begun, it finishes without the caller.
+    /// `work` returns `None` as its change only if it changed no row that the state depends on. If `work`
+    /// fails or panics, or this future is dropped before the commit, nothing is written. Once the commit has
+    /// begun, it finishes without the caller.
     ///
     /// # Errors
-    /// [`Error::Retry`] if another node owns the key; see [`Node::forward`]. Only [`Error::Unknown`] may have written something.
+    /// [`Error::Retry`] if another node owns the key; see [`Node::forward`]. Only [`Error::Unknown`] may have
+    /// written something.
     ///
     /// # Panics
     /// Under `TestMetasrv::node`, if the change disagrees with the store.
@@ -79,7 +85,8 @@ impl<S: Shard> Node<S> {
 }
 
 impl<S: Shard> Shared<S> {
-    /// The guard is taken last, so that a migration waits for one write and not for the whole queue.
+    /// Acquires a queue slot, the write lock and a write guard for the key's region. The guard comes last, so
+    /// that a migration waits for one write and not for the whole queue.
     async fn permit(self: &Arc<Self>, key: &[u8]) -> Result<Permit<S>> {
         let wait_until = Instant::now() + ADMIT_WAIT;
         loop {
@@ -89,10 +96,10 @@ impl<S: Shard> Shared<S> {
                         let limit = self.server.options.max_queued_writes;
                         Error::Retry(format!("{limit} writes are queued for region {id}"))
                     })?;
-                    let turn = self.take_turn(&region).await?;
+                    let turn = self.lock_region(&region).await?;
                     let guard = self.admit(id, key, wait_until).await?;
                     if let Some(guard) = guard.filter(|guard| guard.epoch() == region.claim.epoch) {
-                        return Ok(Permit { region, turn, guard, _slot: slot });
+                        return Ok(Permit { region, write_lock: turn, guard, _slot: slot });
                     }
                 }
                 (id, None) => drop(self.admit(id, key, wait_until).await?),
@@ -129,12 +136,13 @@ impl<S: Shard> Shared<S> {
         }
     }
 
-    /// Commits, and brings the state up to date before the turn passes on.
+    /// Commits, and brings the state up to date before it releases the write lock.
     ///
-    /// A commit needs no second check of the lease: the store accepted it under the claim, so the next owner loads it.
+    /// A commit needs no second check of the lease: the store accepted it under the claim, so the next owner
+    /// loads it.
     async fn commit(
         self: Arc<Self>,
-        Permit { region, turn, guard, _slot }: Permit<S>,
+        Permit { region, write_lock: turn, guard, _slot }: Permit<S>,
         tx: Tx<S>,
         change: Option<S::Change>,
         reply: oneshot::Sender<Result<()>>,
@@ -156,7 +164,7 @@ impl<S: Shard> Shared<S> {
         self.verify(&region).await;
         let _ = reply.send(committed);
         if region.with_state(|state| state.is_none()) {
-            // A failure gives the region up, and the next request reports that.
+            // A failed reload gives up the region, and the next request reports that.
             let _ = self.reload(&region).await;
         }
         drop(turn);

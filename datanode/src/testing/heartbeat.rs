@@ -1,13 +1,13 @@
-//! How the test's leader answers heartbeats, and which messages it loses.
+//! Heartbeat handling of the test metasrv, including injected message loss.
 
 use metasrv_core::detector::Heartbeats;
 use metasrv_core::digest::Digest;
-use metasrv_core::failover::{Certificate, Proof, Tenure};
+use metasrv_core::failover::{ExitProof, Proof, Tenure};
 use metasrv_core::id::{Epoch, Incarnation, NodeId, RegionId};
-use metasrv_core::incarnation::{Holder, Holds, Standing};
+use metasrv_core::incarnation::{AdmissionStatus, Holder, Holds};
 use metasrv_core::node_regions::{self, NodeRegions};
 use metasrv_core::opening::Openings;
-use metasrv_core::procedure::instruction::{Held, HeldAs, Led};
+use metasrv_core::procedure::instruction::{HeldAs, OpenRegion, RegionLeader};
 use metasrv_core::time::BootTime;
 use metasrv_proto::admin::instruction::Action;
 use metasrv_proto::admin::{
@@ -34,7 +34,7 @@ pub(super) struct Stream {
     pub responses: mpsc::Sender<Result<HeartbeatResponse, Status>>,
 }
 
-/// The faults between the leader and one datanode.
+/// The injected faults on the connection between the leader and one datanode.
 #[derive(Default)]
 pub(super) struct Link {
     pub is_cut: bool,
@@ -50,7 +50,7 @@ pub(super) struct Node {
     pub keyspaces: Vec<String>,
     pub is_leaving: bool,
     pub holder: Holder,
-    pub certificate: Option<Certificate>,
+    pub certificate: Option<ExitProof>,
     pub heartbeats: Option<Heartbeats>,
     pub stream: Option<Stream>,
     pub regions: NodeRegions<Lease>,
@@ -86,7 +86,7 @@ pub(super) fn header() -> ResponseHeader {
 }
 
 impl Leader {
-    /// The response to a request. `None`: one of the two is lost.
+    /// Handles a heartbeat request. Returns `None` if an injected fault drops the request or the response.
     pub fn heartbeat(&mut self, request: &HeartbeatRequest, stream: &Stream) -> Option<HeartbeatResponse> {
         let from = request.header.as_ref()?;
         let id = NodeId(from.member_id);
@@ -102,14 +102,14 @@ impl Leader {
             }
             let process = Incarnation { epoch: request.node_epoch, nonce: request.incarnation_nonce };
             match (self.identify(id, process, request, stream), request.mailbox_message.as_deref()) {
-                (Standing::Stale(known_node_epoch), _) => {
+                (AdmissionStatus::Stale(known_node_epoch), _) => {
                     let err_msg = format!("a newer process of datanode {id} was started");
                     header.error = Some(Error { code: code::STALE_INCARNATION, err_msg, known_node_epoch });
                 }
-                (_, Some(reply)) => self.hear_reply(id, reply),
+                (_, Some(reply)) => self.handle_reply(id, reply),
                 (_, None) => {
                     response.region_lease = self.renew(id, process, request, &mut response);
-                    if is_lost(&mut self.link(id).answers_to_lose) {
+                    if should_drop(&mut self.link(id).answers_to_lose) {
                         return None;
                     }
                 }
@@ -118,23 +118,24 @@ impl Leader {
         Some(HeartbeatResponse { header: Some(header), ..response })
     }
 
-    /// A restarted process gets its node's regions under new epochs, once its predecessor cannot write.
+    /// Registers the process that sent a heartbeat. A restarted process gets its node's regions under new
+    /// epochs, once its predecessor can no longer write.
     fn identify(
         &mut self,
         id: NodeId,
         process: Incarnation,
         request: &HeartbeatRequest,
         stream: &Stream,
-    ) -> Standing {
+    ) -> AdmissionStatus {
         let storage_refuses = self.storage_refuses(id);
         let node = self.nodes.entry(id).or_default();
         let holds = if node.regions.is_empty() || storage_refuses { Holds::Nothing } else { Holds::Regions };
         let standing = node.holder.offer(process, holds, BootTime::ZERO, self.timing.grant_wait(), self.now);
-        if let Standing::Stale(_) = standing {
+        if let AdmissionStatus::Stale(_) = standing {
             return standing;
         }
         let interval = self.timing.heartbeat_interval;
-        let heartbeats = node.heartbeats.get_or_insert(Heartbeats::none_yet(interval, &self.listening));
+        let heartbeats = node.heartbeats.get_or_insert(Heartbeats::new(interval, &self.listening));
         heartbeats.arrived(interval, &self.listening, self.now);
         if request.sequence == 1 {
             node.stream = Some(stream.clone());
@@ -143,7 +144,7 @@ impl Leader {
             node.keyspaces = request.info.as_ref().map(|info| info.keyspaces.clone()).unwrap_or_default();
             node.takes_ranges = request.capabilities.contains(&Capability::KeyRanges.into());
         }
-        if standing == Standing::Admissible {
+        if standing == AdmissionStatus::Admissible {
             node.holder.record(process);
             (node.certificate, node.is_leaving) = (None, false);
             for (region, epoch) in Vec::from_iter(node.regions.iter().map(|(region, it)| (*region, it.epoch)))
@@ -164,7 +165,8 @@ impl Leader {
         let set = request.region_set.as_ref()?;
         let node = self.nodes.get_mut(&id).filter(|node| node.holder.may_be_granted(process))?;
         let stated = Digest { sum: set.digest, count: set.count };
-        let listed = request.region_stats.iter().map(|stat| (RegionId(stat.region_id), held(stat)));
+        let listed =
+            request.region_stats.iter().map(|stat| (RegionId(stat.region_id), region_from_stat(stat)));
         let closed = set.closed_region_ids.iter().map(|region| (RegionId(*region), None));
         response.list_regions = !match set.complete {
             true => node.regions.listed(process, listed, stated),
@@ -183,7 +185,7 @@ impl Leader {
             node.holder.granted(self.now);
         }
         let mut open = node.openings.next(decision.open, self.timing.heartbeat_interval * 3, self.now);
-        // A region whose data is in another storage must not begin anew here.
+        // Do not open a region whose data is in another storage, because it would start empty on this node.
         let has_data = |storage: &str| storage.is_empty() || storage == node.storage.id;
         open.retain(|it| self.regions.get(&it.region).is_some_and(|region| has_data(&region.storage)));
         if !open.is_empty() {
@@ -211,9 +213,9 @@ impl Leader {
         })
     }
 
-    fn hear_reply(&mut self, id: NodeId, message: &MailboxMessage) {
+    fn handle_reply(&mut self, id: NodeId, message: &MailboxMessage) {
         let Some(Payload::InstructionReply(reply)) = &message.payload else { return };
-        if is_lost(&mut self.link(id).replies_to_lose) {
+        if should_drop(&mut self.link(id).replies_to_lose) {
             return;
         }
         for outcome @ RegionOutcome { region_id, error, storage_epoch, .. } in &reply.outcomes {
@@ -222,14 +224,14 @@ impl Leader {
                 self.raise_above(id, RegionId(*region_id), Epoch(*storage_epoch));
             }
             if let Some(moving) = self.migrations.get_mut(&RegionId(*region_id)) {
-                moving.hear(message.id, outcome);
+                moving.record_reply(message.id, outcome);
             }
         }
     }
 
     fn raise_above(&mut self, node: NodeId, region: RegionId, epoch: Epoch) {
         if self.regions.get(&region).is_some_and(|it| it.led.node == node && it.led.epoch <= epoch) {
-            self.reroute(region, Led { node, epoch: epoch.next() });
+            self.reroute(region, RegionLeader { node, epoch: epoch.next() });
         }
     }
 
@@ -241,7 +243,8 @@ impl Leader {
         }
     }
 
-    /// The process with this nonce is about to end, or has. Returns why its regions cannot move; empty if they can.
+    /// Marks a node as leaving, because its process with `nonce` is about to exit or has exited. Returns why
+    /// its regions cannot move, or an empty string if they can.
     pub fn leave(&mut self, id: NodeId, nonce: u64, has_ended: bool) -> Result<String, Status> {
         if self.link(id).is_cut {
             return Err(Status::unavailable("the test has disconnected this datanode"));
@@ -251,7 +254,7 @@ impl Leader {
         {
             node.is_leaving = true;
             if has_ended && node.holder.certify_end(ended) {
-                node.certificate = Some(Certificate { ended, proof: Proof::Reaped });
+                node.certificate = Some(ExitProof { ended, proof: Proof::Reaped });
             }
         }
         let is_stuck =
@@ -259,7 +262,7 @@ impl Leader {
         Ok(if is_stuck { "no other datanode can take them" } else { "" }.to_owned())
     }
 
-    /// A region as an instruction names it.
+    /// Returns the description of a region for use in an instruction.
     pub fn target(&self, id: RegionId, epoch: Epoch) -> RegionTarget {
         let region = self.regions.get(&id).filter(|region| region.led.epoch == epoch);
         RegionTarget {
@@ -281,16 +284,16 @@ impl Leader {
     }
 }
 
-/// Counts one message against those that are still to be lost.
-fn is_lost(left: &mut u32) -> bool {
+/// Returns whether to drop a message, and decrements `left`, the number of messages still to drop.
+fn should_drop(left: &mut u32) -> bool {
     std::mem::replace(left, left.saturating_sub(1)) > 0
 }
 
-fn held(stat: &RegionStat) -> Held {
+fn region_from_stat(stat: &RegionStat) -> OpenRegion {
     let role = match stat.role() {
         _ if stat.candidate => HeldAs::Candidate,
         RegionRole::DowngradingLeader => HeldAs::Downgraded,
         _ => HeldAs::Leader,
     };
-    Held { role, epoch: Epoch(stat.epoch) }
+    OpenRegion { role, epoch: Epoch(stat.epoch) }
 }

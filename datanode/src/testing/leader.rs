@@ -1,14 +1,15 @@
-//! What the test's leader knows, and how its routes change. Its store is memory, so every commit succeeds at once.
+//! State and route changes of the test metasrv's leader. The state is in memory, so every commit succeeds at
+//! once.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use metasrv_core::detector::Listening;
+use metasrv_core::detector::SilenceClock;
 use metasrv_core::failover::{Evidence, Release, release};
 use metasrv_core::id::{Epoch, NodeId, RegionId};
 use metasrv_core::keyspace;
 use metasrv_core::placement::{Candidate, Group, Needs, Placer, Reach, SchedulingState};
-use metasrv_core::procedure::instruction::Led;
+use metasrv_core::procedure::instruction::RegionLeader;
 use metasrv_core::procedure::migrate::End;
 use metasrv_core::time::BootTime;
 use metasrv_core::timing::Timing;
@@ -16,37 +17,37 @@ use metasrv_proto::admin::{CreateKeyspaceRequest, KeyRange, Keyspace, RegionPart
 use tokio::sync::watch;
 
 use super::heartbeat::{Lease, Link, Node};
-use super::migration::Moving;
+use super::migration::TestMigration;
 
-/// Time between two turns of the leader's loop.
-pub(super) const TICK: Duration = Duration::from_millis(20);
+/// Interval between two iterations of the leader's control loop.
+pub(super) const TICK_INTERVAL: Duration = Duration::from_millis(20);
 
-/// A stored route.
+/// The route and placement constraints of one region.
 #[derive(Clone)]
 pub(super) struct Region {
-    pub led: Led,
+    pub led: RegionLeader,
     pub range: Option<KeyRange>,
     pub takes_over: Option<RegionPart>,
-    /// Id of the storage that has its data.
+    /// Id of the storage that holds the region's data.
     pub storage: String,
-    /// Name of its keyspace. Empty: none.
+    /// Name of the region's keyspace, or empty if it has none.
     pub keyspace: String,
 }
 
 pub(super) struct Leader {
     pub now: BootTime,
     pub timing: Timing,
-    pub listening: Listening,
+    pub listening: SilenceClock,
     pub fencing: bool,
     pub nodes: BTreeMap<NodeId, Node>,
     pub regions: BTreeMap<RegionId, Region>,
     pub keyspaces: BTreeMap<String, Keyspace>,
-    pub migrations: BTreeMap<RegionId, Moving>,
-    /// How each region's last migration ended.
+    pub migrations: BTreeMap<RegionId, TestMigration>,
+    /// The outcome of each region's last migration.
     pub migrated: BTreeMap<RegionId, End>,
     /// The last failure that a datanode reported.
     pub last_error: Option<String>,
-    /// Rises with each change of a route.
+    /// Revision of the routing table, incremented by each route change.
     pub revision: watch::Sender<u64>,
     links: BTreeMap<NodeId, Link>,
     last_region: u64,
@@ -59,7 +60,7 @@ impl Leader {
         Leader {
             now,
             timing,
-            listening: Listening::new(timing.region_lease, timing.heartbeat_interval, now),
+            listening: SilenceClock::new(timing.region_lease, timing.heartbeat_interval, now),
             fencing: false,
             nodes: BTreeMap::new(),
             regions: BTreeMap::new(),
@@ -74,7 +75,7 @@ impl Leader {
         }
     }
 
-    /// A new name for a stream, a message, a procedure or a keyspace.
+    /// Returns a new id for a stream, a message, a procedure or a keyspace.
     pub fn next_id(&mut self) -> u64 {
         self.last_id += 1;
         self.last_id
@@ -84,26 +85,26 @@ impl Leader {
         self.links.entry(node).or_default()
     }
 
-    /// Advances migrations, and takes regions from nodes that are lost or leaving.
+    /// Advances migrations, and reassigns regions that were given up or whose nodes are lost or leaving.
     pub fn tick(&mut self) {
-        self.listening.turned(self.now);
+        self.listening.tick(self.now);
         self.advance_migrations();
         let gives_away = |node: &&Node| self.is_lost(node) || node.is_leaving || !node.given_up.is_empty();
         let regions: Vec<RegionId> =
             self.nodes.values().filter(gives_away).flat_map(|node| node.regions.keys().copied()).collect();
         for id in regions {
-            self.take_away(id);
+            self.reassign_region(id);
         }
     }
 
-    fn take_away(&mut self, id: RegionId) -> Option<()> {
+    fn reassign_region(&mut self, id: RegionId) -> Option<()> {
         let region = self.regions.get(&id).filter(|_| !self.migrations.contains_key(&id))?;
         let node = self.nodes.get(&region.led.node)?;
         let is_given_up = node.given_up.iter().any(|it| (it.region, it.epoch) == (id, region.led.epoch));
         let to = self.successor(region).or(is_given_up.then_some(region.led.node))?;
         if self.is_lost(node) || is_given_up {
             if self.free_at(id)? <= self.now {
-                self.reroute(id, Led { node: to, epoch: region.led.epoch.next() });
+                self.reroute(id, RegionLeader { node: to, epoch: region.led.epoch.next() });
             }
         } else if node.is_leaving {
             self.migrate(id, to).ok()?;
@@ -111,7 +112,7 @@ impl Leader {
         Some(())
     }
 
-    /// The node that would get a region next.
+    /// Returns the node that `region` would move to, if any node can take it.
     pub fn successor(&self, region: &Region) -> Option<NodeId> {
         Placer::new(&self.candidates()).place_in_group(
             &mut Group::new(),
@@ -120,7 +121,7 @@ impl Leader {
         )
     }
 
-    /// When a region may be taken from its node.
+    /// Returns the earliest time at which the region can safely be assigned to another node.
     pub fn free_at(&self, id: RegionId) -> Option<BootTime> {
         let led = self.regions.get(&id)?.led;
         let node = self.nodes.get(&led.node)?;
@@ -180,8 +181,8 @@ impl Leader {
 
     pub fn create_regions(&mut self, count: u32, on: Option<u64>) -> Result<Vec<RegionId>, String> {
         match usize::try_from(count) {
-            Ok(count @ 1..=keyspace::MOST_REGIONS) => self.create("", vec![None; count], on),
-            _ => Err(format!("create 1 to {} regions at a time", keyspace::MOST_REGIONS)),
+            Ok(count @ 1..=keyspace::MAX_INITIAL_REGIONS) => self.create("", vec![None; count], on),
+            _ => Err(format!("create 1 to {} regions at a time", keyspace::MAX_INITIAL_REGIONS)),
         }
     }
 
@@ -216,7 +217,7 @@ impl Leader {
             let needs = Needs::new("", keyspace, range.is_some(), &[]);
             let node = placer.place_in_group(&mut Group::new(), None, needs)?;
             let storage = self.nodes.get(&node)?.storage.id.clone();
-            let (led, keyspace) = (Led { node, epoch: Epoch(1) }, keyspace.to_owned());
+            let (led, keyspace) = (RegionLeader { node, epoch: Epoch(1) }, keyspace.to_owned());
             Some(self.add(Region { led, range, takes_over: None, storage, keyspace }))
         };
         let created: Option<_> = ranges.into_iter().map(create).collect();
@@ -227,12 +228,12 @@ impl Leader {
     }
 
     pub fn split(&mut self, id: RegionId, at: &[u8]) -> Result<RegionId, String> {
-        let (region, range) = self.at_rest(id)?;
+        let (region, range) = self.idle_region(id)?;
         let at = range.place(at).into_owned();
         if !range.has(&at) || at == range.start {
             return Err(format!("choose a key inside region {id}, and not its first"));
         }
-        let led = Led { epoch: keyspace::split_epoch(region.led.epoch), ..region.led };
+        let led = RegionLeader { epoch: keyspace::split_epoch(region.led.epoch), ..region.led };
         let right = Some(KeyRange { start: at.clone(), ..range.clone() });
         let part = RegionPart { region_id: id.0, epoch: led.epoch.0, range: right.clone() };
         self.commit(
@@ -248,14 +249,14 @@ impl Leader {
     }
 
     pub fn merge(&mut self, left: RegionId, right: RegionId) -> Result<(), String> {
-        let ((kept, low), (gone, high)) = (self.at_rest(left)?, self.at_rest(right)?);
+        let ((kept, low), (gone, high)) = (self.idle_region(left)?, self.idle_region(right)?);
         if low.keyspace_id != high.keyspace_id || low.end.is_empty() || low.end != high.start {
             return Err(format!("region {right} does not begin where region {left} ends"));
         }
         if kept.led.node != gone.led.node {
             return Err(format!("move region {right} to datanode {} first", kept.led.node));
         }
-        let led = Led { epoch: keyspace::merged_epoch(kept.led.epoch, gone.led.epoch), ..kept.led };
+        let led = RegionLeader { epoch: keyspace::merged_epoch(kept.led.epoch, gone.led.epoch), ..kept.led };
         let takes_over = Some(RegionPart { region_id: right.0, epoch: led.epoch.0, range: gone.range });
         self.commit(right, None);
         self.commit(
@@ -265,8 +266,9 @@ impl Leader {
         Ok(())
     }
 
-    /// A region whose keys may change now.
-    fn at_rest(&self, id: RegionId) -> Result<(Region, KeyRange), String> {
+    /// Returns a region and its range if it can be split or merged now: it is in a keyspace, writable and not
+    /// migrating.
+    fn idle_region(&self, id: RegionId) -> Result<(Region, KeyRange), String> {
         let region =
             self.regions.get(&id).filter(|_| self.is_writable(id) && !self.migrations.contains_key(&id));
         let found = region.and_then(|region| Some((region.clone(), region.range.clone()?)));
@@ -279,7 +281,7 @@ impl Leader {
         RegionId(self.last_region)
     }
 
-    pub fn reroute(&mut self, id: RegionId, led: Led) {
+    pub fn reroute(&mut self, id: RegionId, led: RegionLeader) {
         self.commit(id, self.regions.get(&id).cloned().map(|region| Region { led, ..region }));
     }
 
@@ -290,13 +292,13 @@ impl Leader {
         if let Some(region) = region {
             let node = self.nodes.entry(region.led.node).or_default();
             node.regions.insert(id, Lease { epoch: region.led.epoch, granted: None });
-            node.openings.begin_anew();
+            node.openings.reset();
             self.regions.insert(id, region);
         }
         self.revision.send_modify(|revision| *revision += 1);
     }
 
-    /// All routes, as frontends receive them.
+    /// Returns all routes in the form that frontends receive.
     pub fn routes(&self) -> impl Iterator<Item = Route> {
         self.regions.iter().map(|(id, region)| Route {
             region_id: id.0,

@@ -1,11 +1,14 @@
-//! Runs the core's migration for the test's leader: sends its instructions, and hands it replies and reports.
+//! Drives the migration state machine of `metasrv-core` for the test metasrv: sends its instructions, and
+//! feeds it replies and reports.
 
 use std::collections::BTreeMap;
 
 use metasrv_core::id::{NodeId, RegionId};
 use metasrv_core::placement::suitable;
-use metasrv_core::procedure::instruction::{Answer, Instruction, NodeView, Presence, Reply, Report, Tell};
-use metasrv_core::procedure::migrate::{Migrating, Migration, Next, Observed, Patience, State};
+use metasrv_core::procedure::instruction::{
+    AddressedInstruction, Answer, Instruction, NodeView, Presence, Reply, Report,
+};
+use metasrv_core::procedure::migrate::{Migrating, Migration, MigrationTimeouts, Next, Observed, State};
 use metasrv_core::procedure::{Procedure as _, ProcedureId};
 use metasrv_proto::admin::instruction::Action;
 use metasrv_proto::admin::{self as wire, RegionOutcome, RegionTarget};
@@ -14,21 +17,23 @@ use metasrv_proto::meta::HeartbeatResponse;
 use super::heartbeat::header;
 use super::leader::Leader;
 
-/// A running migration.
-pub(super) struct Moving {
+/// A running migration, with the instructions sent and the replies received.
+pub(super) struct TestMigration {
     migrating: Migrating,
-    /// By the ids of their messages.
-    sent: BTreeMap<u64, Tell>,
+    /// Instructions that await a reply, by message id.
+    sent: BTreeMap<u64, AddressedInstruction>,
     replies: Vec<Reply>,
 }
 
-impl Moving {
+impl TestMigration {
     pub fn stored(&self) -> &Migration {
         self.migrating.stored()
     }
 
-    pub fn hear(&mut self, message: u64, outcome: &RegionOutcome) {
-        let Some(Tell { node, process, instruction }) = self.sent.remove(&message) else { return };
+    pub fn record_reply(&mut self, message: u64, outcome: &RegionOutcome) {
+        let Some(AddressedInstruction { node, process, instruction }) = self.sent.remove(&message) else {
+            return;
+        };
         let answer = match instruction {
             Instruction::CatchUp { .. } if outcome.error.is_empty() => Answer::CaughtUp,
             Instruction::CatchUp { .. } => Answer::CannotCatchUp,
@@ -71,9 +76,9 @@ impl Leader {
             state: State::Preparing,
             reason: String::new(),
         };
-        let migrating = Migrating::on_leader_change(migration, Patience::default(), self.now);
+        let migrating = Migrating::on_leader_change(migration, MigrationTimeouts::default(), self.now);
         self.migrated.remove(&id);
-        self.migrations.insert(id, Moving { migrating, sent: BTreeMap::new(), replies: Vec::new() });
+        self.migrations.insert(id, TestMigration { migrating, sent: BTreeMap::new(), replies: Vec::new() });
         Ok(())
     }
 
@@ -82,8 +87,8 @@ impl Leader {
         self.migrations = running.filter_map(|(id, moving)| Some((id, self.advance(id, moving)?))).collect();
     }
 
-    /// Takes steps until the migration has to wait. `None`: it has ended.
-    fn advance(&mut self, id: RegionId, mut moving: Moving) -> Option<Moving> {
+    /// Steps the migration until it has to wait. Returns `None` once the migration has ended.
+    fn advance(&mut self, id: RegionId, mut moving: TestMigration) -> Option<TestMigration> {
         loop {
             let (stored, route) = (moving.stored(), self.regions.get(&id).map(|region| region.led));
             let source = &mut self.nodes.get_mut(&stored.from)?.regions;
@@ -106,7 +111,7 @@ impl Leader {
                     tell.and_then(|tell| self.send(&mut moving, tell));
                     return Some(moving);
                 }
-                Next::GoOn(then) => moving.migrating.goes_on(then, self.now),
+                Next::GoOn(then) => moving.migrating.advance(then, self.now),
                 Next::Persist(then) => moving.migrating.persisted(then, self.now),
                 Next::CommitRoute { route, then } => {
                     self.reroute(id, route);
@@ -130,10 +135,10 @@ impl Leader {
         })
     }
 
-    fn send(&mut self, moving: &mut Moving, tell: Tell) -> Option<()> {
+    fn send(&mut self, moving: &mut TestMigration, tell: AddressedInstruction) -> Option<()> {
         let stream = self.nodes.get(&tell.node)?.stream.clone()?;
         let message = self.message(tell.process, self.action(tell.instruction));
-        moving.migrating.told(Some(stream.id), self.now);
+        moving.migrating.record_sent(Some(stream.id), self.now);
         moving.sent.insert(message.id, tell);
         if self.link(tell.node).is_cut {
             return None;

@@ -1,4 +1,4 @@
-//! Starts a [`Node`] of the shard layer under the test's metasrv.
+//! Starts a [`Node`] of the shard layer under [`TestMetasrv`].
 
 use std::fmt::Debug;
 use std::sync::Arc;
@@ -14,8 +14,8 @@ const MAX_STATE_CHARS: usize = 4_000;
 impl TestMetasrv {
     /// Starts a node with the address `datanode-ID:1`. Drop all its clones to crash it.
     ///
-    /// After each write, the node loads the region again and compares the two states. If they differ, that write and every later
-    /// call panic.
+    /// After each write, the node loads the region again and compares the two states. If they differ, that
+    /// write and every later call panic.
     ///
     /// # Errors
     /// As for [`Node::start`].

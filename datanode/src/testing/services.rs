@@ -1,4 +1,4 @@
-//! The gRPC services of the test's leader, over connections in memory.
+//! The gRPC services of the test metasrv, served over in-memory connections.
 
 use std::io;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -24,21 +24,22 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::heartbeat::{INSTALLATION, Stream, TERM, header};
-use super::leader::{Leader, TICK};
+use super::leader::{Leader, TICK_INTERVAL};
 
-/// A name that no resolver knows.
+/// Address of the test metasrv. The `.invalid` name never resolves in DNS.
 pub(super) const ADDR: &str = "metasrv.invalid:1";
 
-/// Connections that wait to be accepted, and responses that wait in one stream. An instruction beyond it is lost, and repeated.
-const QUEUE: usize = 1_024;
+/// Capacity of the accept queue, and of each stream's response queue. An instruction that does not fit is
+/// dropped and resent later.
+const QUEUE_CAPACITY: usize = 1_024;
 
-/// Bytes in flight in one direction of a connection.
-const BUFFER: usize = 1 << 16;
+/// Buffer size for each direction of an in-memory connection.
+const BUFFER_BYTES: usize = 1 << 16;
 
-type Answer<T> = Result<Response<T>, Status>;
-type Parts<T> = BoxStream<'static, Result<T, Status>>;
+type RpcResult<T> = Result<Response<T>, Status>;
+type RpcStream<T> = BoxStream<'static, Result<T, Status>>;
 
-/// Tokio's clock, on a machine that was started an hour before the test.
+/// A boot clock driven by Tokio's time, which reads one hour at the start of the test.
 #[derive(Clone, Copy)]
 pub(super) struct TokioClock(Instant);
 
@@ -48,7 +49,7 @@ impl Clock for TokioClock {
     }
 }
 
-/// The leader, as the test and the services share it.
+/// The leader's state and clock, shared by the test and the gRPC services.
 #[derive(Clone)]
 pub(super) struct Shared {
     pub clock: TokioClock,
@@ -81,7 +82,7 @@ impl Shared {
         })
     }
 
-    /// A keyspace with its routes in key order.
+    /// Returns the keyspace `name` with its routes in key order.
     fn keyspace(&self, name: &str) -> Result<wire::ListKeyspacesResponse, Status> {
         self.with(|leader| {
             let found = leader
@@ -108,16 +109,17 @@ struct InMemory(mpsc::Sender<DuplexStream>);
 #[async_trait]
 impl Network for InMemory {
     async fn connect(&self, _: &str) -> io::Result<Connection> {
-        let (near, far) = tokio::io::duplex(BUFFER);
+        let (near, far) = tokio::io::duplex(BUFFER_BYTES);
         self.0.send(far).await.map_err(|_| io::ErrorKind::ConnectionRefused)?;
         Ok(Box::new(near))
     }
 }
 
-/// Starts the services and the leader's loop, and returns what connects to them. All connections end with `tasks`.
+/// Starts the services and the leader's loop, and returns a dialer for them. Dropping `tasks` closes all
+/// connections.
 pub(super) fn serve(shared: &Shared, tasks: &mut JoinSet<()>) -> Dialer {
-    let (network, mut dialled) = mpsc::channel(QUEUE);
-    let (accept, accepted) = mpsc::channel::<io::Result<DuplexStream>>(QUEUE);
+    let (network, mut dialled) = mpsc::channel(QUEUE_CAPACITY);
+    let (accept, accepted) = mpsc::channel::<io::Result<DuplexStream>>(QUEUE_CAPACITY);
     let serving = tonic::transport::Server::builder()
         .add_service(HeartbeatServer::new(shared.clone()))
         .add_service(RoutesServer::new(shared.clone()))
@@ -125,13 +127,14 @@ pub(super) fn serve(shared: &Shared, tasks: &mut JoinSet<()>) -> Dialer {
         .add_service(SupervisorServer::new(shared.clone()))
         .add_service(AdminServer::new(shared.clone()))
         .serve_with_incoming(ReceiverStream::new(accepted));
-    // It fails only if accepting does.
+    // The server fails only if accepting fails, and the in-memory channel yields no errors.
     tasks.spawn(async { drop(serving.await) });
-    // tonic detaches the task of each connection, so the bytes pass through one that ends with ours.
+    // tonic detaches each connection's task. Relay the bytes through a task in `tasks`, so that dropping it
+    // closes the connection.
     tasks.spawn(async move {
         let mut relays = JoinSet::new();
         while let Some(mut outer) = dialled.recv().await {
-            let (mut inner, served) = tokio::io::duplex(BUFFER);
+            let (mut inner, served) = tokio::io::duplex(BUFFER_BYTES);
             while relays.try_join_next().is_some() {}
             relays.spawn(async move { tokio::io::copy_bidirectional(&mut outer, &mut inner).await });
             let _ = accept.send(Ok(served)).await;
@@ -140,14 +143,14 @@ pub(super) fn serve(shared: &Shared, tasks: &mut JoinSet<()>) -> Dialer {
     let shared = shared.clone();
     tasks.spawn(async move {
         loop {
-            sleep(TICK).await;
+            sleep(TICK_INTERVAL).await;
             shared.with(Leader::tick);
         }
     });
     Dialer::over(Arc::new(InMemory(network)))
 }
 
-fn unserved<T>(call: &str) -> Answer<T> {
+fn unserved<T>(call: &str) -> RpcResult<T> {
     Err(Status::unimplemented(format!(
         "TestMetasrv does not serve `{call}`: use its own methods, or `metasrv serve --embedded DIR`"
     )))
@@ -155,19 +158,19 @@ fn unserved<T>(call: &str) -> Answer<T> {
 
 #[async_trait]
 impl Heartbeat for Shared {
-    type HeartbeatStream = Parts<HeartbeatResponse>;
+    type HeartbeatStream = RpcStream<HeartbeatResponse>;
 
     async fn heartbeat(
         &self,
         request: Request<Streaming<HeartbeatRequest>>,
-    ) -> Answer<Self::HeartbeatStream> {
-        let (responses, sent) = mpsc::channel(QUEUE);
+    ) -> RpcResult<Self::HeartbeatStream> {
+        let (responses, sent) = mpsc::channel(QUEUE_CAPACITY);
         let (shared, mut requests) = (self.clone(), request.into_inner());
         let stream = Stream { id: self.with(Leader::next_id), responses };
         tokio::spawn(async move {
             while let Ok(Some(request)) = requests.message().await {
                 if let Some(response) = shared.with(|leader| leader.heartbeat(&request, &stream)) {
-                    // If the node is gone, its requests end too.
+                    // A failed send means that the node is gone, and then its request stream ends too.
                     let _ = stream.responses.send(Ok(response)).await;
                 }
             }
@@ -176,7 +179,7 @@ impl Heartbeat for Shared {
         Ok(Response::new(ReceiverStream::new(sent).boxed()))
     }
 
-    async fn ask_leader(&self, _: Request<AskLeaderRequest>) -> Answer<AskLeaderResponse> {
+    async fn ask_leader(&self, _: Request<AskLeaderRequest>) -> RpcResult<AskLeaderResponse> {
         let leader = Some(Peer { id: 0, addr: ADDR.to_owned() });
         Ok(Response::new(AskLeaderResponse { header: Some(header()), leader, revision: 0 }))
     }
@@ -184,10 +187,11 @@ impl Heartbeat for Shared {
 
 #[async_trait]
 impl Routes for Shared {
-    type WatchStream = Parts<wire::WatchRoutesResponse>;
+    type WatchStream = RpcStream<wire::WatchRoutesResponse>;
 
-    /// A snapshot after each change, and a sign of life each second.
-    async fn watch(&self, _: Request<wire::WatchRoutesRequest>) -> Answer<Self::WatchStream> {
+    /// Streams a full snapshot after each route change, and an empty keepalive message after each idle
+    /// second.
+    async fn watch(&self, _: Request<wire::WatchRoutesRequest>) -> RpcResult<Self::WatchStream> {
         let mut changes = self.with(|leader| leader.revision.subscribe());
         changes.mark_changed();
         let messages = stream::unfold((self.clone(), changes, 0), |(shared, mut changes, sent)| async move {
@@ -216,13 +220,13 @@ impl Supervisor for Shared {
     async fn certify_end(
         &self,
         request: Request<wire::CertifyEndRequest>,
-    ) -> Answer<wire::CertifyEndResponse> {
+    ) -> RpcResult<wire::CertifyEndResponse> {
         let ended = request.into_inner();
         self.with(|leader| leader.leave(NodeId(ended.node_id), ended.incarnation_nonce, true))?;
         Ok(Response::new(wire::CertifyEndResponse { term: TERM, newer_is_known: false }))
     }
 
-    async fn leave(&self, request: Request<wire::LeaveRequest>) -> Answer<wire::LeaveResponse> {
+    async fn leave(&self, request: Request<wire::LeaveRequest>) -> RpcResult<wire::LeaveResponse> {
         let wire::LeaveRequest { node_id, incarnation_nonce, writes_ended, .. } = request.into_inner();
         let why = self.with(|leader| leader.leave(NodeId(node_id), incarnation_nonce, writes_ended))?;
         Ok(Response::new(wire::LeaveResponse { term: TERM, why }))
@@ -234,7 +238,7 @@ impl Keyspaces for Shared {
     async fn create(
         &self,
         request: Request<wire::CreateKeyspaceRequest>,
-    ) -> Answer<wire::CreateKeyspaceResponse> {
+    ) -> RpcResult<wire::CreateKeyspaceResponse> {
         let name = request.get_ref().name.clone();
         self.with(|leader| leader.create_keyspace(request.into_inner()))
             .map_err(Status::failed_precondition)?;
@@ -247,7 +251,7 @@ impl Keyspaces for Shared {
     async fn list(
         &self,
         request: Request<wire::ListKeyspacesRequest>,
-    ) -> Answer<wire::ListKeyspacesResponse> {
+    ) -> RpcResult<wire::ListKeyspacesResponse> {
         if !request.get_ref().name.is_empty() {
             return self.keyspace(&request.get_ref().name).map(Response::new);
         }
@@ -256,7 +260,7 @@ impl Keyspaces for Shared {
         Ok(Response::new(wire::ListKeyspacesResponse { revision, keyspaces, routes: Vec::new(), age_ms: 0 }))
     }
 
-    async fn locate(&self, request: Request<wire::LocateRequest>) -> Answer<wire::LocateResponse> {
+    async fn locate(&self, request: Request<wire::LocateRequest>) -> RpcResult<wire::LocateResponse> {
         let wire::ListKeyspacesResponse { revision, routes, .. } =
             self.keyspace(&request.get_ref().keyspace)?;
         let find = |key: &Vec<u8>| {
@@ -266,39 +270,39 @@ impl Keyspaces for Shared {
         Ok(Response::new(wire::LocateResponse { revision, routes, age_ms: 0 }))
     }
 
-    async fn drop(&self, _: Request<wire::DropKeyspaceRequest>) -> Answer<wire::DropKeyspaceResponse> {
+    async fn drop(&self, _: Request<wire::DropKeyspaceRequest>) -> RpcResult<wire::DropKeyspaceResponse> {
         unserved("drop")
     }
 
-    async fn split(&self, _: Request<wire::SplitRequest>) -> Answer<wire::SplitResponse> {
+    async fn split(&self, _: Request<wire::SplitRequest>) -> RpcResult<wire::SplitResponse> {
         unserved("split")
     }
 
-    async fn merge(&self, _: Request<wire::MergeRequest>) -> Answer<wire::MergeResponse> {
+    async fn merge(&self, _: Request<wire::MergeRequest>) -> RpcResult<wire::MergeResponse> {
         unserved("merge")
     }
 
     async fn configure(
         &self,
         _: Request<wire::ConfigureKeyspaceRequest>,
-    ) -> Answer<wire::ConfigureKeyspaceResponse> {
+    ) -> RpcResult<wire::ConfigureKeyspaceResponse> {
         unserved("configure")
     }
 
-    async fn advise(&self, _: Request<wire::AdviseRequest>) -> Answer<wire::AdviseResponse> {
+    async fn advise(&self, _: Request<wire::AdviseRequest>) -> RpcResult<wire::AdviseResponse> {
         unserved("advise")
     }
 }
 
 #[async_trait]
 impl Admin for Shared {
-    type ListRegionsStream = Parts<wire::ListRegionsResponse>;
-    type ListNodesStream = Parts<wire::ListNodesResponse>;
+    type ListRegionsStream = RpcStream<wire::ListRegionsResponse>;
+    type ListNodesStream = RpcStream<wire::ListNodesResponse>;
 
     async fn create_regions(
         &self,
         request: Request<wire::CreateRegionsRequest>,
-    ) -> Answer<wire::CreateRegionsResponse> {
+    ) -> RpcResult<wire::CreateRegionsResponse> {
         let wire::CreateRegionsRequest { count, node_id, .. } = request.into_inner();
         let created =
             self.with(|leader| leader.create_regions(count, node_id)).map_err(Status::failed_precondition)?;
@@ -309,29 +313,32 @@ impl Admin for Shared {
     async fn list_regions(
         &self,
         request: Request<wire::ListRegionsRequest>,
-    ) -> Answer<Self::ListRegionsStream> {
+    ) -> RpcResult<Self::ListRegionsStream> {
         let regions =
             self.regions(|route| request.get_ref().node_id.is_none_or(|node| node == route.node_id));
         let list = wire::ListRegionsResponse { regions, term: TERM, follower: None };
         Ok(Response::new(stream::iter([Ok(list)]).boxed()))
     }
 
-    async fn list_nodes(&self, _: Request<wire::ListNodesRequest>) -> Answer<Self::ListNodesStream> {
+    async fn list_nodes(&self, _: Request<wire::ListNodesRequest>) -> RpcResult<Self::ListNodesStream> {
         unserved("list_nodes")
     }
 
-    async fn list_members(&self, _: Request<wire::ListMembersRequest>) -> Answer<wire::ListMembersResponse> {
+    async fn list_members(
+        &self,
+        _: Request<wire::ListMembersRequest>,
+    ) -> RpcResult<wire::ListMembersResponse> {
         unserved("list_members")
     }
 
     async fn transfer_leadership(
         &self,
         _: Request<wire::TransferLeadershipRequest>,
-    ) -> Answer<wire::TransferLeadershipResponse> {
+    ) -> RpcResult<wire::TransferLeadershipResponse> {
         unserved("transfer_leadership")
     }
 
-    async fn get_status(&self, _: Request<wire::GetStatusRequest>) -> Answer<wire::GetStatusResponse> {
+    async fn get_status(&self, _: Request<wire::GetStatusRequest>) -> RpcResult<wire::GetStatusResponse> {
         unserved("get_status")
     }
 }

@@ -1,4 +1,5 @@
-//! Goal: a user's unit test can bring about each fault, and sees what the real server would do. Method: the public API alone.
+//! Tests that the public API of `TestMetasrv` can inject each fault, and that the results match the real
+//! server's behavior.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
@@ -11,7 +12,7 @@ use crate::proto::CreateRegionsRequest;
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// Notes what it is asked to do.
+/// A region server that records the calls it receives.
 #[derive(Default)]
 struct Recorder {
     calls: Mutex<Vec<String>>,
@@ -65,7 +66,7 @@ impl RegionServer for Recorder {
     }
 }
 
-/// Two datanodes, and a region on the first.
+/// Starts two datanodes, and creates a region on the first.
 async fn cluster() -> (TestMetasrv, [HeartbeatTask; 2], [Arc<Recorder>; 2], RegionId) {
     let (metasrv, servers) = (TestMetasrv::start(), <[Arc<Recorder>; 2]>::default());
     let first = metasrv.datanode(1, servers[0].clone()).await.unwrap();
@@ -79,7 +80,8 @@ fn writers(nodes: &[HeartbeatTask; 2], region: RegionId) -> [bool; 2] {
     nodes.each_ref().map(|node| node.keeper().write_guard(region).is_ok())
 }
 
-/// Who may write, in the order in which that changes within ten seconds.
+/// Samples for ten seconds which of the two nodes can write to the region, and returns the distinct states in
+/// order.
 async fn history(metasrv: &TestMetasrv, nodes: &[HeartbeatTask; 2], region: RegionId) -> Vec<[bool; 2]> {
     let mut seen = Vec::new();
     for _ in 0..1_000 {

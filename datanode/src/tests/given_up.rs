@@ -1,21 +1,21 @@
-//! Regions that a node cannot lead: it gives one up, and is told that the data of one is lost.
+//! Tests of giving up a region, and of opening a region whose data loss an operator has accepted.
 
 use metasrv_core::id::{Epoch, RegionId};
 use metasrv_proto::admin::instruction::Action;
 use metasrv_proto::admin::{OpenRegions, RegionTarget};
 
 use super::instruction::{open, push};
-use super::migration::{done, leader, leads};
+use super::migration::{expect_success, start_leader, wait_until_writable};
 use super::renewal;
-use crate::NotWritable;
+use crate::lease::write_guard::NotWritable;
 
 const REGION: RegionId = RegionId(3);
 
-/// Goal: a region that was given up takes no write and no grant, is named in each heartbeat once its writes have ended, until it is led
-/// under a higher epoch. Method: a guard that is held; a grant for what was given up; then the same node leads it again.
+/// Checks that a given-up region rejects writes and grants. Heartbeats list it from the end of its in-flight
+/// writes until it is opened under a higher epoch.
 #[tokio::test]
 async fn a_region_that_was_given_up_is_named_until_its_epoch_rises() {
-    let (node, mut stream, before) = leader().await;
+    let (node, mut stream, before) = start_leader().await;
     let keeper = node.task.keeper().clone();
     keeper.give_up(RegionId(9), Epoch(1), "it is not open");
     keeper.give_up(REGION, Epoch(4), "it is led under another epoch");
@@ -25,7 +25,7 @@ async fn a_region_that_was_given_up_is_named_until_its_epoch_rises() {
     loop {
         let request = stream.request().await;
         assert_eq!(request.given_up_regions, [], "a write is under way");
-        // The next one is minutes away.
+        // Stop at the report of the role change, because the next heartbeat is minutes away.
         if request.region_stats.iter().any(|stat| stat.role != 0) {
             break;
         }
@@ -43,22 +43,22 @@ async fn a_region_that_was_given_up_is_named_until_its_epoch_rises() {
     assert!(keeper.write_guard(REGION).is_err());
 
     push(&stream, 1, 2, 1, open(&[(3, 6)])).await;
-    done(&mut stream, 2).await;
-    leads(&node, &mut stream).await;
+    expect_success(&mut stream, 2).await;
+    wait_until_writable(&node, &mut stream).await;
     keeper.report_now();
     while !stream.request().await.given_up_regions.is_empty() {}
 }
 
-/// Goal: an embedder hears that a loss was accepted before it opens the region, and not again for a region that is open. Method: the
-/// instruction, repeated; one without the acceptance.
+/// Checks that `accept_loss` is called when the region is opened, and not again when the instruction is
+/// repeated.
 #[tokio::test]
 async fn an_accepted_loss_is_told_before_the_region_is_opened() {
-    let (node, mut stream, _) = leader().await;
+    let (node, mut stream, _) = start_leader().await;
     let accepted = RegionTarget { region_id: 7, epoch: 2, loss_accepted: true, ..RegionTarget::default() };
     for id in [2, 3] {
         let action = Action::OpenRegions(OpenRegions { regions: vec![accepted.clone()] });
         push(&stream, 1, id, 1, action).await;
-        done(&mut stream, id).await;
+        expect_success(&mut stream, id).await;
     }
     assert_eq!(*node.server.lost.lock().unwrap(), [(7, 2)]);
     assert_eq!(node.server.open_regions(), [(3, 5), (7, 2)]);

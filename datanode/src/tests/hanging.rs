@@ -1,4 +1,5 @@
-//! Regions that hang: an embedder's call that does not return. In virtual time, without a stream: instructions are put in by hand.
+//! Tests of region server calls that never return. They use virtual time and queue instructions directly,
+//! without a stream.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,19 +12,19 @@ use tokio::sync::{Semaphore, mpsc};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 
-use super::Memory;
+use super::MemoryRegionServer;
 use super::instruction::open;
-use crate::action::Lanes;
-use crate::alive_keeper::RegionAliveKeeper;
 use crate::clock::SystemClock;
-use crate::instruction::InstructionExecutor;
-use crate::instruction_queue::{InstructionHandler, orders};
-use crate::mailbox::{HeartbeatMailbox, OutgoingMessage};
-use crate::region_work::Works;
-use crate::response::{HeartbeatResponseHandler as _, ResponseContext};
+use crate::instructions::action::ActionLimiters;
+use crate::instructions::executor::InstructionExecutor;
+use crate::instructions::mailbox::{HeartbeatMailbox, OutgoingMessage};
+use crate::instructions::queue::{InstructionHandler, command_queues};
+use crate::instructions::region_work::RegionWorkQueues;
+use crate::lease::alive_keeper::RegionAliveKeeper;
+use crate::response_handler::{HeartbeatResponseHandler as _, ResponseContext};
 
 struct Bench {
-    server: Arc<Memory>,
+    server: Arc<MemoryRegionServer>,
     keeper: Arc<RegionAliveKeeper>,
     handler: InstructionHandler,
     replies: mpsc::Receiver<OutgoingMessage>,
@@ -32,23 +33,23 @@ struct Bench {
 
 impl Bench {
     fn new() -> Bench {
-        let server = Arc::new(Memory::default());
+        let server = Arc::new(MemoryRegionServer::default());
         let full = Duration::from_secs(600);
         let keeper = Arc::new(RegionAliveKeeper::new(server.clone(), Arc::new(SystemClock), full));
         let (mailbox, replies) = HeartbeatMailbox::new();
-        let (sender, receiver) = orders();
+        let (sender, receiver) = command_queues();
         let executor = InstructionExecutor {
             server: server.clone(),
             keeper: Arc::clone(&keeper),
-            _events: crate::region_events().0,
+            _events: crate::region_server::region_events().0,
             mailbox,
             client: MetaClient::try_new(MetaClientConfig::new(["a:1"], Role::Datanode, 7)).unwrap(),
             nonce: 1,
-            works: Works::default(),
-            lanes: Lanes::new(None),
+            work_queues: RegionWorkQueues::default(),
+            limiters: ActionLimiters::new(None),
         };
         let running = tokio::spawn(executor.run(receiver));
-        Bench { server, keeper, handler: InstructionHandler { orders: sender }, replies, running }
+        Bench { server, keeper, handler: InstructionHandler { commands: sender }, replies, running }
     }
 
     fn push(&self, id: u64, action: instruction::Action) {
@@ -60,7 +61,7 @@ impl Bench {
         self.handler.handle(&mut ResponseContext { response: &response, sent_at: None }).unwrap();
     }
 
-    /// The next reply: its instruction, and the regions that it speaks of with their errors.
+    /// Waits for the next reply. Returns its instruction id, and the id and error of each region.
     async fn reply(&mut self) -> (u64, Vec<(u64, String)>) {
         let OutgoingMessage { meta, reply: InstructionReply { outcomes } } =
             self.replies.recv().await.unwrap();
@@ -74,8 +75,8 @@ impl Drop for Bench {
     }
 }
 
-/// Goal: a region whose opening hangs keeps no other one from being opened, is opened once however often that is repeated, and is an
-/// error when a large region would be open. Method: more regions that hang than are opened at once; instructions behind theirs.
+/// Checks that hung opens do not block other regions, even if they exceed the concurrency limit. A hung open
+/// is started only once, and is reported as an error after a minute.
 #[tokio::test(start_paused = true)]
 async fn regions_that_hang_hold_up_no_others() {
     const HANG: u64 = 20;

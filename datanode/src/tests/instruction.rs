@@ -1,8 +1,9 @@
-//! Instructions: carried out beside the stream, answered on it, judged by what is reported.
+//! Tests of opening, flushing and closing regions on metasrv's instructions, and of the replies.
 
 use std::time::Duration;
 
 use metasrv_core::id::RegionId;
+use metasrv_fakes::replica::{FakeStream, answer, eventually, header};
 use metasrv_proto::admin::{
     CloseRegions, FlushRegions, Instruction, InstructionReply, OpenRegions, RegionTarget, instruction,
 };
@@ -10,7 +11,6 @@ use metasrv_proto::meta::{
     HeartbeatRequest, HeartbeatResponse, MailboxMessage, RegionLease, mailbox_message,
 };
 
-use super::fake::{FakeStream, answer, eventually, header};
 use super::{Node, renewal};
 
 pub(super) fn open(regions: &[(u64, u64)]) -> instruction::Action {
@@ -30,7 +30,7 @@ pub(super) fn targets(regions: &[(u64, u64)]) -> Vec<RegionTarget> {
     regions.iter().map(target).collect()
 }
 
-/// Pushes an instruction; the stream's header speaks for a term of its own.
+/// Sends an instruction of `term` in a response whose header has `stream_term`.
 pub(super) async fn push(
     stream: &FakeStream,
     stream_term: u64,
@@ -56,7 +56,7 @@ pub(super) async fn push(
         .await;
 }
 
-/// The reply to an instruction, and the last heartbeat with stats that came before or after it.
+/// Waits for the reply to instruction `id`. Returns the region id, epoch and error of each outcome.
 async fn reply(stream: &mut FakeStream, id: u64) -> Vec<(u64, u64, String)> {
     loop {
         let request = stream.request().await;
@@ -84,8 +84,8 @@ pub(super) async fn report(stream: &mut FakeStream, regions: &[(u64, u64)]) -> H
     }
 }
 
-/// Goal: regions are opened under their epochs, reported and leased; a repetition is a success; a higher epoch takes
-/// the lease away until it is granted anew; closing ends it. Method: one after the other.
+/// Checks a region's life cycle: it is opened, reported and leased; a repeated open succeeds; a higher epoch
+/// discards the lease; and a close removes it.
 #[tokio::test]
 async fn regions_are_opened_raised_and_closed() {
     let mut node = Node::start(|_| {}).await;
@@ -116,8 +116,8 @@ async fn regions_are_opened_raised_and_closed() {
     eventually("nothing is open", || keeper.is_empty() && node.server.open_regions().is_empty()).await;
 }
 
-/// Goal: an instruction of an older term or epoch is refused, region by region, and a failure is told.
-/// Method: a term that was succeeded, an epoch below the one held, a region that does not open.
+/// Checks that instructions with an outdated term or epoch are rejected, and that the reply reports failures
+/// per region.
 #[tokio::test]
 async fn what_is_older_than_what_was_seen_is_refused() {
     let mut node = Node::start(|_| {}).await;
@@ -144,8 +144,8 @@ async fn what_is_older_than_what_was_seen_is_refused() {
     assert_eq!(*node.server.flushed.lock().unwrap(), [3]);
 }
 
-/// Goal: a region that no route gives to this node is closed, unless it was opened after the request that the answer
-/// speaks of. Method: an answer to an old request, then one to a new request.
+/// Checks that a region listed as closeable is closed, unless it was opened after the request that the
+/// response answers.
 #[tokio::test]
 async fn closeable_regions_are_closed_unless_they_are_newer_than_the_request() {
     let mut node = Node::start(|_| {}).await;
@@ -163,7 +163,7 @@ async fn closeable_regions_are_closed_unless_they_are_newer_than_the_request() {
     };
     stream.respond(closeable(&handshake)).await;
     push(&stream, 1, 32, 1, open(&[(3, 1)])).await;
-    // Orders are carried out one after another: the reply comes after the closing, if there was one.
+    // A region's commands run in order, so this reply follows any close.
     while reply_id(&mut stream).await != 32 {}
     assert_eq!(node.server.open_regions(), [(3, 1)], "the handshake did not know of it");
     stream.respond(closeable(&request)).await;
@@ -179,15 +179,13 @@ async fn reply_id(stream: &mut FakeStream) -> u64 {
     }
 }
 
-/// Goal: what arrives on a stream that was given up is not heard. Method: an answer that renews, sent on the old
-/// stream after the new one was opened.
 #[tokio::test]
 async fn answers_on_a_stream_that_was_given_up_renew_nothing() {
     let mut node = Node::start(|options| options.interval = Duration::from_millis(100)).await;
     let (_, mut old) = node.stream().await;
     push(&old, 1, 41, 1, open(&[(3, 1)])).await;
     let request = report(&mut old, &[(3, 1)]).await;
-    // It falls silent, is left, and answers too late.
+    // The old stream stays silent until the datanode opens a new one, and then responds too late.
     let (_, _new) = node.stream().await;
     let late = old.responses.send(Ok(renewal(&request, 1))).await;
     tokio::time::sleep(Duration::from_millis(200)).await;

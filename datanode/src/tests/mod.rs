@@ -1,15 +1,11 @@
-//! The heartbeat task against small replicas that say what each test needs.
-
-#[path = "../../../client/src/fake.rs"]
-#[allow(dead_code)]
-mod fake;
+//! Tests of the heartbeat task against scripted fake metasrv replicas, and their shared fixtures.
 
 mod given_up;
 mod hanging;
 mod instruction;
 mod migration;
 mod opening;
-mod orderly_stop;
+mod shutdown;
 mod silence;
 mod stream;
 
@@ -20,42 +16,39 @@ use std::time::Duration;
 use async_trait::async_trait;
 use metasrv_client::{MetaClient, MetaClientConfig};
 use metasrv_core::id::{Epoch, RegionId};
+use metasrv_fakes::replica::{FakeMetasrv, FakeStream, renewal};
 use metasrv_proto::meta::{HeartbeatRequest, Role};
-
 use tokio::sync::Semaphore;
 
-use crate::{
-    HeartbeatTask, HeartbeatTaskOptions, OpenOptions, RegionError, RegionRole, RegionServer, RegionStat,
-    Storage,
-};
-use fake::{FakeMetasrv, FakeStream, renewal};
+use crate::heartbeat::task::{HeartbeatTask, HeartbeatTaskOptions};
+use crate::region_server::{OpenOptions, RegionError, RegionRole, RegionServer, RegionStat, Storage};
 
-/// Regions in memory. Opening one of the refused ones fails.
+/// An in-memory region server. Opening a region listed in `refused` fails.
 #[derive(Default)]
-struct Memory {
+struct MemoryRegionServer {
     open: Mutex<BTreeMap<RegionId, Epoch>>,
     refused: Mutex<Vec<u64>>,
     flushed: Mutex<Vec<u64>>,
-    /// The epoch that the storage of every region has seen.
+    /// The newest epoch in the storage, for all regions. Opens under lower epochs fail.
     storage: Mutex<Epoch>,
-    /// Where the regions are.
+    /// The value returned by `RegionServer::storage`.
     identity: Mutex<Option<Storage>>,
-    /// Opening one of these regions waits for this.
+    /// Regions whose open blocks until their semaphore has a permit.
     slow: Mutex<BTreeMap<u64, Arc<Semaphore>>>,
-    /// How often each region was to be opened.
+    /// The region id of each open that has begun.
     begun: Mutex<Vec<u64>>,
     /// Regions whose loss was accepted, with the epoch.
     lost: Mutex<Vec<(u64, u64)>>,
 }
 
-impl Memory {
+impl MemoryRegionServer {
     fn open_regions(&self) -> Vec<(u64, u64)> {
         self.open.lock().unwrap().iter().map(|(region, epoch)| (region.0, epoch.0)).collect()
     }
 }
 
 #[async_trait]
-impl RegionServer for Memory {
+impl RegionServer for MemoryRegionServer {
     async fn open(&self, region: RegionId, options: OpenOptions) -> Result<(), RegionError> {
         if self.refused.lock().unwrap().contains(&region.0) {
             return Err(RegionError::new("its disk is gone"));
@@ -99,32 +92,32 @@ impl RegionServer for Memory {
     }
 }
 
-/// A datanode of id 7 whose only replica is the fake; its regular heartbeats are far apart.
+/// A datanode with id 7, connected to one fake replica. Its scheduled heartbeats are five minutes apart.
 struct Node {
     fake: FakeMetasrv,
     task: HeartbeatTask,
-    server: Arc<Memory>,
+    server: Arc<MemoryRegionServer>,
 }
 
-const SELDOM: Duration = Duration::from_secs(300);
+const LONG_INTERVAL: Duration = Duration::from_secs(300);
 
 impl Node {
-    /// Started.
+    /// Starts the fake replica and the datanode, after applying `change` to the options.
     async fn start(change: impl FnOnce(&mut HeartbeatTaskOptions)) -> Node {
         let fake = FakeMetasrv::start().await;
         let mut config = MetaClientConfig::new([fake.addr.clone()], Role::Datanode, 7);
         config.timeouts.handshake = Duration::from_secs(5);
         let client = MetaClient::try_new(config).unwrap();
-        let server = Arc::new(Memory::default());
+        let server = Arc::new(MemoryRegionServer::default());
         let mut options = HeartbeatTaskOptions::new(client, "127.0.0.1:4007", server.clone());
-        options.interval = SELDOM;
+        options.interval = LONG_INTERVAL;
         change(&mut options);
         let task = HeartbeatTask::try_new(options).unwrap();
         task.start();
         Node { fake, task, server }
     }
 
-    /// Its next stream, after the handshake.
+    /// Accepts the datanode's next stream. Returns the handshake and the stream.
     async fn stream(&mut self) -> (HeartbeatRequest, FakeStream) {
         let mut stream = self.fake.stream().await;
         let handshake = stream.welcome(1).await;

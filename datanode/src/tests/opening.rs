@@ -1,18 +1,20 @@
-//! The open for writing, the take-over check and the listing, as metasrv orders them.
+//! Tests of the instructions that open a region for writing, check a take-over and list the stored regions.
 
+use metasrv_fakes::replica::eventually;
 use metasrv_proto::admin::instruction::Action;
 use metasrv_proto::admin::{
     self, Capability, CheckTakeOver, KeyRange, ListStoredRegions, OpenRegions, RegionOutcome, RegionTarget,
     UpgradeRegions,
 };
 
-use super::fake::eventually;
 use super::instruction::push;
 use super::migration::outcome;
 use super::*;
-use crate::{Abilities, OpenRequest, Recovery, RegionPart, StoredRegion, TakeOverCheck, TakeOverProposal};
+use crate::abilities::{Abilities, Recovery, StoredRegion, TakeOverCheck, TakeOverProposal};
+use crate::open_request::OpenRequest;
+use crate::region_server::RegionPart;
 
-/// Records its calls. It keeps the default `open_for_writing`.
+/// A region server that records its calls and uses the default `open_for_writing`.
 #[derive(Default)]
 struct Recorder {
     calls: Mutex<Vec<String>>,
@@ -63,12 +65,12 @@ impl RegionServer for Recorder {
     }
 }
 
-/// Overrides the open for writing, and has every ability that metasrv hears of.
+/// A region server that overrides `open_for_writing` and has every ability that the handshake announces.
 #[derive(Default)]
-struct Able(Mutex<Vec<OpenRequest>>);
+struct ServerWithAbilities(Mutex<Vec<OpenRequest>>);
 
 #[async_trait]
-impl RegionServer for Able {
+impl RegionServer for ServerWithAbilities {
     async fn open(&self, _: RegionId, _: OpenOptions) -> Result<(), RegionError> {
         Ok(())
     }
@@ -98,7 +100,7 @@ impl RegionServer for Able {
 }
 
 #[async_trait]
-impl TakeOverCheck for Able {
+impl TakeOverCheck for ServerWithAbilities {
     async fn check_take_over(&self, proposal: &TakeOverProposal) -> Result<(), RegionError> {
         proposal
             .merge_into
@@ -107,7 +109,7 @@ impl TakeOverCheck for Able {
 }
 
 #[async_trait]
-impl Recovery for Able {
+impl Recovery for ServerWithAbilities {
     async fn stored_regions(&self, after: RegionId, _: usize) -> Result<Vec<StoredRegion>, RegionError> {
         assert_eq!(after, RegionId(0), "a bug in the listing");
         let ranges = vec![(Epoch(1), keys("m")), (Epoch(2), keys("m"))];
@@ -115,18 +117,18 @@ impl Recovery for Able {
     }
 }
 
-struct Instructed {
+struct InstructedNode {
     node: Node,
     stream: FakeStream,
     handshake: HeartbeatRequest,
     last_id: u64,
 }
 
-impl Instructed {
-    async fn start(server: Arc<dyn RegionServer>) -> Instructed {
+impl InstructedNode {
+    async fn start(server: Arc<dyn RegionServer>) -> InstructedNode {
         let mut node = Node::start(|options| options.region_server = server).await;
         let (handshake, stream) = node.stream().await;
-        Instructed { node, stream, handshake, last_id: 0 }
+        InstructedNode { node, stream, handshake, last_id: 0 }
     }
 
     async fn send(&mut self, action: Action) -> RegionOutcome {
@@ -144,28 +146,29 @@ fn keys(start: &str) -> KeyRange {
     KeyRange { keyspace_id: 1, start: start.into(), ..KeyRange::default() }
 }
 
-fn plain(region_id: u64, epoch: u64) -> RegionTarget {
+fn plain_target(region_id: u64, epoch: u64) -> RegionTarget {
     RegionTarget { region_id, epoch, ..RegionTarget::default() }
 }
 
-/// A region with the keys from `start` on, which takes over those from `m` on. With `start` at `m`, that is a split.
-fn taker(region: u64, epoch: u64, start: &str, from: u64) -> RegionTarget {
+/// Returns a target with the keys from `start` on, which takes over the keys from `m` on. That is a split if
+/// `start` is `m`, and otherwise a merge.
+fn take_over_target(region: u64, epoch: u64, start: &str, from: u64) -> RegionTarget {
     let part = admin::RegionPart { region_id: from, epoch: 2, range: Some(keys("m")) };
-    RegionTarget { range: Some(keys(start)), takes_over: Some(part), ..plain(region, epoch) }
+    RegionTarget { range: Some(keys(start)), takes_over: Some(part), ..plain_target(region, epoch) }
 }
 
-/// Goal: a server that does not override the open for writing gets the separate calls, and a source that it opened is closed unless this
-/// datanode holds it.
+/// Checks the sequence of calls made by the default `open_for_writing`, and that a take-over's source is
+/// closed unless this datanode hosts it.
 #[tokio::test]
 async fn the_default_open_for_writing_makes_the_separate_calls() {
     let server = Arc::new(Recorder::default());
-    let mut node = Instructed::start(server.clone()).await;
-    assert_eq!(node.open(plain(1, 2)).await, "");
-    assert_eq!(node.open(taker(2, 2, "m", 1)).await, "");
+    let mut node = InstructedNode::start(server.clone()).await;
+    assert_eq!(node.open(plain_target(1, 2)).await, "");
+    assert_eq!(node.open(take_over_target(2, 2, "m", 1)).await, "");
     server.expect(&["open 1 at 2", "open 2 at 2", "take over 1 at 2", "set range"]).await;
-    node.send(Action::UpgradeRegions(UpgradeRegions { regions: vec![taker(2, 3, "m", 9)] })).await;
+    node.send(Action::UpgradeRegions(UpgradeRegions { regions: vec![take_over_target(2, 3, "m", 9)] })).await;
     server.expect(&["upgrade 2 at 3", "take over 9 at 2", "set range", "close 9"]).await;
-    assert_eq!(node.open(RegionTarget { loss_accepted: true, ..taker(5, 4, "", 6) }).await, "");
+    assert_eq!(node.open(RegionTarget { loss_accepted: true, ..take_over_target(5, 4, "", 6) }).await, "");
     server
         .expect(&[
             "accept loss 5",
@@ -178,41 +181,41 @@ async fn the_default_open_for_writing_makes_the_separate_calls() {
         .await;
 }
 
-/// Goal: a failed take-over leaves the region closed, in the embedder and in the keeper. Method: an error without a text, and a panic, for a
-/// new region and for one that is held under a lower epoch.
+/// Checks that a failed take-over closes the region in both the region server and the keeper. Covers an empty
+/// error message and a panic, for a new region and for one that is open under a lower epoch.
 #[tokio::test]
 async fn a_failed_open_closes_the_region() {
     let server = Arc::new(Recorder::default());
-    let mut node = Instructed::start(server.clone()).await;
+    let mut node = InstructedNode::start(server.clone()).await;
     let call = "take over 1 at 2";
-    node.open(plain(1, 2)).await;
+    node.open(plain_target(1, 2)).await;
     server.expect(&["open 1 at 2"]).await;
     for (region, faults, reason) in
         [(2, (call, ""), "no reason"), (3, ("", call), "panicked: a bug in take over")]
     {
         *server.faults.lock().unwrap() = faults;
         let (open, close) = (|epoch| format!("open {region} at {epoch}"), format!("close {region}"));
-        let error = node.open(taker(region, 2, "m", 1)).await;
+        let error = node.open(take_over_target(region, 2, "m", 1)).await;
         assert!(error.contains(reason), "{error}");
         server.expect(&[&open(2), call, &close]).await;
-        assert_eq!(node.open(plain(region, 3)).await, "");
-        assert_ne!(node.open(taker(region, 4, "", 1)).await, "");
+        assert_eq!(node.open(plain_target(region, 3)).await, "");
+        assert_ne!(node.open(take_over_target(region, 4, "", 1)).await, "");
         server.expect(&[&open(3), &open(4), call, &close]).await;
         assert!(node.node.task.keeper().region(RegionId(region)).is_none());
     }
     *server.faults.lock().unwrap() = ("", "open 7 at 1");
-    let error = node.open(RegionTarget { candidate: true, ..plain(7, 1) }).await;
+    let error = node.open(RegionTarget { candidate: true, ..plain_target(7, 1) }).await;
     assert!(error.contains("a bug in open 7"), "{error}");
     server.expect(&["open 7 at 1", "close 7"]).await;
 }
 
 #[tokio::test]
 async fn an_override_gets_everything_in_one_call() {
-    let server = Arc::new(Able::default());
-    let mut node = Instructed::start(server.clone()).await;
-    node.open(RegionTarget { candidate: true, ..plain(1, 4) }).await;
-    node.send(Action::UpgradeRegions(UpgradeRegions { regions: vec![taker(1, 5, "", 2)] })).await;
-    node.open(taker(3, 6, "m", 1)).await;
+    let server = Arc::new(ServerWithAbilities::default());
+    let mut node = InstructedNode::start(server.clone()).await;
+    node.open(RegionTarget { candidate: true, ..plain_target(1, 4) }).await;
+    node.send(Action::UpgradeRegions(UpgradeRegions { regions: vec![take_over_target(1, 5, "", 2)] })).await;
+    node.open(take_over_target(3, 6, "m", 1)).await;
     let requests = server.0.lock().unwrap().clone();
     let seen = |it: &OpenRequest| (it.region.0, it.epoch.0, it.is_upgrade, it.is_merge, it.source_epoch());
     assert_eq!(
@@ -220,26 +223,30 @@ async fn an_override_gets_everything_in_one_call() {
         [(1, 5, true, true, Some(Epoch(5))), (3, 6, false, false, Some(Epoch(2)))]
     );
     assert_eq!(requests[0].range, Some(keys("")));
-    assert_eq!(requests[0].installation, super::fake::header(1).installation);
+    assert_eq!(requests[0].installation, metasrv_fakes::replica::header(1).installation);
 }
 
-/// A restore may have given the keys back to their source, which the taker's own epoch in the storage does not show.
+/// Checks that a region gets no read guard between a take-over and its first lease. A restore may have
+/// returned the keys to their source, which the region's own epoch in the storage would not show.
 #[tokio::test]
 async fn a_taker_serves_no_read_before_its_first_lease() {
-    let mut node = Instructed::start(Arc::new(Able::default())).await;
-    assert_eq!(node.open(plain(1, 2)).await, "");
-    assert_eq!(node.open(taker(2, 2, "m", 1)).await, "");
+    let mut node = InstructedNode::start(Arc::new(ServerWithAbilities::default())).await;
+    assert_eq!(node.open(plain_target(1, 2)).await, "");
+    assert_eq!(node.open(take_over_target(2, 2, "m", 1)).await, "");
     let keeper = node.node.task.keeper();
     assert!(keeper.read_guard(RegionId(1)).is_ok());
-    assert!(matches!(keeper.read_guard(RegionId(2)), Err(crate::NotWritable::NotLeased(_))));
+    assert!(matches!(
+        keeper.read_guard(RegionId(2)),
+        Err(crate::lease::write_guard::NotWritable::NotLeased(_))
+    ));
 }
 
 #[tokio::test]
 async fn a_fenced_region_gets_its_range_under_the_same_epoch() {
-    let server = Arc::new(Able::default());
-    let mut node = Instructed::start(server.clone()).await;
-    let ranged = RegionTarget { range: Some(keys("m")), ..plain(1, 4) };
-    for target in [plain(1, 4), ranged.clone(), ranged, plain(1, 4)] {
+    let server = Arc::new(ServerWithAbilities::default());
+    let mut node = InstructedNode::start(server.clone()).await;
+    let ranged = RegionTarget { range: Some(keys("m")), ..plain_target(1, 4) };
+    for target in [plain_target(1, 4), ranged.clone(), ranged, plain_target(1, 4)] {
         assert_eq!(node.open(target).await, "");
     }
     assert_eq!(node.node.task.keeper().range(RegionId(1)), Some(keys("m")));
@@ -248,20 +255,20 @@ async fn a_fenced_region_gets_its_range_under_the_same_epoch() {
 
 #[tokio::test]
 async fn abilities_are_announced_and_answer() {
-    let offers = |node: &Instructed| {
+    let offers = |node: &InstructedNode| {
         [Capability::ChecksTakeOvers, Capability::ListsStoredRegions]
             .map(|capability| node.handshake.capabilities.contains(&capability.into()))
     };
     let list = |after_region_id| Action::ListStoredRegions(ListStoredRegions { after_region_id });
-    let mut without = Instructed::start(Arc::new(Recorder::default())).await;
+    let mut without = InstructedNode::start(Arc::new(Recorder::default())).await;
     assert_eq!(offers(&without), [false, false]);
     assert!(without.send(list(0)).await.error.contains("cannot list"));
 
-    let mut node = Instructed::start(Arc::new(Able::default())).await;
+    let mut node = InstructedNode::start(Arc::new(ServerWithAbilities::default())).await;
     assert_eq!(offers(&node), [true, true]);
     let storage = node.handshake.storage.clone().unwrap();
     assert_eq!((storage.instance.as_str(), storage.writes_until_refused), ("boot/8", Some(false)));
-    let part = taker(1, 2, "", 2).takes_over;
+    let part = take_over_target(1, 2, "", 2).takes_over;
     let check =
         |region_id, merge| Action::CheckTakeOver(CheckTakeOver { region_id, part: part.clone(), merge });
     assert_eq!(node.send(check(0, false)).await.error, "");

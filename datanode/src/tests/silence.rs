@@ -1,4 +1,4 @@
-//! A leader that falls silent, or is gone, as a datanode meets it.
+//! Tests of how a datanode reacts when the metasrv leader stops responding or dies.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -6,22 +6,21 @@ use std::time::Duration;
 use metasrv_client::{MetaClient, MetaClientConfig};
 use metasrv_core::id::{Epoch, RegionId};
 use metasrv_core::time::BootTime;
+use metasrv_fakes::replica::{CuttableProxy, FakeMetasrv, FakeStream, eventually, within};
 use metasrv_proto::meta::{HeartbeatRequest, Role};
 
-use super::fake::{FakeMetasrv, FakeStream, Wire, eventually, within};
-use super::{Memory, SELDOM, renewal};
-use crate::{
-    HandleControl, HandlerError, HeartbeatResponseHandler, HeartbeatTask, HeartbeatTaskOptions,
-    RegionEventSender, RegionServerEvent, ResponseContext,
-};
+use super::{LONG_INTERVAL, MemoryRegionServer, renewal};
+use crate::heartbeat::task::{HeartbeatTask, HeartbeatTaskOptions};
+use crate::region_server::{RegionEventSender, RegionServerEvent};
+use crate::response_handler::{HandleControl, HandlerError, HeartbeatResponseHandler, ResponseContext};
 
-/// The term and the send time of a response, as an embedder can note them.
-type Noted = (u64, Option<BootTime>);
+/// The term of a response and the send time of its request, as a response handler sees them.
+type ResponseRecord = (u64, Option<BootTime>);
 
 #[derive(Clone, Default)]
-struct Heard(Arc<Mutex<Vec<Noted>>>);
+struct ResponseRecorder(Arc<Mutex<Vec<ResponseRecord>>>);
 
-impl HeartbeatResponseHandler for Heard {
+impl HeartbeatResponseHandler for ResponseRecorder {
     fn name(&self) -> &'static str {
         "Heard"
     }
@@ -32,32 +31,36 @@ impl HeartbeatResponseHandler for Heard {
     }
 }
 
-/// A datanode between two replicas, with a region that metasrv may lease. Its regular heartbeats are minutes apart, so
-/// that no stream is given up for silence alone.
-struct Between {
+/// A datanode with one region and two fake replicas. Its scheduled heartbeats are minutes apart, so silence
+/// alone never ends a stream.
+struct TwoReplicaFixture {
     old: FakeMetasrv,
     new: FakeMetasrv,
     task: HeartbeatTask,
     client: MetaClient,
     events: RegionEventSender,
-    heard: Heard,
+    responses: ResponseRecorder,
 }
 
-impl Between {
-    /// Started; its stream to the old replica, in term 1, and a request on it that waits for its answer.
-    async fn start() -> (Between, FakeStream, HeartbeatRequest) {
+impl TwoReplicaFixture {
+    /// Starts the fixture. Also returns the stream to the old replica, in term 1, and an unanswered request
+    /// on that stream.
+    async fn start() -> (TwoReplicaFixture, FakeStream, HeartbeatRequest) {
         let (mut old, new) = (FakeMetasrv::start().await, FakeMetasrv::start().await);
-        new.names(Some((&old.addr, 1)));
+        new.set_leader(Some((&old.addr, 1)));
         let peers = [old.addr.clone(), new.addr.clone()];
         let mut config = MetaClientConfig::new(peers, Role::Datanode, 7);
         config.timeouts.response = Duration::from_millis(50);
         config.timeouts.handshake = Duration::from_secs(10);
         let client = MetaClient::try_new(config).unwrap();
-        let mut options =
-            HeartbeatTaskOptions::new(client.clone(), "127.0.0.1:4007", Arc::new(Memory::default()));
-        options.interval = SELDOM;
+        let mut options = HeartbeatTaskOptions::new(
+            client.clone(),
+            "127.0.0.1:4007",
+            Arc::new(MemoryRegionServer::default()),
+        );
+        options.interval = LONG_INTERVAL;
         let events = options.events.0.clone();
-        let heard = Heard::default();
+        let heard = ResponseRecorder::default();
         options.handlers.push(Arc::new(heard.clone()));
         let task = HeartbeatTask::try_new(options).unwrap();
         task.start();
@@ -67,7 +70,7 @@ impl Between {
         events.send(RegionServerEvent::Registered(RegionId(5), Epoch(2))).await.unwrap();
         let request = stream.request().await;
         assert_eq!(request.region_stats.len(), 1, "the change is reported");
-        (Between { old, new, task, client, events, heard }, stream, request)
+        (TwoReplicaFixture { old, new, task, client, events, responses: heard }, stream, request)
     }
 
     fn writable(&self) -> bool {
@@ -75,15 +78,14 @@ impl Between {
     }
 }
 
-/// Goal: a silent leader is left for one of a higher term, with its stream open until that one has accepted another, and
-/// what it still says is not heard. Method: two replicas; the new one takes its time with the handshake, and the old
-/// one answers meanwhile.
+/// Checks that the datanode moves from a silent leader to one with a higher term. The old stream stays open
+/// until the new handshake completes, but its late responses are ignored.
 #[tokio::test]
 async fn a_silent_leader_is_left_for_a_successor_and_not_heard_any_more() {
-    let (mut node, mut old, request) = Between::start().await;
-    // It is asked while the handshake waits; only what comes on its stream shall be counted.
-    node.old.names(None);
-    node.new.names(Some((&node.new.addr, 2)));
+    let (mut node, mut old, request) = TwoReplicaFixture::start().await;
+    // Make the old replica name no leader, so that only its stream adds to the count of rejected lower terms.
+    node.old.set_leader(None);
+    node.new.set_leader(Some((&node.new.addr, 2)));
     let mut new = node.new.stream().await;
     let handshake = new.request().await;
     let ends = tokio::time::timeout(Duration::from_millis(300), old.requests.message()).await;
@@ -95,16 +97,15 @@ async fn a_silent_leader_is_left_for_a_successor_and_not_heard_any_more() {
     old.ended().await;
     eventually("the new leader's lease counts", || node.writable()).await;
     assert_eq!((node.task.streams(), node.client.suspicions()), (2, 1));
-    let heard = node.heard.0.lock().unwrap().clone();
+    let heard = node.responses.0.lock().unwrap().clone();
     assert_eq!(heard.iter().map(|(term, _)| *term).collect::<Vec<_>>(), [1, 2]);
     assert!(heard[1].1.is_some(), "the send time of what was leased is known");
 }
 
-/// Goal: a leader that answers late, before there is a successor, is kept. Method: an answer after the suspicion began,
-/// and one more request and answer on the same stream.
+/// Checks that the datanode keeps its stream to a suspected leader that responds before a successor appears.
 #[tokio::test]
 async fn a_leader_that_answers_late_is_kept() {
-    let (mut node, mut old, request) = Between::start().await;
+    let (mut node, mut old, request) = TwoReplicaFixture::start().await;
     eventually("it is suspected", || node.client.suspicions() == 1).await;
     old.respond(renewal(&request, 1)).await;
     eventually("the late answer counts", || node.writable()).await;
@@ -119,14 +120,13 @@ async fn a_leader_that_answers_late_is_kept() {
     assert_eq!(node.task.streams(), 1);
 }
 
-/// Goal: a replica that leads in an equal or a lower term is no reason to leave. Method: the other one names itself in
-/// the term of the stream, and is asked about it several times.
+/// Checks that the datanode does not leave a silent leader for a replica that claims the same term.
 #[tokio::test]
 async fn a_silent_leader_is_not_left_for_an_equal_term() {
-    let (mut node, old, request) = Between::start().await;
-    node.new.names(Some((&node.new.addr, 1)));
-    let asked = node.new.asked();
-    eventually("it is asked", || node.new.asked() >= asked + 3).await;
+    let (mut node, old, request) = TwoReplicaFixture::start().await;
+    node.new.set_leader(Some((&node.new.addr, 1)));
+    let asked = node.new.leader_queries();
+    eventually("it is asked", || node.new.leader_queries() >= asked + 3).await;
     assert!(node.new.stream_within(Duration::from_millis(100)).await.is_none());
     assert!(node.old.stream_within(Duration::from_millis(100)).await.is_none());
     old.respond(renewal(&request, 1)).await;
@@ -134,20 +134,19 @@ async fn a_silent_leader_is_not_left_for_an_equal_term() {
     assert_eq!(node.task.streams(), 1);
 }
 
-/// Goal: a connection that is dead without a reset is given up after the last limit, and the next stream to the same
-/// leader takes a connection of its own. Method: a wire that is cut, and works for new connections; every other deadline
-/// is longer than this test may take.
+/// Checks that the datanode abandons a connection that died without a reset, and reconnects to the same
+/// leader on a new one. The handshake and keep-alive timeouts are too long to cause the reconnect.
 #[tokio::test]
 async fn an_unchanged_leader_is_reached_on_a_fresh_connection() {
     let mut fake = FakeMetasrv::start().await;
-    let wire = Wire::to(&fake.addr).await;
-    fake.names(Some((&wire.addr, 1)));
+    let wire = CuttableProxy::to(&fake.addr).await;
+    fake.set_leader(Some((&wire.addr, 1)));
     let mut config = MetaClientConfig::new([fake.addr.clone()], Role::Datanode, 7);
     config.timeouts.handshake = Duration::from_secs(60);
     config.keep_alive.interval = Duration::from_secs(60);
     let client = MetaClient::try_new(config).unwrap();
     let mut options =
-        HeartbeatTaskOptions::new(client.clone(), "127.0.0.1:4007", Arc::new(Memory::default()));
+        HeartbeatTaskOptions::new(client.clone(), "127.0.0.1:4007", Arc::new(MemoryRegionServer::default()));
     options.interval = Duration::from_millis(200);
     let task = HeartbeatTask::try_new(options).unwrap();
     task.start();
@@ -162,12 +161,12 @@ async fn an_unchanged_leader_is_reached_on_a_fresh_connection() {
     within("heartbeats go on", async { while stream.request().await.sequence < 2 {} }).await;
 }
 
-/// Goal: a node whose stream is reset, and whose heartbeat waits for its answer, comes to the next leader at once.
-/// Method: regular heartbeats are minutes apart; the leader dies, and the successor is named.
+/// Checks that the datanode connects to the new leader immediately after a stream reset, without waiting for
+/// a scheduled heartbeat.
 #[tokio::test]
 async fn a_node_comes_back_after_a_reset() {
-    let (mut node, old, _) = Between::start().await;
-    node.new.names(Some((&node.new.addr, 2)));
+    let (mut node, old, _) = TwoReplicaFixture::start().await;
+    node.new.set_leader(Some((&node.new.addr, 2)));
     drop(old);
     node.old.kill();
     let mut new = node.new.stream().await;

@@ -1,37 +1,36 @@
-//! Streams: opened, fed at the interval, given up, opened again.
+//! Tests of the heartbeat stream: options, handshake, intervals and reconnects.
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use metasrv_client::{MetaClient, MetaClientConfig};
+use metasrv_core::id::{Epoch, RegionId};
+use metasrv_fakes::replica::{FakeMetasrv, answer, error, eventually, within};
 use metasrv_proto::code;
-use metasrv_proto::meta::{HeartbeatConfig, HeartbeatResponse};
+use metasrv_proto::meta::{HeartbeatConfig, HeartbeatResponse, Role};
 use tokio::sync::Notify;
 use tonic::Status;
 
-use super::fake::{FakeMetasrv, answer, error, eventually, within};
-use super::{Memory, Node, SELDOM};
-use crate::{HeartbeatTask, HeartbeatTaskOptions, RegionEventSender, RegionServerEvent, Storage, TaskEnd};
-use metasrv_client::{MetaClient, MetaClientConfig};
-use metasrv_core::id::{Epoch, RegionId};
-use metasrv_proto::meta::Role;
+use super::{LONG_INTERVAL, MemoryRegionServer, Node};
+use crate::heartbeat::task::{HeartbeatTask, HeartbeatTaskOptions, TaskEnd};
+use crate::region_server::{RegionEventSender, RegionServerEvent, Storage};
 
-/// Goal: options that cannot work are refused as a whole. Method: all of them wrong.
 #[test]
 fn try_new_reports_everything_that_is_wrong() {
     let client = MetaClient::try_new(MetaClientConfig::new(["a:1"], Role::Frontend, 0)).unwrap();
-    let mut options = HeartbeatTaskOptions::new(client, "nowhere", Arc::new(Memory::default()));
+    let mut options = HeartbeatTaskOptions::new(client, "nowhere", Arc::new(MemoryRegionServer::default()));
     options.interval = Duration::ZERO;
     let invalid = HeartbeatTask::try_new(options).err().expect("three mistakes");
     let fields: Vec<_> = invalid.violations.iter().map(|violation| violation.field).collect();
     assert_eq!(fields, ["client.role", "addr", "interval"]);
 }
 
-/// Goal: each handshake names the storage, and no other heartbeat does; an id that cannot be one is refused at the start. Method: two
-/// streams of a node with a storage; ids that are empty, too long, and not printable.
+/// Checks that only handshakes carry the storage id, and that an empty, overlong or unprintable id is
+/// rejected at creation.
 #[tokio::test]
 async fn each_handshake_names_the_storage_of_the_regions() {
     let with = |id: &str| {
-        let server = Memory::default();
+        let server = MemoryRegionServer::default();
         *server.identity.lock().unwrap() = Some(Storage { id: id.to_owned(), fences: true });
         Arc::new(server)
     };
@@ -43,7 +42,7 @@ async fn each_handshake_names_the_storage_of_the_regions() {
         let storage = handshake.storage.unwrap();
         assert_eq!((storage.id.as_str(), storage.fences), ("s3://bucket/a b", true));
     }
-    node.task.keeper().take(RegionServerEvent::Registered(RegionId(1), Epoch(1)));
+    node.task.keeper().apply_event(RegionServerEvent::Registered(RegionId(1), Epoch(1)));
     assert_eq!(stream.request().await.storage, None);
 
     for bad in ["", &"x".repeat(257), "a\n", "größe"] {
@@ -54,14 +53,15 @@ async fn each_handshake_names_the_storage_of_the_regions() {
     }
 }
 
-/// Goal: nothing is sent before the start, the second start changes nothing, and the first tick is at once: the
-/// handshake names the node and its open regions. Method: start twice, count streams.
+/// Checks that nothing is sent before `start`, that the handshake follows immediately, and that a second
+/// `start` has no effect.
 #[tokio::test]
 async fn starting_twice_opens_one_stream_and_the_first_heartbeat_is_at_once() {
     let mut fake = FakeMetasrv::start().await;
     let client = MetaClient::try_new(MetaClientConfig::new([fake.addr.clone()], Role::Datanode, 7)).unwrap();
-    let mut options = HeartbeatTaskOptions::new(client, "127.0.0.1:4007", Arc::new(Memory::default()));
-    options.interval = SELDOM;
+    let mut options =
+        HeartbeatTaskOptions::new(client, "127.0.0.1:4007", Arc::new(MemoryRegionServer::default()));
+    options.interval = LONG_INTERVAL;
     options.info.version = "1.2.3".to_owned();
     let task = HeartbeatTask::try_new(options).unwrap();
     assert!(fake.stream_within(Duration::from_millis(200)).await.is_none(), "it was not started yet");
@@ -85,7 +85,7 @@ async fn starting_twice_opens_one_stream_and_the_first_heartbeat_is_at_once() {
     assert_eq!(within("it ends", task.ended()).await, TaskEnd::Stopped);
 }
 
-/// Goal: the interval is kept, and metasrv may dictate another one. Method: a short one is dictated.
+/// Checks that the datanode adopts a valid heartbeat interval from metasrv, and ignores out-of-range ones.
 #[tokio::test]
 async fn heartbeats_come_at_the_interval_that_metasrv_dictates() {
     let mut node = Node::start(|_| {}).await;
@@ -110,11 +110,11 @@ async fn heartbeats_come_at_the_interval_that_metasrv_dictates() {
     }
 }
 
-/// Goal: an opening, a closing and a change of role are reported at once. Method: events of an embedder; the interval
-/// is five minutes.
+/// Checks that an open, a role change and a close are each reported without waiting for the five-minute
+/// interval.
 #[tokio::test]
 async fn changes_of_regions_are_reported_at_once() {
-    let (sender, receiver) = crate::region_events();
+    let (sender, receiver) = crate::region_server::region_events();
     let tell: RegionEventSender = sender.clone();
     let mut node = Node::start(move |options| options.events = (sender, receiver)).await;
     let (handshake, mut stream) = node.stream().await;
@@ -130,8 +130,8 @@ async fn changes_of_regions_are_reported_at_once() {
     assert!(stream.request().await.region_stats.is_empty());
 }
 
-/// Goal: however a stream ends, another one is opened, by the same process. Method: an end without error, an error of
-/// the transport, and an error in the header.
+/// Checks that the same incarnation reconnects after a clean end of the stream, a transport error, and an
+/// error in the response header.
 #[tokio::test]
 async fn every_end_of_a_stream_leads_to_another_one() {
     let mut node = Node::start(|_| {}).await;
@@ -152,7 +152,7 @@ async fn every_end_of_a_stream_leads_to_another_one() {
     eventually("each is counted", || node.task.streams() == 4).await;
 }
 
-/// Goal: a leader that answers nothing any more is left, though its connection lives. Method: a fake that reads on.
+/// Checks that the datanode abandons a stream whose leader still reads requests but no longer responds.
 #[tokio::test]
 async fn a_leader_that_falls_silent_is_left() {
     let mut node = Node::start(|options| options.interval = Duration::from_millis(100)).await;
@@ -162,7 +162,6 @@ async fn a_leader_that_falls_silent_is_left() {
     within("the silent stream is given up", reads).await.unwrap();
 }
 
-/// Goal: whoever waits for leases is woken after each response. Method: a notifier, a handshake, one more answer.
 #[tokio::test]
 async fn the_leases_notifier_is_woken_after_each_response() {
     let notifier = Arc::new(Notify::new());
@@ -180,8 +179,8 @@ async fn the_leases_notifier_is_woken_after_each_response() {
     eventually("both are counted", || node.task.responses() == 2).await;
 }
 
-/// Goal: a process whose clock stepped back takes one more than what is known, as long as it never had a stream; one
-/// that had a stream and is superseded ends. Method: stale at the first handshake, later again.
+/// Checks that a process rejected as stale raises its node epoch if it never had a stream, and otherwise ends
+/// as superseded.
 #[tokio::test]
 async fn a_new_process_overtakes_a_stale_epoch_and_an_old_one_ends() {
     let mut node = Node::start(|_| {}).await;

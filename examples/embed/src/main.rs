@@ -7,8 +7,8 @@
 //! ```
 //!
 //! This file has the server and the routing, `store.rs` implements `RegionServer`, and `log.rs` fences the files.
+//! The log is in the package's library. In a copy with another package name, change the imports of `embed::log` to that name.
 
-mod log;
 mod store;
 #[cfg(test)]
 mod tests;

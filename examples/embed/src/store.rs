@@ -6,8 +6,7 @@ use std::path::Path;
 
 use datanode::prelude::*;
 use datanode::{Abilities, OpenRequest, Recovery, StoredRegion};
-
-use crate::log::{Error, Logs, State, numbers_in};
+use embed::log::{Error, Logs, State, numbers_in};
 
 /// The contents of one region. Its log has three kinds of lines:
 ///

@@ -7,8 +7,8 @@ use datanode::fencing::{self, Case, Failure, ServerConnection, TestOptions, Test
 use datanode::prelude::*;
 use datanode::testing::TestMetasrv;
 use datanode::{OpenRequest, Recovery as _};
+use embed::log::{Error, Logs};
 
-use crate::log::{Error, Logs};
 use crate::store::Store;
 
 type Outcome = Result<(), Box<dyn std::error::Error>>;

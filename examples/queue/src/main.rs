@@ -1,10 +1,6 @@
 //! A partitioned message queue. Unlike `examples/embed` it names regions by their ids, must not repeat a write, and
 //! runs under a supervisor, so that a crash costs no wait for leases.
 
-// The fenced log is shared with `examples/embed`: copy that file along. The queue has no splits, so it leaves parts of it unused.
-#[allow(dead_code)]
-#[path = "../../embed/src/log.rs"]
-mod log;
 mod partitions;
 
 use std::process::{Command, ExitCode};

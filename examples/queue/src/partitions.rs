@@ -6,8 +6,7 @@ use std::sync::Arc;
 
 use datanode::prelude::*;
 use datanode::{Abilities, OpenRequest};
-
-use crate::log::{Error, Logs, State};
+use embed::log::{Error, Logs, State};
 
 /// The messages of one partition. Each line of its log is one message.
 #[derive(Default)]

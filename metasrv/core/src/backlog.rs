@@ -1,43 +1,44 @@
-//! What waits to be written behind: the latest value of each key, in the order in which the keys came.
+//! A bounded write-behind queue that keeps the latest value of each key, in the order in which the keys
+//! arrived.
 //!
-//! A value that is replaced before it was written is never written; a value that is being written when a newer one
-//! comes is followed by it, and never follows it. So per key the store sees values in the order in which they were
-//! offered, some of them left out, and the last one always.
+//! A value that is replaced while queued is never written. A value offered while an older one is being
+//! written is always written after it. For each key, the store therefore sees a subsequence of the offered
+//! values, which always includes the last one.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use crate::time::BootTime;
 
-/// How much may wait, and how much goes into one batch.
+/// Size limits of a write-behind queue and of each batch taken from it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Limits {
-    /// Keys that may wait.
+    /// Maximum number of queued keys.
     pub keys: usize,
-    /// Bytes of keys and values that may wait.
+    /// Maximum total size of the queued keys and values, in bytes.
     pub bytes: usize,
-    /// Changes in one batch.
+    /// Maximum number of changes in one batch.
     pub batch_changes: usize,
-    /// Bytes of keys and values in one batch.
+    /// Maximum total size of the keys and values in one batch, in bytes.
     pub batch_bytes: usize,
 }
 
-/// Why a value is not taken. Nothing has changed.
+/// The reason a [`Backlog`] rejected a value. The backlog is left unchanged.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Refused {
-    /// There is no room.
+    /// The backlog has reached its key limit or its byte limit.
     Full,
-    /// It would not fit into any batch.
+    /// The key and value alone exceed the byte limit of a batch.
     TooLarge,
 }
 
-/// A value on its way.
+/// One put or delete in a write-behind batch.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Item {
-    /// Its key.
+    /// Key to write or delete.
     pub key: String,
-    /// The value; `None`: the key is to be removed.
+    /// Value to write, or `None` to delete the key.
     pub value: Option<Vec<u8>>,
-    /// When the key began to wait.
+    /// Time at which the key was queued. Replacing the value does not reset this time.
     pub since: BootTime,
 }
 
@@ -47,36 +48,39 @@ impl Item {
     }
 }
 
-/// Bytes of key and value.
+/// Returns the combined size of a key and its value, in bytes.
 fn size(key: &str, value: Option<&[u8]>) -> usize {
     key.len().saturating_add(value.map_or(0, <[u8]>::len))
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
-struct Waiting {
+struct PendingValue {
     value: Option<Vec<u8>>,
     since: BootTime,
 }
 
-/// See the module. At most one batch is under way at a time.
+/// A bounded write-behind queue that coalesces writes to the same key.
+///
+/// The caller must have at most one batch in flight at a time.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Backlog {
     limits: Limits,
     order: VecDeque<String>,
-    waiting: BTreeMap<String, Waiting>,
+    waiting: BTreeMap<String, PendingValue>,
     bytes: usize,
 }
 
 impl Backlog {
-    /// Empty.
+    /// Creates an empty backlog.
     pub fn new(limits: Limits) -> Backlog {
         Backlog { limits, order: VecDeque::new(), waiting: BTreeMap::new(), bytes: 0 }
     }
 
-    /// Takes a value, or `None` to remove the key. What waits under the same key is replaced and keeps its place.
+    /// Queues a value, or a deletion if `value` is `None`. A key that is already queued gets the new value
+    /// and keeps its position.
     ///
     /// # Errors
-    /// [`Refused`]; nothing has changed then.
+    /// Returns [`Refused`] if a limit would be exceeded. The backlog is then unchanged.
     pub fn offer(&mut self, key: String, value: Option<Vec<u8>>, now: BootTime) -> Result<(), Refused> {
         let size = size(&key, value.as_deref());
         if size > self.limits.batch_bytes {
@@ -92,13 +96,13 @@ impl Backlog {
             Some(waiting) => waiting.value = value,
             None => {
                 self.order.push_back(key.clone());
-                self.waiting.insert(key, Waiting { value, since: now });
+                self.waiting.insert(key, PendingValue { value, since: now });
             }
         }
         Ok(())
     }
 
-    /// Takes the next batch out, the longest-waiting first. Empty where nothing waits.
+    /// Removes and returns the next batch, oldest key first. The batch is empty if nothing is queued.
     pub fn next_batch(&mut self) -> Vec<Item> {
         let mut batch = Vec::new();
         let mut bytes = 0_usize;
@@ -111,7 +115,7 @@ impl Backlog {
                 break;
             }
             let Some(key) = self.order.pop_front() else { break };
-            if let Some(Waiting { value, since }) = self.waiting.remove(&key) {
+            if let Some(PendingValue { value, since }) = self.waiting.remove(&key) {
                 self.bytes = self.bytes.saturating_sub(size);
                 batch.push(Item { key, value, since });
             }
@@ -119,8 +123,9 @@ impl Backlog {
         batch
     }
 
-    /// Takes a batch back that was not written, in front of everything. Where a newer value waits, that one takes the
-    /// older one's place. What was taken before is taken back whatever the limits say.
+    /// Returns a failed batch to the front of the queue, even if that exceeds the limits.
+    ///
+    /// If a newer value is queued for a key, the newer value is kept and takes the position of the older one.
     pub fn put_back(&mut self, batch: Vec<Item>) {
         for item in batch.into_iter().rev() {
             match self.waiting.get_mut(&item.key) {
@@ -130,34 +135,35 @@ impl Backlog {
                 }
                 None => {
                     self.bytes = self.bytes.saturating_add(item.bytes());
-                    self.waiting.insert(item.key.clone(), Waiting { value: item.value, since: item.since });
+                    self.waiting
+                        .insert(item.key.clone(), PendingValue { value: item.value, since: item.since });
                 }
             }
             self.order.push_front(item.key);
         }
     }
 
-    /// Since when the first of the order has waited.
+    /// Returns the time at which the first key in the queue was queued.
     pub fn oldest(&self) -> Option<BootTime> {
         self.order.front().and_then(|key| self.waiting.get(key)).map(|waiting| waiting.since)
     }
 
-    /// Keys that wait.
+    /// Returns the number of queued keys.
     pub fn len(&self) -> usize {
         self.order.len()
     }
 
-    /// Whether nothing waits.
+    /// Returns whether the queue is empty.
     pub fn is_empty(&self) -> bool {
         self.order.is_empty()
     }
 
-    /// Whether what waits fills a batch.
+    /// Returns whether enough is queued to fill a batch.
     pub fn fills_a_batch(&self) -> bool {
         self.order.len() >= self.limits.batch_changes || self.bytes >= self.limits.batch_bytes
     }
 
-    /// Bytes that wait.
+    /// Returns the total size of the queued keys and values, in bytes.
     pub fn bytes(&self) -> usize {
         self.bytes
     }
@@ -165,8 +171,9 @@ impl Backlog {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use proptest::prelude::*;
+
+    use super::*;
 
     const LIMITS: Limits = Limits { keys: 8, bytes: 200, batch_changes: 3, batch_bytes: 40 };
 
@@ -281,8 +288,8 @@ mod tests {
     }
 
     proptest! {
-        /// Whatever is offered, cut, failed and repeated: per key the values written are a subsequence of those that
-        /// were accepted, and the last one written is the last one accepted.
+        /// Checks that, despite failed and retried batches, each key's written values are a subsequence of
+        /// its accepted values and end with the last one.
         #[test]
         fn nothing_is_lost_and_nothing_goes_back(
             script in proptest::collection::vec((0_u8..6, 0_u32..30, any::<bool>()), 0..120),

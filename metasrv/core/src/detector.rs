@@ -1,144 +1,172 @@
-//! Which nodes are alive, as far as their heartbeats say.
+//! Failure detection for nodes, based on their heartbeats.
 //!
-//! Two judgements of one silence. *Suspicion* adapts to how a node's heartbeats really arrive: phi accrual, by Hayashibara
-//! and others, "The φ accrual failure detector", 2004. It keeps new regions away from a node and warns; it takes nothing
-//! away. The *deadline* is one whole region lease of silence in this term: only then is a node lost. Both cost the same for
-//! a node, whatever the fleet: no windows of samples, no walk over anybody else.
+//! Silence is evaluated in two ways:
 //!
-//! | silence in this term | health |
+//! - *Suspicion* adapts to the observed heartbeat intervals (Hayashibara et al., "The φ accrual failure
+//!   detector", 2004). A suspect node causes a warning and gets no new regions, but keeps the regions it has.
+//! - The *deadline* is one full region lease of silence in the current term. Only then is a node lost.
+//!
+//! Both take constant time and space per node: there is no sample window and no scan of other nodes.
+//!
+//! | silence in the current term | health |
 //! | --- | --- |
-//! | as its rhythm lets expect | [`Health::Alive`] |
+//! | normal for the node's heartbeat intervals | [`Health::Alive`] |
 //! | improbable (phi ≥ 8) | [`Health::Suspect`] |
-//! | improbable enough after its stream broke | [`Health::Suspect`] |
-//! | on the renewal lane, and after a question on the stream ([`crate::lane`]) | [`Health::Suspect`] |
-//! | one whole lease | [`Health::Lost`] |
+//! | mildly improbable, after the heartbeat stream closed | [`Health::Suspect`] |
+//! | no UDP renewals, and no reply to a probe on the stream ([`crate::udp_renewal`]) | [`Health::Suspect`] |
+//! | one full lease | [`Health::Lost`] |
 //!
-//! Whoever hears nothing may be deaf. Silence is counted by [`Listening`], a clock that stands still while our own loop
-//! does: a stall of ours makes nobody silent (`DeafnessIsNoSilence`). Being lost is a reason to look for another node, and no
-//! permission: [`crate::failover`] says when a region may be taken.
+//! A stalled leader receives no heartbeats either. Silence is therefore measured by a [`SilenceClock`], which
+//! pauses while the control loop is stalled (`DeafnessIsNoSilence`). A lost node only triggers failover
+//! planning: [`crate::failover`] decides when reassigning a region is safe.
 
 use std::time::Duration;
 
 use crate::guard::{Rule, carried};
-use crate::lane::{Due, Watch};
 use crate::time::BootTime;
+use crate::udp_renewal::{DatagramTimer, SilenceAction};
 
-/// A node of this phi or more is suspect: one wrong suspicion in 10^8 heartbeats that arrive as they did so far. With
-/// heartbeats each second, that is a silence of 2.3 s: one lost heartbeat is not enough, two are.
-pub const SUSPICIOUS: f64 = 8.0;
+/// The phi value at which a node becomes suspect: one false suspicion in 10^8 heartbeats, if their timing
+/// stays as observed.
+///
+/// With one heartbeat per second this is 2.3 s of silence. One lost heartbeat stays below the threshold, and
+/// two exceed it.
+pub const SUSPECT_PHI: f64 = 8.0;
 
-/// What a broken stream adds to phi. A healthy node is back within its interval, so it becomes suspect as soon as its next
-/// heartbeat is late by what one in ten is; before that, a reset (of the node, of the network, of ours) proves nothing.
-const STREAM_ENDED: f64 = 7.0;
+/// The amount added to phi after a node's heartbeat stream has closed.
+///
+/// A healthy node reconnects within its heartbeat interval, so a reset by the node, the network or the leader
+/// proves nothing by itself. The node becomes suspect once its next heartbeat is later than nine in ten would
+/// be.
+const STREAM_ENDED_PHI: f64 = 7.0;
 
-/// The weight of one more interval in the estimates: about the last thirty count.
+/// Weight of a new heartbeat interval in the moving mean and variance. Roughly the last thirty samples
+/// matter.
 const SAMPLE_WEIGHT: f64 = 1.0 / 16.0;
 
-/// A rhythm is never taken for steadier than this share of its interval: a punctual past promises no punctual future.
-const LEAST_DEVIATION_SHARE: f64 = 0.25;
+/// Lower bound of the standard deviation, as a fraction of the heartbeat interval. Heartbeats that were
+/// punctual so far may still be late.
+const MIN_DEVIATION_RATIO: f64 = 0.25;
 
-/// Schedulers and networks hesitate for so long (in seconds), however short the interval is.
-const LEAST_DEVIATION: f64 = 0.1;
+/// Lower bound of the standard deviation, in seconds. Schedulers and networks add this much jitter however
+/// short the heartbeat interval is.
+const MIN_DEVIATION_SECS: f64 = 0.1;
 
-/// A heartbeat is overdue when it is late by this part of its interval.
-const OVERDUE_PART: u32 = 8;
+/// A heartbeat is overdue once it is late by its interval divided by this number.
+const OVERDUE_DIVISOR: u32 = 8;
 
-/// The clock by which silence is counted. It begins with the term, and it stands still while our own loop is later than
-/// its bound: for that time nobody could be heard.
+/// The clock that measures the silence of nodes.
+///
+/// The clock starts with the leader's term. It pauses while the control loop is stalled, because no heartbeat
+/// can be processed during a stall.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Listening {
-    /// Silence of this length means lost.
+pub struct SilenceClock {
+    /// Length of a region lease. A node that is silent for this duration is lost.
     lease: Duration,
-    /// The longest time between two turns of the loop that is no stall.
+    /// Longest gap between two ticks of the control loop that does not count as a stall.
     bound: Duration,
     began: BootTime,
-    turned_at: BootTime,
-    /// Time listened up to the last turn.
-    listened: Duration,
+    last_tick: BootTime,
+    /// Time counted up to the last tick, excluding stalls.
+    elapsed: Duration,
 }
 
-/// The loop turned later than its bound.
+/// A stall of the control loop: the gap between two ticks exceeded the allowed bound.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Stall {
-    /// When it turned again.
+    /// Time of the tick that ended the stall.
     pub ended_at: BootTime,
-    /// By how much it was late.
+    /// Amount by which the gap between the ticks exceeded the bound.
     pub late: Duration,
 }
 
-impl Listening {
-    /// Begins to listen with the term. `lease` is the length of a region lease; `bound` the time between two turns of the
-    /// loop that is no stall.
-    pub fn new(lease: Duration, bound: Duration, now: BootTime) -> Listening {
+impl SilenceClock {
+    /// Starts the clock at the beginning of a term.
+    ///
+    /// `lease` is the length of a region lease. `bound` is the longest gap between two ticks of the control
+    /// loop that does not count as a stall.
+    pub fn new(lease: Duration, bound: Duration, now: BootTime) -> SilenceClock {
         let listened = carried(Rule::SilenceOfThisTerm, Duration::ZERO, || lease);
-        Listening { lease, bound, began: now, turned_at: now, listened }
+        SilenceClock { lease, bound, began: now, last_tick: now, elapsed: listened }
     }
 
-    /// The loop turned. Says by how much too late, if it did.
-    pub fn turned(&mut self, now: BootTime) -> Option<Stall> {
-        let late = now.since(self.turned_at).saturating_sub(self.bound);
-        self.listened = self.listened(now);
-        self.turned_at = self.turned_at.max(now);
+    /// Records a tick of the control loop. Returns the stall if the tick came too late.
+    pub fn tick(&mut self, now: BootTime) -> Option<Stall> {
+        let late = now.since(self.last_tick).saturating_sub(self.bound);
+        self.elapsed = self.elapsed(now);
+        self.last_tick = self.last_tick.max(now);
         (late > Duration::ZERO).then_some(Stall { ended_at: now, late })
     }
 
-    /// For how long one could be heard in this term.
-    pub fn listened(&self, now: BootTime) -> Duration {
-        let passed = now.since(self.turned_at);
+    #[doc(hidden)]
+    pub fn turned(&mut self, now: BootTime) -> Option<Stall> {
+        self.tick(now)
+    }
+
+    /// Returns the time elapsed in this term, excluding stalls of the control loop.
+    pub fn elapsed(&self, now: BootTime) -> Duration {
+        let passed = now.since(self.last_tick);
         let heard = carried(Rule::DeafnessIsNoSilence, passed.min(self.bound), || passed);
-        self.listened.saturating_add(heard)
+        self.elapsed.saturating_add(heard)
+    }
+
+    #[doc(hidden)]
+    pub fn listened(&self, now: BootTime) -> Duration {
+        self.elapsed(now)
     }
 }
 
-/// What is known of one node's heartbeats in this term.
+/// Heartbeat statistics of one node in the current term.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub struct Heartbeats {
-    /// The last one, by [`Listening::listened`].
+    /// Time of the last heartbeat, on the [`SilenceClock`].
     last: Option<Duration>,
-    /// The last one, or the begin of the term, for people.
+    /// Time of the last heartbeat or UDP renewal, or else the start of the term. Used only for reporting.
     silent_since: BootTime,
-    /// What was dictated to the node.
+    /// Heartbeat interval that the leader assigned to the node.
     interval: Duration,
-    /// Of the intervals between arrivals, in seconds; exponentially weighted.
+    /// Exponentially weighted mean of the intervals between heartbeats, in seconds.
     mean: f64,
-    /// The same, in seconds squared.
+    /// Exponentially weighted variance of the intervals between heartbeats, in seconds squared.
     variance: f64,
     stream: Stream,
-    /// Its last datagram, by [`Listening::listened`].
+    /// Time of the last UDP renewal, on the [`SilenceClock`].
     renewed: Duration,
-    /// Present while further ones are expected.
-    lane: Option<Watch>,
+    /// Timer for the next UDP renewal. `None` if no renewal is expected.
+    udp_timer: Option<DatagramTimer>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Stream {
-    /// Nothing is known against it.
+    /// The heartbeat stream is not known to have closed.
     Open,
-    /// It ended, and nothing was heard since.
+    /// The heartbeat stream has closed, and no heartbeat has arrived since.
     Ended,
 }
 
-/// How a node is, as far as one can hear.
+/// The health of a node, as derived from its heartbeats.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub enum Health {
-    /// Heard as its rhythm lets expect.
+    /// The node's heartbeats arrive as expected.
     Alive,
-    /// Silent for improbably long.
+    /// The node has been silent for an improbably long time.
     Suspect {
-        /// How improbable: a silence of phi happens to one in 10^phi heartbeats of a healthy node.
+        /// Suspicion level. A healthy node is this late on one in 10^phi heartbeats.
         phi: f64,
     },
-    /// Silent for a whole lease of this term.
+    /// The node has been silent for a full region lease in the current term.
     Lost {
-        /// Its last heartbeat, or the begin of the term where there was none.
+        /// Time of the node's last heartbeat or UDP renewal, or the start of the term if there was none.
         since: BootTime,
     },
 }
 
 impl Heartbeats {
-    /// Of a node that is known and was not heard in this term yet: its silence counts from the begin of the term, its
-    /// rhythm is what is dictated to it. So it is judged at once, without a time to warm up.
-    pub fn none_yet(interval: Duration, listening: &Listening) -> Heartbeats {
+    /// Creates the statistics of a known node that has not sent a heartbeat in this term.
+    ///
+    /// Silence counts from the start of the term, and the assigned `interval` is the initial mean. The
+    /// detector therefore needs no warm-up.
+    pub fn new(interval: Duration, listening: &SilenceClock) -> Heartbeats {
         Heartbeats {
             last: None,
             silent_since: listening.began,
@@ -147,95 +175,111 @@ impl Heartbeats {
             variance: 0.0,
             stream: Stream::Open,
             renewed: Duration::ZERO,
-            lane: None,
+            udp_timer: None,
         }
     }
 
-    /// A heartbeat arrived, of a node to which `interval` is dictated.
-    pub fn arrived(&mut self, interval: Duration, listening: &Listening, now: BootTime) {
-        let at = listening.listened(now);
+    #[doc(hidden)]
+    pub fn none_yet(interval: Duration, listening: &SilenceClock) -> Heartbeats {
+        Self::new(interval, listening)
+    }
+
+    /// Records a heartbeat from a node whose assigned heartbeat interval is `interval`.
+    pub fn arrived(&mut self, interval: Duration, listening: &SilenceClock, now: BootTime) {
+        let at = listening.elapsed(now);
         if interval != self.interval {
-            // Another rhythm: what was learnt of the old one would accuse the node, or excuse it.
-            *self = Heartbeats { last: None, ..Heartbeats::none_yet(interval, listening) };
+            // The assigned interval changed. Statistics of the old one would make the detector too strict or
+            // too lenient.
+            *self = Heartbeats { last: None, ..Heartbeats::new(interval, listening) };
         } else if let Some(last) = self.last {
-            self.learn(at.saturating_sub(last), listening.lease);
+            self.add_sample(at.saturating_sub(last), listening.lease);
         }
         self.last = self.last.max(Some(at));
         self.silent_since = self.silent_since.max(now);
         self.stream = Stream::Open;
-        // It lives, and its datagrams do not get through.
-        self.lane.take_if(|lane| lane.has_asked() || lane.due(at) == Due::Question);
+        // Stop expecting UDP renewals if they are overdue: the node is alive, so its datagrams are being
+        // dropped.
+        self.udp_timer.take_if(|lane| lane.is_probing() || lane.due(at) == SilenceAction::Question);
     }
 
-    /// A datagram arrived, and the next one is due within this time, if any is. The stream's rhythm is judged as before: a node that can be
-    /// told nothing stays suspect.
-    pub fn renewed(&mut self, next: Option<Duration>, listening: &Listening, now: BootTime) {
-        self.renewed = self.renewed.max(listening.listened(now));
+    /// Records a UDP renewal. `next` is the time until the next renewal is due, if one is expected.
+    ///
+    /// Phi still depends on the heartbeat stream alone, so a node that cannot receive instructions stays
+    /// suspect.
+    pub fn renewed(&mut self, next: Option<Duration>, listening: &SilenceClock, now: BootTime) {
+        self.renewed = self.renewed.max(listening.elapsed(now));
         self.silent_since = self.silent_since.max(now);
-        self.lane = next.map(|interval| Watch::new(interval, self.renewed));
+        self.udp_timer = next.map(|interval| DatagramTimer::new(interval, self.renewed));
     }
 
-    /// The wait for its next datagram. `None`: the node does not use the lane.
-    pub fn lane(&mut self) -> Option<&mut Watch> {
-        self.lane.as_mut()
+    /// Returns the timer for the node's next UDP renewal, or `None` if the node does not use UDP renewals.
+    pub fn udp_timer(&mut self) -> Option<&mut DatagramTimer> {
+        self.udp_timer.as_mut()
     }
 
-    /// The node's stream ended: a hint, which the next heartbeat clears.
+    #[doc(hidden)]
+    pub fn lane(&mut self) -> Option<&mut DatagramTimer> {
+        self.udp_timer()
+    }
+
+    /// Records that the node's heartbeat stream has closed. This raises phi until the next heartbeat.
     pub fn stream_ended(&mut self) {
         self.stream = Stream::Ended;
-        self.lane = None;
+        self.udp_timer = None;
     }
 
-    /// Whether the node was heard in this term, and nobody has said since that its stream ended.
+    /// Returns whether the node has sent a heartbeat in this term and its stream has not closed since.
     pub fn has_stream(&self) -> bool {
         self.last.is_some() && self.stream == Stream::Open
     }
 
-    /// Whether its next heartbeat should have come: reason enough to look after the node, and for nothing else.
-    pub fn is_overdue(&self, listening: &Listening, now: BootTime) -> bool {
-        self.lane.is_some_and(|lane| lane.has_asked())
+    /// Returns whether the node's next heartbeat is overdue. This justifies probing the node, but no other
+    /// action.
+    pub fn is_overdue(&self, listening: &SilenceClock, now: BootTime) -> bool {
+        self.udp_timer.is_some_and(|lane| lane.is_probing())
             || self.stream_silence(listening, now)
-                >= self.interval.saturating_add(self.interval / OVERDUE_PART)
+                >= self.interval.saturating_add(self.interval / OVERDUE_DIVISOR)
     }
 
-    /// How the node is.
-    pub fn judge(&self, listening: &Listening, now: BootTime) -> Health {
+    /// Returns the health of the node at `now`.
+    pub fn judge(&self, listening: &SilenceClock, now: BootTime) -> Health {
         if self.silence(listening, now) >= listening.lease {
             return Health::Lost { since: self.silent_since };
         }
         let phi = self.phi(listening, now);
-        let is_unanswered = self.lane.is_some_and(|lane| lane.due(listening.listened(now)) == Due::Suspicion);
-        let phi = if is_unanswered { phi.max(SUSPICIOUS) } else { phi };
-        if phi >= SUSPICIOUS { Health::Suspect { phi } } else { Health::Alive }
+        let is_unanswered =
+            self.udp_timer.is_some_and(|lane| lane.due(listening.elapsed(now)) == SilenceAction::Suspicion);
+        let phi = if is_unanswered { phi.max(SUSPECT_PHI) } else { phi };
+        if phi >= SUSPECT_PHI { Health::Suspect { phi } } else { Health::Alive }
     }
 
-    /// For how long the node was not heard though it could have been: since its last heartbeat, or since the begin of the
-    /// term, whichever is later.
-    pub fn silence(&self, listening: &Listening, now: BootTime) -> Duration {
-        self.stream_silence(listening, now).min(listening.listened(now).saturating_sub(self.renewed))
+    /// Returns the time since the node's last heartbeat or UDP renewal, or else since the start of the term.
+    /// Stalls of the leader do not count.
+    pub fn silence(&self, listening: &SilenceClock, now: BootTime) -> Duration {
+        self.stream_silence(listening, now).min(listening.elapsed(now).saturating_sub(self.renewed))
     }
 
-    fn stream_silence(&self, listening: &Listening, now: BootTime) -> Duration {
-        listening.listened(now).saturating_sub(self.last.unwrap_or(Duration::ZERO))
+    fn stream_silence(&self, listening: &SilenceClock, now: BootTime) -> Duration {
+        listening.elapsed(now).saturating_sub(self.last.unwrap_or(Duration::ZERO))
     }
 
-    /// How improbable its silence is: −log10 of the probability that a heartbeat comes even later.
-    pub fn phi(&self, listening: &Listening, now: BootTime) -> f64 {
-        // Heartbeats that came early promise no more than what was dictated.
+    /// Returns the suspicion level: −log10 of the probability that a heartbeat arrives even later than `now`.
+    pub fn phi(&self, listening: &SilenceClock, now: BootTime) -> f64 {
+        // Early heartbeats must not lower the expected interval below the assigned one.
         let mean = self.mean.max(self.interval.as_secs_f64());
-        let least = (self.interval.as_secs_f64() * LEAST_DEVIATION_SHARE).max(LEAST_DEVIATION);
+        let least = (self.interval.as_secs_f64() * MIN_DEVIATION_RATIO).max(MIN_DEVIATION_SECS);
         let deviation = self.variance.sqrt().max(least);
         let late = (self.stream_silence(listening, now).as_secs_f64() - mean) / deviation;
         let hint = match self.stream {
             Stream::Open => 0.0,
-            Stream::Ended => STREAM_ENDED,
+            Stream::Ended => STREAM_ENDED_PHI,
         };
-        minus_log10_of_later(late) + hint
+        minus_log10_tail(late) + hint
     }
 
-    fn learn(&mut self, interval: Duration, lease: Duration) {
-        // Less than half an interval is a heartbeat out of turn (a region was opened, a stream began anew); a whole lease
-        // is an interruption. Neither says when the next one is due.
+    fn add_sample(&mut self, interval: Duration, lease: Duration) {
+        // Ignore outliers, which do not predict the next heartbeat. A gap under half an interval is an extra
+        // heartbeat (a region opened, or the stream reconnected). A gap of a full lease is an outage.
         if interval < self.interval / 2 || interval >= lease {
             return;
         }
@@ -246,13 +290,21 @@ impl Heartbeats {
     }
 }
 
-/// −log10 of the probability that a normal variable exceeds its mean by so many deviations. The logistic approximation
-/// (Bowling and others, 2009), as a logarithm throughout: it neither overflows nor rounds to a certainty, so it always grows.
-fn minus_log10_of_later(deviations: f64) -> f64 {
+/// Returns −log10 of the probability that a normal variable exceeds its mean by `deviations` standard
+/// deviations.
+///
+/// Uses the logistic approximation of Bowling et al. (2009). Computing in log space avoids overflow and
+/// rounding to certainty, so the result keeps increasing.
+fn minus_log10_tail(deviations: f64) -> f64 {
     let x = deviations * (1.5976 + 0.070_566 * deviations * deviations);
     (x.max(0.0) + (-x.abs()).exp().ln_1p()) / std::f64::consts::LN_10
 }
 
+// Names in released versions.
+#[doc(hidden)]
+pub use SUSPECT_PHI as SUSPICIOUS;
+#[doc(hidden)]
+pub use SilenceClock as Listening;
+
 #[cfg(test)]
-#[path = "detector_tests.rs"]
 mod tests;

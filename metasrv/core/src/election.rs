@@ -1,23 +1,25 @@
-//! One candidate's way to leadership and out of it, as a state machine without I/O.
+//! Leader election for one replica, as a state machine without I/O.
 //!
-//! The shell feeds [`Event`]s and executes [`Effect`]s; every etcd call comes back as an event. Nothing here trusts
-//! that a call happens: what must end, ends by its deadline.
+//! The caller feeds in [`Event`]s and executes the returned [`Effect`]s. The result of each etcd call comes
+//! back as an event. No call is assumed to complete: leases and leadership end at their deadlines regardless.
 //!
-//! | phase | waits for | next |
+//! | phase | waits for | next phase |
 //! | --- | --- | --- |
-//! | Idle | the back-off to pass | Granting |
-//! | Granting | a lease of its own for this attempt | Campaigning |
-//! | Campaigning | the campaign to be won; keeps the lease alive meanwhile | ReadingBack |
-//! | ReadingBack | a linearizable read that shows its key with its create revision | Raising |
-//! | Raising | the first fenced transaction: the term | Leading |
-//! | Leading | the end: the deadline, a lost fence, or a request to leave | HandingOver or Idle |
-//! | HandingOver | the shell to stop granting, drain and resign | Idle or Stopped |
+//! | Idle | the end of the back-off | Granting |
+//! | Granting | a new etcd lease for this attempt | Campaigning |
+//! | Campaigning | the campaign to be won, while keeping the lease alive | ReadingBack |
+//! | ReadingBack | a linearizable read of the election key with the expected create revision | Raising |
+//! | Raising | the first fenced transaction, which raises the term | Leading |
+//! | Leading | the deadline, a lost fence, or a request to leave | HandingOver or Idle |
+//! | HandingOver | the caller to stop granting, drain and resign | Idle or Stopped |
 //!
-//! Holding on must be earned: while others stand in the queue, a lease is kept alive only by a replica whose own work is
-//! proved ([`fitness`]); one that stays unproved steps down, and does not campaign again before it is proved.
+//! While other candidates are queued, a replica keeps its lease alive only if its self-probe succeeds
+//! (`fitness.rs`). If the probe keeps failing, the replica steps down and does not campaign until the probe
+//! succeeds again.
 //!
-//! Any failure gives the attempt up: its lease is released (so that no orphan key blocks the queue) and the next
-//! attempt takes a new lease, because a campaign that is cancelled makes etcd delete that lease's key, perhaps late.
+//! Any failure abandons the attempt and releases its lease, so that no orphaned key blocks the queue. The
+//! next attempt takes a new lease, because etcd deletes the key of a cancelled campaign, possibly after a
+//! delay.
 
 mod back_off;
 mod events;
@@ -31,21 +33,20 @@ use std::time::Duration;
 
 pub use events::{Attempt, Effect, Event, KeySeen, LeaseId, LeaseSeen, Leave, StepDown, Vitals};
 
-use back_off::BackOff;
-use fitness::{Fitness, LOOK_AGAIN};
-use phase::{Evidence, Phase, Serving};
-
 use crate::guard::{Rule, carried, holds};
 use crate::lease::{LeadershipLease, Renewal};
 use crate::time::BootTime;
 use crate::timing::{self, Timing};
+use back_off::BackOff;
+use fitness::{FITNESS_POLL_INTERVAL, Fitness};
+use phase::{Evidence, Phase, Serving};
 
-/// A candidate.
+/// The leader election state machine of one replica.
 #[derive(Debug)]
 pub struct Election {
     timing: Timing,
     attempt: Attempt,
-    /// TTL of this attempt's lease, as etcd granted it.
+    /// TTL that etcd granted for the lease of the current attempt.
     ttl: Duration,
     phase: Phase,
     next_call_at: BootTime,
@@ -54,8 +55,10 @@ pub struct Election {
 }
 
 impl Election {
-    /// A candidate that makes its first attempt as soon as its work is proved, or nobody else stands in the queue.
-    /// `seed` spreads the back-off of several replicas.
+    /// Creates an idle candidate. Its first attempt starts once its self-probe succeeds, or no other
+    /// candidate is queued.
+    ///
+    /// `seed` determines the back-off jitter, and should differ between replicas.
     pub fn new(timing: Timing, seed: u64, now: BootTime) -> Election {
         Election {
             timing,
@@ -68,19 +71,20 @@ impl Election {
         }
     }
 
-    /// Takes one event; returns what to do about it, in this order.
+    /// Handles one event and returns the effects to execute, in order.
     pub fn step(&mut self, now: BootTime, event: Event) -> Vec<Effect> {
         let mut effects = Vec::new();
-        // Knowing decides nothing by itself: what happened meanwhile comes first, and names what it was.
+        // A `Vitals` event only updates state and fires no timers. Events that happened meanwhile must be
+        // handled first, so that a step-down reports the right cause.
         let decides = !matches!(event, Event::Vitals(_));
-        self.take(now, event, &mut effects);
+        self.handle_event(now, event, &mut effects);
         if decides {
-            self.pass_time(now, &mut effects);
+            self.handle_timers(now, &mut effects);
         }
         effects
     }
 
-    /// When the next [`Event::Tick`] is due at the latest.
+    /// Returns the latest time at which the caller must send the next [`Event::Tick`].
     pub fn wakes_at(&self) -> BootTime {
         match &self.phase {
             Phase::Idle { retry_at } => *retry_at,
@@ -93,10 +97,10 @@ impl Election {
         }
     }
 
-    fn take(&mut self, now: BootTime, event: Event, effects: &mut Vec<Effect>) {
+    fn handle_event(&mut self, now: BootTime, event: Event, effects: &mut Vec<Effect>) {
         match event {
             Event::Tick => {}
-            Event::Vitals(vitals) => self.fitness.take(vitals),
+            Event::Vitals(vitals) => self.fitness.update(vitals),
             Event::Leave(leave) => self.leave(leave, now, effects),
             Event::Granted(attempt, lease, ttl) => self.granted(attempt, lease, ttl, now, effects),
             Event::GrantFailed(attempt) if attempt == self.attempt => {
@@ -147,10 +151,10 @@ impl Election {
             Event::HandedOver(attempt) if attempt == self.attempt => {
                 if let Phase::Serving { lease, serving: Serving::HandingOver(leave), .. } = self.phase {
                     effects.push(Effect::Release(attempt, lease));
-                    self.rest(leave, now, effects);
+                    self.finish_leave(leave, now, effects);
                 }
             }
-            // Answers to calls of an attempt that was given up.
+            // Ignore replies to the calls of an abandoned attempt.
             Event::GrantFailed(_)
             | Event::KeptAlive(..)
             | Event::Campaigned(..)
@@ -174,7 +178,7 @@ impl Election {
     ) {
         let asked_at = match self.phase {
             Phase::Granting { asked_at } if attempt == self.attempt => asked_at,
-            // The answer was repeated.
+            // Ignore a duplicate reply for the lease that is already in use.
             Phase::Campaigning { lease: held, .. }
             | Phase::ReadingBack { lease: held, .. }
             | Phase::Serving { lease: held, .. }
@@ -182,14 +186,15 @@ impl Election {
             {
                 return;
             }
-            // It came too late: nobody uses this lease.
+            // The lease was granted too late, and no attempt will use it.
             _ => return effects.push(Effect::Release(attempt, lease)),
         };
         self.ttl = ttl;
         self.phase = Phase::Campaigning { lease, kept_alive: asked_at };
         self.next_call_at = now + self.call_interval();
         effects.push(Effect::Campaign(attempt, lease));
-        // The lease counts from the asking, and the answer may have taken long.
+        // Send a keep-alive at once: the lease's TTL counts from the request, and the reply may have been
+        // slow.
         effects.push(Effect::KeepAlive(attempt, lease));
     }
 
@@ -203,7 +208,8 @@ impl Election {
         }
         match &mut self.phase {
             Phase::Campaigning { kept_alive, .. } | Phase::ReadingBack { kept_alive, .. } => {
-                // Past the deadline it may have expired and been counted out already: passing time gives it up.
+                // After the deadline the lease may already have expired. Ignore the reply, and let
+                // `handle_timers` abandon the attempt.
                 if now < *kept_alive + timing::leadership(self.ttl) {
                     *kept_alive = sent_at.max(*kept_alive);
                 }
@@ -244,8 +250,10 @@ impl Election {
         }
     }
 
-    /// Leadership lasts by the older of the two pieces of evidence: a stuck etcd leader may go on answering
-    /// keep-alives, and a read alone says nothing about the lease.
+    /// Extends leadership from the older of the last keep-alive and the last read of the election key.
+    ///
+    /// Both are needed: a stuck etcd leader may keep answering keep-alives, and a read proves nothing about
+    /// the lease.
     fn renew(&mut self, now: BootTime, effects: &mut Vec<Effect>) {
         let Phase::Serving { leadership, evidence, .. } = &self.phase else { return };
         let (kept_alive, read) = (evidence.kept_alive, evidence.read);
@@ -257,7 +265,7 @@ impl Election {
 
     fn leave(&mut self, leave: Leave, now: BootTime, effects: &mut Vec<Effect>) {
         match &mut self.phase {
-            // Its turn has come before it could stand back.
+            // The replica won the election before it could yield its place, so ignore the request.
             Phase::Serving { .. } if leave == Leave::Yield => {}
             Phase::Serving { serving, .. } => match serving {
                 Serving::Leading => {
@@ -269,21 +277,22 @@ impl Election {
                         *before = leave;
                     }
                 }
-                // It does not lead yet; a transfer has nothing to give, a shutdown gives the attempt up.
+                // The replica does not lead yet, so there is nothing to transfer. Only a shutdown abandons
+                // the attempt.
                 Serving::Raising if leave != Leave::Shutdown => {}
                 Serving::Raising => {
                     self.release(effects);
-                    self.rest(leave, now, effects);
+                    self.finish_leave(leave, now, effects);
                 }
             },
             Phase::Stopped => {}
             Phase::Campaigning { .. } if leave == Leave::Yield => {
                 self.release(effects);
-                self.rest(leave, now, effects);
+                self.finish_leave(leave, now, effects);
             }
             _ if leave == Leave::Shutdown => {
                 self.release(effects);
-                self.rest(leave, now, effects);
+                self.finish_leave(leave, now, effects);
             }
             _ => {}
         }
@@ -291,7 +300,7 @@ impl Election {
 
     fn step_down(&mut self, why: StepDown, now: BootTime, effects: &mut Vec<Effect>) {
         let Phase::Serving { leadership, serving, .. } = &self.phase else {
-            // Nothing was led yet: there is only the attempt to give up.
+            // The replica has not won the election, so only the attempt needs to be abandoned.
             return match &self.phase {
                 Phase::Idle { .. } | Phase::Stopped => {}
                 _ => self.give_up(now, effects),
@@ -302,7 +311,7 @@ impl Election {
         effects.push(Effect::StepDown(self.attempt, why));
         self.release(effects);
         match serving {
-            Serving::HandingOver(leave) => self.rest(leave, now, effects),
+            Serving::HandingOver(leave) => self.finish_leave(leave, now, effects),
             Serving::Raising | Serving::Leading => self.back_off(now),
         }
     }
@@ -312,7 +321,7 @@ impl Election {
         self.back_off(now);
     }
 
-    /// Releases this attempt's lease, where it has one.
+    /// Releases the etcd lease of the current attempt, if there is one.
     fn release(&mut self, effects: &mut Vec<Effect>) {
         match &self.phase {
             Phase::Campaigning { lease, .. } | Phase::ReadingBack { lease, .. } => {
@@ -326,11 +335,11 @@ impl Election {
         }
     }
 
-    /// After leadership was left on request: the queue again, or the end.
-    fn rest(&mut self, leave: Leave, now: BootTime, effects: &mut Vec<Effect>) {
+    /// Completes a request to leave: schedules a new attempt, or stops the election on shutdown.
+    fn finish_leave(&mut self, leave: Leave, now: BootTime, effects: &mut Vec<Effect>) {
         self.next_call_at = BootTime::MAX;
         match leave {
-            // Long enough for every other candidate to be ahead in the queue.
+            // Wait long enough for all other candidates to get ahead in the election queue.
             Leave::Transfer | Leave::Yield => {
                 self.phase = Phase::Idle { retry_at: now + self.timing.keep_alive_interval() }
             }
@@ -346,12 +355,13 @@ impl Election {
         self.phase = Phase::Idle { retry_at: now + self.back_off.next() };
     }
 
-    /// What is due by the clock alone.
-    fn pass_time(&mut self, now: BootTime, effects: &mut Vec<Effect>) {
+    /// Fires the timers that are due at `now`: retries, keep-alives and deadlines.
+    fn handle_timers(&mut self, now: BootTime, effects: &mut Vec<Effect>) {
         match &self.phase {
             Phase::Idle { retry_at } if now >= *retry_at && !self.fitness.may_claim(now) => {
-                // Somebody else may lead, and better: no key of an unproved replica stands in the queue.
-                self.phase = Phase::Idle { retry_at: now + LOOK_AGAIN };
+                // Stay out of the election queue until the self-probe succeeds, so that a healthy replica can
+                // lead.
+                self.phase = Phase::Idle { retry_at: now + FITNESS_POLL_INTERVAL };
             }
             Phase::Idle { retry_at } if now >= *retry_at => {
                 self.attempt = Attempt(self.attempt.0.saturating_add(1));
@@ -388,12 +398,12 @@ impl Election {
         }
     }
 
-    /// Time between two keep-alives; etcd may have granted another TTL than was asked for.
+    /// Returns the interval between keep-alives. Uses the granted TTL, which may differ from the requested
+    /// one.
     fn call_interval(&self) -> Duration {
         (self.ttl / 5).min(self.timing.keep_alive_interval())
     }
 }
 
 #[cfg(test)]
-#[path = "election_tests.rs"]
 mod tests;

@@ -1,124 +1,133 @@
-//! When a region may be taken from a node, and ([`plan()`]) which regions of lost nodes go where now.
+//! Decides when a region may safely be taken from a node. [`plan()`] chooses new nodes for the regions of
+//! lost nodes.
 //!
-//! When is a question of safety: no process may write any more to what is given to another one (`MoveWaitsForGrants`, `MoveWaitsForTerms`). The
-//! first row that applies decides; the last one waits for whichever of its two is later, so that nothing but proof of the
-//! end makes a wait shorter.
+//! A region may be reassigned only when its previous holder can no longer write to it (`MoveWaitsForGrants`,
+//! `MoveWaitsForTerms`). The first matching row applies. The last row waits for the later of two deadlines,
+//! so only evidence from an earlier row shortens the wait. The model in `proof/` calls this table rule 4.
 //!
-//! | what is known of the process that holds the region | it may be taken | |
+//! | evidence about the process that holds the region | the region may be taken | case |
 //! | --- | --- | --- |
-//! | no process of the node was ever recorded, so none was granted anything | at once | amendment "Incarnation" |
-//! | a certificate of its death | at once | 4c |
-//! | its word that it stopped, under this epoch | at once | 4a |
-//! | an earlier fenced record that it was cut off, under this epoch | at once | 4d |
-//! | its storage refuses it as soon as somebody else opens the region | at once | 4e |
-//! | nothing | once the last grant of this term that covered the region, and all that earlier terms granted, is over | 4b |
+//! | no process of the node was ever recorded, so none was granted a lease | at once | |
+//! | proof that the process has exited | at once | 4c |
+//! | the process confirmed that it stopped writing under this epoch | at once | 4a |
+//! | an earlier term recorded the process as fenced under this epoch | at once | 4d |
+//! | the storage rejects the process once another node opens the region | at once | 4e |
+//! | none | once this term's last lease on the region and all leases of earlier terms have expired | 4b |
 
 mod explain;
 mod plan;
 
 use std::time::Duration;
 
-pub use plan::{Gone, Held, Plan, Situation, Stay, Takeover, Unserved, Why, plan};
+pub use plan::{
+    AssignedRegion, BlockReason, BlockedFailover, LostNode, Plan, Reassignment, Situation, Unserved, plan,
+};
 
 use crate::guard::{Rule, carried, holds};
 use crate::id::{Epoch, Incarnation, RegionId};
 use crate::time::BootTime;
 
-/// A process that holds a region under an epoch.
+/// Identifies one process's ownership of a region under one epoch.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Tenure {
-    /// The process.
+    /// The process that holds the region.
     pub incarnation: Incarnation,
-    /// The region.
+    /// Id of the region that the process holds.
     pub region: RegionId,
-    /// The epoch.
+    /// Epoch under which the process holds the region.
     pub epoch: Epoch,
 }
 
-/// Proof that a process has ended, as the shell has verified it.
+/// Proof that a datanode process has exited, already verified by the caller.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Certificate {
-    /// The process that ended.
+pub struct ExitProof {
+    /// The process that exited.
     pub ended: Incarnation,
-    /// How that is known.
+    /// How the exit was established.
     pub proof: Proof,
 }
 
-/// How the end of a process is known.
+/// The way in which the exit of a process was established.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Proof {
-    /// Its supervisor reaped it.
+    /// The supervisor of the process reaped it.
     Reaped,
-    /// A newer process holds the lock on its data directory, on the same machine since the same boot.
+    /// A newer process holds the lock on the same data directory, on the same machine and in the same boot.
     LockTaken {
-        /// The process that has the lock now.
+        /// The process that now holds the directory lock.
         by: Incarnation,
     },
 }
 
-/// What is known about the right to write to one region.
+/// The facts that determine whether a process may still write to a region.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Evidence {
-    /// When this term last granted the region to the process; `None`: never.
+    /// Time at which this term last granted the process a lease on the region, or `None` if it never did.
     pub last_grant: Option<BootTime>,
-    /// How long a grant of this term may last: [`crate::timing::Timing::grant_wait`].
+    /// Maximum time for which a lease granted in this term stays valid:
+    /// [`crate::timing::Timing::grant_wait`].
     pub grant_wait: Duration,
-    /// When all that earlier terms granted is over: [`crate::older_leases`].
+    /// Time by which all leases of earlier terms have expired, computed by [`crate::older_leases`].
     pub old_leases_expired_at: BootTime,
-    /// Proof of a process's end.
-    pub certificate: Option<Certificate>,
-    /// What a process confirmed to have stopped writing to, its writes under way ended.
+    /// Proof that a process of the node has exited, if there is any.
+    pub certificate: Option<ExitProof>,
+    /// The tenure for which a process confirmed that it stopped writing and has no writes in flight.
     pub stopped: Option<Tenure>,
-    /// What an earlier term recorded as cut off, in a fenced write. It is never granted again.
+    /// The tenure that an earlier term recorded as revoked, in a fenced write. That tenure is never granted a
+    /// lease again.
     pub fenced: Option<Tenure>,
-    /// The storage refuses every write of an older epoch once a newer one has opened the region, and whoever opens it does so.
+    /// Whether the storage rejects all writes of older epochs as soon as a new owner opens the region.
     pub storage_refuses: bool,
 }
 
-/// Whether a region may be taken.
+/// The decision whether a region may be taken from its current holder.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Release {
-    /// It may.
+    /// The region may be reassigned now.
     Allowed {
-        /// What allows it.
+        /// The reason that reassignment is safe.
         by: ReleaseReason,
     },
-    /// It may not before this instant, or without proof.
+    /// The region must stay until a lease has expired, or until there is proof that its holder cannot write.
     NotBefore {
-        /// The instant.
+        /// Earliest time at which the region may be reassigned without further proof.
         at: BootTime,
-        /// What is waited for.
+        /// The lease that must expire first.
         why: Wait,
     },
 }
 
-/// What allows a region to be taken.
+/// The reason that a region may safely be taken from its holder.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ReleaseReason {
-    /// No process of the node was ever granted anything.
+    /// No process of the node was ever granted a lease.
     NeverGranted,
-    /// The process has ended.
+    /// The process that held the region has exited.
     Ended(Proof),
-    /// The process confirmed that it stopped.
+    /// The process confirmed that it stopped writing to the region.
     Stopped,
-    /// An earlier term had cut it off.
+    /// An earlier term recorded the holder as fenced.
     Fenced,
-    /// Its storage refuses older writers.
+    /// The region's storage rejects writers with an older epoch.
     StorageRefuses,
-    /// All that was granted has run out.
+    /// All leases on the region have expired.
     RanOut,
 }
 
-/// What is waited for before a region may be taken.
+/// The lease that must expire before a region may be reassigned.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Wait {
-    /// The last grant of this term.
+    /// The last lease granted in the current term.
     OwnGrant,
-    /// What earlier terms may have granted.
+    /// Any lease that an earlier term may have granted.
     EarlierTerms,
 }
 
-/// Rule 4: whether the region of `epoch` may be taken from `holder`, the recorded process of its node. See the table above.
+/// Decides whether `region`, held under `epoch`, may be taken from `holder`, the recorded process of its
+/// node.
+///
+/// The region is released at once if `evidence` shows that the holder cannot write. Otherwise it is released
+/// when all its leases have expired.
 pub fn release(
     holder: Option<Incarnation>,
     region: RegionId,
@@ -131,7 +140,7 @@ pub fn release(
     if let Some(proof) = proof_of_end(incarnation, evidence.certificate) {
         return Release::Allowed { by: ReleaseReason::Ended(proof) };
     }
-    if evidence.stopped.is_some_and(|stopped| is_word_for(stopped, tenure)) {
+    if evidence.stopped.is_some_and(|stopped| confirms_tenure(stopped, tenure)) {
         return Release::Allowed { by: ReleaseReason::Stopped };
     }
     if evidence.fenced == Some(tenure) {
@@ -152,9 +161,10 @@ pub fn release(
     Release::NotBefore { at, why }
 }
 
-/// What the certificate proves of this process. One of another process proves nothing, nor does a lock that it has itself.
-fn proof_of_end(incarnation: Incarnation, certificate: Option<Certificate>) -> Option<Proof> {
-    let Certificate { ended, proof } = certificate?;
+/// Returns the proof if `certificate` shows that `incarnation` has exited. A proof about another process does
+/// not count, nor does a lock held by `incarnation` itself.
+fn proof_of_end(incarnation: Incarnation, certificate: Option<ExitProof>) -> Option<Proof> {
+    let ExitProof { ended, proof } = certificate?;
     let proves = match proof {
         Proof::Reaped => true,
         Proof::LockTaken { by } => by != incarnation,
@@ -162,13 +172,26 @@ fn proof_of_end(incarnation: Incarnation, certificate: Option<Certificate>) -> O
     (proves && holds(Rule::CertificateOfTheHolder, ended == incarnation)).then_some(proof)
 }
 
-/// Whether what a process confirmed to have stopped is what is asked about.
-fn is_word_for(stopped: Tenure, asked: Tenure) -> bool {
+/// Returns whether a stop confirmation names the process, region and epoch in question.
+fn confirms_tenure(stopped: Tenure, asked: Tenure) -> bool {
     stopped.region == asked.region
         && holds(Rule::StoppedUnderThisEpoch, stopped.epoch == asked.epoch)
         && stopped.incarnation == asked.incarnation
 }
 
+// Names in released versions.
+#[doc(hidden)]
+pub use AssignedRegion as Held;
+#[doc(hidden)]
+pub use BlockReason as Why;
+#[doc(hidden)]
+pub use BlockedFailover as Stay;
+#[doc(hidden)]
+pub use ExitProof as Certificate;
+#[doc(hidden)]
+pub use LostNode as Gone;
+#[doc(hidden)]
+pub use Reassignment as Takeover;
+
 #[cfg(test)]
-#[path = "failover_tests.rs"]
 mod tests;

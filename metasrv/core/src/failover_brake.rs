@@ -1,18 +1,18 @@
-//! When automatic failovers stop, and why.
+//! The failover brake, a circuit breaker that pauses automatic failovers.
 //!
-//! A leader that takes too many nodes for dead is more likely to be sick itself than right, and moving everything at once
-//! is worse than waiting. So the brake asks first: are too many nodes silent at once, did our own loop stall lately, did an
-//! operator say stop? It lets go by itself once few nodes were silent for a while, or by command. It decides about
-//! availability only; when a region *may* be taken is [`crate::failover`]'s to say.
+//! If many nodes appear dead at once, the leader or its network is the more likely fault, and moving all
+//! their regions is worse than waiting. The brake engages when too many nodes are silent, after a stall of
+//! the control loop, or on an operator's command. It releases after few nodes have been silent for a while,
+//! or on command. The brake affects only availability: [`crate::failover`] decides when a failover is safe.
 //!
-//! | condition, the first that holds | verdict |
+//! | first matching condition | decision |
 //! | --- | --- |
-//! | an operator's pause has not ended | hold: [`PauseReason::Operator`] |
-//! | an operator's resumption has not ended | proceed, in spite of what follows |
-//! | more nodes silent at once than the share allows | hold: [`PauseReason::TooManySilent`] |
-//! | it was so, and few are silent, but not for long enough yet | hold: [`PauseReason::CalmingDown`] |
-//! | our own loop stalled lately | proceed with nodes whose death was proved, and hold the others: [`PauseReason::Stalled`] |
-//! | else | proceed, with as many as are not under way |
+//! | an operator's pause is in effect | pause: [`PauseReason::Operator`] |
+//! | an operator's resume is in effect | proceed, ignoring the rows below |
+//! | the share of silent nodes exceeds the limit | pause: [`PauseReason::TooManySilent`] |
+//! | that share has dropped again, but only recently | pause: [`PauseReason::CalmingDown`] |
+//! | the control loop stalled recently | proceed only for nodes proved dead: [`PauseReason::Stalled`] |
+//! | otherwise | proceed, up to the concurrency limit |
 
 use std::fmt;
 use std::time::Duration;
@@ -21,54 +21,61 @@ use crate::detector::{Health, Stall};
 use crate::incarnation::Holds;
 use crate::time::BootTime;
 
-/// What the brake is set to.
+/// Thresholds of the failover brake.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Limits {
-    /// More silent nodes than this share of all (in percent) stop failovers. One silent node never does; with 100, nothing
-    /// does.
+    /// Failovers pause when more than this percentage of nodes is silent. A single silent node never pauses
+    /// them, and 100 disables the check.
     pub stop_percent: u32,
-    /// They go on once no more nodes than this share are silent (or one), for as long as `calm`. At most `stop_percent`.
+    /// Failovers resume once at most this percentage of nodes (or a single node) has been silent for `calm`.
+    /// Capped at `stop_percent`.
     pub resume_percent: u32,
-    /// For how long few nodes must have been silent.
+    /// Time for which the silent share must stay within `resume_percent` before failovers resume.
     pub calm: Duration,
-    /// A stall of our own loop of this length or more stops failovers.
+    /// Minimum length of a control loop stall that pauses failovers.
     pub stall: Duration,
-    /// For how long it does, from its end on: every node had the time to be heard again.
+    /// Time for which failovers stay paused after a stall ends, so that every node can send a heartbeat
+    /// again.
     pub stall_hold: Duration,
-    /// The most regions that are being failed over at once.
+    /// Maximum number of regions that are failed over concurrently.
     pub at_once: usize,
 }
 
 impl Default for Limits {
     fn default() -> Limits {
         Limits {
-            // Two of six (a host, a rack) are still failed over; two of five, or half of any cluster, are not.
+            // Two silent nodes of six (a host or a rack) are still failed over. Two of five, or half of a
+            // larger cluster, are not.
             stop_percent: 35,
             resume_percent: 25,
-            // Two leases: who came back and left again was counted both times. It keeps the regions of nodes that a bad network
-            // lets through now and then from going elsewhere in a moment in which few are silent.
+            // Two leases, so that a node that returns and drops out again is counted both times. On a flaky
+            // network, this prevents failovers in a brief moment when few nodes are silent.
             calm: Duration::from_secs(10),
             stall: Duration::from_millis(500),
-            // A lease: what nodes said during the stall is still to be read, and who gave this leader up is on its way back.
+            // One lease: heartbeats sent during the stall must still be read, and nodes that disconnected
+            // need time to reconnect.
             stall_hold: Duration::from_secs(5),
-            // A node of usual size at once. Four fenced transactions of etcd's 128 operations: some milliseconds.
+            // Enough for all regions of a typical node. That is four etcd transactions of 128 operations,
+            // which take a few milliseconds.
             at_once: 512,
         }
     }
 }
 
-/// The datanodes, counted by their health.
+/// Counts of all datanodes and of the silent ones, as input to the failover brake.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct FleetHealth {
-    /// All that count.
+    /// Number of datanodes, excluding silent ones without regions.
     pub nodes: usize,
-    /// Those of them that are suspect or lost.
+    /// Number of counted datanodes that are suspect or lost.
     pub silent: usize,
 }
 
 impl FleetHealth {
-    /// Counts one node. A silent one that holds nothing does not count, from the first moment on: nothing of it would move, so to
-    /// hold back because of it protects nothing. Whoever is emptied before its restart is such a node.
+    /// Adds one node to the counts.
+    ///
+    /// A silent node without regions, such as one drained for a restart, is skipped. It has nothing to fail
+    /// over, so pausing because of it would protect nothing.
     pub fn count(&mut self, health: &Health, holds: Holds) {
         let silent = match (health, holds) {
             (Health::Alive, _) => 0,
@@ -79,27 +86,28 @@ impl FleetHealth {
         self.silent = self.silent.saturating_add(silent);
     }
 
-    /// How many silent nodes are no more than this share; one is allowed in any cluster.
+    /// Returns `percent` of the node count, rounded down, but at least one.
     fn allowed(&self, percent: u32) -> usize {
         let percent = usize::try_from(percent).unwrap_or(usize::MAX);
         (self.nodes.saturating_mul(percent) / 100).max(1)
     }
 }
 
-/// See the module.
+/// A circuit breaker that pauses automatic failovers when too many nodes are silent, after a leader stall, or
+/// on an operator's command.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct FailoverBrake {
     limits: Limits,
     engaged: Option<Engaged>,
     stalled: Option<Stalled>,
-    order: Option<Order>,
+    operator_override: Option<OperatorOverride>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct Engaged {
     since: BootTime,
     health: FleetHealth,
-    /// Since when few enough are silent again.
+    /// Time since which the number of silent nodes has stayed within the resume threshold.
     calm_since: Option<BootTime>,
 }
 
@@ -109,77 +117,78 @@ struct Stalled {
     until: BootTime,
 }
 
-/// An operator's last word; without effect once its time is over.
+/// An operator's latest pause or resume command. The command has no effect after `until`.
 #[derive(Clone, PartialEq, Eq, Debug)]
-enum Order {
+enum OperatorOverride {
     Pause { until: BootTime, reason: String },
     Resume { until: BootTime },
 }
 
-/// Whether automatic failovers go on.
+/// The failover brake's decision whether automatic failovers may start.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Verdict {
-    /// They do.
+pub enum BrakeDecision {
+    /// Automatic failovers may start.
     Proceed {
-        /// So many regions more may be begun with.
+        /// Maximum number of additional region failovers that may start.
         at_most: usize,
     },
-    /// Only for nodes whose supervisor reaped them: we would have missed a heartbeat, not that.
+    /// Failovers may start only for nodes reaped by their supervisor and for regions a node cannot serve. A
+    /// leader stall can hide heartbeats, but does not affect that evidence.
     ReapedOnly {
-        /// So many regions more may be begun with.
+        /// Maximum number of additional region failovers that may start.
         at_most: usize,
-        /// Why no others.
+        /// The reason all other failovers are paused.
         why: PauseReason,
     },
-    /// They do not.
+    /// No automatic failover may start.
     Paused {
-        /// Why not.
+        /// The reason failovers are paused.
         why: PauseReason,
     },
 }
 
-/// Why automatic failovers do not go on.
+/// The reason automatic failovers are paused.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum PauseReason {
-    /// An operator said so.
+    /// An operator paused failovers.
     Operator {
-        /// When this ends by itself.
+        /// Time at which the pause expires.
         until: BootTime,
-        /// In the operator's words.
+        /// The explanation that the operator gave for the pause.
         reason: String,
     },
-    /// Our own loop was late: what was not heard meanwhile says nothing.
+    /// The leader's control loop stalled, so missing heartbeats are not evidence of a failure.
     Stalled {
-        /// By how much it was late.
+        /// Length of the control loop's stall.
         late: Duration,
-        /// When this ends by itself.
+        /// Time at which the pause expires.
         until: BootTime,
     },
-    /// More nodes are silent at once than it is likely that died at once.
+    /// More nodes are silent than could plausibly have failed at once.
     TooManySilent {
-        /// As counted last.
+        /// Latest counts of all and of silent datanodes.
         health: FleetHealth,
-        /// So many may be silent for failovers to go on again.
+        /// Maximum number of silent nodes at which failovers can resume.
         allowed: usize,
-        /// Since when failovers stand still.
+        /// Time at which the brake engaged.
         since: BootTime,
     },
-    /// Few nodes are silent again, but not for long enough yet.
+    /// The number of silent nodes has dropped below the threshold, but too recently for failovers to resume.
     CalmingDown {
-        /// As counted last.
+        /// Latest counts of all and of silent datanodes.
         health: FleetHealth,
-        /// When failovers go on if it stays so.
+        /// Time at which failovers resume, unless more nodes fall silent.
         until: BootTime,
     },
 }
 
 impl FailoverBrake {
-    /// A brake that is released.
+    /// Creates a brake that is not engaged.
     pub fn new(limits: Limits) -> FailoverBrake {
-        FailoverBrake { limits, engaged: None, stalled: None, order: None }
+        FailoverBrake { limits, engaged: None, stalled: None, operator_override: None }
     }
 
-    /// Takes a new count of the nodes, one with each turn of the loop.
+    /// Updates the brake with the latest node counts. Call this on every tick of the control loop.
     pub fn observe(&mut self, health: FleetHealth, now: BootTime) {
         if health.silent > health.allowed(self.limits.stop_percent) {
             let since = self.engaged.map_or(now, |engaged| engaged.since);
@@ -188,7 +197,7 @@ impl FailoverBrake {
         }
         let Some(mut engaged) = self.engaged else { return };
         engaged.health = health;
-        engaged.calm_since = if health.silent <= self.resumes_at(health) {
+        engaged.calm_since = if health.silent <= self.resume_threshold(health) {
             Some(engaged.calm_since.unwrap_or(now))
         } else {
             None
@@ -197,7 +206,7 @@ impl FailoverBrake {
         self.engaged = (!calm).then_some(engaged);
     }
 
-    /// The loop turned late.
+    /// Records a stall of the control loop. Stalls shorter than [`Limits::stall`] are ignored.
     pub fn stalled(&mut self, stall: Stall) {
         if stall.late < self.limits.stall {
             return;
@@ -205,38 +214,39 @@ impl FailoverBrake {
         self.stalled = Some(Stalled { late: stall.late, until: stall.ended_at + self.limits.stall_hold });
     }
 
-    /// An operator stops failovers until then. The last order counts.
+    /// Pauses failovers until `until` on an operator's command, replacing any earlier command.
     pub fn pause(&mut self, until: BootTime, reason: String) {
-        self.order = Some(Order::Pause { until, reason });
+        self.operator_override = Some(OperatorOverride::Pause { until, reason });
     }
 
-    /// An operator ends a pause, and lets failovers go on until then whatever the brake sees by itself. With an instant
-    /// that has passed, only the pause ends.
+    /// Ends an operator's pause, and allows failovers until `until` even if the brake is engaged. If `until`
+    /// has passed, this only ends the pause.
     pub fn resume(&mut self, until: BootTime) {
-        self.order = Some(Order::Resume { until });
+        self.operator_override = Some(OperatorOverride::Resume { until });
     }
 
-    /// Whether failovers go on now, with `in_flight` regions being failed over.
-    pub fn verdict(&self, in_flight: usize, now: BootTime) -> Verdict {
+    /// Returns whether failovers may start at `now`, given that `in_flight` regions are already being failed
+    /// over.
+    pub fn verdict(&self, in_flight: usize, now: BootTime) -> BrakeDecision {
         let at_most = self.limits.at_once.saturating_sub(in_flight);
-        match self.hold(now) {
-            Some(why @ PauseReason::Stalled { .. }) => Verdict::ReapedOnly { at_most, why },
-            Some(why) => Verdict::Paused { why },
-            None => Verdict::Proceed { at_most },
+        match self.pause_reason(now) {
+            Some(why @ PauseReason::Stalled { .. }) => BrakeDecision::ReapedOnly { at_most, why },
+            Some(why) => BrakeDecision::Paused { why },
+            None => BrakeDecision::Proceed { at_most },
         }
     }
 
-    fn hold(&self, now: BootTime) -> Option<PauseReason> {
-        match &self.order {
-            Some(Order::Pause { until, reason }) if now < *until => {
+    fn pause_reason(&self, now: BootTime) -> Option<PauseReason> {
+        match &self.operator_override {
+            Some(OperatorOverride::Pause { until, reason }) if now < *until => {
                 return Some(PauseReason::Operator { until: *until, reason: reason.clone() });
             }
-            Some(Order::Resume { until }) if now < *until => return None,
+            Some(OperatorOverride::Resume { until }) if now < *until => return None,
             _ => {}
         }
         if let Some(Engaged { since, health, calm_since }) = self.engaged {
             return Some(match calm_since {
-                None => PauseReason::TooManySilent { health, allowed: self.resumes_at(health), since },
+                None => PauseReason::TooManySilent { health, allowed: self.resume_threshold(health), since },
                 Some(calm_since) => PauseReason::CalmingDown { health, until: calm_since + self.limits.calm },
             });
         }
@@ -244,24 +254,24 @@ impl FailoverBrake {
         Some(PauseReason::Stalled { late, until })
     }
 
-    fn resumes_at(&self, health: FleetHealth) -> usize {
+    fn resume_threshold(&self, health: FleetHealth) -> usize {
         health.allowed(self.limits.resume_percent.min(self.limits.stop_percent))
     }
 }
 
 impl PauseReason {
-    /// The reason as a sentence, at this instant.
+    /// Formats the reason as a sentence, with times relative to `now`.
     pub fn describe(&self, now: BootTime) -> impl fmt::Display + '_ {
-        Described { hold: self, now }
+        PauseReasonDisplay { hold: self, now }
     }
 }
 
-struct Described<'a> {
+struct PauseReasonDisplay<'a> {
     hold: &'a PauseReason,
     now: BootTime,
 }
 
-impl fmt::Display for Described<'_> {
+impl fmt::Display for PauseReasonDisplay<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let left = |until: BootTime| until.since(self.now).as_secs_f64();
         match self.hold {
@@ -295,6 +305,9 @@ impl fmt::Display for Described<'_> {
     }
 }
 
+// Names in released versions.
+#[doc(hidden)]
+pub use BrakeDecision as Verdict;
+
 #[cfg(test)]
-#[path = "failover_brake_tests.rs"]
 mod tests;

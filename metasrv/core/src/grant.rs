@@ -1,35 +1,39 @@
-//! Which of a node's regions a heartbeat renews, opens, or closes.
+//! Decides which of a node's regions a heartbeat renews, opens or closes.
 //!
-//! The routes say what the node should hold, the heartbeat says what it does hold; one walk over both decides.
+//! The routes define which regions the node should hold, and the heartbeat reports which it does hold. One
+//! merge pass compares the two.
 
 use crate::id::{Epoch, RegionId};
 use crate::region_map::RegionMap;
 
-/// A region as a node reports it.
+/// A region and its epoch, as reported in a heartbeat.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Reported {
-    /// The region.
+    /// Id of the reported region.
     pub region: RegionId,
-    /// The epoch it is held under; 0 from peers that do not know of epochs.
+    /// Epoch under which the node holds the region. Peers that do not support epochs report 0.
     pub epoch: Epoch,
 }
 
-/// What to do about each region, each list in the order of ids.
+/// The actions that follow from comparing a heartbeat with the routes. Each list is sorted by region id.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct Decision {
-    /// Held as the routes want it: renewed, under this epoch.
+    /// Regions held as routed, whose leases are renewed under the given epoch.
     pub renew: Vec<Reported>,
-    /// Routed to the node but not held, or held under an older epoch: to be opened under this epoch.
+    /// Regions to open under the given epoch. They are routed to the node, but not held or held under an
+    /// older epoch.
     pub open: Vec<Reported>,
-    /// Held, but no route gives it to the node.
+    /// Regions to close, because the node holds them without a route.
     pub close: Vec<RegionId>,
-    /// Held under a higher epoch than the route's: the store was set back. Not renewed before the route's epoch
-    /// is above the reported one.
+    /// Regions held under a higher epoch than their route has, which means that the store was rolled back.
+    /// The leader renews no lease for such a region until the route's epoch exceeds the reported one.
     pub ahead: Vec<Reported>,
 }
 
-/// Compares what is reported (in any order; repeated regions count once, by their highest epoch) with the routes.
-/// `epoch_of` reads the route's epoch out of whatever the routes keep for a region.
+/// Compares the regions that a node reported with its routes, and returns the action for each region.
+///
+/// `reported` may be in any order. A duplicate region counts once, with its highest epoch. `epoch_of` returns
+/// the epoch of a route.
 pub fn decide<R>(
     routes: &RegionMap<R>,
     epoch_of: impl Fn(&R) -> Epoch,

@@ -1,35 +1,36 @@
-//! The rules of safety by name, each at the one place that decides by it: in this crate, and in the shells around it.
+//! Named safety rules for mutation testing. Each rule marks the one place that enforces it, in this crate or
+//! in a crate that uses it.
 //!
-//! A rule can be removed, one at a time, where this crate is compiled with the feature `mutations`. Then whatever is there to
-//! see the rule missed must see it: the model (`proof/`, which compiles these sources once more), the simulation (`sim/`,
-//! built with its feature of the same name), or tests. Without the feature, which is how every program is built, [`holds`]
-//! and [`carried`] hand back what they are given and cost nothing.
+//! With the `mutations` feature, rules can be disabled one at a time. The model checker (`proof/`, which
+//! recompiles these sources), the simulator (`sim/`, built with its own `mutations` feature) or a test must
+//! then detect a violation. Production builds lack the feature, so [`holds`] and [`carried`] return their
+//! argument at no cost.
 //!
-//! A name stands for a guard, not for a sentence: where two guards forbid the same thing, neither can be missed
-//! alone, and neither is named here ([proof/README.md](../../../proof/README.md) lists them).
+//! A rule names a single check in the code. If two checks prevent the same fault, removing either alone is
+//! undetectable, so neither is named here. [proof/README.md](../../../proof/README.md) lists those checks.
 
 macro_rules! rules {
     ($($(#[$doc:meta])* $group:ident { $($name:ident = $says:literal,)* })*) => {
-        /// A rule that can be removed.
+        /// A safety rule that mutation testing can disable.
         #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
         pub enum Rule {
             $($(#[doc = $says] $name,)*)*
         }
 
         impl Rule {
-            /// All of them.
+            /// Every safety rule, in declaration order.
             pub const ALL: &'static [Rule] = &[$($(Rule::$name),*),*];
 
             $($(#[$doc])* pub const $group: &'static [Rule] = &[$(Rule::$name),*];)*
 
-            /// Its name.
+            /// Returns the name of the rule's enum variant.
             pub fn name(self) -> &'static str {
                 match self {
                     $($(Rule::$name => stringify!($name),)*)*
                 }
             }
 
-            /// What it says.
+            /// Returns a one-line description of the rule.
             pub fn says(self) -> &'static str {
                 match self {
                     $($(Rule::$name => $says,)*)*
@@ -40,7 +41,7 @@ macro_rules! rules {
 }
 
 rules! {
-    /// What the model sees missed.
+    /// Rules whose removal the model checker detects.
     MODEL {
         LeadershipIsShort = "leadership lasts for TTL·(1−ρ)/(1+ρ), not for the TTL",
         LeaseIsShort = "a datanode uses L·(1−ρ) of a lease",
@@ -72,7 +73,7 @@ rules! {
         LaneOnlyWhenSteady = "a datagram renews nothing while any region is an exception",
         LaneGrantIsAccounted = "what a datagram renews is waited for like any grant",
     }
-    /// What the simulation sees missed.
+    /// Rules whose removal the simulator detects.
     SIMULATION {
         WritesAreFenced = "whatever a leader writes compares its election key",
         WritesCompareRevisions = "whatever a leader writes compares the revisions of what it changes",
@@ -85,7 +86,7 @@ rules! {
         StopIsForGood = "a process that was told to stop writing under an epoch refuses it for good",
         LaneAnswerIsSigned = "a datanode takes no datagram with a wrong checksum",
     }
-    /// What tests see missed.
+    /// Rules whose removal ordinary tests detect.
     TESTS {
         LeaseFromSending = "a datanode counts a lease from the sending of what it answers",
         SilenceOfThisTerm = "the silence of a node counts from the begin of the term",
@@ -108,6 +109,11 @@ rules! {
         BucketFlushesBeforeClone = "on a bucket, a database is flushed before its keys are handed off or cloned",
         BucketKeepsHandOff = "on a bucket, a compaction keeps handed-off keys until their taker has had a lease",
         BucketVerifiesConflict = "on a bucket, a create fails as a conflict only if the object exists",
+        UpgradeAfterCommit = "the target of a migration is upgraded only after the route is committed",
+        ReplyNamesProcess = "a migration accepts a reply only from the process that it addressed",
+        ReplyNamesEpoch = "a migration accepts a reply only for its own epoch",
+        CatchUpTimesOut = "a migration is rolled back if its target does not catch up in time",
+        StopCoversOlderEpochs = "a datanode that stops writing under an epoch also stops under all older ones",
     }
     /// Rules that the interruption test (`sim/src/interruptions`) checks on a real storage.
     INTERRUPTIONS {
@@ -122,27 +128,29 @@ rules! {
     }
 }
 
-/// Whether the code that implements a rule runs. Always true without the feature `mutations`.
+/// Returns whether the code that implements a rule should run. Always true without the `mutations` feature.
 #[inline(always)]
 pub fn enabled(rule: Rule) -> bool {
     carried(rule, true, || false)
 }
 
-/// Whether a condition holds that a rule demands.
+/// Marks a condition that a safety rule requires, and returns the condition unchanged.
 #[cfg(not(feature = "mutations"))]
 #[inline(always)]
 pub const fn holds(_rule: Rule, holds: bool) -> bool {
     holds
 }
 
-/// A value that a rule makes what it is. `_without` would be the value if there were no such rule.
+/// Marks a value that a safety rule determines, and returns the value unchanged. `_without` computes the
+/// value that mutation testing uses when the rule is disabled.
 #[cfg(not(feature = "mutations"))]
 #[inline(always)]
 pub fn carried<T>(_rule: Rule, value: T, _without: impl FnOnce() -> T) -> T {
     value
 }
 
-/// The share ρ in percent by which clocks may run fast or slow, made larger in the proof, where time goes in ticks.
+/// Returns the clock drift bound ρ, in percent, unchanged. The model checker overrides it with a larger
+/// value, because its time advances in coarse ticks.
 #[cfg(not(feature = "mutations"))]
 #[inline(always)]
 pub const fn drift_percent(percent: u32) -> u32 {
@@ -152,7 +160,8 @@ pub const fn drift_percent(percent: u32) -> u32 {
 #[cfg(feature = "mutations")]
 pub use removed::{carried, drift_percent, exercised, holds, remove, set_drift_percent};
 
-/// Rules are removed for the whole program: one by [`remove`], or those that the variable `METASRV_WITHOUT` lists, separated by commas.
+/// Disables rules for the whole process: the one passed to [`remove`], or else those in the comma-separated
+/// `METASRV_WITHOUT` environment variable.
 #[cfg(feature = "mutations")]
 mod removed {
     use std::sync::LazyLock;
@@ -160,10 +169,10 @@ mod removed {
 
     use super::Rule;
 
-    /// No rule has this number.
+    /// Marker for "no rule is disabled". No rule has this discriminant.
     const NONE: u32 = u32::MAX;
 
-    /// [`remove`] was not called, so the environment decides.
+    /// Marker for "[`remove`] was never called", in which case `METASRV_WITHOUT` selects the disabled rules.
     const UNKNOWN: u32 = u32::MAX - 1;
 
     static NAMED: LazyLock<Vec<Rule>> = LazyLock::new(|| {
@@ -174,7 +183,7 @@ mod removed {
     static DRIFT_PERCENT: AtomicU32 = AtomicU32::new(0);
     static EXERCISED: [AtomicBool; Rule::ALL.len()] = [const { AtomicBool::new(false) }; Rule::ALL.len()];
 
-    /// From now on the program runs without this rule, or with all; and it is not known of any whether it decided something.
+    /// Disables `rule`, or enables all rules if it is `None`. Also clears the record of exercised rules.
     pub fn remove(rule: Option<Rule>) {
         REMOVED.store(rule.map_or(NONE, |rule| rule as u32), Ordering::SeqCst);
         for exercised in &EXERCISED {
@@ -182,18 +191,18 @@ mod removed {
         }
     }
 
-    /// The rules that decided something since: what they demand did not hold, or the value is another one by them.
+    /// Returns the rules that rejected a condition or changed a value since the last call of [`remove`].
     pub fn exercised() -> Vec<Rule> {
         let decided = |rule: &Rule| EXERCISED.get(*rule as usize).is_some_and(|it| it.load(Ordering::SeqCst));
         Rule::ALL.iter().copied().filter(decided).collect()
     }
 
-    /// From now on clocks may be wrong by this share.
+    /// Overrides the clock drift bound, in percent, for the whole process.
     pub fn set_drift_percent(percent: u32) {
         DRIFT_PERCENT.store(percent, Ordering::SeqCst);
     }
 
-    /// See the other one.
+    /// Returns the clock drift bound set by [`set_drift_percent`], or `percent` if none is set.
     pub fn drift_percent(percent: u32) -> u32 {
         match DRIFT_PERCENT.load(Ordering::Relaxed) {
             0 => percent,
@@ -201,21 +210,21 @@ mod removed {
         }
     }
 
-    /// See the other one.
+    /// Returns the condition that `rule` requires, or `true` if the rule is disabled.
     pub fn holds(rule: Rule, holds: bool) -> bool {
         if !holds {
-            note(rule);
+            mark_exercised(rule);
         }
         holds || is_removed(rule)
     }
 
-    /// See the other one.
+    /// Returns `value`, or the result of `without` if `rule` is disabled.
     pub fn carried<T: PartialEq>(rule: Rule, value: T, without: impl FnOnce() -> T) -> T {
         let without = without();
         if value == without {
             return value;
         }
-        note(rule);
+        mark_exercised(rule);
         if is_removed(rule) { without } else { value }
     }
 
@@ -226,7 +235,7 @@ mod removed {
         }
     }
 
-    fn note(rule: Rule) {
+    fn mark_exercised(rule: Rule) {
         if let Some(exercised) = EXERCISED.get(rule as usize)
             && !exercised.load(Ordering::Relaxed)
         {

@@ -1,110 +1,129 @@
-//! A hand-over: a leader that resigns begins the term of whoever is next, in the transaction that ends its own. A standby
-//! that deposes a leader does the same for whoever is next.
+//! Leadership hand-over: a resigning leader starts its successor's term in the transaction that ends its own.
+//! A standby that deposes a leader does the same.
 //!
-//! The other way, a successor begins its term itself after it has won: a second transaction after the resignation, and
-//! nobody leads for as long as both take. Here is who may be given a term so, and what the one who was given it makes of
-//! it; `metasrv/src/leader/resign.rs` is the transaction.
+//! Otherwise the successor must start its term in a second transaction, and the cluster has no leader during
+//! both. This module decides which candidate may be given a term, and whether that candidate may use it. The
+//! server runs the transaction.
 //!
-//! Why this is safe:
+//! # Why a hand-over is safe
 //!
-//! - **The queue decides, and nobody else.** Create revisions only grow. So whoever is second behind the oldest key at one
-//!   revision is the oldest from the moment at which that key goes, as long as its own key lives. The transaction compares
-//!   the create revisions of both keys: it gives the term to the very key that etcd's campaign makes the winner with it.
-//! - **A term gives no right.** Who leads is whose deadline holds, and that counts from the successor's own keep-alives and
-//!   from its own read-back of its key, sent after it has heard of the win, as for any other win. Only the raising of the
-//!   term is left out, because it is done.
-//! - **A term is led once.** The transaction writes the term into that one key, and one attempt of one process stands behind
-//!   a key: a new attempt has a new key. Nobody can begin this term again, because its record is there and it has no spare.
-//! - **The waits stay what they were.** The record of the new term says by which numbers the successor grants, as it has
-//!   published them itself; it leads by it only where they are still its own. The predecessor is recorded as resigned in the
-//!   same transaction, after it has stopped granting; the successor's read-back comes later, and its waits count from there.
-//! - **A deposition** takes the key away instead of the lease, which is revoked afterwards. To the one who is deposed both are the
-//!   same: its fence is gone. It is not recorded as resigned, so its successor waits for all that it may still grant within its
-//!   own deadline, as after a revocation. Of two standbys the store takes one.
-//! - **Nobody is waited for.** A successor that does not come to know of it (it has died, its lease ends, it is of a version
-//!   that looks at nothing but the queue) has a term that nobody led, which counts as one whose end is unknown: the next in
-//!   the queue, or that version, begins a higher one, and waits longer for it.
-//! - **An unknown outcome** is the predecessor's resignation of unknown outcome: it grants nothing more in either case, and
-//!   its key is revoked. Where the transaction was done, the successor reads the term in its key; where it was not, it cannot
-//!   be done any more once the key is gone, and the successor begins its term itself.
+//! - **Only the election queue picks the successor.** Create revisions only grow, so the second-oldest key
+//!   becomes the oldest when the leader's key is deleted, provided that it still exists. The transaction
+//!   compares the create revisions of both keys. The term therefore goes to the key that wins etcd's
+//!   campaign.
+//! - **A term alone confers no authority.** A replica leads only until its deadline. As after any win, that
+//!   deadline counts from the successor's own keep-alives and from a read of its key sent after it learned of
+//!   the win. Only raising the term is skipped.
+//! - **Each term has at most one leader.** The transaction writes the term into one election key, which
+//!   belongs to one attempt of one process. A new attempt uses a new key. The term cannot be started again,
+//!   because its record exists and it has no spare.
+//! - **Lease waits are unchanged.** The new term's record holds the lease timings that the successor
+//!   published, and the successor uses the term only if those timings still match its own. The same
+//!   transaction records the predecessor as resigned, after it has stopped granting. The successor's waits
+//!   count from its later read of the key.
+//! - **Deposing a leader** deletes its key first and revokes its lease afterwards. Either step invalidates
+//!   the leader's fence. The leader is not recorded as resigned, so the successor waits for every lease it
+//!   could grant before its deadline, as after a revocation. If two standbys try at once, the store accepts
+//!   only one.
+//! - **The successor need not respond.** It may have died, lost its lease, or run a version that only watches
+//!   the queue. The unused term then counts as one whose end is unknown. The next winner starts a higher term
+//!   and waits longer.
+//! - **An unknown outcome** is handled like any resignation with an unknown outcome: the predecessor grants
+//!   nothing more, and its key is revoked. If the transaction committed, the successor finds the term in its
+//!   key. If not, it can no longer commit once the key is gone, and the successor starts its own term.
 
 use std::time::Duration;
 
 use crate::id::{Fence, Term};
 
-/// One key in the queue, as a leader reads it before it resigns.
+/// One key of the election queue, as read by a leader that is about to resign.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Standing {
-    /// Key and create revision.
+pub struct QueueEntry {
+    /// The candidate's election key and its create revision.
     pub fence: Fence,
-    /// What it says of its candidate; nothing where that cannot be read.
-    pub says: Option<Says>,
+    /// The candidate's published data, or `None` if it cannot be decoded.
+    pub says: Option<CandidateInfo>,
 }
 
-/// What a candidate says of itself in its key.
+/// The data that a candidate publishes in its election key.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Says {
-    /// It leads this term. 0: none.
+pub struct CandidateInfo {
+    /// The term that the candidate leads, or 0 if it leads none.
     pub term: Term,
-    /// TTL of its lease.
+    /// TTL of the candidate's election lease.
     pub election_ttl: Duration,
-    /// Length of the region leases that it would grant.
+    /// Length of the region leases that the candidate would grant as leader.
     pub region_lease: Duration,
-    /// It looks for a term that its predecessor has begun for it.
+    /// Whether the candidate can take over a term that its predecessor started for it.
     pub takes_begun_term: bool,
 }
 
-/// Why no term is begun for anybody: the resignation is one that leaves this to the successor.
+/// The reason a resigning leader cannot start a term for a successor. The next winner then starts its own
+/// term.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Nobody {
-    /// The leader's own key is not the oldest: it may lead no longer.
+pub enum NoSuccessorReason {
+    /// The leader's own key is not the oldest in the queue, so it may have lost leadership.
     NotFirst,
-    /// Nobody else stands in the queue.
+    /// No other candidate is in the election queue.
     Alone,
-    /// The next one's record cannot be read, or makes no sense.
+    /// The next candidate's data cannot be decoded or is invalid.
     Unreadable,
-    /// The next one is of a version that begins its terms itself.
+    /// The next candidate runs an older version that always starts its own term.
     Older,
 }
 
-impl std::fmt::Display for Nobody {
+impl std::fmt::Display for NoSuccessorReason {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(match self {
-            Nobody::NotFirst => "the leader's own key is not the oldest",
-            Nobody::Alone => "nobody else stands in the queue",
-            Nobody::Unreadable => "what the next in the queue says of itself makes no sense",
-            Nobody::Older => "the next in the queue is of a version that begins its terms itself",
+            NoSuccessorReason::NotFirst => "the leader's own key is not the oldest",
+            NoSuccessorReason::Alone => "nobody else stands in the queue",
+            NoSuccessorReason::Unreadable => "what the next in the queue says of itself makes no sense",
+            NoSuccessorReason::Older => "the next in the queue is of a version that begins its terms itself",
         })
     }
 }
 
-/// Whose term begins with the end of the leader with this fence. The queue in any order.
+/// Returns the candidate whose term should start when the leader with fence `own` resigns. `queue` may be in
+/// any order.
 ///
 /// # Errors
-/// [`Nobody`].
-pub fn successor<'q>(own: &Fence, queue: &'q [Standing]) -> Result<(&'q Standing, Says), Nobody> {
-    let mut by_age: Vec<&Standing> = queue.iter().collect();
+/// Returns [`NoSuccessorReason`] if no candidate can be given a term.
+pub fn successor<'q>(
+    own: &Fence,
+    queue: &'q [QueueEntry],
+) -> Result<(&'q QueueEntry, CandidateInfo), NoSuccessorReason> {
+    let mut by_age: Vec<&QueueEntry> = queue.iter().collect();
     by_age.sort_by_key(|standing| standing.fence.create_revision);
     let mut by_age = by_age.into_iter();
     if by_age.next().is_none_or(|first| first.fence != *own) {
-        return Err(Nobody::NotFirst);
+        return Err(NoSuccessorReason::NotFirst);
     }
-    let next = by_age.next().ok_or(Nobody::Alone)?;
-    let says = next.says.ok_or(Nobody::Unreadable)?;
+    let next = by_age.next().ok_or(NoSuccessorReason::Alone)?;
+    let says = next.says.ok_or(NoSuccessorReason::Unreadable)?;
     if says.term > Term(0) || says.election_ttl.is_zero() || says.region_lease.is_zero() {
-        return Err(Nobody::Unreadable);
+        return Err(NoSuccessorReason::Unreadable);
     }
     if !says.takes_begun_term {
-        return Err(Nobody::Older);
+        return Err(NoSuccessorReason::Older);
     }
     Ok((next, says))
 }
 
-/// The term that a winner need not begin, because it has begun: the one in its own key, where that is the last one that may
-/// have been led, and where its record says what this winner grants by. Otherwise it begins one above the last.
+/// Returns the term that a predecessor started for an election winner, if the winner may use it.
+///
+/// The term in the winner's key must be the last term that may have had a leader, and its record must hold
+/// the winner's own lease timings. On `None`, the winner starts the term after `last`.
 pub fn begun(in_own_key: Term, last: Term, record_is_own: bool) -> Option<Term> {
     (in_own_key > Term(0) && in_own_key == last && record_is_own).then_some(in_own_key)
 }
+
+// Names in released versions.
+#[doc(hidden)]
+pub use CandidateInfo as Says;
+#[doc(hidden)]
+pub use NoSuccessorReason as Nobody;
+#[doc(hidden)]
+pub use QueueEntry as Standing;
 
 #[cfg(test)]
 mod tests {
@@ -116,20 +135,20 @@ mod tests {
         Fence { key: name.to_owned(), create_revision }
     }
 
-    fn says() -> Says {
-        Says { term: Term(0), election_ttl: SECOND, region_lease: SECOND, takes_begun_term: true }
+    fn says() -> CandidateInfo {
+        CandidateInfo { term: Term(0), election_ttl: SECOND, region_lease: SECOND, takes_begun_term: true }
     }
 
-    fn standing(name: &str, create_revision: i64) -> Standing {
-        Standing { fence: fence(name, create_revision), says: Some(says()) }
+    fn standing(name: &str, create_revision: i64) -> QueueEntry {
+        QueueEntry { fence: fence(name, create_revision), says: Some(says()) }
     }
 
-    fn leads(name: &str, create_revision: i64) -> Standing {
-        let says = Some(Says { term: Term(3), ..says() });
-        Standing { says, ..standing(name, create_revision) }
+    fn leads(name: &str, create_revision: i64) -> QueueEntry {
+        let says = Some(CandidateInfo { term: Term(3), ..says() });
+        QueueEntry { says, ..standing(name, create_revision) }
     }
 
-    /// Goal: nobody but whom etcd's campaign makes the winner is given a term. Method: queues in every order of their keys.
+    /// Checks that the term goes to the candidate that wins etcd's campaign, whatever the order of the input.
     #[test]
     fn the_oldest_key_after_the_leaders_own_is_given_the_term() {
         let [a, b, c] = [leads("a", 5), standing("b", 7), standing("c", 9)];
@@ -143,34 +162,48 @@ mod tests {
         }
     }
 
-    /// Goal: a leader whose own key is gone, was made anew, or is not the oldest gives nothing away. Method: such queues.
+    /// Checks that a leader hands over no term if its own key is missing, was recreated, or is not the
+    /// oldest.
     #[test]
     fn a_leader_that_is_not_first_gives_no_term_away() {
-        let not_first = Err(Nobody::NotFirst);
+        let not_first = Err(NoSuccessorReason::NotFirst);
         assert_eq!(successor(&fence("a", 5), &[]), not_first);
         assert_eq!(successor(&fence("a", 5), &[standing("b", 7)]), not_first);
         assert_eq!(successor(&fence("a", 5), &[leads("a", 6), standing("b", 7)]), not_first, "made anew");
         assert_eq!(successor(&fence("a", 5), &[standing("b", 4), leads("a", 5)]), not_first);
     }
 
-    /// Goal: who does not look for a term in its key, or cannot be understood, begins one itself. Method: a queue for each
-    /// reason; nobody further behind is given the term in its place.
+    /// Checks that no term is handed over if the next candidate is missing, invalid or too old a version. A
+    /// later candidate never gets the term instead.
     #[test]
     fn who_would_not_understand_it_is_given_no_term() {
-        let next = |says: Option<Says>| {
-            let queue = [leads("a", 5), Standing { says, ..standing("b", 7) }, standing("c", 9)];
+        let next = |says: Option<CandidateInfo>| {
+            let queue = [leads("a", 5), QueueEntry { says, ..standing("b", 7) }, standing("c", 9)];
             successor(&fence("a", 5), &queue).map(|(next, _)| next.fence.clone())
         };
-        assert_eq!(successor(&fence("a", 5), &[leads("a", 5)]), Err(Nobody::Alone));
-        assert_eq!(next(None), Err(Nobody::Unreadable));
-        assert_eq!(next(Some(Says { term: Term(4), ..says() })), Err(Nobody::Unreadable), "it leads already");
-        assert_eq!(next(Some(Says { election_ttl: Duration::ZERO, ..says() })), Err(Nobody::Unreadable));
-        assert_eq!(next(Some(Says { region_lease: Duration::ZERO, ..says() })), Err(Nobody::Unreadable));
-        assert_eq!(next(Some(Says { takes_begun_term: false, ..says() })), Err(Nobody::Older));
+        assert_eq!(successor(&fence("a", 5), &[leads("a", 5)]), Err(NoSuccessorReason::Alone));
+        assert_eq!(next(None), Err(NoSuccessorReason::Unreadable));
+        assert_eq!(
+            next(Some(CandidateInfo { term: Term(4), ..says() })),
+            Err(NoSuccessorReason::Unreadable),
+            "it leads already"
+        );
+        assert_eq!(
+            next(Some(CandidateInfo { election_ttl: Duration::ZERO, ..says() })),
+            Err(NoSuccessorReason::Unreadable)
+        );
+        assert_eq!(
+            next(Some(CandidateInfo { region_lease: Duration::ZERO, ..says() })),
+            Err(NoSuccessorReason::Unreadable)
+        );
+        assert_eq!(
+            next(Some(CandidateInfo { takes_begun_term: false, ..says() })),
+            Err(NoSuccessorReason::Older)
+        );
     }
 
-    /// Goal: a winner leads a term that it did not begin only where nobody can have led it or a later one, and where its
-    /// successors will wait by the right numbers. Method: each condition alone is missing.
+    /// Checks that a winner uses a handed-over term only if it is the latest term and its record holds the
+    /// winner's lease timings.
     #[test]
     fn a_term_that_was_begun_is_led_only_by_its_own_numbers_and_as_the_last() {
         assert_eq!(begun(Term(4), Term(4), true), Some(Term(4)));

@@ -1,4 +1,4 @@
-//! Identities. Each is a type of its own, so that a term is never passed where an epoch is meant.
+//! Identifier types. Each is a distinct type, so that, for example, a term cannot be passed as an epoch.
 
 use std::fmt;
 
@@ -29,7 +29,7 @@ macro_rules! number {
 }
 
 number!(
-    /// Namespace of node ids, as public peers send it. Usually 0.
+    /// Namespace of node ids, as sent by peers that use the public protocol. Usually 0.
     ClusterId
 );
 number!(
@@ -37,45 +37,47 @@ number!(
     NodeId
 );
 number!(
-    /// Id of a region. Never used again once its region was dropped.
+    /// Id of a region. The id of a dropped region is never reused.
     RegionId
 );
 number!(
-    /// A leader's number: raised in the first fenced transaction of every new leader. 0: none yet.
+    /// Leadership term, raised in the first fenced transaction of each new leader. 0 means that there has
+    /// been no leader.
     Term
 );
 number!(
-    /// A region's fencing number: raised in each transaction that changes who may write to it. 0: none.
+    /// A region's fencing token, raised by each transaction that changes which process may write to the
+    /// region. 0 means no epoch.
     Epoch
 );
 
 impl Term {
-    /// The term after this one.
+    /// Returns the next term, saturating at `u64::MAX`.
     pub fn next(self) -> Term {
         Term(self.0.saturating_add(1))
     }
 }
 
 impl Epoch {
-    /// The epoch after this one.
+    /// Returns the next epoch, saturating at `u64::MAX`.
     pub fn next(self) -> Epoch {
         Epoch(self.0.saturating_add(1))
     }
 }
 
-/// What a node is.
+/// The role of a node in the cluster.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Role {
-    /// Hosts regions.
+    /// A node that hosts regions.
     Datanode,
-    /// Routes requests to datanodes.
+    /// A node that routes requests to datanodes.
     Frontend,
-    /// Runs continuous computations (public peers only).
+    /// A node that runs continuous computations. Only peers that use the public protocol have this role.
     Flownode,
 }
 
 impl Role {
-    /// The role's name in keys, logs and JSON.
+    /// Returns the role's name, as used in store keys, logs and JSON.
     pub fn name(self) -> &'static str {
         match self {
             Role::Datanode => "datanode",
@@ -84,7 +86,7 @@ impl Role {
         }
     }
 
-    /// The role with this name.
+    /// Parses a role name. Returns `None` for an unknown name.
     pub fn from_name(name: &str) -> Option<Role> {
         [Role::Datanode, Role::Frontend, Role::Flownode].into_iter().find(|role| role.name() == name)
     }
@@ -96,26 +98,26 @@ impl fmt::Display for Role {
     }
 }
 
-/// The whole name of a node: two nodes of different roles may share a number.
+/// The full identity of a node. Nodes with different roles or clusters may share a [`NodeId`].
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct NodeKey {
-    /// What it is.
+    /// The node's role, such as datanode or frontend.
     pub role: Role,
-    /// The namespace of its id.
+    /// Namespace of the node's id.
     pub cluster: ClusterId,
-    /// Its id.
+    /// Id of the node within its cluster and role.
     pub id: NodeId,
 }
 
 impl NodeKey {
-    /// The key of a datanode.
+    /// Creates the key of a datanode.
     pub fn datanode(cluster: ClusterId, id: NodeId) -> NodeKey {
         NodeKey { role: Role::Datanode, cluster, id }
     }
 }
 
 impl fmt::Display for NodeKey {
-    /// `datanode-3`, or `datanode-7/3` in a cluster other than 0.
+    /// Formats the key as `datanode-3`, or as `datanode-7/3` in a cluster other than 0.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.cluster.0 == 0 {
             write!(f, "{}-{}", self.role, self.id)
@@ -125,23 +127,25 @@ impl fmt::Display for NodeKey {
     }
 }
 
-/// One process of a node: the order of creation first, a random number to tell equal ones apart.
+/// Identifies one process of a node. Incarnations are ordered by creation time, with a random nonce to break
+/// ties.
 ///
-/// `epoch` comes from a wall clock that may step back, so it orders incarnations but proves nothing about time.
+/// `epoch` comes from a wall clock that may step back. It orders incarnations, but is not reliable as a time.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Debug)]
 pub struct Incarnation {
-    /// `node_epoch`: milliseconds since 1970 at the process's creation.
+    /// Creation time of the process in milliseconds since the Unix epoch, sent as `node_epoch`.
     pub epoch: u64,
-    /// Random, chosen at the process's start. 0 from public peers.
+    /// Random number chosen at process start. Peers that use the public protocol have 0.
     pub nonce: u64,
 }
 
-/// Proof of leadership in the store: "this key still exists with this create revision".
+/// The condition that guards a leader's writes to the store: its election key must still exist with this
+/// create revision.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Fence {
     /// The leader's election key.
     pub key: String,
-    /// The revision at which it was created.
+    /// Store revision at which the election key was created.
     pub create_revision: i64,
 }
 
@@ -149,7 +153,7 @@ pub struct Fence {
 mod tests {
     use super::*;
 
-    /// Goal: what is stored under a role's name is found under it. Method: there and back; unknown names are nobody's.
+    /// Checks that role names round-trip and that unknown names are rejected.
     #[test]
     fn a_role_has_a_name_and_the_name_its_role() {
         for (role, name) in

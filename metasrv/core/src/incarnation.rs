@@ -1,8 +1,9 @@
-//! Which process of a node may be granted leases.
+//! Decides which process of a node may be granted leases.
 //!
-//! Two processes may claim one node id: one that was restarted and the one before it, which may be stopped, cut off,
-//! or alive. They count as different nodes: the later one gets the regions only when nothing granted to the earlier
-//! one can still be valid, and under raised epochs (`SuccessorWaitsForGrants`, `SuccessorWaitsForTerms`, `SuccessorRaisesEpochs`).
+//! After a restart, two processes may claim the same node id, and the old one may be paused, partitioned or
+//! still running. They are treated like different nodes. The new process gets the regions only after all
+//! leases of the old one have expired, and under raised epochs (`SuccessorWaitsForGrants`,
+//! `SuccessorWaitsForTerms`, `SuccessorRaisesEpochs`).
 
 use std::time::Duration;
 
@@ -10,43 +11,47 @@ use crate::guard::{Rule, carried, holds};
 use crate::id::Incarnation;
 use crate::time::BootTime;
 
-/// A newer process waits for no sign of the one before it for longer than this, however rarely heartbeats are due.
-const MOST_PATIENCE: Duration = Duration::from_secs(2);
+/// Upper bound on how long a node's old process must be silent before a new one may replace it, whatever the
+/// heartbeat interval.
+const MAX_REPLACEMENT_DELAY: Duration = Duration::from_secs(2);
 
-/// The process that may be granted leases, and the one that waits to become it.
+/// Tracks which process of a node may be granted leases, and which process is waiting to replace it.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Default, Debug)]
 pub struct Holder {
-    /// As the store has it. `None`: no process of this node was ever granted anything.
+    /// The process recorded in the store. `None` if no process of this node was ever granted a lease.
     recorded: Option<Incarnation>,
-    /// The newest process that asked. From the moment it did, the recorded one is granted nothing.
+    /// The newest process waiting to be recorded. While there is one, the recorded process gets no leases.
     successor: Option<Incarnation>,
-    /// When this leader last granted the recorded one anything.
+    /// Time at which this leader last granted the recorded process a lease.
     last_grant: Option<BootTime>,
-    /// It is proved that the recorded one has ended.
+    /// Whether the recorded process is proved to have exited.
     ended: bool,
 }
 
-/// What a process that names itself may expect.
+/// The admission status of a process that claims a node id.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Standing {
-    /// It is the recorded one: it may be granted leases.
+pub enum AdmissionStatus {
+    /// The process is the one recorded in the store, and may be granted leases.
     Current,
-    /// It may be recorded now; until it is, it gets nothing.
+    /// The process may be recorded now. It gets no leases until then.
     Admissible,
-    /// It may be recorded at this instant and not before.
+    /// The process may be recorded at the given time, once its predecessor's leases have expired.
     Waits(BootTime),
-    /// A newer one is known, of this epoch.
+    /// The process is superseded by another one, which has the given incarnation epoch.
     Stale(u64),
 }
 
 impl Holder {
-    /// As the store has it at the begin of a term.
+    /// Creates the state at the start of a term from the process recorded in the store.
     pub fn recorded(incarnation: Incarnation) -> Holder {
         Holder { recorded: Some(incarnation), ..Holder::default() }
     }
 
-    /// Where a process of this node stands. `old_leases_expired_at` is when all that earlier terms granted is over;
-    /// `grant_wait` how long a grant of this term may last. A newer process than any before becomes the successor.
+    /// Returns the admission status of the process `offered`. A process newer than all known ones becomes the
+    /// successor.
+    ///
+    /// `old_leases_expired_at` is the time by which all leases of earlier terms have expired. `grant_wait` is
+    /// the maximum validity of a lease granted in this term.
     pub fn offer(
         &mut self,
         offered: Incarnation,
@@ -54,12 +59,12 @@ impl Holder {
         old_leases_expired_at: BootTime,
         grant_wait: Duration,
         now: BootTime,
-    ) -> Standing {
+    ) -> AdmissionStatus {
         match self.newest() {
             Some(newest) if offered < newest || (offered.epoch == newest.epoch && offered != newest) => {
-                return Standing::Stale(newest.epoch);
+                return AdmissionStatus::Stale(newest.epoch);
             }
-            _ if self.recorded == Some(offered) => return Standing::Current,
+            _ if self.recorded == Some(offered) => return AdmissionStatus::Current,
             _ => self.successor = Some(offered),
         }
         let free_at = match (self.recorded, holds) {
@@ -71,10 +76,10 @@ impl Holder {
                 carried(Rule::SuccessorWaitsForTerms, old_leases_expired_at, || BootTime::ZERO).max(own)
             }
         };
-        if now >= free_at { Standing::Admissible } else { Standing::Waits(free_at) }
+        if now >= free_at { AdmissionStatus::Admissible } else { AdmissionStatus::Waits(free_at) }
     }
 
-    /// The store has this process now.
+    /// Makes `incarnation` the recorded process. Call this after the store has committed it.
     pub fn record(&mut self, incarnation: Incarnation) {
         self.recorded = Some(incarnation);
         if self.successor == Some(incarnation) {
@@ -84,89 +89,103 @@ impl Holder {
         self.ended = false;
     }
 
-    /// It is proved that this process has ended ([`crate::failover::Certificate`]). Where it is the recorded one, it is
-    /// granted nothing any more, and nobody waits for what it was granted. Says whether it is.
+    /// Handles proof that the process `ended` has exited ([`crate::failover::ExitProof`]). Returns whether it
+    /// is the recorded process.
+    ///
+    /// If so, it gets no more leases, and a successor need not wait for its existing ones.
     pub fn certify_end(&mut self, ended: Incarnation) -> bool {
         let is_recorded = holds(Rule::EndOfTheRecorded, self.recorded == Some(ended));
         self.ended |= is_recorded;
         is_recorded
     }
 
-    /// Whether this process may be granted leases at this moment.
+    /// Returns whether `incarnation` may be granted leases now.
     pub fn may_be_granted(&self, incarnation: Incarnation) -> bool {
         self.recorded == Some(incarnation) && self.successor.is_none() && !self.ended
     }
 
-    /// Something was granted to the recorded process.
+    /// Records that a lease was granted to the recorded process at `now`.
     pub fn granted(&mut self, now: BootTime) {
         self.last_grant = Some(self.last_grant.map_or(now, |before| before.max(now)));
     }
 
-    /// When this leader last granted the recorded process anything.
+    /// Returns the time at which this leader last granted the recorded process a lease.
     pub fn last_grant(&self) -> Option<BootTime> {
         self.last_grant
     }
 
-    /// The same seen so much later, by a clock whose present instant never changes; what happened before `oldest` is taken
-    /// to have happened then. For the proof, whose states know no instants.
+    /// Returns the state after `by` has elapsed, by moving timestamps back, but not before `oldest`. Used by
+    /// the model checker, which keeps `now` constant.
     #[cfg(feature = "mutations")]
     pub fn aged(self, by: Duration, oldest: BootTime) -> Holder {
         Holder { last_grant: self.last_grant.map(|granted| granted.before(by).max(oldest)), ..self }
     }
 
-    /// The newest process that is known, recorded or not.
+    /// Returns the newest known process of the node, whether recorded or not.
     pub fn newest(&self) -> Option<Incarnation> {
         self.recorded.max(self.successor)
     }
 
-    /// The process that the store has.
+    /// Returns the process that is recorded in the store.
     pub fn current(&self) -> Option<Incarnation> {
         self.recorded
     }
 }
 
-/// What is heard of the newest process of a node that is known.
+/// The connection state of a node's newest known process.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Presence {
-    /// It has a stream, and its heartbeats come.
+    /// The process has a heartbeat stream and is sending heartbeats.
     Serves,
-    /// It is not heard for so long, and nobody says that its stream has ended; or it was not heard in this term yet.
+    /// The process has been silent for the given time, but its stream is not known to have closed. This
+    /// includes a process that has not connected in this term.
     Silent(Duration),
-    /// Its stream has ended, and for so long it was not heard.
+    /// The stream of the process has closed, and the process has been silent for the given time.
     Left(Duration),
 }
 
-/// Whether a process holds the data directory of the one before it: the kernel gives its lock to one at a time.
+/// Whether a new process holds the lock on its predecessor's data directory. The kernel gives that lock to
+/// one process at a time.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Directory {
-    /// The same lock, on the same machine.
+    /// The new process holds the same directory lock on the same machine.
     Same,
-    /// Another one, or it is not known.
+    /// The new process holds a different lock, or its lock is unknown.
     Other,
 }
 
-/// Whether a newer process may be offered in the place of one that is known. The one that serves goes on: another one with its id is a
-/// mistake, or a copy. A stream may end and begin again, and after a change of leader each node comes back within its interval: so whoever
-/// is only not heard has two intervals to come back. The lock of its directory says at once that it has ended, but only where its stream has
-/// ended too: a clone of a running virtual machine has the same lock, and the process in the original still serves.
-pub fn may_follow(before: Presence, directory: Directory, interval: Duration) -> bool {
+/// Returns whether a newer process may be offered as the replacement of a node's known process.
+///
+/// - A process that is serving is never replaced. A second process with its id is a misconfiguration or a
+///   clone.
+/// - A silent process gets two heartbeat intervals, at most 2 s, to return. Streams can reconnect, and after
+///   a leader change each node reconnects within one interval.
+/// - Holding the same directory lock allows immediate replacement, but only if the old stream has closed. A
+///   clone of a running virtual machine has the same lock while the original still serves.
+pub fn may_replace(before: Presence, directory: Directory, interval: Duration) -> bool {
     match (before, directory) {
         (Presence::Serves, _) => false,
         (Presence::Left(_), Directory::Same) => true,
         (Presence::Left(silence) | Presence::Silent(silence), _) => {
-            silence >= (interval * 2).min(MOST_PATIENCE)
+            silence >= (interval * 2).min(MAX_REPLACEMENT_DELAY)
         }
     }
 }
 
-/// Whether routes give the node anything that two processes could both write to.
+/// Whether any region is routed to a node, and so could be written by two of its processes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Holds {
-    /// No region: there is nothing to wait for.
+    /// No region is routed to the node, so there are no leases to wait for.
     Nothing,
-    /// At least one region.
+    /// At least one region is routed to the node.
     Regions,
 }
+
+// Names in released versions.
+#[doc(hidden)]
+pub use AdmissionStatus as Standing;
+#[doc(hidden)]
+pub use may_replace as may_follow;
 
 #[cfg(test)]
 mod tests {
@@ -182,17 +201,17 @@ mod tests {
         Incarnation { epoch, nonce }
     }
 
-    fn offer(holder: &mut Holder, offered: Incarnation, now: u64) -> Standing {
+    fn offer(holder: &mut Holder, offered: Incarnation, now: u64) -> AdmissionStatus {
         holder.offer(offered, Holds::Regions, at(2_000), WAIT, at(now))
     }
 
     #[test]
     fn the_first_process_of_a_node_is_admitted_at_once_but_granted_only_when_recorded() {
         let mut holder = Holder::default();
-        assert_eq!(offer(&mut holder, process(10, 1), 0), Standing::Admissible);
+        assert_eq!(offer(&mut holder, process(10, 1), 0), AdmissionStatus::Admissible);
         assert!(!holder.may_be_granted(process(10, 1)));
         holder.record(process(10, 1));
-        assert_eq!(offer(&mut holder, process(10, 1), 1), Standing::Current);
+        assert_eq!(offer(&mut holder, process(10, 1), 1), AdmissionStatus::Current);
         assert!(holder.may_be_granted(process(10, 1)));
     }
 
@@ -200,23 +219,23 @@ mod tests {
     fn a_restarted_process_waits_for_what_its_predecessor_was_granted() {
         let mut holder = Holder::recorded(process(10, 1));
         holder.granted(at(3_000));
-        assert_eq!(offer(&mut holder, process(11, 2), 3_500), Standing::Waits(at(8_050)));
+        assert_eq!(offer(&mut holder, process(11, 2), 3_500), AdmissionStatus::Waits(at(8_050)));
         assert!(!holder.may_be_granted(process(10, 1)), "from now on the predecessor gets nothing");
-        assert_eq!(offer(&mut holder, process(11, 2), 8_050), Standing::Admissible);
+        assert_eq!(offer(&mut holder, process(11, 2), 8_050), AdmissionStatus::Admissible);
     }
 
     #[test]
     fn a_restarted_process_waits_for_what_earlier_terms_granted() {
         let mut holder = Holder::recorded(process(10, 1));
-        assert_eq!(offer(&mut holder, process(11, 2), 1_000), Standing::Waits(at(2_000)));
-        assert_eq!(offer(&mut holder, process(11, 2), 2_000), Standing::Admissible);
+        assert_eq!(offer(&mut holder, process(11, 2), 1_000), AdmissionStatus::Waits(at(2_000)));
+        assert_eq!(offer(&mut holder, process(11, 2), 2_000), AdmissionStatus::Admissible);
     }
 
     #[test]
     fn without_regions_nobody_waits() {
         let mut holder = Holder::recorded(process(10, 1));
         let standing = holder.offer(process(11, 2), Holds::Nothing, at(9_000), WAIT, at(0));
-        assert_eq!(standing, Standing::Admissible);
+        assert_eq!(standing, AdmissionStatus::Admissible);
     }
 
     #[test]
@@ -228,7 +247,7 @@ mod tests {
         assert!(holder.may_be_granted(process(10, 1)));
         assert!(holder.certify_end(process(10, 1)));
         assert!(!holder.may_be_granted(process(10, 1)), "the dead are granted nothing");
-        assert_eq!(offer(&mut holder, process(11, 2), 3_001), Standing::Admissible);
+        assert_eq!(offer(&mut holder, process(11, 2), 3_001), AdmissionStatus::Admissible);
         holder.record(process(11, 2));
         assert!(holder.may_be_granted(process(11, 2)), "the end was its predecessor's");
     }
@@ -236,21 +255,21 @@ mod tests {
     #[test]
     fn an_older_process_is_told_what_is_known() {
         let mut holder = Holder::recorded(process(10, 1));
-        assert_eq!(offer(&mut holder, process(9, 5), 0), Standing::Stale(10));
+        assert_eq!(offer(&mut holder, process(9, 5), 0), AdmissionStatus::Stale(10));
         assert_eq!(
             offer(&mut holder, process(10, 2), 0),
-            Standing::Stale(10),
+            AdmissionStatus::Stale(10),
             "same instant, another process"
         );
         offer(&mut holder, process(12, 3), 0);
         assert_eq!(
             offer(&mut holder, process(11, 4), 0),
-            Standing::Stale(12),
+            AdmissionStatus::Stale(12),
             "older than the one that waits"
         );
         assert_eq!(
             offer(&mut holder, process(10, 1), 0),
-            Standing::Stale(12),
+            AdmissionStatus::Stale(12),
             "the recorded one is superseded"
         );
     }
@@ -260,7 +279,7 @@ mod tests {
         let mut holder = Holder::recorded(process(10, 1));
         holder.granted(at(3_000));
         offer(&mut holder, process(11, 2), 3_100);
-        assert_eq!(offer(&mut holder, process(12, 3), 8_100), Standing::Admissible);
+        assert_eq!(offer(&mut holder, process(12, 3), 8_100), AdmissionStatus::Admissible);
         holder.record(process(12, 3));
         assert!(holder.may_be_granted(process(12, 3)));
     }
@@ -275,23 +294,24 @@ mod tests {
         assert!(!holder.may_be_granted(process(11, 2)));
     }
 
-    /// Goal: whoever serves is followed by nobody, and a restart is as quick as it can be. Method: each way in which the one before it
-    /// may be heard.
+    /// Checks that a serving process is never replaced, and that a silent or disconnected one is replaced as
+    /// early as allowed.
     #[test]
     fn a_newer_process_follows_one_that_is_not_heard_any_more() {
         let second = Duration::from_secs(1);
         for directory in [Directory::Same, Directory::Other] {
-            assert!(!may_follow(Presence::Serves, directory, second), "a clone has the same lock");
-            assert!(!may_follow(Presence::Silent(second), directory, second), "it may come back");
-            assert!(may_follow(Presence::Silent(second * 2), directory, second));
-            assert!(may_follow(Presence::Silent(MOST_PATIENCE), directory, second * 60));
+            assert!(!may_replace(Presence::Serves, directory, second), "a clone has the same lock");
+            assert!(!may_replace(Presence::Silent(second), directory, second), "it may come back");
+            assert!(may_replace(Presence::Silent(second * 2), directory, second));
+            assert!(may_replace(Presence::Silent(MAX_REPLACEMENT_DELAY), directory, second * 60));
         }
-        assert!(may_follow(Presence::Left(Duration::ZERO), Directory::Same, second));
-        assert!(!may_follow(Presence::Left(second), Directory::Other, second));
-        assert!(may_follow(Presence::Left(second * 2), Directory::Other, second));
+        assert!(may_replace(Presence::Left(Duration::ZERO), Directory::Same, second));
+        assert!(!may_replace(Presence::Left(second), Directory::Other, second));
+        assert!(may_replace(Presence::Left(second * 2), Directory::Other, second));
     }
 
-    /// Goal: what a holder says of itself is what moves are judged by. Method: before and after a grant and a record.
+    /// Checks the recorded process and last grant time, on which failover decisions depend, after grants and
+    /// after a new process is recorded.
     #[test]
     fn it_says_which_process_is_recorded_and_when_that_was_granted_anything() {
         let mut holder = Holder::default();

@@ -1,122 +1,126 @@
-//! How the keys of a keyspace are divided among its regions.
+//! Divides the keys of a keyspace among its regions.
 //!
-//! A *bound* is the first key of a region, whose range ends at the next bound. The first region has no limit below, the last one none above: so
-//! ranges have neither gaps nor overlaps, whatever the bounds are. A hash keyspace is divided like any other; its keys are hashes of eight bytes.
+//! A *bound* is the first key of a region, whose range ends at the next bound. The first region has no lower
+//! limit and the last has no upper limit, so valid bounds leave neither gaps nor overlaps. A hash keyspace is
+//! divided in the same way, with eight-byte hashes as keys.
 
 use std::fmt;
 
 use crate::guard::{Rule, carried};
 use crate::id::Epoch;
 
-/// Bytes of a bound.
+/// Maximum length of a region's boundary key, in bytes.
 pub const BOUND_BYTES: usize = 256;
 
-/// Bytes of a bound in a hash keyspace.
+/// Exact length of a boundary key in a hash keyspace, in bytes.
 pub const HASH_BYTES: usize = 8;
 
-/// Regions that a keyspace may begin with.
-pub const MOST_REGIONS: usize = 10_000;
+/// Maximum number of regions with which a keyspace can be created.
+pub const MAX_INITIAL_REGIONS: usize = 10_000;
 
-/// Bytes of a name.
-const NAME_BYTES: usize = 63;
+/// Maximum length of a keyspace name, in bytes.
+const MAX_NAME_BYTES: usize = 63;
 
-/// Why a keyspace cannot be as it was asked for.
+/// The reason a keyspace definition is invalid.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Unfit {
-    /// Its name is none.
+pub enum InvalidKeyspace {
+    /// The keyspace name does not match `[a-z][a-z0-9-]{0,62}`.
     Name(String),
-    /// So many regions are too many.
+    /// The requested number of regions is zero or exceeds [`MAX_INITIAL_REGIONS`].
     Regions(usize),
-    /// This bound is empty, or too long.
+    /// A boundary key is empty or has an invalid length.
     Length {
-        /// Which one, counted from 1.
+        /// Position of the invalid boundary key, counted from 1.
         place: usize,
-        /// Its bytes.
+        /// Length of the invalid boundary key, in bytes.
         bytes: usize,
     },
-    /// This bound is not above the one before.
+    /// A boundary key is not greater than the previous one.
     Order {
-        /// Which one, counted from 1.
+        /// Position of the out-of-order boundary key, counted from 1.
         place: usize,
     },
 }
 
-impl fmt::Display for Unfit {
+impl fmt::Display for InvalidKeyspace {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Unfit::Name(name) => write!(
+            InvalidKeyspace::Name(name) => write!(
                 f,
-                "{name:?} is no name of a keyspace: up to {NAME_BYTES} letters (a to z), digits and hyphens, a letter first"
+                "{name:?} is no name of a keyspace: up to {MAX_NAME_BYTES} letters (a to z), digits and hyphens, a letter first"
             ),
-            Unfit::Regions(regions) => {
-                write!(f, "{regions} regions are too many: a keyspace begins with {MOST_REGIONS} at most")
+            InvalidKeyspace::Regions(regions) => {
+                write!(
+                    f,
+                    "{regions} regions are too many: a keyspace begins with {MAX_INITIAL_REGIONS} at most"
+                )
             }
-            Unfit::Length { place, bytes } => {
+            InvalidKeyspace::Length { place, bytes } => {
                 write!(f, "bound {place} has {bytes} bytes: it must have 1 to {BOUND_BYTES}")
             }
-            Unfit::Order { place } => write!(f, "bound {place} is not above the one before it"),
+            InvalidKeyspace::Order { place } => write!(f, "bound {place} is not above the one before it"),
         }
     }
 }
 
-/// Checks a name: `[a-z][a-z0-9-]{0,62}`.
+/// Checks that a keyspace name matches `[a-z][a-z0-9-]{0,62}`.
 ///
 /// # Errors
-/// [`Unfit::Name`].
-pub fn check_name(name: &str) -> Result<(), Unfit> {
+/// Returns [`InvalidKeyspace::Name`] if it does not.
+pub fn check_name(name: &str) -> Result<(), InvalidKeyspace> {
     let fits = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
-    let is_fit = name.len() <= NAME_BYTES
+    let is_fit = name.len() <= MAX_NAME_BYTES
         && name.bytes().next().is_some_and(|first| first.is_ascii_lowercase())
         && name.bytes().all(fits);
-    if is_fit { Ok(()) } else { Err(Unfit::Name(name.chars().take(NAME_BYTES + 1).collect())) }
+    if is_fit { Ok(()) } else { Err(InvalidKeyspace::Name(name.chars().take(MAX_NAME_BYTES + 1).collect())) }
 }
 
-/// Checks bounds: each within its length, and above the one before.
+/// Checks that boundary keys are not too many, have valid lengths and are strictly increasing.
 ///
 /// # Errors
-/// [`Unfit`], of the first that is wrong.
-pub fn check_bounds(bounds: &[Vec<u8>]) -> Result<(), Unfit> {
-    if bounds.len() >= MOST_REGIONS {
-        return Err(Unfit::Regions(bounds.len().saturating_add(1)));
+/// Returns [`InvalidKeyspace`] for the first violation.
+pub fn check_bounds(bounds: &[Vec<u8>]) -> Result<(), InvalidKeyspace> {
+    if bounds.len() >= MAX_INITIAL_REGIONS {
+        return Err(InvalidKeyspace::Regions(bounds.len().saturating_add(1)));
     }
     let mut before: &[u8] = &[];
     for (place, bound) in (1..).zip(bounds) {
         if bound.is_empty() || bound.len() > BOUND_BYTES {
-            return Err(Unfit::Length { place, bytes: bound.len() });
+            return Err(InvalidKeyspace::Length { place, bytes: bound.len() });
         }
         if bound.as_slice() <= before {
-            return Err(Unfit::Order { place });
+            return Err(InvalidKeyspace::Order { place });
         }
         before = bound;
     }
     Ok(())
 }
 
-/// Checks one bound.
+/// Checks the length of one boundary key: exactly [`HASH_BYTES`] if `hashed`, otherwise 1 to [`BOUND_BYTES`].
 ///
 /// # Errors
-/// [`Unfit::Length`].
-pub fn check_bound(bound: &[u8], hashed: bool) -> Result<(), Unfit> {
+/// Returns [`InvalidKeyspace::Length`] for any other length.
+pub fn check_bound(bound: &[u8], hashed: bool) -> Result<(), InvalidKeyspace> {
     match bound.len() {
         HASH_BYTES if hashed => Ok(()),
         1..=BOUND_BYTES if !hashed => Ok(()),
-        bytes => Err(Unfit::Length { place: 1, bytes }),
+        bytes => Err(InvalidKeyspace::Length { place: 1, bytes }),
     }
 }
 
-/// The bounds that divide all hashes evenly among so many regions.
+/// Returns the boundary keys that divide the hash space evenly into `regions` ranges.
 ///
 /// # Errors
-/// [`Unfit::Regions`].
-pub fn even_bounds(regions: usize) -> Result<Vec<Vec<u8>>, Unfit> {
+/// Returns [`InvalidKeyspace::Regions`] if `regions` is zero or exceeds [`MAX_INITIAL_REGIONS`].
+pub fn even_bounds(regions: usize) -> Result<Vec<Vec<u8>>, InvalidKeyspace> {
     let all = u128::from(u64::MAX) + 1;
-    let count = u128::try_from(regions).ok().filter(|_| (1..=MOST_REGIONS).contains(&regions));
-    let count = count.ok_or(Unfit::Regions(regions))?;
+    let count = u128::try_from(regions).ok().filter(|_| (1..=MAX_INITIAL_REGIONS).contains(&regions));
+    let count = count.ok_or(InvalidKeyspace::Regions(regions))?;
     let bound = |place: u128| u64::try_from(place * all / count).unwrap_or(u64::MAX).to_be_bytes().to_vec();
     Ok((1..count).map(bound).collect())
 }
 
-/// The ranges between these bounds, each with its start and its end. Empty: there is no limit.
+/// Returns the `(start, end)` key ranges that `bounds` define. An empty start or end means unbounded.
 pub fn ranges(bounds: &[Vec<u8>]) -> Vec<(Vec<u8>, Vec<u8>)> {
     let none = std::iter::once(Vec::new());
     let starts = none.clone().chain(bounds.iter().cloned());
@@ -124,8 +128,9 @@ pub fn ranges(bounds: &[Vec<u8>]) -> Vec<(Vec<u8>, Vec<u8>)> {
     starts.zip(ends).collect()
 }
 
-/// What is wrong with the ranges of a whole keyspace, in the order of their starts: the first gap or overlap.
-pub fn flaw<'a>(ranges: impl Iterator<Item = (&'a [u8], &'a [u8])>) -> Option<String> {
+/// Describes the first gap or overlap in a keyspace's ranges, which must be sorted by start key. Returns
+/// `None` if they cover every key exactly once.
+pub fn find_gap_or_overlap<'a>(ranges: impl Iterator<Item = (&'a [u8], &'a [u8])>) -> Option<String> {
     let mut end: Option<&[u8]> = None;
     for (start, next) in ranges {
         match end {
@@ -158,27 +163,39 @@ pub fn flaw<'a>(ranges: impl Iterator<Item = (&'a [u8], &'a [u8])>) -> Option<St
     }
 }
 
-/// The epoch of both parts of a region that is split. Whoever still writes to the whole of it does so under a lower one.
+/// Returns the epoch of both halves of a split region. It exceeds the parent's epoch, which fences any
+/// remaining writer of the parent.
 pub fn split_epoch(parent: Epoch) -> Epoch {
     carried(Rule::SplitRaisesEpoch, parent.next(), || parent)
 }
 
-/// The epoch of the region that two others become. Whoever still writes to either of them does so under a lower one.
+/// Returns the epoch of a merged region. It exceeds both input epochs, which fences any remaining writer of
+/// either region.
 pub fn merged_epoch(left: Epoch, right: Epoch) -> Epoch {
     carried(Rule::MergeExceedsBothEpochs, left.max(right).next(), || left.next())
 }
 
+// Names in released versions.
+#[doc(hidden)]
+pub use InvalidKeyspace as Unfit;
+#[doc(hidden)]
+pub use MAX_INITIAL_REGIONS as MOST_REGIONS;
+#[doc(hidden)]
+pub use find_gap_or_overlap as flaw;
+
 #[cfg(test)]
 mod tests {
-    use super::*;
     use proptest::prelude::*;
 
+    use super::*;
+
     fn flaw_of(ranges: &[(Vec<u8>, Vec<u8>)]) -> Option<String> {
-        flaw(ranges.iter().map(|(start, end)| (start.as_slice(), end.as_slice())))
+        find_gap_or_overlap(ranges.iter().map(|(start, end)| (start.as_slice(), end.as_slice())))
     }
 
     proptest! {
-        /// Goal: each key is in one range, whatever the bounds are. Method: any bounds that pass the check, and any key.
+        /// Checks that any valid bounds put each key in exactly one range, and that gaps and overlaps are
+        /// detected.
         #[test]
         fn each_key_is_in_one_range(mut bounds in proptest::collection::btree_set(proptest::collection::vec(any::<u8>(), 1..4), 0..20), key in proptest::collection::vec(any::<u8>(), 0..5)) {
             let bounds: Vec<Vec<u8>> = std::mem::take(&mut bounds).into_iter().collect();
@@ -197,7 +214,7 @@ mod tests {
             prop_assert!(flaw_of(&twice).is_some());
         }
 
-        /// Goal: a key's epoch rises with each change of its region. Method: any epochs.
+        /// Checks that splits and merges always raise the epoch under which a key is written.
         #[test]
         fn epochs_rise(left in 0..u64::MAX, right in 0..u64::MAX) {
             let (left, right) = (Epoch(left), Epoch(right));
@@ -224,11 +241,11 @@ mod tests {
         }
         assert_eq!(check_name(&format!("a{}-9", "b".repeat(60))), Ok(()));
         let bounds = |texts: &[&str]| texts.iter().map(|text| text.as_bytes().to_vec()).collect::<Vec<_>>();
-        assert_eq!(check_bounds(&bounds(&["a", "a"])), Err(Unfit::Order { place: 2 }));
-        assert_eq!(check_bounds(&bounds(&["b", "a"])), Err(Unfit::Order { place: 2 }));
-        assert_eq!(check_bounds(&bounds(&["a", ""])), Err(Unfit::Length { place: 2, bytes: 0 }));
-        assert_eq!(check_bounds(&[vec![1; 257]]), Err(Unfit::Length { place: 1, bytes: 257 }));
-        assert_eq!(even_bounds(0), Err(Unfit::Regions(0)));
-        assert_eq!(even_bounds(10_001), Err(Unfit::Regions(10_001)));
+        assert_eq!(check_bounds(&bounds(&["a", "a"])), Err(InvalidKeyspace::Order { place: 2 }));
+        assert_eq!(check_bounds(&bounds(&["b", "a"])), Err(InvalidKeyspace::Order { place: 2 }));
+        assert_eq!(check_bounds(&bounds(&["a", ""])), Err(InvalidKeyspace::Length { place: 2, bytes: 0 }));
+        assert_eq!(check_bounds(&[vec![1; 257]]), Err(InvalidKeyspace::Length { place: 1, bytes: 257 }));
+        assert_eq!(even_bounds(0), Err(InvalidKeyspace::Regions(0)));
+        assert_eq!(even_bounds(10_001), Err(InvalidKeyspace::Regions(10_001)));
     }
 }

@@ -1,4 +1,5 @@
-//! Until when: a leader's right to lead, and a datanode's right to write. Both are deadlines, not flags.
+//! The leader's right to lead and a datanode's right to write. Both are deadlines that are compared with the
+//! clock at each use.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -8,33 +9,39 @@ use crate::id::Epoch;
 use crate::time::BootTime;
 use crate::timing;
 
-/// A leader's right to lead, compared with the clock at each use.
+/// A leader's right to lead, as a deadline that is compared with the clock at each use.
 ///
-/// The deadline only ever moves forward, by evidence that arrives before the present deadline. Once it has passed,
-/// noticed or not, or once the leader stepped down, nothing brings it back (`LateEvidenceRevivesNothing`).
-/// It is shared by every stream, so it is one atomic number: the deadline, or 0 once leadership has ended.
+/// The deadline only moves forward, and only on a confirmation that arrives before it. Once the deadline has
+/// passed, even unnoticed, or the leader has stepped down, the lease cannot be revived
+/// (`LateEvidenceRevivesNothing`).
+///
+/// All heartbeat streams share the lease, so it is a single atomic: the deadline, or 0 once leadership has
+/// ended.
 #[derive(Debug)]
 pub struct LeadershipLease {
     until: AtomicU64,
 }
 
-/// What became of evidence for leadership.
+/// The result of renewing a [`LeadershipLease`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Renewal {
-    /// The deadline stands at this instant now.
+    /// Leadership now lasts until the given time.
     Until(BootTime),
-    /// It came after the deadline or after the end; leadership is over for good.
+    /// The confirmation arrived after the deadline or after a step-down. Leadership has ended permanently.
     TooLate,
 }
 
 impl LeadershipLease {
-    /// Leadership by evidence that was asked for at `sent_at`, under a lease of `election_ttl`.
+    /// Creates a lease from a confirmation requested at `sent_at`, for an etcd lease with the TTL
+    /// `election_ttl`.
     pub fn new(sent_at: BootTime, election_ttl: Duration) -> LeadershipLease {
         LeadershipLease { until: AtomicU64::new((sent_at + timing::leadership(election_ttl)).as_nanos()) }
     }
 
-    /// Takes evidence (a confirmed keep-alive, or a linearizable read of our key with our create revision) that
-    /// was asked for at `sent_at` and arrived `now`.
+    /// Extends the deadline with a confirmation that was requested at `sent_at` and arrived at `now`.
+    ///
+    /// A confirmation is an acknowledged keep-alive, or a linearizable read of the election key with the
+    /// expected create revision.
     pub fn renew(&self, sent_at: BootTime, election_ttl: Duration, now: BootTime) -> Renewal {
         let offered = (sent_at + timing::leadership(election_ttl)).as_nanos();
         let update = self.until.fetch_update(Ordering::AcqRel, Ordering::Acquire, |until| {
@@ -49,17 +56,17 @@ impl LeadershipLease {
         }
     }
 
-    /// Ends leadership for good.
+    /// Ends leadership permanently.
     pub fn end(&self) {
         self.until.store(0, Ordering::Release);
     }
 
-    /// Whether the leader leads at this instant.
+    /// Returns whether leadership is still valid at `now`.
     pub fn holds(&self, now: BootTime) -> bool {
         now.as_nanos() < self.until.load(Ordering::Acquire)
     }
 
-    /// The present deadline; [`BootTime::ZERO`] once leadership has ended.
+    /// Returns the current deadline, or [`BootTime::ZERO`] once leadership has ended.
     pub fn until(&self) -> BootTime {
         BootTime::from_nanos(self.until.load(Ordering::Acquire))
     }
@@ -73,14 +80,17 @@ pub struct RegionLease {
 }
 
 impl RegionLease {
-    /// A region that was opened under `epoch`: no right to write yet, a grant gives it.
+    /// Creates the lease of a region just opened under `epoch`. The region is not writable until the first
+    /// grant.
     pub fn opened(epoch: Epoch) -> RegionLease {
         RegionLease { epoch, until: BootTime::ZERO }
     }
 
-    /// Takes a grant for `epoch` of `length`, answering a request sent at `sent_at` by this node's own clock.
-    /// A grant for another epoch changes nothing: an older one is late, a newer one needs to be opened first.
-    /// The deadline only ever moves forward.
+    /// Applies a grant of duration `length`, which answers a request sent at `sent_at` by this node's clock.
+    /// The deadline only moves forward.
+    ///
+    /// Returns `false` and changes nothing if `epoch` is not the current one. An older epoch is stale, and a
+    /// newer one must be opened first.
     pub fn grant(&mut self, epoch: Epoch, sent_at: BootTime, length: Duration) -> bool {
         if epoch != self.epoch {
             return false;
@@ -89,30 +99,32 @@ impl RegionLease {
         true
     }
 
-    /// The right to write under the present epoch lasts until then at least: what was granted for all regions of a node at once is
-    /// kept for this one. The deadline only ever moves forward.
+    /// Extends the lease to at least `until` under the current epoch. This carries a grant for all of a
+    /// node's regions over to a single region.
     pub fn extend(&mut self, until: BootTime) {
         self.until = self.until.max(until);
     }
 
-    /// Holds the region under a higher epoch, without the right to write under it.
+    /// Switches to `epoch` if it is higher than the current one. The region is then not writable until the
+    /// next grant.
     pub fn raise(&mut self, epoch: Epoch) {
         if epoch > self.epoch {
             *self = RegionLease::opened(epoch);
         }
     }
 
-    /// The epoch this region is held under.
+    /// Returns the epoch under which the region is held.
     pub fn epoch(&self) -> Epoch {
         self.epoch
     }
 
-    /// The instant at which the right to write ends; [`BootTime::ZERO`] where there never was one.
+    /// Returns the time at which the lease expires, or [`BootTime::ZERO`] if none was granted under this
+    /// epoch.
     pub fn until(&self) -> BootTime {
         self.until
     }
 
-    /// Whether the node may write at this instant.
+    /// Returns whether the node may write to the region at `now`.
     pub fn is_valid(&self, now: BootTime) -> bool {
         now < self.until
     }
@@ -200,7 +212,7 @@ mod tests {
         assert_eq!(lease.epoch(), Epoch(2), "epochs never go back");
     }
 
-    /// Goal: a deadline is over at its instant, not after it, and is told as it is. Method: the instants beside it.
+    /// Checks that a lease is valid just before its reported deadline and invalid exactly at it.
     #[test]
     fn a_deadline_is_over_at_its_instant() {
         let lease = LeadershipLease::new(at(0), TTL);

@@ -1,36 +1,39 @@
-//! The regions that the routes give to one node, beside what its process is known to hold: what a heartbeat renews that lists
-//! no regions.
+//! Compares a node's routes with the regions its process holds, so that a heartbeat can renew all leases
+//! without listing the regions.
 //!
-//! A process lists its regions once on each stream, and from then on what has changed; with each request it states the
-//! [`Digest`] of all that it holds. What it holds is kept here as the *difference* to the routes: nothing, in the steady state.
-//! The difference is carried along when a route changes and when the process says that it opened or closed something, and
-//! whatever was lost or misunderstood shows in the digest: then the process is asked for the whole list.
+//! A process lists its regions once per stream, and afterwards sends only changes. Each request carries the
+//! [`Digest`] of everything the process holds. The leader stores only the *difference* from the routes, which
+//! is empty in the steady state. The difference is updated when a route changes and when the process reports
+//! opening or closing a region. A lost or misapplied update causes a digest mismatch, and the leader then
+//! requests the full list.
 //!
-//! | the process holds a region | it counts as | the heartbeat |
+//! | the process holds the region | classified as | effect of a heartbeat |
 //! | --- | --- | --- |
-//! | to lead it, under the route's epoch | as routed | renews it, unless it is withheld |
-//! | not, though it is routed here | missing | has it opened, unless it is withheld |
-//! | under an older epoch | missing and extra | has it opened anew |
-//! | under a higher epoch | missing and extra | has the route's epoch raised |
-//! | with no route to here | extra | has it closed, unless it is kept open |
-//! | as a candidate, or stopped for good | extra, and missing where it is routed | renews nothing |
+//! | as leader, under the route's epoch | as routed | renews it, unless withheld |
+//! | not at all, although it is routed here | missing | opens it, unless withheld |
+//! | under an older epoch | missing and extra | reopens it |
+//! | under a higher epoch | missing and extra | raises the route's epoch |
+//! | without a route to this node | extra | closes it, unless it is kept open |
+//! | as a migration candidate, or downgraded | extra, and also missing if routed here | does not renew it |
 //!
-//! # Why an answer never renews what it must not
+//! # Why a response never renews the wrong region
 //!
-//! 1. *The answer is about the request.* It names the version and the digest of the set that the request stated, and the node
-//!    renews only what it has held unchanged since it sent that request. What was opened, raised, stopped or closed since then has a
-//!    later version. The lease counts from the send time of that request.
-//! 2. *The comparison is with the routes of one instant.* What is held, the routes and what is withheld are compared under the
-//!    lock of the node, at the moment of the grant, while leadership holds: whoever withholds a region under the same lock is
-//!    either seen by the grant, or finds it in the accounts. Each change of routes or of what is withheld raises the
-//!    *revision*, which the answer names, and a node takes no answer of a lower revision than one that it has taken of that term.
-//! 3. *The accounts cover it.* A grant of the whole set is one instant for the node, [`NodeRegions::granted_at`]. It covers every
-//!    region that was renewed by it and no other: a region that is withheld, missing, new or raised stands *apart*, with the instant
-//!    up to which it was covered. So what a node believes never ends later than what is accounted for, and a region that is being
-//!    taken away becomes free though its neighbours are renewed.
-//! 4. *Another leader knows nothing of the set.* It begins without a difference, so it renews nothing before it has seen a whole
-//!    list on a stream of its own; an answer of a lower term is refused before it comes this far. The same is so for another process of the
-//!    node: what its predecessor said counts for its predecessor alone.
+//! 1. *A response refers to one request.* It names the version and digest of the set in that request, and the
+//!    node renews only regions it has held unchanged since sending it. A region that was opened, raised,
+//!    stopped or closed since then has a later version. The lease counts from the request's send time.
+//! 2. *The comparison is atomic.* Held regions, routes and withheld regions are compared under the node's
+//!    lock, at the time of the grant, while leadership is valid. A caller that withholds a region takes the
+//!    same lock, so either the grant skips the region or the caller sees the grant's time. Each change to the
+//!    routes or the withheld set raises the *revision*, which the response carries. Within a term, a node
+//!    rejects a response with a lower revision than one it has accepted.
+//! 3. *Every grant is recorded.* A grant of the whole set is stored as one timestamp per node
+//!    ([`NodeRegions::granted_at`]), which covers exactly the renewed regions. A withheld, missing, new or
+//!    raised region is tracked individually, with the time of its own last grant. A node's lease therefore
+//!    never outlasts the leader's record of it, and a withheld region's lease expires while the others are
+//!    renewed.
+//! 4. *The set does not carry over to another leader or process.* A new leader renews nothing until it has
+//!    received a full list on its own stream, and nodes reject responses from a lower term earlier on.
+//!    Likewise, a process's reports never apply to its successor.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Deref;
@@ -39,62 +42,65 @@ use crate::digest::Digest;
 use crate::grant::{Decision, Reported, decide};
 use crate::guard::{Rule, carried, holds};
 use crate::id::{Epoch, Incarnation, RegionId};
-use crate::procedure::instruction::{Held, HeldAs};
+use crate::procedure::instruction::{HeldAs, OpenRegion};
 use crate::region_map::RegionMap;
 use crate::time::BootTime;
 
-/// Regions by which what a process holds may differ from the routes. Beyond it, it is asked for the whole list, which is
-/// limited to as many.
-const MOST_DIFFERENT: usize = 100_000;
+/// Maximum size of the difference between a process's regions and its routes. Beyond it, the leader requests
+/// the full list, which has the same limit.
+const MAX_DIFF_REGIONS: usize = 100_000;
 
-/// What the routes keep for a region.
+/// The per-region route data that [`NodeRegions`] needs.
 pub trait Route {
-    /// The epoch of the route.
+    /// Returns the epoch of the route.
     fn epoch(&self) -> Epoch;
-    /// When it was last renewed by itself.
+    /// Returns the time of the region's last individual lease grant.
     fn own_grant(&self) -> Option<BootTime>;
-    /// It is renewed by itself.
+    /// Records an individual lease grant for the region at `at`.
     fn grant(&mut self, at: BootTime);
 }
 
-/// See the module. Reads like the map of its routes.
+/// The routes of one node, together with the regions its process holds and the times of their lease grants.
+///
+/// Dereferences to the map of routes.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct NodeRegions<R> {
     routes: RegionMap<R>,
-    /// Raised by each change of a route or of what is withheld.
+    /// Incremented on each change to the routes or to the withheld set.
     revision: u64,
-    /// Routes that nothing is granted for: something is about to take them away.
+    /// Regions whose leases are not renewed, because they are about to be taken from the node.
     withheld: BTreeSet<RegionId>,
-    known: Option<Known>,
-    /// When all that was not apart was last renewed.
-    whole: Option<BootTime>,
+    diff: Option<HoldingsDiff>,
+    /// Time of the last grant of the whole set, which covers every region not in `individually_leased`.
+    set_granted_at: Option<BootTime>,
     /// Regions that the last grant of the whole set did not cover.
     individually_leased: BTreeSet<RegionId>,
 }
 
-/// What a process holds, as the difference to the routes.
+/// The regions that a process holds, stored as the difference from its node's routes.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
-struct Known {
+struct HoldingsDiff {
     process: Incarnation,
     digest: Digest,
     missing: BTreeSet<RegionId>,
-    extra: BTreeMap<RegionId, Held>,
+    extra: BTreeMap<RegionId, OpenRegion>,
 }
 
-/// What a heartbeat without a list comes to. Everything that the process holds is renewed, but `except`.
+/// The outcome of a heartbeat that carries a digest instead of a region list. Every held region is renewed,
+/// apart from those in `except`.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct SetDecision {
-    /// How many regions are renewed.
+    /// Number of regions whose leases are renewed.
     pub renewed: usize,
-    /// Those of the set that are not renewed, and a few that are not in it.
+    /// Regions excluded from the renewal. May include a few that the process does not hold.
     pub except: Vec<RegionId>,
-    /// As in [`Decision`].
+    /// Regions that the node must open under the given epoch, as in [`Decision::open`].
     pub open: Vec<Reported>,
-    /// As in [`Decision`].
+    /// Regions that the node must close, as in [`Decision::close`].
     pub close: Vec<RegionId>,
-    /// As in [`Decision`].
+    /// Regions held under a higher epoch than their route has, as in [`Decision::ahead`].
     pub ahead: Vec<Reported>,
-    /// Of the routes that it was compared with.
+    /// Revision of the routes on which this decision is based.
     pub revision: u64,
 }
 
@@ -105,10 +111,10 @@ impl<R> Default for NodeRegions<R> {
 }
 
 impl<R> From<RegionMap<R>> for NodeRegions<R> {
-    /// Of a node of which nothing is known but its routes.
+    /// Creates the state of a node from its routes, before its process has reported any regions.
     fn from(routes: RegionMap<R>) -> NodeRegions<R> {
         let (withheld, individually_leased) = (BTreeSet::new(), BTreeSet::new());
-        NodeRegions { routes, revision: 0, withheld, known: None, whole: None, individually_leased }
+        NodeRegions { routes, revision: 0, withheld, diff: None, set_granted_at: None, individually_leased }
     }
 }
 
@@ -121,148 +127,152 @@ impl<R> Deref for NodeRegions<R> {
 }
 
 impl<R: Route> NodeRegions<R> {
-    /// Raised by each change of a route or of what is withheld.
+    /// Returns a counter that is incremented on each change to the routes or to the withheld set.
     pub fn revision(&self) -> u64 {
         self.revision
     }
 
-    /// From now on the routes give this region to the node.
+    /// Adds or replaces the route that assigns `region` to this node.
     pub fn insert(&mut self, region: RegionId, route: R) {
-        self.rerouted(region, |routes| {
+        self.update_routes(region, |routes| {
             routes.insert(region, route);
         });
     }
 
-    /// Not any more.
+    /// Removes the route of `region` from this node.
     pub fn remove(&mut self, region: &RegionId) {
-        self.rerouted(*region, |routes| {
+        self.update_routes(*region, |routes| {
             routes.remove(region);
         });
         self.individually_leased.remove(region);
         self.withheld.remove(region);
     }
 
-    /// Changes the route of a region, if there is one.
+    /// Applies `change` to the route of `region`, if there is one.
     pub fn change(&mut self, region: RegionId, change: impl FnOnce(&mut R)) {
-        if carried(Rule::ChangedStandsApart, self.whole.is_some(), || false) {
+        if carried(Rule::ChangedStandsApart, self.set_granted_at.is_some(), || false) {
             self.lease_individually(region);
         }
-        self.rerouted(region, |routes| {
+        self.update_routes(region, |routes| {
             if let Some(route) = routes.get_mut(&region) {
                 change(route);
             }
         });
     }
 
-    fn rerouted(&mut self, region: RegionId, change: impl FnOnce(&mut RegionMap<R>)) {
+    fn update_routes(&mut self, region: RegionId, change: impl FnOnce(&mut RegionMap<R>)) {
         let held = self.holds(region);
         change(&mut self.routes);
-        if self.whole.is_some() {
+        if self.set_granted_at.is_some() {
             self.individually_leased.insert(region);
         }
         self.revision = self.revision.saturating_add(1);
-        self.sort_in(region, held);
+        self.classify_region(region, held);
     }
 
-    /// From now on nothing is granted for this region, and the node is not told to open it.
+    /// Stops granting leases on `region`, and stops instructing the node to open it.
     pub fn withhold(&mut self, region: RegionId) {
         if carried(Rule::WithheldIsNotGranted, true, || false) && self.withheld.insert(region) {
             self.revision = self.revision.saturating_add(1);
         }
     }
 
-    /// What its route says is granted again.
+    /// Resumes granting leases on a withheld region.
     pub fn release(&mut self, region: &RegionId) {
         if self.withheld.remove(region) {
             self.revision = self.revision.saturating_add(1);
         }
     }
 
-    /// Whether nothing is granted for this region.
+    /// Returns whether leases on `region` are being withheld.
     pub fn is_withheld(&self, region: &RegionId) -> bool {
         self.withheld.contains(region)
     }
 
-    /// All of them.
+    /// Returns all regions whose leases are being withheld.
     pub fn withheld(&self) -> &BTreeSet<RegionId> {
         &self.withheld
     }
 
-    /// When the whole set was last renewed, and the regions that this did not cover.
+    /// Returns the time of the last grant of the whole set, and the regions that this grant did not cover.
     pub fn granted_together(&self) -> Option<(BootTime, &BTreeSet<RegionId>)> {
-        Some((self.whole?, &self.individually_leased))
+        Some((self.set_granted_at?, &self.individually_leased))
     }
 
-    /// When this region was last renewed under its present route.
+    /// Returns the time at which the lease on `region` was last renewed under its current route.
     pub fn granted_at(&self, region: &RegionId) -> Option<BootTime> {
         let own = self.routes.get(region)?.own_grant();
-        if self.individually_leased.contains(region) { own } else { own.max(self.whole) }
+        if self.individually_leased.contains(region) { own } else { own.max(self.set_granted_at) }
     }
 
-    /// A process lists all that it holds, and says of which digest that is. Whether they fit together.
+    /// Records the full list of regions that `process` holds. Returns whether the list matches the digest
+    /// `stated`.
     pub fn listed(
         &mut self,
         process: Incarnation,
-        all: impl IntoIterator<Item = (RegionId, Held), IntoIter: Clone>,
+        all: impl IntoIterator<Item = (RegionId, OpenRegion), IntoIter: Clone>,
         stated: Digest,
     ) -> bool {
         let all = all.into_iter();
-        // As a rule it holds what the routes give it, and lists that in their order: a walk over both is all that it takes.
+        // Fast path: a process usually holds exactly its routed regions and lists them in order, so one pass
+        // over both suffices.
         let mut routes = self.routes.iter();
-        let mut is_next = |(region, held): (RegionId, Held)| {
+        let mut is_next = |(region, held): (RegionId, OpenRegion)| {
             let next = routes.next();
             next.is_some_and(|(routed, route)| *routed == region && held == as_leader(route))
         };
         let is_as_routed = all.clone().all(&mut is_next) && routes.next().is_none();
         let mut known =
-            Known { process, digest: Digest::EMPTY, missing: BTreeSet::new(), extra: BTreeMap::new() };
+            HoldingsDiff { process, digest: Digest::EMPTY, missing: BTreeSet::new(), extra: BTreeMap::new() };
         if is_as_routed {
-            known.digest = Digest::of(all);
-            self.known = Some(known);
+            known.digest = Digest::from_regions(all);
+            self.diff = Some(known);
         } else {
             known.missing = self.routes.keys().copied().collect();
-            self.known = Some(known);
+            self.diff = Some(known);
             for (region, held) in all {
-                self.take_note(region, Some(held));
+                self.record_holding(region, Some(held));
             }
         }
         self.verify(process, stated)
     }
 
-    /// A process names what has changed since its last request, and says of which digest all that it holds is. `false`: its
-    /// whole list is needed.
+    /// Applies the changes that `process` reports since its last request, and verifies the result against the
+    /// digest `stated`. Returns `false` if the full list is needed.
     pub fn changed(
         &mut self,
         process: Incarnation,
-        changes: impl IntoIterator<Item = (RegionId, Option<Held>)>,
+        changes: impl IntoIterator<Item = (RegionId, Option<OpenRegion>)>,
         stated: Digest,
     ) -> bool {
         for (region, held) in changes {
-            self.take_note(region, held);
+            self.record_holding(region, held);
         }
         self.verify(process, stated)
     }
 
     fn verify(&mut self, process: Incarnation, stated: Digest) -> bool {
-        let fits = |known: &Known| {
+        let fits = |known: &HoldingsDiff| {
             let different = known.missing.len().saturating_add(known.extra.len());
-            known.process == process && known.digest == stated && different <= MOST_DIFFERENT
+            known.process == process && known.digest == stated && different <= MAX_DIFF_REGIONS
         };
-        let holds = self.known.as_ref().is_some_and(fits);
+        let holds = self.diff.as_ref().is_some_and(fits);
         if !holds {
-            self.known = None;
+            self.diff = None;
         }
         holds
     }
 
-    /// The number of routed regions that the process has not opened yet. 0 if it is not known what the process holds.
+    /// Returns the number of routed regions that the process has not opened yet, or 0 if its regions are
+    /// unknown.
     pub fn unopened(&self) -> usize {
-        self.known.as_ref().map_or(0, |known| known.missing.len())
+        self.diff.as_ref().map_or(0, |known| known.missing.len())
     }
 
-    /// How the process holds a region, as far as it is known.
-    pub fn holds(&self, region: RegionId) -> Option<Held> {
-        let known = self.known.as_ref()?;
+    /// Returns the role and epoch with which the process holds `region`. Returns `None` if it does not hold
+    /// the region, or if its regions are unknown.
+    pub fn holds(&self, region: RegionId) -> Option<OpenRegion> {
+        let known = self.diff.as_ref()?;
         if let Some(held) = known.extra.get(&region) {
             return Some(*held);
         }
@@ -270,24 +280,25 @@ impl<R: Route> NodeRegions<R> {
         Some(as_leader(route))
     }
 
-    /// The process says that it holds a region in another way, or not any more.
-    fn take_note(&mut self, region: RegionId, held: Option<Held>) {
+    /// Records the reported role and epoch of a region, and updates the digest. `None` means that the process
+    /// closed the region.
+    fn record_holding(&mut self, region: RegionId, held: Option<OpenRegion>) {
         let before = self.holds(region);
-        let Some(known) = &mut self.known else { return };
+        let Some(known) = &mut self.diff else { return };
         if let Some(before) = before {
             known.digest.remove(region, before);
         }
         if let Some(held) = held {
             known.digest.insert(region, held);
         }
-        self.sort_in(region, held);
+        self.classify_region(region, held);
     }
 
-    /// Puts a region where the table of the module has it.
-    fn sort_in(&mut self, region: RegionId, held: Option<Held>) {
-        let Some(known) = &mut self.known else { return };
+    /// Updates the `missing` and `extra` sets for a region by comparing `held` with its route.
+    fn classify_region(&mut self, region: RegionId, held: Option<OpenRegion>) {
+        let Some(known) = &mut self.diff else { return };
         let routed = self.routes.get(&region).map(Route::epoch);
-        let as_routed = |held: Held| held.role == HeldAs::Leader && routed == Some(held.epoch);
+        let as_routed = |held: OpenRegion| held.role == HeldAs::Leader && routed == Some(held.epoch);
         match held {
             Some(held) if !as_routed(held) => known.extra.insert(region, held),
             Some(_) | None => known.extra.remove(&region),
@@ -299,10 +310,12 @@ impl<R: Route> NodeRegions<R> {
         }
     }
 
-    /// Renews all that the process holds as routed: for one that was [`NodeRegions::listed`] or [`NodeRegions::changed`] just now. It
-    /// costs what is different, and nothing where nothing is.
+    /// Renews every region that the process holds as routed. Returns `None` if its regions are unknown.
+    ///
+    /// Call this directly after [`NodeRegions::listed`] or [`NodeRegions::changed`]. The cost is proportional
+    /// to the difference from the routes, not to the number of regions.
     pub fn grant_set(&mut self, kept_open: &BTreeSet<RegionId>, now: BootTime) -> Option<SetDecision> {
-        let known = self.known.as_ref()?;
+        let known = self.diff.as_ref()?;
         let mut decision = SetDecision { revision: self.revision, ..SetDecision::default() };
         let epoch_of = |region: &RegionId| self.routes.get(region).map(Route::epoch);
         for (region, held) in &known.extra {
@@ -318,7 +331,7 @@ impl<R: Route> NodeRegions<R> {
             }
         }
         for region in &known.missing {
-            let stays = |held: &Held| Some(held.epoch) >= epoch_of(region);
+            let stays = |held: &OpenRegion| Some(held.epoch) >= epoch_of(region);
             if self.withheld.contains(region) || known.extra.get(region).is_some_and(stays) {
                 continue;
             }
@@ -333,18 +346,21 @@ impl<R: Route> NodeRegions<R> {
         for region in &uncovered {
             self.lease_individually(*region);
         }
-        let (withheld, missing) = (&self.withheld, self.known.as_ref().map(|known| &known.missing));
+        let (withheld, missing) = (&self.withheld, self.diff.as_ref().map(|known| &known.missing));
         self.individually_leased.retain(|region| {
             withheld.contains(region) || missing.is_some_and(|missing| missing.contains(region))
         });
-        self.whole = Some(now);
+        self.set_granted_at = Some(now);
         Some(decision)
     }
 
-    /// Repeats the last [`NodeRegions::grant_set`] if that had no exception and nothing has changed since. Says whether it did. It is for
-    /// datagrams, which may overtake the stream or be overtaken: so it learns nothing from `stated`, and allocates nothing.
+    /// Repeats the last [`NodeRegions::grant_set`] if that had no exceptions and nothing has changed since.
+    /// Returns whether the leases were renewed.
+    ///
+    /// This serves UDP renewals, which may be reordered relative to the stream. It therefore only compares
+    /// `stated` and never updates the held set. It does not allocate.
     pub fn grant_steady(&mut self, process: Incarnation, stated: Digest, now: BootTime) -> bool {
-        let (Some(known), Some(before)) = (&self.known, self.whole) else { return false };
+        let (Some(known), Some(before)) = (&self.diff, self.set_granted_at) else { return false };
         let is_steady = known.missing.is_empty()
             && known.extra.is_empty()
             && self.withheld.is_empty()
@@ -352,12 +368,12 @@ impl<R: Route> NodeRegions<R> {
         let renews = holds(Rule::LaneStatesKnownSet, known.process == process && known.digest == stated)
             && holds(Rule::LaneOnlyWhenSteady, is_steady);
         if renews {
-            self.whole = Some(carried(Rule::LaneGrantIsAccounted, now.max(before), || before));
+            self.set_granted_at = Some(carried(Rule::LaneGrantIsAccounted, now.max(before), || before));
         }
         renews
     }
 
-    /// From now on a region is covered by no grant of the whole set, but by those so far.
+    /// Excludes a region from later grants of the whole set, while keeping the time of its last grant.
     fn lease_individually(&mut self, region: RegionId) {
         let granted = self.granted_at(&region);
         if self.individually_leased.insert(region)
@@ -367,12 +383,12 @@ impl<R: Route> NodeRegions<R> {
         }
     }
 
-    /// The same seen so much later, by a clock whose present instant never changes; what happened before `oldest` is taken
-    /// to have happened then. For the proof, whose states know no instants.
+    /// Simulates the passing of `by`, by moving timestamps back, but not before `oldest`. Used by the model
+    /// checker, which keeps `now` constant.
     #[cfg(feature = "mutations")]
     pub fn aged(&mut self, by: std::time::Duration, oldest: BootTime) {
         let aged = |at: BootTime| at.before(by).max(oldest);
-        self.whole = self.whole.map(aged);
+        self.set_granted_at = self.set_granted_at.map(aged);
         for (_, route) in self.routes.iter_mut() {
             if let Some(at) = route.own_grant() {
                 route.grant(aged(at));
@@ -380,7 +396,7 @@ impl<R: Route> NodeRegions<R> {
         }
     }
 
-    /// Renews those of the listed regions that are held as the routes want it, each by itself: for peers that state no digest.
+    /// Individually renews each reported region that is held as routed. Used for peers that send no digest.
     pub fn grant_list(
         &mut self,
         reported: Vec<Reported>,
@@ -402,11 +418,10 @@ impl<R: Route> NodeRegions<R> {
     }
 }
 
-/// How a region is held that is held as routed.
-fn as_leader(route: &impl Route) -> Held {
-    Held { role: HeldAs::Leader, epoch: route.epoch() }
+/// Returns the role and epoch of a region that is held exactly as routed.
+fn as_leader(route: &impl Route) -> OpenRegion {
+    OpenRegion { role: HeldAs::Leader, epoch: route.epoch() }
 }
 
 #[cfg(test)]
-#[path = "node_regions_tests.rs"]
 mod tests;

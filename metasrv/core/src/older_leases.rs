@@ -1,12 +1,13 @@
-//! How long a new term waits before it gives a region to somebody else.
+//! Computes how long a new leader waits before it reassigns a region to another node.
 //!
-//! A predecessor may have granted leases that still run, and a predecessor that was deposed may have gone on
-//! granting until its own deadline. Each term leaves a permanent record of its numbers; a successor waits for the
-//! longest that any predecessor not yet settled requires, counted from its own read-back (`MoveWaitsForTerms`). Renewing to the process that already holds a region needs no wait.
+//! Leases granted by earlier leaders may still be valid, and a deposed leader may have kept granting until
+//! its own deadline. Each term leaves a permanent record of its timing. A new leader waits for the longest
+//! time that any unsettled earlier term requires, counted from its own read-back (`MoveWaitsForTerms`).
+//! Renewing the lease of the process that already holds a region needs no wait.
 //!
-//! A term that was reserved and passed over ([`crate::out_of_space`]) has a record like any other and counts like one: nobody has
-//! to know that it was never led, and the wait is only ever longer for it. `reserved_term_tests.rs` compares the waits of random
-//! histories with what was really led.
+//! A term that was reserved but never led ([`crate::out_of_space`]) has a record too, and counts like any
+//! other term. That can only lengthen the wait. `out_of_space/tests.rs` checks the waits against random
+//! histories of terms.
 
 use std::time::Duration;
 
@@ -14,32 +15,35 @@ use crate::guard::{Rule, carried};
 use crate::id::Term;
 use crate::timing::{self, Timing};
 
-/// What the record of a term says.
+/// The timing and the outcome of one leader term, as stored in the term's record.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct TermNumbers {
-    /// The term.
+    /// Number of the term that the record describes.
     pub term: Term,
-    /// TTL of its leader's election lease.
+    /// TTL of the election lease of the term's leader.
     pub election_ttl: Duration,
-    /// Length of the region leases it granted.
+    /// Length of the region leases granted in this term.
     pub region_lease: Duration,
-    /// Whether it ended by itself, after it had stopped granting.
+    /// Whether the term's leader resigned after it had stopped granting leases.
     pub end: TermEnd,
-    /// Nothing granted in a term below this one can still be valid.
+    /// All leases granted in terms below this number have expired.
     pub settled_below: Term,
 }
 
-/// How a term ended, as far as its record says.
+/// How a leader term ended, according to its record.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum TermEnd {
-    /// Its leader stopped granting and then said so, in the transaction that deleted its key.
+    /// The leader stopped granting leases, and recorded that in the transaction that deleted its election
+    /// key.
     Resigned,
-    /// Nothing is known: it may have believed in itself for a whole TTL.
+    /// No resignation is recorded. The leader may have kept granting leases for a whole election TTL.
     Unknown,
 }
 
-/// How long the term after `last` waits, given the records of its predecessors (in any order) and its own inputs.
-/// A term without a record, other than 0, counts as one with our own inputs whose end is unknown.
+/// Returns how long the leader of the term after `last` must wait for earlier leases to expire.
+///
+/// `records` describes the earlier terms, in any order. A term without a record, other than term 0, is
+/// assumed to have used the timing `own` and to have ended without a resignation.
 pub fn takeover_wait(records: &[TermNumbers], last: Term, own: &Timing) -> Duration {
     let settled_below = records.iter().map(|record| record.settled_below).max().unwrap_or_default();
     let unsettled = records.iter().filter(|record| record.term >= settled_below && record.term <= last);

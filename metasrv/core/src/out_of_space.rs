@@ -1,29 +1,33 @@
-//! Terms that are reserved ahead, so that one can be led without writing anything new.
+//! Reserves leader terms in advance, so that a leader can be elected while the store is out of space.
 //!
-//! A store that is out of space refuses puts, and allows deletes. So a candidate that stands in the queue reserves a
-//! term while there is space: it raises the counter, writes the permanent record of that term, and beside it a *spare*:
-//! a key that says "reserved, and not led". Whoever begins to lead a term deletes its spare and all below it in the
-//! first transaction, before any grant. Without space a candidate begins with a term of its own, by these deletes alone.
+//! A store that is out of space rejects puts but allows deletes. Each candidate in the election queue
+//! therefore reserves a term while there is space. It raises the term counter, writes the permanent record of
+//! that term, and writes a *spare*: a key that marks the term as reserved but not yet led. A new leader
+//! deletes the spare of its term and all lower spares in its first transaction, before it grants any lease.
+//! Without space, a candidate starts its reserved term with these deletes alone.
 //!
-//! | what | says |
+//! | name | meaning |
 //! | --- | --- |
-//! | the top | the highest term that is counted, recorded or reserved |
-//! | the usable spares | the unbroken row of spares that ends at the top |
-//! | the last term | the one below that row: no higher one was ever led |
+//! | top | the highest term that is counted, recorded or reserved |
+//! | usable spares | the consecutive spares that end at the top |
+//! | last term | the term just below the usable spares; no higher term was ever led |
 //!
-//! "Usable" is judged by what is there, never by who put it there. A term without a spare may have been led, and makes
-//! every spare below it stale, also where whoever led it knew nothing of spares (an older version), and where the
-//! counter was raised because a node had seen that term (a restored backup).
+//! Whether a spare is usable depends only on the stored keys, never on their writer. A term without a spare
+//! may have been led, so it makes every lower spare stale. This also holds if an older version that ignores
+//! spares led the term, or if the counter was raised because a node reported that term after a backup was
+//! restored.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::id::Term;
 
-/// Usable spares beyond which no new one is made while one without an owner is left. Candidates are a handful; a
-/// takeover deletes all spares up to its own in one transaction of up to 127 changes.
-pub const MANY: usize = 32;
+/// Number of usable spares from which an ownerless spare is always reused instead of reserving a new term.
+/// There are only a few candidates, and a takeover must delete all spares up to its own in one transaction of
+/// at most 127 changes.
+pub const SPARE_REUSE_THRESHOLD: usize = 32;
 
-/// What a store knows of terms. `O` names the owner of a spare.
+/// The led and reserved terms recorded in a store. `O` identifies the owner of a spare, the key that reserves
+/// a term.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Terms<O> {
     top: Term,
@@ -31,17 +35,18 @@ pub struct Terms<O> {
     spares: BTreeMap<Term, O>,
 }
 
-/// What a candidate may reserve.
+/// The term that an election candidate should reserve.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Reserve {
-    /// The term after all others: the counter is to be raised to it.
+    /// A new term above all others. The term counter must be raised to this value.
     New(Term),
-    /// A usable spare whose owner left the queue.
+    /// A usable reserved term whose owner has left the election queue.
     Orphan(Term),
 }
 
 impl<O: PartialEq> Terms<O> {
-    /// From the counter of terms, the terms that have a record, and the spares.
+    /// Builds the state from the term counter, the terms that have a record, and the reserved terms with
+    /// their owners.
     pub fn new(counted: Term, recorded: &BTreeSet<Term>, spares: BTreeMap<Term, O>) -> Terms<O> {
         let highest = [recorded.last().copied(), spares.keys().next_back().copied()];
         let top = highest.into_iter().flatten().fold(counted, Term::max);
@@ -52,28 +57,29 @@ impl<O: PartialEq> Terms<O> {
         Terms { top, last, spares }
     }
 
-    /// The highest term that may have been led. 0: none.
+    /// Returns the highest term that may have been led, or 0 if there is none.
     pub fn last(&self) -> Term {
         self.last
     }
 
-    /// The highest term there is, led or reserved.
+    /// Returns the highest term that was led or reserved.
     pub fn top(&self) -> Term {
         self.top
     }
 
-    /// The spares above every term that may have been led, in order.
+    /// Returns the reserved terms above every term that may have been led, with their owners, in ascending
+    /// order.
     pub fn usable(&self) -> impl DoubleEndedIterator<Item = (Term, &O)> {
         self.spares.range(self.last.next()..).map(|(term, owner)| (*term, owner))
     }
 
-    /// The usable spare of this owner; the highest, where it has several.
+    /// Returns the highest usable term reserved by `owner`.
     pub fn spare_of(&self, owner: &O) -> Option<Term> {
         self.usable().rev().find(|(_, of)| *of == owner).map(|(term, _)| term)
     }
 
-    /// The usable spare of this owner, if those who stand before it would leave it to it: a term that is led ends all
-    /// spares below it.
+    /// Returns the usable term reserved by `owner`, unless a candidate `ahead` in the queue has reserved a
+    /// higher one. Leading that higher term would invalidate all lower reservations.
     pub fn lasting_spare_of<'a>(&self, owner: &O, mut ahead: impl Iterator<Item = &'a O>) -> Option<Term>
     where
         O: 'a,
@@ -82,28 +88,33 @@ impl<O: PartialEq> Terms<O> {
         ahead.all(|other| self.spare_of(other).is_none_or(|spare| spare < own)).then_some(own)
     }
 
-    /// What a candidate may reserve that has no lasting spare; `stands` says whether an owner is still in the queue.
+    /// Chooses a term for a candidate that has no lasting reservation. `stands` returns whether an owner is
+    /// still in the election queue.
     ///
-    /// Candidates lead in the order of the queue, and a led term ends all spares below it. So a spare that was left by
-    /// its owner is taken over only where it is above those of the candidates who came before.
+    /// Candidates lead in queue order, and leading a term invalidates all lower reservations. An ownerless
+    /// reservation is therefore reused only if it is above those of all queued candidates, or if
+    /// [`SPARE_REUSE_THRESHOLD`] is reached.
     pub fn reserve(&self, stands: impl Fn(&O) -> bool) -> Reserve {
         let highest_held = self.usable().rev().find(|(_, owner)| stands(owner)).map(|(term, _)| term);
         let orphans: Vec<Term> =
             self.usable().filter(|(_, owner)| !stands(owner)).map(|(term, _)| term).collect();
         let above = orphans.iter().find(|orphan| highest_held.is_none_or(|held| held < **orphan));
-        let any = if self.usable().count() < MANY { None } else { orphans.first() };
+        let any = if self.usable().count() < SPARE_REUSE_THRESHOLD { None } else { orphans.first() };
         match above.or(any) {
             Some(orphan) => Reserve::Orphan(*orphan),
             None => Reserve::New(self.top.next()),
         }
     }
 
-    /// The spares that end when this term begins, the highest first.
+    /// Returns the reserved terms whose keys must be deleted when `term` begins, highest first.
     pub fn ended_by(&self, term: Term) -> impl Iterator<Item = Term> {
         self.spares.range(..=term).rev().map(|(spare, _)| *spare)
     }
 }
 
+// Names in released versions.
+#[doc(hidden)]
+pub use SPARE_REUSE_THRESHOLD as MANY;
+
 #[cfg(test)]
-#[path = "reserved_term_tests.rs"]
 mod tests;

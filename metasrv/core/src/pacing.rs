@@ -1,63 +1,68 @@
-//! How often the nodes of a fleet heartbeat.
+//! Scales the heartbeat interval with the number of nodes.
 //!
-//! Up to a stated size each of them does so at the interval that is configured: nothing takes longer because there are more of
-//! them. Beyond that size the interval grows in proportion, so that the leader has no more heartbeats to answer in a second than
-//! it was sized for. It grows in quarters of the configured one, and shrinks only where the fleet has shrunk by a ninth below the
-//! step, so that one node that comes and goes changes nothing.
+//! Up to `full_rate_nodes`, every node uses the configured interval. Beyond that the interval grows in
+//! proportion, so that the leader never handles more heartbeats per second than it was sized for. The
+//! interval grows in quarters of the configured value. It shrinks only once the fleet could grow by a ninth
+//! without crossing the step again, so one node that joins and leaves changes nothing.
 //!
-//! It ends at two fifths of a region lease: of the two heartbeats within a lease one may be late. A larger fleet needs a longer
-//! lease, or a second installation.
+//! The interval is capped at two fifths of a region lease, so that one of the two heartbeats within a lease
+//! may be late. A larger fleet needs a longer lease, or a second installation.
 
 use std::time::Duration;
 
 use crate::timing::Timing;
 
-/// Steps of the interval, in parts of the configured one.
-const STEPS: usize = 4;
+/// Number of steps into which the configured heartbeat interval is divided for scaling.
+const STEPS_PER_INTERVAL: usize = 4;
 
-/// The longest interval, in hundredths of a region lease.
-const LONGEST_PERCENT: u32 = 40;
+/// Maximum heartbeat interval, in percent of a region lease.
+const MAX_INTERVAL_PERCENT: u32 = 40;
 
-/// The interval of so many nodes, at present told another one or the same.
+/// Returns the heartbeat interval for a fleet of `nodes` nodes that currently uses the interval `present`.
 pub fn interval(timing: &Timing, nodes: usize, present: Duration) -> Duration {
-    let grown = step(timing, nodes);
-    let shrunk = step(timing, nodes.saturating_add(nodes / 9));
+    let grown = capped_interval(timing, nodes);
+    let shrunk = capped_interval(timing, nodes.saturating_add(nodes / 9));
     if grown > present { grown } else { shrunk.min(present) }
 }
 
-/// Whether no longer interval is possible, though the fleet asks for it.
-pub fn is_at_its_end(timing: &Timing, nodes: usize) -> bool {
-    wanted(timing, nodes) > longest(timing)
+/// Returns whether a fleet of this size needs a longer heartbeat interval than the region lease allows.
+pub fn is_interval_capped(timing: &Timing, nodes: usize) -> bool {
+    uncapped_interval(timing, nodes) > max_interval(timing)
 }
 
-fn step(timing: &Timing, nodes: usize) -> Duration {
-    wanted(timing, nodes).min(longest(timing))
+fn capped_interval(timing: &Timing, nodes: usize) -> Duration {
+    uncapped_interval(timing, nodes).min(max_interval(timing))
 }
 
-fn wanted(timing: &Timing, nodes: usize) -> Duration {
+fn uncapped_interval(timing: &Timing, nodes: usize) -> Duration {
     let size = timing.full_rate_nodes.max(1);
     if nodes <= size {
         return timing.heartbeat_interval;
     }
-    let quarters = nodes.saturating_mul(STEPS).div_ceil(size);
-    let quarter = timing.heartbeat_interval / u32::try_from(STEPS).unwrap_or(1);
+    let quarters = nodes.saturating_mul(STEPS_PER_INTERVAL).div_ceil(size);
+    let quarter = timing.heartbeat_interval / u32::try_from(STEPS_PER_INTERVAL).unwrap_or(1);
     quarter.saturating_mul(u32::try_from(quarters).unwrap_or(u32::MAX))
 }
 
-fn longest(timing: &Timing) -> Duration {
-    (timing.region_lease.saturating_mul(LONGEST_PERCENT) / 100).max(timing.heartbeat_interval)
+fn max_interval(timing: &Timing) -> Duration {
+    (timing.region_lease.saturating_mul(MAX_INTERVAL_PERCENT) / 100).max(timing.heartbeat_interval)
 }
+
+// Names in released versions.
+#[doc(hidden)]
+pub use is_interval_capped as is_at_its_end;
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use proptest::prelude::*;
+
+    use super::*;
 
     fn timing() -> Timing {
         Timing { full_rate_nodes: 1_000, ..Timing::default() }
     }
 
-    fn after(counts: &[usize]) -> Vec<u128> {
+    fn intervals_ms(counts: &[usize]) -> Vec<u128> {
         let mut present = timing().heartbeat_interval;
         let told = counts.iter().map(|nodes| {
             present = interval(&timing(), *nodes, present);
@@ -68,15 +73,18 @@ mod tests {
 
     #[test]
     fn nothing_grows_up_to_the_stated_size_and_then_in_quarters_up_to_the_longest() {
-        assert_eq!(after(&[0, 1, 999, 1_000]), [1_000; 4]);
-        assert_eq!(after(&[1_001, 1_250, 1_251, 1_999]), [1_250, 1_250, 1_500, 2_000]);
-        assert_eq!(after(&[2_000, 9_000]), [2_000, 2_000], "two fifths of five seconds");
-        assert!(!is_at_its_end(&timing(), 2_000) && is_at_its_end(&timing(), 2_001));
+        assert_eq!(intervals_ms(&[0, 1, 999, 1_000]), [1_000; 4]);
+        assert_eq!(intervals_ms(&[1_001, 1_250, 1_251, 1_999]), [1_250, 1_250, 1_500, 2_000]);
+        assert_eq!(intervals_ms(&[2_000, 9_000]), [2_000, 2_000], "two fifths of five seconds");
+        assert!(!is_interval_capped(&timing(), 2_000) && is_interval_capped(&timing(), 2_001));
     }
 
     #[test]
     fn a_node_that_comes_and_goes_changes_nothing() {
-        assert_eq!(after(&[1_001, 1_000, 1_001, 950, 901, 900]), [1_250, 1_250, 1_250, 1_250, 1_250, 1_000]);
+        assert_eq!(
+            intervals_ms(&[1_001, 1_000, 1_001, 950, 901, 900]),
+            [1_250, 1_250, 1_250, 1_250, 1_250, 1_000]
+        );
     }
 
     #[test]

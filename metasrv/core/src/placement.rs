@@ -1,15 +1,17 @@
-//! Which node a region goes to, and why to no other.
+//! Chooses the node for a region.
 //!
-//! First the rules that exclude a node ([`Exclusion`]), then the score. The order of the fields of [`Score`] is the policy:
-//! the derived order compares them one after another, the lower the better, and the last one is there so that equal nodes
-//! are chosen the same way every time. Regions of one group (of a table, say) are spread over zones, hosts and nodes before
-//! loads are compared, so that one fault takes as few of them as can be. Moves that are under way count as if they were
-//! done: who is about to get many regions is not empty.
+//! Placement first removes the nodes that a rule excludes ([`Exclusion`]), then picks the lowest [`Score`].
+//! The field order of `Score` is the policy: the derived ordering compares the fields one by one, and the
+//! last field makes ties deterministic. Regions of one group (a table, for example) are spread over zones,
+//! hosts and nodes before loads are compared, so that one fault affects as few of them as possible. Moves in
+//! progress count as completed, so a node that is about to receive many regions does not appear empty.
 //!
-//! A region goes only where its data is: to a node that names the region's storage. Where no such node can be chosen, one may be that
-//! names no storage, as embedders of older versions do; one that names another never is.
+//! A region goes only to a node that declares the region's storage. If no such node is eligible, a node that
+//! declares no storage may be chosen, because programs built on older versions declare none. A node that
+//! declares another storage is never chosen.
 //!
-//! A node that names keyspaces gets only their regions, and plain regions of a group with one of these names.
+//! A node that lists keyspaces receives only regions of those keyspaces, and plain regions of a group with
+//! one of those names.
 
 mod balance;
 mod explain;
@@ -24,57 +26,58 @@ use crate::detector::Health;
 use crate::guard::{self, carried, holds};
 use crate::id::NodeId;
 
-/// The weight of a usual node. One of twice the weight gets twice the regions.
+/// The default weight of a node. A node with twice the weight gets twice as many regions.
 pub const USUAL_WEIGHT: u32 = 100;
 
-/// A node that may be chosen.
+/// A node that placement considers for a region.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Candidate {
-    /// The node.
+    /// Id of the candidate node.
     pub node: NodeId,
-    /// Regions that the routes give it.
+    /// Number of regions routed to the node.
     pub regions: usize,
-    /// Regions on their way to it.
+    /// Number of regions that are moving to the node.
     pub incoming: usize,
-    /// Those of its regions that are on their way to another node.
+    /// Number of the node's regions that are moving to another node.
     pub outgoing: usize,
-    /// Its capacity, compared with [`USUAL_WEIGHT`]. One of 0 gets nothing.
+    /// Capacity of the node, relative to [`USUAL_WEIGHT`]. A node with weight 0 gets no regions.
     pub weight: u32,
-    /// The label of its zone. Nodes without one form a zone together.
+    /// Zone label of the node. All nodes without a label form one zone.
     pub zone: String,
-    /// The label of its host. A node without one is a host of its own.
+    /// Host label of the node. A node without a label counts as a separate host.
     pub host: String,
-    /// Whether it can be heard.
+    /// Liveness of the node, according to its heartbeats.
     pub reach: Reach,
-    /// What an operator wants of it.
+    /// Whether an operator has cordoned or is draining the node.
     pub scheduling: SchedulingState,
-    /// Its restart is announced: what it got now would be without a writer soon.
+    /// Whether the node has announced a restart. A region placed there would soon lose its writer.
     pub is_restarting: bool,
-    /// It fails to open what it was given.
+    /// Whether the node fails to open the regions assigned to it.
     pub fails_to_open: bool,
-    /// Id of the storage that its regions are in. Empty: it does not say.
+    /// Id of the storage that holds the node's regions. Empty if the node declares none.
     pub storage: String,
-    /// It checks the key of each write, and so may have regions of keyspaces.
+    /// Whether the node checks the key of each write, which regions of keyspaces require.
     pub takes_ranges: bool,
-    /// The keyspaces and groups that it serves. Empty: it serves every region.
+    /// The keyspaces and groups that the node serves. Empty if the node serves every region.
     pub keyspaces: Vec<String>,
 }
 
-/// What a region needs of its node.
+/// The requirements that a region places on its node.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct Needs<'a> {
-    /// Id of the storage that its data is in. Empty: not known, or it has none yet.
+    /// Id of the storage that holds the region's data. Empty if unknown, or if the region has no data yet.
     pub storage: &'a str,
-    /// The region's group, which is the name of its keyspace if it has one. Empty: none.
+    /// The region's group, which is the name of its keyspace if it has one. Empty if the region has no group.
     pub group: &'a str,
-    /// It belongs to a keyspace: each write is admitted by its key.
+    /// Whether the region belongs to a keyspace, so that its node must check the key of each write.
     pub range: bool,
-    /// The zones that its keyspace allows. Empty: any.
+    /// The zones that the region's keyspace allows. Empty allows all zones.
     pub zones: &'a [String],
 }
 
 impl<'a> Needs<'a> {
-    /// The needs of a region in `group`, which is the name of its keyspace if it has one. An empty `group` is none.
+    /// Creates the requirements of a region. `group` is the name of the region's keyspace if it has one, or
+    /// empty for no group.
     pub fn new(storage: &'a str, group: &'a str, range: bool, zones: &'a [String]) -> Needs<'a> {
         Needs { storage, group, range, zones }
     }
@@ -86,14 +89,14 @@ impl<'a> From<&'a str> for Needs<'a> {
     }
 }
 
-/// Whether a node can be heard.
+/// The liveness of a node, according to its heartbeats.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Reach {
-    /// As its rhythm lets expect.
+    /// The node's heartbeats arrive as expected.
     Heard,
-    /// Not for improbably long.
+    /// The node has been silent for much longer than its usual heartbeat interval.
     Suspect,
-    /// Not for a whole lease.
+    /// The node has been silent for a whole lease.
     Lost,
 }
 
@@ -107,83 +110,88 @@ impl From<&Health> for Reach {
     }
 }
 
-/// What an operator wants of a node.
+/// The operator setting that controls whether a node receives regions.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum SchedulingState {
-    /// It takes regions.
+    /// The node accepts new regions.
     Schedulable,
-    /// It keeps what it has, and takes no more.
+    /// The node keeps its regions, but receives no new ones.
     Cordoned,
-    /// It gives away what it has.
+    /// The node's regions are being moved to other nodes.
     Draining,
 }
 
-/// Why a node cannot be chosen, the gravest reason first.
+/// The reason why a node cannot receive a region. Variants are ordered from most to least severe.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Exclusion {
-    /// The region is to leave it, or is there already.
+    /// The caller ruled the node out: the region is leaving the node, or is already there.
     Excepted,
-    /// It was silent for a whole lease.
+    /// The node has been silent for a whole lease.
     Lost,
-    /// It is silent for improbably long.
+    /// The node has been silent for much longer than its usual heartbeat interval.
     Suspect,
-    /// It gives its regions away.
+    /// The node is being drained.
     Draining,
-    /// It takes no more regions.
+    /// The node is cordoned, so it accepts no new regions.
     Cordoned,
-    /// Its restart is announced.
+    /// The node has announced a restart.
     Restarting,
-    /// It fails to open the regions that it was given.
+    /// The node fails to open the regions assigned to it.
     FailsToOpen,
-    /// Its weight is 0.
+    /// The node's weight is 0.
     NoCapacity,
-    /// It does not have the region's data.
+    /// The node does not use the storage that holds the region's data.
     OtherStorage,
-    /// It does not check the keys of writes.
+    /// The region belongs to a keyspace, but the node does not check the keys of writes.
     TakesNoRanges,
-    /// The region's keyspace does not allow its zone.
+    /// The region's keyspace does not allow the node's zone.
     OtherZone,
-    /// It names the keyspaces and groups that it serves, and the region belongs to none of them.
+    /// The node serves only listed keyspaces and groups, and the region belongs to none of them.
     OtherKeyspace,
 }
 
-/// How good a node is for a region. The lower, the better; the order of the fields is the policy.
+/// Ranks a node as the target for a region. Lower is better, and fields are compared in declaration order.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Score {
-    /// Regions of the same group in its zone.
+    /// Number of regions of the same group in the node's zone.
     pub in_zone: usize,
-    /// Regions of the same group on its host.
+    /// Number of regions of the same group on the node's host.
     pub on_host: usize,
-    /// Regions of the same group on itself.
+    /// Number of regions of the same group on the node.
     pub on_node: usize,
-    /// What it would hold with this region.
+    /// The node's load after it receives the region.
     pub load: Load,
-    /// Nothing speaks for the lower id, but one must be chosen.
+    /// Id of the node. Breaks ties deterministically.
     pub node: NodeId,
 }
 
-/// Regions in proportion to the weight: millionths of a region on a node of [`USUAL_WEIGHT`].
+/// A region count divided by node weight, in millionths of a region on a node of [`USUAL_WEIGHT`].
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Load(pub u64);
 
 impl Load {
-    /// Of so many regions on a node (or nodes together) of this weight.
-    pub fn of(regions: usize, weight: u64) -> Load {
+    /// Returns the load of `regions` regions on a node, or a set of nodes, with the total weight `weight`.
+    pub fn from_regions(regions: usize, weight: u64) -> Load {
         let regions = u64::try_from(regions).unwrap_or(u64::MAX);
         let scaled = regions.saturating_mul(u64::from(USUAL_WEIGHT)).saturating_mul(1_000_000);
         Load(scaled.checked_div(weight).unwrap_or(if regions == 0 { 0 } else { u64::MAX }))
     }
+
+    #[doc(hidden)]
+    pub fn of(regions: usize, weight: u64) -> Load {
+        Self::from_regions(regions, weight)
+    }
 }
 
-/// How many regions of one group each node holds, those on their way to it included.
+/// The number of regions of one group on each node, including regions that are moving to the node.
 pub type Group = BTreeMap<NodeId, usize>;
 
-/// There is no node to choose.
+/// Error returned when no node is eligible for a region.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct NotEnough;
 
 impl Candidate {
-    /// A usual node with so many regions: heard, open, without labels.
+    /// Creates a live, schedulable candidate with `regions` regions, the default weight and no labels.
     pub fn new(node: NodeId, regions: usize) -> Candidate {
         Candidate {
             node,
@@ -203,7 +211,8 @@ impl Candidate {
         }
     }
 
-    /// The gravest rule that excludes it, if one does.
+    /// Returns the most severe reason why this node cannot receive any region. The node `except` is always
+    /// excluded.
     pub fn exclusion(&self, except: Option<NodeId>) -> Option<Exclusion> {
         match (self.reach, self.scheduling) {
             _ if except == Some(self.node) => Some(Exclusion::Excepted),
@@ -221,14 +230,16 @@ impl Candidate {
         }
     }
 
-    /// The same for a region of which [`suitable`] says which storage its node has to name.
+    /// Like [`Candidate::exclusion`], but also requires the storage id that [`suitable`] returned for the
+    /// region.
     pub fn exclusion_from(&self, except: Option<NodeId>, suitable: Option<&str>) -> Option<Exclusion> {
         let suits =
             holds(guard::Rule::MovesWithItsData, suitable.is_none_or(|storage| storage == self.storage));
         self.exclusion(except).or((!suits).then_some(Exclusion::OtherStorage))
     }
 
-    /// The same for a region that may belong to a keyspace.
+    /// Like [`Candidate::exclusion_from`], but also checks the region's keyspace, key range and zone
+    /// requirements.
     pub fn exclusion_for(
         &self,
         except: Option<NodeId>,
@@ -241,36 +252,43 @@ impl Candidate {
             .or((!is_allowed(needs.zones, &self.zone)).then_some(Exclusion::OtherZone))
     }
 
-    /// What it holds once all moves that are under way are done.
-    fn expected(&self) -> usize {
+    /// Returns the node's region count after all moves in progress have completed.
+    fn expected_regions(&self) -> usize {
         self.regions.saturating_add(self.incoming).saturating_sub(self.outgoing)
     }
 
-    /// Its score for one more region, `placed` regions after what is known of it.
-    fn score(&self, placed: usize, spread: &Spread<'_>) -> Score {
+    /// Returns the node's score for one more region. `placed` counts the regions already placed there in this
+    /// run.
+    fn score(&self, placed: usize, spread: &GroupSpread<'_>) -> Score {
         let on_node = spread.nodes.get(&self.node).copied().unwrap_or(0);
         Score {
             in_zone: spread.zones.get(self.zone.as_str()).copied().unwrap_or(0),
             on_host: spread.hosts.get(self.host.as_str()).copied().unwrap_or(on_node),
             on_node,
-            load: Load::of(self.expected().saturating_add(placed).saturating_add(1), u64::from(self.weight)),
+            load: Load::from_regions(
+                self.expected_regions().saturating_add(placed).saturating_add(1),
+                u64::from(self.weight),
+            ),
             node: self.node,
         }
     }
 }
 
-/// Whether a keyspace with these zones allows this one.
+/// Returns whether a keyspace restricted to `zones` allows `zone`. An empty list allows every zone.
 pub fn is_allowed(zones: &[String], zone: &str) -> bool {
     zones.is_empty() || zones.iter().any(|allowed| allowed == zone)
 }
 
-/// Whether a node that names these keyspaces and groups serves a region of `group`. A node that names none serves every region.
+/// Returns whether a node that lists these keyspaces and groups serves a region of `group`. A node that lists
+/// none serves every region.
 pub fn serves(keyspaces: &[String], group: &str) -> bool {
     keyspaces.is_empty() || (!group.is_empty() && keyspaces.iter().any(|served| served == group))
 }
 
-/// The storage that a node has to name to get a region whose data is in this one: the same; or none, where no node that names it can
-/// be chosen. `None`: whichever it likes, since it is not known where the data is.
+/// Returns the storage id that a node must declare to receive a region whose data is in `storage`.
+///
+/// The result is `storage` if an eligible candidate declares it, and otherwise the empty id. `None` allows
+/// any storage, because the location of the data is unknown.
 pub fn suitable<'a>(candidates: &[Candidate], except: Option<NodeId>, storage: &'a str) -> Option<&'a str> {
     let has_it = |it: &Candidate| it.storage == storage && it.exclusion(except).is_none();
     match storage {
@@ -280,17 +298,18 @@ pub fn suitable<'a>(candidates: &[Candidate], except: Option<NodeId>, storage: &
     }
 }
 
-/// Where the regions of one group are. Excluded nodes count: what they hold is in their zone all the same.
+/// Region counts of one group by zone, host and node. Excluded nodes count too, because their regions share
+/// the same faults.
 #[derive(Default)]
-struct Spread<'a> {
+struct GroupSpread<'a> {
     zones: BTreeMap<&'a str, usize>,
     hosts: BTreeMap<&'a str, usize>,
     nodes: BTreeMap<NodeId, usize>,
 }
 
-impl<'a> Spread<'a> {
-    fn of(group: &Group, candidates: &'a [Candidate]) -> Spread<'a> {
-        let mut spread = Spread::default();
+impl<'a> GroupSpread<'a> {
+    fn from_group(group: &Group, candidates: &'a [Candidate]) -> GroupSpread<'a> {
+        let mut spread = GroupSpread::default();
         for candidate in candidates {
             let Some(&held) = group.get(&candidate.node) else { continue };
             let add = |counts: &mut BTreeMap<&'a str, usize>, label: &'a str| {
@@ -307,46 +326,48 @@ impl<'a> Spread<'a> {
     }
 }
 
-/// Places many regions, one after another, counting those it has placed.
+/// Places regions one by one, and counts each placement in the scores of later ones.
 pub struct Placer<'a> {
     candidates: &'a [Candidate],
-    /// Regions placed on each candidate.
+    /// Number of regions placed on each candidate so far.
     placed: Vec<usize>,
-    /// The candidates that may be chosen, by their score outside any group. Scores only rise; one that has risen
-    /// meanwhile is corrected when it comes to the top.
-    best: Best,
-    /// The same of those that name one storage, for each that was asked for.
-    best_with: BTreeMap<String, Best>,
+    /// The eligible candidates, ordered by their score for a region without a group. Scores only rise, so a
+    /// stale entry is corrected when it reaches the top of the heap.
+    best: ScoreHeap,
+    /// For each storage id requested so far, a heap of the eligible candidates that declare that storage.
+    best_by_storage: BTreeMap<String, ScoreHeap>,
 }
 
-type Best = BinaryHeap<Reverse<(Score, usize)>>;
+type ScoreHeap = BinaryHeap<Reverse<(Score, usize)>>;
 
 impl<'a> Placer<'a> {
-    /// For these candidates, each of which stands for another node.
+    /// Creates a placer. Each candidate must describe a different node.
     pub fn new(candidates: &'a [Candidate]) -> Placer<'a> {
         let mut placer = Placer {
             candidates,
             placed: vec![0; candidates.len()],
-            best: Best::new(),
-            best_with: BTreeMap::new(),
+            best: ScoreHeap::new(),
+            best_by_storage: BTreeMap::new(),
         };
         placer.best = placer.ranked(|_| true);
         placer
     }
 
-    fn ranked(&self, counts: impl Fn(&Candidate) -> bool) -> Best {
+    fn ranked(&self, counts: impl Fn(&Candidate) -> bool) -> ScoreHeap {
         let eligible = self.candidates.iter().zip(&self.placed).enumerate();
         eligible
             .filter(|(_, (candidate, _))| counts(candidate) && serves(&candidate.keyspaces, ""))
             .filter(|(_, (candidate, _))| candidate.exclusion(None).is_none())
             .map(|(index, (candidate, placed))| {
-                Reverse((candidate.score(*placed, &Spread::default()), index))
+                Reverse((candidate.score(*placed, &GroupSpread::default()), index))
             })
             .collect()
     }
 
-    /// Places one region of no group whose data is in this storage (empty: not known), on any node but `except`. `None`: there is
-    /// no node. Costs the logarithm of the number of candidates.
+    /// Places one region without a group on any node but `except`. Returns `None` if no node is eligible.
+    ///
+    /// `storage` is the id of the storage that holds the region's data, or empty if unknown. Takes
+    /// logarithmic time in the number of candidates.
     pub fn place(&mut self, except: Option<NodeId>, storage: &str) -> Option<NodeId> {
         if carried(guard::Rule::MovesWithItsData, storage.is_empty(), || true) {
             let mut best = std::mem::take(&mut self.best);
@@ -354,21 +375,21 @@ impl<'a> Placer<'a> {
             self.best = best;
             return chosen;
         }
-        // Who names none comes second.
+        // Fall back to nodes that declare no storage.
         [storage, ""].into_iter().find_map(|named| {
-            let known = self.best_with.remove(named);
+            let known = self.best_by_storage.remove(named);
             let mut best = known.unwrap_or_else(|| self.ranked(|candidate| candidate.storage == named));
             let chosen = self.place_on(&mut best, except);
-            self.best_with.insert(named.to_owned(), best);
+            self.best_by_storage.insert(named.to_owned(), best);
             chosen
         })
     }
 
-    fn place_on(&mut self, best: &mut Best, except: Option<NodeId>) -> Option<NodeId> {
+    fn place_on(&mut self, best: &mut ScoreHeap, except: Option<NodeId>) -> Option<NodeId> {
         let mut excepted = Vec::new();
         let mut chosen = None;
         while let Some(Reverse((known, index))) = best.pop() {
-            let score = self.score(index, &Spread::default())?;
+            let score = self.score(index, &GroupSpread::default())?;
             if score != known {
                 best.push(Reverse((score, index)));
             } else if except == Some(score.node) {
@@ -381,12 +402,12 @@ impl<'a> Placer<'a> {
         best.extend(excepted);
         let (node, index) = chosen?;
         self.add(index);
-        best.push(Reverse((self.score(index, &Spread::default())?, index)));
+        best.push(Reverse((self.score(index, &GroupSpread::default())?, index)));
         Some(node)
     }
 
-    /// Places one region of this group on any node but `except` that has what it needs, and counts it in the group. `None`: there is no node.
-    /// Looks at every candidate.
+    /// Places one region of `group` on any node but `except` that meets `needs`, and adds it to the group's
+    /// counts. Returns `None` if no node is eligible. Scans all candidates.
     pub fn place_in_group<'n>(
         &mut self,
         group: &mut Group,
@@ -394,7 +415,7 @@ impl<'a> Placer<'a> {
         needs: impl Into<Needs<'n>>,
     ) -> Option<NodeId> {
         let needs @ Needs { storage, .. } = needs.into();
-        let spread = Spread::of(group, self.candidates);
+        let spread = GroupSpread::from_group(group, self.candidates);
         let suitable = suitable(self.candidates, except, storage);
         let eligible = self.candidates.iter().zip(&self.placed).enumerate();
         let (score, index) = eligible
@@ -407,7 +428,7 @@ impl<'a> Placer<'a> {
         Some(score.node)
     }
 
-    fn score(&self, index: usize, spread: &Spread<'_>) -> Option<Score> {
+    fn score(&self, index: usize, spread: &GroupSpread<'_>) -> Option<Score> {
         Some(self.candidates.get(index)?.score(*self.placed.get(index)?, spread))
     }
 
@@ -418,15 +439,15 @@ impl<'a> Placer<'a> {
     }
 }
 
-/// Chooses a node for each of `count` regions of no group, one by one, those just placed included.
+/// Chooses a node for each of `count` regions without a group. Each choice takes the earlier ones into
+/// account.
 ///
 /// # Errors
-/// [`NotEnough`] where no candidate may be chosen.
+/// Returns [`NotEnough`] if no candidate is eligible.
 pub fn choose(candidates: &[Candidate], count: usize) -> Result<Vec<NodeId>, NotEnough> {
     let mut placer = Placer::new(candidates);
     (0..count).map(|_| placer.place(None, "").ok_or(NotEnough)).collect()
 }
 
 #[cfg(test)]
-#[path = "placement_tests.rs"]
 mod tests;

@@ -1,27 +1,28 @@
-//! Compares the ranges of a restored snapshot with the ranges that the storage has recorded.
+//! Compares the key ranges of a restored snapshot with the ranges that the storage has recorded.
 //!
-//! Splits and merges after a snapshot move keys to regions that the snapshot does not name. A storage records each range of a region,
-//! with its epoch, before the region accepts a write in it. Epochs rise along the history of a key, so the record with the highest
-//! epoch names the region that has the key's last acknowledged value.
+//! Splits and merges after a snapshot move keys to regions that the snapshot does not name. A storage records
+//! each range of a region, with its epoch, before the region accepts a write in it. Epochs rise along the
+//! history of a key, so the record with the highest epoch names the region that has the key's last
+//! acknowledged value.
 //!
 //! | the newest record of a key | the key goes to |
 //! | --- | --- |
 //! | is older than the snapshot's route, or there is none | the snapshot's region |
-//! | is the present range of its region | that region |
-//! | is a range that its region has given up | nobody: the region that received the key is missing, so the key is held |
+//! | is the current range of its region | that region |
+//! | is a range that its region has given up | no region: the region that received the key is missing, so the key is held back |
 //!
-//! A region keeps its first key for life. Two divisions of a keyspace therefore differ only in which regions exist, and [`steps`] turns
-//! one into the other without a gap or an overlap in between.
+//! A region's first key never changes. Two partitions of a keyspace therefore differ only in which regions
+//! exist, and [`steps`] turns one into the other without a gap or an overlap in between.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::id::{Epoch, RegionId};
 
-/// The keys from `start` up to, but not including, `end`. An empty bound is no limit.
+/// The keys from `start` up to, but not including, `end`. An empty bound means unbounded.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 #[non_exhaustive]
 pub struct Span {
-    /// The first key.
+    /// The first key of the span.
     pub start: Vec<u8>,
     /// The first key after the span.
     pub end: Vec<u8>,
@@ -42,26 +43,26 @@ impl Span {
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 #[non_exhaustive]
 pub struct Claim {
-    /// The region.
+    /// Id of the region that had the keys.
     pub region: RegionId,
     /// The epoch under which the region had the keys.
     pub epoch: Epoch,
-    /// The keys.
+    /// The region's key range under that epoch.
     pub span: Span,
 }
 
 impl Claim {
-    /// Creates a claim.
+    /// Creates a claim of `region` on the keys `span` under `epoch`.
     pub fn new(region: RegionId, epoch: Epoch, span: Span) -> Claim {
         Claim { region, epoch, span }
     }
 }
 
-/// The outcome of the comparison for a span of keys.
+/// The region that owns a key range after a snapshot was compared with the storage.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub enum Owner {
-    /// The storage knows nothing newer than the snapshot's route of this region.
+    /// The snapshot routes the keys to this region, and the storage has no newer record.
     Saved(RegionId),
     /// The storage shows that this region has the keys, and has completed any take-over.
     Stored(RegionId),
@@ -70,7 +71,8 @@ pub enum Owner {
 }
 
 impl Owner {
-    /// Returns the region that serves the keys, or `None` if they are held.
+    /// Returns the region that serves the keys, or `None` if they are held back because their region is
+    /// missing.
     pub fn region(self) -> Option<RegionId> {
         match self {
             Owner::Saved(region) | Owner::Stored(region) => Some(region),
@@ -89,16 +91,16 @@ impl Owner {
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct Part {
-    /// The keys.
+    /// The key range that this part covers.
     pub span: Span,
-    /// Their owner.
+    /// The region that owns the key range.
     pub owner: Owner,
 }
 
 /// Decides the owner of every key that `saved` covers. Returns the parts in key order.
 ///
-/// `saved` has routes of one keyspace in key order; it may have gaps, where routes were compared before. `stored` has the storage's
-/// records for that keyspace. Takes O(n log n) for n claims.
+/// `saved` has routes of one keyspace in key order. It may have gaps where routes were compared earlier.
+/// `stored` has the storage's records for that keyspace. Takes O(n log n) for n claims.
 pub fn plan(saved: &[Claim], stored: &[Claim]) -> Vec<Part> {
     let mut newest: BTreeMap<RegionId, &Claim> = BTreeMap::new();
     for claim in stored {
@@ -139,7 +141,8 @@ pub fn plan(saved: &[Claim], stored: &[Claim]) -> Vec<Part> {
                 }
             }
             previous => {
-                // A region cannot begin at another key than its own.
+                // A region's first key never changes, so a part that starts elsewhere cannot belong to that
+                // region.
                 let owner = if first_key == start { owner } else { Owner::GivenUpBy(owner.source()) };
                 match previous.filter(|previous| previous.owner == owner) {
                     Some(previous) => previous.span.end = end.to_vec(),
@@ -151,7 +154,8 @@ pub fn plan(saved: &[Claim], stored: &[Claim]) -> Vec<Part> {
     parts
 }
 
-/// Returns the owner of `key`, and the first key of that region. `best` is the record with the highest epoch that has the key.
+/// Returns the owner of `key`, and the first key of that region. `best` is the record with the highest epoch
+/// that contains the key.
 fn owner<'a>(
     key: &[u8],
     route: &'a Claim,
@@ -170,20 +174,22 @@ fn owner<'a>(
     (owner, &span.start)
 }
 
-/// One change to the division of a keyspace. Each key has exactly one region before and after it.
+/// One change to the partition of a keyspace into regions. Each key has exactly one region before and after
+/// the change.
 #[derive(Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub enum Step {
-    /// The region begins at this key. It replaces the region that began there, or else cuts the one that had the key.
+    /// Start the region at this key. It replaces a region that starts there, or else splits the region that
+    /// contains the key.
     Insert(Vec<u8>, RegionId),
-    /// The region that begins at this key ends, and the region before it receives its keys.
+    /// Remove the region that starts at this key. The preceding region receives its keys.
     Remove(Vec<u8>),
 }
 
-/// Returns the steps from one division to another. Each maps first keys to regions.
+/// Returns the steps from one partition of a keyspace to another. Each partition maps first keys to regions.
 ///
-/// Inserts come first. Then no region ever has keys that belong to a third one, so a comparison that starts again half way has the
-/// same result.
+/// Inserts come first. No region then ever has keys that belong to a third one, so a comparison that restarts
+/// halfway has the same result.
 pub fn steps(from: &BTreeMap<Vec<u8>, RegionId>, to: &BTreeMap<Vec<u8>, RegionId>) -> Vec<Step> {
     let inserts = to.iter().filter(|(start, region)| from.get(*start) != Some(region));
     let removes = from.keys().filter(|start| !to.contains_key(*start));
@@ -192,5 +198,4 @@ pub fn steps(from: &BTreeMap<Vec<u8>, RegionId>, to: &BTreeMap<Vec<u8>, RegionId
 }
 
 #[cfg(test)]
-#[path = "recovery_tests.rs"]
 mod tests;

@@ -1,16 +1,16 @@
-//! A map from region ids for which a region costs little more than its entry.
+//! A compact ordered map keyed by region id.
 //!
-//! Region ids are given in ascending order, so that each node's regions are mostly put at the end. A `BTreeMap` that is filled
-//! so has leaves that are half empty: 11 entries and their links in 6 entries' worth. Here entries stand in sorted rows of up to 128,
-//! each in an allocation of its own that is nearly full; a `BTreeMap` has the rows, by an id that no entry of them is below.
+//! Region ids are allocated in ascending order, so most inserts append. A `BTreeMap` filled that way leaves
+//! its leaves half empty, with 6 of 11 slots used. This map keeps its entries in sorted rows of up to 128,
+//! each in its own nearly full allocation. A `BTreeMap` indexes the rows by a lower bound of their ids.
 //!
-//! | change | what happens | cost |
+//! | operation | effect | cost |
 //! | --- | --- | --- |
-//! | an id above all others | it is put at the end of the last row; a full row stays full, and a new one begins | O(log n) |
-//! | an id in between | its row's tail moves; a full row is cut in two | O(log n), and the moving of a few kilobytes |
-//! | an id is removed | its row's tail moves; rows that are nearly empty are put together | the same |
+//! | insert above all ids | appends to the last row, or starts a new row if that one is full | O(log n) |
+//! | insert in between | shifts the row's tail; splits a full row in two | O(log n), plus moving a few kilobytes |
+//! | remove | shifts the row's tail; merges nearly empty rows | O(log n), plus moving a few kilobytes |
 //!
-//! Iteration is in the order of ids. It is no place for large values: they would be moved.
+//! Iteration is in id order. The map is unsuitable for large values, because inserts and removals move them.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -19,60 +19,62 @@ use std::ops::Bound;
 
 use crate::id::RegionId;
 
-/// Entries of a row. A row of the largest entries here, of 48 bytes, takes 6 kB: moved in a tenth of a microsecond.
-const ROW: usize = 128;
+/// Maximum number of entries in a row. With the largest entries in use (48 bytes), a row takes 6 kB and is
+/// moved in about 0.1 µs.
+const MAX_ROW_LEN: usize = 128;
 
-/// A row grows by a quarter: as little is empty on average as an eighth.
-const GROWTH: usize = 4;
+/// A row's capacity grows by its length divided by this value, so an eighth of a row is unused on average.
+const GROWTH_DIVISOR: usize = 4;
 
 type Row<V> = Vec<(RegionId, V)>;
 
-/// See the module.
+/// An ordered map from region ids to small values, with little memory overhead per entry.
 #[derive(Clone)]
 pub struct RegionMap<V> {
-    /// No row is empty. A row's key is at most the id of its first entry, and above all ids of the row before it.
+    /// The sorted rows, none of them empty. A row's key is at most its first id, and above all ids of the
+    /// previous row.
     rows: BTreeMap<RegionId, Row<V>>,
     len: usize,
 }
 
 impl<V> RegionMap<V> {
-    /// An empty map.
+    /// Creates an empty map.
     pub fn new() -> RegionMap<V> {
         RegionMap { rows: BTreeMap::new(), len: 0 }
     }
 
-    /// How many regions are in it.
+    /// Returns the number of regions in the map.
     pub fn len(&self) -> usize {
         self.len
     }
 
-    /// Whether there is none.
+    /// Returns whether the map has no entries.
     pub fn is_empty(&self) -> bool {
         self.len == 0
     }
 
-    /// The value of a region.
+    /// Returns the value of `region`.
     pub fn get(&self, region: &RegionId) -> Option<&V> {
         let (_, row) = self.rows.range(..=*region).next_back()?;
         let at = find(row, *region).ok()?;
         row.get(at).map(|(_, value)| value)
     }
 
-    /// The value of a region, to be changed.
+    /// Returns a mutable reference to the value of `region`.
     pub fn get_mut(&mut self, region: &RegionId) -> Option<&mut V> {
         let (_, row) = self.rows.range_mut(..=*region).next_back()?;
         let at = find(row, *region).ok()?;
         row.get_mut(at).map(|(_, value)| value)
     }
 
-    /// Whether a region is in it.
+    /// Returns whether the map contains `region`.
     pub fn contains_key(&self, region: &RegionId) -> bool {
         self.get(region).is_some()
     }
 
-    /// Puts a value; returns the one that was there.
+    /// Sets the value of `region`, and returns the previous value.
     pub fn insert(&mut self, region: RegionId, value: V) -> Option<V> {
-        let Some(key) = self.key_of(region) else {
+        let Some(key) = self.row_key_for(region) else {
             self.rows.insert(region, vec![(region, value)]);
             self.len = self.len.saturating_add(1);
             return None;
@@ -83,16 +85,16 @@ impl<V> RegionMap<V> {
             Err(at) => at,
         };
         self.len = self.len.saturating_add(1);
-        if row.len() < ROW {
+        if row.len() < MAX_ROW_LEN {
             make_room(row);
             row.insert(at, (region, value));
-        } else if at == ROW {
-            // The next row begins above it: this one stays full.
+        } else if at == MAX_ROW_LEN {
+            // The id is above all ids of this full row. Start a new row, so that this one stays full.
             self.rows.insert(region, vec![(region, value)]);
         } else {
-            let mut upper = row.split_off(ROW / 2);
+            let mut upper = row.split_off(MAX_ROW_LEN / 2);
             row.shrink_to_fit();
-            match at.checked_sub(ROW / 2) {
+            match at.checked_sub(MAX_ROW_LEN / 2) {
                 Some(above) => upper.insert(above, (region, value)),
                 None => {
                     make_room(row);
@@ -106,7 +108,7 @@ impl<V> RegionMap<V> {
         None
     }
 
-    /// Takes a region out.
+    /// Removes `region`, and returns its value.
     pub fn remove(&mut self, region: &RegionId) -> Option<V> {
         let (key, row) = self.rows.range_mut(..=*region).next_back()?;
         let (key, at) = (*key, find(row, *region).ok()?);
@@ -115,16 +117,16 @@ impl<V> RegionMap<V> {
         let left = row.len();
         if left == 0 {
             self.rows.remove(&key);
-        } else if left <= ROW / GROWTH {
-            self.join(key);
+        } else if left <= MAX_ROW_LEN / GROWTH_DIVISOR {
+            self.merge_row(key);
         } else if row.capacity() > left.saturating_mul(2) {
             row.shrink_to_fit();
         }
         Some(value)
     }
 
-    /// Puts this row and one beside it together, where both leave room.
-    fn join(&mut self, key: RegionId) {
+    /// Merges the row at `key` with a neighbour, if together they fill at most half a row.
+    fn merge_row(&mut self, key: RegionId) {
         let before = self.rows.range(..key).next_back().map(|(before, _)| *before);
         let behind = (Bound::Excluded(key), Bound::Unbounded);
         let behind = self.rows.range(behind).next().map(|(behind, _)| *behind);
@@ -132,7 +134,7 @@ impl<V> RegionMap<V> {
             before.map(|before| (before, key)).into_iter().chain(behind.map(|behind| (key, behind)))
         {
             let length = |key| self.rows.get(&key).map_or(0, Vec::len);
-            if length(lower).saturating_add(length(upper)) > ROW / 2 {
+            if length(lower).saturating_add(length(upper)) > MAX_ROW_LEN / 2 {
                 continue;
             }
             if let Some(mut tail) = self.rows.remove(&upper)
@@ -148,8 +150,9 @@ impl<V> RegionMap<V> {
         }
     }
 
-    /// The key of the row that a region belongs to. Where it is below all, the first row's is lowered to it.
-    fn key_of(&mut self, region: RegionId) -> Option<RegionId> {
+    /// Returns the key of the row that `region` belongs in. If the id is below all keys, lowers the first
+    /// row's key to it.
+    fn row_key_for(&mut self, region: RegionId) -> Option<RegionId> {
         if let Some((key, _)) = self.rows.range(..=region).next_back() {
             return Some(*key);
         }
@@ -158,12 +161,13 @@ impl<V> RegionMap<V> {
         Some(region)
     }
 
-    /// The regions and their values, in the order of ids.
+    /// Iterates over the regions and their values in id order.
     pub fn iter(&self) -> Iter<'_, V> {
         self.rows.values().flatten().map(pair)
     }
 
-    /// The same, from the first one above this id on; from the first one of all for none.
+    /// Iterates in id order over the entries with ids above `after`, or over all entries if `after` is
+    /// `None`.
     pub fn iter_after(&self, after: Option<RegionId>) -> impl Iterator<Item = (&RegionId, &V)> {
         let key = after.and_then(|after| self.rows.range(..=after).next_back()).map(|(key, _)| *key);
         let rows = key.map_or_else(|| self.rows.range(..), |key| self.rows.range(key..));
@@ -173,23 +177,23 @@ impl<V> RegionMap<V> {
         })
     }
 
-    /// The regions and their values, to be changed, in the order of ids.
+    /// Iterates over the regions in id order, with mutable references to their values.
     pub fn iter_mut(&mut self) -> impl Iterator<Item = (&RegionId, &mut V)> {
         self.rows.values_mut().flatten().map(|(region, value)| (&*region, value))
     }
 
-    /// The regions, in the order of ids.
+    /// Iterates over the region ids in ascending order.
     pub fn keys(&self) -> impl Iterator<Item = &RegionId> {
         self.iter().map(|(region, _)| region)
     }
 
-    /// The values, in the order of ids.
+    /// Iterates over the values in id order.
     pub fn values(&self) -> impl Iterator<Item = &V> {
         self.iter().map(|(_, value)| value)
     }
 }
 
-/// What [`RegionMap::iter`] returns.
+/// The iterator returned by [`RegionMap::iter`].
 pub type Iter<'a, V> = std::iter::Map<
     std::iter::Flatten<std::collections::btree_map::Values<'a, RegionId, Row<V>>>,
     fn(&'a (RegionId, V)) -> (&'a RegionId, &'a V),
@@ -201,7 +205,7 @@ fn pair<V>((region, value): &(RegionId, V)) -> (&RegionId, &V) {
 
 fn find<V>(row: &Row<V>, region: RegionId) -> Result<usize, usize> {
     match row.last() {
-        // As nearly always.
+        // Fast path: most inserts append.
         Some((last, _)) if *last < region => Err(row.len()),
         _ => row.binary_search_by_key(&region, |(id, _)| *id),
     }
@@ -210,7 +214,9 @@ fn find<V>(row: &Row<V>, region: RegionId) -> Result<usize, usize> {
 fn make_room<V>(row: &mut Row<V>) {
     let length = row.len();
     if length == row.capacity() {
-        row.reserve_exact((length / GROWTH).max(GROWTH).min(ROW.saturating_sub(length)));
+        row.reserve_exact(
+            (length / GROWTH_DIVISOR).max(GROWTH_DIVISOR).min(MAX_ROW_LEN.saturating_sub(length)),
+        );
     }
 }
 
@@ -226,7 +232,7 @@ impl<V: fmt::Debug> fmt::Debug for RegionMap<V> {
     }
 }
 
-/// Where rows are cut makes no difference.
+/// Compares the entries, regardless of how they are divided into rows.
 impl<V: PartialEq> PartialEq for RegionMap<V> {
     fn eq(&self, other: &RegionMap<V>) -> bool {
         self.len == other.len && self.iter().eq(other.iter())
@@ -269,17 +275,18 @@ impl<'a, V> IntoIterator for &'a RegionMap<V> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use proptest::prelude::*;
 
-    /// The bytes that the rows take, by their capacity.
+    use super::*;
+
+    /// Returns the total capacity of all rows, in entries.
     fn capacity(map: &RegionMap<u64>) -> usize {
         map.rows.values().map(Vec::capacity).sum()
     }
 
-    fn sound(map: &RegionMap<u64>) {
+    fn assert_invariants(map: &RegionMap<u64>) {
         let rows: Vec<_> = map.rows.iter().collect();
-        assert!(rows.iter().all(|(_, row)| !row.is_empty() && row.len() <= ROW));
+        assert!(rows.iter().all(|(_, row)| !row.is_empty() && row.len() <= MAX_ROW_LEN));
         assert!(rows.iter().all(|(key, row)| **key <= row[0].0));
         assert!(rows.windows(2).all(|pair| pair[0].1.last().map(|(id, _)| id) < Some(pair[1].0)));
         assert!(map.keys().is_sorted_by(|a, b| a < b));
@@ -291,7 +298,7 @@ mod tests {
         Insert(u64),
         Append,
         Remove(u64),
-        /// All of a range, as a drain does it.
+        /// Removes a range of ids, as a drain does.
         RemoveFrom(u64, u64),
     }
 
@@ -305,7 +312,7 @@ mod tests {
     }
 
     proptest! {
-        /// Goal: it is a map. Method: random changes of it and of the standard library's.
+        /// Checks random changes against `BTreeMap`.
         #[test]
         fn it_does_what_the_standard_map_does(
             begin in 0_u64..1_500,
@@ -333,7 +340,7 @@ mod tests {
                     }
                 }
             }
-            sound(&map);
+            assert_invariants(&map);
             prop_assert!(map.iter().eq(model.iter()));
             for id in (0..2_500).map(RegionId) {
                 prop_assert_eq!(map.get(&id), model.get(&id));
@@ -348,19 +355,19 @@ mod tests {
         }
     }
 
-    /// Goal: what the module says of its memory. Method: ids in ascending order, as they are given; then a part of them goes.
+    /// Checks that little capacity is unused after ascending inserts, and after most entries are removed.
     #[test]
     fn little_is_empty_whatever_comes_and_goes() {
         let mut map: RegionMap<u64> = (0..10_000).map(|id| (RegionId(id), id)).collect();
-        assert!(capacity(&map) <= 10_000 + ROW, "{}", capacity(&map));
-        assert_eq!(map.rows.len(), 10_000_usize.div_ceil(ROW));
+        assert!(capacity(&map) <= 10_000 + MAX_ROW_LEN, "{}", capacity(&map));
+        assert_eq!(map.rows.len(), 10_000_usize.div_ceil(MAX_ROW_LEN));
         for id in (0..10_000).filter(|id| id % 10 != 0).map(RegionId) {
             map.remove(&id);
         }
-        sound(&map);
+        assert_invariants(&map);
         assert_eq!(map.len(), 1_000);
         assert!(capacity(&map) <= 2_000, "{}", capacity(&map));
-        assert!(map.rows.len() <= 1_000 / (ROW / 8), "{}", map.rows.len());
+        assert!(map.rows.len() <= 1_000 / (MAX_ROW_LEN / 8), "{}", map.rows.len());
     }
 
     #[test]

@@ -1,16 +1,16 @@
-//! The epoch cache in front of the persisted stats: what a datanode reported since the last drain.
+//! Caches a datanode's heartbeat statistics until they are written to the store in a batch.
 //!
-//! `node_epoch` tells incarnations apart. A higher one than the cache's drops what the older process reported and is
-//! drained at once, so that readers soon see the new process; a lower one is ignored; an equal one appends, and at a
-//! threshold everything cached is drained in one batch.
+//! `node_epoch` distinguishes the processes of a datanode. A higher epoch discards the older process's
+//! statistics and is flushed at once, so that readers soon see the new process. A lower epoch is ignored. An
+//! equal epoch appends, and the cache is flushed when a batch is full.
 //!
-//! A batch has the regions of its last heartbeat, and of those before it the sums: what each region did every second would
-//! cost a leader several times the memory of all that it decides by, and the store as many bytes each second. Regions that were
-//! named because they have changed are few, and are kept with each heartbeat.
+//! A batch keeps per-region statistics only for its last heartbeat, and totals for the earlier ones. Keeping
+//! all of them would multiply the leader's memory use, and write as many bytes to the store every second.
+//! Partial reports name only the few regions that changed, so they keep their regions.
 
 use crate::id::{Epoch, RegionId};
 
-/// What one heartbeat reported of a datanode.
+/// The statistics that a datanode reported in one heartbeat.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct NodeStat {
     /// Wall clock of the leader, in milliseconds since 1970.
@@ -19,100 +19,102 @@ pub struct NodeStat {
     pub rcus: i64,
     /// Write capacity units of the period, over all regions.
     pub wcus: i64,
-    /// Bytes, over all regions.
+    /// Approximate size of all regions, in bytes.
     pub approximate_bytes: i64,
-    /// The regions; none where they are left out.
+    /// Per-region statistics. Empty if they were omitted.
     pub regions: Vec<RegionStat>,
-    /// How many are left out.
+    /// Number of regions whose statistics were omitted.
     pub omitted: usize,
-    /// The regions are a few that have changed: they are kept also where they do not end a batch.
+    /// Whether `regions` lists only the few regions that changed. Such a list is kept even if the heartbeat
+    /// does not end a batch.
     pub is_partial: bool,
 }
 
-/// What one heartbeat reported of a region.
+/// The statistics of one region in one heartbeat.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct RegionStat {
-    /// The region.
+    /// Id of the region that the statistics describe.
     pub region: RegionId,
-    /// The epoch it is held under; 0 from peers that do not know of epochs.
+    /// The epoch under which the region is open. 0 for peers that do not support epochs.
     pub epoch: Epoch,
     /// Read capacity units of the period.
     pub rcus: i64,
     /// Write capacity units of the period.
     pub wcus: i64,
-    /// Bytes.
+    /// Approximate size of the region, in bytes.
     pub approximate_bytes: i64,
-    /// Name of its engine.
+    /// Name of the region's storage engine.
     pub engine: String,
-    /// Its role, as on the wire.
+    /// The region's role on the datanode, as its protobuf enum value.
     pub role: u32,
 }
 
 impl NodeStat {
-    /// How many regions it is about.
+    /// Returns the number of regions that the heartbeat covers, including omitted ones.
     pub fn region_count(&self) -> usize {
         self.regions.len().saturating_add(self.omitted)
     }
 
-    /// Leaves the regions out; their sums stay.
+    /// Drops the per-region statistics, and keeps the totals.
     pub fn omit_regions(&mut self) {
         self.omitted = self.region_count();
         self.regions = Vec::new();
     }
 }
 
-/// Heartbeats of one batch.
-const THRESHOLD: usize = 10;
-/// What could not be drained is kept up to this many heartbeats; the oldest go first.
-const MOST_KEPT: usize = THRESHOLD * 2;
+/// Number of heartbeats in one batch.
+const HEARTBEATS_PER_BATCH: usize = 10;
+/// Maximum number of cached heartbeats while writes to the store fail. The oldest are dropped first.
+const MAX_CACHED_HEARTBEATS: usize = HEARTBEATS_PER_BATCH * 2;
 
-/// What became of a stat that was offered.
+/// The result of offering a heartbeat's statistics to an [`EpochCache`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Verdict {
-    /// It is cached.
+    /// The statistics were cached.
     Appended,
-    /// It is cached, and it is time to drain.
+    /// The statistics were cached, and the cache should now be drained.
     Flush,
-    /// It is ignored: a process of this higher epoch is known.
+    /// The statistics were ignored, because a newer process of the datanode is known.
     Stale {
-        /// The epoch.
+        /// The node epoch of the newer process.
         known: u64,
     },
 }
 
-/// What is drained in one go.
+/// The heartbeat statistics that are written to the store together.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Batch {
-    /// The process that reported it.
+    /// Node epoch of the process that reported the statistics.
     pub node_epoch: u64,
-    /// The oldest first.
+    /// The statistics of each heartbeat, oldest first.
     pub stats: Vec<NodeStat>,
 }
 
-/// A stat in 40 bytes instead of 72, unless it has regions. Each datanode has up to nine at rest.
+/// A cached [`NodeStat`], in 40 bytes instead of 72 unless it has regions. Each datanode has up to nine
+/// between flushes.
 #[derive(Clone, PartialEq, Eq, Debug)]
-enum Cached {
+enum CachedStat {
     Sums { timestamp_ms: u64, rcus: i64, wcus: i64, approximate_bytes: i64, omitted: u32, is_partial: bool },
     Whole(Box<NodeStat>),
 }
 
-impl From<NodeStat> for Cached {
-    fn from(stat: NodeStat) -> Cached {
+impl From<NodeStat> for CachedStat {
+    fn from(stat: NodeStat) -> CachedStat {
         let NodeStat { timestamp_ms, rcus, wcus, approximate_bytes, is_partial, .. } = stat;
         match u32::try_from(stat.omitted) {
             Ok(omitted) if stat.regions.is_empty() => {
-                Cached::Sums { timestamp_ms, rcus, wcus, approximate_bytes, omitted, is_partial }
+                CachedStat::Sums { timestamp_ms, rcus, wcus, approximate_bytes, omitted, is_partial }
             }
-            _ => Cached::Whole(Box::new(stat)),
+            _ => CachedStat::Whole(Box::new(stat)),
         }
     }
 }
 
-impl From<Cached> for NodeStat {
-    fn from(cached: Cached) -> NodeStat {
+impl From<CachedStat> for NodeStat {
+    fn from(cached: CachedStat) -> NodeStat {
         match cached {
-            Cached::Whole(stat) => *stat,
-            Cached::Sums { timestamp_ms, rcus, wcus, approximate_bytes, omitted, is_partial } => {
+            CachedStat::Whole(stat) => *stat,
+            CachedStat::Sums { timestamp_ms, rcus, wcus, approximate_bytes, omitted, is_partial } => {
                 let omitted = usize::try_from(omitted).unwrap_or(usize::MAX);
                 NodeStat {
                     timestamp_ms,
@@ -128,32 +130,36 @@ impl From<Cached> for NodeStat {
     }
 }
 
-/// The cache of one datanode.
+/// The heartbeat statistics of one datanode that are not yet written to the store.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct EpochCache {
     epoch: Option<u64>,
-    stats: Vec<Cached>,
-    /// So many heartbeats fewer has the batch that is being filled.
-    ahead: usize,
+    stats: Vec<CachedStat>,
+    /// Number of heartbeats by which the current batch is shortened.
+    phase_offset: usize,
 }
 
 impl EpochCache {
-    /// The cache of a process that an earlier leader heard of, and drained. The first batch under this one is a shorter
-    /// one, by a `phase` that differs from node to node: a thousand nodes come to a new leader within a second, and if
-    /// all had to be drained then, or all ten seconds later, the store would be busy just when it is needed.
+    /// Creates the cache for a process whose statistics an earlier leader has already stored.
+    ///
+    /// The first batch is shortened by `phase`, which should differ between nodes. A thousand nodes may reach
+    /// a new leader within a second. Flushing them all at once, or all ten seconds later, would load the
+    /// store just when it is needed.
     pub fn inherited(node_epoch: u64, phase: u64) -> EpochCache {
-        let most = u64::try_from(THRESHOLD).unwrap_or(u64::MAX);
+        let most = u64::try_from(HEARTBEATS_PER_BATCH).unwrap_or(u64::MAX);
         let ahead = phase.checked_rem(most).and_then(|ahead| usize::try_from(ahead).ok()).unwrap_or_default();
-        EpochCache { epoch: Some(node_epoch), stats: Vec::new(), ahead }
+        EpochCache { epoch: Some(node_epoch), stats: Vec::new(), phase_offset: ahead }
     }
 
-    /// Whether the next stat of this process ends a batch: only then its regions are kept.
+    /// Returns whether the next heartbeat of this process ends a batch, so that its per-region statistics are
+    /// kept.
     pub fn keeps_regions(&self, node_epoch: u64) -> bool {
-        let filled = self.stats.len().saturating_add(self.ahead).saturating_add(1);
-        self.epoch != Some(node_epoch) || filled >= THRESHOLD
+        let filled = self.stats.len().saturating_add(self.phase_offset).saturating_add(1);
+        self.epoch != Some(node_epoch) || filled >= HEARTBEATS_PER_BATCH
     }
 
-    /// Takes a stat of the process with this `node_epoch`.
+    /// Offers the statistics of one heartbeat from the process with `node_epoch`. Returns whether they were
+    /// cached, and whether a flush is due.
     pub fn offer(&mut self, node_epoch: u64, mut stat: NodeStat) -> Verdict {
         if let Some(known) = self.epoch
             && node_epoch < known
@@ -168,35 +174,35 @@ impl EpochCache {
         if !flush && !stat.is_partial {
             stat.omit_regions();
         }
-        self.stats.reserve_exact((THRESHOLD - 1).saturating_sub(self.stats.len()));
+        self.stats.reserve_exact((HEARTBEATS_PER_BATCH - 1).saturating_sub(self.stats.len()));
         self.stats.push(stat.into());
-        self.shorten();
+        self.drop_oldest();
         if flush { Verdict::Flush } else { Verdict::Appended }
     }
 
-    /// Takes everything cached out. `None` where there is nothing.
+    /// Removes and returns all cached statistics, or `None` if the cache is empty.
     pub fn drain(&mut self) -> Option<Batch> {
         let node_epoch = self.epoch.filter(|_| !self.stats.is_empty())?;
-        self.ahead = 0;
+        self.phase_offset = 0;
         Some(Batch {
             node_epoch,
             stats: std::mem::take(&mut self.stats).into_iter().map(NodeStat::from).collect(),
         })
     }
 
-    /// Takes a batch back that could not be written, in front of what came since. A batch of an older process is
-    /// dropped.
+    /// Puts back a batch that could not be written, ahead of newer statistics. Drops a batch of an older
+    /// process.
     pub fn restore(&mut self, mut batch: Batch) {
         if self.epoch != Some(batch.node_epoch) {
             return;
         }
         batch.stats.iter_mut().for_each(NodeStat::omit_regions);
-        self.stats.splice(..0, batch.stats.into_iter().map(Cached::from));
-        self.shorten();
+        self.stats.splice(..0, batch.stats.into_iter().map(CachedStat::from));
+        self.drop_oldest();
     }
 
-    fn shorten(&mut self) {
-        let excess = self.stats.len().saturating_sub(MOST_KEPT);
+    fn drop_oldest(&mut self) {
+        let excess = self.stats.len().saturating_sub(MAX_CACHED_HEARTBEATS);
         self.stats.drain(..excess);
     }
 }
@@ -233,8 +239,8 @@ mod tests {
         assert_eq!(times(cache.drain()), (1..=10).collect::<Vec<_>>(), "all of them, in one batch");
     }
 
-    /// Goal: the nodes of an earlier leader are not drained together by the next one. Method: one node for each phase, all
-    /// heard of ten times; each ends its first batch after another number of heartbeats, and all later ones after ten.
+    /// Checks that a new leader staggers its flushes: each phase gives a first batch of a different length,
+    /// and later batches have ten heartbeats.
     #[test]
     fn inherited_processes_end_their_first_batches_one_after_another() {
         let first = |phase| {
@@ -280,7 +286,8 @@ mod tests {
         assert_eq!(cache.offer(5, stat(3)), Verdict::Stale { known: 6 }, "also when nothing is cached");
     }
 
-    /// Goal: what is cached does not grow with the regions of a node, and the sums and the count of each heartbeat are kept.
+    /// Checks that the cache does not grow with a node's region count, and keeps each heartbeat's totals and
+    /// count.
     #[test]
     fn regions_are_those_of_the_heartbeat_that_ends_the_batch() {
         let large = |time| NodeStat { regions: vec![RegionStat::default(); 10_000], rcus: 7, ..stat(time) };
@@ -296,14 +303,14 @@ mod tests {
             assert_eq!(cache.offer(5, large(time)), Verdict::Appended);
         }
         assert!(cache.keeps_regions(5) && cache.keeps_regions(6));
-        assert!(cache.stats.iter().all(|stat| matches!(stat, Cached::Sums { .. })));
+        assert!(cache.stats.iter().all(|stat| matches!(stat, CachedStat::Sums { .. })));
         assert_eq!(cache.offer(5, large(10)), Verdict::Flush);
         let batch = cache.drain().unwrap();
         let regions: Vec<_> = batch.stats.iter().map(|stat| stat.regions.len()).collect();
         assert_eq!(regions, [[0; 9].as_slice(), &[10_000]].concat());
         assert!(batch.stats.iter().all(|stat| stat.region_count() == 10_000 && stat.rcus == 7));
         cache.restore(batch);
-        assert!(cache.stats.iter().all(|stat| matches!(stat, Cached::Sums { omitted: 10_000, .. })));
+        assert!(cache.stats.iter().all(|stat| matches!(stat, CachedStat::Sums { omitted: 10_000, .. })));
         cache.offer(5, NodeStat { is_partial: true, regions: vec![RegionStat::default(); 3], ..stat(11) });
         assert_eq!(
             cache.stats.pop().map(|stat| NodeStat::from(stat).regions.len()),

@@ -1,97 +1,125 @@
-//! For how long nothing was heard of the leader, and from when on that is reason enough to depose it.
+//! Decides when a standby suspects a silent leader, and votes to depose it.
 //!
-//! Each replica that does not lead probes the leader. It *suspects* a leader of which it has heard nothing for its
-//! patience, and a leader that a majority of the replicas suspects is deposed (the accused has no vote, but is
-//! counted as one of them). Deposing is safe whatever is true of the leader: what it writes is refused, and nothing that
-//! it granted is given to anybody else before that has run out. So this decides about availability only, and it must not
-//! flap. A replica that does not hear itself either is no witness: the machine, or the crowd of nodes that comes to all of them, is
-//! what is slow. And where two replicas hear one another badly, each deposing would follow the last. So the patience doubles with
-//! each leader that is deposed within [`CALM`] of its beginning, up to the TTL, at which etcd does the same by itself.
+//! Each standby probes the leader, and *suspects* it once no probe has succeeded for the silence timeout. A
+//! leader that a majority of the replicas suspects is deposed. The leader has no vote, but counts as one of
+//! the replicas.
+//!
+//! Deposing is always safe: the store rejects the old leader's writes, and no region is reassigned before its
+//! leases expire. This module therefore affects only availability, and must avoid flapping:
+//!
+//! - A replica whose probes of itself fail does not vote. Its own machine is slow, or a rush of nodes is
+//!   overloading all replicas.
+//! - A bad link between two replicas would depose one leader after another. The timeout therefore doubles
+//!   with each leader that is deposed within [`STABLE_TERM_DURATION`] of its start. It is capped at the
+//!   election TTL, after which etcd removes the leader anyway.
 
 use std::time::Duration;
 
+use crate::backoff::Backoff;
 use crate::id::Term;
 use crate::time::BootTime;
 
-/// A leader that is silent for so long is suspected.
-pub const PATIENCE: Duration = Duration::from_secs(1);
+/// Initial time without a successful probe after which a standby suspects the leader.
+pub const BASE_SILENCE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A replica that was not answered by itself for so long suspects nobody.
-pub const DEAF: Duration = Duration::from_millis(500);
+/// Time without a reply to a replica's probe of itself after which that replica stops suspecting the leader.
+pub const SELF_PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// A term that was heard of for so long makes what was before forgotten.
-pub const CALM: Duration = Duration::from_secs(60);
+/// Time for which a leader must have answered probes to reset the silence timeout to its initial value.
+pub const STABLE_TERM_DURATION: Duration = Duration::from_secs(60);
 
-/// What one replica has heard of the leader.
+/// One standby's record of the leader's replies to its probes.
 #[derive(Debug)]
 pub struct Suspicion {
-    longest: Duration,
+    max_timeout: Duration,
     term: Term,
     began: BootTime,
-    /// When the leader's last good answer to a probe came.
+    /// When the leader last answered a probe successfully.
     heard: BootTime,
-    /// Leaders that were suspected, one after another, without a calm term in between.
+    /// Number of leaders suspected since the last stable term.
     suspected: u32,
 }
 
-/// What a replica says about the leader of a term.
+/// A replica's vote on whether to depose the leader of a term.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Opinion {
-    /// The term whose leader it listens to; 0 where it listens to nobody.
+    /// The term whose leader the replica monitors, or 0 if it monitors none.
     pub term: Term,
-    /// For how long it has heard nothing of it.
+    /// Time since the leader last answered the replica's probe.
     pub silence: Duration,
-    /// It would depose it.
+    /// Whether the replica votes to depose the leader.
     pub suspects: bool,
 }
 
 impl Suspicion {
-    /// Of nobody yet. `longest` is the most patience there is: the TTL.
+    /// Creates a record that monitors no leader yet. `longest` caps the silence timeout, and should be the
+    /// election TTL.
     pub fn new(longest: Duration) -> Suspicion {
-        Suspicion { longest, term: Term(0), began: BootTime::ZERO, heard: BootTime::ZERO, suspected: 0 }
+        Suspicion {
+            max_timeout: longest,
+            term: Term(0),
+            began: BootTime::ZERO,
+            heard: BootTime::ZERO,
+            suspected: 0,
+        }
     }
 
-    /// Begins to listen to the leader of this term; to nobody with term 0.
+    /// Starts monitoring the leader of `term`. Term 0 stops monitoring.
     pub fn listen(&mut self, term: Term, now: BootTime) {
         if term == self.term {
             return;
         }
         if self.term != Term(0) {
             let lasted = self.heard.since(self.began);
-            if now.since(self.heard) >= self.patience() && lasted < CALM {
+            if now.since(self.heard) >= self.silence_timeout() && lasted < STABLE_TERM_DURATION {
                 self.suspected = self.suspected.saturating_add(1);
-            } else if lasted >= CALM {
+            } else if lasted >= STABLE_TERM_DURATION {
                 self.suspected = 0;
             }
         }
         (self.term, self.began, self.heard) = (term, now, now);
     }
 
-    /// An answer of the leader of this term came then.
+    /// Records that the leader of `term` answered a probe at `at`.
     pub fn heard(&mut self, term: Term, at: BootTime) {
         if term == self.term {
             self.heard = self.heard.max(at);
         }
     }
 
-    /// For how long a leader may be silent now.
-    pub fn patience(&self) -> Duration {
-        PATIENCE.saturating_mul(1_u32.checked_shl(self.suspected).unwrap_or(u32::MAX)).min(self.longest)
+    /// Returns how long the leader may currently be silent before it is suspected.
+    pub fn silence_timeout(&self) -> Duration {
+        Backoff::new(BASE_SILENCE_TIMEOUT, self.max_timeout).delay(self.suspected)
     }
 
-    /// What this replica thinks of the leader of `term`. It was last answered by itself at `oneself`.
+    #[doc(hidden)]
+    pub fn patience(&self) -> Duration {
+        self.silence_timeout()
+    }
+
+    /// Returns this replica's vote on the leader of `term`. `oneself` is the time at which the replica last
+    /// answered its own probe.
     pub fn opinion(&self, term: Term, now: BootTime, oneself: Option<BootTime>) -> Opinion {
         let silence = if self.term == Term(0) { Duration::ZERO } else { now.since(self.heard) };
-        let hears = oneself.is_some_and(|at| now.since(at) < DEAF);
-        let suspects = hears && term == self.term && self.term != Term(0) && silence >= self.patience();
+        let hears = oneself.is_some_and(|at| now.since(at) < SELF_PROBE_TIMEOUT);
+        let suspects =
+            hears && term == self.term && self.term != Term(0) && silence >= self.silence_timeout();
         Opinion { term: self.term, silence, suspects }
     }
 }
 
-/// Whether so many votes are a majority of so many replicas.
+/// Returns whether `votes` is a majority of `replicas`.
 pub fn is_majority(votes: usize, replicas: usize) -> bool {
     votes > replicas / 2
 }
+
+// Names in released versions.
+#[doc(hidden)]
+pub use BASE_SILENCE_TIMEOUT as PATIENCE;
+#[doc(hidden)]
+pub use SELF_PROBE_TIMEOUT as DEAF;
+#[doc(hidden)]
+pub use STABLE_TERM_DURATION as CALM;
 
 #[cfg(test)]
 mod tests {
@@ -157,7 +185,7 @@ mod tests {
         for (term, patience) in [(2, 2_000), (3, 4_000), (4, 5_000), (5, 5_000)] {
             now += 5_000;
             suspicion.listen(Term(term), at(now));
-            assert_eq!(suspicion.patience(), Duration::from_millis(patience), "in term {term}");
+            assert_eq!(suspicion.silence_timeout(), Duration::from_millis(patience), "in term {term}");
         }
     }
 
@@ -166,12 +194,12 @@ mod tests {
         let mut suspicion = listening(1, 0);
         suspicion.heard(Term(1), at(4_900));
         suspicion.listen(Term(2), at(5_000));
-        assert_eq!(suspicion.patience(), PATIENCE, "it was heard of to its end");
+        assert_eq!(suspicion.silence_timeout(), BASE_SILENCE_TIMEOUT, "it was heard of to its end");
         suspicion.listen(Term(3), at(9_000));
-        assert_eq!(suspicion.patience(), PATIENCE * 2);
+        assert_eq!(suspicion.silence_timeout(), BASE_SILENCE_TIMEOUT * 2);
         suspicion.heard(Term(3), at(69_000));
         suspicion.listen(Term(4), at(80_000));
-        assert_eq!(suspicion.patience(), PATIENCE);
+        assert_eq!(suspicion.silence_timeout(), BASE_SILENCE_TIMEOUT);
     }
 
     #[test]

@@ -1,44 +1,43 @@
-//! Instants on a clock that counts time spent suspended.
+//! Instants on a clock that keeps running while the machine is suspended.
 //!
-//! All deadlines are instants of `CLOCK_BOOTTIME`: the standard library's `Instant` stands still while a Linux
-//! machine sleeps, and a lease that stands still is a lease that lasts too long. Instants of different machines
-//! are never compared.
+//! All deadlines are instants of `CLOCK_BOOTTIME`. The standard library's `Instant` stops while a Linux
+//! machine sleeps, which would make a lease last too long. Instants of different machines are never compared.
 
 use std::fmt;
 use std::ops::Add;
 use std::time::Duration;
 
-/// An instant of the local `CLOCK_BOOTTIME`, in nanoseconds since the machine's start.
+/// An instant of the local `CLOCK_BOOTTIME`, in nanoseconds since boot.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct BootTime(u64);
 
 impl BootTime {
-    /// The machine's start.
+    /// The instant at which the machine booted.
     pub const ZERO: BootTime = BootTime(0);
-    /// Later than any instant that is ever reached.
+    /// An instant that is never reached.
     pub const MAX: BootTime = BootTime(u64::MAX);
 
-    /// From nanoseconds since the machine's start.
+    /// Creates an instant from nanoseconds since boot.
     pub const fn from_nanos(nanos: u64) -> BootTime {
         BootTime(nanos)
     }
 
-    /// From milliseconds since the machine's start.
+    /// Creates an instant from milliseconds since boot.
     pub const fn from_millis(millis: u64) -> BootTime {
         BootTime(millis.saturating_mul(1_000_000))
     }
 
-    /// Nanoseconds since the machine's start.
+    /// Returns the nanoseconds since boot.
     pub const fn as_nanos(self) -> u64 {
         self.0
     }
 
-    /// How long after `earlier` this is; zero if it is not after it.
+    /// Returns the time elapsed from `earlier` to this instant, or zero if `earlier` is later.
     pub const fn since(self, earlier: BootTime) -> Duration {
         Duration::from_nanos(self.0.saturating_sub(earlier.0))
     }
 
-    /// This instant less `duration`; the machine's start if that would lie before it.
+    /// Returns this instant minus `duration`, saturating at [`BootTime::ZERO`].
     pub fn before(self, duration: Duration) -> BootTime {
         BootTime(self.0.saturating_sub(nanos(duration)))
     }
@@ -47,7 +46,7 @@ impl BootTime {
 impl Add<Duration> for BootTime {
     type Output = BootTime;
 
-    /// Saturates at [`BootTime::MAX`].
+    /// Adds `duration`, saturating at [`BootTime::MAX`].
     fn add(self, duration: Duration) -> BootTime {
         BootTime(self.0.saturating_add(nanos(duration)))
     }
@@ -59,14 +58,15 @@ impl fmt::Debug for BootTime {
     }
 }
 
-/// Nanoseconds of a duration, saturating at about 584 years.
+/// Returns `duration` in nanoseconds, saturating at about 584 years.
 fn nanos(duration: Duration) -> u64 {
     u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)
 }
 
-/// Where `now` comes from. Shells read `CLOCK_BOOTTIME`; simulations hand in their own.
+/// A source of the current time. Production code reads `CLOCK_BOOTTIME`, and simulations supply their own
+/// clock.
 pub trait Clock: Send + Sync {
-    /// The present instant. Never goes back.
+    /// Returns the current instant. The result never decreases.
     fn now(&self) -> BootTime;
 }
 

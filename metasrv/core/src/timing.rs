@@ -1,32 +1,35 @@
-//! Every duration of the system: a few inputs, the rest derived.
+//! The timing settings, and the lease durations and waits derived from them.
 //!
-//! The clock of any machine may run fast or slow by a share ρ. Whoever must stop in time counts short (1−ρ);
-//! whoever waits for another to stop counts long (1+ρ).
+//! Any machine's clock may run fast or slow by a fraction ρ. A process that must stop in time shortens its
+//! duration by the factor (1−ρ). A process that waits for another to stop lengthens its wait by (1+ρ).
 
 use std::fmt;
 use std::time::Duration;
 
 use crate::guard::{Rule, carried, drift_percent};
 
-/// ρ as a fraction: clocks for durations run within ±1 % of true time.
+/// The assumed maximum clock drift ρ, in percent: clocks measure durations within ±1 % of true time.
 const DRIFT_PERCENT: u32 = 1;
 
-/// etcd never grants less, whatever is asked.
-const LEAST_ELECTION_TTL: Duration = Duration::from_secs(2);
+/// The shortest lease TTL that etcd grants.
+const MIN_ELECTION_TTL: Duration = Duration::from_secs(2);
 
-/// Time between the last check of a deadline and the effect of what it allowed.
+/// Safety margin for the time between the last check of the leadership deadline and the action that the check
+/// allowed.
 const LEADERSHIP_MARGIN: Duration = Duration::from_millis(100);
 
-/// The inputs. A leader publishes its own; a successor waits by its predecessor's.
+/// The timing settings. Each leader publishes its own, and a successor computes its wait from its
+/// predecessors' settings.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Timing {
-    /// TTL of the etcd lease under the leader's key. Must outlive an election among etcd's members.
+    /// TTL of the etcd lease that holds the leader's key. Must outlast an election among etcd's members.
     pub election_ttl: Duration,
     /// Length of a region lease, L.
     pub region_lease: Duration,
     /// Time between two heartbeats of a node.
     pub heartbeat_interval: Duration,
-    /// Datanodes up to which that is so; beyond, [`crate::pacing`] has a longer one.
+    /// Number of datanodes up to which `heartbeat_interval` applies. Beyond that, [`crate::pacing`] lengthens
+    /// the interval.
     pub full_rate_nodes: usize,
 }
 
@@ -42,34 +45,35 @@ impl Default for Timing {
 }
 
 impl Timing {
-    /// How long leadership lasts after the sending of a keep-alive that was confirmed:
-    /// TTL·(1−ρ)/(1+ρ) − margin, since etcd's clock may run fast and ours slow.
+    /// Returns how long leadership lasts after a confirmed keep-alive was sent: TTL·(1−ρ)/(1+ρ) − margin. The
+    /// factor allows for a fast clock in etcd and a slow local clock.
     pub fn leadership(&self) -> Duration {
         leadership(self.election_ttl)
     }
 
-    /// Time between two keep-alives of the election lease. Five fit into its TTL, so that three may be lost.
+    /// Returns the interval between keep-alives of the election lease. Five fit into the TTL, so that three
+    /// may be lost.
     pub fn keep_alive_interval(&self) -> Duration {
         self.election_ttl / 5
     }
 
-    /// Deadline of one keep-alive call. Calls do not wait for one another.
+    /// Returns the timeout of one keep-alive call. Calls may overlap.
     pub fn keep_alive_timeout(&self) -> Duration {
         self.election_ttl / 2
     }
 
-    /// How long a new leader waits for what predecessors with these inputs may have granted: TTL + L·(1+ρ).
-    /// The TTL is there because a deposed leader may have gone on granting until its own deadline.
+    /// Returns how long a new leader waits for the leases of a predecessor with these settings: TTL +
+    /// L·(1+ρ). The TTL is included because a deposed leader may have kept granting until its own deadline.
     pub fn takeover_wait(&self) -> Duration {
         takeover_wait(self.election_ttl, self.region_lease)
     }
 
-    /// How long this leader's own grants may last: L·(1+ρ).
+    /// Returns how long a lease granted with these settings may remain valid: L·(1+ρ).
     pub fn grant_wait(&self) -> Duration {
         grant_wait(self.region_lease)
     }
 
-    /// Checks the inputs and reports every violation at once.
+    /// Validates the settings, and returns all violations.
     pub fn validate(&self) -> Vec<Violation> {
         let mut violations = Vec::new();
         let mut demand = |holds: bool, field: &'static str, rule: String| {
@@ -78,16 +82,16 @@ impl Timing {
             }
         };
         demand(
-            self.election_ttl >= LEAST_ELECTION_TTL,
+            self.election_ttl >= MIN_ELECTION_TTL,
             "etcd-lease-ttl",
-            format!("must be at least {LEAST_ELECTION_TTL:?}: etcd grants no shorter lease"),
+            format!("must be at least {MIN_ELECTION_TTL:?}: etcd grants no shorter lease"),
         );
         demand(
             self.election_ttl.subsec_nanos() == 0,
             "etcd-lease-ttl",
             "must be whole seconds: etcd counts leases in seconds".to_owned(),
         );
-        demand(self.election_ttl <= LONGEST, "etcd-lease-ttl", format!("must be at most {LONGEST:?}"));
+        demand(self.election_ttl <= MAX_LEASE, "etcd-lease-ttl", format!("must be at most {MAX_LEASE:?}"));
         demand(
             self.heartbeat_interval >= Duration::from_millis(50),
             "heartbeat-interval",
@@ -107,20 +111,20 @@ impl Timing {
             "region-lease",
             "must be at least 1s: public peers count leases in seconds".to_owned(),
         );
-        demand(self.region_lease <= LONGEST, "region-lease", format!("must be at most {LONGEST:?}"));
+        demand(self.region_lease <= MAX_LEASE, "region-lease", format!("must be at most {MAX_LEASE:?}"));
         violations
     }
 }
 
-/// Longer leases than this are a mistake in units.
-const LONGEST: Duration = Duration::from_secs(3600);
+/// Maximum election TTL and region lease. A longer value is almost certainly a mistake in units.
+const MAX_LEASE: Duration = Duration::from_secs(3600);
 
-/// One input that breaks a rule.
+/// A timing setting that failed validation.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Violation {
-    /// The flag's name, without dashes in front.
+    /// Name of the command-line flag, without the leading dashes.
     pub field: &'static str,
-    /// What it must be, and why.
+    /// The requirement that the value violates, with its reason.
     pub rule: String,
 }
 
@@ -130,34 +134,40 @@ impl fmt::Display for Violation {
     }
 }
 
-/// See [`Timing::leadership`]; for a TTL that etcd chose.
+/// Returns how long leadership lasts after a confirmed keep-alive was sent, for a TTL that etcd chose. See
+/// [`Timing::leadership`].
 pub fn leadership(election_ttl: Duration) -> Duration {
-    let share = election_ttl.saturating_mul(slow()) / fast();
+    let share = election_ttl.saturating_mul(slowest_clock_percent()) / fastest_clock_percent();
     carried(Rule::LeadershipIsShort, share, || election_ttl).saturating_sub(LEADERSHIP_MARGIN)
 }
 
-/// See [`Timing::takeover_wait`]; for the numbers that a predecessor published.
+/// Returns how long a new leader waits for the leases of a predecessor that published these values. See
+/// [`Timing::takeover_wait`].
 pub fn takeover_wait(election_ttl: Duration, region_lease: Duration) -> Duration {
     election_ttl.saturating_add(grant_wait(region_lease))
 }
 
-/// See [`Timing::grant_wait`].
+/// Returns how long a granted lease of length `region_lease` may remain valid, allowing for clock drift:
+/// L·(1+ρ).
 pub fn grant_wait(region_lease: Duration) -> Duration {
-    carried(Rule::GrantWaitIsLong, region_lease.saturating_mul(fast()) / 100, || region_lease)
+    carried(Rule::GrantWaitIsLong, region_lease.saturating_mul(fastest_clock_percent()) / 100, || {
+        region_lease
+    })
 }
 
-/// How long a datanode may use a lease of this length, counted from its own send time: L·(1−ρ).
+/// Returns how long a datanode may use a lease of this length, counted from when it sent its request:
+/// L·(1−ρ).
 pub fn usable_lease(region_lease: Duration) -> Duration {
-    carried(Rule::LeaseIsShort, region_lease.saturating_mul(slow()) / 100, || region_lease)
+    carried(Rule::LeaseIsShort, region_lease.saturating_mul(slowest_clock_percent()) / 100, || region_lease)
 }
 
-/// What the slowest clock counts while 100 pass: 100·(1−ρ).
-fn slow() -> u32 {
+/// Returns the rate of the slowest clock, in percent of true time: 100·(1−ρ).
+fn slowest_clock_percent() -> u32 {
     100_u32.saturating_sub(drift_percent(DRIFT_PERCENT))
 }
 
-/// What the fastest clock counts while 100 pass: 100·(1+ρ).
-fn fast() -> u32 {
+/// Returns the rate of the fastest clock, in percent of true time: 100·(1+ρ).
+fn fastest_clock_percent() -> u32 {
     100_u32.saturating_add(drift_percent(DRIFT_PERCENT))
 }
 
@@ -194,7 +204,7 @@ mod tests {
         );
     }
 
-    /// Goal: each duration is what its formula says. Method: the defaults, worked out by hand.
+    /// Checks the durations derived from the default settings against precomputed values.
     #[test]
     fn the_derived_durations_of_the_defaults() {
         let timing = Timing::default();

@@ -1,33 +1,34 @@
-//! `metasrv config check` and `metasrv config show`: what a replica would run with, and whether it would.
+//! `metasrv config check` and `metasrv config show`, which validate and print the configuration without
+//! starting a replica.
 
 use std::io::Write;
 use std::process::ExitCode;
 
 use clap::{Args, Subcommand, ValueEnum};
 use comfy_table::{Table, presets};
+use metasrv_base::config::setting::{Flags, SETTINGS};
+use metasrv_base::config::source::Settings;
+use metasrv_base::config::{self, ConfigErrors, Problem};
 use metasrv_settings::without_secrets;
 use serde::Serialize;
 
-use super::{FAILED, refuse};
-use crate::config::setting::{Flags, SETTINGS};
-use crate::config::source::Settings;
-use crate::config::{self, Problem, Problems};
+use super::{EXIT_FAILURE, report_config_errors};
 
-/// What is done with the configuration.
+/// The subcommands of `metasrv config`.
 #[derive(Subcommand)]
 pub enum Command {
-    /// Print ok, or everything that is wrong (exit code 64)
+    /// Validate the configuration: print ok, or all errors (exit code 64)
     Check(Flags),
     /// Print every setting's effective value and where it comes from
     Show(ShowArguments),
 }
 
-/// How it is shown.
+/// The arguments of `metasrv config show`.
 #[derive(Args)]
 pub struct ShowArguments {
     #[command(flatten)]
     flags: Flags,
-    /// What the output looks like
+    /// Output format
     #[arg(short, long, value_enum, default_value_t = Format::Table)]
     output: Format,
 }
@@ -46,32 +47,34 @@ struct Row<'a> {
     source: Option<String>,
 }
 
-/// Runs it.
+/// Runs a `metasrv config` subcommand, and returns its exit code.
 pub fn run(command: &Command) -> ExitCode {
     match command {
         Command::Check(flags) => {
             let loaded = config::load(flags, std::env::vars_os());
-            warn(&loaded.warnings);
+            print_warnings(&loaded.warnings);
             match loaded.config {
-                Ok(_) if loaded.unfit.is_empty() => print("ok"),
-                Ok(_) => refuse(&Problems(loaded.unfit)),
-                Err(Problems(problems)) => refuse(&Problems([problems, loaded.unfit].concat())),
+                Ok(_) if loaded.certificate_problems.is_empty() => print("ok"),
+                Ok(_) => report_config_errors(&ConfigErrors(loaded.certificate_problems)),
+                Err(ConfigErrors(problems)) => {
+                    report_config_errors(&ConfigErrors([problems, loaded.certificate_problems].concat()))
+                }
             }
         }
         Command::Show(ShowArguments { flags, output }) => {
             let loaded = config::load(flags, std::env::vars_os());
             let shown = print(&render(&loaded.settings, *output));
-            warn(&[loaded.warnings, loaded.unfit].concat());
+            print_warnings(&[loaded.warnings, loaded.certificate_problems].concat());
             match loaded.config {
                 Ok(_) => shown,
-                Err(problems) => refuse(&problems),
+                Err(problems) => report_config_errors(&problems),
             }
         }
     }
 }
 
-/// Says on stderr what is probably not meant. It changes no exit code.
-fn warn(warnings: &[Problem]) {
+/// Prints configuration warnings to stderr. Warnings do not affect the exit code.
+fn print_warnings(warnings: &[Problem]) {
     for warning in warnings {
         eprintln!("warning: {warning}");
     }
@@ -106,12 +109,12 @@ fn render(settings: &Settings, format: Format) -> String {
     }
 }
 
-/// Prints data. A reader that closed its end, such as `head`, has all it wants.
+/// Prints to stdout. A broken pipe is not an error, because a reader such as `head` may close it early.
 fn print(text: &str) -> ExitCode {
     match writeln!(std::io::stdout(), "{text}") {
         Err(error) if error.kind() != std::io::ErrorKind::BrokenPipe => {
             eprintln!("error: cannot write to stdout: {error}");
-            ExitCode::from(FAILED)
+            ExitCode::from(EXIT_FAILURE)
         }
         _ => ExitCode::SUCCESS,
     }

@@ -1,11 +1,4 @@
-//! The commands of the binary `metasrv`.
-//!
-//! | file | command |
-//! | --- | --- |
-//! | `mod.rs` | what there is, and `serve` |
-//! | `configuration.rs` | `config check`, `config show` |
-//! | `health.rs` | `health`: a probe for images without a shell |
-//! | `crate::playground` | `playground` and its commands for a second terminal |
+//! The command line of the `metasrv` binary, and its `serve` subcommand.
 
 mod configuration;
 mod health;
@@ -17,21 +10,21 @@ use std::time::Duration;
 
 use clap::builder::FalseyValueParser;
 use clap::{Parser, Subcommand};
+use metasrv_base::config::setting::Flags;
+use metasrv_base::config::source::Settings;
+use metasrv_base::config::{self, Config, ConfigErrors, LoadedConfig, Problem};
+use metasrv_base::faults::Faults;
+use metasrv_base::logging;
+use metasrv_playground as playground;
+use metasrv_server::server::{self, ProcessContext};
+use metasrv_store::installation::InstallationMode;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-use crate::config::setting::Flags;
-use crate::config::source::Settings;
-use crate::config::{self, Config, Loaded, Problem, Problems};
-use crate::faults::Faults;
-use crate::installation::Asked;
-use crate::server::Process;
-use crate::{logging, playground, server};
+/// Exit code for an invalid command line or configuration (`EX_USAGE` in sysexits.h). Nothing was started.
+pub const EXIT_USAGE: u8 = 64;
 
-/// The command line or the configuration is wrong: EX_USAGE of sysexits.h. Nothing was started.
-pub const USAGE: u8 = 64;
-
-/// It did not work.
-pub const FAILED: u8 = 1;
+/// Exit code for a failure at runtime.
+pub const EXIT_FAILURE: u8 = 1;
 
 #[derive(Parser)]
 #[command(name = "metasrv", version, about = "A metadata server for sharded storage systems")]
@@ -45,18 +38,18 @@ struct Cli {
 enum Command {
     /// Run a replica
     Serve(Serve),
-    /// Look at the configuration without running anything
+    /// Check or show the configuration without starting a replica
     Config {
         #[command(subcommand)]
         command: configuration::Command,
     },
-    /// Ask a replica on this machine whether it is live, or ready: exit code 0 or 1
+    /// Probe the liveness or readiness of a local replica (exit code 0 or 1)
     Health(health::Arguments),
-    /// Run a whole cluster on this machine, to look at and to break
+    /// Run a whole cluster on this machine, to explore it and inject faults
     Playground(playground::Arguments),
-    /// Print a script that completes commands and flags in a shell
+    /// Print a shell completion script
     Completions {
-        /// Which shell
+        /// The shell to generate completions for
         shell: clap_complete::Shell,
     },
 }
@@ -65,40 +58,42 @@ enum Command {
 struct Serve {
     #[command(flatten)]
     settings: Flags,
-    /// Offer faults on the HTTP port, to see what becomes of a leader that suffers them: see docs/fault-matrix.md
+    /// Serve fault injection endpoints on the HTTP port: see docs/fault-matrix.md
     #[arg(long, hide = true)]
     fault_injection: bool,
-    /// Look at the loads of regions so often, and let all that sharding waits for be as much shorter: for tests
+    /// Evaluate region load at this interval, and scale all sharding delays to match (for tests)
     #[arg(long, hide = true, value_name = "DURATION", value_parser = metasrv_settings::value::duration)]
     sharding_round: Option<Duration>,
-    /// Begin a new installation where etcd holds none, or one without regions, also if others belong to another one
+    /// Start a new installation if etcd has none, or one without regions, even if nodes or replicas belong to
+    /// another
     ///
-    /// Datanodes of another installation stay refused. It holds for one installation: leave it out at the next start.
+    /// Datanodes of another installation are still rejected. The flag applies to one installation, so omit it
+    /// at the next start.
     #[arg(long, env = "METASRV_NEW_INSTALLATION", value_parser = FalseyValueParser::new(), hide_env_values = true)]
     new_installation: bool,
 }
 
-/// Runs the command that the process was started with.
+/// Parses the command line, runs the subcommand, and returns its exit code.
 pub fn main() -> ExitCode {
     let cli = match Cli::try_parse() {
         Ok(cli) => cli,
         Err(error) => {
-            // There is nobody left to tell if the terminal is gone.
+            // If printing fails, there is nowhere left to report the error.
             let _ = error.print();
-            return if error.use_stderr() { ExitCode::from(USAGE) } else { ExitCode::SUCCESS };
+            return if error.use_stderr() { ExitCode::from(EXIT_USAGE) } else { ExitCode::SUCCESS };
         }
     };
     match cli.command {
         Command::Serve(arguments) => {
-            let Loaded { settings, config, warnings, unfit } =
+            let LoadedConfig { settings, config, warnings, certificate_problems: unfit } =
                 config::load(&arguments.settings, std::env::vars_os());
             match config {
                 Ok(config) => serve(config, settings, &[warnings, unfit].concat(), arguments),
-                Err(problems) => refuse(&problems),
+                Err(problems) => report_config_errors(&problems),
             }
         }
         Command::Config { command } => configuration::run(&command),
-        Command::Health(arguments) => on_this_thread(health::run(arguments)),
+        Command::Health(arguments) => run_on_current_thread(health::run(arguments)),
         Command::Completions { shell } => {
             let mut script = Vec::new();
             clap_complete::generate(
@@ -118,42 +113,46 @@ fn serve(config: Config, settings: Settings, warnings: &[Problem], arguments: Se
     let sharding_round = arguments.sharding_round.unwrap_or(config.sharding_round);
     let config = Config { sharding_round, ..config };
     let flags = arguments.settings;
-    let asked = if arguments.new_installation { Asked::ForNew } else { Asked::Nothing };
+    let asked =
+        if arguments.new_installation { InstallationMode::CreateNew } else { InstallationMode::Normal };
     let result = run_on_threads(async {
-        // Within the runtime, which sends spans where they are exported.
-        // At its end it sends what is left.
+        // Start logging inside the runtime, which runs the span exporter. Dropping `_exporting` flushes the
+        // remaining spans.
         let (logs, _exporting) = logging::start(&config)?;
         for warning in warnings {
             tracing::warn!("{warning}");
         }
-        let process = Process { logs, settings, flags, asked };
+        let process = ProcessContext { logs, settings, flags, asked };
         server::run(config, faults, process).await.map_err(|error| error.to_string())
     });
     match result.and_then(|served| served) {
         Ok(()) => ExitCode::SUCCESS,
-        Err(error) => fail(&error),
+        Err(error) => report_failure(&error),
     }
 }
 
-/// Runs a server as `serve` does: on a thread for each processor, with memory and descriptors for many connections.
+/// Runs a server with the process setup of `metasrv serve`: a multi-threaded runtime, no transparent huge
+/// pages, and the maximum limit of open files.
 ///
 /// # Errors
-/// There are no threads to run on.
+/// The runtime cannot be created.
 pub fn run_on_threads<T>(server: impl Future<Output = T>) -> Result<T, String> {
-    // Before there are other threads, which inherit it. The allocator asks for pages of 2 MiB, of which a region needs 48
-    // bytes: much of the memory would be there and hold nothing. A kernel that knows no such pages refuses, and need not care.
+    // Disable huge pages before spawning threads, which inherit the setting. The allocator requests 2 MiB
+    // pages, but a region needs only 48 bytes, so much of that memory would be wasted. A kernel without huge
+    // pages returns an error, which is harmless.
     let _ = rustix::thread::disable_transparent_huge_pages(true);
-    allow_many_connections();
+    raise_open_file_limit();
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
     let runtime = runtime.map_err(|error| format!("no threads to run on: {error}"))?;
     let result = runtime.block_on(server);
-    // Whatever still blocks a thread has had its time.
+    // Do not wait for blocking tasks, because the server has already had its time to shut down.
     runtime.shutdown_background();
     Ok(result)
 }
 
-/// Each node has a connection, and many systems begin a process with room for a thousand: as many as are allowed at all.
-fn allow_many_connections() {
+/// Raises the soft limit of open files to the hard limit. Each node needs a connection, and the default limit
+/// is often only 1,024.
+fn raise_open_file_limit() {
     let limit = getrlimit(Resource::Nofile);
     let most = Rlimit { current: limit.maximum, maximum: limit.maximum };
     if let Err(error) = setrlimit(Resource::Nofile, most) {
@@ -161,24 +160,24 @@ fn allow_many_connections() {
     }
 }
 
-/// Runs a short command to its end.
-fn on_this_thread(command: impl Future<Output = ExitCode>) -> ExitCode {
+/// Runs a short command to completion on a single-threaded runtime.
+fn run_on_current_thread(command: impl Future<Output = ExitCode>) -> ExitCode {
     match tokio::runtime::Builder::new_current_thread().enable_all().build() {
         Ok(runtime) => runtime.block_on(command),
-        Err(error) => fail(&format!("no runtime: {error}")),
+        Err(error) => report_failure(&format!("no runtime: {error}")),
     }
 }
 
-/// Says what failed.
-fn fail(error: &str) -> ExitCode {
+/// Prints an error to stderr, and returns the exit code for a failure.
+fn report_failure(error: &str) -> ExitCode {
     eprintln!("error: {error}");
-    ExitCode::from(FAILED)
+    ExitCode::from(EXIT_FAILURE)
 }
 
-/// Says everything that is wrong with the configuration.
-fn refuse(problems: &Problems) -> ExitCode {
+/// Prints all configuration errors to stderr, and returns the exit code for a usage error.
+fn report_config_errors(problems: &ConfigErrors) -> ExitCode {
     for problem in &problems.0 {
         eprintln!("error: {problem}");
     }
-    ExitCode::from(USAGE)
+    ExitCode::from(EXIT_USAGE)
 }

@@ -1,29 +1,23 @@
 //! Elections: candidates that are the core's own state machine, an etcd whose leases expire and are revoked, and calls that are
 //! late, lost, and answered out of order.
 //!
-//! | file | what |
-//! | --- | --- |
-//! | `world.rs` | a state: etcd's leases and its queue of keys, the candidates, and their calls on the way |
-//! | `step.rs` | everything that can happen, each a step; what a candidate causes becomes calls |
-//! | `property.rs` | what must always be so, and what must be seen to happen |
-//!
 //! As in the other models nothing has to happen: a candidate that stands still is one whose steps are not taken, a process that
 //! stops and goes on the same. A lease of etcd may end once its clock has counted the TTL, and may go on for any time, as one does
 //! that a change of etcd's leader has extended. etcd's clock is as fast as ρ allows, the worst case, as leases only end by it.
 //!
-//! The shell is `metasrv/src/election.rs` and `election/ending.rs`: an effect is a call, an answer an event.
+//! The shell is `metasrv/server/src/election/mod.rs`: an effect is a call, an answer an event.
 
 mod property;
 mod step;
 mod world;
 
-use stateright::{Model, Property};
+use stateright::Property;
 
 pub use step::Step;
 pub use world::{Broken, World};
 
 use crate::clock::Rate;
-use crate::slip::Slip;
+use crate::model::{Bounded, Specification};
 
 /// How far a search goes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -51,41 +45,33 @@ pub struct Happens {
     pub unproved: bool,
 }
 
-/// The model, within bounds.
-#[derive(Clone, Debug)]
-pub struct Elections {
-    /// How far it goes.
-    pub bounds: Bounds,
-    /// The mistake of the shell that is in it.
-    pub slip: Option<Slip>,
-}
+/// The model of elections.
+pub type Elections = Bounded<Bounds>;
 
-impl Model for Elections {
-    type State = World;
-    type Action = Step;
+impl Specification for Bounds {
+    type World = World;
+    type Step = Step;
 
-    fn init_states(&self) -> Vec<World> {
+    fn initial_worlds(model: &Elections) -> Vec<World> {
         // Whoever is slow acts as leader for longest, and either of them may win first.
         let mut world = World::new([Rate::Slow, Rate::Fast]);
-        if self.bounds.begun {
+        if model.bounds.begun {
             for step in step::WINS {
-                let _ = step::take(self, &mut world, step);
+                let _ = step::take(model, &mut world, step);
             }
         }
         vec![world]
     }
 
-    fn actions(&self, world: &World, steps: &mut Vec<Step>) {
-        step::possible(self, world, steps);
+    fn steps(model: &Elections, world: &World, steps: &mut Vec<Step>) {
+        step::possible(model, world, steps);
     }
 
-    fn next_state(&self, world: &World, step: Step) -> Option<World> {
-        let mut next = world.clone();
-        step::take(self, &mut next, step)?;
-        (next != *world).then_some(next)
+    fn apply(model: &Elections, world: &mut World, step: Step) -> Option<()> {
+        step::take(model, world, step)
     }
 
-    fn properties(&self) -> Vec<Property<Elections>> {
-        property::all(self)
+    fn properties(model: &Elections) -> Vec<Property<Elections>> {
+        property::all(model)
     }
 }

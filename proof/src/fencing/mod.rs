@@ -1,12 +1,6 @@
 //! Fencing: what a storage and its datanodes have to do so that writers need no lease. One region, whose epochs are given to processes at any
 //! moment, while those before them write and read on and know nothing of it.
 //!
-//! | file | what |
-//! | --- | --- |
-//! | `world.rs` | a state: the storage's log of each epoch, and what each process does and shows |
-//! | `step.rs` | everything that can happen, each a step |
-//! | `property.rs` | what must always be so, and what must be seen to happen |
-//!
 //! The storage is the reference datanode's (`datanode/reference/src/region.rs`): a log for each epoch; an opening claims its epoch, reads the logs
 //! before it to their ends, and seals its own with what it found; a put is acknowledged if no newer epoch is claimed after it was durable.
 //! What requests do that come late at a database is in `requests.rs`.
@@ -20,12 +14,12 @@ mod property;
 mod step;
 mod world;
 
-use stateright::{Model, Property};
+use stateright::Property;
 
 pub use step::Step;
 pub use world::World;
 
-use crate::slip::Slip;
+use crate::model::{Bounded, Specification};
 
 /// How far a search goes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -51,40 +45,26 @@ pub enum Reads {
     Leased,
 }
 
-/// The model, within bounds.
-#[derive(Clone, Debug)]
-pub struct Fencing {
-    /// How far it goes.
-    pub bounds: Bounds,
-    /// The mistake that is in it.
-    pub slip: Option<Slip>,
-}
+/// The model of fencing.
+pub type Fencing = Bounded<Bounds>;
 
-impl Fencing {
-    fn makes(&self, slip: Slip) -> bool {
-        self.slip == Some(slip)
-    }
-}
+impl Specification for Bounds {
+    type World = World;
+    type Step = Step;
 
-impl Model for Fencing {
-    type State = World;
-    type Action = Step;
-
-    fn init_states(&self) -> Vec<World> {
+    fn initial_worlds(_: &Fencing) -> Vec<World> {
         vec![World::default()]
     }
 
-    fn actions(&self, _: &World, steps: &mut Vec<Step>) {
-        step::all(self, steps);
+    fn steps(model: &Fencing, _: &World, steps: &mut Vec<Step>) {
+        step::all(model, steps);
     }
 
-    fn next_state(&self, world: &World, step: Step) -> Option<World> {
-        let mut next = world.clone();
-        step::take(self, &mut next, step)?;
-        (next != *world).then_some(next)
+    fn apply(model: &Fencing, world: &mut World, step: Step) -> Option<()> {
+        step::take(model, world, step)
     }
 
-    fn properties(&self) -> Vec<Property<Fencing>> {
-        property::all(self.bounds.reads)
+    fn properties(model: &Fencing) -> Vec<Property<Fencing>> {
+        property::all(model.bounds.reads)
     }
 }

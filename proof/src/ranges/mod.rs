@@ -1,14 +1,6 @@
 //! Ranges: regions are split and merged under their writers. There are two keys, with a bound between them. The first region has the left one
 //! always; the right one changes hands.
 //!
-//! | file | what |
-//! | --- | --- |
-//! | `world.rs` | a state: the routes, what the storage has of each region, and what each process holds and does |
-//! | `routes.rs` | the leader: splits, merges and moves, and what it waits for |
-//! | `take_over.rs` | what a process does with a region before it may write to it |
-//! | `step.rs` | everything that can happen, each a step; and puts |
-//! | `property.rs` | what must always be so, and what must be seen to happen |
-//!
 //! After a split or a merge, a route says which region had the right key before. Whoever leads the region takes the key over, before it writes: it
 //! ends what may be written there under lower epochs, reads, and then writes what it has read, with a mark, in one step of the storage. Where the mark
 //! is there already, that step changes nothing.
@@ -26,12 +18,12 @@ mod step;
 mod take_over;
 mod world;
 
-use stateright::{Model, Property};
+use stateright::Property;
 
 pub use step::Step;
 pub use world::World;
 
-use crate::slip::Slip;
+use crate::model::{Bounded, Specification};
 
 /// How far a search goes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -50,40 +42,26 @@ pub struct Bounds {
     pub puts: [u8; 2],
 }
 
-/// The model, within bounds.
-#[derive(Clone, Debug)]
-pub struct Ranges {
-    /// How far it goes.
-    pub bounds: Bounds,
-    /// The mistake that is in it.
-    pub slip: Option<Slip>,
-}
+/// The model of splits and merges.
+pub type Ranges = Bounded<Bounds>;
 
-impl Ranges {
-    fn makes(&self, slip: Slip) -> bool {
-        self.slip == Some(slip)
-    }
-}
+impl Specification for Bounds {
+    type World = World;
+    type Step = Step;
 
-impl Model for Ranges {
-    type State = World;
-    type Action = Step;
-
-    fn init_states(&self) -> Vec<World> {
-        vec![World::begin(self.bounds)]
+    fn initial_worlds(model: &Ranges) -> Vec<World> {
+        vec![World::begin(model.bounds)]
     }
 
-    fn actions(&self, _: &World, steps: &mut Vec<Step>) {
-        step::all(self, steps);
+    fn steps(model: &Ranges, _: &World, steps: &mut Vec<Step>) {
+        step::all(model, steps);
     }
 
-    fn next_state(&self, world: &World, step: Step) -> Option<World> {
-        let mut next = world.clone();
-        step::take(self, &mut next, step)?;
-        (next != *world).then_some(next)
+    fn apply(model: &Ranges, world: &mut World, step: Step) -> Option<()> {
+        step::take(model, world, step)
     }
 
-    fn properties(&self) -> Vec<Property<Ranges>> {
-        property::all(self.bounds)
+    fn properties(model: &Ranges) -> Vec<Property<Ranges>> {
+        property::all(model.bounds)
     }
 }

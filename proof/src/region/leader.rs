@@ -1,7 +1,7 @@
 //! A leader: what it knows, and what the core makes it grant, admit, move and wait for.
 //!
-//! As much of metasrv's shell as carries one decision of the core to the next: `leader/heartbeat.rs` and `registrar.rs`
-//! (which process is recorded), `leader/granting.rs` (what a heartbeat is answered), `control/failover.rs` (what is moved).
+//! As much of metasrv's shell as carries one decision of the core to the next: `registrar.rs` (which process is recorded) and
+//! `heartbeat.rs` (the reply to a heartbeat) in `metasrv/leader/src`, and `metasrv/control/src/failover.rs` (which regions move).
 
 use std::collections::BTreeMap;
 

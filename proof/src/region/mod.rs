@@ -1,13 +1,5 @@
 //! Leases and moves: two replicas of metasrv, two nodes of which one may restart, one region.
 //!
-//! | file | what |
-//! | --- | --- |
-//! | `world.rs` | a state: the store, the replicas, the processes of nodes, and what is on its way between them |
-//! | `leader.rs` | a leader: what it knows, and what the core makes it grant, admit, move and wait for |
-//! | `process.rs` | a process of a node: what it holds, and until when it may write |
-//! | `step.rs` | everything that can happen, each a step |
-//! | `property.rs` | what must always be so, and what must be seen to happen |
-//!
 //! What the model assumes of nothing: that anything happens. A process that stops for a while is one whose steps are not
 //! taken; so is a message that is late, a call that hangs, a leader that does not notice its end.
 //!
@@ -19,17 +11,17 @@ mod process;
 mod property;
 mod step;
 #[cfg(test)]
-mod trace_tests;
+mod tests;
 mod world;
 
 use metasrv_core_proof::incarnation::Holder;
-use stateright::{Model, Property};
+use stateright::Property;
 
 pub use step::Step;
 pub use world::{Broken, World};
 
 use crate::clock::Rate;
-use crate::slip::Slip;
+use crate::model::{Bounded, Specification};
 use leader::Node;
 use process::Process;
 use world::{Replica, Route, Store};
@@ -60,39 +52,31 @@ pub struct Happens {
     pub late_requests: bool,
 }
 
-/// The model, within bounds.
-#[derive(Clone, Debug)]
-pub struct Region {
-    /// How far it goes.
-    pub bounds: Bounds,
-    /// The mistake of the shell that is in it.
-    pub slip: Option<Slip>,
-}
+/// The model of region leases and moves.
+pub type Region = Bounded<Bounds>;
 
-impl Model for Region {
-    type State = World;
-    type Action = Step;
+impl Specification for Bounds {
+    type World = World;
+    type Step = Step;
 
-    fn init_states(&self) -> Vec<World> {
+    fn initial_worlds(model: &Region) -> Vec<World> {
         // The replicas are alike but for their clocks: the fourth pair is the second one seen from the other side.
         let pairs = [[Rate::Slow, Rate::Slow], [Rate::Slow, Rate::Fast], [Rate::Fast, Rate::Fast]];
         // With one term only one of them ever leads.
-        let differ = |pair: &[Rate; 2]| self.bounds.terms > 1 || pair.first() != pair.last();
-        pairs.into_iter().filter(differ).map(|pair| self.beginning(pair)).collect()
+        let differ = |pair: &[Rate; 2]| model.bounds.terms > 1 || pair.first() != pair.last();
+        pairs.into_iter().filter(differ).map(|pair| model.beginning(pair)).collect()
     }
 
-    fn actions(&self, world: &World, steps: &mut Vec<Step>) {
-        step::possible(self, world, steps);
+    fn steps(model: &Region, world: &World, steps: &mut Vec<Step>) {
+        step::possible(model, world, steps);
     }
 
-    fn next_state(&self, world: &World, step: Step) -> Option<World> {
-        let mut next = world.clone();
-        step::take(self, &mut next, step)?;
-        (next != *world).then_some(next)
+    fn apply(model: &Region, world: &mut World, step: Step) -> Option<()> {
+        step::take(model, world, step)
     }
 
-    fn properties(&self) -> Vec<Property<Region>> {
-        property::all(self)
+    fn properties(model: &Region) -> Vec<Property<Region>> {
+        property::all(model)
     }
 }
 

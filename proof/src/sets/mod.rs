@@ -1,14 +1,7 @@
 //! Sets: the lease of all regions of a node at once. One node with two regions, one leader that keeps the core's account of what
 //! the node holds, and heartbeats whose answers are late, lost, repeated, and out of order.
 //!
-//! | file | what |
-//! | --- | --- |
-//! | `world.rs` | a state: the leader's account, the node, and what is on its way between them |
-//! | `node.rs` | the node: what it holds, and until when it may write to it |
-//! | `step.rs` | everything that can happen, each a step |
-//! | `property.rs` | what must always be so, and what must be seen to happen |
-//!
-//! The leader is `metasrv_core::node_regions`, as `leader/granting.rs` and `leader/holding.rs` use it. The node is a copy of the
+//! The leader is `metasrv_core::node_regions`, as `metasrv/leader/src/heartbeat.rs` uses it. The node is a copy of the
 //! datanode's shell (`common_lease.rs`, `region_lease.rs`, `open_regions.rs`); the mistakes that it could make are tried one by one,
 //! and the datanode's own tests miss the same rules there. A region that is given away is written to by others from then on.
 
@@ -17,12 +10,12 @@ mod property;
 mod step;
 mod world;
 
-use stateright::{Model, Property};
+use stateright::Property;
 
 pub use step::Step;
 pub use world::{Broken, World};
 
-use crate::slip::Slip;
+use crate::model::{Bounded, Specification};
 
 /// How far a search goes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -37,34 +30,26 @@ pub struct Bounds {
     pub lane: bool,
 }
 
-/// The model, within bounds.
-#[derive(Clone, Debug)]
-pub struct Sets {
-    /// How far it goes.
-    pub bounds: Bounds,
-    /// The mistake of the shell that is in it.
-    pub slip: Option<Slip>,
-}
+/// The model of the lease that covers all regions of a node.
+pub type Sets = Bounded<Bounds>;
 
-impl Model for Sets {
-    type State = World;
-    type Action = Step;
+impl Specification for Bounds {
+    type World = World;
+    type Step = Step;
 
-    fn init_states(&self) -> Vec<World> {
+    fn initial_worlds(_: &Sets) -> Vec<World> {
         vec![World::begin()]
     }
 
-    fn actions(&self, world: &World, steps: &mut Vec<Step>) {
-        step::possible(self, world, steps);
+    fn steps(model: &Sets, world: &World, steps: &mut Vec<Step>) {
+        step::possible(model, world, steps);
     }
 
-    fn next_state(&self, world: &World, step: Step) -> Option<World> {
-        let mut next = world.clone();
-        step::take(self, &mut next, step)?;
-        (next != *world).then_some(next)
+    fn apply(model: &Sets, world: &mut World, step: Step) -> Option<()> {
+        step::take(model, world, step)
     }
 
-    fn properties(&self) -> Vec<Property<Sets>> {
+    fn properties(_: &Sets) -> Vec<Property<Sets>> {
         property::all()
     }
 }

@@ -5,22 +5,24 @@ pub struct CertifyEndRequest {
     pub cluster_id: u64,
     #[prost(uint64, tag = "2")]
     pub node_id: u64,
-    /// As it was handed to the process. A process whose clock stepped back takes a higher one: the nonce is what counts.
+    /// The node epoch that the supervisor passed to the process. A process whose clock stepped back uses a
+    /// higher one, so only the nonce identifies the process.
     #[prost(uint64, tag = "3")]
     pub node_epoch: u64,
-    /// Tells the process from every other one.
+    /// The random number that identifies the exited process.
     #[prost(fixed64, tag = "4")]
     pub incarnation_nonce: u64,
-    /// The installation the node belongs to; refused by any other. 0: not known yet.
+    /// Id of the installation that the node belongs to, or 0 if not known yet. Any other installation rejects
+    /// the call.
     #[prost(fixed64, tag = "7")]
     pub installation: u64,
-    /// How it ended.
+    /// The exit code of the process, or the signal that terminated it.
     #[prost(oneof = "certify_end_request::How", tags = "5, 6")]
     pub how: ::core::option::Option<certify_end_request::How>,
 }
 /// Nested message and enum types in `CertifyEndRequest`.
 pub mod certify_end_request {
-    /// How it ended.
+    /// The exit code of the process, or the signal that terminated it.
     #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Oneof)]
     pub enum How {
         #[prost(uint32, tag = "5")]
@@ -31,10 +33,10 @@ pub mod certify_end_request {
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CertifyEndResponse {
-    /// Term of the leader that answers.
+    /// Term of the responding leader.
     #[prost(uint64, tag = "1")]
     pub term: u64,
-    /// A newer process of this node is recorded already: the certificate changes nothing any more.
+    /// A newer process of this node is already registered, so the report has no effect.
     #[prost(bool, tag = "2")]
     pub newer_is_known: bool,
 }
@@ -44,67 +46,74 @@ pub struct LeaveRequest {
     pub cluster_id: u64,
     #[prost(uint64, tag = "2")]
     pub node_id: u64,
-    /// The process that is about to end.
+    /// The random number that identifies the process that is shutting down.
     #[prost(fixed64, tag = "3")]
     pub incarnation_nonce: u64,
-    /// The installation the node belongs to; refused by any other. 0: not known yet.
+    /// Id of the installation that the node belongs to, or 0 if not known yet. Any other installation rejects
+    /// the call.
     #[prost(fixed64, tag = "4")]
     pub installation: u64,
-    /// It has ended all of its writes, and refuses every lease from now on: nobody has to wait for those that it had.
+    /// The process has finished all writes and rejects every further lease, so the leader need not wait for its
+    /// leases to expire.
     #[prost(bool, tag = "5")]
     pub writes_ended: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct LeaveResponse {
-    /// Term of the leader that answers.
+    /// Term of the responding leader.
     #[prost(uint64, tag = "1")]
     pub term: u64,
-    /// Why its regions do not move, for people. Empty: they do, or nothing is left.
+    /// Human-readable reason why the datanode's regions are not moving. Empty if they are moving, or none is
+    /// left.
     #[prost(string, tag = "2")]
     pub why: ::prost::alloc::string::String,
 }
-/// What a datanode says of the storage that its regions are in.
+/// A datanode's description of the storage that holds its regions.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RegionStorage {
-    /// The same wherever the same data is seen, and nowhere else. At most 256 bytes.
+    /// Id of the storage, at most 256 bytes. Two datanodes must report the same id if and only if they see the
+    /// same data.
     #[prost(string, tag = "1")]
     pub id: ::prost::alloc::string::String,
-    /// The storage refuses a writer of an older epoch once a newer one has opened the region.
+    /// Whether the storage rejects a writer with an older epoch once a newer one has opened the region.
     #[prost(bool, tag = "2")]
     pub fences: bool,
-    /// Boot id and device of a local file system. Live datanodes with one id and different instances have copies. Empty: not local.
+    /// Boot id and device of a local file system, or empty if the storage is not local. Live datanodes with the
+    /// same `id` but different instances have separate copies of the data.
     #[prost(string, tag = "3")]
     pub instance: ::prost::alloc::string::String,
-    /// Whether the datanode can write past its leases while fencing is on. Absent: an older version.
+    /// Whether the datanode can write past its leases while fencing is on. Absent from older versions.
     #[prost(bool, optional, tag = "4")]
     pub writes_until_refused: ::core::option::Option<bool>,
 }
-/// A region that its datanode cannot lead any more: its disk failed, say. The process has ended its writes, and refuses every grant
-/// for this epoch and older ones.
+/// A region that its datanode can no longer serve, for example after a disk failure. The process has finished
+/// its writes to the region, and rejects every grant for this or an older epoch.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct GivenUpRegion {
     #[prost(uint64, tag = "1")]
     pub region_id: u64,
     #[prost(uint64, tag = "2")]
     pub epoch: u64,
-    /// For people.
+    /// Human-readable reason for giving up the region.
     #[prost(string, tag = "3")]
     pub why: ::prost::alloc::string::String,
 }
-/// An exclusive lock (flock) on the file LOCK of a node's data directory, which is never unlinked and lies on a local file
-/// system. The kernel frees it at the end of the process that holds it, whatever that end was: a newer process that
-/// holds the same lock on the same machine, not restarted since, proves that the older one has ended.
+/// Identifies an exclusive `flock` on the file `LOCK` in a node's data directory. The file is on a local file
+/// system and is never unlinked.
+///
+/// The kernel releases the lock however its holder exits. A newer process that holds the same lock, on the
+/// same machine and without a reboot in between, therefore proves that the older process has exited.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DirectoryLock {
-    /// Random, written into the directory once.
+    /// A random id that is written into the data directory once.
     #[prost(fixed64, tag = "1")]
     pub directory_id: u64,
-    /// Of the file LOCK.
+    /// Device number of the file `LOCK`. Together with `inode`, it identifies the file.
     #[prost(uint64, tag = "2")]
     pub device: u64,
     #[prost(uint64, tag = "3")]
     pub inode: u64,
-    /// Of the running kernel: another one means that the machine was started again.
+    /// Boot id of the running kernel. A different value means that the machine has rebooted.
     #[prost(string, tag = "4")]
     pub boot_id: ::prost::alloc::string::String,
 }
@@ -119,7 +128,7 @@ pub mod supervisor_client {
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
-    /// Served by the leader only.
+    /// Receives reports of datanode processes that have exited or are shutting down. Served only by the leader.
     #[derive(Debug, Clone)]
     pub struct SupervisorClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -200,7 +209,7 @@ pub mod supervisor_client {
             self.inner = self.inner.max_encoding_message_size(limit);
             self
         }
-        /// A supervisor has reaped the process that it started. Idempotent.
+        /// Reports that a supervisor has reaped the datanode process that it started. Idempotent.
         pub async fn certify_end(
             &mut self,
             request: impl tonic::IntoRequest<super::CertifyEndRequest>,
@@ -225,8 +234,8 @@ pub mod supervisor_client {
                 .insert(GrpcMethod::new("metasrv.v1.Supervisor", "CertifyEnd"));
             self.inner.unary(req, path, codec).await
         }
-        /// A datanode is about to end: its regions are moved to other datanodes, while it goes on writing to them. Idempotent; to be repeated
-        /// until it leads no region any more.
+        /// Announces a graceful shutdown. The leader moves the datanode's regions to other datanodes, while the
+        /// datanode keeps writing to them. Idempotent: repeat the call until the datanode has no region left.
         pub async fn leave(
             &mut self,
             request: impl tonic::IntoRequest<super::LeaveRequest>,
@@ -263,7 +272,7 @@ pub mod supervisor_server {
     /// Generated trait containing gRPC methods that should be implemented for use with SupervisorServer.
     #[async_trait]
     pub trait Supervisor: std::marker::Send + std::marker::Sync + 'static {
-        /// A supervisor has reaped the process that it started. Idempotent.
+        /// Reports that a supervisor has reaped the datanode process that it started. Idempotent.
         async fn certify_end(
             &self,
             request: tonic::Request<super::CertifyEndRequest>,
@@ -271,8 +280,8 @@ pub mod supervisor_server {
             tonic::Response<super::CertifyEndResponse>,
             tonic::Status,
         >;
-        /// A datanode is about to end: its regions are moved to other datanodes, while it goes on writing to them. Idempotent; to be repeated
-        /// until it leads no region any more.
+        /// Announces a graceful shutdown. The leader moves the datanode's regions to other datanodes, while the
+        /// datanode keeps writing to them. Idempotent: repeat the call until the datanode has no region left.
         async fn leave(
             &self,
             request: tonic::Request<super::LeaveRequest>,
@@ -280,7 +289,7 @@ pub mod supervisor_server {
             Err(tonic::Status::unimplemented("Supervisor::leave is not implemented"))
         }
     }
-    /// Served by the leader only.
+    /// Receives reports of datanode processes that have exited or are shutting down. Served only by the leader.
     #[derive(Debug)]
     pub struct SupervisorServer<T> {
         inner: Arc<T>,
@@ -489,31 +498,33 @@ pub mod supervisor_server {
 pub struct WatchRoutesRequest {
     #[prost(uint64, tag = "1")]
     pub cluster_id: u64,
-    /// The last revision that was received. 0: from the beginning.
+    /// The last revision that the client received, to resume from. 0 requests a snapshot.
     #[prost(uint64, tag = "2")]
     pub after_revision: u64,
-    /// The installation that it was received from. Another one: from the beginning.
+    /// Id of the installation that `after_revision` came from. Any other installation sends a snapshot.
     #[prost(fixed64, tag = "3")]
     pub installation: u64,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct WatchRoutesResponse {
-    /// All changes up to here are known with this message.
+    /// After applying this message, the client has all changes up to this revision.
     #[prost(uint64, tag = "1")]
     pub revision: u64,
     #[prost(fixed64, tag = "2")]
     pub installation: u64,
-    /// This message begins or continues a snapshot: what is known before its first message is forgotten.
+    /// Whether this message is part of a snapshot. A snapshot replaces all routes that the client knew before
+    /// its first message.
     #[prost(bool, tag = "3")]
     pub snapshot: bool,
-    /// The snapshot (or what was resumed) is complete with this message.
+    /// Whether this message completes the snapshot, or the catch-up of a resumed watch.
     #[prost(bool, tag = "4")]
     pub complete: bool,
     #[prost(message, repeated, tag = "5")]
     pub changed: ::prost::alloc::vec::Vec<Route>,
     #[prost(uint64, repeated, tag = "6")]
     pub dropped_region_ids: ::prost::alloc::vec::Vec<u64>,
-    /// Milliseconds since the replica last knew these routes to be current. 0: they are current, or the replica is of an older version.
+    /// Milliseconds since the replica last knew these routes to be current. 0 if they are current, and from
+    /// older versions.
     #[prost(uint64, tag = "7")]
     pub age_ms: u64,
 }
@@ -523,50 +534,52 @@ pub struct Route {
     pub region_id: u64,
     #[prost(uint64, tag = "2")]
     pub node_id: u64,
-    /// Empty: not known yet.
+    /// Address of the owning datanode. Empty if not known yet.
     #[prost(string, tag = "3")]
     pub node_addr: ::prost::alloc::string::String,
     #[prost(uint64, tag = "4")]
     pub epoch: u64,
     #[prost(string, tag = "5")]
     pub group: ::prost::alloc::string::String,
-    /// The revision of the change that made it so.
+    /// Store revision of the route's last change.
     #[prost(uint64, tag = "6")]
     pub revision: u64,
     #[prost(enumeration = "RouteState", tag = "7")]
     pub state: i32,
-    /// Datanodes that have it open, or are opening it, without the right to write: the one that it is being moved to.
+    /// Datanodes that have opened or are opening the region without the right to write. This is the target of a
+    /// running migration.
     #[prost(message, repeated, tag = "8")]
     pub followers: ::prost::alloc::vec::Vec<RouteFollower>,
-    /// Absent: it belongs to no keyspace.
+    /// The region's key range. Absent if the region belongs to no keyspace.
     #[prost(message, optional, tag = "9")]
     pub range: ::core::option::Option<KeyRange>,
 }
-/// The keys of a region, byte by byte; in a hash keyspace, of their hashes.
+/// The range of keys that a region owns, compared bytewise. In a hash keyspace, the bounds apply to key
+/// hashes.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct KeyRange {
     #[prost(uint64, tag = "1")]
     pub keyspace_id: u64,
-    /// The first one. Empty: there is no limit below.
+    /// Inclusive start of the range. Empty means unbounded.
     #[prost(bytes = "vec", tag = "2")]
     pub start: ::prost::alloc::vec::Vec<u8>,
-    /// The first one that belongs to the next region. Empty: there is no limit above.
+    /// Exclusive end of the range, which is the start of the next region. Empty means unbounded.
     #[prost(bytes = "vec", tag = "3")]
     pub end: ::prost::alloc::vec::Vec<u8>,
-    /// Hashes of keys are compared, and not the keys.
+    /// Whether the bounds are compared with key hashes instead of keys.
     #[prost(bool, tag = "4")]
     pub hashed: bool,
 }
-/// Pairs of a region that belong to another one, because it was split or merged.
+/// The part of a region's data that another region takes over in a split or merge.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RegionPart {
-    /// Whose they were.
+    /// Id of the source region, which held the data before.
     #[prost(uint64, tag = "1")]
     pub region_id: u64,
-    /// Nobody may write to that region under a lower epoch any more when they are read.
+    /// The source region must be fenced against writers below this epoch before its data is read.
     #[prost(uint64, tag = "2")]
     pub epoch: u64,
-    /// Their keys.
+    /// The key range that is taken over.
     #[prost(message, optional, tag = "3")]
     pub range: ::core::option::Option<KeyRange>,
 }
@@ -574,20 +587,21 @@ pub struct RegionPart {
 pub struct RouteFollower {
     #[prost(uint64, tag = "1")]
     pub node_id: u64,
-    /// Empty: not known yet.
+    /// Address of the follower's datanode. Empty if not known yet.
     #[prost(string, tag = "2")]
     pub node_addr: ::prost::alloc::string::String,
 }
-/// How a region stands when this is told. A hint, as all of a route: only its datanode knows whether it may write.
+/// The state of a region when its route was sent. Like the whole route, this is only a hint: only the datanode
+/// knows whether it may write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
 pub enum RouteState {
-    /// A replica of an older version does not say.
+    /// The state is unknown, because the replica has an older version that does not report it.
     Unspecified = 0,
     Serving = 1,
-    /// A procedure moves it. For some milliseconds of that nobody may write.
+    /// The region is being migrated. Writes pause for some milliseconds during the migration.
     Moving = 2,
-    /// Its datanode's process has certainly ended: it is about to be led by another one.
+    /// The datanode's process is known to have exited, and the region is about to fail over.
     LeaderEnded = 3,
 }
 impl RouteState {
@@ -625,7 +639,7 @@ pub mod routes_client {
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
-    /// Any replica answers, whether it leads or not.
+    /// Distributes routes to clients. Served by any replica, including standbys.
     #[derive(Debug, Clone)]
     pub struct RoutesClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -706,9 +720,10 @@ pub mod routes_client {
             self.inner = self.inner.max_encoding_message_size(limit);
             self
         }
-        /// The first messages are the snapshot, or, where the revision to resume from is still covered, nothing but what changed
-        /// since; then every change, at the revision of its commit, in order. The stream ends where its reader is too slow: it
-        /// resumes.
+        /// Streams a snapshot of the routes, and then every change in order, each with the revision of its commit.
+        ///
+        /// If the replica still has the changes since `after_revision`, it sends those instead of a snapshot. The
+        /// stream ends if its reader is too slow, and the client should then resume.
         pub async fn watch(
             &mut self,
             request: impl tonic::IntoRequest<super::WatchRoutesRequest>,
@@ -751,15 +766,16 @@ pub mod routes_server {
             >
             + std::marker::Send
             + 'static;
-        /// The first messages are the snapshot, or, where the revision to resume from is still covered, nothing but what changed
-        /// since; then every change, at the revision of its commit, in order. The stream ends where its reader is too slow: it
-        /// resumes.
+        /// Streams a snapshot of the routes, and then every change in order, each with the revision of its commit.
+        ///
+        /// If the replica still has the changes since `after_revision`, it sends those instead of a snapshot. The
+        /// stream ends if its reader is too slow, and the client should then resume.
         async fn watch(
             &self,
             request: tonic::Request<super::WatchRoutesRequest>,
         ) -> std::result::Result<tonic::Response<Self::WatchStream>, tonic::Status>;
     }
-    /// Any replica answers, whether it leads or not.
+    /// Distributes routes to clients. Served by any replica, including standbys.
     #[derive(Debug)]
     pub struct RoutesServer<T> {
         inner: Arc<T>,
@@ -924,10 +940,11 @@ pub mod routes_server {
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Instruction {
-    /// Term of the leader that speaks; refused by a node that has seen a higher one.
+    /// Term of the sending leader. A node that has seen a higher term rejects the instruction.
     #[prost(uint64, tag = "1")]
     pub term: u64,
-    /// The process it is meant for: any other one refuses it, because it knows nothing of what was done before. 0: any.
+    /// Nonce of the process that the instruction is meant for, or 0 for any process. Another process rejects the
+    /// instruction, because it has not seen the preceding ones.
     #[prost(fixed64, tag = "2")]
     pub incarnation_nonce: u64,
     #[prost(
@@ -962,7 +979,7 @@ pub mod instruction {
         ListStoredRegions(super::ListStoredRegions),
     }
 }
-/// Open these regions, or raise their epoch where they are open already. Gives no right to write: a lease does.
+/// Opens regions, or raises their epoch if they are already open. Only a lease grants the right to write.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct OpenRegions {
     #[prost(message, repeated, tag = "1")]
@@ -978,48 +995,54 @@ pub struct FlushRegions {
     #[prost(message, repeated, tag = "1")]
     pub regions: ::prost::alloc::vec::Vec<RegionTarget>,
 }
-/// Stop writing under this epoch. New writes are refused at once; the reply comes when the writes under way have ended, and
-/// says the last position. From then on every grant for this epoch, or an older one, is refused for good. Done as well
-/// where the region is not open: this process will never write to it under this epoch.
+/// Permanently stops writes to regions under the given epoch.
+///
+/// The node rejects new writes at once, and replies with the last written position once the writes in flight
+/// have finished. From then on it rejects every grant for this or an older epoch. The instruction also
+/// succeeds for a region that is not open: the process will never write to it under this epoch.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct DowngradeRegions {
     #[prost(message, repeated, tag = "1")]
     pub regions: ::prost::alloc::vec::Vec<RegionTarget>,
 }
-/// Begin no write under this epoch for 200 ms; the reply comes when the writes under way have ended. Only where the storage refuses older
-/// writers: another node is about to raise the epoch there. If it does not, writes go on.
+/// Pauses new writes under the given epoch for 200 ms. The node replies once the writes in flight have
+/// finished.
+///
+/// Used only with a storage that fences older writers, just before another node raises the epoch there. If
+/// that does not happen, writes resume.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct PauseRegions {
     #[prost(message, repeated, tag = "1")]
     pub regions: ::prost::alloc::vec::Vec<RegionTarget>,
 }
-/// Read what was written up to a position. Only where the region is open as a candidate under this epoch.
+/// Reads a region's writes up to a position. The region must be open as a candidate under the given epoch.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct CatchUpRegions {
     #[prost(message, repeated, tag = "1")]
     pub regions: ::prost::alloc::vec::Vec<RegionTarget>,
 }
-/// Lead these regions under this epoch, which is committed and higher than the one they are held under: raise the storage's
-/// epoch, then read to the end. Gives no right to write: a lease does.
+/// Makes the node the writer of regions under a new epoch, which is committed and higher than the one that the
+/// node holds. The node raises the storage's epoch, and then reads to the end. Only a lease grants the right
+/// to write.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct UpgradeRegions {
     #[prost(message, repeated, tag = "1")]
     pub regions: ::prost::alloc::vec::Vec<RegionTarget>,
 }
-/// Say at which key this region should be split, so that both halves have as much to do.
+/// Requests a split key that divides a region's load evenly.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct FindBound {
     #[prost(uint64, tag = "1")]
     pub region_id: u64,
-    /// So that both halves have as many bytes, instead.
+    /// Divides the region's bytes evenly, instead of its load.
     #[prost(bool, tag = "2")]
     pub by_bytes: bool,
 }
-/// Asks whether the datanode can carry out a split or merge, before that is stored. Changes nothing. The reply has one outcome, whose
-/// error declines the change.
+/// Checks whether the datanode can carry out a split or merge, before the leader stores it. Changes nothing.
+/// The reply has one outcome, and an error in it declines the change.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CheckTakeOver {
-    /// The region that would receive the keys. 0 for a split: the new region has no id yet.
+    /// Id of the region that would receive the keys. 0 for a split, whose new region has no id yet.
     #[prost(uint64, tag = "1")]
     pub region_id: u64,
     #[prost(message, optional, tag = "2")]
@@ -1027,14 +1050,14 @@ pub struct CheckTakeOver {
     #[prost(bool, tag = "3")]
     pub merge: bool,
 }
-/// Lists the regions in the datanode's storage, whether they are open or not. The reply is one page: an outcome for each region, in the
-/// order of their ids. An empty page ends the list, and an outcome with an error fails it.
+/// Lists the regions in the datanode's storage, whether or not they are open. The reply is one page, with an
+/// outcome for each region in id order. An empty page ends the list, and an outcome with an error fails it.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListStoredRegions {
     #[prost(uint64, tag = "1")]
     pub after_region_id: u64,
 }
-/// A range that a region had as a leader, after any take-over was complete.
+/// A key range that a region has served as the writer, after any take-over was complete.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct StoredRange {
     /// The highest epoch under which the region had this range.
@@ -1047,32 +1070,35 @@ pub struct StoredRange {
 pub struct RegionTarget {
     #[prost(uint64, tag = "1")]
     pub region_id: u64,
-    /// Refused by a node that holds a higher one.
+    /// The region's epoch for this instruction. A node that holds a higher epoch rejects the instruction.
     #[prost(uint64, tag = "2")]
     pub epoch: u64,
-    /// OpenRegions: open it read-only beside the leader that has this epoch, to become its successor. Nothing is granted for it.
+    /// For `OpenRegions`: opens the region read-only, as the intended successor of the writer that has this
+    /// epoch. A candidate gets no lease.
     #[prost(bool, tag = "3")]
     pub candidate: bool,
-    /// CatchUpRegions: the last position to read; 0: to the end.
+    /// For `CatchUpRegions`: the last position to read. 0 reads to the end.
     #[prost(uint64, tag = "4")]
     pub position: u64,
-    /// OpenRegions: an operator has accepted that what was written before this epoch is lost. Where the region's data is missing, it
-    /// begins anew; where it is there, nothing is deleted.
+    /// For `OpenRegions`: an operator has accepted the loss of writes from before this epoch. If the region's
+    /// data is missing, the region starts empty. Existing data is never deleted.
     #[prost(bool, tag = "5")]
     pub loss_accepted: bool,
-    /// The keys that it has under this epoch. Absent: it belongs to no keyspace.
+    /// The region's key range under this epoch. Absent if the region belongs to no keyspace.
     #[prost(message, optional, tag = "6")]
     pub range: ::core::option::Option<KeyRange>,
-    /// Before it is written to, it takes over these pairs of another region. Where it has done so before, nothing is to be done.
+    /// Data that the region must take over from another region before its first write. A completed take-over is
+    /// not repeated.
     #[prost(message, optional, tag = "7")]
     pub takes_over: ::core::option::Option<RegionPart>,
-    /// OpenRegions, UpgradeRegions: a node that writes until its storage refuses it need not wait for a first lease.
+    /// For `OpenRegions` and `UpgradeRegions`: a node that relies on storage fencing may write without waiting
+    /// for its first lease.
     #[prost(bool, tag = "8")]
     pub until_refused: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct InstructionReply {
-    /// One per region of the instruction, in its order.
+    /// One outcome for each region of the instruction, in the same order.
     #[prost(message, repeated, tag = "1")]
     pub outcomes: ::prost::alloc::vec::Vec<RegionOutcome>,
 }
@@ -1080,108 +1106,119 @@ pub struct InstructionReply {
 pub struct RegionOutcome {
     #[prost(uint64, tag = "1")]
     pub region_id: u64,
-    /// Epoch the node holds after the instruction.
+    /// Epoch under which the node holds the region after the instruction.
     #[prost(uint64, tag = "2")]
     pub epoch: u64,
-    /// Empty: done.
+    /// The error message if the instruction failed for this region. Empty on success.
     #[prost(string, tag = "3")]
     pub error: ::prost::alloc::string::String,
-    /// DowngradeRegions: the last position that was written; CatchUpRegions: the one that was reached. 0: not known.
+    /// The last position written (`DowngradeRegions`) or the position reached (`CatchUpRegions`). 0 if unknown.
     #[prost(uint64, tag = "4")]
     pub position: u64,
-    /// The storage refused, because it has seen this epoch: whoever leads next needs a higher one. 0: it did not refuse.
+    /// The epoch because of which the storage rejected the instruction. The next writer needs a higher one. 0 if
+    /// the storage did not reject it.
     #[prost(uint64, tag = "5")]
     pub storage_epoch: u64,
-    /// FindBound: the key, which is the first one of the right half. Empty: none helps.
+    /// For `FindBound`: the split key, which is the first key of the right half. Empty if no split would help.
     #[prost(bytes = "vec", tag = "6")]
     pub bound: ::prost::alloc::vec::Vec<u8>,
-    /// FindBound: so much of what was written and read lately is left of it. Where no key helps, the share of the one key that has most.
+    /// For `FindBound`: the percentage of recent reads and writes that fall below the split key. If no split
+    /// would help, the percentage of the hottest key.
     #[prost(uint32, tag = "7")]
     pub percent: u32,
-    /// ListStoredRegions: the ranges that the region has had. Its newest epoch is in storage_epoch.
+    /// For `ListStoredRegions`: the key ranges that the region has had. `storage_epoch` holds the region's
+    /// newest epoch.
     #[prost(message, repeated, tag = "8")]
     pub stored_ranges: ::prost::alloc::vec::Vec<StoredRange>,
-    /// ListStoredRegions: the region has writes under an epoch above that of its newest range.
+    /// For `ListStoredRegions`: whether the region has writes under an epoch above that of its newest range.
     #[prost(bool, tag = "9")]
     pub unrecorded_writes: bool,
-    /// OpenRegions for a candidate: the time that an open waits for a remote storage. metasrv paces migrations by it. 0: the storage is local.
+    /// For `OpenRegions` of a candidate: the time that an open waits for a remote storage, by which metasrv
+    /// paces migrations. 0 for a local storage.
     #[prost(uint32, tag = "10")]
     pub open_time_ms: u32,
 }
-/// Lets a datanode renew by UDP, at the address of this stream and for as long as it lasts. docs/api.md has the datagram.
+/// Allows a datanode to renew its leases over UDP, at the address of this heartbeat stream and while the
+/// stream lasts. docs/api.md describes the datagrams.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct LaneOffer {
     #[prost(fixed64, tag = "1")]
     pub session: u64,
-    /// The two halves of the SipHash key.
+    /// First half of the 128-bit SipHash key that authenticates the datagrams. `key1` is the second half.
     #[prost(fixed64, tag = "2")]
     pub key0: u64,
     #[prost(fixed64, tag = "3")]
     pub key1: u64,
-    /// Time between two renewals.
+    /// Interval between two UDP renewals.
     #[prost(uint32, tag = "4")]
     pub interval_ms: u32,
 }
-/// All regions that a datanode holds, at the moment of the request.
+/// A summary of all regions that a datanode holds at the time of the request.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RegionSet {
-    /// Sum modulo 2^64 of all regions, each mixed with how it is held and under which epoch (metasrv-core, digest.rs).
+    /// Sum modulo 2^64 of one hash per region, which covers the region's id, role and epoch (see `digest.rs` in
+    /// metasrv-core).
     #[prost(fixed64, tag = "1")]
     pub digest: u64,
     #[prost(uint64, tag = "2")]
     pub count: u64,
-    /// Raised by the datanode with each change of the set; comes back in the answer.
+    /// A counter that the datanode increments with each change of the set. The response echoes it.
     #[prost(uint64, tag = "3")]
     pub version: u64,
-    /// region_stats lists them all. Otherwise it lists those that were opened, or are held in another way, since the request
-    /// before this one on the same stream, and some whose figures have changed.
+    /// Whether `region_stats` lists all regions. Otherwise it lists the regions that were opened or changed
+    /// since the previous request on this stream, and some whose statistics have changed.
     #[prost(bool, tag = "4")]
     pub complete: bool,
-    /// Held at the request before this one, and not any more.
+    /// Regions that were closed since the previous request.
     #[prost(uint64, repeated, tag = "5")]
     pub closed_region_ids: ::prost::alloc::vec::Vec<u64>,
-    /// Of this period, over all regions.
+    /// Read capacity units of this period, summed over all regions. `wcus` and `approximate_bytes` are also
+    /// sums.
     #[prost(int64, tag = "6")]
     pub rcus: i64,
     #[prost(int64, tag = "7")]
     pub wcus: i64,
     #[prost(int64, tag = "8")]
     pub approximate_bytes: i64,
-    /// Regions are written to until the storage refuses it, also without a lease.
+    /// Whether the datanode keeps writing without a lease, until the storage rejects a write.
     #[prost(bool, tag = "9")]
     pub until_refused: bool,
 }
-/// Every region is renewed that the request's set held to lead it, under the epoch that it was held under, but those named here.
+/// Renews the lease of every region that the request's `RegionSet` held as the writer, under the epoch that it
+/// was held with, except those in `except_region_ids`.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RenewedSet {
-    /// As they were in the request: what was opened or changed since is not renewed.
+    /// The request's digest, echoed together with `count` and `version`. A region that was opened or changed
+    /// after that request is not renewed.
     #[prost(fixed64, tag = "1")]
     pub digest: u64,
     #[prost(uint64, tag = "2")]
     pub count: u64,
     #[prost(uint64, tag = "3")]
     pub version: u64,
-    /// Of the routes that the set was compared with: raised within a term by each change of them, and of what is about to be
-    /// taken away. An answer of a lower one than was seen before renews nothing.
+    /// Revision of the routes that the set was compared with. Within a term, it rises with each change of the
+    /// routes or of the regions about to be revoked. A response with a lower revision than an earlier one renews
+    /// nothing.
     #[prost(uint64, tag = "4")]
     pub revision: u64,
     #[prost(uint64, repeated, tag = "5")]
     pub except_region_ids: ::prost::alloc::vec::Vec<u64>,
 }
-/// What a peer understands beyond lists. Said in the handshake, and again by whoever answers it.
+/// An optional protocol feature. A node declares its capabilities in the handshake, and the response repeats
+/// those that the leader supports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
 pub enum Capability {
     Unspecified = 0,
-    /// RegionSet in requests, RenewedSet in answers.
+    /// The node sends a `RegionSet` in its requests, and accepts a `RenewedSet` in responses.
     RegionSets = 1,
-    /// A datanode: it refuses writes of keys that a region does not have, and takes over those of regions that are split and merged.
+    /// The datanode rejects writes outside a region's key range, and takes over keys in splits and merges.
     KeyRanges = 2,
-    /// A datanode: it can renew its leases by datagrams. The leader agrees by a LaneOffer.
+    /// The datanode can renew its leases over UDP. The leader accepts by sending a `LaneOffer`.
     RenewalLane = 3,
-    /// A datanode: it answers CheckTakeOver.
+    /// The datanode supports the `CheckTakeOver` instruction.
     ChecksTakeOvers = 4,
-    /// A datanode: it answers ListStoredRegions.
+    /// The datanode supports the `ListStoredRegions` instruction.
     ListsStoredRegions = 5,
 }
 impl Capability {
@@ -1216,51 +1253,51 @@ impl Capability {
 pub struct Keyspace {
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
-    /// Never given again.
+    /// Id of the keyspace. Ids are never reused.
     #[prost(uint64, tag = "2")]
     pub id: u64,
-    /// Regions have ranges of the keys' hashes (XXH64 with seed 0, big-endian), not of the keys.
+    /// Whether regions own ranges of key hashes (XXH64 with seed 0, big-endian) instead of ranges of keys.
     #[prost(bool, tag = "3")]
     pub hashed: bool,
     #[prost(uint64, tag = "4")]
     pub regions: u64,
-    /// It is not whole yet, or not any more.
+    /// Whether the keyspace is still being created, or is being dropped.
     #[prost(bool, tag = "5")]
     pub incomplete: bool,
     #[prost(uint64, tag = "6")]
     pub created_at_ms: u64,
     #[prost(string, tag = "7")]
     pub reason: ::prost::alloc::string::String,
-    /// With the defaults filled in. Absent: the replica does not know of settings.
+    /// The keyspace's settings, with defaults filled in. Absent if the replica's version has no such settings.
     #[prost(message, optional, tag = "8")]
     pub settings: ::core::option::Option<KeyspaceSettings>,
 }
-/// Where its regions may be, and how they are split, moved and merged by load.
+/// Controls where a keyspace's regions may be placed, and how they are split, moved and merged by load.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct KeyspaceSettings {
     #[prost(enumeration = "AutoSharding", tag = "1")]
     pub auto: i32,
-    /// What a unit of its load counts. 0: 100, as is usual.
+    /// Weight of this keyspace's load relative to other keyspaces. 0 means the default of 100.
     #[prost(uint32, tag = "2")]
     pub weight: u32,
-    /// A region of more bytes is split. 0: none is.
+    /// Size in bytes above which a region is split. 0 disables splitting by size.
     #[prost(uint64, tag = "3")]
     pub max_bytes: u64,
-    /// Its regions are given only to datanodes of these zones. Empty: of any.
+    /// Zones of the datanodes that may hold the keyspace's regions. Empty allows any zone.
     #[prost(string, repeated, tag = "4")]
     pub zones: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CreateKeyspaceRequest {
-    /// Begins with a letter; up to 63 letters (a to z), digits and hyphens.
+    /// Name of the keyspace: up to 63 letters (a to z), digits and hyphens, starting with a letter.
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
     #[prost(bool, tag = "2")]
     pub hashed: bool,
-    /// How many regions a hash keyspace begins with. 0: sixteen for each datanode.
+    /// Initial number of regions of a hash keyspace. 0 means 16 per datanode.
     #[prost(uint32, tag = "3")]
     pub regions: u32,
-    /// The first keys of all regions but the first, in their order; not of a hash keyspace.
+    /// Start keys of all regions except the first, in ascending order. Not allowed for a hash keyspace.
     #[prost(bytes = "vec", repeated, tag = "4")]
     pub bounds: ::prost::alloc::vec::Vec<::prost::alloc::vec::Vec<u8>>,
     #[prost(uint64, tag = "5")]
@@ -1274,7 +1311,7 @@ pub struct CreateKeyspaceRequest {
 pub struct CreateKeyspaceResponse {
     #[prost(message, optional, tag = "1")]
     pub keyspace: ::core::option::Option<Keyspace>,
-    /// Problems with the settings that did not prevent the change, for people.
+    /// Human-readable problems with the settings that did not prevent the change.
     #[prost(string, repeated, tag = "2")]
     pub warnings: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
@@ -1287,7 +1324,7 @@ pub struct DropKeyspaceRequest {
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DropKeyspaceResponse {
-    /// Regions that were dropped.
+    /// Number of regions that were dropped.
     #[prost(uint64, tag = "1")]
     pub regions: u64,
 }
@@ -1295,7 +1332,8 @@ pub struct DropKeyspaceResponse {
 pub struct SplitRequest {
     #[prost(string, tag = "1")]
     pub keyspace: ::prost::alloc::string::String,
-    /// The first key of the new region. In a hash keyspace: eight bytes of a hash. Empty: the datanode of region_id chooses it.
+    /// The split key, which becomes the first key of the new region. In a hash keyspace it is an 8-byte hash. If
+    /// empty, the datanode that owns `region_id` chooses the key.
     #[prost(bytes = "vec", tag = "2")]
     pub at: ::prost::alloc::vec::Vec<u8>,
     #[prost(uint64, tag = "3")]
@@ -1305,16 +1343,16 @@ pub struct SplitRequest {
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SplitResponse {
-    /// As asked for, or as chosen.
+    /// The split key that was used, whether requested or chosen by the datanode.
     #[prost(bytes = "vec", tag = "1")]
     pub at: ::prost::alloc::vec::Vec<u8>,
-    /// It has the keys below.
+    /// Id of the region that keeps the keys below the split key.
     #[prost(uint64, tag = "2")]
     pub left_region_id: u64,
-    /// It is new, and has the keys from there on.
+    /// Id of the new region, which owns the keys from the split key on.
     #[prost(uint64, tag = "3")]
     pub right_region_id: u64,
-    /// Of both.
+    /// The epoch of both regions after the split.
     #[prost(uint64, tag = "4")]
     pub epoch: u64,
 }
@@ -1322,7 +1360,7 @@ pub struct SplitResponse {
 pub struct MergeRequest {
     #[prost(string, tag = "1")]
     pub keyspace: ::prost::alloc::string::String,
-    /// The first key of the region that ends: its left neighbour gets its keys.
+    /// Start key of the region that the merge removes. Its left neighbour takes over its keys.
     #[prost(bytes = "vec", tag = "2")]
     pub at: ::prost::alloc::vec::Vec<u8>,
     #[prost(string, tag = "3")]
@@ -1330,7 +1368,7 @@ pub struct MergeRequest {
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct MergeResponse {
-    /// It has the keys of both.
+    /// Id of the surviving region, which owns the keys of both.
     #[prost(uint64, tag = "1")]
     pub region_id: u64,
     #[prost(uint64, tag = "2")]
@@ -1342,7 +1380,7 @@ pub struct MergeResponse {
 pub struct ConfigureKeyspaceRequest {
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
-    /// Not set: it stays as it is. So with the others.
+    /// The new sharding mode. If this or any other setting is absent, it keeps its current value.
     #[prost(enumeration = "AutoSharding", optional, tag = "2")]
     pub auto: ::core::option::Option<i32>,
     #[prost(uint32, optional, tag = "3")]
@@ -1356,7 +1394,7 @@ pub struct ConfigureKeyspaceRequest {
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Zones {
-    /// Empty: any zone.
+    /// Names of the allowed zones. Empty allows any zone.
     #[prost(string, repeated, tag = "1")]
     pub names: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
@@ -1364,19 +1402,20 @@ pub struct Zones {
 pub struct ConfigureKeyspaceResponse {
     #[prost(message, optional, tag = "1")]
     pub keyspace: ::core::option::Option<Keyspace>,
-    /// Problems with the settings that did not prevent the change, for people.
+    /// Human-readable problems with the settings that did not prevent the change.
     #[prost(string, repeated, tag = "2")]
     pub warnings: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AdviseRequest {
-    /// Empty: all keyspaces.
+    /// Name of the keyspace to get advice for. Empty means all keyspaces.
     #[prost(string, tag = "1")]
     pub keyspace: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct AdviseResponse {
-    /// For each keyspace: why it stands still, the steps, then the hottest regions that are left alone.
+    /// For each keyspace, in this order: why sharding is paused, the next steps, and the hottest regions that
+    /// are left unchanged.
     #[prost(message, repeated, tag = "1")]
     pub advice: ::prost::alloc::vec::Vec<Advice>,
 }
@@ -1384,45 +1423,48 @@ pub struct AdviseResponse {
 pub struct Advice {
     #[prost(string, tag = "1")]
     pub keyspace: ::prost::alloc::string::String,
-    /// stands_still, split, move, merge, left_alone; failed for a step that the leader tried in vain.
+    /// The kind of advice: `stands_still` (sharding is paused), `split`, `move`, `merge`, `left_alone`, or
+    /// `failed` for a step that the leader tried without success.
     #[prost(string, tag = "2")]
     pub action: ::prost::alloc::string::String,
-    /// The region; of a merge the one that gets the keys of both. 0: none.
+    /// Id of the affected region, or 0 if there is none. For a merge, this is the surviving region.
     #[prost(uint64, tag = "3")]
     pub region_id: u64,
-    /// merge: the region that ends. Else 0.
+    /// For a merge: id of the region that is removed. Otherwise 0.
     #[prost(uint64, tag = "4")]
     pub merged_region_id: u64,
-    /// move: the datanode that gets the region. Else 0.
+    /// For a move: id of the target datanode. Otherwise 0.
     #[prost(uint64, tag = "5")]
     pub to_node: u64,
-    /// Reads and writes a second, by the weight of the keyspace; of both regions of a merge together.
+    /// The region's reads and writes per second, scaled by the keyspace's weight. For a merge, the sum of both
+    /// regions.
     #[prost(uint64, tag = "6")]
     pub load: u64,
-    /// With all figures, in words.
+    /// Human-readable reason for the advice, including the figures behind it.
     #[prost(string, tag = "7")]
     pub why: ::prost::alloc::string::String,
-    /// The leader takes this step by itself. Not set: it only names it.
+    /// Whether the leader takes this step automatically. Otherwise the step is only a recommendation.
     #[prost(bool, tag = "8")]
     pub is_taken: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListKeyspacesRequest {
-    /// Only this one, with the routes of its regions. Empty: all.
+    /// Returns only the keyspace with this name, and the routes of its regions. Empty lists all keyspaces.
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ListKeyspacesResponse {
-    /// The revision of the store that this is of.
+    /// The store revision that this response reflects.
     #[prost(uint64, tag = "1")]
     pub revision: u64,
     #[prost(message, repeated, tag = "2")]
     pub keyspaces: ::prost::alloc::vec::Vec<Keyspace>,
-    /// In the order of their keys.
+    /// Routes of the requested keyspace's regions, in key order.
     #[prost(message, repeated, tag = "3")]
     pub routes: ::prost::alloc::vec::Vec<Route>,
-    /// Milliseconds since the replica last knew these routes to be current. 0: they are current, or the replica is of an older version.
+    /// Milliseconds since the replica last knew these routes to be current. 0 if they are current, and from
+    /// older versions.
     #[prost(uint64, tag = "4")]
     pub age_ms: u64,
 }
@@ -1430,7 +1472,7 @@ pub struct ListKeyspacesResponse {
 pub struct LocateRequest {
     #[prost(string, tag = "1")]
     pub keyspace: ::prost::alloc::string::String,
-    /// At most 1,000.
+    /// The keys to locate, at most 1,000.
     #[prost(bytes = "vec", repeated, tag = "2")]
     pub keys: ::prost::alloc::vec::Vec<::prost::alloc::vec::Vec<u8>>,
 }
@@ -1438,19 +1480,20 @@ pub struct LocateRequest {
 pub struct LocateResponse {
     #[prost(uint64, tag = "1")]
     pub revision: u64,
-    /// One for each key, in their order.
+    /// One route for each requested key, in the same order.
     #[prost(message, repeated, tag = "2")]
     pub routes: ::prost::alloc::vec::Vec<Route>,
-    /// Milliseconds since the replica last knew these routes to be current. 0: they are current, or the replica is of an older version.
+    /// Milliseconds since the replica last knew these routes to be current. 0 if they are current, and from
+    /// older versions.
     #[prost(uint64, tag = "3")]
     pub age_ms: u64,
 }
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
 pub enum AutoSharding {
-    /// As AUTO_SHARDING_ADVISE.
+    /// Treated as `AUTO_SHARDING_ADVISE`.
     Unspecified = 0,
-    /// Steps are named, and not taken.
+    /// The leader recommends splits, moves and merges, but does not carry them out.
     Advise = 1,
     On = 2,
     Off = 3,
@@ -1570,7 +1613,8 @@ pub mod keyspaces_client {
             self.inner = self.inner.max_encoding_message_size(limit);
             self
         }
-        /// The leader. Done when all regions have routes; their datanodes are about to open them.
+        /// Creates a keyspace. Returns once all its regions have routes, possibly before the datanodes have opened
+        /// them. Leader only.
         pub async fn create(
             &mut self,
             request: impl tonic::IntoRequest<super::CreateKeyspaceRequest>,
@@ -1595,7 +1639,7 @@ pub mod keyspaces_client {
                 .insert(GrpcMethod::new("metasrv.v1.Keyspaces", "Create"));
             self.inner.unary(req, path, codec).await
         }
-        /// The leader. Its regions are dropped with it; what they stored stays in the storage.
+        /// Drops a keyspace and its regions. Their data stays in the storage. Leader only.
         pub async fn drop(
             &mut self,
             request: impl tonic::IntoRequest<super::DropKeyspaceRequest>,
@@ -1619,7 +1663,7 @@ pub mod keyspaces_client {
             req.extensions_mut().insert(GrpcMethod::new("metasrv.v1.Keyspaces", "Drop"));
             self.inner.unary(req, path, codec).await
         }
-        /// The leader. A region becomes two, each with a part of its keys, on the datanode that leads it. Done when routes say so.
+        /// Splits a region into two on the same datanode. Returns once the routes are committed. Leader only.
         pub async fn split(
             &mut self,
             request: impl tonic::IntoRequest<super::SplitRequest>,
@@ -1641,7 +1685,7 @@ pub mod keyspaces_client {
                 .insert(GrpcMethod::new("metasrv.v1.Keyspaces", "Split"));
             self.inner.unary(req, path, codec).await
         }
-        /// The leader. Two neighbours become one. Where they are on two datanodes, one of them is moved before.
+        /// Merges two adjacent regions. If they are on different datanodes, one is migrated first. Leader only.
         pub async fn merge(
             &mut self,
             request: impl tonic::IntoRequest<super::MergeRequest>,
@@ -1663,7 +1707,7 @@ pub mod keyspaces_client {
                 .insert(GrpcMethod::new("metasrv.v1.Keyspaces", "Merge"));
             self.inner.unary(req, path, codec).await
         }
-        /// The leader. Changes settings; what is not named stays as it is.
+        /// Changes the settings of a keyspace. Settings that the request omits keep their values. Leader only.
         pub async fn configure(
             &mut self,
             request: impl tonic::IntoRequest<super::ConfigureKeyspaceRequest>,
@@ -1688,7 +1732,8 @@ pub mod keyspaces_client {
                 .insert(GrpcMethod::new("metasrv.v1.Keyspaces", "Configure"));
             self.inner.unary(req, path, codec).await
         }
-        /// The leader. What sharding by load does next, or would do, and why it does no more.
+        /// Returns the steps that load-based sharding will or would take next, and the reasons why it takes no
+        /// others. Leader only.
         pub async fn advise(
             &mut self,
             request: impl tonic::IntoRequest<super::AdviseRequest>,
@@ -1710,7 +1755,7 @@ pub mod keyspaces_client {
                 .insert(GrpcMethod::new("metasrv.v1.Keyspaces", "Advise"));
             self.inner.unary(req, path, codec).await
         }
-        /// Any replica.
+        /// Lists the keyspaces, or one keyspace with its routes. Served by any replica.
         pub async fn list(
             &mut self,
             request: impl tonic::IntoRequest<super::ListKeyspacesRequest>,
@@ -1734,7 +1779,8 @@ pub mod keyspaces_client {
             req.extensions_mut().insert(GrpcMethod::new("metasrv.v1.Keyspaces", "List"));
             self.inner.unary(req, path, codec).await
         }
-        /// Any replica: the region of each key. NOT_FOUND where there is no such keyspace.
+        /// Returns the route of the region that owns each key, or `NOT_FOUND` if the keyspace does not exist. Served
+        /// by any replica.
         pub async fn locate(
             &mut self,
             request: impl tonic::IntoRequest<super::LocateRequest>,
@@ -1771,7 +1817,8 @@ pub mod keyspaces_server {
     /// Generated trait containing gRPC methods that should be implemented for use with KeyspacesServer.
     #[async_trait]
     pub trait Keyspaces: std::marker::Send + std::marker::Sync + 'static {
-        /// The leader. Done when all regions have routes; their datanodes are about to open them.
+        /// Creates a keyspace. Returns once all its regions have routes, possibly before the datanodes have opened
+        /// them. Leader only.
         async fn create(
             &self,
             request: tonic::Request<super::CreateKeyspaceRequest>,
@@ -1779,7 +1826,7 @@ pub mod keyspaces_server {
             tonic::Response<super::CreateKeyspaceResponse>,
             tonic::Status,
         >;
-        /// The leader. Its regions are dropped with it; what they stored stays in the storage.
+        /// Drops a keyspace and its regions. Their data stays in the storage. Leader only.
         async fn drop(
             &self,
             request: tonic::Request<super::DropKeyspaceRequest>,
@@ -1787,17 +1834,17 @@ pub mod keyspaces_server {
             tonic::Response<super::DropKeyspaceResponse>,
             tonic::Status,
         >;
-        /// The leader. A region becomes two, each with a part of its keys, on the datanode that leads it. Done when routes say so.
+        /// Splits a region into two on the same datanode. Returns once the routes are committed. Leader only.
         async fn split(
             &self,
             request: tonic::Request<super::SplitRequest>,
         ) -> std::result::Result<tonic::Response<super::SplitResponse>, tonic::Status>;
-        /// The leader. Two neighbours become one. Where they are on two datanodes, one of them is moved before.
+        /// Merges two adjacent regions. If they are on different datanodes, one is migrated first. Leader only.
         async fn merge(
             &self,
             request: tonic::Request<super::MergeRequest>,
         ) -> std::result::Result<tonic::Response<super::MergeResponse>, tonic::Status>;
-        /// The leader. Changes settings; what is not named stays as it is.
+        /// Changes the settings of a keyspace. Settings that the request omits keep their values. Leader only.
         async fn configure(
             &self,
             request: tonic::Request<super::ConfigureKeyspaceRequest>,
@@ -1805,12 +1852,13 @@ pub mod keyspaces_server {
             tonic::Response<super::ConfigureKeyspaceResponse>,
             tonic::Status,
         >;
-        /// The leader. What sharding by load does next, or would do, and why it does no more.
+        /// Returns the steps that load-based sharding will or would take next, and the reasons why it takes no
+        /// others. Leader only.
         async fn advise(
             &self,
             request: tonic::Request<super::AdviseRequest>,
         ) -> std::result::Result<tonic::Response<super::AdviseResponse>, tonic::Status>;
-        /// Any replica.
+        /// Lists the keyspaces, or one keyspace with its routes. Served by any replica.
         async fn list(
             &self,
             request: tonic::Request<super::ListKeyspacesRequest>,
@@ -1818,7 +1866,8 @@ pub mod keyspaces_server {
             tonic::Response<super::ListKeyspacesResponse>,
             tonic::Status,
         >;
-        /// Any replica: the region of each key. NOT_FOUND where there is no such keyspace.
+        /// Returns the route of the region that owns each key, or `NOT_FOUND` if the keyspace does not exist. Served
+        /// by any replica.
         async fn locate(
             &self,
             request: tonic::Request<super::LocateRequest>,
@@ -2292,44 +2341,48 @@ pub mod keyspaces_server {
         const NAME: &'static str = SERVICE_NAME;
     }
 }
-/// Value of an election key: what a candidate, and then the leader, publishes of itself.
+/// The value of an election key, in which a candidate or the leader publishes its identity and settings.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CandidateRecord {
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
-    /// host:port of its gRPC service as others reach it.
+    /// The advertised `host:port` of the replica's gRPC service.
     #[prost(string, tag = "2")]
     pub addr: ::prost::alloc::string::String,
-    /// TTL of the lease under its election key.
+    /// TTL of the lease that the election key is attached to.
     #[prost(uint64, tag = "3")]
     pub election_ttl_ms: u64,
-    /// Length of the region leases it grants.
+    /// Duration of the region leases that this replica grants.
     #[prost(uint64, tag = "4")]
     pub region_lease_ms: u64,
-    /// 0 until the winner has raised the term, or whoever ended the one before has begun it in the same transaction.
+    /// The replica's term as leader. 0 until the election's winner has raised the term, or until the transaction
+    /// that ended the previous term has begun one on its behalf.
     #[prost(uint64, tag = "5")]
     pub term: u64,
     #[prost(string, tag = "6")]
     pub version: ::prost::alloc::string::String,
     #[prost(uint64, tag = "7")]
     pub started_at_ms: u64,
-    /// The term that this candidate has reserved, and leads where the store is out of space. 0: none.
+    /// The term that this candidate has reserved, so that it can lead even if the store is out of space. 0 if
+    /// there is none.
     #[prost(uint64, tag = "8")]
     pub reserved_term: u64,
-    /// It looks for a term that was begun for it in the transaction that ended the one before. Older versions begin their terms themselves.
+    /// Whether this replica adopts a term that was begun on its behalf, in the transaction that ended the
+    /// previous term. Older versions always begin their own terms.
     #[prost(bool, tag = "9")]
     pub takes_begun_term: bool,
-    /// The installation that this replica has belonged to so far. 0: it has not seen one yet.
+    /// Id of the installation that this replica has belonged to so far. 0 if it has not seen one yet.
     #[prost(fixed64, tag = "10")]
     pub installation: u64,
-    /// It leads by FencingRecord.
+    /// Whether this replica's version honors `FencingRecord` when it leads.
     #[prost(bool, tag = "11")]
     pub knows_fencing: bool,
-    /// It can read routes with ranges.
+    /// Whether this replica's version can read routes with key ranges.
     #[prost(bool, tag = "12")]
     pub knows_ranges: bool,
 }
-/// The permanent record of one term, written in its first fenced transaction, or in the one that ended the term before.
+/// The permanent record of one term. Written in the term's first fenced transaction, or in the transaction
+/// that ended the previous term.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct TermRecord {
     #[prost(uint64, tag = "1")]
@@ -2342,40 +2395,43 @@ pub struct TermRecord {
     pub name: ::prost::alloc::string::String,
     #[prost(string, tag = "5")]
     pub addr: ::prost::alloc::string::String,
-    /// Written in the transaction that deletes the leader's key, after it stopped granting.
+    /// Whether the leader stepped down after it had stopped granting leases. Set in the transaction that deletes
+    /// its election key.
     #[prost(bool, tag = "6")]
     pub resigned: bool,
-    /// Nothing granted in a term below this one can still be valid. 0: not known.
+    /// No lease that was granted in a term below this value can still be valid. 0 if unknown.
     #[prost(uint64, tag = "7")]
     pub settled_below: u64,
     #[prost(uint64, tag = "8")]
     pub began_at_ms: u64,
-    /// Written by a candidate that reserved this term, with the numbers that it would lead by. While the term's spare is
-    /// there, it is not led.
+    /// Whether a candidate wrote this record in advance to reserve the term, with the timing that it would lead
+    /// with. The term has not begun while its `SpareRecord` exists.
     #[prost(bool, tag = "9")]
     pub reserved: bool,
 }
-/// Says that a term was reserved by a candidate, and not led. Deleted in the first transaction of that term, or of a
-/// later one.
+/// Marks a term that a candidate has reserved but not begun. Deleted in the first transaction of that term or
+/// of a later one.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SpareRecord {
-    /// The candidate's election key.
+    /// Election key of the candidate that reserved the term.
     #[prost(string, tag = "1")]
     pub key: ::prost::alloc::string::String,
 }
-/// Stands while a restore is at work: nobody begins or reserves a term before it is gone. metasrv/src/snapshot/restore.rs has the argument.
+/// Exists while a restore is in progress, during which no replica begins or reserves a term. The safety
+/// argument is in `metasrv/store/src/snapshot/restore.rs`.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RestoreRecord {
-    /// SHA-256 of the snapshot that is restored.
+    /// SHA-256 of the snapshot that is being restored.
     #[prost(bytes = "vec", tag = "1")]
     pub digest: ::prost::alloc::vec::Vec<u8>,
     #[prost(uint64, tag = "2")]
     pub began_at_ms: u64,
-    /// What everything is raised to. Absent: what is replaced was not read yet, and nothing was changed.
+    /// The values that the restore raises terms, epochs and region ids to. Absent until the existing data has
+    /// been read; nothing is changed before that.
     #[prost(message, optional, tag = "3")]
     pub floors: ::core::option::Option<RestoreFloors>,
 }
-/// Above whatever the snapshot and the store that it replaces have seen.
+/// A term, an epoch and a region id that exceed every value in the snapshot and in the store that it replaces.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RestoreFloors {
     #[prost(uint64, tag = "1")]
@@ -2388,15 +2444,16 @@ pub struct RestoreFloors {
 /// Written by a restore. Tracks the comparison of the restored routes with the storages.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RecoveryRecord {
-    /// The last region id that the snapshot knew. Regions above it, up to floor_region_id, were created after the snapshot.
+    /// The last region id in the snapshot. Regions above it, up to `floor_region_id`, were created after the
+    /// snapshot.
     #[prost(uint64, tag = "1")]
     pub saved_region_id: u64,
     #[prost(uint64, tag = "2")]
     pub floor_region_id: u64,
-    /// Ids of the storages that a leader has compared.
+    /// Ids of the storages that a leader has already compared with the restored routes.
     #[prost(string, repeated, tag = "3")]
     pub compared_storages: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// Doubts that remain until an operator confirms them, for people.
+    /// Human-readable warnings that remain until an operator confirms the restore.
     #[prost(string, repeated, tag = "4")]
     pub warnings: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
@@ -2406,11 +2463,12 @@ pub struct InstallationRecord {
     pub installation: u64,
     #[prost(uint64, tag = "2")]
     pub created_at_ms: u64,
-    /// An operator asked for it (`metasrv serve --new-installation`): it stands also where other nodes belong to another one.
+    /// Whether an operator requested this installation with `metasrv serve --new-installation`. The record then
+    /// stays in force even if nodes belong to another installation.
     #[prost(bool, tag = "3")]
     pub asked_for: bool,
 }
-/// Which process of a node may be granted leases.
+/// Identifies the one process of a node that may be granted leases.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct NodeRecord {
     #[prost(uint64, tag = "1")]
@@ -2421,25 +2479,26 @@ pub struct NodeRecord {
     pub addr: ::prost::alloc::string::String,
     #[prost(uint64, tag = "4")]
     pub term: u64,
-    /// What this process holds: a newer one that holds the same proves its end. Absent: not said.
+    /// The directory lock that this process holds. A newer process with the same lock proves that this one has
+    /// exited. Absent if not reported.
     #[prost(message, optional, tag = "5")]
     pub directory_lock: ::core::option::Option<DirectoryLock>,
-    /// How this process ended, where its supervisor has reaped it. Empty: nobody knows of its end.
+    /// How this process exited, as reported by its supervisor. Empty if no exit has been reported.
     #[prost(string, tag = "6")]
     pub ended: ::prost::alloc::string::String,
-    /// Id of the storage that this process has its regions in. Empty: it did not say.
+    /// Id of the storage that holds this process's regions. Empty if not reported.
     #[prost(string, tag = "7")]
     pub storage: ::prost::alloc::string::String,
-    /// RegionStorage.instance of this process.
+    /// The `RegionStorage.instance` that this process reported.
     #[prost(string, tag = "8")]
     pub storage_instance: ::prost::alloc::string::String,
 }
-/// When a node was last heard of; written behind.
+/// A node's last activity and reported attributes. Written asynchronously, so the record may lag.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct NodeLeaseRecord {
     #[prost(string, tag = "1")]
     pub addr: ::prost::alloc::string::String,
-    /// Wall clock, for people. No decision reads it.
+    /// Wall-clock time of the node's last activity. For display only: no decision depends on it.
     #[prost(uint64, tag = "2")]
     pub last_activity_ms: u64,
     #[prost(uint64, tag = "3")]
@@ -2454,17 +2513,18 @@ pub struct NodeLeaseRecord {
     pub zone: ::prost::alloc::string::String,
     #[prost(string, tag = "8")]
     pub host: ::prost::alloc::string::String,
-    /// As NodeInfo says it; 0: not said.
+    /// The node's `NodeInfo.weight`. 0 if not reported.
     #[prost(uint32, tag = "9")]
     pub weight: u32,
-    /// A leader has connected to its address: once that refuses, the datanode has ended.
+    /// Whether a leader has successfully connected to the datanode's address. A refused connection then shows
+    /// that the process has exited.
     #[prost(bool, tag = "10")]
     pub port_answers: bool,
-    /// NodeInfo.keyspaces.
+    /// Names of the keyspaces that the datanode serves, from `NodeInfo.keyspaces`.
     #[prost(string, repeated, tag = "11")]
     pub keyspaces: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
-/// A drained batch of a datanode's stats; written behind.
+/// A batch of one datanode's heartbeat statistics. Written asynchronously, so the record may lag.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct StatsRecord {
     #[prost(uint64, tag = "1")]
@@ -2488,7 +2548,8 @@ pub struct NodeStat {
     pub approximate_bytes: i64,
     #[prost(message, repeated, tag = "6")]
     pub regions: ::prost::alloc::vec::Vec<StoredRegionStat>,
-    /// Regions left out of the list above: only the last heartbeat of a batch has them, as far as the record's limit allows.
+    /// Number of regions missing from `regions`. Only the last heartbeat of a batch lists regions, and only up
+    /// to the record's size limit.
     #[prost(uint64, tag = "7")]
     pub regions_omitted: u64,
 }
@@ -2509,7 +2570,7 @@ pub struct StoredRegionStat {
     #[prost(uint32, tag = "7")]
     pub role: u32,
 }
-/// Who leads a region.
+/// A region's route: the node that owns the region, and its epoch.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct RouteRecord {
     #[prost(uint64, tag = "1")]
@@ -2524,22 +2585,26 @@ pub struct RouteRecord {
     pub created_at_ms: u64,
     #[prost(string, tag = "6")]
     pub reason: ::prost::alloc::string::String,
-    /// Label of the group of regions (a table, say) that it belongs to, which are spread over zones and hosts. Empty: none.
+    /// The region's placement group, such as a table. The regions of a group are spread over zones and hosts.
+    /// Empty for no group.
     #[prost(string, tag = "7")]
     pub group: ::prost::alloc::string::String,
-    /// Id of the storage that the region's data is in. Empty: that of its node's record.
+    /// Id of the storage that holds the region's data. Empty means the storage in the node's `NodeRecord`.
     #[prost(string, tag = "8")]
     pub storage: ::prost::alloc::string::String,
-    /// An operator has accepted that what was written before this epoch is lost. 0: nobody has.
+    /// An operator has accepted the loss of writes from before this epoch. 0 if no loss was accepted.
     #[prost(uint64, tag = "9")]
     pub loss_accepted_epoch: u64,
-    /// Which keys of which keyspace it has. Absent: it belongs to none. A route with a range has format 2.
+    /// The region's keyspace and key range. Absent if it belongs to no keyspace. A route with a range is stored
+    /// in format 2.
     #[prost(message, optional, tag = "10")]
     pub range: ::core::option::Option<KeyRange>,
-    /// Pairs of another region that it takes over before it is written to. It may stand here after that was done.
+    /// Data that the region must take over from another region before its first write. The field may remain
+    /// after the take-over is complete.
     #[prost(message, optional, tag = "11")]
     pub takes_over: ::core::option::Option<RegionPart>,
-    /// A person set the first key of its range: sharding by load does not merge it with the region before.
+    /// Whether an operator chose the range's start key. Load-based sharding then never merges the region with
+    /// its left neighbour.
     #[prost(bool, tag = "12")]
     pub bound_is_kept: bool,
     /// Set by a restore: the epoch that the snapshot had. The region is not opened until a leader has compared its range with the
@@ -2547,12 +2612,12 @@ pub struct RouteRecord {
     #[prost(uint64, tag = "13")]
     pub restored_epoch: u64,
 }
-/// A named map from keys to regions, whose routes have the ranges.
+/// A keyspace: a named mapping from keys to regions. The key ranges are stored in the regions' routes.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct KeyspaceRecord {
     #[prost(uint64, tag = "1")]
     pub id: u64,
-    /// The ranges are of the keys' hashes.
+    /// Whether the regions' ranges cover key hashes instead of keys.
     #[prost(bool, tag = "2")]
     pub hashed: bool,
     #[prost(enumeration = "KeyspaceState", tag = "3")]
@@ -2563,17 +2628,17 @@ pub struct KeyspaceRecord {
     pub reason: ::prost::alloc::string::String,
     #[prost(uint64, tag = "6")]
     pub term: u64,
-    /// Absent: the defaults.
+    /// The keyspace's settings. If absent, the defaults apply.
     #[prost(message, optional, tag = "7")]
     pub settings: ::core::option::Option<KeyspaceSettings>,
 }
-/// What an operator wants of a node. Absent: nothing but what it does by itself.
+/// The operator settings of one node. A node without this record has none.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct NodeOrderRecord {
-    /// It gets no more regions.
+    /// Whether the node is cordoned, so that it gets no new regions.
     #[prost(bool, tag = "1")]
     pub cordoned: bool,
-    /// Its regions wait for it until then (wall clock), and are not failed over. 0: no restart is planned.
+    /// Wall-clock time until which the node's regions are not failed over. 0 if no restart is announced.
     #[prost(uint64, tag = "2")]
     pub restarting_until_ms: u64,
     #[prost(string, tag = "3")]
@@ -2582,23 +2647,26 @@ pub struct NodeOrderRecord {
     pub at_ms: u64,
     #[prost(uint64, tag = "5")]
     pub term: u64,
-    /// It was decommissioned: should it come back, it stays cordoned.
+    /// Whether the node was decommissioned. If it comes back, it stays cordoned.
     #[prost(bool, tag = "6")]
     pub decommissioned: bool,
-    /// What was left of restarting_until_ms when this was written: a leader whose wall clock differs goes by it.
+    /// Time that remained until `restarting_until_ms` when this record was written. A leader whose wall clock
+    /// differs uses this value instead.
     #[prost(uint64, tag = "7")]
     pub restarting_left_ms: u64,
-    /// The process whose restart is announced: a later one ends the announcement. 0: not known.
+    /// Node epoch of the process whose restart is announced. A newer process ends the announcement. 0 if
+    /// unknown.
     #[prost(uint64, tag = "8")]
     pub restarting_node_epoch: u64,
-    /// Who ordered it.
+    /// Name of the actor that made this setting.
     #[prost(string, tag = "9")]
     pub actor: ::prost::alloc::string::String,
 }
-/// metasrv relies on storages that refuse older writers: datanodes may write past their leases.
+/// Records that fencing is on: metasrv relies on storages to reject older writers, so datanodes may write past
+/// their leases.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct FencingRecord {
-    /// Not for longer than until every datanode goes by its leases again.
+    /// Whether fencing is being switched off. It stays in effect until every datanode keeps to its leases again.
     #[prost(bool, tag = "1")]
     pub ends: bool,
     #[prost(string, tag = "2")]
@@ -2608,16 +2676,16 @@ pub struct FencingRecord {
     #[prost(uint64, tag = "4")]
     pub term: u64,
 }
-/// What an operator wants of all failovers.
+/// The operator settings that apply to all failovers.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct FailoverOrderRecord {
-    /// None begins before then (wall clock). 0: none is paused.
+    /// Wall-clock time before which no failover starts. 0 if failover is not paused.
     #[prost(uint64, tag = "1")]
     pub paused_until_ms: u64,
-    /// They go on until then whatever the brake sees. 0: the brake decides.
+    /// Wall-clock time until which failover runs regardless of the failover brake. 0 if the brake applies.
     #[prost(uint64, tag = "2")]
     pub resumed_until_ms: u64,
-    /// Nothing is moved by itself, neither by failover nor by balancing, until it is switched off.
+    /// Whether maintenance mode is on, in which neither failover nor balancing moves regions automatically.
     #[prost(bool, tag = "3")]
     pub maintenance: bool,
     #[prost(string, tag = "4")]
@@ -2626,23 +2694,24 @@ pub struct FailoverOrderRecord {
     pub at_ms: u64,
     #[prost(uint64, tag = "6")]
     pub term: u64,
-    /// What was left of the two times above when this was written: a leader whose wall clock differs goes by it.
+    /// Time that remained until `paused_until_ms` when this record was written; likewise `resumed_left_ms`. A
+    /// leader whose wall clock differs uses these values instead.
     #[prost(uint64, tag = "7")]
     pub paused_left_ms: u64,
     #[prost(uint64, tag = "8")]
     pub resumed_left_ms: u64,
-    /// Who ordered it.
+    /// Name of the actor that made this setting.
     #[prost(string, tag = "9")]
     pub actor: ::prost::alloc::string::String,
 }
-/// A procedure at work: where it stands.
+/// The stored state of a running procedure: a migration or a drain.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ProcedureRecord {
     #[prost(uint64, tag = "1")]
     pub id: u64,
     #[prost(uint64, tag = "2")]
     pub cluster_id: u64,
-    /// Term that wrote this.
+    /// Term of the leader that wrote this record.
     #[prost(uint64, tag = "3")]
     pub term: u64,
     #[prost(uint64, tag = "4")]
@@ -2672,21 +2741,24 @@ pub struct MigrationRecord {
     pub from_nonce: u64,
     #[prost(uint64, tag = "5")]
     pub to_node: u64,
-    /// The process of the target that opened the region. 0, 0: none yet.
+    /// Node epoch of the target's process that opened the region. This field and `to_nonce` are 0 until a
+    /// process has opened it.
     #[prost(uint64, tag = "6")]
     pub to_epoch: u64,
     #[prost(fixed64, tag = "7")]
     pub to_nonce: u64,
-    /// The epoch that the source leads under.
+    /// The region's epoch on the source node.
     #[prost(uint64, tag = "8")]
     pub region_epoch: u64,
-    /// preparing, flushing, downgrading, catching_up, upgrading, closing, undoing.
+    /// The migration's current step: `preparing`, `flushing`, `downgrading`, `catching_up`, `upgrading`,
+    /// `closing` or `undoing`.
     #[prost(string, tag = "9")]
     pub state: ::prost::alloc::string::String,
-    /// catching_up: the last position that was written, where it is known.
+    /// In the state `catching_up`: the last position that the source wrote, if known.
     #[prost(uint64, optional, tag = "10")]
     pub position: ::core::option::Option<u64>,
-    /// undoing: why, by name; cancelled: the operator's words beside it.
+    /// In the state `undoing`: the code of the reason for the rollback. For `cancelled`, `why_words` holds the
+    /// operator's reason.
     #[prost(string, tag = "11")]
     pub why: ::prost::alloc::string::String,
     #[prost(string, tag = "12")]
@@ -2695,7 +2767,7 @@ pub struct MigrationRecord {
     pub owes_epoch: bool,
     #[prost(string, tag = "14")]
     pub reason: ::prost::alloc::string::String,
-    /// The drain that began it. 0: none.
+    /// Id of the drain that started this migration. 0 if there is none.
     #[prost(uint64, tag = "15")]
     pub drain_id: u64,
 }
@@ -2707,16 +2779,17 @@ pub struct DrainRecord {
     pub total: u64,
     #[prost(string, tag = "3")]
     pub reason: ::prost::alloc::string::String,
-    /// The process of the node that is about to end: the drain ends with it. 0: an operator wants the node to be empty.
+    /// Nonce of the process whose shutdown started the drain. The drain ends when that process exits. 0 if an
+    /// operator started the drain.
     #[prost(fixed64, tag = "4")]
     pub leaving_nonce: u64,
 }
-/// What was decided in one transaction, written with it.
+/// The events of one transaction, which are stored as part of that transaction.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct EventsRecord {
     #[prost(uint64, tag = "1")]
     pub term: u64,
-    /// Wall clock, for people.
+    /// Wall-clock time of the transaction, for display only.
     #[prost(uint64, tag = "2")]
     pub at_ms: u64,
     #[prost(message, repeated, tag = "3")]
@@ -2724,43 +2797,45 @@ pub struct EventsRecord {
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct StoredEvent {
-    /// Stable names, docs/events.md lists them: region_created, region_moved, ...
+    /// Stable name of the event type, such as `region_created` or `region_moved`. docs/events.md lists all
+    /// names.
     #[prost(string, tag = "1")]
     pub kind: ::prost::alloc::string::String,
     #[prost(uint64, tag = "2")]
     pub cluster_id: u64,
-    /// 0: none.
+    /// Id of the affected region. 0 if there is none.
     #[prost(uint64, tag = "3")]
     pub region_id: u64,
-    /// The node it is about, or that has the region now. 0: none.
+    /// Id of the affected node, or of the region's new owner. 0 if there is none.
     #[prost(uint64, tag = "4")]
     pub node_id: u64,
-    /// The node that had the region before. 0: none.
+    /// Id of the region's previous owner. 0 if there is none.
     #[prost(uint64, tag = "5")]
     pub from_node_id: u64,
-    /// The region's epoch from now on. 0: none.
+    /// The region's epoch after the event. 0 if not applicable.
     #[prost(uint64, tag = "6")]
     pub epoch: u64,
-    /// 0: none.
+    /// Id of the procedure that the event belongs to. 0 if there is none.
     #[prost(uint64, tag = "7")]
     pub procedure_id: u64,
-    /// In words.
+    /// Human-readable reason for the event.
     #[prost(string, tag = "8")]
     pub why: ::prost::alloc::string::String,
-    /// Id of the event that led to this one. 0: none.
+    /// Id of the event that caused this one. 0 if there is none.
     #[prost(uint64, tag = "9")]
     pub cause_id: u64,
-    /// Who asked for it; "metasrv": it decided by itself. Empty from older versions.
+    /// Name of the actor that requested the change, or "metasrv" for an automatic decision. Empty from older
+    /// versions.
     #[prost(string, tag = "10")]
     pub actor: ::prost::alloc::string::String,
-    /// The name is from a certificate, or it is metasrv's own.
+    /// Whether `actor` is authenticated: it comes from a certificate, or is metasrv itself.
     #[prost(bool, tag = "11")]
     pub actor_verified: bool,
-    /// "console": the actor pressed a button of the web console. Empty: it came another way.
+    /// "console" if the actor used the web console. Otherwise empty.
     #[prost(string, tag = "12")]
     pub via: ::prost::alloc::string::String,
 }
-/// A counter: the current term, the next region id.
+/// A stored counter, such as the current term or the next region id.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CounterRecord {
     #[prost(uint64, tag = "1")]
@@ -2770,10 +2845,10 @@ pub struct CounterRecord {
 #[repr(i32)]
 pub enum KeyspaceState {
     Unspecified = 0,
-    /// Its regions are being created. A later leader takes them away again.
+    /// The keyspace's regions are being created. A new leader that finds this state removes them again.
     Creating = 1,
     Ready = 2,
-    /// Its regions are being dropped. A later leader goes on.
+    /// The keyspace's regions are being dropped. A new leader that finds this state continues the drop.
     Dropping = 3,
 }
 impl KeyspaceState {
@@ -2800,19 +2875,21 @@ impl KeyspaceState {
         }
     }
 }
-/// What one replica knows. The leader's counts; where none answers, the best verdict of the others does.
+/// One replica's assessment of the cluster's health. The leader's assessment is authoritative. If no leader
+/// responds, the best verdict among the standbys applies.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Assessment {
-    /// healthy, settling, planned or unhealthy.
+    /// The overall health: `healthy`, `settling`, `planned` or `unhealthy`.
     #[prost(string, tag = "1")]
     pub verdict: ::prost::alloc::string::String,
-    /// Since when this replica says so (wall clock).
+    /// Wall-clock time since which this replica has had this verdict.
     #[prost(uint64, tag = "2")]
     pub since_ms: u64,
-    /// The same as a sentence.
+    /// The verdict as a human-readable sentence.
     #[prost(string, tag = "3")]
     pub summary: ::prost::alloc::string::String,
-    /// Regions by their writer.
+    /// Number of regions whose writer is confirmed. The next three fields count the regions in the other writer
+    /// states.
     #[prost(uint64, tag = "4")]
     pub regions_confirmed: u64,
     #[prost(uint64, tag = "5")]
@@ -2821,50 +2898,51 @@ pub struct Assessment {
     pub regions_in_doubt: u64,
     #[prost(uint64, tag = "7")]
     pub regions_without_writer: u64,
-    /// The first cause first. Of many datanodes with a fault, five are named.
+    /// The causes of the verdict, root cause first. At most five faulty datanodes are listed.
     #[prost(message, repeated, tag = "8")]
     pub causes: ::prost::alloc::vec::Vec<Cause>,
 }
-/// Why something is not as it should be. Zero and empty: it does not apply.
+/// One cause of a health problem. Fields that do not apply are zero or empty.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Cause {
-    /// Stable names: etcd_silent, node_lost, ...
+    /// Stable name of the cause, such as `etcd_silent` or `node_lost`.
     #[prost(string, tag = "1")]
     pub code: ::prost::alloc::string::String,
     #[prost(string, tag = "2")]
     pub text: ::prost::alloc::string::String,
-    /// Wall clock.
+    /// Wall-clock time at which the cause began.
     #[prost(uint64, tag = "3")]
     pub since_ms: u64,
-    /// When it is expected to end (wall clock).
+    /// Wall-clock time at which the cause is expected to end.
     #[prost(uint64, tag = "4")]
     pub until_ms: u64,
     #[prost(uint64, tag = "5")]
     pub node_id: u64,
-    /// The replica that has it.
+    /// Name of the affected replica.
     #[prost(string, tag = "6")]
     pub member: ::prost::alloc::string::String,
-    /// Who ordered it.
+    /// Name of the actor whose operator setting is the cause.
     #[prost(string, tag = "7")]
     pub actor: ::prost::alloc::string::String,
-    /// What to type.
+    /// The command that resolves the cause.
     #[prost(string, tag = "8")]
     pub command: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CreateRegionsRequest {
-    /// 1 to 10,000.
+    /// Number of regions to create, from 1 to 10,000.
     #[prost(uint32, tag = "1")]
     pub count: u32,
-    /// Absent: placement goes by group, zone, host and weighted load.
+    /// Datanode to create the regions on. If absent, placement chooses by group, zone, host and weighted load.
     #[prost(uint64, optional, tag = "2")]
     pub node_id: ::core::option::Option<u64>,
     #[prost(uint64, tag = "3")]
     pub cluster_id: u64,
-    /// Kept in the route.
+    /// Reason for creating the regions, which is stored in their routes.
     #[prost(string, tag = "4")]
     pub reason: ::prost::alloc::string::String,
-    /// Label of the group they belong to, which are spread over zones, hosts and nodes. Empty: none.
+    /// Placement group of the new regions. The regions of a group are spread over zones, hosts and nodes. Empty
+    /// for no group.
     #[prost(string, tag = "5")]
     pub group: ::prost::alloc::string::String,
 }
@@ -2875,10 +2953,10 @@ pub struct CreateRegionsResponse {
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListRegionsRequest {
-    /// Absent: of all nodes.
+    /// Lists only the regions of this datanode. If absent, lists all regions.
     #[prost(uint64, optional, tag = "1")]
     pub node_id: ::core::option::Option<u64>,
-    /// A replica that does not lead answers too, with what it has seen in the store.
+    /// Allows a standby to respond from its own view of the store.
     #[prost(bool, tag = "2")]
     pub allow_follower: bool,
 }
@@ -2886,20 +2964,21 @@ pub struct ListRegionsRequest {
 pub struct ListRegionsResponse {
     #[prost(message, repeated, tag = "1")]
     pub regions: ::prost::alloc::vec::Vec<Region>,
-    /// 0 from a follower.
+    /// Term of the responding leader. 0 from a standby.
     #[prost(uint64, tag = "2")]
     pub term: u64,
-    /// From a follower. Absent: the leader answers.
+    /// Freshness of the data if a standby responds. Absent from the leader.
     #[prost(message, optional, tag = "3")]
     pub follower: ::core::option::Option<FollowerView>,
 }
-/// Where a replica stands that answers without leading. Nothing here is a right to do anything.
+/// The freshness of a standby's view of the store. A response from a standby is informational, and grants no
+/// right to write.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct FollowerView {
-    /// The store's revision up to which it has seen the changes.
+    /// Store revision up to which the standby has seen all changes.
     #[prost(uint64, tag = "1")]
     pub revision: u64,
-    /// Milliseconds since that was last known to be what the store has.
+    /// Milliseconds since the standby last knew its view to be current.
     #[prost(uint64, tag = "2")]
     pub as_of_ms_ago: u64,
 }
@@ -2915,11 +2994,19 @@ pub struct Region {
     pub node_addr: ::prost::alloc::string::String,
     #[prost(uint64, tag = "5")]
     pub epoch: u64,
-    /// The leader renewed it within the last lease, for the process that holds it now, and hears that one.
+    /// Whether the leader has renewed the region's lease within the last lease duration for the node's current
+    /// process, and still receives heartbeats from that process.
     #[prost(bool, tag = "6")]
     pub writable: bool,
-    /// What the leader knows: unreported (not told to its node yet), opening (told), leased, expired, silent (leased, and its node is not
-    /// heard), without_data (its node has another storage). unknown: a follower answers, which does not see leases.
+    /// The state of the region's lease:
+    ///
+    /// - `unreported`: the region's node has not been instructed to open it yet.
+    /// - `opening`: the node has been instructed to open it.
+    /// - `leased`: the lease is valid.
+    /// - `expired`: the lease has expired.
+    /// - `silent`: the lease is valid, but the node's heartbeats have stopped.
+    /// - `without_data`: the node uses a different storage than the region.
+    /// - `unknown`: the response is from a standby, which does not track leases.
     #[prost(string, tag = "7")]
     pub state: ::prost::alloc::string::String,
     #[prost(uint64, tag = "8")]
@@ -2928,27 +3015,31 @@ pub struct Region {
     pub reason: ::prost::alloc::string::String,
     #[prost(string, tag = "10")]
     pub group: ::prost::alloc::string::String,
-    /// Id of the storage that its data is in. Empty: not known.
+    /// Id of the storage that holds the region's data. Empty if unknown.
     #[prost(string, tag = "11")]
     pub storage: ::prost::alloc::string::String,
-    /// Why its node could not open it, or gave it up, when that was last tried. Empty: nothing failed.
+    /// The reason why the region's node failed to open it, or gave it up, at the last attempt. Empty if nothing
+    /// failed.
     #[prost(string, tag = "12")]
     pub failure: ::prost::alloc::string::String,
-    /// Of a region of a keyspace, as its node said last: reads and writes a second, and its size. Absent: not known.
+    /// Reads and writes per second, as last reported by the region's node. This field and `bytes` (the region's
+    /// size) are set only for regions of a keyspace, and are absent if unknown.
     #[prost(uint64, optional, tag = "13")]
     pub load: ::core::option::Option<u64>,
     #[prost(uint64, optional, tag = "14")]
     pub bytes: ::core::option::Option<u64>,
-    /// confirmed, unconfirmed, in_doubt, opening, moving or none: docs/health.md. Empty from followers and older versions.
+    /// State of the region's writer: `confirmed`, `unconfirmed`, `in_doubt`, `opening`, `moving` or `none`; see
+    /// docs/health.md. Empty from standbys and older versions.
     #[prost(string, tag = "15")]
     pub writer: ::prost::alloc::string::String,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListNodesRequest {
-    /// A replica that does not lead answers too, with what it has seen in the store.
+    /// Allows a standby to respond from its own view of the store.
     #[prost(bool, tag = "1")]
     pub allow_follower: bool,
-    /// The store is not read: persisted_stats and persisted_term stay 0. For whoever looks again and again.
+    /// Skips reading the store, which leaves `persisted_stats` and `persisted_term` at 0. Meant for callers that
+    /// poll.
     #[prost(bool, tag = "2")]
     pub leave_out_persisted: bool,
 }
@@ -2956,10 +3047,11 @@ pub struct ListNodesRequest {
 pub struct ListNodesResponse {
     #[prost(message, repeated, tag = "1")]
     pub nodes: ::prost::alloc::vec::Vec<Node>,
-    /// 0 from a follower.
+    /// Term of the responding leader. 0 from a standby.
     #[prost(uint64, tag = "2")]
     pub term: u64,
-    /// From a follower, which knows neither connections, nor region leases, nor stats. Absent: the leader answers.
+    /// Freshness of the data if a standby responds. A standby knows nothing of connections, region leases or
+    /// statistics. Absent from the leader.
     #[prost(message, optional, tag = "3")]
     pub follower: ::core::option::Option<FollowerView>,
 }
@@ -2969,30 +3061,30 @@ pub struct Node {
     pub node_id: u64,
     #[prost(uint64, tag = "2")]
     pub cluster_id: u64,
-    /// datanode, frontend or flownode.
+    /// The node's role: `datanode`, `frontend` or `flownode`.
     #[prost(string, tag = "3")]
     pub role: ::prost::alloc::string::String,
     #[prost(string, tag = "4")]
     pub addr: ::prost::alloc::string::String,
     #[prost(uint64, tag = "5")]
     pub node_epoch: u64,
-    /// It has a stream to this leader now.
+    /// Whether the node currently has a heartbeat stream to this leader.
     #[prost(bool, tag = "6")]
     pub connected: bool,
-    /// Wall clock, for people.
+    /// Wall-clock time of the node's last activity, for display only.
     #[prost(uint64, tag = "7")]
     pub last_activity_ms: u64,
-    /// Regions its routes give it.
+    /// Number of regions that are routed to this node.
     #[prost(uint64, tag = "8")]
     pub regions: u64,
     #[prost(uint64, tag = "9")]
     pub regions_writable: u64,
-    /// Heartbeats in the persisted stats of this node.
+    /// Number of heartbeats in the node's persisted statistics.
     #[prost(uint64, tag = "10")]
     pub persisted_stats: u64,
     #[prost(string, tag = "11")]
     pub version: ::prost::alloc::string::String,
-    /// Term under which its lease was last persisted. 0: not persisted yet.
+    /// Term in which the node's lease record was last persisted. 0 if it has not been persisted yet.
     #[prost(uint64, tag = "12")]
     pub persisted_term: u64,
     #[prost(fixed64, tag = "13")]
@@ -3003,32 +3095,35 @@ pub struct Node {
     pub zone: ::prost::alloc::string::String,
     #[prost(string, tag = "16")]
     pub host: ::prost::alloc::string::String,
-    /// As placement counts it: 100 is usual.
+    /// The node's capacity as used by placement. The default is 100.
     #[prost(uint32, tag = "17")]
     pub weight: u32,
-    /// alive, suspect or lost; unknown: a follower answers.
+    /// The node's health: `alive`, `suspect` or `lost`. A standby reports `unknown`.
     #[prost(string, tag = "18")]
     pub health: ::prost::alloc::string::String,
-    /// open, cordoned or draining.
+    /// The node's scheduling state: `open`, `cordoned` or `draining`.
     #[prost(string, tag = "19")]
     pub duty: ::prost::alloc::string::String,
-    /// Its regions wait for it for so long, because its restart was announced. 0: they do not.
+    /// Remaining time for which failover waits for this node, because its restart was announced. 0 if no restart
+    /// is announced.
     #[prost(uint64, tag = "20")]
     pub restarting_ms: u64,
-    /// Heartbeats heard from it in this leader's term. 0 from a follower.
+    /// Number of heartbeats received from the node in this leader's term. 0 from a standby.
     #[prost(uint64, tag = "21")]
     pub heartbeats: u64,
-    /// Id of the storage that its regions are in. Empty: it does not say.
+    /// Id of the storage that holds the node's regions. Empty if the node does not report one.
     #[prost(string, tag = "22")]
     pub storage: ::prost::alloc::string::String,
-    /// Read and write units a second, over about three seconds, and the size of its regions. Absent: it is not heard, or has not said so yet.
+    /// Read units per second, averaged over about three seconds. This field, `wcus_per_second` (write units) and
+    /// `approximate_bytes` (the size of the node's regions) are absent if the node is silent or has not reported
+    /// them yet.
     #[prost(uint64, optional, tag = "23")]
     pub rcus_per_second: ::core::option::Option<u64>,
     #[prost(uint64, optional, tag = "24")]
     pub wcus_per_second: ::core::option::Option<u64>,
     #[prost(uint64, optional, tag = "25")]
     pub approximate_bytes: ::core::option::Option<u64>,
-    /// Names of the keyspaces that it serves. Empty: any.
+    /// Names of the keyspaces that the node serves. Empty means any.
     #[prost(string, repeated, tag = "26")]
     pub keyspaces: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
@@ -3045,10 +3140,10 @@ pub struct Member {
     pub name: ::prost::alloc::string::String,
     #[prost(string, tag = "2")]
     pub addr: ::prost::alloc::string::String,
-    /// leader or follower.
+    /// The replica's role: `leader`, or `follower` for a standby.
     #[prost(string, tag = "3")]
     pub role: ::prost::alloc::string::String,
-    /// 0 for followers.
+    /// The leader's term. 0 for a standby.
     #[prost(uint64, tag = "4")]
     pub term: u64,
     #[prost(string, tag = "5")]
@@ -3060,19 +3155,19 @@ pub struct Member {
 pub struct TransferLeadershipRequest {
     #[prost(string, tag = "1")]
     pub reason: ::prost::alloc::string::String,
-    /// Name of the replica that shall lead next. Empty: whichever stands first in the queue.
+    /// Name of the replica that should lead next. Empty selects the first one in the election queue.
     #[prost(string, tag = "2")]
     pub to: ::prost::alloc::string::String,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct TransferLeadershipResponse {
-    /// The term that ended.
+    /// The term that the transfer ended.
     #[prost(uint64, tag = "1")]
     pub term: u64,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct GetStatusRequest {
-    /// A replica that does not lead counts the nodes and regions that it has seen in the store.
+    /// Allows a standby to count nodes and regions from its own view of the store.
     #[prost(bool, tag = "1")]
     pub allow_follower: bool,
 }
@@ -3080,7 +3175,7 @@ pub struct GetStatusRequest {
 pub struct GetStatusResponse {
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
-    /// leader, follower or candidate.
+    /// Role of the responding replica: `leader`, `follower` (a standby) or `candidate`.
     #[prost(string, tag = "2")]
     pub role: ::prost::alloc::string::String,
     #[prost(uint64, tag = "3")]
@@ -3095,66 +3190,70 @@ pub struct GetStatusResponse {
     pub regions: u64,
     #[prost(uint64, tag = "8")]
     pub regions_writable: u64,
-    /// Heartbeats answered since this term began.
+    /// Number of heartbeats answered since this term began.
     #[prost(uint64, tag = "9")]
     pub heartbeats: u64,
     #[prost(fixed64, tag = "10")]
     pub installation: u64,
     #[prost(string, tag = "11")]
     pub leader_name: ::prost::alloc::string::String,
-    /// How old the view of the queue is that a replica speaks from which does not lead: milliseconds since it was read.
-    /// Absent: never read, or it leads and needs no view.
+    /// Milliseconds since this standby last read the election queue. Absent from the leader, and if the queue
+    /// has never been read.
     #[prost(uint64, optional, tag = "12")]
     pub seen_ms_ago: ::core::option::Option<u64>,
-    /// Where a follower stands. Absent from the leader, and from a follower that has not read the state yet.
+    /// Freshness of a standby's view of the store. Absent from the leader, and from a standby that has not read
+    /// the store yet.
     #[prost(message, optional, tag = "13")]
     pub follower: ::core::option::Option<FollowerView>,
-    /// What the leader tells nodes, in milliseconds; and what is configured. 0: it does not lead.
+    /// The heartbeat interval that the leader currently sends to nodes, which can differ from
+    /// `configured_interval_ms`. 0 from a standby.
     #[prost(uint64, tag = "14")]
     pub heartbeat_interval_ms: u64,
     #[prost(uint64, tag = "15")]
     pub configured_interval_ms: u64,
-    /// What is wrong now, as this replica has found it.
+    /// The current problems that this replica has detected.
     #[prost(message, repeated, tag = "16")]
     pub conditions: ::prost::alloc::vec::Vec<Condition>,
-    /// Begins every key that it has in the store.
+    /// Prefix of all keys that this replica uses in the store.
     #[prost(string, tag = "17")]
     pub prefix: ::prost::alloc::string::String,
-    /// Its wall clock when it answered. 0 from older versions.
+    /// The replica's wall-clock time when it responded. 0 from older versions.
     #[prost(uint64, tag = "18")]
     pub wall_clock_ms: u64,
-    /// Where it says that others reach it. Empty from older versions.
+    /// The address that the replica advertises to its peers. Empty from older versions.
     #[prost(string, tag = "19")]
     pub advertise_addr: ::prost::alloc::string::String,
-    /// Whether every region has a writer, and why not. Absent from older versions.
+    /// Whether every region has a writer, and the causes if not. Absent from older versions.
     #[prost(message, optional, tag = "20")]
     pub assessment: ::core::option::Option<Assessment>,
-    /// Datanodes that renew their leases by datagrams. Absent: this replica does not lead, or has no renewal lane.
+    /// Number of datanodes that renew their leases over UDP. Absent from a standby, and if UDP renewal is off.
     #[prost(uint64, optional, tag = "21")]
     pub nodes_on_lane: ::core::option::Option<u64>,
 }
-/// Something that is wrong, as a replica has found it.
+/// A problem that a replica has detected.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Condition {
-    /// Stable names, docs/runbook.md lists them: other_installation, duplicate_node_id, ...
+    /// Stable name of the problem, such as `other_installation` or `duplicate_node_id`. docs/runbook.md lists
+    /// all names.
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
-    /// bad: something does not work; warning: it works, and what goes wrong next will cost more.
+    /// `bad` if something is not working. `warning` if everything works, but the next failure would do more
+    /// harm.
     #[prost(string, tag = "2")]
     pub severity: ::prost::alloc::string::String,
-    /// What it is about: a node, an address. Empty: the replica itself.
+    /// The affected object, such as a node or an address. Empty for the replica itself.
     #[prost(string, tag = "3")]
     pub subject: ::prost::alloc::string::String,
-    /// What was found, and why.
+    /// Human-readable description of the problem and its cause.
     #[prost(string, tag = "4")]
     pub what: ::prost::alloc::string::String,
-    /// What to type, or to do.
+    /// The command or action that fixes the problem.
     #[prost(string, tag = "5")]
     pub remedy: ::prost::alloc::string::String,
-    /// For how long it has been so.
+    /// How long the problem has lasted.
     #[prost(uint64, tag = "6")]
     pub for_ms: u64,
-    /// How often it was found.
+    /// Number of times that the problem was detected.
     #[prost(uint64, tag = "7")]
     pub count: u64,
 }
@@ -3249,7 +3348,7 @@ pub mod admin_client {
             self.inner = self.inner.max_encoding_message_size(limit);
             self
         }
-        /// Leader. Creates regions, places each on a node, and returns when that is committed.
+        /// Creates regions, places each on a datanode, and returns once the routes are committed. Leader only.
         pub async fn create_regions(
             &mut self,
             request: impl tonic::IntoRequest<super::CreateRegionsRequest>,
@@ -3274,7 +3373,7 @@ pub mod admin_client {
                 .insert(GrpcMethod::new("metasrv.v1.Admin", "CreateRegions"));
             self.inner.unary(req, path, codec).await
         }
-        /// Leader; with allow_follower any replica. Ordered by id, in chunks.
+        /// Streams the regions in chunks, ordered by id. Leader only, unless `allow_follower` is set.
         pub async fn list_regions(
             &mut self,
             request: impl tonic::IntoRequest<super::ListRegionsRequest>,
@@ -3299,7 +3398,8 @@ pub mod admin_client {
                 .insert(GrpcMethod::new("metasrv.v1.Admin", "ListRegions"));
             self.inner.server_streaming(req, path, codec).await
         }
-        /// Leader; with allow_follower any replica. Ordered by role, cluster and id, in chunks.
+        /// Streams the nodes in chunks, ordered by role, cluster and id. Leader only, unless `allow_follower` is
+        /// set.
         pub async fn list_nodes(
             &mut self,
             request: impl tonic::IntoRequest<super::ListNodesRequest>,
@@ -3324,7 +3424,7 @@ pub mod admin_client {
                 .insert(GrpcMethod::new("metasrv.v1.Admin", "ListNodes"));
             self.inner.server_streaming(req, path, codec).await
         }
-        /// Any replica.
+        /// Lists the replicas of metasrv. Served by any replica.
         pub async fn list_members(
             &mut self,
             request: impl tonic::IntoRequest<super::ListMembersRequest>,
@@ -3349,7 +3449,7 @@ pub mod admin_client {
                 .insert(GrpcMethod::new("metasrv.v1.Admin", "ListMembers"));
             self.inner.unary(req, path, codec).await
         }
-        /// Leader. Returns when it has given up leadership.
+        /// Makes the leader step down, and returns once it has. Leader only.
         pub async fn transfer_leadership(
             &mut self,
             request: impl tonic::IntoRequest<super::TransferLeadershipRequest>,
@@ -3374,7 +3474,8 @@ pub mod admin_client {
                 .insert(GrpcMethod::new("metasrv.v1.Admin", "TransferLeadership"));
             self.inner.unary(req, path, codec).await
         }
-        /// Any replica; the counts are set by the leader, and some of them by a follower that was allowed to.
+        /// Returns the status of the responding replica. The leader fills in all counts; a standby fills in some if
+        /// `allow_follower` is set.
         pub async fn get_status(
             &mut self,
             request: impl tonic::IntoRequest<super::GetStatusRequest>,
@@ -3414,7 +3515,7 @@ pub mod admin_server {
     /// Generated trait containing gRPC methods that should be implemented for use with AdminServer.
     #[async_trait]
     pub trait Admin: std::marker::Send + std::marker::Sync + 'static {
-        /// Leader. Creates regions, places each on a node, and returns when that is committed.
+        /// Creates regions, places each on a datanode, and returns once the routes are committed. Leader only.
         async fn create_regions(
             &self,
             request: tonic::Request<super::CreateRegionsRequest>,
@@ -3428,7 +3529,7 @@ pub mod admin_server {
             >
             + std::marker::Send
             + 'static;
-        /// Leader; with allow_follower any replica. Ordered by id, in chunks.
+        /// Streams the regions in chunks, ordered by id. Leader only, unless `allow_follower` is set.
         async fn list_regions(
             &self,
             request: tonic::Request<super::ListRegionsRequest>,
@@ -3442,12 +3543,13 @@ pub mod admin_server {
             >
             + std::marker::Send
             + 'static;
-        /// Leader; with allow_follower any replica. Ordered by role, cluster and id, in chunks.
+        /// Streams the nodes in chunks, ordered by role, cluster and id. Leader only, unless `allow_follower` is
+        /// set.
         async fn list_nodes(
             &self,
             request: tonic::Request<super::ListNodesRequest>,
         ) -> std::result::Result<tonic::Response<Self::ListNodesStream>, tonic::Status>;
-        /// Any replica.
+        /// Lists the replicas of metasrv. Served by any replica.
         async fn list_members(
             &self,
             request: tonic::Request<super::ListMembersRequest>,
@@ -3455,7 +3557,7 @@ pub mod admin_server {
             tonic::Response<super::ListMembersResponse>,
             tonic::Status,
         >;
-        /// Leader. Returns when it has given up leadership.
+        /// Makes the leader step down, and returns once it has. Leader only.
         async fn transfer_leadership(
             &self,
             request: tonic::Request<super::TransferLeadershipRequest>,
@@ -3463,7 +3565,8 @@ pub mod admin_server {
             tonic::Response<super::TransferLeadershipResponse>,
             tonic::Status,
         >;
-        /// Any replica; the counts are set by the leader, and some of them by a follower that was allowed to.
+        /// Returns the status of the responding replica. The leader fills in all counts; a standby fills in some if
+        /// `allow_follower` is set.
         async fn get_status(
             &self,
             request: tonic::Request<super::GetStatusRequest>,
@@ -3862,13 +3965,13 @@ pub struct InspectReplicaRequest {}
 pub struct InspectReplicaResponse {
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
-    /// What readiness depends on, as /readyz?verbose lists it.
+    /// The replica's readiness checks, as listed by `/readyz?verbose`.
     #[prost(message, repeated, tag = "2")]
     pub checks: ::prost::alloc::vec::Vec<ReplicaCheck>,
-    /// Its configuration, as it runs.
+    /// The configuration that the replica is running with.
     #[prost(message, repeated, tag = "3")]
     pub settings: ::prost::alloc::vec::Vec<ReplicaSetting>,
-    /// The page that /metrics serves.
+    /// The replica's metrics, as served at `/metrics`.
     #[prost(string, tag = "4")]
     pub metrics: ::prost::alloc::string::String,
     #[prost(message, optional, tag = "5")]
@@ -3880,39 +3983,39 @@ pub struct ReplicaCheck {
     pub name: ::prost::alloc::string::String,
     #[prost(bool, tag = "2")]
     pub ok: bool,
-    /// What was found, or what is wrong.
+    /// Human-readable result of the check, or the reason for its failure.
     #[prost(string, tag = "3")]
     pub what: ::prost::alloc::string::String,
 }
-/// What is not set is not listed.
+/// One setting of a replica. Settings without a value are not listed.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ReplicaSetting {
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
     #[prost(string, tag = "2")]
     pub value: ::prost::alloc::string::String,
-    /// flag, environment VARIABLE, file PATH or default.
+    /// Origin of the value: `flag`, `environment VARIABLE`, `file PATH` or `default`.
     #[prost(string, tag = "3")]
     pub source: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct LogFilter {
-    /// In force now.
+    /// The log filter that is in effect.
     #[prost(string, tag = "1")]
     pub filter: ::prost::alloc::string::String,
-    /// What comes back.
+    /// The configured log filter, which returns when a temporary one expires.
     #[prost(string, tag = "2")]
     pub configured: ::prost::alloc::string::String,
-    /// When it comes back. 0: it is in force.
+    /// Time until the configured filter returns. 0 if it is in effect.
     #[prost(uint64, tag = "3")]
     pub ends_in_ms: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SetLogFilterRequest {
-    /// A level, or levels by module. Empty: the configured one, at once.
+    /// The new log filter: one level, or levels by module. Empty restores the configured filter at once.
     #[prost(string, tag = "1")]
     pub filter: ::prost::alloc::string::String,
-    /// For so long: 1 s to 24 h.
+    /// How long the filter stays in effect, from 1 s to 24 h.
     #[prost(uint64, tag = "2")]
     pub for_ms: u64,
     #[prost(string, tag = "3")]
@@ -3920,7 +4023,7 @@ pub struct SetLogFilterRequest {
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SetLogFilterResponse {
-    /// The replica's name.
+    /// Name of the responding replica.
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,
     #[prost(message, optional, tag = "2")]
@@ -3928,21 +4031,21 @@ pub struct SetLogFilterResponse {
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ReadLogRequest {
-    /// `next` of the answer before. 0: from the oldest line that is kept.
+    /// Log position to read from: the `next` of the previous response, or 0 for the oldest retained line.
     #[prost(uint64, tag = "1")]
     pub from: u64,
-    /// Only lines of this time (wall clock) or later.
+    /// Returns only lines that were logged at or after this wall-clock time.
     #[prost(uint64, tag = "2")]
     pub since_ms: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ReadLogResponse {
-    /// Whole lines.
+    /// A chunk of the log that consists of complete lines.
     #[prost(string, tag = "1")]
     pub text: ::prost::alloc::string::String,
     #[prost(uint64, tag = "2")]
     pub next: u64,
-    /// There are further lines already.
+    /// Whether more lines are already available from `next`.
     #[prost(bool, tag = "3")]
     pub more: bool,
 }
@@ -4037,7 +4140,7 @@ pub mod inspection_client {
             self.inner = self.inner.max_encoding_message_size(limit);
             self
         }
-        /// What this replica knows of itself. Changes nothing.
+        /// Returns this replica's readiness checks, configuration, metrics and log filter. Read-only.
         pub async fn inspect_replica(
             &mut self,
             request: impl tonic::IntoRequest<super::InspectReplicaRequest>,
@@ -4062,7 +4165,7 @@ pub mod inspection_client {
                 .insert(GrpcMethod::new("metasrv.v1.Inspection", "InspectReplica"));
             self.inner.unary(req, path, codec).await
         }
-        /// Changes what this replica logs, for a while; the configured filter comes back by itself.
+        /// Changes this replica's log filter for a limited time. The configured filter then returns automatically.
         pub async fn set_log_filter(
             &mut self,
             request: impl tonic::IntoRequest<super::SetLogFilterRequest>,
@@ -4087,7 +4190,7 @@ pub mod inspection_client {
                 .insert(GrpcMethod::new("metasrv.v1.Inspection", "SetLogFilter"));
             self.inner.unary(req, path, codec).await
         }
-        /// The last 5 MB of its log, about 1 MB with each call.
+        /// Reads the last 5 MB of this replica's log, about 1 MB per call.
         pub async fn read_log(
             &mut self,
             request: impl tonic::IntoRequest<super::ReadLogRequest>,
@@ -4127,7 +4230,7 @@ pub mod inspection_server {
     /// Generated trait containing gRPC methods that should be implemented for use with InspectionServer.
     #[async_trait]
     pub trait Inspection: std::marker::Send + std::marker::Sync + 'static {
-        /// What this replica knows of itself. Changes nothing.
+        /// Returns this replica's readiness checks, configuration, metrics and log filter. Read-only.
         async fn inspect_replica(
             &self,
             request: tonic::Request<super::InspectReplicaRequest>,
@@ -4135,7 +4238,7 @@ pub mod inspection_server {
             tonic::Response<super::InspectReplicaResponse>,
             tonic::Status,
         >;
-        /// Changes what this replica logs, for a while; the configured filter comes back by itself.
+        /// Changes this replica's log filter for a limited time. The configured filter then returns automatically.
         async fn set_log_filter(
             &self,
             request: tonic::Request<super::SetLogFilterRequest>,
@@ -4143,7 +4246,7 @@ pub mod inspection_server {
             tonic::Response<super::SetLogFilterResponse>,
             tonic::Status,
         >;
-        /// The last 5 MB of its log, about 1 MB with each call.
+        /// Reads the last 5 MB of this replica's log, about 1 MB per call.
         async fn read_log(
             &self,
             request: tonic::Request<super::ReadLogRequest>,
@@ -4410,15 +4513,17 @@ pub struct DatanodeStatusResponse {
     pub node_id: u64,
     #[prost(uint64, tag = "2")]
     pub open_regions: u64,
-    /// Regions that can be written to at this moment.
+    /// Number of regions that are currently writable.
     #[prost(uint64, tag = "3")]
     pub writable_regions: u64,
-    /// Those of them whose leases are over, because metasrv does not answer: the storage keeps writers apart. At most 1,000 are named.
+    /// Number of writable regions whose lease has expired because metasrv is not responding, and which rely on
+    /// storage fencing. `region_ids_past_lease` lists at most 1,000 of them.
     #[prost(uint64, tag = "4")]
     pub regions_past_lease: u64,
     #[prost(uint64, repeated, tag = "5")]
     pub region_ids_past_lease: ::prost::alloc::vec::Vec<u64>,
-    /// Describes the current outage of the bucket. Empty: there is none, or the regions are in a directory.
+    /// Description of the bucket's current outage. Empty if there is no outage, or the regions are in a
+    /// directory.
     #[prost(string, tag = "6")]
     pub storage_outage: ::prost::alloc::string::String,
 }
@@ -4433,7 +4538,7 @@ pub struct PutRequest {
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PutResponse {
-    /// Epoch under which it was written.
+    /// The epoch under which the value was written.
     #[prost(uint64, tag = "1")]
     pub epoch: u64,
 }
@@ -4452,7 +4557,7 @@ pub struct DeleteResponse {
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct StreamedPut {
-    /// Any number: its outcome has the same.
+    /// An arbitrary id that the client chooses. The put's outcome has the same id.
     #[prost(uint64, tag = "1")]
     pub id: u64,
     #[prost(message, optional, tag = "2")]
@@ -4462,13 +4567,13 @@ pub struct StreamedPut {
 pub struct PutOutcome {
     #[prost(uint64, tag = "1")]
     pub id: u64,
-    /// The gRPC status code that KeyValue.Put would have ended with. 0: it is written.
+    /// The gRPC status code that `KeyValue.Put` would have returned. 0 means that the value was written.
     #[prost(int32, tag = "2")]
     pub code: i32,
-    /// Why it failed.
+    /// The error message if the put failed.
     #[prost(string, tag = "3")]
     pub message: ::prost::alloc::string::String,
-    /// Epoch under which it was written.
+    /// The epoch under which the value was written.
     #[prost(uint64, tag = "4")]
     pub epoch: u64,
 }
@@ -4478,8 +4583,8 @@ pub struct GetRequest {
     pub region_id: u64,
     #[prost(bytes = "vec", tag = "2")]
     pub key: ::prost::alloc::vec::Vec<u8>,
-    /// What was acknowledged within so many milliseconds before may be missing. Absent: nothing is, and only the node that leads the region
-    /// answers.
+    /// Allows a stale read, which may miss writes acknowledged within this many milliseconds. If absent, the
+    /// read misses no write, and only the region's owner serves it.
     #[prost(uint64, optional, tag = "3")]
     pub max_age_ms: ::core::option::Option<u64>,
 }
@@ -4492,13 +4597,14 @@ pub struct GetResponse {
 pub struct ScanRequest {
     #[prost(uint64, tag = "1")]
     pub region_id: u64,
-    /// First key, inclusive. To continue a scan in either order, pass the last key followed by a zero byte.
+    /// First key of the scan, inclusive. To continue a scan, in key order or in hash order, pass the last key
+    /// followed by a zero byte.
     #[prost(bytes = "vec", tag = "2")]
     pub start: ::prost::alloc::vec::Vec<u8>,
-    /// 0: as many as allowed (1,000).
+    /// Maximum number of pairs to return. 0 means the largest allowed number, 1,000.
     #[prost(uint32, tag = "3")]
     pub limit: u32,
-    /// As in GetRequest.
+    /// Allows a stale read, like `GetRequest.max_age_ms`.
     #[prost(uint64, optional, tag = "4")]
     pub max_age_ms: ::core::option::Option<u64>,
 }
@@ -4508,7 +4614,8 @@ pub struct ScanResponse {
     pub pairs: ::prost::alloc::vec::Vec<KeyValuePair>,
     #[prost(bool, tag = "2")]
     pub more: bool,
-    /// The keys that the region had: whoever wants those that follow asks for the region that begins where they end. Absent: it belongs to no keyspace.
+    /// The region's key range at the time of the scan. To scan further, continue in the region that starts at
+    /// this range's end. Absent if the region belongs to no keyspace.
     #[prost(message, optional, tag = "3")]
     pub range: ::core::option::Option<KeyRange>,
 }
@@ -4610,7 +4717,8 @@ pub mod key_value_client {
             self.inner = self.inner.max_encoding_message_size(limit);
             self
         }
-        /// Refused with FAILED_PRECONDITION unless this node may write to the region at that very moment.
+        /// Sets a key. Fails with `FAILED_PRECONDITION` unless this node currently has the right to write to the
+        /// region.
         pub async fn put(
             &mut self,
             request: impl tonic::IntoRequest<super::PutRequest>,
@@ -4651,7 +4759,8 @@ pub mod key_value_client {
                 .insert(GrpcMethod::new("metasrv.v1.KeyValue", "Delete"));
             self.inner.unary(req, path, codec).await
         }
-        /// Everything that was acknowledged before counts; see max_age_ms. Refused with FAILED_PRECONDITION where another node leads the region.
+        /// Reads a key. The result reflects every earlier acknowledged write, unless `max_age_ms` allows a stale
+        /// read. Fails with `FAILED_PRECONDITION` if another node owns the region.
         pub async fn get(
             &mut self,
             request: impl tonic::IntoRequest<super::GetRequest>,
@@ -4689,7 +4798,7 @@ pub mod key_value_client {
             req.extensions_mut().insert(GrpcMethod::new("metasrv.v1.KeyValue", "Scan"));
             self.inner.unary(req, path, codec).await
         }
-        /// What this datanode knows of itself.
+        /// Returns this datanode's region counts and storage health.
         pub async fn status(
             &mut self,
             request: impl tonic::IntoRequest<super::DatanodeStatusRequest>,
@@ -4729,7 +4838,8 @@ pub mod key_value_server {
     /// Generated trait containing gRPC methods that should be implemented for use with KeyValueServer.
     #[async_trait]
     pub trait KeyValue: std::marker::Send + std::marker::Sync + 'static {
-        /// Refused with FAILED_PRECONDITION unless this node may write to the region at that very moment.
+        /// Sets a key. Fails with `FAILED_PRECONDITION` unless this node currently has the right to write to the
+        /// region.
         async fn put(
             &self,
             request: tonic::Request<super::PutRequest>,
@@ -4741,7 +4851,8 @@ pub mod key_value_server {
         ) -> std::result::Result<tonic::Response<super::DeleteResponse>, tonic::Status> {
             Err(tonic::Status::unimplemented("KeyValue::delete is not implemented"))
         }
-        /// Everything that was acknowledged before counts; see max_age_ms. Refused with FAILED_PRECONDITION where another node leads the region.
+        /// Reads a key. The result reflects every earlier acknowledged write, unless `max_age_ms` allows a stale
+        /// read. Fails with `FAILED_PRECONDITION` if another node owns the region.
         async fn get(
             &self,
             request: tonic::Request<super::GetRequest>,
@@ -4751,7 +4862,7 @@ pub mod key_value_server {
             &self,
             request: tonic::Request<super::ScanRequest>,
         ) -> std::result::Result<tonic::Response<super::ScanResponse>, tonic::Status>;
-        /// What this datanode knows of itself.
+        /// Returns this datanode's region counts and storage health.
         async fn status(
             &self,
             request: tonic::Request<super::DatanodeStatusRequest>,
@@ -5106,7 +5217,8 @@ pub mod key_value_stream_client {
     )]
     use tonic::codegen::*;
     use tonic::codegen::http::Uri;
-    /// For clients that put often: a put on a stream takes less processor time than a call of its own.
+    /// Streaming writes for clients with a high write rate. A put on a stream takes less CPU time than a unary
+    /// call.
     #[derive(Debug, Clone)]
     pub struct KeyValueStreamClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -5187,8 +5299,9 @@ pub mod key_value_stream_client {
             self.inner = self.inner.max_encoding_message_size(limit);
             self
         }
-        /// Each put is what KeyValue.Put is, and is answered by itself. Puts that are under way together are written and answered in any order.
-        /// Where the stream ends without the answer to a put, nobody knows whether it was written.
+        /// Runs each streamed put like `KeyValue.Put`, and returns one outcome for each. Concurrent puts may be
+        /// written and answered in any order. If the stream ends before a put's outcome arrives, that put may or may
+        /// not have been written.
         pub async fn put(
             &mut self,
             request: impl tonic::IntoStreamingRequest<Message = super::StreamedPut>,
@@ -5234,14 +5347,16 @@ pub mod key_value_stream_server {
             >
             + std::marker::Send
             + 'static;
-        /// Each put is what KeyValue.Put is, and is answered by itself. Puts that are under way together are written and answered in any order.
-        /// Where the stream ends without the answer to a put, nobody knows whether it was written.
+        /// Runs each streamed put like `KeyValue.Put`, and returns one outcome for each. Concurrent puts may be
+        /// written and answered in any order. If the stream ends before a put's outcome arrives, that put may or may
+        /// not have been written.
         async fn put(
             &self,
             request: tonic::Request<tonic::Streaming<super::StreamedPut>>,
         ) -> std::result::Result<tonic::Response<Self::PutStream>, tonic::Status>;
     }
-    /// For clients that put often: a put on a stream takes less processor time than a call of its own.
+    /// Streaming writes for clients with a high write rate. A put on a stream takes less CPU time than a unary
+    /// call.
     #[derive(Debug)]
     pub struct KeyValueStreamServer<T> {
         inner: Arc<T>,
@@ -5410,19 +5525,20 @@ pub struct SuspectsRequest {
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SuspectsResponse {
-    /// It watches the leader of this very term, and has heard nothing of it for longer than its patience.
+    /// Whether this replica watches the leader of the requested term, and that leader has been silent for longer
+    /// than the timeout.
     #[prost(bool, tag = "1")]
     pub suspects: bool,
-    /// The term whose leader it watches. 0: none.
+    /// Term of the leader that this replica watches. 0 if it watches none.
     #[prost(uint64, tag = "2")]
     pub term: u64,
-    /// For how long it has heard nothing of that leader.
+    /// How long the watched leader has been silent.
     #[prost(uint64, tag = "3")]
     pub silent_ms: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct YieldRequest {
-    /// For the log.
+    /// Reason for yielding, which the replica logs.
     #[prost(string, tag = "1")]
     pub reason: ::prost::alloc::string::String,
 }
@@ -5519,7 +5635,8 @@ pub mod replica_client {
             self.inner = self.inner.max_encoding_message_size(limit);
             self
         }
-        /// Whether this replica, too, hears nothing of the leader of this term. A majority that agrees deposes it.
+        /// Returns whether this replica also suspects the leader of the given term. If a majority does, that leader
+        /// is deposed.
         pub async fn suspects(
             &mut self,
             request: impl tonic::IntoRequest<super::SuspectsRequest>,
@@ -5544,7 +5661,7 @@ pub mod replica_client {
                 .insert(GrpcMethod::new("metasrv.v1.Replica", "Suspects"));
             self.inner.unary(req, path, codec).await
         }
-        /// Stand back in the queue of candidates, behind those who stand in it now. Does nothing on a leader.
+        /// Moves this replica to the end of the election queue. Has no effect on the leader.
         pub async fn r#yield(
             &mut self,
             request: impl tonic::IntoRequest<super::YieldRequest>,
@@ -5578,7 +5695,8 @@ pub mod replica_server {
     /// Generated trait containing gRPC methods that should be implemented for use with ReplicaServer.
     #[async_trait]
     pub trait Replica: std::marker::Send + std::marker::Sync + 'static {
-        /// Whether this replica, too, hears nothing of the leader of this term. A majority that agrees deposes it.
+        /// Returns whether this replica also suspects the leader of the given term. If a majority does, that leader
+        /// is deposed.
         async fn suspects(
             &self,
             request: tonic::Request<super::SuspectsRequest>,
@@ -5586,7 +5704,7 @@ pub mod replica_server {
             tonic::Response<super::SuspectsResponse>,
             tonic::Status,
         >;
-        /// Stand back in the queue of candidates, behind those who stand in it now. Does nothing on a leader.
+        /// Moves this replica to the end of the election queue. Has no effect on the leader.
         async fn r#yield(
             &self,
             request: tonic::Request<super::YieldRequest>,
@@ -5798,7 +5916,7 @@ pub mod replica_server {
 pub struct MigrateRegionRequest {
     #[prost(uint64, tag = "1")]
     pub region_id: u64,
-    /// Absent: where placement puts it.
+    /// Id of the target datanode. If absent, placement chooses one.
     #[prost(uint64, optional, tag = "2")]
     pub to_node: ::core::option::Option<u64>,
     #[prost(string, tag = "3")]
@@ -5822,13 +5940,13 @@ pub struct DropRegionRequest {
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DropRegionResponse {
-    /// The epoch that it had.
+    /// The region's epoch when it was dropped.
     #[prost(uint64, tag = "1")]
     pub epoch: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AcceptLossRequest {
-    /// 1 to 1,000.
+    /// Ids of the regions whose data loss is accepted, from 1 to 1,000 of them.
     #[prost(uint64, repeated, tag = "1")]
     pub region_ids: ::prost::alloc::vec::Vec<u64>,
     #[prost(string, tag = "2")]
@@ -5845,29 +5963,33 @@ pub struct AcceptLossResponse {
 pub struct RegionLoss {
     #[prost(uint64, tag = "1")]
     pub region_id: u64,
-    /// Id of the storage that has its data.
+    /// Id of the storage that holds the region's data.
     #[prost(string, tag = "2")]
     pub storage: ::prost::alloc::string::String,
-    /// The node that had it last, and when that was heard of (wall clock).
+    /// Id of the node that last held the region. `last_node_heard_ms` is the wall-clock time of its last
+    /// contact.
     #[prost(uint64, tag = "3")]
     pub last_node: u64,
     #[prost(uint64, tag = "4")]
     pub last_node_heard_ms: u64,
-    /// What the node said last of its size. Absent: not known.
+    /// The region's size as last reported by its node. Absent if unknown.
     #[prost(uint64, optional, tag = "5")]
     pub approximate_bytes: ::core::option::Option<u64>,
-    /// The epoch that it had; all that was written up to it is given up.
+    /// The region's last epoch. All writes up to and including this epoch are given up.
     #[prost(uint64, tag = "6")]
     pub epoch: u64,
-    /// The node that gets it, without data. 0: none can take it, and nothing is given up.
+    /// Id of the node that gets the region, without its data. 0 if no node can take it, in which case nothing is
+    /// given up.
     #[prost(uint64, tag = "7")]
     pub to_node: u64,
-    /// Why nothing is given up: its data is there, say. Empty: it is given up, or with dry_run would be.
+    /// The reason why the loss is not accepted, for example that the data is still available. Empty if the loss
+    /// is accepted, or would be without `dry_run`.
     #[prost(string, tag = "8")]
     pub refusal: ::prost::alloc::string::String,
     #[prost(uint64, tag = "9")]
     pub cluster_id: u64,
-    /// The refusal ends by itself: repeat the call. The leader holds the failover of the region meanwhile.
+    /// Whether the refusal is temporary, so that the caller should repeat the call. The leader holds back the
+    /// region's failover meanwhile.
     #[prost(bool, tag = "10")]
     pub retry: bool,
 }
@@ -5888,25 +6010,25 @@ pub struct ExplainRegionResponse {
     pub epoch: u64,
     #[prost(string, tag = "5")]
     pub group: ::prost::alloc::string::String,
-    /// alive, suspect or lost.
+    /// Health of the region's node: `alive`, `suspect` or `lost`.
     #[prost(string, tag = "6")]
     pub node_health: ::prost::alloc::string::String,
-    /// One sentence: what holds it where it is, or what it waits for.
+    /// One sentence that explains what keeps the region in place, or what it is waiting for.
     #[prost(string, tag = "7")]
     pub verdict: ::prost::alloc::string::String,
-    /// The procedure at work on it. 0: none.
+    /// Id of the procedure that is running on the region. 0 if there is none.
     #[prost(uint64, tag = "8")]
     pub procedure_id: u64,
-    /// The same for every node that it could be on, the best first.
+    /// Placement's assessment of each node that could hold the region, best first.
     #[prost(message, repeated, tag = "9")]
     pub placement: ::prost::alloc::vec::Vec<PlacementOpinion>,
-    /// The last events that name it, the latest first.
+    /// The most recent events of the region, newest first.
     #[prost(message, repeated, tag = "10")]
     pub events: ::prost::alloc::vec::Vec<Event>,
-    /// As in Region.
+    /// State of the region's writer, as in `Region.writer`.
     #[prost(string, tag = "11")]
     pub writer: ::prost::alloc::string::String,
-    /// Why it has no writer, the first cause first.
+    /// The reasons why the region has no writer, root cause first.
     #[prost(message, repeated, tag = "12")]
     pub causes: ::prost::alloc::vec::Vec<Cause>,
 }
@@ -5914,10 +6036,10 @@ pub struct ExplainRegionResponse {
 pub struct PlacementOpinion {
     #[prost(uint64, tag = "1")]
     pub node_id: u64,
-    /// best, beaten, excluded or holds (it is there).
+    /// How placement ranks the node: `best`, `beaten`, `excluded`, or `holds` if the region is on it.
     #[prost(string, tag = "2")]
     pub outcome: ::prost::alloc::string::String,
-    /// Which rule decided, in words.
+    /// Human-readable description of the placement rule that decided the outcome.
     #[prost(string, tag = "3")]
     pub why: ::prost::alloc::string::String,
     #[prost(uint64, tag = "4")]
@@ -5929,7 +6051,7 @@ pub struct CordonNodeRequest {
     pub node_id: u64,
     #[prost(uint64, tag = "2")]
     pub cluster_id: u64,
-    /// false: uncordon.
+    /// True cordons the node, and false uncordons it.
     #[prost(bool, tag = "3")]
     pub cordoned: bool,
     #[prost(string, tag = "4")]
@@ -5950,16 +6072,16 @@ pub struct DrainNodeRequest {
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct DrainNodeResponse {
-    /// 0: a dry run.
+    /// Id of the drain procedure. 0 for a dry run.
     #[prost(uint64, tag = "1")]
     pub procedure_id: u64,
-    /// Where each region would go now.
+    /// The target that each region would currently be moved to.
     #[prost(message, repeated, tag = "2")]
     pub moves: ::prost::alloc::vec::Vec<PlannedMove>,
-    /// Regions that would stay, and why.
+    /// Regions that cannot be moved, each with the reason.
     #[prost(message, repeated, tag = "3")]
     pub stuck: ::prost::alloc::vec::Vec<StuckRegion>,
-    /// Absent: no migration was measured yet.
+    /// Estimated duration of the drain. Absent if no migration has been measured yet.
     #[prost(uint64, optional, tag = "4")]
     pub eta_ms: ::core::option::Option<u64>,
 }
@@ -5996,7 +6118,7 @@ pub struct AnnounceRestartRequest {
     pub node_id: u64,
     #[prost(uint64, tag = "2")]
     pub cluster_id: u64,
-    /// 1 s to 1 h; 0: take the announcement back.
+    /// How long failover waits for the node, from 1 s to 1 h. 0 withdraws the announcement.
     #[prost(uint64, tag = "3")]
     pub for_ms: u64,
     #[prost(string, tag = "4")]
@@ -6004,7 +6126,7 @@ pub struct AnnounceRestartRequest {
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct AnnounceRestartResponse {
-    /// Wall clock.
+    /// Wall-clock time at which the announcement expires.
     #[prost(uint64, tag = "1")]
     pub until_ms: u64,
 }
@@ -6015,20 +6137,21 @@ pub struct GetFailoverRequest {
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct GetFailoverResponse {
-    /// proceed, reaped_only or hold.
+    /// Whether automatic failover runs: `proceed`, `reaped_only` (only for processes that a supervisor has
+    /// reaped) or `hold`.
     #[prost(string, tag = "1")]
     pub verdict: ::prost::alloc::string::String,
-    /// Why not, in words. Empty: they proceed.
+    /// Human-readable reason why failover is restricted. Empty if it proceeds.
     #[prost(string, tag = "2")]
     pub why: ::prost::alloc::string::String,
     #[prost(uint64, tag = "3")]
     pub nodes: u64,
     #[prost(uint64, tag = "4")]
     pub silent: u64,
-    /// Wall clock; 0: not paused.
+    /// Wall-clock time until which an operator has paused failover. 0 if it is not paused.
     #[prost(uint64, tag = "5")]
     pub paused_until_ms: u64,
-    /// Wall clock; 0: the brake decides.
+    /// Wall-clock time until which failover runs regardless of the failover brake. 0 if the brake applies.
     #[prost(uint64, tag = "6")]
     pub resumed_until_ms: u64,
     #[prost(bool, tag = "7")]
@@ -6037,10 +6160,10 @@ pub struct GetFailoverResponse {
     pub reason: ::prost::alloc::string::String,
     #[prost(uint64, tag = "9")]
     pub term: u64,
-    /// Regions of lost nodes that wait, and what for.
+    /// Regions of lost nodes that are waiting for failover, each with the reason.
     #[prost(message, repeated, tag = "10")]
     pub waiting: ::prost::alloc::vec::Vec<StuckRegion>,
-    /// What regions wait for and what holds failovers, the first cause first.
+    /// The reasons why regions are waiting or failover is held back, root cause first.
     #[prost(message, repeated, tag = "11")]
     pub causes: ::prost::alloc::vec::Vec<Cause>,
 }
@@ -6055,10 +6178,10 @@ pub struct SetFailoverRequest {
 pub mod set_failover_request {
     #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Oneof)]
     pub enum Order {
-        /// No failover for so long: 1 s to 24 h.
+        /// Pauses failover for this duration, from 1 s to 24 h.
         #[prost(uint64, tag = "1")]
         PauseMs(u64),
-        /// A pause ends; for so long (0: not at all) failovers go on whatever the brake sees.
+        /// Ends a pause, and overrides the failover brake for this duration. 0 only ends the pause.
         #[prost(uint64, tag = "2")]
         ResumeMs(u64),
     }
@@ -6100,7 +6223,7 @@ pub struct ListProceduresResponse {
 pub struct ProcedureView {
     #[prost(uint64, tag = "1")]
     pub id: u64,
-    /// migration or drain.
+    /// The kind of procedure: `migration` or `drain`.
     #[prost(string, tag = "2")]
     pub kind: ::prost::alloc::string::String,
     #[prost(uint64, tag = "3")]
@@ -6117,10 +6240,11 @@ pub struct ProcedureView {
     pub started_at_ms: u64,
     #[prost(string, tag = "9")]
     pub reason: ::prost::alloc::string::String,
-    /// The drain that began it. 0: none.
+    /// Id of the drain that started this migration. 0 if there is none.
     #[prost(uint64, tag = "10")]
     pub drain_id: u64,
-    /// Drains: regions that left, are left, and are on their way.
+    /// For a drain: number of regions already moved. `left` counts the remaining regions, and `in_flight` those
+    /// being moved.
     #[prost(uint64, tag = "11")]
     pub done: u64,
     #[prost(uint64, tag = "12")]
@@ -6129,10 +6253,10 @@ pub struct ProcedureView {
     pub in_flight: u64,
     #[prost(uint64, optional, tag = "14")]
     pub eta_ms: ::core::option::Option<u64>,
-    /// Drains: regions that wait, and why.
+    /// For a drain: the regions that are waiting, each with the reason.
     #[prost(message, repeated, tag = "15")]
     pub stuck: ::prost::alloc::vec::Vec<StuckRegion>,
-    /// The last error that a datanode returned for this procedure. Empty: none.
+    /// The last error that a datanode returned for this procedure. Empty if there was none.
     #[prost(string, tag = "16")]
     pub last_error: ::prost::alloc::string::String,
 }
@@ -6147,26 +6271,27 @@ pub struct CancelProcedureRequest {
 pub struct CancelProcedureResponse {}
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListEventsRequest {
-    /// 0: all that are kept.
+    /// Returns the first events after this event id. 0 returns the most recent events.
     #[prost(uint64, tag = "1")]
     pub after: u64,
     #[prost(uint64, tag = "2")]
     pub region_id: u64,
     #[prost(uint64, tag = "3")]
     pub node_id: u64,
-    /// 0: 1,000.
+    /// Maximum number of events to return. 0 means 1,000.
     #[prost(uint32, tag = "4")]
     pub limit: u32,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ListEventsResponse {
-    /// No more than 2 MiB of them: none says that there are no more, fewer than the limit does not.
+    /// The matching events, at most 2 MiB of them. Only an empty list marks the end: a list shorter than the
+    /// limit does not.
     #[prost(message, repeated, tag = "1")]
     pub events: ::prost::alloc::vec::Vec<Event>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Event {
-    /// Grows with time; several events of one transaction have the same.
+    /// Id of the event. Ids increase over time, and all events of one transaction share an id.
     #[prost(uint64, tag = "1")]
     pub id: u64,
     #[prost(uint64, tag = "2")]
@@ -6189,7 +6314,7 @@ pub struct Event {
     pub procedure_id: u64,
     #[prost(string, tag = "11")]
     pub why: ::prost::alloc::string::String,
-    /// As in StoredEvent.
+    /// Id of the event that caused this one, or 0. `StoredEvent` describes this field and the following ones.
     #[prost(uint64, tag = "12")]
     pub cause_id: u64,
     #[prost(string, tag = "13")]
@@ -6203,7 +6328,7 @@ pub struct Event {
 pub struct CheckStoreRequest {}
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct CheckStoreResponse {
-    /// Revision that was read.
+    /// The store revision that was checked.
     #[prost(uint64, tag = "1")]
     pub revision: u64,
     #[prost(uint64, tag = "2")]
@@ -6220,7 +6345,7 @@ pub struct Finding {
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct FencingRequest {
-    /// Absent: changes nothing.
+    /// Switches fencing on or off. If absent, the call only returns the current state.
     #[prost(bool, optional, tag = "1")]
     pub on: ::core::option::Option<bool>,
     #[prost(string, tag = "2")]
@@ -6228,12 +6353,13 @@ pub struct FencingRequest {
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct FencingResponse {
-    /// off, begins, on, ends.
+    /// The state of fencing: `off`, `begins` (being switched on), `on` or `ends` (being switched off).
     #[prost(string, tag = "1")]
     pub state: ::prost::alloc::string::String,
     #[prost(uint64, tag = "2")]
     pub term: u64,
-    /// off: what keeps it from being switched on. on, ends: datanodes that have not confirmed the change.
+    /// In the state `off`: the obstacles to switching fencing on. In `on` and `ends`: the datanodes that have
+    /// not confirmed the change yet.
     #[prost(string, repeated, tag = "3")]
     pub waits_for: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
     /// Datanodes that stop writing when their leases expire, even while fencing is on.
@@ -6350,7 +6476,7 @@ pub mod operations_client {
             self.inner = self.inner.max_encoding_message_size(limit);
             self
         }
-        /// Moves one live region to another node. Returns when the procedure is stored.
+        /// Starts a live migration of one region to another node. Returns once the procedure is stored.
         pub async fn migrate_region(
             &mut self,
             request: impl tonic::IntoRequest<super::MigrateRegionRequest>,
@@ -6375,7 +6501,7 @@ pub mod operations_client {
                 .insert(GrpcMethod::new("metasrv.v1.Operations", "MigrateRegion"));
             self.inner.unary(req, path, codec).await
         }
-        /// Takes a region's route away. Its node closes it; what is in the storage stays.
+        /// Deletes a region's route. The region's node closes it, and its data stays in the storage.
         pub async fn drop_region(
             &mut self,
             request: impl tonic::IntoRequest<super::DropRegionRequest>,
@@ -6400,7 +6526,8 @@ pub mod operations_client {
                 .insert(GrpcMethod::new("metasrv.v1.Operations", "DropRegion"));
             self.inner.unary(req, path, codec).await
         }
-        /// Gives up what is lost of regions whose storage is gone, so that they can be written to again; with dry_run it says what that is.
+        /// Accepts the data loss of regions whose storage is gone, so that they become writable again. With
+        /// `dry_run`, only reports what would be lost.
         pub async fn accept_loss(
             &mut self,
             request: impl tonic::IntoRequest<super::AcceptLossRequest>,
@@ -6425,7 +6552,7 @@ pub mod operations_client {
                 .insert(GrpcMethod::new("metasrv.v1.Operations", "AcceptLoss"));
             self.inner.unary(req, path, codec).await
         }
-        /// Where a region is, why, and what would happen to it if its node were lost.
+        /// Explains where a region is placed and why, and what would happen to it if its node were lost.
         pub async fn explain_region(
             &mut self,
             request: impl tonic::IntoRequest<super::ExplainRegionRequest>,
@@ -6450,7 +6577,7 @@ pub mod operations_client {
                 .insert(GrpcMethod::new("metasrv.v1.Operations", "ExplainRegion"));
             self.inner.unary(req, path, codec).await
         }
-        /// A cordoned node gets no more regions. Idempotent.
+        /// Cordons or uncordons a node. A cordoned node gets no new regions. Idempotent.
         pub async fn cordon_node(
             &mut self,
             request: impl tonic::IntoRequest<super::CordonNodeRequest>,
@@ -6475,7 +6602,8 @@ pub mod operations_client {
                 .insert(GrpcMethod::new("metasrv.v1.Operations", "CordonNode"));
             self.inner.unary(req, path, codec).await
         }
-        /// Moves all regions away from a node. Returns when the procedure is stored; with dry_run nothing is begun.
+        /// Starts moving all regions off a node, and returns once the procedure is stored. With `dry_run`, only
+        /// returns the plan.
         pub async fn drain_node(
             &mut self,
             request: impl tonic::IntoRequest<super::DrainNodeRequest>,
@@ -6500,7 +6628,7 @@ pub mod operations_client {
                 .insert(GrpcMethod::new("metasrv.v1.Operations", "DrainNode"));
             self.inner.unary(req, path, codec).await
         }
-        /// Forgets a node for good: it must be cordoned, without regions and not connected.
+        /// Removes a node permanently. The node must be cordoned, hold no regions, and be disconnected.
         pub async fn decommission_node(
             &mut self,
             request: impl tonic::IntoRequest<super::DecommissionNodeRequest>,
@@ -6525,7 +6653,7 @@ pub mod operations_client {
                 .insert(GrpcMethod::new("metasrv.v1.Operations", "DecommissionNode"));
             self.inner.unary(req, path, codec).await
         }
-        /// The node will be restarted: its regions wait for it so long.
+        /// Announces a node's restart. Its regions are not failed over for the given time.
         pub async fn announce_restart(
             &mut self,
             request: impl tonic::IntoRequest<super::AnnounceRestartRequest>,
@@ -6574,7 +6702,7 @@ pub mod operations_client {
                 .insert(GrpcMethod::new("metasrv.v1.Operations", "GetFailover"));
             self.inner.unary(req, path, codec).await
         }
-        /// Pauses failovers for a time, or ends a pause.
+        /// Pauses automatic failover for a limited time, or resumes it.
         pub async fn set_failover(
             &mut self,
             request: impl tonic::IntoRequest<super::SetFailoverRequest>,
@@ -6624,7 +6752,7 @@ pub mod operations_client {
                 .insert(GrpcMethod::new("metasrv.v1.Operations", "SetMaintenance"));
             self.inner.unary(req, path, codec).await
         }
-        /// Moves regions until loads are even, or says which it would move.
+        /// Moves regions until the load is even. With `dry_run`, only returns the planned moves.
         pub async fn rebalance(
             &mut self,
             request: impl tonic::IntoRequest<super::RebalanceRequest>,
@@ -6697,7 +6825,8 @@ pub mod operations_client {
                 .insert(GrpcMethod::new("metasrv.v1.Operations", "CancelProcedure"));
             self.inner.unary(req, path, codec).await
         }
-        /// What was decided, in the order in which it was; from the store, so that any replica answers.
+        /// Reads the event log in chronological order. The log is read from the store, so any replica serves this
+        /// call.
         pub async fn list_events(
             &mut self,
             request: impl tonic::IntoRequest<super::ListEventsRequest>,
@@ -6722,7 +6851,7 @@ pub mod operations_client {
                 .insert(GrpcMethod::new("metasrv.v1.Operations", "ListEvents"));
             self.inner.unary(req, path, codec).await
         }
-        /// Reads all that is stored and checks that it fits together. Any replica answers.
+        /// Reads all stored records and checks them for consistency. Served by any replica.
         pub async fn check_store(
             &mut self,
             request: impl tonic::IntoRequest<super::CheckStoreRequest>,
@@ -6747,7 +6876,8 @@ pub mod operations_client {
                 .insert(GrpcMethod::new("metasrv.v1.Operations", "CheckStore"));
             self.inner.unary(req, path, codec).await
         }
-        /// Whether writes go on without metasrv, where storages refuse older writers; switches that on and off.
+        /// Returns or switches the fencing mode, in which writes continue without metasrv on storages that reject
+        /// older writers.
         pub async fn fencing(
             &mut self,
             request: impl tonic::IntoRequest<super::FencingRequest>,
@@ -6772,7 +6902,8 @@ pub mod operations_client {
                 .insert(GrpcMethod::new("metasrv.v1.Operations", "Fencing"));
             self.inner.unary(req, path, codec).await
         }
-        /// After a restore: releases the keys that the leader holds, and clears its warnings. With dry_run it only lists them.
+        /// After a restore: releases the keys that the leader is holding back, and clears the restore's warnings.
+        /// With `dry_run`, only lists them.
         pub async fn confirm_restore(
             &mut self,
             request: impl tonic::IntoRequest<super::ConfirmRestoreRequest>,
@@ -6812,7 +6943,7 @@ pub mod operations_server {
     /// Generated trait containing gRPC methods that should be implemented for use with OperationsServer.
     #[async_trait]
     pub trait Operations: std::marker::Send + std::marker::Sync + 'static {
-        /// Moves one live region to another node. Returns when the procedure is stored.
+        /// Starts a live migration of one region to another node. Returns once the procedure is stored.
         async fn migrate_region(
             &self,
             request: tonic::Request<super::MigrateRegionRequest>,
@@ -6820,7 +6951,7 @@ pub mod operations_server {
             tonic::Response<super::MigrateRegionResponse>,
             tonic::Status,
         >;
-        /// Takes a region's route away. Its node closes it; what is in the storage stays.
+        /// Deletes a region's route. The region's node closes it, and its data stays in the storage.
         async fn drop_region(
             &self,
             request: tonic::Request<super::DropRegionRequest>,
@@ -6828,7 +6959,8 @@ pub mod operations_server {
             tonic::Response<super::DropRegionResponse>,
             tonic::Status,
         >;
-        /// Gives up what is lost of regions whose storage is gone, so that they can be written to again; with dry_run it says what that is.
+        /// Accepts the data loss of regions whose storage is gone, so that they become writable again. With
+        /// `dry_run`, only reports what would be lost.
         async fn accept_loss(
             &self,
             request: tonic::Request<super::AcceptLossRequest>,
@@ -6838,7 +6970,7 @@ pub mod operations_server {
         > {
             Err(tonic::Status::unimplemented("Operations::accept_loss is not implemented"))
         }
-        /// Where a region is, why, and what would happen to it if its node were lost.
+        /// Explains where a region is placed and why, and what would happen to it if its node were lost.
         async fn explain_region(
             &self,
             request: tonic::Request<super::ExplainRegionRequest>,
@@ -6846,7 +6978,7 @@ pub mod operations_server {
             tonic::Response<super::ExplainRegionResponse>,
             tonic::Status,
         >;
-        /// A cordoned node gets no more regions. Idempotent.
+        /// Cordons or uncordons a node. A cordoned node gets no new regions. Idempotent.
         async fn cordon_node(
             &self,
             request: tonic::Request<super::CordonNodeRequest>,
@@ -6854,7 +6986,8 @@ pub mod operations_server {
             tonic::Response<super::CordonNodeResponse>,
             tonic::Status,
         >;
-        /// Moves all regions away from a node. Returns when the procedure is stored; with dry_run nothing is begun.
+        /// Starts moving all regions off a node, and returns once the procedure is stored. With `dry_run`, only
+        /// returns the plan.
         async fn drain_node(
             &self,
             request: tonic::Request<super::DrainNodeRequest>,
@@ -6862,7 +6995,7 @@ pub mod operations_server {
             tonic::Response<super::DrainNodeResponse>,
             tonic::Status,
         >;
-        /// Forgets a node for good: it must be cordoned, without regions and not connected.
+        /// Removes a node permanently. The node must be cordoned, hold no regions, and be disconnected.
         async fn decommission_node(
             &self,
             request: tonic::Request<super::DecommissionNodeRequest>,
@@ -6870,7 +7003,7 @@ pub mod operations_server {
             tonic::Response<super::DecommissionNodeResponse>,
             tonic::Status,
         >;
-        /// The node will be restarted: its regions wait for it so long.
+        /// Announces a node's restart. Its regions are not failed over for the given time.
         async fn announce_restart(
             &self,
             request: tonic::Request<super::AnnounceRestartRequest>,
@@ -6885,7 +7018,7 @@ pub mod operations_server {
             tonic::Response<super::GetFailoverResponse>,
             tonic::Status,
         >;
-        /// Pauses failovers for a time, or ends a pause.
+        /// Pauses automatic failover for a limited time, or resumes it.
         async fn set_failover(
             &self,
             request: tonic::Request<super::SetFailoverRequest>,
@@ -6901,7 +7034,7 @@ pub mod operations_server {
             tonic::Response<super::GetFailoverResponse>,
             tonic::Status,
         >;
-        /// Moves regions until loads are even, or says which it would move.
+        /// Moves regions until the load is even. With `dry_run`, only returns the planned moves.
         async fn rebalance(
             &self,
             request: tonic::Request<super::RebalanceRequest>,
@@ -6923,7 +7056,8 @@ pub mod operations_server {
             tonic::Response<super::CancelProcedureResponse>,
             tonic::Status,
         >;
-        /// What was decided, in the order in which it was; from the store, so that any replica answers.
+        /// Reads the event log in chronological order. The log is read from the store, so any replica serves this
+        /// call.
         async fn list_events(
             &self,
             request: tonic::Request<super::ListEventsRequest>,
@@ -6931,7 +7065,7 @@ pub mod operations_server {
             tonic::Response<super::ListEventsResponse>,
             tonic::Status,
         >;
-        /// Reads all that is stored and checks that it fits together. Any replica answers.
+        /// Reads all stored records and checks them for consistency. Served by any replica.
         async fn check_store(
             &self,
             request: tonic::Request<super::CheckStoreRequest>,
@@ -6939,14 +7073,16 @@ pub mod operations_server {
             tonic::Response<super::CheckStoreResponse>,
             tonic::Status,
         >;
-        /// Whether writes go on without metasrv, where storages refuse older writers; switches that on and off.
+        /// Returns or switches the fencing mode, in which writes continue without metasrv on storages that reject
+        /// older writers.
         async fn fencing(
             &self,
             request: tonic::Request<super::FencingRequest>,
         ) -> std::result::Result<tonic::Response<super::FencingResponse>, tonic::Status> {
             Err(tonic::Status::unimplemented("Operations::fencing is not implemented"))
         }
-        /// After a restore: releases the keys that the leader holds, and clears its warnings. With dry_run it only lists them.
+        /// After a restore: releases the keys that the leader is holding back, and clears the restore's warnings.
+        /// With `dry_run`, only lists them.
         async fn confirm_restore(
             &self,
             request: tonic::Request<super::ConfirmRestoreRequest>,
@@ -7885,7 +8021,7 @@ pub mod operations_server {
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct WatchOverviewRequest {
-    /// Of more than 2,000 nodes, only the sum of their loads is wanted.
+    /// With more than 2,000 nodes, requests only their total load instead of one entry per node.
     #[prost(bool, tag = "1")]
     pub brief: bool,
 }
@@ -7895,17 +8031,17 @@ pub struct WatchOverviewResponse {
     pub status: ::core::option::Option<GetStatusResponse>,
     #[prost(message, repeated, tag = "2")]
     pub members: ::prost::alloc::vec::Vec<Member>,
-    /// Absent: the store is embedded.
+    /// The state of etcd. Absent if the store is embedded.
     #[prost(message, optional, tag = "3")]
     pub etcd: ::core::option::Option<EtcdState>,
-    /// Absent: this replica does not lead.
+    /// The state of nodes, failovers and procedures. Absent from a standby.
     #[prost(message, optional, tag = "4")]
     pub fleet: ::core::option::Option<FleetState>,
 }
-/// etcd as one replica sees it. 0: not known.
+/// The state of etcd as seen by one replica. A field is 0 if its value is unknown.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct EtcdState {
-    /// How long its last answer took.
+    /// Latency of etcd's most recent response.
     #[prost(uint64, tag = "1")]
     pub latency_us: u64,
     #[prost(uint64, tag = "2")]
@@ -7915,50 +8051,56 @@ pub struct EtcdState {
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct FleetState {
-    /// Set: nodes has all nodes. Else it has those that have changed, each of which replaces the one at its position.
+    /// Whether `nodes` lists all nodes. Otherwise it lists only changed nodes, each of which replaces the entry
+    /// at its `position`.
     #[prost(bool, tag = "1")]
     pub snapshot: bool,
     #[prost(message, repeated, tag = "2")]
     pub nodes: ::prost::alloc::vec::Vec<NodeState>,
-    /// One for each position; in a snapshot, and every five seconds. Empty: as before.
+    /// The load of each node, indexed by position. Sent in a snapshot and every five seconds. If empty, the
+    /// previous values still apply.
     #[prost(message, repeated, tag = "3")]
     pub loads: ::prost::alloc::vec::Vec<NodeLoad>,
-    /// Of cluster 0, without the regions that wait.
+    /// The failover state of cluster 0, without the list of waiting regions.
     #[prost(message, optional, tag = "4")]
     pub failovers: ::core::option::Option<GetFailoverResponse>,
-    /// At most 20, drains first; and how many there are.
+    /// Up to 20 running procedures, drains first. `procedure_count` is the total number.
     #[prost(message, repeated, tag = "5")]
     pub procedures: ::prost::alloc::vec::Vec<ProcedureView>,
     #[prost(uint64, tag = "6")]
     pub procedure_count: u64,
-    /// For how long this replica has led.
+    /// How long this replica has been the leader.
     #[prost(uint64, tag = "7")]
     pub led_ms: u64,
-    /// No event has this id or a higher one yet. While it stays the same, the history need not be read again.
+    /// All existing events have a lower id than this. While the value is unchanged, the event log need not be
+    /// read again.
     #[prost(uint64, tag = "8")]
     pub next_event_id: u64,
-    /// For a brief reader: nodes is empty, and loads has only the sum.
+    /// Whether the response is summarized for a `brief` request: `nodes` is empty, and `loads` holds only the
+    /// total.
     #[prost(bool, tag = "9")]
     pub summed: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct NodeState {
-    /// In the last snapshot, from 0.
+    /// Zero-based index of the node in the latest snapshot.
     #[prost(uint64, tag = "1")]
     pub position: u64,
-    /// Without what NodeLoad has, and without heartbeats and persisted_stats.
+    /// The node's details, without `heartbeats`, `persisted_stats` and the fields that `NodeLoad` carries.
     #[prost(message, optional, tag = "2")]
     pub node: ::core::option::Option<Node>,
-    /// Of a datanode: alive, awaited (by a new leader), silent, lost, stopped (in order) or restarting (as announced).
+    /// A datanode's state: `alive`, `awaited` (by a new leader), `silent`, `lost`, `stopped` (gracefully) or
+    /// `restarting` (as announced).
     #[prost(string, tag = "3")]
     pub state: ::prost::alloc::string::String,
-    /// Wall clock of its last heartbeat. 0: it is alive.
+    /// Wall-clock time of a silent node's last heartbeat. 0 if the node is alive.
     #[prost(uint64, tag = "4")]
     pub silent_since_ms: u64,
-    /// Why it does not write to one of its regions. Empty: nothing failed.
+    /// The reason why the node cannot write to one of its regions. Empty if nothing failed.
     #[prost(string, tag = "5")]
     pub failure: ::prost::alloc::string::String,
-    /// Only where there are at most 50 datanodes and 500 regions.
+    /// The writer state of each of the node's regions. Set only if there are at most 50 datanodes and 500
+    /// regions.
     #[prost(message, repeated, tag = "6")]
     pub writers: ::prost::alloc::vec::Vec<RegionWriter>,
 }
@@ -7966,7 +8108,7 @@ pub struct NodeState {
 pub struct RegionWriter {
     #[prost(uint64, tag = "1")]
     pub region_id: u64,
-    /// As in Region.
+    /// State of the region's writer, as in `Region.writer`.
     #[prost(string, tag = "2")]
     pub writer: ::prost::alloc::string::String,
 }
@@ -7984,10 +8126,10 @@ pub struct NodeLoad {
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct FindRegionsRequest {
-    /// Only regions with a higher id.
+    /// Returns only regions whose id is higher than this.
     #[prost(uint64, tag = "1")]
     pub after: u64,
-    /// 1 to 2,000.
+    /// Maximum number of regions to return, from 1 to 2,000.
     #[prost(uint32, tag = "2")]
     pub limit: u32,
     #[prost(uint64, optional, tag = "3")]
@@ -7996,10 +8138,10 @@ pub struct FindRegionsRequest {
     pub cluster_id: ::core::option::Option<u64>,
     #[prost(string, optional, tag = "5")]
     pub group: ::core::option::Option<::prost::alloc::string::String>,
-    /// As in Region. Empty: any.
+    /// Returns only regions with one of these writer states (see `Region.writer`). Empty matches any state.
     #[prost(string, repeated, tag = "6")]
     pub writers: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
-    /// At most 2,000. Empty: any.
+    /// Returns only regions with one of these ids, of which at most 2,000 are allowed. Empty matches any region.
     #[prost(uint64, repeated, tag = "7")]
     pub region_ids: ::prost::alloc::vec::Vec<u64>,
 }
@@ -8017,10 +8159,10 @@ pub struct ListBusiestRegionsRequest {
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ListBusiestRegionsResponse {
-    /// The busiest first. Units are those of one heartbeat.
+    /// The node's regions, busiest first. The read and write units are those of one heartbeat.
     #[prost(message, repeated, tag = "1")]
     pub regions: ::prost::alloc::vec::Vec<StoredRegionStat>,
-    /// Wall clock of the last stored heartbeat. 0: none is stored.
+    /// Wall-clock time of the last stored heartbeat. 0 if none is stored.
     #[prost(uint64, tag = "2")]
     pub at_ms: u64,
 }
@@ -8115,7 +8257,8 @@ pub mod overview_client {
             self.inner = self.inner.max_encoding_message_size(limit);
             self
         }
-        /// Any replica: a snapshot, then what has changed, once a second. A slow reader skips states.
+        /// Streams a snapshot of the cluster, and then its changes once a second. A slow reader skips intermediate
+        /// states. Served by any replica.
         pub async fn watch(
             &mut self,
             request: impl tonic::IntoRequest<super::WatchOverviewRequest>,
@@ -8139,7 +8282,7 @@ pub mod overview_client {
             req.extensions_mut().insert(GrpcMethod::new("metasrv.v1.Overview", "Watch"));
             self.inner.server_streaming(req, path, codec).await
         }
-        /// Leader. One page of the regions that pass all filters, ordered by id.
+        /// Returns one page of the regions that match all filters, ordered by id. Leader only.
         pub async fn find_regions(
             &mut self,
             request: impl tonic::IntoRequest<super::FindRegionsRequest>,
@@ -8164,7 +8307,7 @@ pub mod overview_client {
                 .insert(GrpcMethod::new("metasrv.v1.Overview", "FindRegions"));
             self.inner.unary(req, path, codec).await
         }
-        /// Any replica. The ten busiest regions in the stored statistics of a datanode.
+        /// Returns the ten busiest regions in a datanode's stored statistics. Served by any replica.
         pub async fn list_busiest_regions(
             &mut self,
             request: impl tonic::IntoRequest<super::ListBusiestRegionsRequest>,
@@ -8210,12 +8353,13 @@ pub mod overview_server {
             >
             + std::marker::Send
             + 'static;
-        /// Any replica: a snapshot, then what has changed, once a second. A slow reader skips states.
+        /// Streams a snapshot of the cluster, and then its changes once a second. A slow reader skips intermediate
+        /// states. Served by any replica.
         async fn watch(
             &self,
             request: tonic::Request<super::WatchOverviewRequest>,
         ) -> std::result::Result<tonic::Response<Self::WatchStream>, tonic::Status>;
-        /// Leader. One page of the regions that pass all filters, ordered by id.
+        /// Returns one page of the regions that match all filters, ordered by id. Leader only.
         async fn find_regions(
             &self,
             request: tonic::Request<super::FindRegionsRequest>,
@@ -8223,7 +8367,7 @@ pub mod overview_server {
             tonic::Response<super::FindRegionsResponse>,
             tonic::Status,
         >;
-        /// Any replica. The ten busiest regions in the stored statistics of a datanode.
+        /// Returns the ten busiest regions in a datanode's stored statistics. Served by any replica.
         async fn list_busiest_regions(
             &self,
             request: tonic::Request<super::ListBusiestRegionsRequest>,

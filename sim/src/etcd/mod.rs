@@ -2,17 +2,6 @@
 //!
 //! One state stands for the whole cluster, since etcd is linearizable; its members differ only in whether they reach the
 //! others. The contract suite (`tests/tests/store_contract.rs`) holds the model to what a real etcd does.
-//!
-//! | file | what |
-//! | --- | --- |
-//! | `mod.rs` | the members, and what befalls them |
-//! | `state.rs` | keys and their history, transactions, compaction, leases |
-//! | `txn.rs` | what a transaction compares, does and answers |
-//! | `kv.rs` | the KV service |
-//! | `lease.rs` | the Lease service |
-//! | `watch.rs` | the Watch service |
-//! | `election.rs` | the Election service: the queue of a campaign |
-//! | `served.rs` | the model over TCP, for the contract |
 
 mod election;
 mod kv;

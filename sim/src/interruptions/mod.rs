@@ -5,23 +5,6 @@
 //! process and in its own empty directory, so it repeats exactly.
 //!
 //! To test another storage, implement [`Storage`] and call [`main`] from a program, as `src/bin/interruptions.rs` does.
-//!
-//! | file | job |
-//! | --- | --- |
-//! | `case.rs` | the changes, the faults and the names of cases |
-//! | `scenario.rs` | the steps of one case |
-//! | `checks.rs` | reads and writes of every key on every datanode |
-//! | `history.rs` | decides whether a read or an acknowledged put is correct |
-//! | `gate.rs` | counts, holds and fails storage operations |
-//! | `cluster.rs` | the simulated machines and time |
-//! | `node.rs` | a datanode process, and client calls to it |
-//! | `operator.rs` | operator commands, including snapshot and restore |
-//! | `process.rs` | runs one case in this process |
-//! | `runner.rs` | the command line; runs many cases in child processes |
-//! | `mutations.rs` | the rules whose removal the test must detect |
-//! | `object.rs` | regions on a bucket in memory as a [`Storage`] |
-//! | `reference.rs` | the reference datanode's storage as a [`Storage`] |
-//! | `tests.rs` | an orderly stop on a slow bucket, on the same simulated machines |
 
 pub mod case;
 mod checks;

@@ -1,6 +1,6 @@
 //! I17: at each revision, each key of the keyspace is in one region: its ranges have neither gaps nor overlaps, from when it was created.
 
-use metasrv_core::keyspace::flaw;
+use metasrv_core::keyspace::find_gap_or_overlap;
 use metasrv_proto::admin::{KeyspaceRecord, KeyspaceState};
 
 use super::{Invariant, Moment, Ranges, decoded};
@@ -31,7 +31,7 @@ impl Invariant for RangesTile {
             let mut ranges: Vec<(&[u8], &[u8])> =
                 self.ranges.0.values().map(|(range, _)| (&*range.start, &*range.end)).collect();
             ranges.sort_unstable();
-            if let Some(flaw) = flaw(ranges.into_iter()) {
+            if let Some(flaw) = find_gap_or_overlap(ranges.into_iter()) {
                 return Err(format!("at revision {} {flaw}", commit.revision));
             }
         }

@@ -1,26 +1,4 @@
 //! The invariants of a run, one a file. They look at the whole cluster from outside, after every tick.
-//!
-//! | file | invariant |
-//! | --- | --- |
-//! | `i01_one_writer.rs` | I1: one writable holder per region at any instant |
-//! | `i02_storage_epochs.rs` | I2: writes of non-decreasing epochs, one process per epoch, none before it is committed |
-//! | `i03_fence.rs` | I3: no guarded write of an older fence after a newer one wrote; no unguarded one |
-//! | `i04_route_epochs.rs` | I4: a route's epoch rises with each change of who leads, and is never used again |
-//! | `i05_final.rs` | I5: nothing is granted after a resignation, nor taken from a lower term after a higher one |
-//! | `i06_deadline.rs` | I6: nobody grants past its deadline |
-//! | `i07_accounted.rs` | I7: a right has ended when the store gives its region away |
-//! | `i08_acknowledged.rs` | I8: no acknowledged change is lost, one of unknown outcome happens at most once |
-//! | `i09_watch.rs` | I9: the watched routes never go back, and end where the store stands |
-//! | `i10_procedures.rs` | I10: each procedure begins once and ends once |
-//! | `i12_no_reason.rs` | I11, I12: no region fails over from a node that nothing was wrong with |
-//! | `i13_answers.rs` | I13: a leader that answers no heartbeats makes room for one that does |
-//! | `i13_converges.rs` | I13: healed, everything is as it should be within a bound |
-//! | `i14_progress.rs` | I14: something happened |
-//! | `i15_explained.rs` | I15: the timeline explains each change of who leads |
-//! | `i16_key_writers.rs` | I16: a key has one writer, whichever region has it |
-//! | `i17_ranges_tile.rs` | I17: each key of a keyspace is in one region at each revision |
-//! | `i18_key_epochs.rs` | I18: a key's epoch never falls |
-//! | `i19_kept.rs` | I19: whoever has a key has each acknowledged put of it |
 
 mod i01_one_writer;
 mod i02_storage_epochs;

@@ -10,7 +10,7 @@
 use std::io;
 
 use async_trait::async_trait;
-use metasrv::heartbeat::lane::Port;
+use metasrv::heartbeat::udp_renewal::RenewalSocket;
 use metasrv_tls::dial::Datagrams;
 use rand::Rng as _;
 use tokio::sync::mpsc;
@@ -42,7 +42,7 @@ pub(super) struct Connected {
 
 impl NetworkOf {
     /// A replica's renewal lane at this host's port.
-    pub fn lane(&self, port: u16) -> Port {
+    pub fn lane(&self, port: u16) -> RenewalSocket {
         let Connected { net, own, mut received, .. } = self.udp_to("");
         net.locked().udp_ports.insert(format!("{}:{port}", self.host), own.clone());
         Box::new(|respond| {

@@ -3,13 +3,6 @@
 //! What the simulated processes speak is real HTTP/2, so faults are those of connections: bytes are late, a direction is
 //! cut and what was sent comes after it heals (TCP sends it again), a connection is reset, an address refuses or is silent.
 //! Bytes arrive at the beginning of a tick, so a process sees nothing of another one that runs in the same tick.
-//!
-//! | file | what |
-//! | --- | --- |
-//! | `mod.rs` | hosts, listeners, links; the queue of what is under way |
-//! | `datagram.rs` | UDP, with faults of its own |
-//! | `pipe.rs` | one direction of one connection |
-//! | `socket.rs` | an end of a connection, and the incoming ones, as processes see them |
 
 mod datagram;
 mod pipe;

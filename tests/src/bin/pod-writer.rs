@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use metasrv::peer::Peers;
+use metasrv::peer::PeerConnector;
 use metasrv_client::{MetaClient, MetaClientConfig, Route, RouteCache};
 use metasrv_proto::admin::key_value_client::KeyValueClient;
 use metasrv_proto::admin::{PutRequest, ScanRequest};
@@ -37,7 +37,7 @@ struct Tally {
 
 struct Frontend {
     routes: RouteCache,
-    peers: Peers,
+    peers: PeerConnector,
     channels: Mutex<HashMap<Arc<str>, Channel>>,
 }
 
@@ -126,10 +126,10 @@ impl Frontend {
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let metasrv = std::env::args().nth(1).ok_or("type: pod-writer METASRV [DIRECTORY]")?;
     let file = |name| std::env::args().nth(2).map(|directory| PathBuf::from(directory).join(name));
-    let files = TlsFiles::of(file("ca.crt"), file("tls.crt"), file("tls.key")).unwrap_or_default();
+    let files = TlsFiles::from_paths(file("ca.crt"), file("tls.crt"), file("tls.key")).unwrap_or_default();
     let mut config = MetaClientConfig::new([metasrv], Role::Frontend, 0);
     config.tls = files.map(ClientTls::new).transpose()?;
-    let peers = Peers::new(Dialer::default().secured(config.tls.clone()));
+    let peers = PeerConnector::new(Dialer::default().secured(config.tls.clone()));
     let frontend =
         Frontend { routes: MetaClient::try_new(config)?.route_cache(0), peers, channels: Mutex::default() };
     frontend.routes.ready(CALL * 60).await?;

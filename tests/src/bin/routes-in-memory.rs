@@ -6,7 +6,7 @@ use std::sync::Arc;
 use clap::Parser;
 use metasrv::config::setting::Flags;
 use metasrv::schema::keys::Keys;
-use metasrv::server::Process;
+use metasrv::server::ProcessContext;
 use metasrv_tests::load::routes::InMemory;
 use tokio::sync::watch;
 
@@ -44,7 +44,8 @@ fn main() -> ExitCode {
     let (_running, shutdown) = watch::channel(false);
     let result = metasrv::command::run_on_threads(async {
         let _logging = metasrv::logging::start(&config)?;
-        let served = metasrv::server::serve_through(lens, config, None, Process::default(), shutdown);
+        let served =
+            metasrv::server::serve_with_wrapper(lens, config, None, ProcessContext::default(), shutdown);
         served.await.map_err(|error| error.to_string())
     });
     match result.and_then(|served| served) {

@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use crate::replica::http_exchange;
+use crate::http;
 
 /// The key that fills etcd up, `chaos-filler`, as the gateway wants it. Outside of metasrv's prefix.
 const FILLER: &str = "Y2hhb3MtZmlsbGVy";
@@ -83,17 +83,9 @@ impl Gateway<'_> {
     }
 
     async fn call(&self, path: &str, body: &Value) -> Result<Value, String> {
-        let page = http_exchange(self.0, "POST", path, &body.to_string()).await?;
-        // The body may come in chunks, so that it is what stands between the outermost braces.
-        let document = match (page.find("\r\n\r\n"), page.rfind('}')) {
-            (Some(headers), Some(end)) => page
-                .get(headers..=end)
-                .and_then(|rest| rest.find('{').map(|start| &rest[start..]))
-                .unwrap_or_default(),
-            _ => "",
-        };
+        let reply = http::post(self.0, path, &body.to_string()).await?;
         let value: Value =
-            serde_json::from_str(document).map_err(|error| format!("{path}: {error}: {page}"))?;
+            serde_json::from_str(&reply.body).map_err(|error| format!("{path}: {error}: {reply}"))?;
         match value.get("error") {
             Some(error) => Err(format!("{path}: {error}")),
             None => Ok(value),

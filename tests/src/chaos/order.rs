@@ -1,9 +1,5 @@
-//! What a run of faults is in either world: what is asked for, what was found so far, and how that is told.
+//! The faults and rounds that the command line selects, and the rows of a fault matrix.
 
-use std::collections::BTreeMap;
-use std::path::PathBuf;
-
-use super::summary::table;
 use super::world::Scale;
 
 /// The faults of one world.
@@ -66,34 +62,9 @@ impl<F: Kind> Order<F> {
         if self.quick { F::QUICK } else { F::FULL }
     }
 
-    fn is_whole(&self) -> bool {
+    /// Returns whether this is a full run: every fault, at full scale, with its default number of rounds.
+    pub(super) fn is_whole(&self) -> bool {
         self.faults == F::EVERY && self.rounds.is_none() && !self.quick
-    }
-
-    /// Prints the table and what it comes to, and writes the page where this run is one for it.
-    pub fn publish(
-        &self,
-        columns: &[&str],
-        rows: &[Row<F>],
-        held: bool,
-        failures: usize,
-        page: impl FnOnce() -> (PathBuf, String),
-    ) {
-        let cells: Vec<&[String]> = rows.iter().map(|row| row.cells.as_slice()).collect();
-        println!("\n{}", table(columns, &cells));
-        if self.write || (self.is_whole() && failures == 0) {
-            let (path, text) = page();
-            match std::fs::write(&path, text) {
-                Ok(()) => eprintln!("written to {}", path.display()),
-                Err(error) => eprintln!("error: {}: {error}", path.display()),
-            }
-        }
-        println!(
-            "safety {}; {} of {} targets missed; {failures} rounds without recovery",
-            if held { "held" } else { "DID NOT HOLD" },
-            rows.iter().filter(|row| !row.met).count(),
-            rows.len()
-        );
     }
 }
 
@@ -122,27 +93,4 @@ pub fn table_of_page<F: Kind>(columns: &[&str], rows: &[Row<F>], before: &str) -
         text.extend(new.or_else(kept).map(|row| row + "\n"));
     }
     text
-}
-
-/// What a run has found so far: rounds of each fault, whether safety holds.
-pub struct Found<F, M, S> {
-    /// What was measured.
-    pub rounds: BTreeMap<F, Vec<M>>,
-    /// What must be true of all of them.
-    pub safety: S,
-    /// What did not recover, or could not be started.
-    pub failures: Vec<String>,
-}
-
-impl<F: Ord, M, S: Default> Found<F, M, S> {
-    /// Nothing yet.
-    pub fn nothing() -> Found<F, M, S> {
-        Found { rounds: BTreeMap::new(), safety: S::default(), failures: Vec::new() }
-    }
-
-    /// Says what went wrong, and goes on.
-    pub fn fail(&mut self, why: String) {
-        eprintln!("error: {why}");
-        self.failures.push(why);
-    }
 }

@@ -18,7 +18,7 @@ use metasrv::etcd::watch::EtcdSource;
 use metasrv::schema::keys::Keys;
 use metasrv::schema::record;
 use metasrv::store::reflector::Event;
-use metasrv::store::reflector::Source as _;
+use metasrv::store::reflector::ReflectorSource as _;
 use metasrv_client::{MetaClient, MetaClientConfig, Route, RouteCache, RouteChange, RouteChanges};
 use metasrv_core::time::BootTime;
 use metasrv_proto::admin::RouteRecord;
@@ -216,8 +216,8 @@ async fn follow(watcher: usize, mut changes: RouteChanges, cache: RouteCache, le
 
 /// Hears of commits for ever. What is there when it begins, or begins again, is not counted.
 async fn hear_commits(endpoints: Vec<String>, keys: Keys, ledger: Shared, heard: watch::Sender<bool>) {
-    let (from, end) = (keys.regions(), keys.routed().1);
-    let source = match EtcdSource::over(&endpoints, (from, end)) {
+    let (from, end) = (keys.regions(), keys.route_table_range().1);
+    let source = match EtcdSource::with_range(&endpoints, (from, end)) {
         Ok(source) => source,
         Err(error) => panic!("{endpoints:?}: {error}"),
     };
@@ -227,7 +227,7 @@ async fn hear_commits(endpoints: Vec<String>, keys: Keys, ledger: Shared, heard:
             source.watch(page.revision).await.ok()
         };
         let Some(mut events) = began.await else {
-            source.move_on();
+            source.rotate_endpoint();
             tokio::time::sleep(Duration::from_millis(20)).await;
             continue;
         };

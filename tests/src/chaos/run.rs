@@ -4,8 +4,8 @@
 use std::time::Duration;
 
 use super::fault::Fault;
+use super::frame::{Report, Round, RoundOutcome, format_ms, run_rounds};
 use super::nodes::look;
-use super::order::Kind;
 use super::page;
 use super::round::{self, Measured};
 use super::servers::Quota;
@@ -13,39 +13,37 @@ use super::summary::{self, Safety};
 use super::world::World;
 use super::writer::{Outcome, lost_writes};
 use crate::figures::Figures;
-use crate::machine;
-
-/// A round that the host disturbed is tried again; of all together there are at most so many times as many as are asked for.
-const MOST_TRIES: usize = 2;
 
 type Order = super::order::Order<Fault>;
-type Found = super::order::Found<Fault, Measured, Safety>;
+type Results = super::frame::Results<Fault, Measured, Safety>;
 
-/// Runs it all, prints and writes what came out; says whether safety held and everything recovered.
+const REPORT: Report<Fault, Measured, Safety> = Report {
+    columns: &summary::COLUMNS,
+    rows: summary::rows,
+    figures: summary::figures,
+    is_safe: Safety::holds,
+    page_path: page::path,
+    page: page::page,
+};
+
+/// Runs the selected faults and publishes the results. Returns the figures, and whether safety held and every round recovered.
 pub async fn run(order: &Order) -> (Figures, bool) {
-    let mut found = Found::nothing();
+    let mut results = Results::default();
     for (quota, small) in [(Quota::Usual, false), (Quota::Small, true)] {
         let here: Vec<Fault> =
             order.faults.iter().copied().filter(|fault| fault.needs_a_small_etcd() == small).collect();
         let mut left = here.as_slice();
         while !left.is_empty() {
-            let done = in_one_world(order, left, quota, &mut found).await;
+            let done = in_one_world(order, left, quota, &mut results).await;
             left = left.get(done..).unwrap_or_default();
         }
     }
-    let Found { rounds, safety, failures } = found;
-    let figures = summary::figures(&rounds, &safety);
-    let rows = summary::rows(&rounds);
-    order.publish(&summary::COLUMNS, &rows, safety.holds(), failures.len(), || {
-        let before = std::fs::read_to_string(page::path()).unwrap_or_default();
-        (page::path(), page::page(&rows, &safety, order.scale(), &machine::description(), &before))
-    });
-    (figures, safety.holds() && failures.is_empty())
+    results.publish(order, &REPORT)
 }
 
 /// All rounds of these faults, one after another, in one world; then what must be true of all of them. Returns for how
 /// many faults it lasted: a world that did not recover is given up with the fault that it suffered last.
-async fn in_one_world(order: &Order, faults: &[Fault], quota: Quota, found: &mut Found) -> usize {
+async fn in_one_world(order: &Order, faults: &[Fault], quota: Quota, results: &mut Results) -> usize {
     let scale = order.scale();
     println!(
         "3 etcd, 3 metasrv, {} datanodes with {} regions each; {} faults",
@@ -56,60 +54,60 @@ async fn in_one_world(order: &Order, faults: &[Fault], quota: Quota, found: &mut
     let mut world = match World::start(scale, quota).await {
         Ok(world) => world,
         Err(why) => {
-            found.fail(format!("the world does not begin: {why}"));
+            results.fail(format!("the world does not begin: {why}"));
             return faults.len();
         }
     };
     let mut done = 0;
     for fault in faults {
         done += 1;
-        if let Err(why) = all_rounds(order, &mut world, *fault, found).await {
-            let kept = world.servers.keep_logs();
-            found.fail(format!("{why}; logs are kept in {kept}"));
+        let rounds = run_rounds(order, *fault, &mut world, async |world, round| {
+            run_round(world, round, results).await
+        });
+        if let Err(why) = rounds.await {
+            results.fail(why);
             break;
         }
     }
-    judge(&mut world, found).await;
+    judge(&mut world, results).await;
     done
 }
 
-async fn all_rounds(order: &Order, world: &mut World, fault: Fault, found: &mut Found) -> Result<(), String> {
-    let all = order.rounds_of(fault);
-    let (mut calm, mut number) = (0, 0);
-    while calm < all && number < all * MOST_TRIES {
-        number += 1;
-        let before = look(&world.ledger).double_leader_instants();
-        let measured = round::run(world, fault, number)
-            .await
-            .map_err(|why| format!("{}, round {number}: {why}", fault.name()))?;
-        calm += usize::from(measured.is_calm());
-        println!("{}", line(&measured, number, all));
-        if measured.leader_changes > usize::from(fault.replaces_the_leader()) {
-            println!("a leader went that nobody meant; logs are kept in {}", world.servers.keep_logs());
-        }
-        found.rounds.entry(fault).or_default().push(measured);
-        match look(&world.ledger).double_leader_instants() - before {
-            0 => {}
-            instants => println!("{} {number}/{all}: {instants} DOUBLE LEADER INSTANTS", fault.name()),
-        }
+/// Runs one round, prints its measurements and adds them to the results.
+async fn run_round(
+    world: &mut World,
+    round: Round<Fault>,
+    results: &mut Results,
+) -> Result<RoundOutcome, String> {
+    let before = look(&world.ledger).double_leader_instants();
+    let measured = round::run(world, round.fault, round.number).await?;
+    let outcome = if measured.is_calm() { RoundOutcome::Counted } else { RoundOutcome::Disturbed };
+    println!("{round}: {}", describe(&measured));
+    if measured.leader_changes > usize::from(round.fault.replaces_the_leader()) {
+        println!("a leader went that nobody meant; logs are kept in {}", world.servers.keep_logs());
     }
-    Ok(())
+    results.rounds.entry(round.fault).or_default().push(measured);
+    match look(&world.ledger).double_leader_instants() - before {
+        0 => {}
+        instants => println!("{round}: {instants} DOUBLE LEADER INSTANTS"),
+    }
+    Ok(outcome)
 }
 
 /// What must be true at the end of a world.
-async fn judge(world: &mut World, found: &mut Found) {
+async fn judge(world: &mut World, results: &mut Results) {
     let (doubled, (overlapping, longest_overlap)) = {
         let ledger = look(&world.ledger);
         (ledger.double_leader_instants(), ledger.overlapping())
     };
-    let safety = &mut found.safety;
+    let safety = &mut results.safety;
     safety.double_leader_instants += doubled;
     safety.overlapping += overlapping;
     safety.longest_overlap = safety.longest_overlap.max(longest_overlap);
-    safety.moved = found.rounds.values().flatten().map(|round| round.moved).sum();
+    safety.moved = results.rounds.values().flatten().map(|round| round.moved).sum();
     let lost = match written(world, safety).await {
         Ok(lost) => lost,
-        Err(why) => return found.fail(format!("whether writes were lost is not known: {why}")),
+        Err(why) => return results.fail(format!("whether writes were lost is not known: {why}")),
     };
     for one in &lost {
         println!("lost: {one}");
@@ -132,14 +130,11 @@ async fn written(world: &mut World, safety: &mut Safety) -> Result<Vec<String>, 
     Ok(lost_writes(&history, &world.servers.regions().await?))
 }
 
-fn line(measured: &Measured, number: usize, all: usize) -> String {
-    let time = |time: Option<Duration>| {
-        time.map_or("–".to_owned(), |time| format!("{:.1} ms", time.as_secs_f64() * 1e3))
-    };
+fn describe(measured: &Measured) -> String {
+    let time = |time: Option<Duration>| time.map_or("–".to_owned(), format_ms);
     let mut text = format!(
-        "{} {number}/{all}: longest gap {}, serving after {}, leaderless {}, {} read-only, {} moved, {} leader changes, {} % stolen",
-        measured.fault.name(),
-        time(Some(measured.gap)),
+        "longest gap {}, serving after {}, leaderless {}, {} read-only, {} moved, {} leader changes, {} % stolen",
+        format_ms(measured.gap),
         time(measured.serving),
         time(measured.leaderless),
         measured.read_only,

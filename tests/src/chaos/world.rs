@@ -51,6 +51,12 @@ pub struct World {
     pub scale: Scale,
 }
 
+impl AsMut<Servers> for World {
+    fn as_mut(&mut self) -> &mut Servers {
+        &mut self.servers
+    }
+}
+
 impl World {
     /// Builds it, and returns when every region is leased.
     ///

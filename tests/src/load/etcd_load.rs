@@ -7,7 +7,7 @@ use metasrv_core::time::BootTime;
 use super::{Wanted, judge};
 use crate::etcd::Etcd;
 use crate::figures::Figures;
-use crate::replica::http_exchange;
+use crate::http;
 use crate::wait::now;
 
 /// So far.
@@ -22,8 +22,8 @@ pub struct EtcdLoad {
 impl EtcdLoad {
     /// Of the first member.
     pub async fn of(etcd: &Etcd) -> EtcdLoad {
-        let page = http_exchange(&etcd.addr(0), "GET", "/metrics", "").await;
-        let page = page.unwrap_or_else(|why| panic!("etcd says nothing of itself: {why}"));
+        let page = http::get(&etcd.addr(0), "/metrics").await;
+        let page = page.unwrap_or_else(|why| panic!("etcd says nothing of itself: {why}")).body;
         let sum = |name: &str, label: &str| {
             let lines = page.lines().filter(|line| line.starts_with(name) && line.contains(label));
             let values = lines.filter_map(|line| line.rsplit(' ').next()?.parse::<f64>().ok());

@@ -8,7 +8,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use metasrv_proto::lane::{BYTES, Datagram, Key, Kind};
+use metasrv_proto::udp_renewal::{BYTES, Datagram, Key, Kind};
 use quinn_udp::{RecvMeta, Transmit, UdpSocketState};
 use tokio::io::Interest;
 use tokio::net::UdpSocket;
@@ -123,7 +123,7 @@ async fn send(
                 timeout(Duration::from_secs(20), socket.async_io(Interest::READABLE, receive)).await??;
                 for (bytes, (_, key)) in buffer[..from[0].len / BYTES].iter().zip(&batch[answered..]) {
                     let answer =
-                        Datagram::read(bytes).filter(|_| key.has_signed(bytes)).expect("a signed answer");
+                        Datagram::read(bytes).filter(|_| key.verify(bytes)).expect("a signed answer");
                     assert!(answer.kind != Kind::Answer || answer.lease_ms > 0, "not renewed: {answer:?}");
                     answered += 1;
                 }

@@ -1,27 +1,6 @@
 //! What `make bench` measures heartbeats with: many nodes in this process, each with a connection of its own, and the servers that
 //! are measured beside metasrv.
 //!
-//! | file | what |
-//! | --- | --- |
-//! | `wire.rs` | gRPC by hand: one stream on one connection |
-//! | `crowd.rs` | many clients at one tempo |
-//! | `node.rs` | a datanode that states the digest of its regions, as the SDK does |
-//! | `echo.rs` | the bare echo server, and its clients |
-//! | `etcd_load.rs` | what an etcd has to do meanwhile |
-//! | `lease.rs` | clients of etcd that keep a lease alive |
-//! | `zookeeper.rs` | ZooKeeper, and clients that keep a session alive |
-//! | `routes.rs` | the routes of all these nodes, in an etcd or as if they were |
-//! | `replicas.rs` | metasrv for these nodes: one replica, or three |
-//! | `rate.rs` | a server under a crowd: answers a second, processor time for each |
-//! | `steady.rs` | the part `steady`: what a heartbeat costs, side by side |
-//! | `lane.rs` | the same of a renewal by datagram |
-//! | `silence.rs` | the parts `silence` and `lossy`: how soon a silent node is noticed, and that a bad network accuses none |
-//! | `router.rs` | the part `router`: what it costs a frontend to go by keys |
-//! | `keyspace.rs` | the part `keyspace`: what ranges cost a replica |
-//! | `storm.rs` | the part `storm`: a cold start, and the end of a leader under all nodes |
-//! | `console.rs` | the part `console`: what the web console costs a leader |
-//! | `limits.rs` | room for so many connections |
-//!
 //! On two processors client and server share what there is. So rates are compared under the same clients, in turns, and beside
 //! them stands the processor time that the kernel counts for the server alone.
 

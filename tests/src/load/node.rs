@@ -10,15 +10,15 @@ use std::time::Duration;
 
 use metasrv_core::digest::Digest;
 use metasrv_core::id::{Epoch, RegionId};
-use metasrv_core::procedure::instruction::{Held, HeldAs};
+use metasrv_core::procedure::instruction::{HeldAs, OpenRegion};
 use metasrv_core::time::BootTime;
 use metasrv_core::timing::usable_lease;
 use metasrv_proto::admin::{Capability, RegionSet};
 use metasrv_proto::code;
-use metasrv_proto::lane::{Datagram, Key};
 use metasrv_proto::meta::{
     HeartbeatRequest, HeartbeatResponse, NodeInfo, Peer, RegionStat, RequestHeader, Role,
 };
+use metasrv_proto::udp_renewal::{Datagram, Key};
 use prost::Message as _;
 
 use super::crowd::Caller;
@@ -90,10 +90,10 @@ impl Datanode {
     /// The node with this id, from 1, of many with so many regions each: those that [`super::routes`] gives it.
     pub fn new(id: u64, regions: u64, changing: &Arc<AtomicU32>) -> Datanode {
         let regions = super::routes::of_node(id, regions);
-        let held = Held { role: HeldAs::Leader, epoch: Epoch(EPOCH) };
+        let held = OpenRegion { role: HeldAs::Leader, epoch: Epoch(EPOCH) };
         Datanode {
             id,
-            digest: Digest::of(regions.clone().map(|region| (RegionId(region), held))),
+            digest: Digest::from_regions(regions.clone().map(|region| (RegionId(region), held))),
             turn: regions.start,
             regions,
             process: (metasrv::clock::wall_clock_ms(), rand::random::<u64>().max(1)),

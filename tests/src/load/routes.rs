@@ -10,8 +10,8 @@ use futures_util::{StreamExt as _, TryStreamExt as _};
 use metasrv::schema::keys::Keys;
 use metasrv::schema::record;
 use metasrv::server::StoreWrapper;
-use metasrv::store::reflector::{Source, Watch};
-use metasrv::store::{Change, MAX_CHANGES, Outcome, Page, Place, Record, Store, StoreError, Txn};
+use metasrv::store::reflector::{ReflectorSource, Watch};
+use metasrv::store::{Change, ListPosition, MAX_CHANGES, Outcome, Page, Record, Store, StoreError, Txn};
 use metasrv_core::id::RegionId;
 use metasrv_core::keyspace::ranges;
 use metasrv_proto::admin::{CounterRecord, KeyRange, KeyspaceRecord, KeyspaceState, RouteRecord};
@@ -132,7 +132,7 @@ impl StoreWrapper for InMemory {
         Arc::new(Seen { of: store, routes: self.clone() })
     }
 
-    fn source(&self, source: Arc<dyn Source>) -> Arc<dyn Source> {
+    fn source(&self, source: Arc<dyn ReflectorSource>) -> Arc<dyn ReflectorSource> {
         Arc::new(Seen { of: source, routes: self.clone() })
     }
 }
@@ -157,7 +157,7 @@ impl Store for Seen<Arc<dyn Store>> {
     async fn list_part(
         &self,
         prefix: &str,
-        place: Place<'_>,
+        place: ListPosition<'_>,
         most: usize,
     ) -> Result<Vec<Record>, StoreError> {
         self.of.list_part(prefix, place, most).await
@@ -169,7 +169,7 @@ impl Store for Seen<Arc<dyn Store>> {
 }
 
 #[async_trait]
-impl Source for Seen<Arc<dyn Source>> {
+impl ReflectorSource for Seen<Arc<dyn ReflectorSource>> {
     async fn list(&self) -> Result<Page, StoreError> {
         Ok(self.routes.add_to(self.of.list().await?))
     }
@@ -182,7 +182,7 @@ impl Source for Seen<Arc<dyn Source>> {
         self.of.revision().await
     }
 
-    fn move_on(&self) {
-        self.of.move_on();
+    fn rotate_endpoint(&self) {
+        self.of.rotate_endpoint();
     }
 }

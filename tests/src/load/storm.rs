@@ -94,7 +94,7 @@ pub async fn run(size: Size, figures: &mut Figures) {
         next.metric("metasrv_takeover_duration_seconds_sum").await.unwrap_or(f64::MAX) / mirrored.max(1.0);
     println!("the next leader knows of all {all} routes; from its win, read back, until it leads:");
     judge(figures, "takeover_1m_routes_ms", (took * 1e4).round() / 10.0, "ms", Wanted::AtMost(100.0));
-    let listed = next.http("/metrics").await.unwrap_or_default();
+    let listed = next.metrics().await.unwrap_or_default();
     if listed.contains("metasrv_takeovers_total{state=\"list\"}") {
         println!("its state was listed: its mirror was not current");
     }

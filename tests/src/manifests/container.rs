@@ -144,11 +144,11 @@ pub fn ending(program: &str) -> Duration {
         default.unwrap_or_else(|| panic!("{path} has no default of {flag} any more"))
     };
     match program {
-        "metasrv" => seconds("metasrv/src/server/mod.rs", "SHUTDOWN"),
+        "metasrv" => seconds("metasrv/server/src/server/mod.rs", "SHUTDOWN_TIMEOUT"),
         // A worker ends, and then its parent tells so.
         "datanode" => {
             default_of("datanode/reference/src/flags.rs", "shutdown-timeout")
-                + seconds("datanode/src/supervisor.rs", "FAREWELL")
+                + seconds("datanode/src/supervisor.rs", "FINAL_CERTIFY_TIMEOUT")
         }
         _ => Duration::ZERO,
     }

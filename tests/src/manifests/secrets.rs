@@ -4,7 +4,7 @@
 use std::path::Path;
 use std::process::Command;
 
-use metasrv_tls::{ClientTls, Clients, Own, ServerTls, TlsFiles};
+use metasrv_tls::{ClientTls, Clients, OwnCertificate, ServerTls, TlsFiles};
 use serde_json::Value;
 
 use super::object::{named, text};
@@ -44,7 +44,7 @@ pub async fn unfit(objects: &[Value], secret: &str, files: [&str; 2], hosts: &[S
         path
     };
     let [certificate, key] = files;
-    let own = Own { certificate: file(certificate), key: file(key) };
+    let own = OwnCertificate { certificate: file(certificate), key: file(key) };
     let files = TlsFiles { ca: file("ca.crt"), own: Some(own) };
     let server = ServerTls::new(files.clone(), Clients::Required, b"h2").expect("usable files");
     let client = ClientTls::new(files).expect("usable files");

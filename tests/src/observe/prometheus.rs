@@ -9,10 +9,10 @@ use rustix::fs::{FlockOperation, flock};
 use serde_json::Value;
 
 use crate::binaries::target_directory;
+use crate::http;
 use crate::manifests::tools::{output, top};
 use crate::ports::free_port;
 use crate::process::Process;
-use crate::replica::http_exchange;
 
 /// `promtool` or `prometheus`.
 pub fn program(name: &str) -> PathBuf {
@@ -79,12 +79,9 @@ impl Prometheus {
     /// It does not answer, or not with numbers.
     pub async fn query(&self, query: &str) -> Result<Vec<f64>, String> {
         let path = format!("/api/v1/query?query={}", escaped(query));
-        let page = http_exchange(&self.addr, "GET", &path, "").await?;
-        let body = page.split_once("\r\n\r\n").map_or("", |(_, body)| body);
-        // Short answers come whole; long ones in chunks, each on a line after its length.
-        let json = body.lines().find(|line| line.starts_with('{')).unwrap_or_default();
+        let reply = http::get(&self.addr, &path).await?;
         let answer: Value =
-            serde_json::from_str(json).map_err(|error| format!("{query}: {error}: {page}"))?;
+            serde_json::from_str(&reply.body).map_err(|error| format!("{query}: {error}: {reply}"))?;
         let series = answer.pointer("/data/result").and_then(Value::as_array);
         let series = series.ok_or_else(|| format!("{query}: {answer}"))?;
         series

@@ -1,14 +1,5 @@
 //! What `make scale` is made of: many regions on many datanodes, and what they cost the replicas.
 //!
-//! | file | what |
-//! | --- | --- |
-//! | `mod.rs` | how large, and the order of things |
-//! | `world.rs` | etcd, three replicas as processes, and the datanodes: the real SDK, all in this process |
-//! | `work.rs` | regions are created and listed, a node is drained, the leader is killed, leadership is transferred |
-//! | `check.rs` | what has to hold after each of these |
-//! | `memory.rs` | what a region takes in the memory of a replica |
-//! | `growth.rs` | what must not grow faster than the regions of a dead node, or the terms that were led |
-//!
 //! etcd has one member here: with two processors for everything, three would measure each other. What is looked at is the
 //! memory of replicas and the time of their work; what a fault costs is `make chaos`, with three members.
 

@@ -10,10 +10,10 @@ use super::database::Database;
 use super::proxy::Proxy;
 use crate::binaries::binary;
 use crate::cluster::Cluster;
+use crate::http::Client;
 use crate::metactl;
 use crate::ports::free_port;
 use crate::process::Process;
-use crate::replica::http_exchange;
 use crate::wait::{eventually, now};
 
 /// Longest wait for the service to recover.
@@ -81,10 +81,8 @@ impl Service {
 /// # Errors
 /// The process does not answer.
 pub async fn request(addr: &str, method: &str, path: &str, body: &str) -> Result<(u16, String), String> {
-    let reply = http_exchange(addr, method, path, body).await?;
-    let code = reply.split(' ').nth(1).and_then(|code| code.parse().ok());
-    let parts = code.zip(reply.split_once("\r\n\r\n")).ok_or_else(|| format!("no HTTP reply: {reply:?}"));
-    parts.map(|(code, (_, body))| (code, body.trim().to_owned()))
+    let reply = Client::new(addr).request(method, path, body).await?;
+    Ok((reply.status, reply.body.trim().to_owned()))
 }
 
 /// Each depositor adds 1 to its account through one node, and reads it through another. Both must return the number of its deposits.

@@ -32,7 +32,7 @@ pub async fn ready(cluster: &Cluster, index: usize) {
     let replica = &cluster.replicas[index];
     eventually(ELECTED, &format!("{} is ready", replica.name), async || {
         let page = replica.http("/readyz?verbose").await?;
-        if page.starts_with("HTTP/1.1 200 ") { Ok(()) } else { Err(page) }
+        if page.status == 200 { Ok(()) } else { Err(page.to_string()) }
     })
     .await;
 }

@@ -3,22 +3,18 @@
 // Each of the tests that use this uses a part of it.
 #![allow(dead_code)]
 
-#[path = "../../../client/src/fake.rs"]
-mod fake;
-#[path = "../../../client/src/fake_operations.rs"]
-mod fake_operations;
 mod one_region;
 
 use std::path::Path;
 
-use fake::FakeMetasrv;
+use metasrv_fakes::replica::FakeMetasrv;
 use metasrv_proto::admin::Event;
 use metasrv_proto::admin::admin_server::AdminServer;
 use metasrv_tests::binaries::binary;
 use metasrv_tests::metactl::{Run, bare};
 use metasrv_tests::process::Process;
 
-pub use fake_operations::{Asked, Does, FakeOperations};
+pub use metasrv_fakes::operations::{FakeOperations, RecordedCall, ScriptedReply};
 
 /// A replica that leads.
 pub struct Leader {
@@ -27,7 +23,7 @@ pub struct Leader {
 }
 
 impl Leader {
-    pub async fn start(plan: impl FnMut(&Asked) -> Does + Send + 'static) -> Leader {
+    pub async fn start(plan: impl FnMut(&RecordedCall) -> ScriptedReply + Send + 'static) -> Leader {
         let operations = FakeOperations::new(plan);
         let service = operations.service();
         let fake = FakeMetasrv::start_with(|routes| {
@@ -40,7 +36,7 @@ impl Leader {
     /// Starts a leader that also lists one region as writable.
     pub async fn with_writable_region(
         region: u64,
-        plan: impl FnMut(&Asked) -> Does + Send + 'static,
+        plan: impl FnMut(&RecordedCall) -> ScriptedReply + Send + 'static,
     ) -> Leader {
         let operations = FakeOperations::new(plan);
         let service = operations.service();
@@ -62,8 +58,8 @@ impl Leader {
         Process::start("metactl", &binary("metactl"), arguments, directory)
     }
 
-    pub fn last_asked(&self) -> Asked {
-        self.operations.asked().pop().unwrap_or_else(|| panic!("nothing was asked"))
+    pub fn last_asked(&self) -> RecordedCall {
+        self.operations.calls().pop().unwrap_or_else(|| panic!("nothing was asked"))
     }
 }
 

@@ -5,7 +5,7 @@ use crate::{LiveRegions, SweepReport};
 
 const HOUR: Duration = Duration::from_secs(3_600);
 
-/// About 8 MB.
+/// Number of keys and bytes per value in a test region: about 8 MB in total.
 const DATA: (usize, usize) = (2_000, 4_000);
 const LIVE: u64 = 8_000_000;
 
@@ -79,7 +79,7 @@ async fn a_sleeping_writer_is_refused_after_collections() {
     let world = World::new();
     let (a, b) = (filled(&world).await, world.process().await);
     settle().await;
-    // It learns nothing from reads, so only the fence can stop it.
+    // The old writer's reads fail, so only the fence can stop it.
     a.store.set_hook(|request| {
         std::future::ready(if request.method == "GET" { Verdict::Fail } else { Verdict::Pass })
     });

@@ -1,15 +1,15 @@
-//! Replaces `bucket.rs` in a build without the feature `object`, which refuses `--storage`.
+//! Replaces `bucket.rs` in builds without the feature `object`. Such builds reject `--storage`.
 
 use std::sync::Arc;
 
 use super::backend::Backend;
 use super::flags::Reader;
 
-/// Such a build has no bucket.
+/// Uninhabited placeholder for the bucket settings in a build without object storage.
 pub enum BucketSettings {}
 
 impl BucketSettings {
-    /// Reports `--storage` as a problem.
+    /// Reports an error to `reader` if `--storage` is set. Always returns `None`.
     pub fn read(reader: &mut Reader) -> Option<BucketSettings> {
         if reader.text("storage").is_some() {
             reader.problems.push(
@@ -20,7 +20,7 @@ impl BucketSettings {
         None
     }
 
-    /// Cannot be called.
+    /// Unreachable, because `BucketSettings` has no values in this build.
     pub async fn connect(&self) -> Result<Arc<dyn Backend>, String> {
         match *self {}
     }

@@ -7,15 +7,15 @@ use datanode::{MetaClient, RegionId};
 use datanode_object::{Error, LiveRegions, Location, ObjectRegions, Options, SweepReport};
 use metasrv_settings::value;
 
-use super::{read_location, unusable};
-use crate::Failure;
-use crate::client::{connect, print, usage};
+use super::{read_location, unusable_message};
+use crate::client::{connect, print, usage_error};
+use crate::exit::CommandFailure;
 use crate::flags::{BucketFlags, ClientFlags, Reader};
 
 /// The subcommands of `datanode storage`.
 #[derive(Subcommand)]
 pub enum StorageCommand {
-    /// Check that a bucket can hold regions: its keys, its conditional writes and its clock
+    /// Check that a bucket can hold regions: credentials, conditional writes and clock
     Check(BucketFlags),
     /// Report the data of dropped and merged regions, and delete it with --yes
     Sweep(SweepOptions),
@@ -24,10 +24,11 @@ pub enum StorageCommand {
 /// The flags of `datanode storage sweep`.
 #[derive(Args)]
 pub struct SweepOptions {
-    /// Keep regions that were open within this time. A snapshot that is older cannot bring them back
+    /// Keep regions that were open within this time. Restoring an older snapshot cannot bring back swept
+    /// regions
     #[arg(long, value_name = "DURATION", default_value = "7d", value_parser = value::duration)]
     keep: Duration,
-    /// Delete; without this flag nothing is deleted
+    /// Delete the data; without this flag the command only reports
     #[arg(long)]
     yes: bool,
     #[command(flatten)]
@@ -38,7 +39,7 @@ pub struct SweepOptions {
 
 impl StorageCommand {
     /// Runs the command and prints its result.
-    pub(crate) async fn run(self) -> Result<(), Failure> {
+    pub(crate) async fn run(self) -> Result<(), CommandFailure> {
         match self {
             StorageCommand::Check(flags) => check(&location(&flags)?).await,
             StorageCommand::Sweep(options) => sweep(&options).await,
@@ -46,13 +47,16 @@ impl StorageCommand {
     }
 }
 
-fn location(flags: &BucketFlags) -> Result<Location, Failure> {
+fn location(flags: &BucketFlags) -> Result<Location, CommandFailure> {
     let mut reader = Reader::new(&flags.0, std::env::vars_os());
-    read_location(&mut reader).filter(|_| reader.problems.is_empty()).ok_or_else(|| usage(&reader.problems))
+    read_location(&mut reader)
+        .filter(|_| reader.problems.is_empty())
+        .ok_or_else(|| usage_error(&reader.problems))
 }
 
-async fn check(location: &Location) -> Result<(), Failure> {
-    let report = datanode_object::check(location).await.map_err(|error| unusable(location, &error))?;
+async fn check(location: &Location) -> Result<(), CommandFailure> {
+    let report =
+        datanode_object::check(location).await.map_err(|error| unusable_message(location, &error))?;
     report.warnings.iter().for_each(|warning| eprintln!("warning: {warning}"));
     let millis = report.latency.as_secs_f64() * 1e3;
     print(
@@ -61,12 +65,12 @@ async fn check(location: &Location) -> Result<(), Failure> {
     .map(drop)
 }
 
-async fn sweep(options: &SweepOptions) -> Result<(), Failure> {
+async fn sweep(options: &SweepOptions) -> Result<(), CommandFailure> {
     let (location, client) = (location(&options.bucket)?, connect(&options.client)?);
-    // Connecting would turn a mistyped prefix into a new storage.
+    // Use `connect_existing`, because `connect` would turn a mistyped prefix into a new storage.
     let regions = ObjectRegions::connect_existing(&location, Options::default())
         .await
-        .map_err(|error| unusable(&location, &error))?;
+        .map_err(|error| unusable_message(&location, &error))?;
     let live = async {
         live_regions(&client)
             .await

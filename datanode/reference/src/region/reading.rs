@@ -1,107 +1,114 @@
-//! Reading a region from its segments, and noticing that some of them are missing.
+//! Loads a region from its segments, and detects missing or damaged segments.
 
 use std::io::{Error, ErrorKind};
 
 use datanode::Epoch;
 
-use super::super::content::Content;
-use super::super::error::{KeyValueError, is_lost, storage};
+use super::super::content::RegionContent;
+use super::super::error::{KeyValueError, is_data_loss, storage_error};
 use super::super::record::Put;
-use super::super::segment::Part;
-use super::{Log, RegionStore};
+use super::super::segment::SegmentPart;
+use super::{LogState, RegionStore};
 
-/// What was read, and not shown yet.
-struct Found {
-    /// What takes the place of all that was there. It is built while reading, so that overwritten values are never all in memory.
-    whole: Option<Content>,
-    /// Otherwise, what is added.
+/// Data that was read from the segments, but is not visible to readers yet.
+struct LoadedBatch {
+    /// Replacement for the whole content. Puts are applied while reading, so that overwritten values are
+    /// never all in memory.
+    whole: Option<RegionContent>,
+    /// Puts to apply to the existing content, if `whole` is `None`.
     puts: Vec<Put<'static>>,
-    /// See [`Log`].
+    /// Epoch and end offset of each segment that was read, oldest first.
     read: Vec<(Epoch, u64)>,
     position: u64,
     has_torn_copy: bool,
 }
 
 impl RegionStore {
-    /// What was led before has its newest segment.
-    pub(super) fn is_there(&self) -> Result<(), KeyValueError> {
-        let found = match self.marker.newest().map_err(storage)? {
+    /// Fails if the region's marker names a segment that is missing or not sealed.
+    pub(super) fn check_present(&self) -> Result<(), KeyValueError> {
+        let found = match self.marker.newest().map_err(storage_error)? {
             None => return Ok(()),
             Some(Epoch(0)) => self.segments.parts(Epoch(u64::MAX)).map(|parts| !parts.is_empty()),
-            Some(epoch) => self.segments.beginning(epoch).map(|beginning| beginning.seal.is_some()),
+            Some(epoch) => self.segments.read_head(epoch).map(|beginning| beginning.seal.is_some()),
         };
         match found {
             Ok(true) => Ok(()),
-            Ok(false) => Err(self.missing("there is nothing of what it had when it was led last")),
-            Err(error) => Err(self.unread(&error)),
+            Ok(false) => Err(self.missing_error("there is nothing of what it had when it was led last")),
+            Err(error) => Err(self.read_error(&error)),
         }
     }
 
-    pub(super) fn missing(&self, why: &str) -> KeyValueError {
+    pub(super) fn missing_error(&self, why: &str) -> KeyValueError {
         let folder = self.segments.folder().display().to_string();
         KeyValueError::Missing { region: self.region, folder, why: why.to_owned() }
     }
 
-    /// Reading has failed.
-    fn unread(&self, error: &Error) -> KeyValueError {
-        if is_lost(error) { self.missing(&error.to_string()) } else { storage(error) }
+    /// Converts a read error, and reports lost or damaged files as [`KeyValueError::Missing`].
+    fn read_error(&self, error: &Error) -> KeyValueError {
+        if is_data_loss(error) { self.missing_error(&error.to_string()) } else { storage_error(error) }
     }
 
-    /// Reads what is new in the segments below this epoch; everything, where what was read is not a part of them.
-    pub(super) fn read_to_end(&self, log: &mut Log, below: Epoch) -> Result<(), KeyValueError> {
+    /// Reads the new puts in the segments below the epoch `below`. Reloads everything if the data read so far
+    /// is not a prefix of their chain.
+    pub(super) fn read_to_end(&self, log: &mut LogState, below: Epoch) -> Result<(), KeyValueError> {
         let read = self.segments.parts(below).and_then(|parts| self.read(log, &parts));
-        read.map_err(|error| self.unread(&error))
+        read.map_err(|error| self.read_error(&error))
     }
 
-    /// The same, as it was at the latest moment that is whole.
-    pub(super) fn read_what_is_left(&self, log: &mut Log, below: Epoch) -> Result<(), KeyValueError> {
-        for newest in self.segments.epochs().map_err(storage)?.into_iter().filter(|epoch| *epoch < below) {
+    /// Like [`RegionStore::read_to_end`], but falls back to the newest intact chain of segments, or to an
+    /// empty region.
+    pub(super) fn read_surviving(&self, log: &mut LogState, below: Epoch) -> Result<(), KeyValueError> {
+        for newest in
+            self.segments.epochs().map_err(storage_error)?.into_iter().filter(|epoch| *epoch < below)
+        {
             let read = match self.segments.chain(newest) {
                 Ok(None) => continue,
                 Ok(Some(parts)) => self.read(log, &parts),
                 Err(error) => Err(error),
             };
             match read {
-                Err(error) if is_lost(&error) => {
+                Err(error) if is_data_loss(&error) => {
                     tracing::warn!(region = %self.region, epoch = %newest, %error, "a part of the region is lost");
                 }
-                read => return read.map_err(storage),
+                read => return read.map_err(storage_error),
             }
         }
-        self.read(log, &[]).map_err(storage)
+        self.read(log, &[]).map_err(storage_error)
     }
 
-    /// The same in all segments, beside the region's leader. What was written under the last epoch is shown only if no newer one was claimed by
-    /// then: else it may have been refused. Says whether it is shown.
-    pub(super) fn read_beside(&self, log: &mut Log) -> Result<bool, KeyValueError> {
+    /// Reads the new puts of all segments while another node leads the region. Applies them only if no newer
+    /// epoch has been claimed, because that claimant may not count them. Returns whether they were applied.
+    pub(super) fn read_confirmed(&self, log: &mut LogState) -> Result<bool, KeyValueError> {
         let mut read = || {
             let parts = self.segments.parts(Epoch(u64::MAX))?;
-            let found = self.find(log, &parts)?;
-            let is_confirmed = self.segments.newest()? == parts.last().map_or(Epoch(0), |part| part.epoch);
+            let found = self.read_batch(log, &parts)?;
+            let is_confirmed =
+                self.segments.newest_epoch()? == parts.last().map_or(Epoch(0), |part| part.epoch);
             if is_confirmed {
-                self.show(log, found);
+                self.apply_batch(log, found);
             }
             Ok(is_confirmed)
         };
-        read().map_err(|error| self.unread(&error))
+        read().map_err(|error| self.read_error(&error))
     }
 
-    fn read(&self, log: &mut Log, parts: &[Part]) -> std::io::Result<()> {
-        let found = self.find(log, parts)?;
-        self.show(log, found);
+    fn read(&self, log: &mut LogState, parts: &[SegmentPart]) -> std::io::Result<()> {
+        let found = self.read_batch(log, parts)?;
+        self.apply_batch(log, found);
         Ok(())
     }
 
-    /// What these parts have that was not read yet.
-    fn find(&self, log: &Log, parts: &[Part]) -> std::io::Result<Found> {
-        // Also after a failed write: what is in memory may be of files that are gone.
-        let anew = log.read.is_empty() || !is_beginning(&log.read, parts);
-        let (mut read, mut position) = match anew {
+    /// Reads the puts in `parts` that the log has not read yet.
+    fn read_batch(&self, log: &LogState, parts: &[SegmentPart]) -> std::io::Result<LoadedBatch> {
+        // A failed put can clear `log.read`. Reload then too, because the content may come from files that
+        // are gone.
+        let is_reload = log.read.is_empty() || !is_prefix(&log.read, parts);
+        let (mut read, mut position) = match is_reload {
             true => (Vec::new(), 0),
             false => (log.read.clone(), log.position),
         };
         let done = read.len().saturating_sub(1);
-        let (mut whole, mut added) = (anew.then(Content::default), Vec::new());
+        let (mut whole, mut added) = (is_reload.then(RegionContent::default), Vec::new());
         let mut has_torn_copy = false;
         for (index, part) in parts.iter().enumerate().skip(done) {
             let from = read.get(index).map_or(part.begin, |(_, end)| *end);
@@ -109,7 +116,7 @@ impl RegionStore {
                 let why = format!("epoch {} begins after put {}, not {position}", part.epoch, part.position);
                 return Err(Error::new(ErrorKind::InvalidData, why));
             }
-            let puts = self.segments.puts(part, from, position, |put| match &mut whole {
+            let puts = self.segments.read_puts(part, from, position, |put| match &mut whole {
                 Some(content) => content.apply(put),
                 None => added.push(put.into_owned()),
             })?;
@@ -118,11 +125,15 @@ impl RegionStore {
             read.truncate(index);
             read.push((part.epoch, puts.end));
         }
-        Ok(Found { whole, puts: added, read, position, has_torn_copy })
+        Ok(LoadedBatch { whole, puts: added, read, position, has_torn_copy })
     }
 
-    fn show(&self, log: &mut Log, Found { whole, puts, read, position, has_torn_copy }: Found) {
-        self.change(|content| {
+    fn apply_batch(
+        &self,
+        log: &mut LogState,
+        LoadedBatch { whole, puts, read, position, has_torn_copy }: LoadedBatch,
+    ) {
+        self.update_content(|content| {
             if let Some(whole) = whole {
                 *content = whole;
             }
@@ -132,8 +143,8 @@ impl RegionStore {
     }
 }
 
-/// Whether what was read is a beginning of these parts.
-fn is_beginning(read: &[(Epoch, u64)], parts: &[Part]) -> bool {
+/// Returns whether the segment ranges in `read` are a prefix of `parts`.
+fn is_prefix(read: &[(Epoch, u64)], parts: &[SegmentPart]) -> bool {
     read.len() <= parts.len()
         && read.iter().zip(parts).enumerate().all(|(index, ((epoch, end), part))| {
             let is_last = index + 1 == read.len();

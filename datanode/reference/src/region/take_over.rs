@@ -1,8 +1,10 @@
-//! Completes the open of a region that has a range: copies the pairs of a split or merge, and records the range.
+//! Completes the open of a region that has a range: copies the pairs of a split or merge, and records the
+//! range.
 //!
-//! A take-over is one append: a frame that names the source and the range, followed by the source's pairs in that range. The first frame
-//! is also the mark. The taker's epoch in that frame identifies the take-over: it is at least the epoch of the split or merge, and
-//! below that of any later one, because metasrv changes a range only while the region is writable, and raises its epoch then.
+//! A take-over is one append: a header frame that names the source and the range, followed by the source's
+//! pairs in that range. The header also marks the take-over as done, and its epoch identifies which one. That
+//! epoch is at least the epoch of the split or merge, and below that of any later one, because metasrv
+//! changes a range only while the region is writable, and raises its epoch then.
 
 use std::io::Result as IoResult;
 use std::path::Path;
@@ -10,27 +12,28 @@ use std::path::Path;
 use datanode::{Epoch, KeyRange, OpenRequest, RegionId, RegionPart};
 use metasrv_core::guard::{self, Rule};
 
-use super::{Log, Pair, RegionStore};
+use super::{LogState, PendingFrame, RegionStore};
 use crate::content::Pairs;
-use crate::error::{KeyValueError, storage};
-use crate::interception::before;
-use crate::record::{PUT_OVERHEAD, Taking};
+use crate::error::{KeyValueError, storage_error};
+use crate::io_hooks::before;
+use crate::record::{PUT_OVERHEAD, TakeOverHeader};
 
-/// Free space that a split or merge must leave to be accepted. Puts continue until metasrv has stored the change.
+/// Free space that a split or merge must leave to be accepted. Puts continue until metasrv has stored the
+/// change.
 const CHECK_RESERVE: u64 = 1 << 20;
 
-/// Free space that a copy must leave, for the segments that an undo creates.
+/// Free space that a copy must leave, for the segments that are created if the split or merge is undone.
 const COPY_RESERVE: u64 = 64 << 10;
 
-/// The source in the mark of a take-over that only clears a range.
+/// Source region id in the header of a take-over that only clears a range.
 const NO_SOURCE: RegionId = RegionId(0);
 
 impl RegionStore {
-    /// Carries out the request's take-over from `source`, and adopts and records its range. The region must lead under the request's
-    /// epoch, and have accepted no put under it.
+    /// Performs the request's take-over from `source`, then adopts and records the request's range. This
+    /// store must be the writer of the request's epoch, and must not have accepted a put under it.
     ///
     /// # Errors
-    /// [`KeyValueError`]. The call can be repeated.
+    /// The store is fenced, the source's files are missing, or the copy fails. The call can be repeated.
     pub fn finish_open(
         &self,
         request: &OpenRequest,
@@ -43,30 +46,32 @@ impl RegionStore {
         if let (Some(part), Some(source)) = (&request.take_over, source)
             && !self.content().has_taken(part)
         {
-            self.take_part(request, part, source)?;
+            self.copy_part(request, part, source)?;
         }
         self.set_range(range);
-        self.ranges.append(request.epoch, range).map_err(storage)?;
-        // metasrv fences a taker and then lists the ranges. Either that list has this record, or this check fails.
-        self.not_newer(request.epoch)
+        self.ranges.append(request.epoch, range).map_err(storage_error)?;
+        // metasrv fences a region before it lists the recorded ranges. Either that list has this record, or
+        // this check fails.
+        self.check_not_fenced(request.epoch)
     }
 
-    fn take_part(
+    fn copy_part(
         &self,
         request: &OpenRequest,
         part: &RegionPart,
         source: &RegionStore,
     ) -> Result<(), KeyValueError> {
         let epoch = request.epoch;
-        let records = self.ranges.read().map_err(storage)?;
+        let records = self.ranges.read().map_err(storage_error)?;
         if records.iter().any(|(at, had)| *at >= part.epoch && contains(had, &part.range)) {
-            // The take-over was complete, and its mark was lost with the region's files. The source's values are outdated.
+            // The take-over had completed, but its header was lost with the region's files. The source's
+            // values are outdated.
             return if request.loss_accepted { self.replace(epoch, part, Vec::new()) } else { Ok(()) };
         }
         let fenced = RegionPart { epoch: request.source_epoch().unwrap_or(part.epoch), ..part.clone() };
-        let pairs = match source.part(&fenced) {
+        let pairs = match source.fence_and_read_part(&fenced) {
             Err(KeyValueError::Missing { .. }) if request.loss_accepted => {
-                source.remains(&fenced, request.is_merge)?
+                source.read_surviving_part(&fenced, request.is_merge)?
             }
             Err(KeyValueError::Missing { folder, why, .. }) => {
                 return Err(KeyValueError::SourceMissing {
@@ -81,7 +86,7 @@ impl RegionStore {
         self.replace(epoch, part, pairs)
     }
 
-    /// The take-over alone, with the source fenced under the part's epoch.
+    /// Performs a take-over without recording a range. Fences the source under the part's epoch.
     #[cfg(test)]
     pub fn take_over(
         &self,
@@ -89,7 +94,11 @@ impl RegionStore {
         from: &RegionStore,
         part: &RegionPart,
     ) -> Result<(), KeyValueError> {
-        if self.content().has_taken(part) { Ok(()) } else { self.replace(epoch, part, from.part(part)?) }
+        if self.content().has_taken(part) {
+            Ok(())
+        } else {
+            self.replace(epoch, part, from.fence_and_read_part(part)?)
+        }
     }
 
     /// Replaces the pairs in the part's range, and marks the take-over as done.
@@ -100,12 +109,17 @@ impl RegionStore {
             self.require_space(part.from, bytes, COPY_RESERVE)?;
         }
         let RegionPart { range, .. } = part;
-        let taking = Some(Taking { from: part.from, pairs: pairs.len() as u64, hashed: range.hashed });
-        let mut all = vec![Pair { key: range.start.clone(), value: Some(range.end.clone()), taking }];
-        all.extend(pairs.into_iter().map(|(key, value)| Pair { key, value: Some(value), taking: None }));
+        let taking =
+            Some(TakeOverHeader { from: part.from, pairs: pairs.len() as u64, hashed: range.hashed });
+        let mut all = vec![PendingFrame { key: range.start.clone(), value: Some(range.end.clone()), taking }];
+        all.extend(pairs.into_iter().map(|(key, value)| PendingFrame {
+            key,
+            value: Some(value),
+            taking: None,
+        }));
         let mut log = self.log();
         self.admit(&mut log, epoch)?;
-        // An earlier attempt may have finished meanwhile.
+        // An earlier attempt may have finished while this one waited for the log's lock.
         if self.content().has_taken(part) {
             return Ok(());
         }
@@ -116,19 +130,20 @@ impl RegionStore {
     }
 
     /// Fences this region's writers below the part's epoch, and returns its pairs in the part's range.
-    fn part(&self, part: &RegionPart) -> Result<Pairs, KeyValueError> {
-        if self.newest()? == Epoch(0) {
-            return Err(self.missing("the storage has no trace of the region"));
+    fn fence_and_read_part(&self, part: &RegionPart) -> Result<Pairs, KeyValueError> {
+        if self.newest_epoch()? == Epoch(0) {
+            return Err(self.missing_error("the storage has no trace of the region"));
         }
         match self.lead(part.epoch) {
             Ok(()) => {}
             // Another process has claimed this epoch or a higher one, so older writers are fenced already.
             Err(KeyValueError::Fenced { .. }) if self.refresh()?.1 => {}
-            // That claim has no seal, and its claimant may be dead. The sealed segments have every acknowledged put. They may also end
-            // with puts of unknown outcome that the claimant will not count, so this store's readers must not see them.
+            // The newer claim has no seal, and its claimant may be dead. The sealed segments have every
+            // acknowledged put. They may also end with puts of unknown outcome that the claimant will not
+            // count, so read into a copy that clients cannot see.
             Err(KeyValueError::Fenced { .. }) if guard::enabled(Rule::TakerFencesEndedRegion) => {
                 let copy = self.detached();
-                copy.read_to_end(&mut Log::default(), Epoch(u64::MAX))?;
+                copy.read_to_end(&mut LogState::default(), Epoch(u64::MAX))?;
                 return Ok(copy.content().part(&part.range));
             }
             Err(KeyValueError::Fenced { .. }) => return Err(KeyValueError::BetweenLeaders),
@@ -137,12 +152,12 @@ impl RegionStore {
         Ok(self.content().part(&part.range))
     }
 
-    /// As [`RegionStore::part`], for a region with missing files. A region that lives on is only claimed: a seal would accept the loss of
-    /// its other keys too.
-    fn remains(&self, part: &RegionPart, has_ended: bool) -> Result<Pairs, KeyValueError> {
+    /// Like [`RegionStore::fence_and_read_part`], for a source with missing files. A source that remains in
+    /// use is only claimed, because a seal would accept the loss of its other keys too.
+    fn read_surviving_part(&self, part: &RegionPart, has_ended: bool) -> Result<Pairs, KeyValueError> {
         let fenced = if has_ended {
-            self.lead_what_is_left(part.epoch)
-        } else if self.newest()? < part.epoch {
+            self.lead_accepting_loss(part.epoch)
+        } else if self.newest_epoch()? < part.epoch {
             self.claim(part.epoch)
         } else {
             Ok(())
@@ -151,35 +166,36 @@ impl RegionStore {
             |error| if matches!(error, KeyValueError::Fenced { .. }) { Ok(()) } else { Err(error) },
         )?;
         let copy = self.detached();
-        copy.read_what_is_left(&mut Log::default(), Epoch(u64::MAX))?;
+        copy.read_surviving(&mut LogState::default(), Epoch(u64::MAX))?;
         Ok(copy.content().part(&part.range))
     }
 
-    /// Prepares an open with an accepted loss, for a take-over by a version that recorded no ranges. If the region was led since and its
-    /// files are damaged, the take-over was probably complete, so this records it as complete. Call it before the region is led.
+    /// Prepares an open with an accepted loss, for a take-over by an older version that recorded no ranges.
+    /// If the region has had a leader since and its files are damaged, the take-over had probably completed,
+    /// so this records it as complete. Call this before the store becomes the writer.
     ///
     /// # Errors
-    /// [`KeyValueError::Storage`].
+    /// [`KeyValueError::Storage`] if the marker or a range log cannot be accessed.
     pub fn record_older_take_over(
         &self,
         request: &OpenRequest,
         source: &RegionStore,
     ) -> Result<(), KeyValueError> {
         let (Some(range), Some(part)) = (&request.range, &request.take_over) else { return Ok(()) };
-        let led = self.marker.newest().map_err(storage)?;
+        let led = self.marker.newest().map_err(storage_error)?;
         let Some(led) = led.filter(|led| (part.epoch..=request.epoch).contains(led)) else { return Ok(()) };
-        let records = source.ranges.read().map_err(storage)?;
+        let records = source.ranges.read().map_err(storage_error)?;
         let is_recorded = records.iter().any(|(at, had)| *at < part.epoch && contains(had, &part.range));
         if !is_recorded && matches!(self.detached().follow(), Err(KeyValueError::Missing { .. })) {
-            self.ranges.append(led, range).map_err(storage)?;
+            self.ranges.append(led, range).map_err(storage_error)?;
         }
         Ok(())
     }
 
-    /// After the loss of its newest segments, clears the keys that the region gave away and merged back since its last surviving
-    /// segment. That segment has their values from before the split.
+    /// Clears keys that were split off and merged back after the region's last surviving segment. Once the
+    /// newer segments are lost, only the stale values from before the split remain for those keys.
     fn clear_outdated(&self, epoch: Epoch, range: &KeyRange) -> Result<(), KeyValueError> {
-        let records = self.ranges.read().map_err(storage)?;
+        let records = self.ranges.read().map_err(storage_error)?;
         let Some(recorded) = records.iter().map(|(at, _)| *at).max() else { return Ok(()) };
         let surviving = self.log().read.iter().map(|(at, _)| *at).filter(|at| *at <= recorded).max();
         let Some(surviving) = surviving.filter(|surviving| *surviving < recorded) else { return Ok(()) };
@@ -200,7 +216,7 @@ impl RegionStore {
     }
 
     fn require_space(&self, from: RegionId, bytes: u64, reserve: u64) -> Result<(), KeyValueError> {
-        match (self.free_space)(&self.shared).map_err(storage)? {
+        match (self.free_space)(&self.shared).map_err(storage_error)? {
             Some(free) if free < bytes.saturating_add(reserve) => {
                 let path = self.shared.display().to_string();
                 Err(KeyValueError::NoRoomForCopy { from, bytes, reserve, free, path })
@@ -215,7 +231,8 @@ impl RegionStore {
     }
 }
 
-/// Returns the bytes that are free on the file system of `path`, or `None` if the file system reports no size.
+/// Returns the bytes that are free on the file system of `path`, or `None` if the file system reports no
+/// size.
 pub(super) fn free_space(path: &Path) -> IoResult<Option<u64>> {
     before("read the free space", path)?;
     let stats = rustix::fs::statvfs(path)?;

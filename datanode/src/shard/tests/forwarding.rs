@@ -1,4 +1,4 @@
-//! Which replies forwarding repeats.
+//! Tests of which replies make forwarding retry a request.
 
 use std::cell::Cell;
 
@@ -7,7 +7,8 @@ use tonic::{Code, Status};
 use super::*;
 use crate::Route;
 
-/// Returns the result of forwarding a request whose first attempt fails with `first`, and the number of attempts.
+/// Returns the result of forwarding a request whose first attempt fails with `first`, and the number of
+/// attempts.
 async fn attempts(node: &Node<Counters>, is_idempotent: bool, first: Status) -> (Result<(), Code>, u32) {
     let count = Cell::new(0);
     let send = async |_| if count.replace(count.get() + 1) == 0 { Err(first.clone()) } else { Ok(()) };

@@ -1,4 +1,4 @@
-//! The guarantees of reads and writes.
+//! Tests of the shard layer's guarantees for reads and writes.
 
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep, timeout};

@@ -16,7 +16,8 @@ use tokio::net::TcpListener;
 use super::*;
 use crate::shard::http::forward;
 
-/// Starts a node whose handler fails once in the way that the path names, and then echoes the request. Returns its address.
+/// Starts a node whose handler fails once in the way that the path names, and then echoes the request.
+/// Returns its address.
 async fn serve(metasrv: &TestMetasrv, id: u64, store: Memory, calls: Arc<AtomicU32>) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let addr = listener.local_addr().unwrap().to_string();

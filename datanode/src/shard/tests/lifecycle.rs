@@ -1,4 +1,4 @@
-//! Start, stop, failing loads, and a store that is away.
+//! Tests of a node's startup and shutdown, failing loads, and an unavailable store.
 
 use std::convert::Infallible;
 use std::future::pending;

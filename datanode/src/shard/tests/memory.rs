@@ -25,12 +25,12 @@ struct Database {
 #[derive(Clone, Default)]
 pub struct Link {
     pub is_down: bool,
-    /// The next commit returns `Unknown`, after it has landed (`true`) or instead of landing (`false`).
+    /// Makes the next commit return `Unknown`, after it is stored (`true`) or without being stored (`false`).
     pub lose_commit: Option<bool>,
     pub commit_time: Duration,
     pub load_time: Duration,
     pub panics_in_load: bool,
-    /// A planted mistake: the commit does not check the owner.
+    /// An injected bug: the commit does not check the region's owner.
     pub skips_fence: bool,
     pub loads: u32,
     pub epoch_queries: u32,

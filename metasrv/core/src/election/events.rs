@@ -1,4 +1,4 @@
-//! What can happen to a candidate, and what it causes: the whole language between the state machine and the shell.
+//! The inputs and outputs of the election state machine.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,142 +7,155 @@ use crate::id::{Fence, Term};
 use crate::lease::LeadershipLease;
 use crate::time::BootTime;
 
-/// One try to become leader; answers to calls of an earlier attempt are ignored.
+/// Sequence number of an attempt to become leader. Replies that belong to an earlier attempt are ignored.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Attempt(pub u64);
 
-/// An etcd lease.
+/// The id of an etcd lease.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct LeaseId(pub i64);
 
-/// Everything that can happen to a candidate.
+/// An input to the election state machine.
 #[derive(Clone, Debug)]
 pub enum Event {
-    /// Time has passed.
+    /// Time has passed, and timers may be due.
     Tick,
-    /// What is known now of this replica's own work, and of the others in the queue.
+    /// The latest self-probe result and state of the election queue.
     Vitals(Vitals),
-    /// The lease for this attempt was granted; `ttl` is what etcd chose.
+    /// etcd granted the lease for this attempt, with the given TTL.
     Granted(Attempt, LeaseId, Duration),
-    /// No lease: refused, unreachable, or unknown (such a lease has no key and expires by itself).
+    /// The lease request failed or its outcome is unknown. A lease granted anyway has no key, and expires by
+    /// itself.
     GrantFailed(Attempt),
-    /// A keep-alive sent at this instant was answered.
+    /// etcd answered the keep-alive that was sent at the given time.
     KeptAlive(Attempt, BootTime, LeaseSeen),
-    /// The campaign was won, says its answer, or the queue, or the key itself, which shows that our term has begun.
+    /// The campaign was won. The evidence is the campaign's reply, a read of the queue, or a term that the
+    /// predecessor wrote into this replica's election key.
     Campaigned(Attempt, Fence),
-    /// The campaign ended otherwise; it may still have been won.
+    /// The campaign call ended without reporting a win. The campaign may still have been won.
     CampaignFailed(Attempt),
-    /// A linearizable read sent at this instant found (or did not find) our key with our create revision.
+    /// The result of a linearizable read of this replica's election key, sent at the given time.
     Read(Attempt, BootTime, KeySeen),
-    /// The first fenced transaction of this term is committed.
+    /// The first fenced transaction of the new term has committed.
     TermRaised(Attempt, Term),
-    /// It was not, or nobody knows.
+    /// The transaction that raises the term failed, or its outcome is unknown.
     TermNotRaised(Attempt),
-    /// A fenced write was refused because the fence is gone.
+    /// The store rejected a fenced write because the election key is gone.
     FenceLost(Attempt),
-    /// A task that leading needs has died.
+    /// A background task that the leader depends on has died.
     TaskDied(Attempt),
-    /// Whoever runs this replica wants it to lead no longer.
+    /// The replica is requested to give up leadership or its place in the election queue.
     Leave(Leave),
-    /// The shell stopped granting, drained, and resigned.
+    /// The caller has completed the hand-over: it stopped granting leases, drained and resigned.
     HandedOver(Attempt),
 }
 
-/// What holding on to a lease is earned by.
+/// The health inputs that decide whether a replica may keep its election lease alive.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct Vitals {
-    /// When the last answer to a probe heartbeat came through this replica's own listener. While it leads, only
-    /// an answer that says so counts.
+    /// Time of the last reply to a probe heartbeat sent through this replica's own listener. While the
+    /// replica leads, only a reply given as leader counts.
     pub proved_at: Option<BootTime>,
-    /// Whether anybody else stands in the queue; absent where the queue was not seen yet.
+    /// Whether other candidates are in the election queue. `None` if the queue has not been read yet.
     pub rivals: Option<bool>,
 }
 
-/// What a keep-alive's answer showed.
+/// The state of the election lease according to a keep-alive reply.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum LeaseSeen {
-    /// The lease lives for another TTL.
+    /// The lease was extended by another TTL.
     Alive,
-    /// It is gone.
+    /// The lease has expired or was revoked.
     Gone,
 }
 
-/// What a read of our own election key showed.
+/// The result of reading this replica's election key.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum KeySeen {
-    /// It is there, with our create revision.
+    /// The key exists with the expected create revision.
     Ours,
-    /// It is gone, or somebody else's.
+    /// The key is missing or has a different create revision.
     NotOurs,
 }
 
 impl KeySeen {
-    /// Of a key by this name that was created at this revision, or that is not there.
-    pub fn of(fence: &Fence, create_revision: Option<i64>) -> KeySeen {
+    /// Compares the create revision that was read with the one in `fence`. `None` means that the key is
+    /// missing.
+    pub fn from_revision(fence: &Fence, create_revision: Option<i64>) -> KeySeen {
         if create_revision == Some(fence.create_revision) { KeySeen::Ours } else { KeySeen::NotOurs }
+    }
+
+    #[doc(hidden)]
+    pub fn of(fence: &Fence, create_revision: Option<i64>) -> KeySeen {
+        Self::from_revision(fence, create_revision)
     }
 }
 
-/// Why leadership is given up on request.
+/// The kind of request to give up leadership or candidacy.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Leave {
-    /// Another replica shall lead; this one queues again.
+    /// Hand leadership to another replica, then rejoin the election queue.
     Transfer,
-    /// Another replica in the queue shall come before this one, which does not lead: it queues again, as the last.
+    /// Move to the end of the election queue, so that another candidate comes first. A leader ignores this
+    /// request.
     Yield,
-    /// This replica ends.
+    /// Leave the election permanently, because the replica is shutting down.
     Shutdown,
 }
 
-/// Everything a candidate causes.
+/// An action that the election state machine requires its caller to perform.
 #[derive(Clone, Debug)]
 pub enum Effect {
-    /// Ask for a lease. Answer: `Granted` or `GrantFailed`.
+    /// Request an etcd lease, and report `Granted` or `GrantFailed`.
     Grant(Attempt),
-    /// Send one keep-alive, with a deadline of its own. No answer is no event.
+    /// Send one keep-alive, with its own timeout. Report no event if there is no reply.
     KeepAlive(Attempt, LeaseId),
-    /// A keep-alive is due and not earned: say so. The lease runs out if this goes on.
+    /// Report that a keep-alive was skipped because the self-probe is failing. The lease expires if this
+    /// continues.
     SkipKeepAlive(Attempt),
-    /// Campaign until told otherwise. Answer: `Campaigned` or `CampaignFailed`.
+    /// Campaign until the attempt is released, and report `Campaigned` or `CampaignFailed`.
     Campaign(Attempt, LeaseId),
-    /// Read the queue, linearizable. Answer: `Campaigned` if our key is the oldest, else none. A campaign that waits at
-    /// a member of etcd which is cut off from the others is never told that it has won.
+    /// Read the election queue linearizably, and report `Campaigned` only if this replica's key is the
+    /// oldest. The read is needed because a campaign waiting on a partitioned etcd member is never notified
+    /// of its win.
     ReadQueue(Attempt, LeaseId),
-    /// Read our key, linearizable. No answer is no event.
+    /// Read this replica's election key linearizably. Report no event if there is no reply.
     Read(Attempt, Fence),
-    /// Make the first fenced transaction. Answer: `TermRaised` or `TermNotRaised`.
+    /// Run the first fenced transaction of the term, and report `TermRaised` or `TermNotRaised`.
     RaiseTerm(Attempt, Fence, Arc<LeadershipLease>),
-    /// Serve as leader of this term. The instant is that of the read-back: waits count from it.
+    /// Start serving as leader of the given term. Waits for older leases count from the given time, at which
+    /// the election key was read back.
     Lead(Attempt, Term, BootTime),
-    /// Leadership is over and nothing was granted since: drop what only a leader has.
+    /// Drop all leader-only state. Leadership has ended, and no lease has been granted since.
     StepDown(Attempt, StepDown),
-    /// Stop granting, drain, resign, then say `HandedOver`.
+    /// Stop granting leases, drain and resign, then report `HandedOver`.
     HandOver(Attempt),
-    /// End the campaign of this attempt and release its lease until etcd says that it is gone.
+    /// Cancel the attempt's campaign and revoke its lease, retrying until etcd confirms that the lease is
+    /// gone.
     Release(Attempt, LeaseId),
-    /// This replica will not lead again.
+    /// The election has stopped, and this replica will not lead again.
     Stopped,
 }
 
-/// Why leadership ended without being asked to.
+/// The reason a leader stepped down involuntarily.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum StepDown {
-    /// The deadline passed without new evidence.
+    /// The leadership deadline passed without a renewal.
     DeadlinePassed,
-    /// etcd says that the lease is gone.
+    /// etcd reported that the election lease no longer exists.
     LeaseGone,
-    /// The election key is gone, or a fenced write was refused.
+    /// The election key is gone, or the store rejected a fenced write.
     FenceLost,
-    /// The term could not be raised.
+    /// The transaction that raises the term did not succeed.
     TermNotRaised,
-    /// A task that leading needs has died; what it did is not done any more.
+    /// A background task that the leader depends on has died.
     TaskDied,
-    /// No probe heartbeat came back through its own listener for too long, and others are there to lead.
+    /// The leader's self-probe has failed for too long, and other candidates are available.
     Unproved,
 }
 
 impl StepDown {
-    /// Its name in logs and metrics.
+    /// Returns the name of the reason, as used in logs and metrics.
     pub fn name(self) -> &'static str {
         match self {
             StepDown::DeadlinePassed => "deadline_passed",

@@ -1,10 +1,12 @@
-//! Whether this replica has earned to hold on to its lease: its own work is proved, or nobody else could do it.
+//! Decides whether a replica may keep its election lease: its self-probe must succeed, unless it is the only
+//! candidate.
 //!
-//! A leader that hangs in one part while another part renews its lease is the field's worst outage. So a keep-alive goes
-//! out only while a probe heartbeat came back lately through the replica's own listener; and it goes out from the loop
-//! that decides, so that a loop that stands still renews nothing. A candidate keeps its place in the queue by the same
-//! proof: whoever is seen in the queue has passed the test, and a leader that fails it makes room for somebody who does
-//! not. Where nobody else queues, there is nobody to make room for, and a broken probe costs nothing.
+//! This prevents a partly hung leader from renewing its lease forever. A keep-alive is sent only if a probe
+//! heartbeat recently came back through the replica's own listener. Keep-alives come from the election loop
+//! itself, so a stalled loop renews nothing.
+//!
+//! Candidates need the same probe to stay in the election queue, so a failing leader is replaced by a healthy
+//! replica. If no other candidate is queued, a failing probe has no effect.
 
 use std::time::Duration;
 
@@ -12,44 +14,48 @@ use super::events::{Attempt, Effect, LeaseId, Vitals};
 use crate::guard::{Rule, holds};
 use crate::time::BootTime;
 
-/// A replica whose work is not proved yet looks again so soon: as often as probes go out.
-pub const LOOK_AGAIN: Duration = Duration::from_millis(100);
+/// Interval at which an idle candidate rechecks its self-probe result. Equal to the interval between probes.
+pub const FITNESS_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// See the module.
+/// Tracks the self-probe result and the presence of other candidates, to decide whether the election lease
+/// may be kept.
 #[derive(Debug)]
 pub struct Fitness {
-    /// A proof older than this proves nothing.
+    /// Maximum age of a successful self-probe that still allows a keep-alive.
     bound: Duration,
     vitals: Vitals,
 }
 
 impl Fitness {
-    /// Nothing is proved yet.
+    /// Creates a tracker with no successful probe. A successful probe is valid for `bound`.
     pub fn new(bound: Duration) -> Fitness {
         Fitness { bound, vitals: Vitals::default() }
     }
 
-    /// Takes what is known now. A proof is never taken back by an older one.
-    pub fn take(&mut self, vitals: Vitals) {
+    /// Merges in new vitals. An older or missing probe result never replaces a newer one.
+    pub fn update(&mut self, vitals: Vitals) {
         self.vitals = Vitals {
             proved_at: self.vitals.proved_at.max(vitals.proved_at),
             rivals: vitals.rivals.or(self.vitals.rivals),
         };
     }
 
-    /// What is known.
+    /// Returns the merged vitals.
     #[cfg(feature = "mutations")]
     pub fn vitals(&self) -> Vitals {
         self.vitals
     }
 
-    /// Whether a lease may be taken or kept alive at this instant.
+    /// Returns whether the replica may acquire or keep alive an election lease at `now`.
     pub fn may_claim(&self, now: BootTime) -> bool {
         !self.has_rivals() || self.proved_within(self.bound, now)
     }
 
-    /// What becomes of a keep-alive that is due. Renewing must be earned (`RenewalIsEarned`). The other proof,
-    /// that the last read went through, is part of the deadline of leadership.
+    /// Returns the effect for a keep-alive that is due: send it, or skip it if the self-probe is failing
+    /// (`RenewalIsEarned`).
+    ///
+    /// Reads of the election key are not checked here, because the leadership deadline already depends on
+    /// them.
     pub fn keep_alive(&self, attempt: Attempt, lease: LeaseId, now: BootTime) -> Effect {
         match holds(Rule::RenewalIsEarned, self.may_claim(now)) {
             true => Effect::KeepAlive(attempt, lease),
@@ -57,13 +63,14 @@ impl Fitness {
         }
     }
 
-    /// Whether the proof has been missing for so long that what is held is to be given up.
+    /// Returns whether the replica must give up its lease: other candidates exist, and no self-probe has
+    /// succeeded for twice the bound.
     pub fn is_lost(&self, now: BootTime) -> bool {
         self.has_rivals()
             && !holds(Rule::RenewalIsEarned, self.proved_within(self.bound.saturating_mul(2), now))
     }
 
-    /// In doubt there are some.
+    /// Returns whether other candidates are queued. Assumes so until the queue has been read.
     fn has_rivals(&self) -> bool {
         self.vitals.rivals.unwrap_or(true)
     }
@@ -83,7 +90,7 @@ mod tests {
 
     fn fitness(proved_at: Option<u64>, rivals: Option<bool>) -> Fitness {
         let mut fitness = Fitness::new(Duration::from_secs(1));
-        fitness.take(Vitals { proved_at: proved_at.map(at), rivals });
+        fitness.update(Vitals { proved_at: proved_at.map(at), rivals });
         fitness
     }
 
@@ -117,10 +124,10 @@ mod tests {
     #[test]
     fn an_older_proof_and_a_look_that_failed_take_nothing_back() {
         let mut fitness = fitness(Some(5_000), Some(false));
-        fitness.take(Vitals { proved_at: Some(at(10)), rivals: None });
-        fitness.take(Vitals { proved_at: None, rivals: None });
+        fitness.update(Vitals { proved_at: Some(at(10)), rivals: None });
+        fitness.update(Vitals { proved_at: None, rivals: None });
         assert!(fitness.may_claim(at(50_000)));
-        fitness.take(Vitals { proved_at: None, rivals: Some(true) });
+        fitness.update(Vitals { proved_at: None, rivals: Some(true) });
         assert!(fitness.may_claim(at(5_900)) && !fitness.may_claim(at(6_000)));
     }
 }

@@ -1,4 +1,4 @@
-//! Where a candidate stands, with what it holds there. A phase owns what only it needs: leaving it drops that.
+//! The phases of the election state machine. Each phase owns its data, which is dropped when the phase ends.
 
 use std::sync::Arc;
 
@@ -7,68 +7,71 @@ use crate::id::Fence;
 use crate::lease::LeadershipLease;
 use crate::time::BootTime;
 
-/// Evidence that this attempt's lease and key live, by the time at which it was asked for.
+/// The latest confirmations that the election lease and key still exist, dated by the send time of each
+/// request.
 #[derive(Clone, Copy, Debug)]
 pub struct Evidence {
     /// Send time of the last keep-alive that was confirmed.
     pub kept_alive: BootTime,
-    /// Send time of the last linearizable read that showed our key with our create revision.
+    /// Send time of the last linearizable read that returned the election key with the expected create
+    /// revision.
     pub read: BootTime,
 }
 
-/// The table of `election.rs`, as a type. Raising, Leading and HandingOver share all they hold: they are [`Serving`].
+/// The phase of an election attempt. Raising, Leading and HandingOver hold the same data, and are
+/// distinguished by [`Serving`].
 #[derive(Debug)]
 pub enum Phase {
-    /// Between two attempts.
+    /// Waiting between two election attempts.
     Idle {
-        /// When the next attempt begins.
+        /// Time at which the next attempt starts.
         retry_at: BootTime,
     },
-    /// A lease was asked for.
+    /// Waiting for etcd to grant a lease.
     Granting {
-        /// When; the lease counts from then.
+        /// Send time of the lease request. The TTL counts from this time.
         asked_at: BootTime,
     },
-    /// In the queue.
+    /// Waiting in the election queue.
     Campaigning {
-        /// The lease of this attempt.
+        /// The etcd lease of this election attempt.
         lease: LeaseId,
         /// Send time of the last confirmed keep-alive.
         kept_alive: BootTime,
     },
-    /// Won, says etcd; not believed yet.
+    /// etcd reported a win, which a read of the election key must still confirm.
     ReadingBack {
-        /// The lease of this attempt.
+        /// The etcd lease of this election attempt.
         lease: LeaseId,
-        /// What was won.
+        /// The election key that won, and its create revision.
         fence: Fence,
         /// Send time of the last confirmed keep-alive.
         kept_alive: BootTime,
     },
-    /// Won, and read back.
+    /// The election was won, and a read of the election key confirmed the win.
     Serving {
-        /// The lease of this attempt.
+        /// The etcd lease of this election attempt.
         lease: LeaseId,
-        /// What was won.
+        /// The election key that won, and its create revision.
         fence: Fence,
-        /// The deadline, shared with all that act as leader.
+        /// The leadership deadline, shared with every task that acts as leader.
         leadership: Arc<LeadershipLease>,
-        /// What the deadline stands on.
+        /// The confirmations from which the leadership deadline is computed.
         evidence: Evidence,
-        /// How far it is.
+        /// Whether the replica is raising the term, leading or handing over.
         serving: Serving,
     },
-    /// Left for good.
+    /// The replica has left the election permanently.
     Stopped,
 }
 
-/// How far a winner is.
+/// The stage of a replica that has won the election.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Serving {
-    /// The term is being raised.
+    /// The transaction that raises the term is in flight.
     Raising,
-    /// It leads.
+    /// The replica is serving as leader.
     Leading,
-    /// It was asked to leave, and is about to.
+    /// The leader was requested to leave and is handing over.
     HandingOver(Leave),
 }

@@ -1,7 +1,7 @@
-//! For the proof: a candidate as a value, which is copied, compared, and seen later by a clock whose present instant never
-//! changes.
+//! Snapshots of the election state machine for the model checker, which copies, compares and ages them.
 //!
-//! The back-off is left out: how long a candidate rests makes nothing safe, and in the proof any step may come late.
+//! The model keeps `now` constant, and advances time by moving all timestamps back. Snapshots omit the
+//! back-off: safety does not depend on it, and the model may delay any step.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,12 +14,13 @@ use super::{Election, LeadershipLease, Timing, timing};
 use crate::id::Fence;
 use crate::time::BootTime;
 
-/// All that a candidate is: two of the same do the same.
+/// The state of an [`Election`] as a plain value. Elections with equal snapshots behave identically, apart
+/// from back-off.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-pub struct Seen {
-    /// The present attempt.
+pub struct ElectionSnapshot {
+    /// Sequence number of the current election attempt.
     pub attempt: u64,
-    /// Where it stands.
+    /// Current phase of the election.
     pub stands: Stands,
     ttl: Duration,
     next_call_at: BootTime,
@@ -27,10 +28,10 @@ pub struct Seen {
     rivals: Option<bool>,
 }
 
-/// The phases of an election, by value. Fences are told apart by their revisions.
+/// An election phase as a plain value. A fence is represented by its create revision.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-#[allow(missing_docs)] // The phases say what they mean.
-pub enum Stands {
+#[allow(missing_docs)] // The variants and fields mirror `Phase`, which documents them.
+pub enum PhaseSnapshot {
     Idle {
         retry_at: BootTime,
     },
@@ -49,11 +50,11 @@ pub enum Stands {
     Serving {
         lease: i64,
         fence: i64,
-        /// The deadline; zero once leadership was ended.
+        /// The leadership deadline, or zero once leadership has ended.
         until: BootTime,
         kept_alive: BootTime,
         read: BootTime,
-        /// It leads, and is not only about to.
+        /// Whether the term has been raised, so that the replica acts as leader.
         leads: bool,
         hands_over: bool,
     },
@@ -61,8 +62,8 @@ pub enum Stands {
 }
 
 impl Seen {
-    /// The same so much later: what is to come is nearer. What happened before `oldest` is taken to have happened then, and what
-    /// is due is due now.
+    /// Returns the snapshot after `by` has elapsed, by moving all timestamps back. Past events are clamped to
+    /// `oldest`, and deadlines to `now`.
     pub fn aged(self, by: Duration, oldest: BootTime, now: BootTime) -> Seen {
         let past = |at: BootTime| at.before(by).max(oldest);
         let due = |at: BootTime| if at == BootTime::MAX { at } else { at.before(by).max(now) };
@@ -89,15 +90,15 @@ impl Seen {
         Seen { stands, next_call_at: due(self.next_call_at), proved_at: self.proved_at.map(past), ..self }
     }
 
-    /// Whether it acts as leader at this instant.
+    /// Returns whether the replica acts as leader at `now`.
     pub fn leads(&self, now: BootTime) -> bool {
         matches!(self.stands, Stands::Serving { until, leads: true, .. } if now < until)
     }
 }
 
 impl Election {
-    /// As it is.
-    pub fn seen(&self) -> Seen {
+    /// Returns a snapshot of the election's current state.
+    pub fn snapshot(&self) -> Seen {
         let stands = match &self.phase {
             Phase::Idle { retry_at } => Stands::Idle { retry_at: *retry_at },
             Phase::Granting { asked_at } => Stands::Granting { asked_at: *asked_at },
@@ -123,8 +124,13 @@ impl Election {
         Seen { attempt, stands, ttl, next_call_at, proved_at, rivals }
     }
 
-    /// A candidate that is as this one was seen. Whoever hands over does so to let another one lead.
-    pub fn as_seen(seen: &Seen, timing: Timing) -> Election {
+    #[doc(hidden)]
+    pub fn seen(&self) -> Seen {
+        self.snapshot()
+    }
+
+    /// Rebuilds an election from a snapshot. A hand-over in progress is restored as [`Leave::Transfer`].
+    pub fn from_snapshot(seen: &Seen, timing: Timing) -> Election {
         let phase = match seen.stands {
             Stands::Idle { retry_at } => Phase::Idle { retry_at },
             Stands::Granting { asked_at } => Phase::Granting { asked_at },
@@ -148,7 +154,7 @@ impl Election {
             Stands::Stopped => Phase::Stopped,
         };
         let mut fitness = Fitness::new(timing.keep_alive_interval());
-        fitness.take(Vitals { proved_at: seen.proved_at, rivals: seen.rivals });
+        fitness.update(Vitals { proved_at: seen.proved_at, rivals: seen.rivals });
         Election {
             timing,
             attempt: Attempt(seen.attempt),
@@ -158,6 +164,11 @@ impl Election {
             back_off: BackOff::new(0),
             fitness,
         }
+    }
+
+    #[doc(hidden)]
+    pub fn as_seen(seen: &Seen, timing: Timing) -> Election {
+        Self::from_snapshot(seen, timing)
     }
 }
 
@@ -172,3 +183,9 @@ fn leadership_until(until: BootTime, ttl: Duration) -> LeadershipLease {
     }
     lease
 }
+
+// Names in released versions.
+#[doc(hidden)]
+pub use ElectionSnapshot as Seen;
+#[doc(hidden)]
+pub use PhaseSnapshot as Stands;

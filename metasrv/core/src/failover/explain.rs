@@ -1,8 +1,8 @@
-//! What allows a takeover and what prevents one, as sentences for an operator and for the history.
+//! Formats the reasons that allow or block a failover, for operators and the event log.
 
 use std::fmt;
 
-use super::{Proof, ReleaseReason, Unserved, Wait, Why};
+use super::{BlockReason, Proof, ReleaseReason, Unserved, Wait};
 use crate::time::BootTime;
 
 impl fmt::Display for ReleaseReason {
@@ -42,40 +42,44 @@ impl fmt::Display for Unserved {
     }
 }
 
-impl Why<'_> {
-    /// The reason as a sentence, at this instant.
+impl BlockReason<'_> {
+    /// Formats the reason as a sentence, with remaining times relative to `now`.
     pub fn describe(&self, now: BootTime) -> impl fmt::Display + '_ {
-        Described { why: self, now }
+        BlockReasonDisplay { why: self, now }
     }
 }
 
-struct Described<'a> {
-    why: &'a Why<'a>,
+struct BlockReasonDisplay<'a> {
+    why: &'a BlockReason<'a>,
     now: BootTime,
 }
 
-impl fmt::Display for Described<'_> {
+impl fmt::Display for BlockReasonDisplay<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let left = |until: BootTime| until.since(self.now).as_secs_f64();
         match self.why {
-            Why::NotLost => f.write_str("its node is not lost: it was heard of within a lease of this term"),
-            Why::Restarting { until } => {
+            BlockReason::NotLost => {
+                f.write_str("its node is not lost: it was heard of within a lease of this term")
+            }
+            BlockReason::Restarting { until } => {
                 write!(f, "its node restarts as planned, and is waited for another {:.1} s", left(*until))
             }
-            Why::Paused { why } => write!(f, "automatic failovers are paused: {}", why.describe(self.now)),
-            Why::MayBeWritten { until, why } => {
+            BlockReason::Paused { why } => {
+                write!(f, "automatic failovers are paused: {}", why.describe(self.now))
+            }
+            BlockReason::MayBeWritten { until, why } => {
                 write!(f, "its node may write to it for another {:.1} s: {why} must be over", left(*until))
             }
-            Why::AtMost => {
+            BlockReason::AtMost => {
                 f.write_str("as many regions as may be are being failed over; it is one of the next")
             }
-            Why::EpochsSpent => f.write_str("there is no epoch above its own"),
-            Why::NoData { storage } => write!(
+            BlockReason::EpochsSpent => f.write_str("there is no epoch above its own"),
+            BlockReason::NoData { storage } => write!(
                 f,
                 "its data is in storage {storage}, which no other datanode has that can be heard: start one that has it; is it \
                  lost for good, `metactl region accept-loss`"
             ),
-            Why::NoNode => f.write_str("no other node may be chosen"),
+            BlockReason::NoNode => f.write_str("no other node may be chosen"),
         }
     }
 }

@@ -1,187 +1,192 @@
-//! Which regions of lost nodes go where now, and why the others do not.
+//! Plans failovers: chooses a new node for each region of a lost node, or gives the reason the region must
+//! stay.
 //!
-//! A question of availability: the brake, planned restarts, the limit and the candidates decide, and [`release`] whether it
-//! is safe. Silence takes nothing but from a node that was silent for a whole lease of this term (`SilenceOfThisTerm`).
+//! The failover brake, planned restarts, the concurrency limit and placement govern availability. [`release`]
+//! governs safety. Silence alone causes a failover only after a full lease in the current term
+//! (`SilenceOfThisTerm`).
 //!
-//! | condition, the first that holds | the region |
+//! | first matching condition | result |
 //! | --- | --- |
-//! | its node is neither lost nor reaped, and can lead it ([`Unserved`]) | stays: [`Why::NotLost`] |
-//! | its node restarts as planned | waits for it: [`Why::Restarting`] |
-//! | the brake holds | waits: [`Why::Paused`] |
-//! | somebody may still write to it | waits: [`Why::MayBeWritten`] |
-//! | enough are under way | waits: [`Why::AtMost`] |
-//! | its epoch is the highest there is | stays: [`Why::EpochsSpent`] |
-//! | no node that can be heard has its data | waits: [`Why::NoData`] |
-//! | no node may be chosen | waits: [`Why::NoNode`] |
-//! | else | moves, under the next epoch |
+//! | the node is neither lost nor reaped, and can serve the region (see [`Unserved`]) | [`BlockReason::NotLost`] |
+//! | the node is in a planned restart | [`BlockReason::Restarting`] |
+//! | the failover brake is engaged | [`BlockReason::Paused`] |
+//! | the node may still write to the region | [`BlockReason::MayBeWritten`] |
+//! | the limit of concurrent failovers is reached | [`BlockReason::AtMost`] |
+//! | the region's epoch cannot be raised | [`BlockReason::EpochsSpent`] |
+//! | no reachable node has the region's data | [`BlockReason::NoData`] |
+//! | no node is eligible | [`BlockReason::NoNode`] |
+//! | otherwise | the region moves under the next epoch |
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::{Certificate, Evidence, Proof, Release, ReleaseReason, Tenure, Wait, proof_of_end, release};
+use super::{Evidence, ExitProof, Proof, Release, ReleaseReason, Tenure, Wait, proof_of_end, release};
 use crate::detector::Health;
-use crate::failover_brake::{PauseReason, Verdict};
+use crate::failover_brake::{BrakeDecision, PauseReason};
 use crate::guard::{Rule, carried};
 use crate::id::{Epoch, Incarnation, NodeId, RegionId};
 use crate::placement::{Candidate, Group, Needs, Placer, Reach};
 use crate::time::BootTime;
 
-/// A node that may have to lose its regions.
+/// A node whose regions may need a failover.
 #[derive(Clone, Copy, PartialEq, Debug)]
-pub struct Gone<'a> {
-    /// The node.
+pub struct LostNode<'a> {
+    /// Id of the node whose regions may move.
     pub node: NodeId,
-    /// How it is, as far as one can hear.
+    /// Health of the node according to the failure detector.
     pub health: Health,
-    /// The process of it that is recorded; only this one was granted leases.
+    /// The node's recorded process, which is the only one that was granted leases.
     pub holder: Option<Incarnation>,
-    /// Proof of a process's end.
-    pub certificate: Option<Certificate>,
-    /// Its regions, without those that are being moved already.
-    pub regions: &'a [Held<'a>],
+    /// Proof that a process of the node has exited, if there is any.
+    pub certificate: Option<ExitProof>,
+    /// The node's regions, excluding those already being moved.
+    pub regions: &'a [AssignedRegion<'a>],
 }
 
-/// A region as its route gives it to a node.
+/// A region routed to a node, with the facts needed to plan its failover.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Held<'a> {
-    /// The region.
+pub struct AssignedRegion<'a> {
+    /// Id of the routed region.
     pub region: RegionId,
-    /// The epoch of its route.
+    /// Epoch of the region's route.
     pub epoch: Epoch,
-    /// The group to be spread that it belongs to.
+    /// Label of the region's placement group, whose regions are spread across zones and nodes.
     pub group: Option<&'a str>,
-    /// See [`Evidence::last_grant`].
+    /// Time of this term's last lease on the region. Passed on as [`Evidence::last_grant`].
     pub last_grant: Option<BootTime>,
-    /// See [`Evidence::stopped`].
+    /// The holder's confirmation that it stopped writing. Passed on as [`Evidence::stopped`].
     pub stopped: Option<Tenure>,
-    /// See [`Evidence::fenced`].
+    /// An earlier term's record that the holder is fenced. Passed on as [`Evidence::fenced`].
     pub fenced: Option<Tenure>,
-    /// Id of the storage that its data is in. Empty: not known, or it has none yet.
+    /// Id of the storage that holds the region's data. Empty if unknown, or if the region has no data yet.
     pub storage: &'a str,
-    /// It belongs to a keyspace.
+    /// Whether the region belongs to a keyspace.
     pub range: bool,
-    /// The zones that its keyspace allows. Empty: any.
+    /// Zones allowed by the region's keyspace. An empty list allows any zone.
     pub zones: &'a [String],
-    /// Why its node cannot lead it though it lives. `None`: it can.
+    /// The reason the node cannot serve the region despite being alive, or `None` if it can.
     pub unserved: Option<Unserved>,
 }
 
-/// Why a node that lives cannot lead a region that its routes give it.
+/// The reason a live node cannot serve a region that is routed to it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Unserved {
-    /// It has another storage than the one that the region's data is in.
+    /// The node uses a different storage from the one that holds the region's data.
     NoData,
-    /// It failed to open it, again and again.
+    /// The node has repeatedly failed to open the region.
     NotOpened,
-    /// It gave the region up, and writes to it no more.
+    /// The node gave up the region and no longer writes to it.
     GivenUp,
 }
 
-/// All that the plan depends on.
+/// The inputs of failover planning.
 #[derive(Clone, Copy, Debug)]
 pub struct Situation<'a> {
-    /// The nodes whose regions are looked at, in the order in which they are served.
-    pub gone: &'a [Gone<'a>],
-    /// See [`Evidence::grant_wait`].
+    /// Nodes whose regions are considered for failover, in priority order.
+    pub gone: &'a [LostNode<'a>],
+    /// Maximum validity of a lease granted in this term. Passed on as [`Evidence::grant_wait`].
     pub grant_wait: Duration,
-    /// See [`Evidence::old_leases_expired_at`].
+    /// Time by which all leases of earlier terms have expired. Passed on as
+    /// [`Evidence::old_leases_expired_at`].
     pub old_leases_expired_at: BootTime,
-    /// Whatever storage a region's data is in refuses older writers: [`Evidence::storage_refuses`].
+    /// Whether every storage rejects writers with an older epoch. Sets [`Evidence::storage_refuses`] for
+    /// regions whose storage is known.
     pub storages_refuse: bool,
-    /// What the brake says.
-    pub verdict: &'a Verdict,
-    /// Until when the regions of a node that restarts as planned wait for it.
+    /// Current decision of the failover brake.
+    pub verdict: &'a BrakeDecision,
+    /// For each node in a planned restart, the time until which its regions stay in place.
     pub restarting: &'a BTreeMap<NodeId, BootTime>,
-    /// The nodes that may get regions, and those that may not, with what excludes them.
+    /// Possible target nodes, including ineligible ones with the facts that exclude them.
     pub candidates: &'a [Candidate],
-    /// Where the regions of each group are, by its label.
+    /// Current distribution of each placement group's regions over the nodes, by group label.
     pub groups: &'a BTreeMap<String, Group>,
 }
 
-/// What is to be done now: each region of the situation is in exactly one list.
+/// The result of failover planning. Each input region appears in exactly one list.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct Plan<'a> {
-    /// Regions to be given to another node.
-    pub takeovers: Vec<Takeover>,
-    /// Regions that stay, and why.
-    pub stays: Vec<Stay<'a>>,
+    /// Regions to reassign to another node now.
+    pub takeovers: Vec<Reassignment>,
+    /// Regions that stay on their node, each with the reason.
+    pub stays: Vec<BlockedFailover<'a>>,
 }
 
-/// A region is to be given to another node.
+/// A planned failover of one region to another node.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Takeover {
-    /// The region.
+pub struct Reassignment {
+    /// Id of the region to reassign.
     pub region: RegionId,
-    /// The node that had it.
+    /// The node that loses the region.
     pub from: NodeId,
-    /// The node that gets it.
+    /// The node that receives the region.
     pub to: NodeId,
-    /// The epoch that it gets it under. Nobody is told to write under it before it is committed.
+    /// The region's new epoch. No node may be instructed to write under this epoch before it is committed.
     pub epoch: Epoch,
-    /// What allows it.
+    /// The reason that the reassignment is safe.
     pub by: ReleaseReason,
 }
 
-/// A region stays where it is.
+/// A region that cannot be failed over now.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Stay<'a> {
-    /// The region.
+pub struct BlockedFailover<'a> {
+    /// Id of the region that stays in place.
     pub region: RegionId,
-    /// The node that has it.
+    /// The node to which the region remains routed.
     pub node: NodeId,
-    /// Why.
-    pub why: Why<'a>,
+    /// The reason the failover is blocked.
+    pub why: BlockReason<'a>,
 }
 
-/// Why a region is not given to another node now.
+/// The reason a region cannot be failed over now.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Why<'a> {
-    /// Its node was not silent for a whole lease of this term, and nobody reaped it.
+pub enum BlockReason<'a> {
+    /// The node has not been silent for a full lease in this term, and its process was not reaped.
     NotLost,
-    /// Its node restarts as planned.
+    /// The node is in a planned restart.
     Restarting {
-        /// For so long its regions wait for it.
+        /// Time until which the node's regions stay in place.
         until: BootTime,
     },
-    /// Failovers stand still.
+    /// The failover brake has paused automatic failovers.
     Paused {
-        /// Why.
+        /// The reason failovers are paused.
         why: &'a PauseReason,
     },
-    /// Its node may still write to it.
+    /// The node may still hold a valid lease on the region.
     MayBeWritten {
-        /// Until then, unless there is proof before.
+        /// Time at which the lease expires. Proof that the node cannot write ends the wait earlier.
         until: BootTime,
-        /// What is waited for.
+        /// The lease that must expire first.
         why: Wait,
     },
-    /// As many regions as may be are being failed over.
+    /// The limit of concurrent failovers is reached.
     AtMost,
-    /// No higher epoch is left to give it to anybody under.
+    /// The region's epoch is at its maximum and cannot be raised.
     EpochsSpent,
-    /// No other node that can be heard has its data.
+    /// No other reachable node has the region's data.
     NoData {
-        /// Id of the storage that has it.
+        /// Id of the storage that holds the region's data.
         storage: &'a str,
     },
-    /// Every other node is excluded: [`crate::placement::explain`] says why.
+    /// Every other node is ineligible. [`crate::placement::explain`] gives the reasons.
     NoNode,
 }
 
-/// Which regions go where now, and why the others do not. See the table above.
+/// Returns a reassignment for each region that can be failed over at `now`, and the blocking reason for every
+/// other region.
 pub fn plan<'a>(situation: &Situation<'a>, now: BootTime) -> Plan<'a> {
     let mut plan = Plan::default();
     let mut placer = Placer::new(situation.candidates);
     let mut groups: BTreeMap<&str, Group> = BTreeMap::new();
     for gone in situation.gone {
-        let of_silent = refusal(situation, gone, Evident::No, now);
-        let of_unserved = refusal(situation, gone, Evident::Yes, now);
+        let if_silent = node_block_reason(situation, gone, KnownUnserved::No, now);
+        let if_unserved = node_block_reason(situation, gone, KnownUnserved::Yes, now);
         for held in gone.regions {
             let begun = plan.takeovers.len();
-            let refusal = if held.unserved.is_some() { of_unserved } else { of_silent };
+            let refusal = if held.unserved.is_some() { if_unserved } else { if_silent };
             let decision = match refusal {
                 Some(why) => Err(why),
-                None => permission(situation, gone, held, begun, now),
+                None => check_region(situation, gone, held, begun, now),
             };
             let placed = decision.and_then(|by| {
                 let to = match held.group {
@@ -192,72 +197,75 @@ pub fn plan<'a>(situation: &Situation<'a>, now: BootTime) -> Plan<'a> {
                         place_in_group(&mut placer, group, gone.node, held)
                     }
                 };
-                to.map(|to| (to, by)).ok_or_else(|| nowhere(situation, gone.node, held.storage))
+                to.map(|to| (to, by)).ok_or_else(|| no_target_reason(situation, gone.node, held.storage))
             });
             let region = held.region;
             match placed {
                 Ok((to, by)) => {
                     let epoch = carried(Rule::MoveRaisesEpoch, held.epoch.next(), || held.epoch);
-                    plan.takeovers.push(Takeover { region, from: gone.node, to, epoch, by });
+                    plan.takeovers.push(Reassignment { region, from: gone.node, to, epoch, by });
                 }
-                Err(why) => plan.stays.push(Stay { region, node: gone.node, why }),
+                Err(why) => plan.stays.push(BlockedFailover { region, node: gone.node, why }),
             }
         }
     }
     plan
 }
 
-/// Whether it is evident that a node does not lead a region, whatever is heard of it.
+/// Whether a node is known not to serve a region, regardless of its heartbeats.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Evident {
+enum KnownUnserved {
     Yes,
     No,
 }
 
-/// Why there is no node for a region.
-fn nowhere<'a>(situation: &Situation<'_>, from: NodeId, storage: &'a str) -> Why<'a> {
+/// Returns the reason that placement found no target node for a region.
+fn no_target_reason<'a>(situation: &Situation<'_>, from: NodeId, storage: &'a str) -> BlockReason<'a> {
     let may_have_it = |it: &Candidate| {
         it.node != from && it.reach == Reach::Heard && (it.storage == storage || it.storage.is_empty())
     };
     if storage.is_empty() || situation.candidates.iter().any(may_have_it) {
-        return Why::NoNode;
+        return BlockReason::NoNode;
     }
-    Why::NoData { storage }
+    BlockReason::NoData { storage }
 }
 
-/// What keeps the regions of a node where they are: those that it leads, or those of which it is evident that it does not.
-fn refusal<'a>(
+/// Returns the node-level reason that blocks a failover, if any. `unserved` selects whether the result is for
+/// the regions that the node cannot serve, or for the others.
+fn node_block_reason<'a>(
     situation: &Situation<'a>,
-    gone: &Gone<'_>,
-    unserved: Evident,
+    gone: &LostNode<'_>,
+    unserved: KnownUnserved,
     now: BootTime,
-) -> Option<Why<'a>> {
-    // A lock that was taken proves that one process ended, and that another one is there.
+) -> Option<BlockReason<'a>> {
+    // Only a reaped process shows that the node is down. A directory lock that changed hands means that a
+    // successor is running.
     let reaped = gone
         .holder
         .is_some_and(|holder| matches!(proof_of_end(holder, gone.certificate), Some(Proof::Reaped)));
-    let evident = reaped || unserved == Evident::Yes;
+    let evident = reaped || unserved == KnownUnserved::Yes;
     if !evident && !matches!(gone.health, Health::Lost { .. }) {
-        return Some(Why::NotLost);
+        return Some(BlockReason::NotLost);
     }
     if let Some(&until) = situation.restarting.get(&gone.node).filter(|until| now < **until) {
-        return Some(Why::Restarting { until });
+        return Some(BlockReason::Restarting { until });
     }
     match situation.verdict {
-        Verdict::Paused { why } => Some(Why::Paused { why }),
-        Verdict::ReapedOnly { why, .. } if !evident => Some(Why::Paused { why }),
-        Verdict::ReapedOnly { .. } | Verdict::Proceed { .. } => None,
+        BrakeDecision::Paused { why } => Some(BlockReason::Paused { why }),
+        BrakeDecision::ReapedOnly { why, .. } if !evident => Some(BlockReason::Paused { why }),
+        BrakeDecision::ReapedOnly { .. } | BrakeDecision::Proceed { .. } => None,
     }
 }
 
-/// What allows this region to be taken now, with so many takeovers planned before it.
-fn permission<'a>(
+/// Checks that a region is safe to reassign, fits the concurrency limit and has an epoch left. `begun` is the
+/// number of reassignments already planned.
+fn check_region<'a>(
     situation: &Situation<'a>,
-    gone: &Gone<'_>,
-    held: &Held<'_>,
+    gone: &LostNode<'_>,
+    held: &AssignedRegion<'_>,
     begun: usize,
     now: BootTime,
-) -> Result<ReleaseReason, Why<'a>> {
+) -> Result<ReleaseReason, BlockReason<'a>> {
     let evidence = Evidence {
         last_grant: held.last_grant,
         grant_wait: situation.grant_wait,
@@ -269,21 +277,22 @@ fn permission<'a>(
     };
     let by = match release(gone.holder, held.region, held.epoch, &evidence, now) {
         Release::Allowed { by } => by,
-        Release::NotBefore { at, why } => return Err(Why::MayBeWritten { until: at, why }),
+        Release::NotBefore { at, why } => return Err(BlockReason::MayBeWritten { until: at, why }),
     };
     match situation.verdict {
-        Verdict::Proceed { at_most } | Verdict::ReapedOnly { at_most, .. } if begun < *at_most => {}
-        _ => return Err(Why::AtMost),
+        BrakeDecision::Proceed { at_most } | BrakeDecision::ReapedOnly { at_most, .. }
+            if begun < *at_most => {}
+        _ => return Err(BlockReason::AtMost),
     }
-    if held.epoch.next() > held.epoch { Ok(by) } else { Err(Why::EpochsSpent) }
+    if held.epoch.next() > held.epoch { Ok(by) } else { Err(BlockReason::EpochsSpent) }
 }
 
-/// Places a region of a group, of which its old node does not count as holding it any more.
+/// Chooses a node for a region in a placement group, after removing the region from its old node's count.
 fn place_in_group(
     placer: &mut Placer<'_>,
     group: &mut Group,
     from: NodeId,
-    held: &Held<'_>,
+    held: &AssignedRegion<'_>,
 ) -> Option<NodeId> {
     if let Some(held) = group.get_mut(&from) {
         *held = held.saturating_sub(1);
@@ -293,5 +302,4 @@ fn place_in_group(
 }
 
 #[cfg(test)]
-#[path = "plan_tests.rs"]
 mod tests;

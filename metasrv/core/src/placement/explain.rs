@@ -1,58 +1,59 @@
-//! Why a region goes to this node, and what was against each other one.
+//! Explains a placement: which node is chosen for a region, and why each other node is not.
 
 use std::fmt;
 
-use super::{Candidate, Exclusion, Group, Needs, Score, Spread, suitable};
+use super::{Candidate, Exclusion, Group, GroupSpread, Needs, Score, suitable};
 use crate::id::NodeId;
 
-/// What became of one candidate.
+/// The placement outcome for one candidate node.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Explanation {
-    /// The candidate.
+    /// Id of the candidate node.
     pub node: NodeId,
-    /// Whether it was chosen, or what was against it.
+    /// Whether the node was chosen, and otherwise why not.
     pub outcome: Outcome,
 }
 
-/// Whether a candidate was chosen, or what was against it.
+/// Whether placement chose a node, and otherwise why not.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Outcome {
-    /// It has the lowest score.
+    /// The node has the lowest score, and gets the region.
     Chosen {
-        /// Its score.
+        /// Placement score of the chosen node.
         score: Score,
     },
-    /// Another one has a lower score.
+    /// The node is eligible, but another node has a lower score.
     Behind {
-        /// Its own score.
+        /// Placement score of this node.
         score: Score,
-        /// The first field of the score in which it is worse than the chosen one.
+        /// The first score field in which this node is worse than the chosen node.
         by: Rule,
     },
-    /// A rule forbids it, whatever its score.
+    /// A placement rule excludes the node, regardless of its score.
     Excluded {
-        /// The gravest of them.
+        /// The most severe reason for the exclusion.
         by: Exclusion,
     },
 }
 
-/// The fields of a [`Score`], in its order: the rules of which one decides.
+/// The criteria that rank eligible nodes: one for each field of [`Score`], in the same order.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Rule {
-    /// Fewest regions of the same group in a zone.
+    /// Prefer the zone with the fewest regions of the same group.
     Zone,
-    /// Fewest regions of the same group on a host.
+    /// Prefer the host with the fewest regions of the same group.
     Host,
-    /// Fewest regions of the same group on a node.
+    /// Prefer the node with the fewest regions of the same group.
     Node,
-    /// Fewest regions in proportion to the weight.
+    /// Prefer the node with the fewest regions relative to its weight.
     Load,
-    /// The lowest id.
+    /// Prefer the lowest node id among otherwise equal nodes.
     Tie,
 }
 
 impl Score {
-    /// The first field in which the two differ; the last one if they do not.
+    /// Returns the rule for the first field in which the two scores differ, or [`Rule::Tie`] if they are
+    /// equal.
     pub fn rule_against(&self, other: &Score) -> Rule {
         if self.in_zone != other.in_zone {
             Rule::Zone
@@ -68,8 +69,10 @@ impl Score {
     }
 }
 
-/// Explains what one more region of this group, with these needs, would meet, placed on any node but `except`: first
-/// the one that is chosen, then the others from best to worst, then those that are excluded in the order of their ids.
+/// Explains where one more region of `group` with these `needs` would be placed, on any node but `except`.
+///
+/// Returns the chosen node first, then the other eligible nodes from best to worst, then the excluded nodes
+/// by id.
 pub fn explain<'n>(
     candidates: &[Candidate],
     group: &Group,
@@ -77,7 +80,7 @@ pub fn explain<'n>(
     needs: impl Into<Needs<'n>>,
 ) -> Vec<Explanation> {
     let needs @ Needs { storage, .. } = needs.into();
-    let spread = Spread::of(group, candidates);
+    let spread = GroupSpread::from_group(group, candidates);
     let suitable = suitable(candidates, except, storage);
     let mut scores: Vec<Score> = candidates
         .iter()

@@ -1,57 +1,59 @@
-//! A node is to be empty: its regions are migrated away, a few at a time.
+//! Drains a node by migrating its regions away, a few at a time.
 //!
-//! | condition | what is done | why |
+//! | condition | action | note |
 //! | --- | --- | --- |
-//! | routes give it a region, limits leave room, a target is there | the region's migration begins | |
-//! | the limits are reached | wait for a migration to end | a drain must not slow down what the nodes are there for |
-//! | no target for a region, or its migration was undone | that region waits, longer each time; others go on | one region must not hold up the rest |
-//! | routes give it nothing and none of its migrations is at work | Empty | also where failover moved the rest |
-//! | it was for a process that is about to end, and that has ended | Left; what it still had fails over | a later process of the node shall keep its regions |
-//! | an operator cancels | Cancelled; migrations at work go on to their own end | |
+//! | the node has a region, the limits allow a migration, and a target exists | start the region's migration | |
+//! | the limits are reached | wait for a migration to end | a drain must not slow down the nodes' clients |
+//! | a region has no target, or its migration was rolled back | retry that region with backoff, and continue with the others | one region must not block the rest |
+//! | the node has no regions and no running migration | end as `Empty` | also if failover moved the rest |
+//! | the drain was for a process that was shutting down, and the process has exited | end as `Left`; the remaining regions fail over | a later process of the node must keep its regions |
+//! | an operator cancels | end as `Cancelled`; running migrations continue | |
 //!
-//! What is stored never changes: every leader finds out from the routes what is left. The rate is measured anew by each.
-//! The same values plan a drain without doing it ([`plan`]).
+//! The stored record never changes. Each leader derives the remaining work from the routes, and measures the
+//! rate again. [`plan`] computes a dry run from the same inputs.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::{Claim, InFlight, Kind, Limits, Procedure, ProcedureId, Refusal, Running};
+use crate::backoff::Backoff;
 use crate::id::{NodeId, RegionId};
 use crate::time::BootTime;
 
-/// Blocked regions named at once. More would hide the reason, not show it.
-const MOST_BLOCKED: usize = 16;
+/// Maximum number of blocked regions in one progress report. A longer list would bury the reason.
+const MAX_REPORTED_BLOCKED: usize = 16;
 
-/// Regions with a busy target that are passed over in one step. With ten thousand of them, choosing a target for each in
-/// every step would cost more than the moves.
-const MOST_CROWDED: usize = 16;
+/// Maximum number of regions that one step skips because their target is busy. Choosing targets for ten
+/// thousand regions in every step would cost more than the moves.
+const MAX_BUSY_TARGET_SKIPS: usize = 16;
 
-/// What is stored of a drain.
+/// The persistent record of a drain.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Drain {
-    /// Its name.
+    /// Id of the drain procedure.
     pub id: ProcedureId,
-    /// The node that is to be empty.
+    /// Id of the node to drain.
     pub node: NodeId,
-    /// When it began, in milliseconds since 1970: for people, nothing is decided by it.
+    /// Start time in milliseconds since the Unix epoch. Used for display only.
     pub started_ms: u64,
-    /// Why, for people.
+    /// Human-readable reason for the drain.
     pub reason: String,
-    /// Regions that the routes gave it at the begin.
+    /// Number of regions routed to the node when the drain started.
     pub total: usize,
 }
 
-/// How long a region waits after it could not be moved.
+/// The backoff before a drain retries a region that could not be moved.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct BackOff {
-    /// After the first failure; twice as long after each further one.
+    /// Delay after the first failure. Doubles with each further failure.
     pub first: Duration,
-    /// Never longer than this.
+    /// Maximum delay between two attempts.
     pub longest: Duration,
 }
 
 impl Default for BackOff {
-    /// A target that was lost is noticed within some seconds; an operator who made room should not wait for minutes.
+    /// A lost target is detected within seconds, and an operator who has added capacity should not wait for
+    /// minutes.
     fn default() -> BackOff {
         BackOff { first: Duration::from_secs(2), longest: Duration::from_secs(30) }
     }
@@ -62,92 +64,93 @@ impl Default for BackOff {
 pub enum End {
     /// No route names the node.
     Empty,
-    /// An operator said so.
+    /// An operator cancelled the drain.
     Cancelled,
-    /// The process of the node that was about to end has ended.
+    /// The drain was for a process that was shutting down, and that process has exited.
     Left,
 }
 
-/// One migration to begin.
+/// A migration that a drain starts.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Move {
-    /// The region.
+    /// Id of the region to migrate.
     pub region: RegionId,
-    /// Its new node.
+    /// Id of the node that receives the region.
     pub to: NodeId,
 }
 
-/// A region that does not move now.
+/// A region that a drain cannot move at the moment.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Blocked {
-    /// The region.
+    /// Id of the blocked region.
     pub region: RegionId,
-    /// Why not.
+    /// Human-readable reason why the region could not be moved.
     pub why: String,
-    /// When it is tried again.
+    /// When the drain retries the region.
     pub again_at: BootTime,
 }
 
-/// How far it is.
+/// The progress of a drain.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct Progress {
-    /// Regions that left the node.
+    /// Number of regions that have left the node.
     pub done: usize,
-    /// Regions that routes still give it, those in flight included.
+    /// Number of regions still routed to the node, including those being migrated.
     pub left: usize,
-    /// Regions with a migration at work.
+    /// Number of the node's regions with a running procedure.
     pub in_flight: usize,
-    /// The time that the rest takes, by the rate so far. `None`: nothing is known to tell it from, or nothing is left and only
-    /// the last copies are being closed.
+    /// Estimated remaining time, from the rate so far. `None` if no rate is known, or if no region is left
+    /// and only the old copies are being closed.
     pub eta: Option<Duration>,
 }
 
-/// What the leader knows of the node's regions.
+/// The leader's state that one step of a drain is decided on.
 #[derive(Clone, Copy, Debug)]
 pub struct Observed<'a> {
-    /// Regions that routes give the node, in the order of ids.
+    /// The regions routed to the node, sorted by id.
     pub regions: &'a [RegionId],
-    /// All procedures at work.
+    /// All running procedures.
     pub running: &'a Running,
-    /// How long a migration takes, measured. `None`: none was measured.
+    /// The measured duration of a typical migration, or `None` if none was measured.
     pub typical: Option<Duration>,
 }
 
-/// What is to be done now.
+/// The action that the leader takes after one step of a drain.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Next {
-    /// It goes on.
+    /// The drain continues.
     Continue {
-        /// Migrations to begin.
+        /// The migrations to start now.
         begin: Vec<Move>,
-        /// How far it is.
+        /// The current progress of the drain.
         progress: Progress,
-        /// Regions that do not move, a bounded number of them.
+        /// A bounded list of regions that cannot move at the moment.
         blocked: Vec<Blocked>,
-        /// Why no further migration begins now, where the limits are the reason.
+        /// The concurrency limit that prevents further migrations, if any.
         full: Option<Refusal>,
     },
-    /// Take the record away, in a fenced transaction with the event that says how it ended.
+    /// Delete the drain's record, in one fenced transaction with the event that reports the outcome.
     Finish(End),
 }
 
-/// A region that could not be moved.
+/// The retry state of a region that could not be moved.
 #[derive(Clone, PartialEq, Eq, Debug)]
-struct Waiting {
+struct RegionRetry {
     failures: u32,
     why: String,
     again_at: BootTime,
 }
 
-/// A drain at work.
+/// The state machine of a running drain.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Draining {
     stored: Drain,
     back_off: BackOff,
-    /// When this leader took it up, and how many regions were left then. The rate is counted from there.
+    /// When this leader first stepped the drain, and how many regions were left then. The rate is measured
+    /// from there.
     begun: Option<(BootTime, usize)>,
-    /// Never more than the regions of the node.
-    waiting: BTreeMap<RegionId, Waiting>,
+    /// Retry state by region. Holds only regions that are still routed to the node.
+    waiting: BTreeMap<RegionId, RegionRetry>,
 }
 
 impl Procedure for Draining {
@@ -169,8 +172,10 @@ impl Procedure for Draining {
 }
 
 impl Draining {
-    /// What is to be done now. `target` chooses a node for a region, or says why there is none; the moves chosen
-    /// before in the same step have begun as far as it is concerned.
+    /// Advances the drain, and returns the next action.
+    ///
+    /// `target` chooses a node for a region, or returns the reason why there is none. It must treat the moves
+    /// chosen earlier in the same step as started.
     pub fn step(
         &mut self,
         seen: &Observed<'_>,
@@ -188,13 +193,13 @@ impl Draining {
         let mut full = None;
         let mut crowded: usize = 0;
         for region in seen.regions {
-            if seen.running.of_region(*region).next().is_some() {
+            if seen.running.for_region(*region).next().is_some() {
                 continue;
             }
             if self.waiting.get(region).is_some_and(|waiting| now < waiting.again_at) {
                 continue;
             }
-            // Asked before a target is chosen: where the node itself is busy enough, no target would help.
+            // Check the source's limit before choosing a target: if the source is full, no target helps.
             if let Err(refusal) = trial.admits(&migration(*region, vec![node]), limits) {
                 full = Some(refusal);
                 break;
@@ -208,39 +213,38 @@ impl Draining {
             };
             let wanted = migration(*region, vec![node, to]);
             if let Err(refusal) = trial.admits(&wanted, limits) {
-                // Its target is busy, which is no failure; the next region's may not be.
+                // A busy target is not a failure, and the next region may get another target.
                 full = Some(refusal);
                 crowded = crowded.saturating_add(1);
-                if crowded == MOST_CROWDED {
+                if crowded == MAX_BUSY_TARGET_SKIPS {
                     break;
                 }
                 continue;
             }
-            // Named by its place in this step: above all names that are in use.
+            // Use a temporary id from the top of the range, which no real procedure has.
             trial.insert(ProcedureId(u64::MAX.saturating_sub(begin.len() as u64)), wanted);
             begin.push(Move { region: *region, to });
         }
         Next::Continue { progress: self.progress(seen, limits, now), begin, blocked: self.blocked(now), full }
     }
 
-    /// The migration of this region was undone, or could not begin.
+    /// Records that the migration of `region` was rolled back or could not start, and schedules a retry.
     pub fn failed(&mut self, region: RegionId, why: String, now: BootTime) {
         let failures = self.waiting.get(&region).map_or(0, |waiting| waiting.failures);
-        let doubled = self.back_off.first.saturating_mul(2_u32.saturating_pow(failures));
-        let again_at = now + doubled.min(self.back_off.longest);
-        self.waiting.insert(region, Waiting { failures: failures.saturating_add(1), why, again_at });
+        let again_at = now + Backoff::new(self.back_off.first, self.back_off.longest).delay(failures);
+        self.waiting.insert(region, RegionRetry { failures: failures.saturating_add(1), why, again_at });
     }
 
-    /// An operator ends it.
+    /// Returns the action that ends the drain on an operator's request.
     pub fn cancel(&self) -> Next {
         Next::Finish(End::Cancelled)
     }
 
-    /// The regions that wait, those that wait longest first.
+    /// Returns the regions that are waiting for a retry, those with the most failures first.
     fn blocked(&self, now: BootTime) -> Vec<Blocked> {
         let mut waiting: Vec<_> = self.waiting.iter().filter(|(_, waiting)| now < waiting.again_at).collect();
         waiting.sort_by_key(|(region, waiting)| (std::cmp::Reverse(waiting.failures), **region));
-        waiting.truncate(MOST_BLOCKED);
+        waiting.truncate(MAX_REPORTED_BLOCKED);
         let named = waiting.into_iter();
         named
             .map(|(region, waiting)| Blocked {
@@ -258,29 +262,29 @@ impl Draining {
         let eta = if left == 0 {
             None
         } else if moved > 0 {
-            Some(proportional(now.since(begun), left, moved))
+            Some(extrapolate_duration(now.since(begun), left, moved))
         } else {
-            seen.typical.map(|typical| in_rounds(left, at_once(limits), typical))
+            seen.typical.map(|typical| batched_duration(left, max_concurrency(limits), typical))
         };
         let in_flight =
-            seen.regions.iter().filter(|region| seen.running.of_region(**region).next().is_some()).count();
+            seen.regions.iter().filter(|region| seen.running.for_region(**region).next().is_some()).count();
         Progress { done: self.stored.total.saturating_sub(left), left, in_flight, eta }
     }
 }
 
-/// What a drain would do.
+/// The result of a dry run of a drain.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Plan {
-    /// Where each region would go.
+    /// The target that each movable region would get.
     pub moves: Vec<Move>,
     /// Regions without a target, with the reason.
     pub blocked: Vec<(RegionId, String)>,
-    /// The time it would take. `None`: no migration was measured yet.
+    /// Estimated duration of the drain, or `None` if no migration was measured yet.
     pub eta: Option<Duration>,
 }
 
-/// A dry run: what a drain with these limits would do if nothing changed meanwhile, and how long it would take with
-/// migrations as long as `typical`. `target` as in [`Draining::step`].
+/// Computes a dry run of a drain, assuming that the cluster does not change and that each migration takes
+/// `typical`. `target` works as in [`Draining::step`].
 pub fn plan(
     regions: &[RegionId],
     limits: &Limits,
@@ -295,7 +299,7 @@ pub fn plan(
             Err(why) => blocked.push((*region, why)),
         }
     }
-    let eta = typical.map(|typical| in_rounds(moves.len(), at_once(limits), typical));
+    let eta = typical.map(|typical| batched_duration(moves.len(), max_concurrency(limits), typical));
     Plan { moves, blocked, eta }
 }
 
@@ -303,18 +307,21 @@ fn migration(region: RegionId, nodes: Vec<NodeId>) -> InFlight {
     InFlight { kind: Kind::Migration, claim: Claim::Route(region), nodes, in_gap: false }
 }
 
-/// Migrations of one node at the same time.
-fn at_once(limits: &Limits) -> usize {
+/// Returns how many migrations one node may run concurrently.
+fn max_concurrency(limits: &Limits) -> usize {
     limits.migrations.min(limits.migrations_per_node).max(1)
 }
 
-/// `count` things, `at_once` of them at the same time, each as long as `each`.
-fn in_rounds(count: usize, at_once: usize, each: Duration) -> Duration {
+/// Returns the total time for `count` tasks of duration `each`, with `at_once` running concurrently.
+fn batched_duration(count: usize, at_once: usize, each: Duration) -> Duration {
     each.saturating_mul(u32::try_from(count.div_ceil(at_once)).unwrap_or(u32::MAX))
 }
 
-/// `spent` was needed for `done`: what `left` needs. `done` is not 0.
-fn proportional(spent: Duration, left: usize, done: usize) -> Duration {
+/// Returns the time needed for `left` regions, given that `done` regions took `spent`. `done` must not be 0.
+fn extrapolate_duration(spent: Duration, left: usize, done: usize) -> Duration {
     let nanos = spent.as_nanos().saturating_mul(left as u128).checked_div(done as u128).unwrap_or_default();
     Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX))
 }
+
+#[cfg(test)]
+mod tests;

@@ -1,189 +1,206 @@
-//! What nodes are told about one region, and what they answer and report.
+//! Instructions that the leader sends to a node about one region, and the node's replies and reports.
 //!
-//! An instruction may be lost, told twice, or arrive late: each is idempotent, names its epoch, and is refused by a node
-//! that has seen a newer term or a newer epoch of the region. None gives a lease.
+//! An instruction may be lost, duplicated or delayed. Each is idempotent and names its epoch, and a node
+//! rejects it after it has seen a newer term or a newer epoch of the region. No instruction grants a lease.
 
 use std::time::Duration;
 
 use crate::id::{Epoch, Incarnation, NodeId, RegionId};
 use crate::time::BootTime;
 
-/// How long a source that was told to pause begins no write. If its successor does not come, that is all that the region loses.
+/// How long a migration's source holds back new writes after [`Instruction::Pause`]. If the target never
+/// takes over, writes resume after this time.
 pub const PAUSE: Duration = Duration::from_millis(200);
 
-/// One thing that a node is told to do with one region.
+/// A command from the leader to a node, about one region.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Instruction {
-    /// Open it read-only, without a lease, to become its leader.
+    /// Open the region read-only and without a lease, in preparation for leading it.
     OpenCandidate {
-        /// The region.
+        /// Id of the region to open.
         region: RegionId,
-        /// The epoch of the present leader.
+        /// The epoch of the region's current leader.
         epoch: Epoch,
     },
-    /// Write to the storage what is only in memory. Answered by [`Answer::Flushed`].
+    /// Write the region's in-memory data to the storage. The reply is [`Answer::Flushed`].
     Flush {
-        /// The region.
+        /// Id of the region to flush.
         region: RegionId,
-        /// The epoch it is led under.
+        /// The epoch under which the node leads the region.
         epoch: Epoch,
     },
-    /// Stop writing under this epoch and any older one (an epoch may have been raised without the node knowing yet, and its
-    /// older lease still runs), let the writes under way end, and refuse every grant for these epochs from then on.
-    /// Answered by [`Answer::Stopped`], also by a process that does not hold the region; not by one that holds it under a
-    /// newer epoch.
+    /// Stop writing under this epoch and all older ones, finish the writes in progress, and reject all
+    /// further grants for these epochs. Older epochs are included because the node may not yet know of a
+    /// raised epoch, and may still hold the older lease.
+    ///
+    /// The reply is [`Answer::Stopped`], even from a process that does not hold the region. A process that
+    /// holds the region under a newer epoch does not send that reply.
     Downgrade {
-        /// The region.
+        /// Id of the region to stop writing to.
         region: RegionId,
-        /// The epoch it is led under.
+        /// The epoch under which the node leads the region.
         epoch: Epoch,
     },
-    /// Let the writes under way end, and begin none for [`PAUSE`]; then go on. It promises nothing: it spares writes an unknown outcome when
-    /// the storage begins to refuse them. Answered by [`Answer::Paused`].
+    /// Finish the writes in progress, hold back new ones for [`PAUSE`], then resume. The reply is
+    /// [`Answer::Paused`].
+    ///
+    /// Safety does not depend on the pause. It only keeps writes from ending with an unknown outcome when the
+    /// storage starts to reject them.
     Pause {
-        /// The region.
+        /// Id of the region whose writes are paused.
         region: RegionId,
-        /// The epoch it is led under.
+        /// The epoch under which the node leads the region.
         epoch: Epoch,
     },
-    /// Read what was written up to here. Answered by [`Answer::CaughtUp`] or [`Answer::CannotCatchUp`].
+    /// Read the region's writes up to `position`. The reply is [`Answer::CaughtUp`] or
+    /// [`Answer::CannotCatchUp`].
     CatchUp {
-        /// The region.
+        /// Id of the region to catch up on.
         region: RegionId,
-        /// The epoch it is a candidate under.
+        /// The epoch under which the node opened the region as a candidate.
         epoch: Epoch,
-        /// The last position that was written. `None`: to the end.
+        /// The last position that the source wrote, or `None` to read to the end.
         position: Option<u64>,
     },
-    /// Lead the region under this epoch, which is committed.
+    /// Become the region's leader under `epoch`, which is already committed to the route.
     Upgrade {
-        /// The region.
+        /// Id of the region to lead.
         region: RegionId,
-        /// The new epoch.
+        /// The region's new epoch.
         epoch: Epoch,
     },
-    /// Close it, if it is held under this epoch or an older one.
+    /// Close the region, if it is open under `epoch` or an older epoch.
     Close {
-        /// The region.
+        /// Id of the region to close.
         region: RegionId,
-        /// The newest epoch that this speaks of.
+        /// The newest epoch to which the instruction applies.
         epoch: Epoch,
     },
 }
 
-/// An instruction and who it is for.
+/// An instruction together with its recipient.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Tell {
-    /// The node.
+pub struct AddressedInstruction {
+    /// Id of the node that receives the instruction.
     pub node: NodeId,
-    /// The process of that node. Any other refuses: it knows nothing of what was done before.
+    /// The process that must execute the instruction. Any other process of the node rejects it, because that
+    /// process missed the earlier steps.
     pub process: Incarnation,
-    /// What it is told.
+    /// The instruction to send.
     pub instruction: Instruction,
 }
 
-/// What a process answered to an instruction about the region.
+/// A node's reply to an instruction about a region.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Reply {
-    /// The node.
+    /// Id of the node that replied.
     pub node: NodeId,
-    /// The process that answered.
+    /// The process that replied.
     pub process: Incarnation,
     /// The epoch that the instruction named.
     pub epoch: Epoch,
-    /// What it said.
+    /// The result of the instruction.
     pub answer: Answer,
 }
 
-/// See [`Reply`].
+/// The result that a node returns for an [`Instruction`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Answer {
-    /// What was in memory is in the storage.
+    /// The region's in-memory data was written to the storage.
     Flushed,
-    /// It does not write under this epoch or an older one, and never will again.
+    /// The process has permanently stopped writing under the instruction's epoch and all older ones.
     Stopped {
-        /// The last position it wrote, if it knows.
+        /// The last position that the process wrote, if known.
         position: Option<u64>,
     },
-    /// No write was under way for a moment.
+    /// The writes in progress have finished, and new ones are briefly held back.
     Paused,
-    /// It has read everything up to the position.
+    /// The node has read all writes up to the requested position.
     CaughtUp,
-    /// It does not have the region open as a candidate, or cannot read what was written.
+    /// The node does not have the region open as a candidate, or cannot read the writes.
     CannotCatchUp,
 }
 
-/// How a node holds a region.
+/// The role in which a node has a region open.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum HeldAs {
-    /// It writes while it has a lease.
+    /// The node writes to the region while it has a lease.
     Leader,
-    /// It was the leader and stopped.
+    /// The node led the region, and has stopped writing.
     Downgraded,
-    /// Read-only, to become the leader.
+    /// The region is open read-only, in preparation for the node to lead it.
     Candidate,
-    /// Read-only, for readers.
+    /// The region is open read-only, to serve reads.
     Follower,
 }
 
-/// A region as a node has it open.
+/// The role and epoch under which a node has a region open.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-pub struct Held {
-    /// How.
+pub struct OpenRegion {
+    /// The node's role for the region.
     pub role: HeldAs,
-    /// Under which epoch.
+    /// The epoch under which the region is open.
     pub epoch: Epoch,
 }
 
-/// What the recorded process of a node last reported about the region.
+/// The latest report about one region from a node's recorded process.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Report {
-    /// When it was received.
+    /// When the leader received the report.
     pub at: BootTime,
-    /// How it holds the region. `None`: not at all.
-    pub held: Option<Held>,
+    /// The region's role and epoch on the node, or `None` if the region is not open there.
+    pub held: Option<OpenRegion>,
 }
 
-/// Whether a node is there.
+/// Whether the leader considers a node reachable or lost.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Presence {
-    /// It is heard, or its silence is not long enough to count.
+    /// The node sends heartbeats, or has not been silent long enough to count as lost.
     Reachable,
-    /// It is lost by the evidence of this term, or certified to be dead.
+    /// The current leader has found the node lost, or has proof that its process exited.
     Lost,
 }
 
-/// What the leader knows of one node.
+/// The leader's view of one node that takes part in a procedure.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct NodeView {
-    /// The process that the store has for it. `None`: no process was ever recorded.
+    /// The node's process as recorded in the store, or `None` if none was ever recorded.
     pub process: Option<Incarnation>,
-    /// Whether it is there.
+    /// Whether the node is reachable or lost.
     pub presence: Presence,
-    /// Its last report. `None`: nothing was reported in this term.
+    /// The node's latest report about the region, or `None` if there was none in this term.
     pub report: Option<Report>,
-    /// Names the stream that this process has to this leader; each has another name. `None`: it has none, and can be told
-    /// nothing.
+    /// Unique id of the process's current stream to this leader. `None` if there is no stream, in which case
+    /// no instruction can be sent.
     pub stream: Option<u64>,
 }
 
 impl NodeView {
-    /// What was reported at `since` or later: `None` if nothing was, `Some(None)` if the region is not held.
-    pub fn held_since(&self, since: BootTime) -> Option<Option<Held>> {
+    /// Returns the region's state from a report received at or after `since`. Returns `None` if there is no
+    /// such report, and `Some(None)` if the region is not open.
+    pub fn held_since(&self, since: BootTime) -> Option<Option<OpenRegion>> {
         self.report.filter(|report| report.at >= since).map(|report| report.held)
     }
 
-    /// Whether the node is lost.
+    /// Returns whether the node is lost.
     pub fn is_lost(&self) -> bool {
         self.presence == Presence::Lost
     }
 }
 
-/// Who leads a region, as the store has it.
+/// The node that leads a region and its epoch, as stored in the route.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Led {
-    /// The node.
+pub struct RegionLeader {
+    /// Id of the node that leads the region.
     pub node: NodeId,
-    /// Its epoch.
+    /// The epoch under which the node leads the region.
     pub epoch: Epoch,
 }
+
+// Names in released versions.
+#[doc(hidden)]
+pub use AddressedInstruction as Tell;
+#[doc(hidden)]
+pub use OpenRegion as Held;
+#[doc(hidden)]
+pub use RegionLeader as Led;

@@ -1,34 +1,42 @@
-//! The live migration of one region from node `from`, which leads it, to node `to`.
+//! Live migration of one region from its leader, node `from`, to node `to`.
 //!
-//! | state | stored? | asked for | goes on when | why | next |
+//! The *gap* is the time in which the region has no writer.
+//!
+//! | state | stored? | instruction | completes when | purpose | next |
 //! | --- | --- | --- | --- | --- | --- |
-//! | Preparing | at the begin | `to`: open as a candidate, read-only | `to` reports it | the slow part, while `from` writes | Flushing |
-//! | Flushing | no | `from`: flush | it answered, or patience is over; and few enough regions of both nodes are without a writer | less is left to catch up with; nothing depends on it | Downgrading |
-//! | Downgrading | first | `from`: stop writing; nothing is granted to it for this epoch from the commit of this state on | its recorded process confirmed for this epoch, or all that it was granted has run out | one writer: the gap begins | CatchingUp |
-//! | CatchingUp | no | `to`: read up to the last position | it answered | nothing acknowledged is lost | the commit: route and Upgrading in one fenced transaction |
-//! | Upgrading | with the route | `to`: lead under the new epoch | it reports so; or it is lost, and the region's failover takes over | told only after the commit: the gap ends | Closing |
-//! | Closing | no | `from`: close | it reports that it did; or it is lost | tidiness | Done |
-//! | Undoing | first | first, where Downgrading was reached, a raised epoch for `from`; then `to`: close | `to` reports that it did; or it is lost | `from` refuses its old epoch for ever, so it goes on only under a new one | Undone |
+//! | Preparing | at the start | `to`: open read-only as a candidate | `to` reports the region open | does the slow part while `from` writes | Flushing |
+//! | Flushing | no | `from`: flush | `from` replies or times out, and both nodes have room for a gap | shortens the catch-up; not needed for safety | Downgrading |
+//! | Downgrading | before the instruction | `from`: stop writing; once this state is stored, `from` gets no grant for this epoch | the recorded process of `from` confirms for this epoch, or its leases have expired | ensures a single writer; the gap begins | CatchingUp |
+//! | CatchingUp | no | `to`: read up to the last position | `to` replies | loses no acknowledged write | the commit: the route and Upgrading in one fenced transaction |
+//! | Upgrading | with the route | `to`: lead under the new epoch | `to` reports that it leads, or is lost and failover takes over | sent only after the commit; the gap ends | Closing |
+//! | Closing | no | `from`: close | `from` reports the region closed, or is lost | cleanup | Done |
+//! | Undoing | before the instruction | if Downgrading was reached, first raise the epoch for `from`; then `to`: close | `to` reports the region closed, or is lost | `from` permanently rejects its old epoch, so it needs a new one | Undone |
 //!
-//! Where the storage refuses older writers ([`Observed::storage_refuses`]), two other states take the place of Downgrading and CatchingUp.
-//! Then no region waits for the store, and none is left without a writer by a leader that goes away:
+//! If the storage rejects older writers ([`Observed::storage_refuses`]), two other states replace Downgrading
+//! and CatchingUp. The gap then includes no store transaction, and a leader failure cannot leave the region
+//! without a writer:
 //!
-//! | state | stored? | asked for | goes on when | why | next |
+//! | state | stored? | instruction | completes when | purpose | next |
 //! | --- | --- | --- | --- | --- | --- |
-//! | Following | no | `to`: read to the end | it answered, and there is room for a gap | little is left to read | the commit, while `from` writes |
-//! | Pausing | with the route, as Upgrading | `from`: pause | it answered, is lost, or patience is over | writes under way end well | Upgrading |
+//! | Following | no | `to`: read to the end | `to` replies, and there is room for a gap | leaves little to read in the gap | the commit, while `from` writes |
+//! | Pausing | with the route, as Upgrading | `from`: pause | `from` replies, is lost or times out | lets writes in progress succeed | Upgrading |
 //!
-//! Stored is what changes who may be granted the region, and before it changes. What is not stored a later leader finds out
-//! again, by telling once more what changes nothing the second time: a copy is open, a stop is confirmed, a target leads. In
-//! the gap a region waits for the store once.
+//! A state is stored if it changes which node may be granted the region, and it is stored before that change
+//! takes effect. A later leader rediscovers the other states by repeating idempotent instructions. The gap
+//! includes at most one store transaction.
 //!
-//! Before the commit, each of these leads to Undoing: an operator's cancel; the route changed; `to` is lost, restarted,
-//! without the region, too slow, or unable to open it ([`Attempt`]); and before Downgrading `from` is lost or restarted (failover
-//! takes over, and `to` is a good target). After the commit nothing is undone. In the gap a lost `from` is no reason: the region is
-//! free soon, and `to` is ready.
+//! Before the commit, the migration is rolled back (Undoing) if:
 //!
-//! A commit of unknown outcome and an undoing exclude each other: both change this record and compare its revision. On a
-//! conflict the shell reads the record again and hands it to [`Migrating::persisted`].
+//! - an operator cancels it, or the route changes;
+//! - `to` is lost, restarts, closes the region, is too slow, or cannot open the region ([`Attempt`]);
+//! - `from` is lost or restarts before Downgrading. Failover then takes over, and `to` is a good target.
+//!
+//! Nothing is rolled back after the commit. Losing `from` during the gap causes no rollback either, because
+//! its lease expires soon and `to` is ready.
+//!
+//! A commit with an unknown outcome and a rollback exclude each other, because both change the migration's
+//! record and compare its revision. On a conflict, the caller reads the record again and passes it to
+//! [`Migrating::persisted`].
 
 mod attempts;
 mod step;
@@ -36,108 +44,116 @@ mod step;
 use std::fmt;
 use std::time::Duration;
 
-use super::instruction::{Answer, Held, HeldAs, Led, NodeView, Reply, Tell};
+use super::instruction::{AddressedInstruction, Answer, HeldAs, NodeView, OpenRegion, RegionLeader, Reply};
 use super::{Claim, InFlight, Kind, Procedure, ProcedureId};
-use crate::guard::{Rule, carried};
+use crate::guard::{Rule, carried, holds};
 use crate::id::{Epoch, Incarnation, NodeId, RegionId};
 use crate::time::BootTime;
 
 pub use attempts::Attempt;
 use attempts::Attempts;
 
-/// What is stored of a migration.
+/// The persistent record of a migration.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Migration {
-    /// Its name.
+    /// Id of the migration procedure.
     pub id: ProcedureId,
-    /// The region that moves.
+    /// Id of the region to migrate.
     pub region: RegionId,
-    /// The node that leads it at the begin.
+    /// The source: the node that leads the region at the start.
     pub from: NodeId,
-    /// The process of `from` that leads it: only its word counts.
+    /// The source's process that leads the region. Replies from other processes of the source are ignored.
     pub leader: Incarnation,
-    /// The node that shall lead it.
+    /// The target: the node that will lead the region.
     pub to: NodeId,
-    /// The process of `to` that opened the region. `None` while Preparing.
+    /// The target's process that opened the region. `None` in [`State::Preparing`].
     pub candidate: Option<Incarnation>,
-    /// The epoch that `from` leads under. `to` shall lead under the next one.
+    /// The epoch under which the source leads. The target will lead under the next epoch.
     pub epoch: Epoch,
-    /// Where it stands.
+    /// The current state of the migration.
     pub state: State,
-    /// Why it was begun, for people.
+    /// Human-readable reason for the migration.
     pub reason: String,
 }
 
-/// See the table at the top.
+/// The state of a migration. The [module documentation](self) lists the transitions.
 #[derive(Clone, PartialEq, Eq, Debug)]
-#[allow(missing_docs)] // The table says what they mean.
 pub enum State {
+    /// The target opens the region read-only, while the source still writes.
     Preparing,
+    /// The source flushes its in-memory data, to shorten the target's catch-up.
     Flushing,
+    /// The source stops writing, which begins the write gap.
     Downgrading,
+    /// The target reads the source's last writes.
     CatchingUp {
-        /// The last position that `from` wrote, if it is known.
+        /// The last position that the source wrote, if known.
         position: Option<u64>,
     },
+    /// With fencing: the target reads to the end, while the source still writes.
     Following,
+    /// With fencing: the route is committed, and the source finishes its writes in progress.
     Pausing,
+    /// The route is committed, and the target becomes the region's leader.
     Upgrading,
+    /// The source closes its copy of the region.
     Closing,
+    /// The migration is being rolled back.
     Undoing {
-        /// What made it fail.
-        why: Why,
-        /// Whether the route's epoch is still to be raised for `from`.
+        /// The reason for the rollback.
+        why: RollbackReason,
+        /// Whether the route's epoch must still be raised, so that the source can write again.
         owes_epoch: bool,
     },
 }
 
-/// Why a migration is undone.
+/// The reason why a migration is rolled back.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Why {
-    /// An operator said so, for this reason.
+pub enum RollbackReason {
+    /// An operator cancelled the migration, with this reason.
     Cancelled(String),
     /// The region has no route any more.
     RegionDropped,
-    /// Something else gave the region away, or raised its epoch.
+    /// Another operation reassigned the region or raised its epoch.
     RouteChanged,
-    /// `from` was lost before it was asked to stop.
+    /// The source was lost before it was instructed to stop writing.
     SourceLost,
-    /// `from` is another process now.
+    /// The source node restarted.
     SourceRestarted,
-    /// `from` did not flush before the overall patience was over.
+    /// The source did not finish flushing within the overall timeout.
     SourceSlow,
-    /// `from` did not confirm in time that it stopped.
+    /// The source did not confirm in time that it stopped writing.
     SourceSilent,
-    /// `to` was lost.
+    /// The target node was lost.
     TargetLost,
-    /// `to` is another process now, which does not have the region open.
+    /// The target node restarted, and its new process does not have the region open.
     TargetRestarted,
-    /// `to` closed the region.
+    /// The target closed the region.
     TargetLeft,
-    /// `to` did not open the region in time.
+    /// The target did not open the region in time.
     TargetSlow,
-    /// `to` did not catch up in time.
+    /// The target did not catch up in time.
     TargetBehind,
-    /// `to` reported that it cannot open the region, or cannot catch up.
+    /// The target reported that it cannot open the region, or cannot catch up.
     TargetFailed,
 }
 
-impl fmt::Display for Why {
+impl fmt::Display for RollbackReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Why::Cancelled(reason) => return write!(f, "cancelled: {reason}"),
-            Why::RegionDropped => "the region was dropped",
-            Why::RouteChanged => "the route was changed by something else",
-            Why::SourceLost => "the source was lost",
-            Why::SourceRestarted => "the source restarted",
-            Why::SourceSlow => "the source did not flush in time",
-            Why::SourceSilent => "the source did not confirm in time that it stopped",
-            Why::TargetLost => "the target was lost",
-            Why::TargetRestarted => "the target restarted",
-            Why::TargetLeft => "the target closed the region",
-            Why::TargetSlow => "the target did not open the region in time",
-            Why::TargetBehind => "the target did not catch up in time",
-            Why::TargetFailed => "the target cannot catch up",
+            RollbackReason::Cancelled(reason) => return write!(f, "cancelled: {reason}"),
+            RollbackReason::RegionDropped => "the region was dropped",
+            RollbackReason::RouteChanged => "the route was changed by something else",
+            RollbackReason::SourceLost => "the source was lost",
+            RollbackReason::SourceRestarted => "the source restarted",
+            RollbackReason::SourceSlow => "the source did not flush in time",
+            RollbackReason::SourceSilent => "the source did not confirm in time that it stopped",
+            RollbackReason::TargetLost => "the target was lost",
+            RollbackReason::TargetRestarted => "the target restarted",
+            RollbackReason::TargetLeft => "the target closed the region",
+            RollbackReason::TargetSlow => "the target did not open the region in time",
+            RollbackReason::TargetBehind => "the target did not catch up in time",
+            RollbackReason::TargetFailed => "the target cannot catch up",
         })
     }
 }
@@ -145,36 +161,39 @@ impl fmt::Display for Why {
 /// How a migration ended.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum End {
-    /// `to` was given the region.
+    /// The region was assigned to the target.
     Done,
-    /// `from` kept it, or something else gave it away.
-    Undone(Why),
+    /// The migration was rolled back. The source kept the region, unless another operation reassigned it.
+    Undone(RollbackReason),
 }
 
-/// How long each part may take.
+/// Timeouts and resend intervals for the states of a migration.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Patience {
-    /// From the begin to the end of Flushing, or of Following; and each state of the gap when `from` is lost, since undoing would give no
-    /// writer back. Also Upgrading, unless `to` returns an error.
+pub struct MigrationTimeouts {
+    /// Timeout from the start of the migration to the end of Flushing or Following. Also limits Upgrading
+    /// unless the target returns an error, and each state of the write gap if the source is lost, since a
+    /// rollback would then restore no writer.
     pub overall: Duration,
-    /// Flushing.
+    /// Time to wait for the source's flush before the migration continues without it.
     pub flush: Duration,
-    /// Downgrading and CatchingUp together: nobody writes meanwhile.
+    /// Timeout for Downgrading and CatchingUp together, during which the region has no writer.
     pub gap: Duration,
-    /// Pausing. Shorter than the pause itself.
+    /// Time to wait for the source to confirm a pause. Shorter than the pause itself.
     pub pause: Duration,
-    /// Upgrading after an error, Closing, and closing `to` in Undoing. After it the heartbeats go on with what is left.
+    /// Timeout for Closing, for Upgrading after an error, and for closing the target's copy in Undoing.
+    /// Afterwards, heartbeats complete the remaining work.
     pub cleanup: Duration,
-    /// Between two tellings of one instruction, outside the gap.
+    /// Interval at which an instruction is resent outside the write gap.
     pub repeat: Duration,
-    /// The same inside the gap, Upgrading included.
+    /// Interval at which an instruction is resent during the write gap, including Upgrading.
     pub repeat_in_gap: Duration,
 }
 
-impl Default for Patience {
-    /// A large region opens within a minute. The gap is shorter than a lease: undoing must cost less than a failover.
-    fn default() -> Patience {
-        Patience {
+impl Default for MigrationTimeouts {
+    /// A large region opens within a minute. The gap timeout is shorter than a lease, so that a rollback
+    /// costs less than a failover.
+    fn default() -> MigrationTimeouts {
+        MigrationTimeouts {
             overall: Duration::from_secs(120),
             flush: Duration::from_secs(10),
             gap: Duration::from_secs(2),
@@ -186,57 +205,58 @@ impl Default for Patience {
     }
 }
 
-/// What the leader knows when it looks at a migration.
+/// The leader's state that one step of a migration is decided on.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Observed {
-    /// The route. `None`: the region was dropped.
-    pub route: Option<Led>,
-    /// The node that is to lose the region.
+    /// The region's current route, or `None` if the region was dropped.
+    pub route: Option<RegionLeader>,
+    /// The leader's view of the source node.
     pub from: NodeView,
-    /// The node that is to get it.
+    /// The leader's view of the target node.
     pub to: NodeView,
-    /// Answers received in this term, in any order. Those that do not fit are not counted.
+    /// Replies received in this term, in any order. Replies from other processes or for other epochs are
+    /// ignored.
     pub replies: Vec<Reply>,
-    /// When the region is free of `from` without its word ([`crate::failover::release`]): what it was granted is
-    /// over by then. [`BootTime::ZERO`]: it is allowed now; [`BootTime::MAX`]: it is not known.
+    /// When the source's leases have expired, so that the region can move without its confirmation
+    /// ([`crate::failover::release`]). [`BootTime::ZERO`] means now, and [`BootTime::MAX`] means unknown.
     pub free_at: BootTime,
-    /// One more region of these nodes may lose its writer ([`super::Running::next_gap`]).
+    /// Whether both nodes may start another write gap now ([`super::Running::next_gap`]).
     pub has_room_for_gap: bool,
-    /// The storage refuses `from` as soon as `to` leads, and that is relied on.
+    /// Whether fencing is relied on: the storage rejects the source's writes as soon as the target leads.
     pub storage_refuses: bool,
 }
 
-/// What is to be done now.
+/// The action that the leader takes after one step of a migration.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Next {
-    /// Nothing changes before something is reported.
+    /// Remain in the current state until a node reports or a timer expires.
     Stay {
-        /// What is to be told now; [`Migrating::told`] says that it was.
-        tell: Option<Tell>,
-        /// When to look again, if nothing is reported before.
+        /// The instruction to send now, if any. Call [`Migrating::record_sent`] after sending it.
+        tell: Option<AddressedInstruction>,
+        /// When to step the migration again if no report arrives earlier.
         look_at: BootTime,
     },
-    /// Go on in this state at once ([`Migrating::goes_on`]): nothing of it is stored.
+    /// Enter this state immediately with [`Migrating::advance`], without storing it.
     GoOn(Migration),
-    /// Store this, in a fenced transaction that compares the revision of the record.
+    /// Store this record, in a fenced transaction that compares the record's revision.
     Persist(Migration),
-    /// Store both in one fenced transaction that compares the revisions of the record and of the route.
+    /// Store the route and the migration's record in one fenced transaction that compares both revisions.
     CommitRoute {
-        /// The route that shall be.
-        route: Led,
-        /// The record that shall be.
+        /// The region's new route.
+        route: RegionLeader,
+        /// The migration's new record.
         then: Migration,
     },
-    /// Take the record away, in a fenced transaction with the event that says how it ended.
+    /// Delete the migration's record, in one fenced transaction with the event that reports the outcome.
     Finish(End),
 }
 
-/// It is too late to cancel.
+/// The reason why a migration can no longer be cancelled.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum CannotCancel {
-    /// The route was given to `to`.
+    /// The route to the target is already committed.
     Committed,
-    /// It is being undone already.
+    /// The migration is already being rolled back.
     Undoing,
 }
 
@@ -250,13 +270,15 @@ impl fmt::Display for CannotCancel {
 }
 
 impl Migration {
-    /// The node and the epoch that nothing may be granted for, in this region.
-    pub fn withholds(&self) -> Option<Led> {
-        let withheld = self.is_past_downgrade().then_some(Led { node: self.from, epoch: self.epoch });
+    /// Returns the node and epoch for which no lease on this region may be granted, if any.
+    pub fn withholds(&self) -> Option<RegionLeader> {
+        let withheld =
+            self.is_past_downgrade().then_some(RegionLeader { node: self.from, epoch: self.epoch });
         carried(Rule::GapIsWithheld, withheld, || None)
     }
 
-    /// Whether this node's copy of the region is in use, though the route does not name it: not to be closed as a stray.
+    /// Returns whether the migration needs `node`'s copy of the region. Such a copy must not be closed as a
+    /// stray, even though the route names another node.
     pub fn keeps_open(&self, node: NodeId) -> bool {
         match self.state {
             State::Undoing { .. } | State::Closing => false,
@@ -267,13 +289,13 @@ impl Migration {
         }
     }
 
-    /// What others see of it.
+    /// Returns the summary that is used to check conflicts and limits.
     pub fn in_flight(&self) -> InFlight {
         let nodes = vec![self.from, self.to];
         InFlight { kind: Kind::Migration, claim: self.claim(), nodes, in_gap: self.is_in_gap() }
     }
 
-    /// Whether nobody writes to the region for its sake.
+    /// Returns whether the migration currently leaves the region without a writer.
     pub fn is_in_gap(&self) -> bool {
         matches!(
             self.state,
@@ -281,23 +303,25 @@ impl Migration {
         )
     }
 
-    /// What is to be stored to cancel it. If storing it conflicts, the commit was first: ask again.
+    /// Returns the record to store in order to cancel the migration. If storing it conflicts, the route's
+    /// commit came first: reload the record and call this again.
     ///
     /// # Errors
-    /// [`CannotCancel`] once the route was committed, or when it is being undone.
+    /// Returns [`CannotCancel`] if the route is committed, or if a rollback is in progress.
     pub fn cancel(&self, reason: &str) -> Result<Migration, CannotCancel> {
         match self.state {
             State::Pausing | State::Upgrading | State::Closing => Err(CannotCancel::Committed),
             State::Undoing { .. } => Err(CannotCancel::Undoing),
-            _ => Ok(self.undoing(Why::Cancelled(reason.to_owned()))),
+            _ => Ok(self.undoing(RollbackReason::Cancelled(reason.to_owned()))),
         }
     }
 
-    /// Describes why this migration is undone, for people.
-    pub fn describe(&self, why: &Why) -> String {
+    /// Returns a human-readable description of the rollback reason `why`.
+    pub fn describe(&self, why: &RollbackReason) -> String {
         match why {
-            // Both failures are stored under one name, which older leaders know.
-            Why::TargetFailed if self.candidate.is_none() => {
+            // A failed open and a failed catch-up are stored as the same reason, which older leaders can
+            // decode.
+            RollbackReason::TargetFailed if self.candidate.is_none() => {
                 "the target failed to open the region".to_owned()
             }
             why => why.to_string(),
@@ -311,7 +335,8 @@ impl Migration {
         }
     }
 
-    /// From the commit of Downgrading to the end of what undoes it. After that the epoch is not the route's any more.
+    /// Returns whether the source may have been instructed to stop under the old epoch. Becomes false again
+    /// once a rollback has raised the route's epoch.
     fn is_past_downgrade(&self) -> bool {
         match self.state {
             State::Preparing
@@ -327,27 +352,27 @@ impl Migration {
         }
     }
 
-    fn at(&self, state: State) -> Migration {
+    fn with_state(&self, state: State) -> Migration {
         Migration { state, ..self.clone() }
     }
 
-    fn undoing(&self, why: Why) -> Migration {
+    fn undoing(&self, why: RollbackReason) -> Migration {
         let owes_epoch = carried(Rule::UndoRaisesEpoch, self.is_past_downgrade(), || false);
-        self.at(State::Undoing { why, owes_epoch })
+        self.with_state(State::Undoing { why, owes_epoch })
     }
 
-    /// The route before the commit.
-    fn before(&self) -> Led {
-        Led { node: self.from, epoch: self.epoch }
+    /// Returns the route before the commit.
+    fn old_route(&self) -> RegionLeader {
+        RegionLeader { node: self.from, epoch: self.epoch }
     }
 
-    /// The route after the commit.
-    fn after(&self) -> Led {
-        Led { node: self.to, epoch: self.epoch.next() }
+    /// Returns the route after the commit.
+    fn new_route(&self) -> RegionLeader {
+        RegionLeader { node: self.to, epoch: self.epoch.next() }
     }
 
-    /// The first of the answers of this process, for this migration, that `pick` takes.
-    fn answer<T>(
+    /// Returns the first value that `pick` extracts from a reply of `process` for this migration's epoch.
+    fn find_reply<T>(
         &self,
         seen: &Observed,
         node: NodeId,
@@ -355,42 +380,52 @@ impl Migration {
         pick: impl Fn(Answer) -> Option<T>,
     ) -> Option<T> {
         let counts = |reply: &&Reply| {
-            reply.node == node && Some(reply.process) == process && reply.epoch == self.epoch
+            reply.node == node
+                && holds(Rule::ReplyNamesProcess, Some(reply.process) == process)
+                && holds(Rule::ReplyNamesEpoch, reply.epoch == self.epoch)
         };
         seen.replies.iter().filter(counts).find_map(|reply| pick(reply.answer))
     }
 
-    fn is_candidate(&self, held: Option<Held>) -> bool {
-        held == Some(Held { role: HeldAs::Candidate, epoch: self.epoch })
+    fn is_candidate(&self, held: Option<OpenRegion>) -> bool {
+        held == Some(OpenRegion { role: HeldAs::Candidate, epoch: self.epoch })
     }
 }
 
-/// A migration at work: where it stands, and since when this leader waits.
+/// The state machine of a running migration: its record, and this leader's timers.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Migrating {
-    /// As it is stored, or in a state after that which is not.
+    /// The migration's record. May be ahead of the store, in a state that is not persisted.
     stored: Migration,
-    patience: Patience,
-    /// When this leader took it up.
-    begun: BootTime,
-    /// When the present state began.
-    entered: BootTime,
-    /// When Downgrading began, or this leader took up a later state.
-    gap_begun: BootTime,
-    /// When the instruction of this state was last told, and over which stream.
-    told: Option<(BootTime, Option<u64>)>,
+    timeouts: MigrationTimeouts,
+    /// When this leader started or resumed the migration.
+    started_at: BootTime,
+    /// When the current state was entered.
+    entered_at: BootTime,
+    /// When Downgrading began, or when this leader resumed the migration.
+    gap_started_at: BootTime,
+    /// When the current state's instruction was last sent, and on which stream.
+    last_sent: Option<(BootTime, Option<u64>)>,
     /// The target's attempts to open or upgrade the region in this state.
     attempts: Attempts,
 }
 
 impl Procedure for Migrating {
     type Stored = Migration;
-    type Settings = Patience;
+    type Settings = MigrationTimeouts;
     const KIND: Kind = Kind::Migration;
 
-    fn on_leader_change(stored: Migration, patience: Patience, now: BootTime) -> Migrating {
+    fn on_leader_change(stored: Migration, patience: MigrationTimeouts, now: BootTime) -> Migrating {
         let attempts = Attempts::default();
-        Migrating { stored, patience, begun: now, entered: now, gap_begun: now, told: None, attempts }
+        Migrating {
+            stored,
+            timeouts: patience,
+            started_at: now,
+            entered_at: now,
+            gap_started_at: now,
+            last_sent: None,
+            attempts,
+        }
     }
 
     fn stored(&self) -> &Migration {
@@ -401,3 +436,12 @@ impl Procedure for Migrating {
         self.stored.claim()
     }
 }
+
+// Names in released versions.
+#[doc(hidden)]
+pub use MigrationTimeouts as Patience;
+#[doc(hidden)]
+pub use RollbackReason as Why;
+
+#[cfg(test)]
+mod tests;

@@ -1,38 +1,26 @@
-//! Procedures: what takes several steps over several nodes, and ends exactly once whoever leads meanwhile.
+//! Procedures: operations that take several steps on several nodes, and finish exactly once despite leader
+//! changes.
 //!
-//! A procedure is a small value that is stored under the fence before each step, so that any later leader goes on from
-//! where it stands. What is told to nodes may be lost or told twice; what counts is what they report.
-//! Instants are not stored: they belong to one boot of one machine, so a new leader begins with fresh patience.
+//! A procedure's state is a small record. The leader stores it in a fenced transaction before each step, so
+//! that any later leader can resume it. Instructions to nodes may be lost or duplicated, so only the nodes'
+//! reports count. Instants are not stored, because they are valid only for one boot of one machine. A new
+//! leader therefore restarts all timeouts.
 //!
-//! | file | what it is |
-//! | --- | --- |
-//! | [`migrate`] | a live region moves from one node to another |
-//! | [`drain`] | all regions of a node are migrated away |
-//! | [`instruction`] | what nodes are told, and what they answer and report |
-//!
-//! | at the same time | allowed? | why |
+//! | concurrent activity | allowed? | reason |
 //! | --- | --- | --- |
-//! | two that may change one region's route | no | each would decide from what the other is about to change |
-//! | a failover, and the clean-up after a migration of that region | yes | a region without writer must not wait for a clean-up; its close names the old epoch and is refused under the new one |
+//! | two procedures that may change one region's route | no | each would decide on state that the other is about to change |
+//! | a failover and the cleanup after a migration of the same region | yes | a region without a writer must not wait for a cleanup; the cleanup's close names the old epoch and is rejected under the new one |
 //! | two drains of one node | no | each would count the other's moves as its own |
-//! | more migrations than the limits | no | each costs its nodes opening, flushing and catching up |
-//! | more regions of one node without a writer than the limits | no | each would wait for the others' share of the node |
-//! | one such region right after another | no | a node that does nothing else has no time for those who write to it |
+//! | more migrations than the limits allow | no | each one loads its nodes with opening, flushing and catching up |
+//! | more write gaps on one node than the limits allow | no | the gaps would compete for the node and lengthen each other |
+//! | back-to-back write gaps on one node | no | the node would have no time left for its clients |
 
 pub mod drain;
 pub mod instruction;
 pub mod migrate;
 
 #[cfg(test)]
-mod drain_tests;
-#[cfg(test)]
-mod migrate_tests;
-#[cfg(test)]
-mod properties;
-#[cfg(test)]
-mod running_tests;
-#[cfg(test)]
-mod simulator;
+mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -41,7 +29,7 @@ use std::time::Duration;
 use crate::id::{NodeId, RegionId};
 use crate::time::BootTime;
 
-/// Name of one procedure. Never used again.
+/// Unique id of a procedure. Ids are never reused.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct ProcedureId(pub u64);
 
@@ -57,21 +45,21 @@ impl fmt::Debug for ProcedureId {
     }
 }
 
-/// What a procedure is there for.
+/// The type of a procedure.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Kind {
-    /// A region leaves a node that is lost.
+    /// Reassigns a region of a lost node.
     Failover,
-    /// A region leaves a node that works.
+    /// Moves a region away from a live node.
     Migration,
-    /// All regions leave a node.
+    /// Moves all regions off a node.
     Drain,
-    /// A region gets other keys: it is split, or merged with another one.
+    /// Splits a region, or merges two regions.
     Range,
 }
 
 impl Kind {
-    /// The kind's name in keys, logs and JSON.
+    /// Returns the name used for this kind in store keys, logs and JSON.
     pub fn name(self) -> &'static str {
         match self {
             Kind::Failover => "failover",
@@ -88,128 +76,136 @@ impl fmt::Display for Kind {
     }
 }
 
-/// What all procedures have in common.
+/// The state machine of a procedure that a new leader can resume.
 pub trait Procedure: Sized {
-    /// What is stored.
+    /// The procedure's persistent record.
     type Stored;
-    /// How long it is patient, and the like: the settings of this leader.
+    /// The current leader's settings for the procedure, such as timeouts.
     type Settings;
-    /// What it is there for.
+    /// The kind of procedure that this type implements.
     const KIND: Kind;
 
-    /// Goes on from what another leader (or this one, before it stored the first state) left in the store, with fresh
-    /// patience. Nothing that was told or answered before counts.
+    /// Starts or resumes a procedure from its stored record. All timeouts restart at `now`, and earlier
+    /// instructions and replies are disregarded.
     fn on_leader_change(stored: Self::Stored, settings: Self::Settings, now: BootTime) -> Self;
 
-    /// As the store has it, as far as this leader knows.
+    /// Returns this leader's copy of the procedure's record.
     fn stored(&self) -> &Self::Stored;
 
-    /// What it keeps others from.
+    /// Returns the region or node that the procedure locks against other procedures.
     fn claim(&self) -> Claim;
 }
 
-/// What a procedure keeps others from.
+/// The region or node that a procedure locks against other procedures.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Claim {
-    /// It may change this region's route: no other procedure for the region.
+    /// The procedure may change this region's route. No other procedure may start for the region.
     Route(RegionId),
-    /// It only cleans up after a change of this region's route: a failover may begin, nothing else.
+    /// The procedure only cleans up after a change of this region's route. Only a failover may start for the
+    /// region.
     Remains(RegionId),
-    /// It empties this node: no other drain of it.
+    /// The procedure drains this node. No other drain of the node may start.
     Node(NodeId),
 }
 
-/// How many at once. Failovers are limited by the brake, not here.
+/// Concurrency limits for procedures. Failovers are limited separately, by the failover brake.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Limits {
-    /// Migrations overall.
+    /// Maximum number of concurrent migrations in the cluster.
     pub migrations: usize,
-    /// Migrations that one node takes part in, on either side.
+    /// Maximum number of concurrent migrations per node, as source or target.
     pub migrations_per_node: usize,
-    /// Regions of those migrations that may be without a writer at the same time, on either side of one node. The others
-    /// open, flush and wait meanwhile.
+    /// Maximum number of migrating regions without a writer per node, as source or target. The node's other
+    /// migrations open, flush and wait in the meantime.
     pub gaps_per_node: usize,
-    /// Drains overall.
+    /// Maximum number of concurrent drains in the cluster.
     pub drains: usize,
 }
 
 impl Default for Limits {
-    /// Few enough per node that its own clients hardly notice; enough overall that eight drains are not slower than one. Of
-    /// what a node works on, opening and flushing take most of the time: one gap after another hides behind them.
+    /// The per-node limit is low enough that the node's clients hardly notice. The total lets eight drains
+    /// run as fast as one. Opening and flushing take most of a migration's time, so serializing the write
+    /// gaps costs little.
     fn default() -> Limits {
         Limits { migrations: 32, migrations_per_node: 4, gaps_per_node: 1, drains: 8 }
     }
 }
 
-/// Each such part of a remote storage's open time lets a node have one more migration, and one more gap. A node then completes about as
-/// many moves a second as it does on a local storage.
+/// Each multiple of this time that an open waits for remote storage allows a node one more migration and one
+/// more write gap. A node then completes about as many moves per second as on local storage.
 const OPEN_TIME_PER_MIGRATION: Duration = Duration::from_millis(15);
 
-/// The limit of those further migrations. Each migration has one instruction on its way, and a node's queue holds 32.
+/// Maximum number of extra migrations for a node on remote storage. Each migration has one instruction in
+/// flight, and a node's queue holds 32.
 const MAX_EXTRA_MIGRATIONS: usize = 26;
 
-/// A gap that was longer than this was no matter of how busy a node is.
-const LONGEST_REST: Duration = Duration::from_millis(100);
+/// Maximum cooldown after a write gap. A longer gap was not caused by load on the node.
+const MAX_GAP_COOLDOWN: Duration = Duration::from_millis(100);
 
-/// The longer rests of one drain by fencing add up to this: half of what an orderly stop has for its regions by default.
-const ALL_RESTS: Duration = Duration::from_secs(3);
+/// Total time that one drain may spend in the extended cooldowns used with fencing. This is half of the
+/// default time that a graceful shutdown has to move its regions.
+const DRAIN_COOLDOWN_BUDGET: Duration = Duration::from_secs(3);
 
-/// A time in which a migration left its region without a writer.
+/// A period in which a migration left its region without a writer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Gap {
-    /// How long it was.
+    /// Length of the period without a writer.
     pub took: Duration,
-    /// The same from when the route was sent to the store, where that came first: with fencing.
+    /// Length of the gap measured from when the route was sent to the store. Set with fencing, where that
+    /// commit precedes the gap.
     pub with_route: Option<Duration>,
-    /// Regions of the drain that it belongs to; 1 without a drain.
+    /// Number of regions in the drain that the migration belongs to, or 1 outside a drain.
     pub one_of: usize,
 }
 
 impl Gap {
-    /// For how long both nodes have no further one: as long as it was, so that the busier they are, the slower it goes.
+    /// Returns how long both nodes must wait before their next write gap. The cooldown equals the gap's
+    /// length, so migrations slow down on busy nodes.
     ///
-    /// With fencing it is so short that moves would keep the machines busy all the time, and writers would queue behind them. Then the
-    /// route's transaction counts too, as far as a drain can afford that.
-    fn rest(self) -> Duration {
-        let share =
-            ALL_RESTS.checked_div(u32::try_from(self.one_of).unwrap_or(u32::MAX)).unwrap_or(ALL_RESTS);
+    /// With fencing, gaps are so short that moves would keep the machines busy all the time, and writers
+    /// would queue behind them. The route's transaction then counts too, up to this region's share of
+    /// [`DRAIN_COOLDOWN_BUDGET`].
+    fn cooldown(self) -> Duration {
+        let share = DRAIN_COOLDOWN_BUDGET
+            .checked_div(u32::try_from(self.one_of).unwrap_or(u32::MAX))
+            .unwrap_or(DRAIN_COOLDOWN_BUDGET);
         let longer = self.with_route.unwrap_or_default().min(share);
-        self.took.max(longer).min(LONGEST_REST)
+        self.took.max(longer).min(MAX_GAP_COOLDOWN)
     }
 }
 
-/// A procedure as others see it.
+/// The summary of a running procedure that is used to check conflicts and limits.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct InFlight {
-    /// What it is there for.
+    /// The type of the procedure.
     pub kind: Kind,
-    /// What it keeps others from.
+    /// The region or node that the procedure locks.
     pub claim: Claim,
-    /// The nodes that have work with it.
+    /// The nodes that take part in the procedure.
     pub nodes: Vec<NodeId>,
-    /// Nobody writes to its region for its sake.
+    /// Whether the procedure currently leaves its region without a writer.
     pub in_gap: bool,
 }
 
-/// Why a procedure may not begin now.
+/// The reason why a procedure cannot start now.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Refusal {
-    /// This procedure is at work on the same region.
+    /// The procedure with this id is running on the same region.
     RegionBusy(ProcedureId),
-    /// This procedure is emptying the same node.
+    /// The procedure with this id is draining the same node.
     NodeBusy(ProcedureId),
-    /// As many of this kind as are allowed are at work.
+    /// The cluster-wide limit for this kind of procedure is reached.
     Full {
-        /// The kind.
+        /// The kind of procedure whose limit is reached.
         kind: Kind,
-        /// How many are allowed.
+        /// Maximum number of concurrent procedures of that kind.
         at_most: usize,
     },
-    /// As many migrations as are allowed are at work on this node.
+    /// A node's limit of concurrent migrations is reached.
     NodeFull {
-        /// The node.
+        /// Id of the node that is at its limit.
         node: NodeId,
-        /// How many are allowed.
+        /// Maximum number of concurrent migrations on that node.
         at_most: usize,
     },
 }
@@ -229,34 +225,35 @@ impl fmt::Display for Refusal {
     }
 }
 
-/// The procedures at work. Holds the exclusions and the limits.
+/// The set of running procedures. Enforces mutual exclusion and concurrency limits.
 #[derive(Clone, Default, Debug)]
 pub struct Running {
     by_id: BTreeMap<ProcedureId, InFlight>,
     by_region: BTreeMap<RegionId, BTreeSet<ProcedureId>>,
     by_kind: BTreeMap<Kind, usize>,
-    /// Migrations by the nodes that take part.
+    /// Number of migrations that each node takes part in.
     load: BTreeMap<NodeId, usize>,
-    /// Those of them whose region has no writer.
+    /// Number of each node's migrations whose region has no writer.
     gaps: BTreeMap<NodeId, usize>,
-    /// Until when a node has no further gap, after one that ended.
-    rests: BTreeMap<NodeId, BootTime>,
-    /// The further migrations that a node on a remote storage may have. An entry ends with the node's last migration.
+    /// End of each node's cooldown after a write gap.
+    cooldowns: BTreeMap<NodeId, BootTime>,
+    /// Number of extra migrations allowed for each node on remote storage. An entry is removed when the
+    /// node's last migration ends.
     extra: BTreeMap<NodeId, usize>,
 }
 
 impl Running {
-    /// Whether one like this may begin now.
+    /// Checks whether the procedure `wanted` may start now.
     ///
     /// # Errors
-    /// Why it may not.
+    /// Returns the conflict or the limit that prevents the start.
     pub fn admits(&self, wanted: &InFlight, limits: &Limits) -> Result<(), Refusal> {
         match wanted.claim {
             Claim::Route(region) | Claim::Remains(region) => {
                 let passes = |other: &InFlight| {
                     wanted.kind == Kind::Failover && matches!(other.claim, Claim::Remains(_))
                 };
-                let mut others = self.of_region(region);
+                let mut others = self.for_region(region);
                 if let Some((id, _)) = others.find(|(_, other)| !passes(other)) {
                     return Err(Refusal::RegionBusy(id));
                 }
@@ -270,14 +267,14 @@ impl Running {
         let at_most = match wanted.kind {
             Kind::Failover | Kind::Range => return Ok(()),
             Kind::Migration => {
-                limits.migrations.saturating_add(self.extra_of(&wanted.nodes).saturating_mul(3))
+                limits.migrations.saturating_add(self.extra_migrations(&wanted.nodes).saturating_mul(3))
             }
             Kind::Drain => limits.drains,
         };
         if self.count(wanted.kind) >= at_most {
             return Err(Refusal::Full { kind: wanted.kind, at_most });
         }
-        let limit = |node: NodeId| limits.migrations_per_node.saturating_add(self.extra_of(&[node]));
+        let limit = |node: NodeId| limits.migrations_per_node.saturating_add(self.extra_migrations(&[node]));
         if wanted.kind == Kind::Migration
             && let Some(node) = wanted.nodes.iter().find(|node| self.load(**node) >= limit(**node))
         {
@@ -286,7 +283,8 @@ impl Running {
         Ok(())
     }
 
-    /// Notes how long opens wait for the storage of the two nodes of a migration. Returns whether that has raised a limit.
+    /// Records how long opens wait for the storage of a migration's two nodes. Returns whether that raised a
+    /// node's migration limit.
     pub fn note_open_time(&mut self, nodes: &[NodeId], open_time: Duration) -> bool {
         let parts =
             open_time.as_millis().checked_div(OPEN_TIME_PER_MIGRATION.as_millis()).unwrap_or_default();
@@ -298,17 +296,18 @@ impl Running {
         is_raised
     }
 
-    /// Returns the further migrations that all of these nodes may have.
-    fn extra_of(&self, nodes: &[NodeId]) -> usize {
+    /// Returns the smallest number of extra migrations allowed for any of `nodes`.
+    fn extra_migrations(&self, nodes: &[NodeId]) -> usize {
         nodes.iter().map(|node| self.extra.get(node).copied().unwrap_or_default()).min().unwrap_or_default()
     }
 
-    /// The regions that they are about.
+    /// Returns the regions that running procedures have claimed.
     pub fn regions(&self) -> impl Iterator<Item = RegionId> {
         self.by_region.keys().copied()
     }
 
-    /// It is at work, or its claim changed. Nothing is checked: one that was stored goes on whatever the limits say.
+    /// Adds a procedure or updates its entry. Checks nothing, because a stored procedure must continue
+    /// regardless of the limits.
     pub fn insert(&mut self, id: ProcedureId, procedure: InFlight) {
         self.uncount(id);
         if let Claim::Route(region) | Claim::Remains(region) = procedure.claim {
@@ -316,17 +315,17 @@ impl Running {
         }
         if procedure.kind == Kind::Migration {
             for node in &procedure.nodes {
-                raise(&mut self.load, *node);
+                increment(&mut self.load, *node);
                 if procedure.in_gap {
-                    raise(&mut self.gaps, *node);
+                    increment(&mut self.gaps, *node);
                 }
             }
         }
-        raise(&mut self.by_kind, procedure.kind);
+        increment(&mut self.by_kind, procedure.kind);
         self.by_id.insert(id, procedure);
     }
 
-    /// It ended.
+    /// Removes a finished procedure.
     pub fn remove(&mut self, id: ProcedureId) {
         self.uncount(id);
         self.extra.retain(|node, _| self.load.contains_key(node));
@@ -344,58 +343,64 @@ impl Running {
         }
         if procedure.kind == Kind::Migration {
             for node in &procedure.nodes {
-                lower(&mut self.load, node);
+                decrement(&mut self.load, node);
                 if procedure.in_gap {
-                    lower(&mut self.gaps, node);
+                    decrement(&mut self.gaps, node);
                 }
             }
         }
-        lower(&mut self.by_kind, &procedure.kind);
+        decrement(&mut self.by_kind, &procedure.kind);
     }
 
-    /// How many of this kind are at work.
+    /// Returns the number of running procedures of `kind`.
     pub fn count(&self, kind: Kind) -> usize {
         self.by_kind.get(&kind).copied().unwrap_or_default()
     }
 
-    /// How many migrations this node takes part in.
+    /// Returns the number of migrations that `node` takes part in.
     pub fn load(&self, node: NodeId) -> usize {
         self.load.get(&node).copied().unwrap_or_default()
     }
 
-    /// From when on the region of one more migration between these nodes may lose its writer. `None`: not before another one
-    /// has one again.
+    /// Returns the earliest time at which another migration between `nodes` may start its write gap. Returns
+    /// `None` if a current gap must end first.
     pub fn next_gap(&self, nodes: &[NodeId], limits: &Limits) -> Option<BootTime> {
         let gaps = |node| self.gaps.get(node).copied().unwrap_or_default();
-        let rest = |node| self.rests.get(node).copied().unwrap_or(BootTime::ZERO);
-        let limit = |node: &NodeId| limits.gaps_per_node.max(1).saturating_add(self.extra_of(&[*node]));
+        let rest = |node| self.cooldowns.get(node).copied().unwrap_or(BootTime::ZERO);
+        let limit =
+            |node: &NodeId| limits.gaps_per_node.max(1).saturating_add(self.extra_migrations(&[*node]));
         let has_room = nodes.iter().all(|node| gaps(node) < limit(node));
         has_room.then(|| nodes.iter().map(rest).max().unwrap_or(BootTime::ZERO))
     }
 
-    /// A region of these nodes has a writer again, and they rest: whoever moves a thousand regions leaves at least half of the time to
-    /// those who use them.
+    /// Records the end of a write gap, and starts a cooldown on `nodes`. The cooldown leaves at least half of
+    /// the time to clients while many regions move.
     pub fn gap_ended(&mut self, nodes: &[NodeId], gap: Gap, now: BootTime) {
-        self.rests.retain(|_, until| now < *until);
-        // Overlapping gaps share one rest.
-        let overlapping = u32::try_from(self.extra_of(nodes)).unwrap_or(u32::MAX).saturating_add(1);
-        let until = now + gap.rest().checked_div(overlapping).unwrap_or_default();
-        self.rests.extend(nodes.iter().map(|node| (*node, until)));
+        self.cooldowns.retain(|_, until| now < *until);
+        // Overlapping write gaps share one cooldown.
+        let overlapping = u32::try_from(self.extra_migrations(nodes)).unwrap_or(u32::MAX).saturating_add(1);
+        let until = now + gap.cooldown().checked_div(overlapping).unwrap_or_default();
+        self.cooldowns.extend(nodes.iter().map(|node| (*node, until)));
     }
 
-    /// Those at work on this region, in the order of their ids.
-    pub fn of_region(&self, region: RegionId) -> impl Iterator<Item = (ProcedureId, &InFlight)> {
+    /// Returns the procedures running on `region`, ordered by id.
+    pub fn for_region(&self, region: RegionId) -> impl Iterator<Item = (ProcedureId, &InFlight)> {
         let ids = self.by_region.get(&region).into_iter().flatten();
         ids.filter_map(|id| self.by_id.get(id).map(|procedure| (*id, procedure)))
     }
+
+    #[doc(hidden)]
+    pub fn of_region(&self, region: RegionId) -> impl Iterator<Item = (ProcedureId, &InFlight)> {
+        self.for_region(region)
+    }
 }
 
-fn raise<K: Ord>(counts: &mut BTreeMap<K, usize>, key: K) {
+fn increment<K: Ord>(counts: &mut BTreeMap<K, usize>, key: K) {
     let count = counts.entry(key).or_default();
     *count = count.saturating_add(1);
 }
 
-fn lower<K: Ord>(counts: &mut BTreeMap<K, usize>, key: &K) {
+fn decrement<K: Ord>(counts: &mut BTreeMap<K, usize>, key: &K) {
     if let Some(count) = counts.get_mut(key) {
         *count = count.saturating_sub(1);
         if *count == 0 {

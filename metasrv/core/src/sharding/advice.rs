@@ -1,189 +1,192 @@
-//! What a leader is told in a round: steps, the figures that speak for them, and why there are not more.
+//! The result of a sharding round: the planned steps, their justification, and the reasons why other regions
+//! stay unchanged.
 
 use std::collections::BTreeSet;
 use std::fmt;
 
-use super::bound::Found;
+use super::bound::SplitKeyResult;
 use crate::id::{NodeId, RegionId};
 use crate::time::BootTime;
 
-/// The outcome of a round.
+/// The result of one round of the sharding planner.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct Advice {
-    /// Why nothing is done. With [`Still::Quiet`], regions that are too large are split all the same.
-    pub still: Option<Still>,
-    /// What to do, in this order, in keyspaces that are `on`.
+    /// The reason why planning is paused, if it is. With [`SchedulingPause::Quiet`], oversized regions are
+    /// still split.
+    pub still: Option<SchedulingPause>,
+    /// The steps to execute, in order, for keyspaces in mode `on`.
     pub steps: Vec<Planned>,
-    /// What would be done besides in those that are on `advise`.
+    /// The steps that are only recommended, for keyspaces in mode `advise`.
     pub advised: Vec<Planned>,
-    /// The hottest regions of each keyspace that no step is about, a few that are too large, and why they stay as they are.
+    /// Each keyspace's hottest regions and a few oversized ones that got no step, with the reasons.
     pub left_alone: Vec<LeftAlone>,
     /// Regions whose split has failed, and that are still hot or large.
     pub still_to_split: BTreeSet<RegionId>,
 }
 
-/// A step with its reason.
+/// A planned split, move or merge, with its justification.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Planned {
-    /// The keyspace.
+    /// Id of the keyspace that the step applies to.
     pub keyspace: u64,
-    /// What to do.
+    /// The split, move or merge to execute.
     pub step: Step,
-    /// Why.
-    pub why: Why,
+    /// The measurements that justify the step.
+    pub why: Trigger,
 }
 
-/// Something to do.
+/// A split, move or merge of keyspace regions.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Step {
-    /// To ask the region's datanode for a bound, and to set it.
+    /// Request a split key from the region's datanode, and split the region there.
     Split {
-        /// The region.
+        /// Id of the region to split.
         region: RegionId,
     },
-    /// To migrate a region.
+    /// Migrate a region to another datanode.
     Move {
-        /// The region.
+        /// Id of the region to migrate.
         region: RegionId,
-        /// The datanode that gets it.
+        /// Id of the datanode that receives the region.
         to: NodeId,
     },
-    /// To remove the bound between two neighbours. Both are on one datanode.
+    /// Merge two adjacent regions that are on the same datanode.
     Merge {
-        /// It gets the range of both.
+        /// The region with the lower keys, which takes over both ranges.
         left: RegionId,
-        /// It goes.
+        /// The region with the higher keys, which is removed.
         right: RegionId,
     },
 }
 
-/// The figures that speak for a step. Loads are in units a second, weighed.
+/// The measurements that justify a sharding step. Loads are in weighted units per second.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Why {
-    /// A split: one region has more than half of what a datanode has on average. The bound is to halve its load.
+pub enum Trigger {
+    /// A split: the region has more than half of a datanode's mean load. The split key should halve the load.
     Hot {
-        /// The region's.
+        /// The region's load.
         load: u64,
-        /// A datanode's.
+        /// The mean load of a datanode.
         mean: u64,
     },
-    /// A split: the region is larger than its keyspace wants. The bound is to halve its bytes.
+    /// A split: the region exceeds its keyspace's size limit. The split key should halve the bytes.
     Large {
-        /// The region's size.
+        /// The region's size in bytes.
         bytes: u64,
-        /// The most wanted.
+        /// The keyspace's size limit for a region, in bytes.
         max_bytes: u64,
     },
-    /// A move: its datanode has more load than others. All in percent of what a datanode has if loads are even.
+    /// A move: the region's datanode is overloaded. Percentages are relative to a datanode's fair share of
+    /// the load.
     Uneven {
-        /// The region's load, in units a second.
+        /// The region's load, in units per second.
         load: u64,
-        /// The datanode that has it.
+        /// Id of the source datanode.
         from: NodeId,
-        /// What that one has.
+        /// The source's load before the move, in percent of its fair share.
         from_percent: u64,
-        /// What the other one has.
+        /// The target's load before the move, in percent of its fair share.
         to_percent: u64,
-        /// What the one of both with more has afterwards.
+        /// The higher of the two datanodes' loads after the move, in percent of its fair share.
         then_percent: u64,
     },
-    /// A merge: both have little, and had little.
+    /// A merge: both regions have had little load recently.
     Idle {
-        /// Their highest loads of late, together.
+        /// The sum of the two regions' recent peak loads.
         peak: u64,
-        /// A datanode's load.
+        /// The mean load of a datanode.
         mean: u64,
     },
 }
 
-/// Why nothing is done.
+/// The reason why the sharding planner is paused.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Still {
-    /// Maintenance is on.
+pub enum SchedulingPause {
+    /// Maintenance mode is on.
     Maintenance,
-    /// The brake holds failovers back.
+    /// The failover brake has suspended automatic failovers.
     Brake,
     /// Regions are being failed over.
     Failover,
     /// A datanode is being drained.
     Drain,
-    /// The leader is new.
+    /// The leader is new, and has too little load history.
     NewLeader {
-        /// When it has seen enough.
+        /// When the leader starts planning.
         until: BootTime,
     },
-    /// There is too little load.
+    /// The cluster has too little load to be worth balancing.
     Quiet {
-        /// Of a datanode on average, in units a second.
+        /// The mean load of a datanode, in units per second.
         mean: u64,
-        /// From which on loads are evened out, in the same unit.
+        /// The mean load from which balancing starts, in units per second.
         least: u64,
     },
 }
 
-/// A hot or large region that no step is about.
+/// A hot or oversized region for which no step was planned.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct LeftAlone {
-    /// The keyspace.
+    /// Id of the region's keyspace.
     pub keyspace: u64,
-    /// The region.
+    /// Id of the region that stays unchanged.
     pub region: RegionId,
-    /// Its load in units a second, weighed.
+    /// The region's load, in weighted units per second.
     pub load: u64,
-    /// That of a datanode on average.
+    /// The mean load of a datanode, in weighted units per second.
     pub mean: u64,
-    /// Why.
+    /// The reason why no step was planned.
     pub reason: Reason,
 }
 
-/// Why a region is left alone.
+/// The reason why the sharding planner leaves a region unchanged.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Reason {
-    /// A procedure or a failover is at work on it.
+    /// A procedure or a failover is running on the region.
     AtWork,
-    /// Its datanode is not heard.
+    /// The region's datanode sends no heartbeats.
     Unheard,
-    /// Its datanode found no bound that would help.
+    /// The region's datanode found no useful split key.
     NoBound {
-        /// What it found.
-        found: Found,
-        /// When it is asked again.
+        /// The datanode's answer to the request for a split key.
+        found: SplitKeyResult,
+        /// When a split key may be requested again.
         until: BootTime,
     },
-    /// It was split, and one half has nearly all the load since: keys ascend.
+    /// The region has had nearly all the load since its last split, which indicates sequential keys.
     KeysAscend {
-        /// The share of this half.
+        /// The region's percentage of the load of both halves.
         percent: u64,
-        /// When it may be split again.
+        /// When the region may be split again.
         until: BootTime,
     },
-    /// It is too large, and its last split did not make it smaller.
+    /// The region is oversized, but its last split did not make it smaller.
     Unreduced {
-        /// Its size.
+        /// The region's size in bytes.
         bytes: u64,
     },
-    /// Its last split or move failed.
+    /// The region's last split or move failed.
     Failed {
         /// When the step may be retried.
         until: BootTime,
     },
-    /// Its range has just changed.
+    /// The region's key range changed less than a round ago.
     Changed,
-    /// Its keyspace has the most regions that it may have.
+    /// The region's keyspace has reached its maximum number of regions.
     Full {
-        /// So many.
+        /// Number of regions in the keyspace.
         regions: usize,
     },
-    /// It moved lately.
+    /// The region moved recently, and is in its cooldown.
     Rests {
-        /// When it may move again.
+        /// When the region may move again.
         until: BootTime,
     },
-    /// The budget of splits or moves is spent.
+    /// The budget for splits or moves is used up.
     Budget,
-    /// To move it would hardly help.
+    /// Moving the region would hardly improve the balance.
     NoGain,
-    /// It is no larger than others, and its datanode has no more than others.
+    /// The region needs no split, and its datanode is not overloaded.
     Fits,
 }
 
@@ -198,19 +201,21 @@ impl fmt::Display for Planned {
     }
 }
 
-impl fmt::Display for Why {
+impl fmt::Display for Trigger {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Why::Hot { load, mean } => {
+            Trigger::Hot { load, mean } => {
                 write!(f, "it has {load} units a second, and a datanode {mean} on average")
             }
-            Why::Large { bytes, max_bytes } => write!(f, "it has {bytes} bytes, and {max_bytes} are wanted"),
-            Why::Uneven { load, from, from_percent, to_percent, then_percent } => write!(
+            Trigger::Large { bytes, max_bytes } => {
+                write!(f, "it has {bytes} bytes, and {max_bytes} are wanted")
+            }
+            Trigger::Uneven { load, from, from_percent, to_percent, then_percent } => write!(
                 f,
                 "datanode {from} has {from_percent} % of the mean load and the other {to_percent} %; with these {load} units a \
                  second there, neither has more than {then_percent} %"
             ),
-            Why::Idle { peak, mean } => write!(
+            Trigger::Idle { peak, mean } => write!(
                 f,
                 "together they had {peak} units a second of late, and a datanode has {mean} on average"
             ),
@@ -218,18 +223,18 @@ impl fmt::Display for Why {
     }
 }
 
-impl Still {
-    /// The reason as a sentence, at this instant.
+impl SchedulingPause {
+    /// Returns a human-readable reason for the pause. Remaining times are relative to `now`.
     pub fn describe(&self, now: BootTime) -> String {
         match self {
-            Still::Maintenance => "maintenance is on".to_owned(),
-            Still::Brake => "automatic failovers are held back".to_owned(),
-            Still::Failover => "regions are being failed over".to_owned(),
-            Still::Drain => "a datanode is being drained".to_owned(),
-            Still::NewLeader { until } => {
+            SchedulingPause::Maintenance => "maintenance is on".to_owned(),
+            SchedulingPause::Brake => "automatic failovers are held back".to_owned(),
+            SchedulingPause::Failover => "regions are being failed over".to_owned(),
+            SchedulingPause::Drain => "a datanode is being drained".to_owned(),
+            SchedulingPause::NewLeader { until } => {
                 format!("the leader is new, and looks on for another {} s", until.since(now).as_secs())
             }
-            Still::Quiet { mean, least } => {
+            SchedulingPause::Quiet { mean, least } => {
                 format!(
                     "a datanode has {mean} units a second on average: below {least}, loads are left alone"
                 )
@@ -239,7 +244,7 @@ impl Still {
 }
 
 impl LeftAlone {
-    /// The reason as a sentence, at this instant.
+    /// Returns a human-readable reason why the region stays unchanged. Remaining times are relative to `now`.
     pub fn describe(&self, now: BootTime) -> String {
         let LeftAlone { region, load, mean, reason, .. } = self;
         if let Reason::Unreduced { .. } = reason {
@@ -257,7 +262,7 @@ impl Reason {
         match self {
             Reason::AtWork => "something is at work on it".to_owned(),
             Reason::Unheard => "its datanode is not heard".to_owned(),
-            Reason::NoBound { found: Found::OneKey { percent }, until } => format!(
+            Reason::NoBound { found: SplitKeyResult::OneKey { percent }, until } => format!(
                 "one key has {percent} % of its load, and no split helps; looked at again in {} min",
                 left(until)
             ),

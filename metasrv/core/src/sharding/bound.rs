@@ -1,37 +1,43 @@
-//! The key at which a region is split: the one that halves its load, as far as sampled keys tell.
+//! Chooses the key at which a region is split: the one that halves its load, according to sampled keys.
 //!
-//! Only the datanode knows which keys are asked for, so it is asked, and only when a region is to be split.
+//! Only the datanode knows which keys are accessed, so the leader queries it when a region is about to be
+//! split.
 
-/// If one key has a larger share (in percent) of a region's load, no split helps.
-pub(super) const MOST_OF_ONE: u64 = 90;
+use super::share::scaled;
 
-/// What a datanode says of a region's halves.
+/// Percentage of a region's load on a single key above which no split helps.
+pub(super) const MAX_SKEW_PERCENT: u64 = 90;
+
+/// The result of a datanode's search for a key at which to split a region.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Found {
-    /// A bound.
+pub enum SplitKeyResult {
+    /// The datanode found a split key.
     Bound {
-        /// The share of the load (or of the bytes) below it.
+        /// Percentage of the load (or of the bytes) below the split key.
         left_percent: u64,
     },
-    /// One key has nearly all the load.
+    /// A single key has nearly all the load, so no split helps.
     OneKey {
-        /// Its share.
+        /// That key's percentage of the region's load.
         percent: u64,
     },
-    /// It knows no key between the first and the last.
+    /// The datanode knows no key at which the region can be split.
     Nothing,
 }
 
-/// The place among these sorted keys, each as often as it was sampled, whose key halves them as a bound, and what that is worth. The
-/// region begins with the key `start`, which cannot be a bound.
-pub fn halve<K: Ord>(start: &K, sampled: &[K]) -> (Option<usize>, Found) {
+/// Finds the split key that divides `sampled` most evenly. Returns its index, if there is one, and the result
+/// of the search.
+///
+/// `sampled` must be sorted, and contain each key once per sample. `start` is the region's first key, which
+/// cannot be a split key.
+pub fn halve<K: Ord>(start: &K, sampled: &[K]) -> (Option<usize>, SplitKeyResult) {
     let most = sampled.chunk_by(|a, b| a == b).map(<[K]>::len).max().unwrap_or(0);
     let percent = |part: usize| {
         let part = u64::try_from(part).unwrap_or(u64::MAX);
-        super::scaled(100, part, u64::try_from(sampled.len()).unwrap_or(u64::MAX))
+        scaled(100, part, u64::try_from(sampled.len()).unwrap_or(u64::MAX))
     };
-    if percent(most) > MOST_OF_ONE {
-        return (None, Found::OneKey { percent: percent(most) });
+    if percent(most) > MAX_SKEW_PERCENT {
+        return (None, SplitKeyResult::OneKey { percent: percent(most) });
     }
     let begins = |at: &usize| {
         let key = sampled.get(*at);
@@ -39,7 +45,7 @@ pub fn halve<K: Ord>(start: &K, sampled: &[K]) -> (Option<usize>, Found) {
     };
     let distance = |at: &usize| at.abs_diff(sampled.len().saturating_sub(*at));
     match (0..sampled.len()).filter(begins).min_by_key(distance) {
-        Some(at) => (Some(at), Found::Bound { left_percent: percent(at) }),
-        None => (None, Found::Nothing),
+        Some(at) => (Some(at), SplitKeyResult::Bound { left_percent: percent(at) }),
+        None => (None, SplitKeyResult::Nothing),
     }
 }

@@ -1,68 +1,73 @@
-//! How much may be done: what is moved too often costs more than the load that it evens out.
+//! Rate limits for sharding steps. Moving regions too often costs more than the imbalance that it removes.
 //!
-//! Moves are paid with time: each datanode earns one in 24 minutes, 2.5 an hour, and saves up to two. So a hot spot that appears is
-//! spread at once, and one that jumps about is not followed for ever.
+//! Moves are limited by a token bucket: each datanode earns one move per 24 minutes (2.5 per hour), and saves
+//! up to two. A new hot spot is therefore spread at once, but one that keeps jumping is not chased
+//! indefinitely.
 
 use std::time::Duration;
 
 use crate::guard::{Rule, holds};
 
-/// What a move costs: time of one datanode.
-const MOVE: Duration = Duration::from_secs(24 * 60);
+/// Time in which one datanode earns one move.
+const MOVE_COST: Duration = Duration::from_secs(24 * 60);
 
-/// Moves that a datanode saves up.
-const SAVED: u32 = 2;
+/// Maximum number of unused moves that accumulate per datanode.
+const MAX_SAVED_MOVES: u32 = 2;
 
-/// Splits of a round.
-const SPLITS: u32 = 4;
+/// Maximum number of splits in one round.
+const MAX_SPLITS_PER_ROUND: u32 = 4;
 
-/// Merges of a round.
-const MERGES: u32 = 2;
+/// Maximum number of merges in one round.
+const MAX_MERGES_PER_ROUND: u32 = 2;
 
-/// What is saved up for moves. `None` before the first round: a new leader begins with all that can be.
+/// The token bucket for moves, in datanode time. `None` before the first round, which fills the bucket.
 #[derive(Clone, Copy, Default, Debug)]
 pub struct Budget {
     saved: Option<Duration>,
 }
 
-/// What is left in a round.
+/// The number of steps that may still be planned in the current round.
 #[derive(Clone, Copy, Debug)]
 pub struct Allowance {
-    /// Moves.
+    /// Number of moves that may still be planned.
     pub moves: u32,
-    /// Splits.
+    /// Number of splits that may still be planned.
     pub splits: u32,
-    /// Merges.
+    /// Number of merges that may still be planned.
     pub merges: u32,
 }
 
 impl Budget {
-    /// So many datanodes have earned for so long.
+    /// Adds the budget that `datanodes` datanodes have earned during `elapsed`.
     pub fn refill(&mut self, datanodes: usize, elapsed: Duration) {
         let datanodes = u32::try_from(datanodes).unwrap_or(u32::MAX);
-        let most = MOVE.saturating_mul(SAVED).saturating_mul(datanodes);
+        let most = MOVE_COST.saturating_mul(MAX_SAVED_MOVES).saturating_mul(datanodes);
         let earned = elapsed.saturating_mul(datanodes);
         self.saved = Some(self.saved.map_or(most, |saved| saved.saturating_add(earned).min(most)));
     }
 
-    /// Pays one move.
+    /// Deducts the cost of one move.
     pub fn spend(&mut self) {
-        self.saved = self.saved.map(|saved| saved.saturating_sub(MOVE));
+        self.saved = self.saved.map(|saved| saved.saturating_sub(MOVE_COST));
     }
 
-    /// So many moves were paid and not made.
-    pub fn give_back(&mut self, moves: u32) {
-        self.saved = self.saved.map(|saved| saved.saturating_add(MOVE.saturating_mul(moves)));
+    /// Refunds moves that were planned but not executed.
+    pub fn refund(&mut self, moves: u32) {
+        self.saved = self.saved.map(|saved| saved.saturating_add(MOVE_COST.saturating_mul(moves)));
     }
 
-    /// For the round that begins.
+    /// Returns the limits for the next round.
     pub fn allowance(&self) -> Allowance {
-        let moves = self.saved.unwrap_or_default().as_nanos() / MOVE.as_nanos();
-        Allowance { moves: u32::try_from(moves).unwrap_or(u32::MAX), splits: SPLITS, merges: MERGES }
+        let moves = self.saved.unwrap_or_default().as_nanos() / MOVE_COST.as_nanos();
+        Allowance {
+            moves: u32::try_from(moves).unwrap_or(u32::MAX),
+            splits: MAX_SPLITS_PER_ROUND,
+            merges: MAX_MERGES_PER_ROUND,
+        }
     }
 }
 
-/// Takes one of what is left; `false` if there is none.
+/// Decrements the allowance `left`. Returns `false` if it was already 0.
 pub fn take(left: &mut u32) -> bool {
     let is_left = holds(Rule::BudgetHolds, *left > 0);
     *left = left.saturating_sub(1);

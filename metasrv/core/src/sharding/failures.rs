@@ -1,20 +1,22 @@
-//! Steps that failed: each is reported, and retried after a pause that doubles with every failure.
+//! Tracks failed sharding steps. Each is reported, and retried after a pause that doubles with every failure.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::ROUND;
-use super::advice::{Advice, Planned, Step, Still};
+use super::advice::{Advice, Planned, SchedulingPause, Step};
+use super::periods::ROUND;
+use crate::backoff::Backoff;
 use crate::id::RegionId;
 use crate::time::BootTime;
 
 /// The pause after a step's first failure.
 const FIRST_PAUSE: Duration = Duration::from_secs(60);
 
-/// The longest pause between two attempts.
+/// The longest pause between two attempts of a failed step.
 const MAX_PAUSE: Duration = Duration::from_secs(30 * 60);
 
-/// Number of failures that are kept. Beyond it, the one that is retried first is dropped.
+/// Maximum number of failures that are kept. Beyond that, the failure with the earliest retry time is
+/// dropped.
 const MAX_FAILURES: usize = 1_000;
 
 /// The kind of a step. A failure holds back only steps of its own kind: a region that cannot be split may still move.
@@ -28,7 +30,7 @@ pub(super) enum Kind {
 /// A step that failed, and has not succeeded since.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Failure {
-    /// The last attempt.
+    /// The step as planned in its last attempt.
     pub planned: Planned,
     /// The error of the last attempt.
     pub error: String,
@@ -38,7 +40,7 @@ pub struct Failure {
     pub retry_at: BootTime,
 }
 
-/// The failed steps of one cluster.
+/// The failed sharding steps of one cluster.
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct Failures(BTreeMap<(Kind, RegionId), Failure>);
 
@@ -51,7 +53,7 @@ fn key(step: Step) -> (Kind, RegionId) {
 }
 
 impl Failures {
-    /// Records a failed attempt.
+    /// Records a failed attempt of a step, and schedules its retry.
     pub fn failed(&mut self, planned: Planned, error: String, now: BootTime) {
         let earlier = self.0.remove(&key(planned.step)).map_or(0, |failure| failure.attempts);
         if self.0.len() >= MAX_FAILURES
@@ -59,7 +61,7 @@ impl Failures {
         {
             self.0.remove(&first);
         }
-        let pause = FIRST_PAUSE.saturating_mul(2_u32.saturating_pow(earlier)).min(MAX_PAUSE);
+        let pause = Backoff::new(FIRST_PAUSE, MAX_PAUSE).delay(earlier);
         let failure = Failure { planned, error, attempts: earlier.saturating_add(1), retry_at: now + pause };
         self.0.insert(key(planned.step), failure);
     }
@@ -77,7 +79,7 @@ impl Failures {
     /// Forgets the steps that a round no longer needs: a split if the region is neither hot nor large, a move or merge if it was not
     /// planned again after its pause.
     pub fn forget_unneeded(&mut self, advice: &Advice, now: BootTime) {
-        if advice.still.is_some_and(|still| !matches!(still, Still::Quiet { .. })) {
+        if advice.still.is_some_and(|still| !matches!(still, SchedulingPause::Quiet { .. })) {
             return;
         }
         self.0.retain(|(kind, region), failure| match kind {
@@ -89,12 +91,12 @@ impl Failures {
         });
     }
 
-    /// Whether this step has failed, and has not succeeded since.
+    /// Returns whether `step` has failed, and has not succeeded since.
     pub fn contains(&self, step: Step) -> bool {
         self.0.contains_key(&key(step))
     }
 
-    /// All failures, by kind and region.
+    /// Iterates over all failures, ordered by kind of step and by region.
     pub fn iter(&self) -> impl Iterator<Item = &Failure> {
         self.0.values()
     }

@@ -1,123 +1,133 @@
-//! What is remembered of regions: their load over time, and their last changes.
+//! The sharding planner's history of each region: smoothed load, and recent splits, merges and moves.
 //!
-//! A region's range changes only when its end does, and its end is where the next region begins. So a next region that is another one
-//! than in the last round tells of a split or a merge, whoever made it.
+//! A region's range changes only at its end, which is where the next region begins. A different successor
+//! than in the last round therefore reveals a split or merge, whether the planner or an operator made it.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::advice::{Planned, Reason, Step, Why};
-use super::bound::{Found, MOST_OF_ONE};
+use super::advice::{Planned, Reason, Step, Trigger};
+use super::bound::{MAX_SKEW_PERCENT, SplitKeyResult};
+use super::share::{MILLION, scaled};
 use super::sizes::SizeSplits;
 use super::view::Keyspace;
-use super::{WHOLE, scaled};
 use crate::id::{NodeId, RegionId};
 use crate::time::BootTime;
 
-/// In this time a load that ended counts half.
+/// Half-life of the moving average of a region's load.
 const LOAD_HALF_LIFE: Duration = Duration::from_secs(30);
 
-/// In this time a peak counts half.
+/// Half-life of a region's recorded peak load.
 const PEAK_HALF_LIFE: Duration = Duration::from_secs(15 * 60);
 
-/// A region that moved stays for so long.
-const RESTS: Duration = Duration::from_secs(5 * 60);
+/// Time after a move during which the region is not moved again.
+const MOVE_COOLDOWN: Duration = Duration::from_secs(5 * 60);
 
-/// For so long the halves of a split are compared. Later, other load may have come to one of them.
-const HALVES_TELL: Duration = Duration::from_secs(5 * 60);
+/// Time after a split during which the loads of the two halves are compared. Later, unrelated load may have
+/// reached one half.
+const SPLIT_COMPARISON_WINDOW: Duration = Duration::from_secs(5 * 60);
 
-/// A datanode that found no bound is asked again after this time.
-const ASKS_AGAIN: Duration = Duration::from_secs(10 * 60);
+/// Delay before a datanode that found no split key is queried again.
+const SPLIT_KEY_RETRY_DELAY: Duration = Duration::from_secs(10 * 60);
 
-/// Where keys ascend, a split is tried again after this time.
-const ASCENDS: Duration = Duration::from_secs(60 * 60);
+/// Delay before a region with sequential keys may be split again.
+const SEQUENTIAL_KEYS_RETRY_DELAY: Duration = Duration::from_secs(60 * 60);
 
-/// The next region of the last one.
-const NONE: RegionId = RegionId(u64::MAX);
+/// Placeholder for the successor of a keyspace's last region.
+const NO_SUCCESSOR: RegionId = RegionId(u64::MAX);
 
-/// What is known of a region. Loads are in hundredths of a unit a second, weighed.
+/// The load history of one region. Loads are weighted, in hundredths of a unit per second.
 #[derive(Clone, Copy, Debug)]
-pub struct Known {
-    /// The region.
+pub struct RegionLoadHistory {
+    /// Id of the region that this history describes.
     pub region: RegionId,
-    /// The one whose range begins where its own ends.
+    /// The region whose range begins where this region's range ends.
     next: RegionId,
-    /// Where it is.
+    /// Id of the datanode that hosts the region.
     pub node: NodeId,
-    /// Its load.
+    /// Moving average of the region's load.
     pub heat: u64,
-    /// Its highest load of late.
+    /// The region's recent peak load.
     pub peak: u64,
-    /// When its range changed, or it was seen first.
+    /// When the region's range last changed, or when the region was first observed.
     pub changed: BootTime,
 }
 
-/// A move of late.
+/// A recent move of a region.
 #[derive(Clone, Copy, Debug)]
-struct Moved {
+struct RecentMove {
     at: BootTime,
-    /// Where it was to go, until it is seen whether it did.
-    asked: Option<NodeId>,
+    /// The planned target, until the next round shows whether the move happened.
+    planned_target: Option<NodeId>,
 }
 
-/// A split whose halves are compared.
+/// A recent split, tracked to compare the loads of its halves.
 #[derive(Clone, Copy, Debug)]
-struct Halved {
+struct RecentSplit {
     at: BootTime,
-    /// The upper half, once it is there.
+    /// The upper half, once it has appeared in a view.
     child: Option<RegionId>,
-    /// What the lower half was to have of the load.
+    /// The lower half's expected percentage of the load.
     left_percent: u64,
 }
 
-/// See the module.
+/// The load history and recent changes of all regions that the sharding planner manages.
 #[derive(Clone, Default, Debug)]
-pub struct Memory {
+pub struct ShardingHistory {
     last: Option<BootTime>,
-    /// In the order of ids.
-    known: Vec<Known>,
-    moved: BTreeMap<RegionId, Moved>,
-    halved: BTreeMap<RegionId, Halved>,
-    /// Regions that no split helps, until when, and why.
-    hopeless: BTreeMap<RegionId, (BootTime, Reason)>,
+    /// The history of each region, sorted by region id.
+    known: Vec<RegionLoadHistory>,
+    moved: BTreeMap<RegionId, RecentMove>,
+    halved: BTreeMap<RegionId, RecentSplit>,
+    /// Regions that a split would not help, each with the entry's expiry time and the reason.
+    unsplittable: BTreeMap<RegionId, (BootTime, Reason)>,
     sizes: SizeSplits,
     undone: u32,
 }
 
-impl Memory {
-    /// When there was a round last.
+impl ShardingHistory {
+    /// Returns the time of the last planning round.
     pub fn last_round(&self) -> Option<BootTime> {
         self.last
     }
 
-    /// Takes what is seen now. Returns what is known of each region, in the order in which they are seen.
-    pub fn observe(&mut self, keyspaces: &[Keyspace], now: BootTime) -> Vec<Known> {
+    /// Updates the history from the current view. Returns each region's history, in the order of the view.
+    pub fn observe(&mut self, keyspaces: &[Keyspace], now: BootTime) -> Vec<RegionLoadHistory> {
         let last = self.last.replace(now);
         let elapsed = last.map_or(Duration::ZERO, |last| now.since(last));
-        let load_stays = stays(elapsed, LOAD_HALF_LIFE);
-        let peak_stays = stays(elapsed, PEAK_HALF_LIFE);
+        let load_stays = decay_factor(elapsed, LOAD_HALF_LIFE);
+        let peak_stays = decay_factor(elapsed, PEAK_HALF_LIFE);
         let mut seen = Vec::with_capacity(keyspaces.iter().map(|keyspace| keyspace.regions.len()).sum());
         for keyspace in keyspaces {
-            // The region before, if its range has changed: a new one behind it was a part of it.
-            let mut parent: Option<Known> = None;
-            let nexts = keyspace.regions.iter().skip(1).map(|next| next.region).chain([NONE]);
+            // The previous region, if its range has changed. A new region that follows was split off from it.
+            let mut parent: Option<RegionLoadHistory> = None;
+            let nexts = keyspace.regions.iter().skip(1).map(|next| next.region).chain([NO_SUCCESSOR]);
             for (region, next) in keyspace.regions.iter().zip(nexts) {
                 let heat = region.load.saturating_mul(u64::from(keyspace.weight));
-                let fresh =
-                    Known { region: region.region, next, node: region.node, heat, peak: heat, changed: now };
+                let fresh = RegionLoadHistory {
+                    region: region.region,
+                    next,
+                    node: region.node,
+                    heat,
+                    peak: heat,
+                    changed: now,
+                };
                 let old = self.get(region.region).copied();
                 let known = match old {
                     Some(old) if old.next == next => {
-                        let heat = scaled(old.heat, load_stays, WHOLE).saturating_add(scaled(
+                        let heat = scaled(old.heat, load_stays, MILLION).saturating_add(scaled(
                             heat,
-                            WHOLE.saturating_sub(load_stays),
-                            WHOLE,
+                            MILLION.saturating_sub(load_stays),
+                            MILLION,
                         ));
-                        let peak = scaled(old.peak, peak_stays, WHOLE).max(heat);
-                        Known { heat, peak, changed: old.changed, ..fresh }
+                        let peak = scaled(old.peak, peak_stays, MILLION).max(heat);
+                        RegionLoadHistory { heat, peak, changed: old.changed, ..fresh }
                     }
-                    // What it had before says nothing of its new range. A split counts from the round that began it.
-                    Some(old) if Some(old.changed) >= last => Known { changed: old.changed, ..fresh },
+                    // The old load does not apply to the new range. A planned split is dated to the round
+                    // that started it.
+                    Some(old) if Some(old.changed) >= last => {
+                        RegionLoadHistory { changed: old.changed, ..fresh }
+                    }
                     Some(_) => fresh,
                     None => {
                         let halved = parent.and_then(|parent| self.halved.get_mut(&parent.region));
@@ -125,12 +135,12 @@ impl Memory {
                             halved.child.get_or_insert(region.region);
                         }
                         if let Some(parent) = parent {
-                            self.sizes.saw_child(parent.region, region.region);
+                            self.sizes.record_child(parent.region, region.region);
                         }
-                        Known { changed: parent.map_or(now, |parent| parent.changed), ..fresh }
+                        RegionLoadHistory { changed: parent.map_or(now, |parent| parent.changed), ..fresh }
                     }
                 };
-                self.see_move(&known, old.is_some_and(|old| old.node != region.node), now);
+                self.observe_move(&known, old.is_some_and(|old| old.node != region.node), now);
                 parent = old.is_none_or(|old| old.next != next).then_some(known);
                 seen.push(known);
             }
@@ -138,13 +148,13 @@ impl Memory {
         self.known.clone_from(&seen);
         self.known.sort_unstable_by_key(|known| known.region);
         self.sizes.observe(keyspaces, now);
-        self.forget(now);
+        self.expire_entries(now);
         seen
     }
 
-    /// Notices a move, whoever made it, and one that was begun and not made.
-    fn see_move(&mut self, known: &Known, has_moved: bool, now: BootTime) {
-        let asked = self.moved.get_mut(&known.region).and_then(|moved| moved.asked.take());
+    /// Records a move by the planner or an operator, and counts a planned move that did not happen.
+    fn observe_move(&mut self, known: &RegionLoadHistory, has_moved: bool, now: BootTime) {
+        let asked = self.moved.get_mut(&known.region).and_then(|moved| moved.planned_target.take());
         if asked == Some(known.node) {
             return;
         }
@@ -153,62 +163,64 @@ impl Memory {
             self.undone = self.undone.saturating_add(1);
         }
         if has_moved {
-            self.moved.insert(known.region, Moved { at: now, asked: None });
+            self.moved.insert(known.region, RecentMove { at: now, planned_target: None });
         }
     }
 
-    fn forget(&mut self, now: BootTime) {
-        self.moved.retain(|_, moved| now.since(moved.at) < RESTS);
-        self.halved.retain(|_, halved| now.since(halved.at) < HALVES_TELL);
-        self.hopeless.retain(|_, (until, _)| now < *until);
+    fn expire_entries(&mut self, now: BootTime) {
+        self.moved.retain(|_, moved| now.since(moved.at) < MOVE_COOLDOWN);
+        self.halved.retain(|_, halved| now.since(halved.at) < SPLIT_COMPARISON_WINDOW);
+        self.unsplittable.retain(|_, (until, _)| now < *until);
     }
 
-    fn get(&self, region: RegionId) -> Option<&Known> {
+    fn get(&self, region: RegionId) -> Option<&RegionLoadHistory> {
         let at = self.known.binary_search_by_key(&region, |known| known.region).ok()?;
         self.known.get(at)
     }
 
-    /// How many moves were begun and not done, since this was asked last.
+    /// Returns and resets the number of planned moves that did not happen.
     pub fn take_undone(&mut self) -> u32 {
         std::mem::take(&mut self.undone)
     }
 
-    /// A step is being taken.
+    /// Records that a planned step has started.
     pub fn begin(&mut self, planned: &Planned, now: BootTime) {
         match planned.step {
             Step::Move { region, to } => {
-                self.moved.insert(region, Moved { at: now, asked: Some(to) });
+                self.moved.insert(region, RecentMove { at: now, planned_target: Some(to) });
             }
             Step::Split { region } => {
-                let bytes = if let Why::Large { bytes, .. } = planned.why { Some(bytes) } else { None };
+                let bytes = if let Trigger::Large { bytes, .. } = planned.why { Some(bytes) } else { None };
                 self.sizes.begin(region, bytes, now);
                 let at = self.known.binary_search_by_key(&region, |known| known.region);
                 if let Some(known) = at.ok().and_then(|at| self.known.get_mut(at)) {
                     known.changed = now;
                 }
             }
-            // It is seen in the next round. Until regions are merged or split again, half a minute does not count.
+            // The next round detects the merge. That 30 s delay is negligible for the timing of later splits
+            // and merges.
             Step::Merge { .. } => {}
         }
     }
 
-    /// See [`super::Sharding::found_bound`].
-    pub fn found_bound(&mut self, region: RegionId, found: Found, now: BootTime) {
-        if let Found::Bound { left_percent } = found {
-            // A bound that halves the bytes promises nothing about the load.
+    /// Records a datanode's answer to the request for a key at which to split `region`.
+    pub fn found_bound(&mut self, region: RegionId, found: SplitKeyResult, now: BootTime) {
+        if let SplitKeyResult::Bound { left_percent } = found {
+            // A split key that halves the bytes predicts nothing about the load.
             if self.sizes.is_pending(region) {
                 self.halved.remove(&region);
             } else {
-                self.halved.insert(region, Halved { at: now, child: None, left_percent });
+                self.halved.insert(region, RecentSplit { at: now, child: None, left_percent });
             }
         } else {
-            let until = now + ASKS_AGAIN;
-            self.hopeless.insert(region, (until, Reason::NoBound { found, until }));
+            let until = now + SPLIT_KEY_RETRY_DELAY;
+            self.unsplittable.insert(region, (until, Reason::NoBound { found, until }));
         }
     }
 
-    /// Finds out where keys ascend: a bound halved the load that there was, and one half got nearly all that came.
-    pub fn compare_halves(&mut self, now: BootTime, is_hot: impl Fn(&Known) -> bool) {
+    /// Detects sequential keys: a split key halved the past load, but one half received nearly all the new
+    /// load.
+    pub fn compare_halves(&mut self, now: BootTime, is_hot: impl Fn(&RegionLoadHistory) -> bool) {
         let mut ascending = Vec::new();
         for (parent, halved) in &self.halved {
             let Some(child) = halved.child.and_then(|child| self.get(child)) else { continue };
@@ -219,43 +231,43 @@ impl Memory {
                 (parent, halved.left_percent)
             };
             let percent = scaled(100, half.heat, parent.heat.saturating_add(child.heat));
-            if expected <= MOST_OF_ONE && percent > MOST_OF_ONE && is_hot(half) {
+            if expected <= MAX_SKEW_PERCENT && percent > MAX_SKEW_PERCENT && is_hot(half) {
                 ascending.push((parent.region, half.region, percent));
             }
         }
         for (parent, half, percent) in ascending {
-            let until = now + ASCENDS;
+            let until = now + SEQUENTIAL_KEYS_RETRY_DELAY;
             self.halved.remove(&parent);
-            self.hopeless.insert(half, (until, Reason::KeysAscend { percent, until }));
+            self.unsplittable.insert(half, (until, Reason::KeysAscend { percent, until }));
         }
     }
 
-    /// Why no split helps this region, if that is known.
-    pub fn hopeless(&self, region: RegionId) -> Option<Reason> {
-        self.hopeless.get(&region).map(|(_, reason)| *reason)
+    /// Returns the reason why a split would not help `region`, if one is known.
+    pub fn unsplittable(&self, region: RegionId) -> Option<Reason> {
+        self.unsplittable.get(&region).map(|(_, reason)| *reason)
     }
 
-    /// Whether the region's last split by size did not make it smaller.
+    /// Returns whether the region's last split by size failed to make it smaller.
     pub fn is_unreduced(&self, region: RegionId) -> bool {
         self.sizes.is_unreduced(region)
     }
 
-    /// Until when it stays where it is, if it moved lately.
-    pub fn rests_until(&self, region: RegionId) -> Option<BootTime> {
-        self.moved.get(&region).map(|moved| moved.at + RESTS)
+    /// Returns the end of the region's cooldown, if it moved recently.
+    pub fn cooldown_end(&self, region: RegionId) -> Option<BootTime> {
+        self.moved.get(&region).map(|moved| moved.at + MOVE_COOLDOWN)
     }
 }
 
-/// What is left of something after so long, in millionths: 2^(-elapsed / half life). Between two half lives it is the parabola that
-/// meets the curve at both and is nowhere more than 1 % away from it.
-fn stays(elapsed: Duration, half_life: Duration) -> u64 {
+/// Returns the decay factor 2^(-elapsed / half_life), in millionths. Between whole half-lives it is
+/// approximated by a parabola that is exact at both ends, and off by at most 1 %.
+fn decay_factor(elapsed: Duration, half_life: Duration) -> u64 {
     let (elapsed, half_life) = (elapsed.as_millis(), half_life.as_millis());
     let millionths = |part: u128| {
-        let share = part.saturating_mul(u128::from(WHOLE)).checked_div(half_life).unwrap_or(0);
-        u64::try_from(share).unwrap_or(WHOLE)
+        let share = part.saturating_mul(u128::from(MILLION)).checked_div(half_life).unwrap_or(0);
+        u64::try_from(share).unwrap_or(MILLION)
     };
     let part = millionths(elapsed.checked_rem(half_life).unwrap_or(0));
-    let share = WHOLE.saturating_add(scaled(part, scaled(part, 19, 100), WHOLE));
+    let share = MILLION.saturating_add(scaled(part, scaled(part, 19, 100), MILLION));
     let halvings = elapsed.checked_div(half_life).and_then(|it| u32::try_from(it).ok());
     let share = share.saturating_sub(scaled(part, 69, 100));
     halvings.and_then(|halvings| share.checked_shr(halvings)).unwrap_or(0)
@@ -268,12 +280,12 @@ mod tests {
     #[test]
     fn what_stays_halves_with_each_half_life() {
         let minute = Duration::from_secs(60);
-        assert_eq!(stays(Duration::ZERO, minute), WHOLE);
-        assert_eq!(stays(minute, minute), WHOLE / 2);
-        assert_eq!(stays(minute * 3, minute), WHOLE / 8);
-        assert_eq!(stays(minute * 100, minute), 0);
+        assert_eq!(decay_factor(Duration::ZERO, minute), MILLION);
+        assert_eq!(decay_factor(minute, minute), MILLION / 2);
+        assert_eq!(decay_factor(minute * 3, minute), MILLION / 8);
+        assert_eq!(decay_factor(minute * 100, minute), 0);
         for (seconds, expected) in [(2, 977_160), (15, 840_896), (30, 707_107), (45, 594_604)] {
-            let share = stays(Duration::from_secs(seconds), minute);
+            let share = decay_factor(Duration::from_secs(seconds), minute);
             assert!(share.abs_diff(expected) < 10_000, "{seconds} s: {share}");
         }
     }

@@ -1,64 +1,64 @@
-//! Datanodes by their load.
+//! Computes the loads of datanodes, and ranks them.
 //!
-//! A datanode's *level* is its load in millionths of what it would have if loads were even by weight. Each storage has a mean of its own,
-//! since regions do not leave it.
+//! A datanode's *level* is its load in millionths of its fair share, which is proportional to its weight.
+//! Each storage has its own mean, because regions never move between storages.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::share::{MILLION, scaled};
 use super::view::Datanode;
-use super::{WHOLE, scaled};
 use crate::id::NodeId;
 
-/// Above this level, a datanode gives regions away.
-const HIGH: u64 = 1_150_000;
+/// Load, in millionths of the fair share, above which regions are moved off a datanode.
+const OVERLOAD_LEVEL: u64 = 1_150_000;
 
-/// Hundredths of a unit in one: what a load has by its keyspace's usual weight.
-pub const UNIT: u64 = 100;
+/// Factor between a load in units per second and a weighted load. Equals the default keyspace weight.
+pub const LOAD_SCALE: u64 = 100;
 
-/// A datanode. Loads are in hundredths of a unit a second, weighed.
+/// A datanode with its load. Loads are weighted, in hundredths of a unit per second.
 pub struct Node<'a> {
-    /// Its id.
+    /// Id of the datanode.
     pub id: NodeId,
-    /// Its regions move only to datanodes with the same.
+    /// Id of the datanode's storage. Regions move only between datanodes with the same storage.
     pub storage: &'a str,
-    /// The label of its zone.
+    /// Zone label of the datanode.
     pub zone: &'a str,
     takes_regions: bool,
-    /// Its load.
+    /// The datanode's current load.
     pub heat: u64,
-    /// What it would have if loads were even.
+    /// The datanode's fair share: its load if loads were proportional to weights.
     pub fair: u64,
-    /// What a datanode of its storage has on average.
+    /// The mean load of the datanodes on the same storage.
     pub mean: u64,
 }
 
 impl Node<'_> {
-    /// The level that this load would be.
+    /// Returns `heat` in millionths of this datanode's fair share.
     pub fn level(&self, heat: u64) -> u64 {
-        scaled(WHOLE, heat, self.fair)
+        scaled(MILLION, heat, self.fair)
     }
 
-    /// Whether it gives regions away.
-    pub fn is_high(&self) -> bool {
-        self.level(self.heat) > HIGH
+    /// Returns whether the datanode is overloaded, so that regions should move away.
+    pub fn is_overloaded(&self) -> bool {
+        self.level(self.heat) > OVERLOAD_LEVEL
     }
 }
 
-/// Datanodes by their levels.
+/// Indexes of datanodes, ordered by load relative to their fair share.
 #[derive(Default)]
-pub struct Ranks<'a> {
-    /// Those that give regions away, the hottest last.
+pub struct NodeRanking<'a> {
+    /// The overloaded datanodes, the most loaded last.
     pub high: BTreeSet<(u64, Reverse<usize>)>,
-    /// Those that may get some, of each storage, the coolest first.
+    /// For each storage, the datanodes that accept regions, the least loaded first.
     pub open: BTreeMap<&'a str, BTreeSet<(u64, usize)>>,
 }
 
-impl<'a> Ranks<'a> {
-    /// Ranks a datanode by what it has now.
+impl<'a> NodeRanking<'a> {
+    /// Ranks the datanode with index `at` by its current load.
     pub fn insert(&mut self, at: usize, node: &Node<'a>) {
         let level = node.level(node.heat);
-        if node.is_high() {
+        if node.is_overloaded() {
             self.high.insert((level, Reverse(at)));
         }
         if node.takes_regions && node.fair > 0 {
@@ -66,7 +66,7 @@ impl<'a> Ranks<'a> {
         }
     }
 
-    /// Takes it out, before what it has changes.
+    /// Removes a datanode from the ranking. Must be called before its load changes.
     pub fn remove(&mut self, at: usize, node: &Node<'a>) {
         let level = node.level(node.heat);
         self.high.remove(&(level, Reverse(at)));
@@ -76,15 +76,19 @@ impl<'a> Ranks<'a> {
     }
 }
 
-/// What each datanode has with these regions, given by its place and their load, and what it would have if loads were even.
-pub fn weigh<'a>(datanodes: &[Datanode<'a>], regions: impl Iterator<Item = (usize, u64)>) -> Vec<Node<'a>> {
-    let mut heats: Vec<u64> = datanodes.iter().map(|it| it.other_load.saturating_mul(UNIT)).collect();
+/// Computes each datanode's load and fair share. `regions` yields the datanode index and the load of each
+/// region.
+pub fn compute_node_loads<'a>(
+    datanodes: &[Datanode<'a>],
+    regions: impl Iterator<Item = (usize, u64)>,
+) -> Vec<Node<'a>> {
+    let mut heats: Vec<u64> = datanodes.iter().map(|it| it.other_load.saturating_mul(LOAD_SCALE)).collect();
     for (node, region) in regions {
         if let Some(heat) = heats.get_mut(node) {
             *heat = heat.saturating_add(region);
         }
     }
-    // Of each storage: its load, the weight of its datanodes, their number.
+    // For each storage: total load, total weight, and number of datanodes with a nonzero weight.
     let mut storages: BTreeMap<&str, (u64, u64, u64)> = BTreeMap::new();
     for (datanode, heat) in datanodes.iter().zip(&heats) {
         let (sum, weight, nodes) = storages.entry(datanode.storage).or_default();

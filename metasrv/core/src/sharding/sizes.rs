@@ -1,23 +1,24 @@
-//! Checks whether a split by size made a region smaller, so that one that did not is not repeated.
+//! Checks whether a split by size made a region smaller, so that a useless split is not repeated.
 //!
-//! A split does not help if one value fills the region, or if the storage reports the old size for a part. The region is then left alone
-//! until its size changes. Time alone changes nothing, so there is no retry by time.
+//! A split does not help if one value fills the region, or if the storage reports the old size for a part.
+//! The region is then not split again until its size changes. Waiting would not help, so there is no timed
+//! retry.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::scaled;
+use super::share::scaled;
 use super::view::Keyspace;
 use crate::id::RegionId;
 use crate::time::BootTime;
 
-/// The time within which both parts of a split must be seen to be compared.
-const COMPARED_WITHIN: Duration = Duration::from_secs(10 * 60);
+/// Time after a split within which both parts must appear in a view for their sizes to be compared.
+const COMPARISON_WINDOW: Duration = Duration::from_secs(10 * 60);
 
 /// A part with at least this share of the region's former size, in percent, has not become smaller.
 const SHRUNK_PERCENT: u64 = 90;
 
-/// Up to this share of the former size, in percent, a part has not grown either.
+/// A part with at most this share of the region's former size, in percent, has not grown.
 const UNCHANGED_PERCENT: u64 = 102;
 
 /// A region is split again when it exceeds this share, in percent, of the size that a split did not reduce.
@@ -25,18 +26,18 @@ const GROWN_PERCENT: u64 = 125;
 
 /// A split by size whose parts have not been compared yet.
 #[derive(Clone, Copy, Debug)]
-struct Pending {
+struct PendingSplit {
     at: BootTime,
-    /// The size before the split.
+    /// The region's size in bytes before the split.
     bytes: u64,
-    /// The new region, once it was seen.
+    /// The region that the split created, once it has appeared in a view.
     child: Option<RegionId>,
 }
 
-/// The splits by size of one cluster.
+/// Tracks the outcomes of splits that were triggered by a region's size.
 #[derive(Clone, Default, Debug)]
 pub struct SizeSplits {
-    pending: BTreeMap<RegionId, Pending>,
+    pending: BTreeMap<RegionId, PendingSplit>,
     /// Regions that their last split did not make smaller, with their size at that time.
     unreduced: BTreeMap<RegionId, u64>,
 }
@@ -45,18 +46,18 @@ impl SizeSplits {
     /// Records that a split begins. `bytes` is the region's size if that is the reason for the split.
     pub fn begin(&mut self, region: RegionId, bytes: Option<u64>, now: BootTime) {
         match bytes {
-            Some(bytes) => self.pending.insert(region, Pending { at: now, bytes, child: None }),
+            Some(bytes) => self.pending.insert(region, PendingSplit { at: now, bytes, child: None }),
             None => self.pending.remove(&region),
         };
     }
 
-    /// Whether the region's latest split is by size.
+    /// Returns whether the region's latest split was by size, and its parts have not been compared yet.
     pub fn is_pending(&self, region: RegionId) -> bool {
         self.pending.contains_key(&region)
     }
 
     /// Records the new region of a split.
-    pub fn saw_child(&mut self, parent: RegionId, child: RegionId) {
+    pub fn record_child(&mut self, parent: RegionId, child: RegionId) {
         if let Some(pending) = self.pending.get_mut(&parent) {
             pending.child.get_or_insert(child);
         }
@@ -64,7 +65,7 @@ impl SizeSplits {
 
     /// Compares the parts of recent splits, and forgets regions that are gone or have another size by now.
     pub fn observe(&mut self, keyspaces: &[Keyspace], now: BootTime) {
-        self.pending.retain(|_, pending| now.since(pending.at) < COMPARED_WITHIN);
+        self.pending.retain(|_, pending| now.since(pending.at) < COMPARISON_WINDOW);
         if self.pending.is_empty() && self.unreduced.is_empty() {
             return;
         }
@@ -104,7 +105,8 @@ impl SizeSplits {
         }
     }
 
-    /// Whether the region's last split did not make it smaller, and its size has hardly changed since.
+    /// Returns whether the region's last split did not make it smaller, and its size has hardly changed
+    /// since.
     pub fn is_unreduced(&self, region: RegionId) -> bool {
         self.unreduced.contains_key(&region)
     }

@@ -1,87 +1,87 @@
-//! What a leader sees of its cluster in a round.
+//! The input of a sharding round: the leader's view of datanodes, keyspaces and regions.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::advice::Still;
+use super::advice::SchedulingPause;
 use super::failures::Failures;
 use crate::id::{NodeId, RegionId};
 
-/// All that a round is decided by.
+/// The cluster state that one sharding round is planned from.
 #[derive(Clone, Copy, Debug)]
 pub struct View<'a> {
-    /// The datanodes that are heard. Regions of others are left alone.
+    /// The datanodes that send heartbeats. Regions on other datanodes get no steps.
     pub datanodes: &'a [Datanode<'a>],
-    /// The keyspaces that take part.
+    /// The keyspaces that use automatic sharding.
     pub keyspaces: &'a [Keyspace],
-    /// Why the leader wants nothing to be done, if it does.
-    pub still: Option<Still>,
+    /// The leader's reason to pause planning, if any.
+    pub still: Option<SchedulingPause>,
 }
 
-/// Steps that a round must not plan.
+/// Restrictions on the steps that a sharding round may plan.
 #[derive(Clone, Default, Debug)]
 pub struct Constraints {
-    /// For each datanode that names its keyspaces, their ids. Any other datanode serves all keyspaces.
+    /// For each datanode that lists its keyspaces, their ids. Any other datanode serves all keyspaces.
     pub served: BTreeMap<NodeId, BTreeSet<u64>>,
-    /// Steps that failed, and pause before their next attempt.
+    /// The steps that failed, and must wait before their next attempt.
     pub failures: Failures,
 }
 
-/// A datanode.
+/// A datanode, as input to the sharding planner.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Datanode<'a> {
-    /// Its id.
+    /// Id of the datanode.
     pub node: NodeId,
-    /// Its capacity, compared with [`crate::placement::USUAL_WEIGHT`].
+    /// Capacity of the datanode, relative to [`crate::placement::USUAL_WEIGHT`].
     pub weight: u32,
-    /// Whether it may be given regions.
+    /// Whether the datanode may receive regions.
     pub takes_regions: bool,
-    /// Id of the storage that its regions are in: they move only to datanodes that name the same.
+    /// Id of the datanode's storage. Regions move only between datanodes with the same storage.
     pub storage: &'a str,
-    /// The label of its zone.
+    /// Zone label of the datanode.
     pub zone: &'a str,
-    /// Units a second of its regions that take no part.
+    /// Load of the datanode's regions that automatic sharding does not manage, in units per second.
     pub other_load: u64,
 }
 
-/// Whether steps are taken in a keyspace.
+/// The automatic sharding mode of a keyspace.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Auto {
-    /// They are only named.
+    /// Steps are recommended, but not executed.
     Advise,
-    /// They are.
+    /// Steps are executed automatically.
     On,
 }
 
-/// A keyspace.
+/// A keyspace, as input to the sharding planner.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Keyspace {
-    /// Its id.
+    /// Id of the keyspace.
     pub id: u64,
-    /// Whether steps are taken.
+    /// Whether planned steps are executed or only recommended.
     pub auto: Auto,
-    /// What a unit of its load counts; 100 is usual.
+    /// Weight of the keyspace's load, in percent. The default is 100.
     pub weight: u32,
-    /// A region of more bytes is split. 0: none is.
+    /// Size in bytes above which a region is split. 0 disables splits by size.
     pub max_bytes: u64,
-    /// Its regions move only to datanodes of these zones. Empty: of any.
+    /// The zones that the keyspace's regions may move to. Empty allows all zones.
     pub zones: Vec<String>,
-    /// Its regions in the order of their ranges.
+    /// The keyspace's regions in key order.
     pub regions: Vec<Region>,
 }
 
-/// A region.
+/// A region, as input to the sharding planner.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Region {
-    /// Its id.
+    /// Id of the region.
     pub region: RegionId,
-    /// The datanode that has it, or that it is on its way to.
+    /// The datanode that hosts the region, or that the region is moving to.
     pub node: NodeId,
-    /// Reads and writes, in units a second.
+    /// The region's reads and writes, in units per second.
     pub load: u64,
-    /// Its size in bytes.
+    /// The region's size in bytes.
     pub bytes: u64,
-    /// A person set its first bound: no merge removes it.
+    /// Whether an operator set the region's start key. Automatic merges never remove such a boundary.
     pub bound_is_kept: bool,
-    /// A procedure or a failover is at work on it.
+    /// Whether a procedure or a failover is running on the region.
     pub is_at_work: bool,
 }

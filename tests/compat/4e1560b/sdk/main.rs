@@ -10,5 +10,6 @@
 mod embedder;
 #[rustfmt::skip]
 #[allow(unused, deprecated, non_local_definitions, clippy::all, clippy::disallowed_methods)]
-#[path = "generated/items.rs"]
-mod items;
+mod generated {
+    mod items;
+}

@@ -8,6 +8,7 @@ use metasrv_proto::admin::CreateKeyspaceRequest;
 use super::fault::KeyspaceFault;
 use super::round::{self, Change, NAME, REGIONS, bound, halves, settle};
 use super::writer::Writers;
+use crate::chaos::frame::{RoundOutcome, format_ms, run_rounds};
 use crate::chaos::order::Kind;
 use crate::chaos::region::world::{RegionWorld, Setup};
 use crate::chaos::summary::{as_figure, count, percentile};
@@ -63,27 +64,22 @@ async fn run_all(order: &Order, figures: &mut Figures) -> Result<Safety, String>
     for fault in &order.faults {
         let (mut gaps, mut longest) = (Vec::new(), Duration::ZERO);
         let rounds = order.rounds_of(*fault);
-        for number in 1..=rounds {
-            let measured = round::run(&mut world, &client, &writers, *fault, number).await;
-            let measured = measured.map_err(|why| {
-                format!(
-                    "{}, round {number}: {why}; logs are kept in {}",
-                    fault.name(),
-                    world.servers.keep_logs()
-                )
-            })?;
+        run_rounds(order, *fault, &mut world, async |world, round| {
+            let measured = round::run(world, &client, &writers, round.fault, round.number).await?;
             gaps.push(measured.gap);
             longest = longest.max(measured.took);
             changes.extend(measured.change);
-        }
+            Ok(RoundOutcome::Counted)
+        })
+        .await?;
         let of = |percent| percentile(&gaps, percent).as_secs_f64() * 1e3;
         println!(
-            "{}: {rounds} rounds, gap {:.1} / {:.1} / {:.1} ms (p50 / p99 / longest), over after {:.1} ms at most",
+            "{}: {rounds} rounds, gap {:.1} / {:.1} / {:.1} ms (p50 / p99 / longest), over after {} at most",
             fault.name(),
             of(50),
             of(99),
             of(100),
-            longest.as_secs_f64() * 1e3
+            format_ms(longest)
         );
         let name = match fault {
             KeyspaceFault::Split => "split_gap_p99_ms",

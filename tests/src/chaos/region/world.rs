@@ -82,6 +82,12 @@ pub struct Verdict {
     pub lost: Vec<String>,
 }
 
+impl AsMut<Servers> for RegionWorld {
+    fn as_mut(&mut self) -> &mut Servers {
+        &mut self.servers
+    }
+}
+
 impl RegionWorld {
     /// Builds it, and returns when every region is written to.
     ///

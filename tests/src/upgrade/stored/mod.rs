@@ -1,13 +1,5 @@
 //! What the released programs have stored, and today's have to open: `tests/compat/stored`. Written by the released programs
 //! themselves, each while it was at work.
-//!
-//! | file | what |
-//! | --- | --- |
-//! | here | all keys of an etcd as a file, and back |
-//! | `nodes.rs` | datanodes on the SDK that can be made to stand still in the middle of a migration |
-//! | `etcd.rs` | writes `at-work.txt`, `half-undone.txt`, `half-restored.txt` and `metasrv.snapshot` |
-//! | `disk.rs` | writes `embedded.tar.gz`: an embedded store, and the directories of its datanodes |
-//! | `keyspaces.rs` | writes `keyspaces-*.tar.gz`: stores and datanode directories after splits and merges |
 
 pub mod disk;
 pub mod etcd;

@@ -1,12 +1,7 @@
 //! What scripts and other programs rely on, as lists: one item a line, sorted. Of the released programs they stand in
 //! `tests/compat/lists`; a test makes them again of today's, and allows additions only.
 //!
-//! | file | list |
-//! | --- | --- |
-//! | `help.rs` | `commands.txt`: commands, arguments, flags, values that a flag takes, variables |
-//! | `documents.rs` | `documents.txt`: fields of the JSON documents that commands print; `exits.txt`: exit codes |
-//! | `console.rs` | `console.txt`: the console's JSON API |
-//! | here | `metrics.txt`, `events.txt`, `http.txt` |
+//! This file builds `metrics.txt`, `events.txt` and `http.txt`. The submodules build the other lists.
 
 mod console;
 mod documents;
@@ -37,9 +32,9 @@ pub async fn lists(programs: &Programs, sources: &Path) -> Lists {
     let mut http = BTreeSet::new();
     for page in PAGES {
         let answer = cluster.replicas[0].http(page).await.unwrap_or_else(|why| panic!("{page}: {why}"));
-        http.insert(format!("GET {page} {}", answer.split(' ').nth(1).unwrap_or_default()));
+        http.insert(format!("GET {page} {}", answer.status));
     }
-    let served = cluster.replicas[0].http("/metrics").await.unwrap_or_else(|why| panic!("/metrics: {why}"));
+    let served = cluster.replicas[0].metrics().await.unwrap_or_else(|why| panic!("/metrics: {why}"));
     let mut asked = documents::of(programs, &mut cluster).await;
     drop(cluster);
     let mut lists = Lists::new();
@@ -63,10 +58,13 @@ pub async fn lists(programs: &Programs, sources: &Path) -> Lists {
 
 /// The kinds of events that the book lists and the server tells.
 fn events(sources: &Path) -> BTreeSet<String> {
-    let (mut text, mut pending) = (String::new(), vec![sources.join("metasrv/src")]);
+    // Released commits have the server in `metasrv/src`, later ones in several crates beside it. The core is not part of the server.
+    let core = sources.join("metasrv/core");
+    let (mut text, mut pending) = (String::new(), vec![sources.join("metasrv")]);
     while let Some(directory) = pending.pop() {
         for entry in std::fs::read_dir(&directory).expect("sources are there").flatten() {
             match entry.path() {
+                path if path == core => {}
                 path if path.is_dir() => pending.push(path),
                 path => text.push_str(&std::fs::read_to_string(path).unwrap_or_default()),
             }

@@ -1,4 +1,4 @@
-//! Splits and merges that meet a second event: a pause, a death, a restore, an undo, a full disk, or lost files.
+//! Tests of splits and merges combined with a pause, a crash, a restore, an undo, a full disk or lost files.
 
 use std::fs;
 use std::path::PathBuf;
@@ -19,17 +19,17 @@ fn request(region: u64, epoch: u64, start: &str, end: &str) -> OpenRequest {
     OpenRequest::new(RegionId(region), Epoch(epoch)).with_range(keys(start, end))
 }
 
-/// The keys from `m` on, which every test moves.
+/// Returns a take-over of the keys from `m` on, the range that every test moves.
 fn upper(from: u64, epoch: u64) -> RegionPart {
     RegionPart { from: RegionId(from), epoch: Epoch(epoch), range: keys("m", "") }
 }
 
-/// Region 2 under `epoch`, split off region 1 under epoch 2.
+/// Returns a request to open region 2 under `epoch`, after it was split off region 1 under epoch 2.
 fn split(epoch: u64) -> OpenRequest {
     request(2, epoch, "m", "").with_take_over(upper(1, 2))
 }
 
-/// Region 1 under `epoch`, merged with region 2 under epoch `at`.
+/// Returns a request to open region 1 under `epoch`, after it was merged with region 2 under epoch `at`.
 fn merge(at: u64, epoch: u64) -> OpenRequest {
     request(1, epoch, "", "").with_take_over(upper(2, at))
 }
@@ -49,7 +49,7 @@ fn pairs(store: &RegionStore) -> Vec<String> {
 }
 
 impl Shared {
-    /// Region 1 with all keys under epoch 1, on node 1.
+    /// Creates region 1 on node 1, with the whole key range and three keys under epoch 1.
     fn whole() -> (Shared, RegionStore) {
         let shared = Shared(tempfile::tempdir().unwrap());
         let parent = shared.open(1, &request(1, 1, "", "")).unwrap();
@@ -59,7 +59,7 @@ impl Shared {
         (shared, parent)
     }
 
-    /// The same after a split at `m` under epoch 2, and a put to the new region.
+    /// Creates region 1, splits it at `m` under epoch 2, and writes one key to the new region 2.
     fn divided() -> Shared {
         let (shared, _) = Shared::whole();
         shared.open(1, &request(1, 2, "", "m")).unwrap();
@@ -77,7 +77,7 @@ impl Shared {
         let source = request.take_over.as_ref().map(|part| self.store(node, part.from.0));
         if request.loss_accepted {
             source.iter().try_for_each(|source| store.record_older_take_over(request, source))?;
-            store.lead_what_is_left(request.epoch)?;
+            store.lead_accepting_loss(request.epoch)?;
         } else {
             store.lead(request.epoch)?;
         }
@@ -92,7 +92,8 @@ impl Shared {
         fs::remove_dir_all(self.0.path().join(folder)).unwrap();
     }
 
-    /// Leaves the files as a taker does that dies before the last byte of its copy. Returns the length of the segment.
+    /// Simulates a node that dies before writing the last byte of a take-over. Returns the length of the
+    /// segment.
     fn tear(&self, request: &OpenRequest) -> u64 {
         let (store, part) = (self.store(1, request.region.0), request.take_over.as_ref().unwrap());
         store.lead(request.epoch).unwrap();
@@ -109,8 +110,8 @@ impl Shared {
     }
 }
 
-/// Goal: a node that wakes with a stale parent copies the storage's pairs, not those in its memory. Method: the parent fails over, is
-/// written and split on another node, and its first node gets the child.
+/// Checks that a take-over copies from the storage, not from stale memory. The parent fails over, is written
+/// and split elsewhere, and its first node then opens the child.
 #[test]
 fn a_replaced_writer_is_not_the_source_of_a_take_over() {
     let (shared, stale) = Shared::whole();
@@ -122,8 +123,8 @@ fn a_replaced_writer_is_not_the_source_of_a_take_over() {
     assert_eq!(pairs(&child), ["m=new", "z=1"]);
 }
 
-/// Goal: a second merge of the same regions copies again, and a repetition of either does not. Method: a merge is undone, as a restore
-/// does it, and made again.
+/// Checks that a merge that was undone by a restore and made again copies again, while repeating either
+/// merge's open does not.
 #[test]
 fn a_mark_belongs_to_one_take_over() {
     let shared = Shared::divided();
@@ -139,23 +140,27 @@ fn a_mark_belongs_to_one_take_over() {
     }
 }
 
-/// Goal: a claim without a seal on the source stops no take-over. Method: its claimant dies, in a merge and in a split.
+/// Checks that an unsealed claim by a dead node on the source region blocks neither a merge nor a split.
 #[test]
 fn a_dead_claimant_of_the_source_stops_no_take_over() {
     let shared = Shared::divided();
     shared.store(1, 2).claim(Epoch(3)).unwrap();
     assert_eq!(pairs(&shared.open(2, &merge(3, 4)).unwrap()), ["a=1", "m=2", "z=1"]);
-    assert_eq!(shared.store(3, 2).newest().unwrap(), Epoch(4), "the ended region is fenced by its taker");
+    assert_eq!(
+        shared.store(3, 2).newest_epoch().unwrap(),
+        Epoch(4),
+        "the ended region is fenced by its taker"
+    );
 
     let (shared, parent) = Shared::whole();
     shared.store(3, 1).claim(Epoch(2)).unwrap();
     assert_eq!(pairs(&shared.open(2, &split(3)).unwrap()), ["m=1", "z=1"]);
-    assert_eq!(parent.newest().unwrap(), Epoch(2), "higher epochs belong to the parent's own leaders");
+    assert_eq!(parent.newest_epoch().unwrap(), Epoch(2), "higher epochs belong to the parent's own leaders");
     assert!(parent.put_without_lease(Epoch(1), b"m", b"late").is_err());
 }
 
-/// Goal: an undo gives every key back, and the next leader frees the unfinished copy. Method: a taker dies within its copy; the former
-/// ranges are opened under a higher epoch.
+/// Checks that undoing a split or merge after a crash in mid-copy restores every key, and that the next
+/// leader truncates the unfinished copy.
 #[test]
 fn an_unfinished_take_over_can_be_undone() {
     let (shared, _) = Shared::whole();
@@ -174,8 +179,8 @@ fn an_unfinished_take_over_can_be_undone() {
     assert_eq!(pairs(&shared.open(2, &merge(5, 5)).unwrap()), ["a=4", "m=2", "z=4"]);
 }
 
-/// Goal: an unfinished copy that an earlier version counted has no effect, and later puts do not complete it. Method: the seal that such a
-/// version writes.
+/// Checks that an unfinished copy that an earlier version sealed into the chain has no effect, and that later
+/// puts do not complete it.
 #[test]
 fn an_unfinished_copy_that_was_counted_is_ignored() {
     let shared = Shared::divided();
@@ -189,7 +194,7 @@ fn an_unfinished_copy_that_was_counted_is_ignored() {
     assert_eq!(pairs(&shared.open(3, &merge(3, 5)).unwrap()), ["a=4", "m=2", "z=1"]);
 }
 
-/// Goal: a taker that was fenced before it recorded its range does not open. Method: the fence comes after the copy.
+/// Checks that an open fails if the region is fenced between its copy and the recording of its range.
 #[test]
 fn a_fenced_taker_does_not_open() {
     let (shared, parent) = Shared::whole();
@@ -200,7 +205,8 @@ fn a_fenced_taker_does_not_open() {
     assert!(matches!(child.finish_open(&split(2), Some(&parent)), Err(KeyValueError::Fenced { .. })));
 }
 
-/// Goal: a copy that does not fit is declined with its numbers, and is never begun. Method: a file system that reports 1,000 free bytes.
+/// Checks that a copy that exceeds the free space is refused before any write, and that the error gives both
+/// sizes.
 #[test]
 fn a_copy_that_does_not_fit_is_not_begun() {
     let (shared, parent) = Shared::whole();
@@ -217,8 +223,8 @@ fn a_copy_that_does_not_fit_is_not_begun() {
     assert!(shared.list()[1].ranges.is_empty());
 }
 
-/// Goal: the error names the region that has a route, and accepting its loss covers the source. Method: the source loses its newest
-/// segment, its folder, or every trace, before the merge is carried out.
+/// Checks a merge whose source has lost a segment, its folder, or all files. The error must name the merged
+/// region, and accepting that region's loss must cover the source.
 #[test]
 fn an_accepted_loss_covers_the_source() {
     type Case = (fn(&Shared), &'static [&'static str]);
@@ -246,8 +252,8 @@ fn the_loss_of_a_child_is_not_the_loss_of_its_parent() {
     assert!(matches!(shared.open(2, &request(1, 3, "", "m")), Err(KeyValueError::Missing { .. })));
 }
 
-/// Goal: an accepted loss brings back no value from before a split. Method: regions lose their files after a completed take-over, with and
-/// without range records.
+/// Checks that accepting a loss after a completed take-over does not resurrect values from before the split,
+/// with or without range records.
 #[test]
 fn an_accepted_loss_brings_back_no_values_from_before_a_split() {
     for lost in [&["2"][..], &["2", "ranges"]] {
@@ -278,7 +284,8 @@ fn an_accepted_loss_keeps_all_that_is_not_lost() {
     assert_eq!(pairs(&shared.open(1, &accepted(merge(3, 4))).unwrap()), ["a=1", "m=2", "z=1"]);
 }
 
-/// Goal: the list has each region's epoch and ranges, also after a fence and without its folder, and comes in pages.
+/// Checks that the paged listing has each region's epoch and ranges, even after the region was fenced and its
+/// folder removed.
 #[test]
 fn stored_regions_are_listed_with_their_ranges() {
     let shared = Shared::divided();
@@ -296,8 +303,7 @@ fn stored_regions_are_listed_with_their_ranges() {
     assert!(stored_regions(shared.0.path(), RegionId(10), 1).unwrap().is_empty());
 }
 
-/// Goal: writes of a version that recorded no ranges are reported, and copied pairs are not. Method: the calls of that version, on a
-/// directory without records and then on one with older records.
+/// Checks that the listing flags client writes by a version that recorded no ranges, but not copied pairs.
 #[test]
 fn writes_without_a_range_record_are_reported() {
     let shared = Shared(tempfile::tempdir().unwrap());

@@ -1,17 +1,17 @@
-//! Tells a target that fails to open a region from one that is only slow.
+//! Distinguishes a migration target that fails to open a region from one that is only slow.
 //!
-//! An instruction is repeated while the target works on it, and all repetitions get the same error. A failure therefore counts only
-//! if its instruction was sent after the previous failure arrived.
+//! An instruction is repeated while the target works on it, and all repetitions get the same error. A failure
+//! therefore counts only if its instruction was sent after the previous failure arrived.
 
 use std::time::Duration;
 
 use crate::time::BootTime;
 
-/// Failed attempts to open a candidate after which the migration is undone.
+/// Number of failed attempts to open the region on the target after which the migration is rolled back.
 const MAX_FAILURES: u32 = 3;
 
-/// Time without any reply after which the migration is undone. Older datanodes reply only once the open has ended, and a large
-/// region may take a minute.
+/// Time without any reply after which the migration is rolled back. Older datanodes reply only once the open
+/// has ended, and a large region may take a minute.
 const SILENCE_LIMIT: Duration = Duration::from_secs(60);
 
 /// The result of one instruction to open or upgrade a region.
@@ -26,7 +26,7 @@ pub enum Attempt {
     Unanswered,
 }
 
-/// The attempts of one state of a migration.
+/// Tracks the target's failures and replies within one state of a migration.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub(super) struct Attempts {
     failures: u32,

@@ -1,0 +1,81 @@
+//! TLS settings of the reference datanode, for its connections to metasrv and for its own port.
+//!
+//! If the node has a certificate, its port also uses TLS, and by default requires a client certificate from a
+//! trusted CA. The client's identity is not checked: this port stands in for an application's port, which
+//! would have its own rules.
+
+use std::path::PathBuf;
+use std::time::SystemTime;
+
+use metasrv_settings::{address, value};
+use metasrv_tls::{CertificateUsage, ClientTls, Clients, ServerTls, TlsFiles};
+
+use super::flags::Reader;
+
+/// Values of `--tls-clients`: TLS with a client certificate, TLS without one, or plaintext.
+const TLS_CLIENT_MODES: [&str; 3] = ["required", "none", "off"];
+
+/// The node identity that the certificate is expected to name.
+pub struct CertificateSubject<'a> {
+    /// Cluster id, the namespace of the node id.
+    pub cluster_id: Option<u64>,
+    /// Id of this datanode.
+    pub node_id: Option<u64>,
+    /// The node's advertised `host:port`.
+    pub host: Option<&'a str>,
+}
+
+/// The client and server TLS configuration of a datanode.
+#[derive(Clone, Default)]
+pub struct DatanodeTls {
+    /// TLS for connections to metasrv. `None` means plaintext.
+    pub client: Option<ClientTls>,
+    /// TLS for the datanode's own port. `None` means plaintext.
+    pub server: Option<ServerTls>,
+}
+
+impl DatanodeTls {
+    /// Loads the TLS files, and reports errors to `reader`. Given a `holder`, also validates the certificate
+    /// as metasrv will. Those findings are only warnings, because peers may judge the certificate
+    /// differently.
+    pub fn read(reader: &mut Reader, holder: Option<&CertificateSubject<'_>>) -> DatanodeTls {
+        let clients = reader.get("tls-clients", |text| {
+            value::word(text, &TLS_CLIENT_MODES).ok_or_else(|| "must be required, none or off".to_owned())
+        });
+        let path = |name: &str| reader.text(name).map(PathBuf::from);
+        let files = match TlsFiles::from_paths(path("tls-ca"), path("tls-certificate"), path("tls-key")) {
+            Ok(Some(files)) => files,
+            Ok(None) => return DatanodeTls::default(),
+            Err(missing) => {
+                let names = ["tls-ca", "tls-certificate", "tls-key"];
+                let rule = "must be set: --tls-ca, --tls-certificate and --tls-key belong together";
+                reader.report_problem(names.get(missing).copied().unwrap_or_default(), rule);
+                return DatanodeTls::default();
+            }
+        };
+        let wanted = match clients {
+            _ if files.own.is_none() => None,
+            Some("required") => Some(Clients::Required),
+            Some("none") => Some(Clients::None),
+            _ => None,
+        };
+        let server = wanted.map(|clients| ServerTls::new(files.clone(), clients, b"h2")).transpose();
+        let made = server
+            .and_then(|server| Ok(DatanodeTls { client: Some(ClientTls::new(files.clone())?), server }));
+        let secure = made.unwrap_or_else(|error| {
+            reader.problems.push(format!("--tls-ca, --tls-certificate, --tls-key: {error}"));
+            DatanodeTls::default()
+        });
+        if let (Some(_), Some(CertificateSubject { cluster_id: Some(cluster), node_id: Some(node), host })) =
+            (&secure.client, holder)
+        {
+            let name = format!("datanode/{cluster}/{node}");
+            let host = host.and_then(address::certified_host).filter(|_| secure.server.is_some());
+            let used = CertificateUsage { host, is_client: true, name: Some(&name) };
+            for fault in files.faults(&used, SystemTime::now()).unwrap_or_default() {
+                reader.report_warning("tls-certificate", &fault.why);
+            }
+        }
+        secure
+    }
+}

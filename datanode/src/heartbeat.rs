@@ -1,0 +1,9 @@
+//! The connection to the metasrv leader: the heartbeat stream, UDP renewals and graceful shutdown.
+//!
+//! This is the highest of the three layers. It drives `lease` and `instructions`.
+
+mod session;
+mod shared;
+pub(crate) mod shutdown;
+pub(crate) mod task;
+mod udp_renewal;

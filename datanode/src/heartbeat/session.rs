@@ -1,0 +1,223 @@
+//! Builds the requests of a datanode's heartbeat stream: the handshake, scheduled heartbeats, reports of
+//! changed regions, and replies to instructions.
+
+use std::mem::Discriminant;
+use std::ops::ControlFlow;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use metasrv_client::{
+    BadInterval, ClientError, HeartbeatStream, SessionNode, take_dictated_interval, wall_clock_ms,
+};
+use metasrv_proto::admin::Capability;
+use metasrv_proto::meta::{HeartbeatRequest, HeartbeatResponse, Peer};
+use tokio::sync::{mpsc, watch};
+use tokio::task::JoinSet;
+use tokio::time::Instant;
+
+use crate::heartbeat::shared::HeartbeatState;
+use crate::heartbeat::udp_renewal::UdpRenewer;
+use crate::instructions::mailbox::OutgoingMessage;
+use crate::lease::region_report::ReportBody;
+use crate::response_handler::{HandleControl, HandlerError, HeartbeatResponseHandler, ResponseContext};
+
+/// Time for which region changes are batched before they are reported. An instruction that opens 1,000
+/// regions then causes a few heartbeats instead of 1,000.
+const CHANGE_BATCH_DELAY: Duration = Duration::from_millis(20);
+
+/// Applies the heartbeat interval that metasrv sets in a response.
+pub(crate) struct HeartbeatConfigHandler {
+    pub(crate) interval: watch::Sender<Duration>,
+}
+
+impl HeartbeatResponseHandler for HeartbeatConfigHandler {
+    fn name(&self) -> &'static str {
+        "HeartbeatConfig"
+    }
+
+    fn handle(&self, context: &mut ResponseContext<'_>) -> Result<HandleControl, HandlerError> {
+        let failed = |error: BadInterval| HandlerError::new(self.name(), error.to_string());
+        take_dictated_interval(context.response, &self.interval).map_err(failed)?;
+        Ok(HandleControl::Continue)
+    }
+}
+
+/// The datanode's side of a heartbeat session. The session ends when a newer process supersedes this one.
+pub(crate) struct DatanodeSession {
+    shared: Arc<HeartbeatState>,
+    replies: mpsc::Receiver<OutgoingMessage>,
+    /// Time at which the batched region changes are reported. `None` if there are none.
+    batch_deadline: Option<Instant>,
+    /// Whether metasrv has ever accepted a stream of this process. If so, the process never raises its node
+    /// epoch again and ends when it is superseded. Otherwise two processes could supersede each other
+    /// forever.
+    had_stream: bool,
+    /// Whether the connected leader supports digests of region sets.
+    supports_digests: bool,
+    /// The kind of connection error that was last logged as a warning.
+    last_logged_error: Option<Discriminant<ClientError>>,
+    /// The UDP renewal task, which is aborted when the stream ends.
+    udp_task: JoinSet<()>,
+}
+
+impl DatanodeSession {
+    pub(crate) fn new(
+        shared: Arc<HeartbeatState>,
+        replies: mpsc::Receiver<OutgoingMessage>,
+    ) -> DatanodeSession {
+        DatanodeSession {
+            shared,
+            replies,
+            batch_deadline: None,
+            had_stream: false,
+            supports_digests: false,
+            last_logged_error: None,
+            udp_task: JoinSet::new(),
+        }
+    }
+
+    /// Builds a handshake or scheduled heartbeat. It lists either all open regions, or their digest and the
+    /// changes.
+    fn report(&self, handshake: bool) -> HeartbeatRequest {
+        self.request(handshake, self.shared.keeper.report(handshake, self.supports_digests))
+    }
+
+    /// Builds a heartbeat that is sent between two scheduled ones.
+    fn unscheduled_report(&self) -> HeartbeatRequest {
+        self.request(false, self.shared.keeper.unscheduled_report(self.supports_digests))
+    }
+
+    fn request(&self, handshake: bool, report: (u64, ReportBody)) -> HeartbeatRequest {
+        let (duration_since_epoch, (region_stats, region_set)) = report;
+        HeartbeatRequest {
+            duration_since_epoch,
+            region_stats,
+            region_set: Some(region_set).filter(|_| handshake || self.supports_digests),
+            capabilities: if handshake { self.shared.capabilities.clone() } else { Vec::new() },
+            info: handshake.then(|| Box::new(self.shared.info.clone())),
+            directory_lock: self.shared.directory_lock.clone().filter(|_| handshake).map(Box::new),
+            given_up_regions: self.shared.keeper.given_up(),
+            storage: self.shared.storage.clone().filter(|_| handshake).map(Box::new),
+            ..self.base_request()
+        }
+    }
+
+    /// Builds a request that carries the reply to an instruction, and no region statistics.
+    fn reply(&self, reply: OutgoingMessage) -> HeartbeatRequest {
+        HeartbeatRequest {
+            mailbox_message: Some(Box::new(reply.into_wire(wall_clock_ms()))),
+            ..self.base_request()
+        }
+    }
+
+    fn base_request(&self) -> HeartbeatRequest {
+        HeartbeatRequest {
+            peer: Some(Peer { id: self.shared.client.member_id(), addr: self.shared.addr.clone() }),
+            node_epoch: self.shared.node_epoch.load(Ordering::Acquire),
+            incarnation_nonce: self.shared.nonce,
+            ..HeartbeatRequest::default()
+        }
+    }
+}
+
+impl SessionNode for DatanodeSession {
+    type End = String;
+
+    fn handshake(&mut self) -> HeartbeatRequest {
+        let mut handshake = self.report(true);
+        let wants_lane = self.shared.udp_enabled.load(Ordering::Relaxed);
+        handshake.capabilities.extend(wants_lane.then_some(i32::from(Capability::RenewalLane)));
+        handshake
+    }
+
+    fn heartbeat(&mut self) -> HeartbeatRequest {
+        self.report(false)
+    }
+
+    async fn unscheduled(&mut self) -> HeartbeatRequest {
+        loop {
+            let gathered = self.batch_deadline;
+            let gathering = async {
+                match gathered {
+                    Some(at) => tokio::time::sleep_until(at).await,
+                    None => std::future::pending().await,
+                }
+            };
+            tokio::select! {
+                biased;
+                Some(reply) = self.replies.recv() => return self.reply(reply),
+                covers_all_changes = self.shared.keeper.urgent() => {
+                    if covers_all_changes {
+                        self.batch_deadline = None;
+                    }
+                    return self.unscheduled_report();
+                }
+                () = self.shared.keeper.changed(), if gathered.is_none() => {
+                    self.batch_deadline = Some(Instant::now() + CHANGE_BATCH_DELAY);
+                }
+                () = gathering => {
+                    self.batch_deadline = None;
+                    return self.unscheduled_report();
+                }
+            }
+        }
+    }
+
+    fn opened(&mut self, stream: &HeartbeatStream) -> impl FnMut(HeartbeatResponse) + Send + 'static {
+        self.had_stream = true;
+        self.supports_digests = stream.understands(Capability::RegionSets);
+        self.batch_deadline = None;
+        self.last_logged_error = None;
+        self.shared.streams.fetch_add(1, Ordering::Relaxed);
+        let leader = stream.leader();
+        tracing::info!(leader = leader.addr, term = leader.term, "heartbeat stream opened");
+        if let Some((offer, term)) = stream.lane() {
+            self.udp_task
+                .spawn(UdpRenewer::new(Arc::clone(&self.shared), &offer, term).run(leader.addr.clone()));
+        }
+        let shared = Arc::clone(&self.shared);
+        move |response| {
+            tracing::trace!(sequence = response.sequence, "response");
+            if response.heartbeat_wanted {
+                return shared.keeper.report_now();
+            }
+            shared.handlers.handle(&response);
+            if let Some(notifier) = &shared.leases_notifier {
+                notifier.notify_one();
+            }
+        }
+    }
+
+    fn lost(&mut self, error: &ClientError, next_after: Option<Duration>) -> ControlFlow<String> {
+        self.udp_task = JoinSet::new();
+        // Reconnects are attempted several times a second, so warn only when the kind of error changes.
+        let kind = Some(std::mem::discriminant(error));
+        if next_after.is_some() {
+            tracing::warn!(%error, ?next_after, "heartbeat stream ended");
+        } else if self.last_logged_error != kind {
+            self.last_logged_error = kind;
+            tracing::warn!(%error, "no heartbeat stream; attempts go on");
+        } else {
+            tracing::debug!(%error, "no heartbeat stream");
+        }
+        match error {
+            ClientError::StaleIncarnation { known, message } if !self.had_stream => {
+                let next = known.saturating_add(1);
+                tracing::warn!(known, next, message, "the clock stepped back since this node's last process");
+                self.shared.node_epoch.store(next, Ordering::Release);
+                ControlFlow::Continue(())
+            }
+            ClientError::StaleIncarnation { message, .. } | ClientError::Superseded { message } => {
+                ControlFlow::Break(message.clone())
+            }
+            _ => ControlFlow::Continue(()),
+        }
+    }
+
+    /// Reconnecting is urgent while any open region is not writable.
+    fn is_urgent(&self) -> impl Fn() -> bool + Send + Sync + 'static {
+        let keeper = Arc::clone(&self.shared.keeper);
+        move || keeper.has_unwritable_region()
+    }
+}

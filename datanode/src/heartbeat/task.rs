@@ -1,0 +1,433 @@
+//! [`HeartbeatTask`]: keeps a heartbeat stream open to the metasrv leader, and reconnects whenever the stream ends.
+//!
+//! ```text
+//!             ┌────────── session.rs ──────────┐
+//! interval ──▶│                                │──▶ HeartbeatSender ──▶ leader
+//! replies  ──▶│  sends whichever is due first  │
+//! changes  ──▶│                                │◀── quit signal ◀── receiving half ◀── leader
+//!             └────────────────────────────────┘                         │
+//!                     a new stream after quit             handlers: RegionAliveKeeper, CloseRegions,
+//!                                                                   Instruction, HeartbeatConfig
+//! ```
+
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use metasrv_client::{MetaClient, NodeSession, Violation, parse_address, wall_clock_ms};
+use metasrv_core::id::Incarnation;
+use metasrv_core::keyspace;
+use metasrv_core::time::Clock;
+use metasrv_proto::admin::{Capability, DirectoryLock, RegionStorage};
+use metasrv_proto::meta::{NodeInfo, Role};
+use tokio::sync::{Notify, mpsc, watch};
+use tokio::task::JoinSet;
+
+use crate::clock::SystemClock;
+use crate::heartbeat::session::{DatanodeSession, HeartbeatConfigHandler};
+use crate::heartbeat::shared::HeartbeatState;
+use crate::instructions::action::ActionLimiters;
+use crate::instructions::executor::InstructionExecutor;
+use crate::instructions::mailbox::{HeartbeatMailbox, OutgoingMessage};
+use crate::instructions::queue::{CloseRegionsHandler, ExecutorReceiver, InstructionHandler, command_queues};
+use crate::instructions::region_work::RegionWorkQueues;
+use crate::lease::alive_keeper::RegionAliveKeeper;
+use crate::region_server::{RegionEventReceiver, RegionEventSender, RegionServer, Storage, region_events};
+use crate::response_handler::{HandlerGroupExecutor, HeartbeatResponseHandler};
+
+/// The configuration of a [`HeartbeatTask`]. Create it with [`new`](Self::new), and then set optional fields.
+pub struct HeartbeatTaskOptions {
+    /// The client that connects to metasrv. Its role must be [`Role::Datanode`], and its `member_id` is the
+    /// node id.
+    pub client: MetaClient,
+    /// The `host:port` of this datanode's own service. metasrv publishes it in the routes of the datanode's
+    /// regions.
+    pub addr: String,
+    /// Interval between heartbeats, until metasrv sets another one. The default is 1 s.
+    pub interval: Duration,
+    /// Maximum interval between two reports of one region's statistics. The default is 600 s.
+    ///
+    /// In between, heartbeats carry only the totals and the statistics that changed significantly. A metasrv
+    /// leader that does not support region digests receives all statistics in each heartbeat.
+    pub full_report_interval: Duration,
+    /// The storage engine that hosts the regions.
+    pub region_server: Arc<dyn RegionServer>,
+    /// The channel for regions that the application opens or closes on its own. Clone the sender, or use
+    /// [`HeartbeatTask::start_with_events`].
+    pub events: (RegionEventSender, RegionEventReceiver),
+    /// Notified after each heartbeat response has been handled, when leases may have been renewed.
+    pub leases_notifier: Option<Arc<Notify>>,
+    /// The datanode's version, and the attributes that metasrv uses to place regions: `zone`, `host`,
+    /// `weight` and [`keyspaces`](Self::with_keyspaces).
+    pub info: NodeInfo,
+    /// Additional response handlers, which run after the SDK's own.
+    pub handlers: Vec<Arc<dyn HeartbeatResponseHandler>>,
+    /// The identity of this process. A supervised worker must set the value from its
+    /// [`Supervisor`](crate::Supervisor). With `None`, the task generates one.
+    pub incarnation: Option<Incarnation>,
+    /// A lock that this process holds until it exits, from
+    /// [`DataDirectory::evidence`](crate::DataDirectory::evidence). It lets the node's next process prove
+    /// that this one has exited. Use `None` if there is no such lock or it is unreliable.
+    pub directory_lock: Option<DirectoryLock>,
+}
+
+impl HeartbeatTaskOptions {
+    /// Maximum number of keyspaces in [`with_keyspaces`](Self::with_keyspaces). The names are sent in each
+    /// handshake and stored in the node's record.
+    pub const MAX_KEYSPACES: usize = 64;
+
+    /// Creates options with the default intervals and no optional settings. `addr` is the `host:port` of this
+    /// datanode's own service.
+    pub fn new(
+        client: MetaClient,
+        addr: impl Into<String>,
+        region_server: Arc<dyn RegionServer>,
+    ) -> HeartbeatTaskOptions {
+        HeartbeatTaskOptions {
+            client,
+            addr: addr.into(),
+            interval: Duration::from_secs(1),
+            full_report_interval: Duration::from_secs(600),
+            region_server,
+            events: region_events(),
+            leases_notifier: None,
+            info: NodeInfo::default(),
+            handlers: Vec::new(),
+            incarnation: None,
+            directory_lock: None,
+        }
+    }
+
+    /// Restricts this datanode to the named keyspaces, at most 64. metasrv then places no other regions on
+    /// it.
+    ///
+    /// Use this when different programs share one metasrv. By default, a datanode accepts every region. This
+    /// method sets `info.keyspaces`, so call it after assigning `info`.
+    #[must_use]
+    pub fn with_keyspaces(mut self, names: impl IntoIterator<Item = impl Into<String>>) -> Self {
+        self.info.keyspaces = names.into_iter().map(Into::into).collect();
+        self
+    }
+}
+
+/// The error returned by [`HeartbeatTask::try_new`] for invalid [`HeartbeatTaskOptions`].
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[error("{}", .violations.iter().map(Violation::to_string).collect::<Vec<_>>().join("; "))]
+pub struct InvalidOptions {
+    /// Each invalid field, with the rule that it violates.
+    pub violations: Vec<Violation>,
+}
+
+/// The reason why a [`HeartbeatTask`] ended. Returned by [`HeartbeatTask::ended`].
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum TaskEnd {
+    /// The task was stopped, shut down or dropped.
+    Stopped,
+    /// A newer process with the same node id has registered. This process gets no more leases and should
+    /// exit. Holds metasrv's message.
+    Superseded(String),
+    /// An internal task panicked or ended unexpectedly, so leases are no longer renewed. Holds a description
+    /// of the failure.
+    Failed(String),
+}
+
+/// The background task that keeps a datanode registered, renews its leases and executes metasrv's
+/// instructions.
+///
+/// Create it with [`try_new`](Self::try_new), call [`start`](Self::start), and take guards from its
+/// [`keeper`](Self::keeper). The task reconnects by itself, also when the metasrv leader changes. Exit the
+/// process when [`ended`](Self::ended) resolves.
+///
+/// Dropping the task [stops](Self::stop) it. Use [`shutdown`](Self::shutdown) to move the regions away first.
+pub struct HeartbeatTask {
+    shared: Arc<HeartbeatState>,
+    /// The inputs of the background task. `None` once it has been started.
+    inputs: Mutex<Option<TaskInputs>>,
+    events: RegionEventSender,
+    stop: watch::Sender<bool>,
+    end: watch::Sender<Option<TaskEnd>>,
+}
+
+/// The channel receivers and the executor that move into the background task when it starts.
+struct TaskInputs {
+    interval: watch::Receiver<Duration>,
+    replies: mpsc::Receiver<OutgoingMessage>,
+    events: RegionEventReceiver,
+    commands: ExecutorReceiver,
+    instructions: InstructionExecutor,
+}
+
+impl HeartbeatTask {
+    /// Validates the options and creates the task. Nothing is sent before [`HeartbeatTask::start`].
+    ///
+    /// # Errors
+    /// Returns [`InvalidOptions`] with all violations, not only the first.
+    pub fn try_new(options: HeartbeatTaskOptions) -> Result<HeartbeatTask, InvalidOptions> {
+        HeartbeatTask::with_clock(options, Arc::new(SystemClock))
+    }
+
+    /// Creates a task like [`HeartbeatTask::try_new`], but with a custom clock for leases. Intended for
+    /// simulations.
+    ///
+    /// The clock must be monotonic, and must keep running while the process is paused or suspended.
+    ///
+    /// # Errors
+    /// Returns [`InvalidOptions`] with all violations, not only the first.
+    pub fn with_clock(
+        options: HeartbeatTaskOptions,
+        clock: Arc<dyn Clock>,
+    ) -> Result<HeartbeatTask, InvalidOptions> {
+        let storage = options.region_server.storage();
+        validate_options(&options, storage.as_ref())?;
+        let HeartbeatTaskOptions {
+            client,
+            addr,
+            interval,
+            full_report_interval,
+            region_server,
+            events,
+            leases_notifier,
+            info,
+            handlers,
+            incarnation,
+            directory_lock,
+        } = options;
+        let incarnation = incarnation.unwrap_or_else(new_incarnation);
+        let capabilities = capabilities(&*region_server);
+        let storage = storage.map(|Storage { id, fences }| RegionStorage {
+            id,
+            fences,
+            instance: region_server.abilities().storage_instance.unwrap_or_default().to_owned(),
+            writes_until_refused: Some(fences && region_server.writes_until_refused()),
+        });
+        let keeper =
+            Arc::new(RegionAliveKeeper::new(Arc::clone(&region_server), clock, full_report_interval));
+        let (event_sender, events) = events;
+        let (mailbox, replies) = HeartbeatMailbox::new();
+        let (order_sender, orders) = command_queues();
+        let (interval_sender, interval) = watch::channel(interval);
+        let mut chain: Vec<Arc<dyn HeartbeatResponseHandler>> = vec![
+            Arc::clone(&keeper) as Arc<dyn HeartbeatResponseHandler>,
+            Arc::new(CloseRegionsHandler { commands: order_sender.clone() }),
+            Arc::new(InstructionHandler { commands: order_sender }),
+            Arc::new(HeartbeatConfigHandler { interval: interval_sender }),
+        ];
+        chain.extend(handlers);
+        let lanes = ActionLimiters::new(
+            region_server.abilities().remote_storage.map(|storage| storage.concurrent_opens()),
+        );
+        let instructions = InstructionExecutor {
+            server: region_server,
+            keeper: Arc::clone(&keeper),
+            _events: event_sender.clone(),
+            mailbox,
+            client: client.clone(),
+            nonce: incarnation.nonce,
+            work_queues: RegionWorkQueues::default(),
+            limiters: lanes,
+        };
+        let shared = Arc::new(HeartbeatState {
+            client,
+            addr,
+            info,
+            keeper,
+            node_epoch: AtomicU64::new(incarnation.epoch),
+            nonce: incarnation.nonce,
+            directory_lock,
+            storage,
+            capabilities,
+            leases_notifier,
+            handlers: HandlerGroupExecutor::new(chain),
+            streams: AtomicU64::new(0),
+            udp_enabled: AtomicBool::new(true),
+        });
+        let parts = TaskInputs { interval, replies, events, commands: orders, instructions };
+        let (stop, end) = (watch::channel(false).0, watch::channel(None).0);
+        Ok(HeartbeatTask { shared, inputs: Mutex::new(Some(parts)), events: event_sender, stop, end })
+    }
+
+    /// Enables or disables UDP renewals. Call this before [`HeartbeatTask::start`].
+    ///
+    /// By default, if the metasrv leader supports it, leases are also renewed by UDP ten times
+    /// a second. metasrv then detects a hung process within 0.7 s.
+    pub fn set_renewal_lane(&self, on: bool) {
+        self.shared.udp_enabled.store(on, Ordering::Relaxed);
+    }
+
+    /// Spawns the background task. A second call only logs a warning.
+    ///
+    /// # Panics
+    /// Panics if called outside a Tokio runtime.
+    pub fn start(&self) {
+        let Some(parts) = self.inputs.lock().unwrap_or_else(PoisonError::into_inner).take() else {
+            tracing::warn!(node_id = self.node_id(), "the heartbeat task was started before");
+            return;
+        };
+        let mut stopped = self.stop.subscribe();
+        let (shared, end) = (Arc::clone(&self.shared), self.end.clone());
+        tracing::info!(
+            node_id = self.node_id(),
+            node_epoch = self.node_epoch(),
+            addr = shared.addr,
+            "heartbeats begin"
+        );
+        tokio::spawn(async move {
+            let ended = tokio::select! {
+                biased;
+                // A closed channel means that the `HeartbeatTask` was dropped, which also stops the task.
+                _ = stopped.wait_for(|stop| *stop) => TaskEnd::Stopped,
+                ended = run(&shared, parts) => ended,
+            };
+            match &ended {
+                TaskEnd::Stopped => tracing::info!("heartbeats end"),
+                TaskEnd::Superseded(why) => {
+                    tracing::error!(why, "this process is superseded by a newer one of its node")
+                }
+                TaskEnd::Failed(why) => tracing::error!(why, "the heartbeat task failed; leases run out"),
+            }
+            end.send_replace(Some(ended));
+        });
+    }
+
+    /// Signals the task to stop, without moving regions away or waiting for the task to end.
+    ///
+    /// The regions get no other leader until their leases expire. Prefer [`HeartbeatTask::shutdown`], which
+    /// avoids that delay.
+    pub fn stop(&self) {
+        self.stop.send_replace(true);
+    }
+
+    pub(crate) fn has_ended(&self) -> bool {
+        self.end.borrow().is_some()
+    }
+
+    /// Returns the metasrv client and the nonce of this process's incarnation.
+    pub(crate) fn client_and_nonce(&self) -> (&MetaClient, u64) {
+        (&self.shared.client, self.shared.nonce)
+    }
+
+    /// Waits until the task has ended, and returns the reason.
+    pub async fn ended(&self) -> TaskEnd {
+        let mut end = self.end.subscribe();
+        let ended = end.wait_for(Option::is_some).await;
+        // Waiting cannot fail, because `self` owns the sender.
+        ended.ok().and_then(|ended| ended.clone()).unwrap_or(TaskEnd::Stopped)
+    }
+
+    /// Starts the task like [`HeartbeatTask::start`], and returns a sender for regions that the application
+    /// opens or closes on its own.
+    ///
+    /// This is an alternative to setting [`HeartbeatTaskOptions::events`].
+    pub fn start_with_events(&self) -> RegionEventSender {
+        self.start();
+        self.events.clone()
+    }
+
+    /// Returns the id of this datanode.
+    pub fn node_id(&self) -> u64 {
+        self.shared.client.member_id()
+    }
+
+    /// Returns the node epoch, which orders the processes of one node. It is the creation time of this
+    /// incarnation, in milliseconds since the Unix epoch.
+    ///
+    /// The value changes in one case only. If the wall clock has stepped back since the node's previous
+    /// process, metasrv rejects the first handshake, and the task continues with the previous process's epoch
+    /// plus one.
+    pub fn node_epoch(&self) -> u64 {
+        self.shared.node_epoch.load(Ordering::Acquire)
+    }
+
+    /// Returns the keeper, which issues the guards for writes and reads.
+    pub fn keeper(&self) -> &Arc<RegionAliveKeeper> {
+        &self.shared.keeper
+    }
+
+    /// Returns the number of heartbeat responses handled so far.
+    pub fn responses(&self) -> u64 {
+        self.shared.handlers.handled()
+    }
+
+    /// Returns the number of heartbeat streams opened so far.
+    pub fn streams(&self) -> u64 {
+        self.shared.streams.load(Ordering::Relaxed)
+    }
+}
+
+impl Drop for HeartbeatTask {
+    fn drop(&mut self) {
+        self.stop();
+    }
+}
+
+/// Returns a new process identity, made of the current wall-clock time and a random nonce.
+pub fn new_incarnation() -> Incarnation {
+    Incarnation { epoch: wall_clock_ms(), nonce: rand::random::<u64>().max(1) }
+}
+
+/// Returns the capabilities that each handshake announces.
+fn capabilities(server: &dyn RegionServer) -> Vec<i32> {
+    let abilities = server.abilities();
+    let offered = [
+        Some(Capability::RegionSets),
+        server.takes_ranges().then_some(Capability::KeyRanges),
+        abilities.take_over_check.map(|_| Capability::ChecksTakeOvers),
+        abilities.recovery.map(|_| Capability::ListsStoredRegions),
+    ];
+    offered.into_iter().flatten().map(i32::from).collect()
+}
+
+fn validate_options(options: &HeartbeatTaskOptions, storage: Option<&Storage>) -> Result<(), InvalidOptions> {
+    let mut violations = Vec::new();
+    if options.client.config().role != Role::Datanode {
+        let rule = "the client of a datanode has the role DATANODE: use MetaClient::datanode".to_owned();
+        violations.push(Violation { field: "client.role", rule });
+    }
+    if let Err(why) = parse_address(&options.addr) {
+        violations.push(Violation { field: "addr", rule: format!("{:?} {why}", options.addr) });
+    }
+    if options.interval.is_zero() {
+        violations.push(Violation { field: "interval", rule: "must be more than zero".to_owned() });
+    }
+    if options.full_report_interval.is_zero() {
+        let rule = "must be more than zero".to_owned();
+        violations.push(Violation { field: "full_report_interval", rule });
+    }
+    if let Some(rule) = storage.and_then(Storage::id_violation) {
+        violations.push(Violation { field: "region_server.storage", rule });
+    }
+    let instance = options.region_server.abilities().storage_instance;
+    if instance.is_some_and(|it| Storage { id: it.to_owned(), fences: false }.id_violation().is_some()) {
+        let rule = "a storage instance must have 1 to 256 bytes of printable ASCII".to_owned();
+        violations.push(Violation { field: "region_server.abilities", rule });
+    }
+    let (keyspaces, most) = (&options.info.keyspaces, HeartbeatTaskOptions::MAX_KEYSPACES);
+    if keyspaces.len() > most {
+        let rule = format!("must have at most {most} names, not {}", keyspaces.len());
+        violations.push(Violation { field: "info.keyspaces", rule });
+    }
+    if let Some(unfit) = keyspaces.iter().find_map(|name| keyspace::check_name(name).err()) {
+        violations.push(Violation { field: "info.keyspaces", rule: unfit.to_string() });
+    }
+    if violations.is_empty() { Ok(()) } else { Err(InvalidOptions { violations }) }
+}
+
+/// Runs the session and the background tasks until one of them ends, and then aborts the others.
+async fn run(shared: &Arc<HeartbeatState>, parts: TaskInputs) -> TaskEnd {
+    let TaskInputs { interval, replies, events, commands: orders, instructions } = parts;
+    let mut background = JoinSet::new();
+    background.spawn(Arc::clone(&shared.keeper).watch_deadlines(events));
+    background.spawn(Arc::clone(&shared.keeper).deliver_role_updates());
+    background.spawn(Arc::clone(&shared.keeper).drain_given_up());
+    background.spawn(instructions.run(orders));
+    let node = DatanodeSession::new(Arc::clone(shared), replies);
+    let mut session = NodeSession::new(shared.client.clone(), node, interval);
+    tokio::select! {
+        biased;
+        ended = session.run() => TaskEnd::Superseded(ended),
+        Some(ended) = background.join_next() => match ended {
+            Ok(()) => TaskEnd::Failed("a part of it ended".to_owned()),
+            Err(error) => TaskEnd::Failed(format!("a part of it failed: {error}")),
+        },
+    }
+}

@@ -1,0 +1,353 @@
+//! Executes metasrv's instructions, and closes regions that are no longer routed to this datanode.
+//!
+//! | instruction | complete when | effect on the keeper |
+//! | --- | --- | --- |
+//! | open | the region server has opened the region and finished any take-over | registers the region under the epoch, without a lease |
+//! | open as a candidate | the region server has opened the region | registers the region, and ignores leases for it |
+//! | flush | all writes are durable | none |
+//! | downgrade | no write is in flight and all writes are durable | permanently stops writes under the epoch, as soon as the instruction arrives |
+//! | pause | no write is in flight | issues no guard for 200 ms plus twice a remote storage's open time |
+//! | catch up | the region server has read up to the position | none |
+//! | upgrade | the region server has raised the storage's epoch and read to the end | registers the region under the epoch, without a lease |
+//! | close | the region server has closed the region | forgets the region, but keeps its stopped epoch |
+//!
+//! A heartbeat follows the reply immediately and reports the change. In a migration, the response to that
+//! heartbeat grants the new leader's lease. If the storage fences and the instruction allows it, the region
+//! is writable before that response.
+
+mod opening;
+
+use std::pin::Pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::FutureExt as _;
+use futures_util::future::join_all;
+use metasrv_client::MetaClient;
+use metasrv_core::id::{Epoch, RegionId};
+use metasrv_core::time::BootTime;
+use metasrv_proto::admin::{InstructionReply, RegionOutcome, RegionTarget};
+use tokio::sync::mpsc;
+use tokio::task::JoinSet;
+use tokio::time::Instant;
+use tracing::Instrument as _;
+use tracing::field::Empty;
+
+use crate::instructions::action::{self, Action, ActionLimiters, WorkKey};
+use crate::instructions::mailbox::{HeartbeatMailbox, IncomingMessage};
+use crate::instructions::queries;
+use crate::instructions::queue::{ExecutorCommand, ExecutorReceiver};
+use crate::instructions::region_work::{RegionWorkQueues, WorkHandle, WorkResult};
+use crate::lease::alive_keeper::RegionAliveKeeper;
+use crate::region_server::{
+    OpenAs, OpenOptions, Position, RegionError, RegionEventSender, RegionServer, RegionServerEvent,
+};
+
+/// Maximum number of instructions from one queue that run concurrently. Each replies within
+/// [`REPLY_TIMEOUT`].
+const MAX_CONCURRENT_INSTRUCTIONS: usize = 256;
+
+/// Maximum time that a reply waits for the instruction's regions. Unfinished regions are omitted from the
+/// reply.
+const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Maximum time that the reply to an urgent instruction waits for its regions. metasrv has stopped waiting by
+/// then.
+const URGENT_REPLY_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Time after which replies report unfinished work as an error. Even a large region opens within a minute.
+const OVERDUE_AGE: Duration = Duration::from_secs(60);
+
+/// Time that a stopped region waits for its in-flight writes. It is shorter than metasrv's timeout for
+/// rolling a migration back, so that metasrv receives the reason.
+const WRITE_DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Resolution of heartbeat timestamps, which are rounded down to milliseconds.
+const TIMESTAMP_RESOLUTION: Duration = Duration::from_millis(1);
+
+/// Executes queued instructions by calling the region server, and replies to metasrv.
+pub(crate) struct InstructionExecutor {
+    pub(crate) server: Arc<dyn RegionServer>,
+    pub(crate) keeper: Arc<RegionAliveKeeper>,
+    /// Keeps the event channel open, because the keeper's task ends when all senders are dropped.
+    pub(crate) _events: RegionEventSender,
+    pub(crate) mailbox: HeartbeatMailbox,
+    pub(crate) client: MetaClient,
+    /// The nonce of this process's incarnation, used to reject instructions for another process of the node.
+    pub(crate) nonce: u64,
+    pub(crate) work_queues: RegionWorkQueues<WorkKey>,
+    pub(crate) limiters: ActionLimiters,
+}
+
+/// Aborts all region tasks when the executor ends or is cancelled.
+struct AbortWorkOnDrop<'a>(&'a InstructionExecutor);
+
+impl Drop for AbortWorkOnDrop<'_> {
+    fn drop(&mut self) {
+        self.0.work_queues.abort();
+    }
+}
+
+impl InstructionExecutor {
+    /// Executes commands from both queues until their senders are dropped.
+    pub(crate) async fn run(self, orders: ExecutorReceiver) {
+        let ExecutorReceiver { normal: usual, urgent: in_gap } = orders;
+        let this = Arc::new(self);
+        let _ending = AbortWorkOnDrop(&this);
+        tokio::join!(this.process_queue(usual), this.process_queue(in_gap));
+    }
+
+    async fn process_queue(self: &Arc<Self>, mut orders: mpsc::Receiver<ExecutorCommand>) {
+        let mut working = JoinSet::new();
+        while let Some(order) = orders.recv().await {
+            while working.len() >= MAX_CONCURRENT_INSTRUCTIONS {
+                working.join_next().await;
+            }
+            while working.try_join_next().is_some() {}
+            match order {
+                ExecutorCommand::Close(regions, sent_at) => self.close_unrouted(&regions, sent_at),
+                ExecutorCommand::Instruction(message) => {
+                    let this = Arc::clone(self);
+                    let mut execution: Pin<Box<dyn Future<Output = ()> + Send>> =
+                        Box::pin(async move { this.execute_and_reply(*message).await });
+                    // Poll once before spawning, so that this instruction's regions are queued before those
+                    // of the next one.
+                    if execution.as_mut().now_or_never().is_none() {
+                        working.spawn(execution);
+                    }
+                }
+            }
+        }
+    }
+
+    async fn execute_and_reply(self: &Arc<Self>, message: IncomingMessage) {
+        let span = metasrv_trace::message_span(&message.meta.tracing_context, || {
+            tracing::info_span!("instruction", trace_id = Empty, subject = message.meta.subject)
+        });
+        let (action, reply) = self.execute(&message).instrument(span).await;
+        // Sending fails only if the heartbeat task has ended, when no reply is needed.
+        let _ = self.mailbox.send(message.answer(reply)).await;
+        if action.is_some_and(Action::needs_no_heartbeat) {
+            return;
+        }
+        // Wait for the next millisecond. A heartbeat's rounded timestamp could otherwise predate the change,
+        // and its lease would be ignored.
+        tokio::time::sleep(TIMESTAMP_RESOLUTION).await;
+        self.keeper.report_now();
+    }
+
+    /// Executes an instruction. Returns its action, or `None` for a query or an unknown instruction, and the
+    /// reply.
+    async fn execute(self: &Arc<Self>, message: &IncomingMessage) -> (Option<Action>, InstructionReply) {
+        if let Some(action) = &message.instruction.action
+            && let Some(outcomes) = queries::answer_query(&*self.server, &self.keeper, action).await
+        {
+            return (None, InstructionReply { outcomes });
+        }
+        let Some((action, targets)) = action::decode_instruction(&message.instruction) else {
+            tracing::warn!(
+                id = message.meta.id,
+                "an instruction that asks for nothing known here is left alone"
+            );
+            return (None, InstructionReply::default());
+        };
+        let term = message.instruction.term;
+        let deadline = Instant::now() + if action.is_urgent() { URGENT_REPLY_TIMEOUT } else { REPLY_TIMEOUT };
+        let validated = self.check_term_and_nonce(term, message.instruction.incarnation_nonce);
+        // Queue the work for all regions before waiting for any of them.
+        let handle: Vec<_> = targets
+            .into_iter()
+            .map(|target| {
+                let handle = validated.clone().and_then(|()| self.submit_action(action, term, &target));
+                (target, handle)
+            })
+            .collect();
+        let outcomes = handle.into_iter().map(|(target, handle)| async move {
+            let result = match handle {
+                Ok(handle) => match handle.wait_until(deadline).await {
+                    None if handle.age() < OVERDUE_AGE => return None,
+                    None => Err(RegionError::new(action.overdue_message(handle.age()))),
+                    Some(result) => result,
+                },
+                Err(error) => Err(error),
+            };
+            Some(self.outcome(action, term, &target, result))
+        });
+        let outcomes = join_all(outcomes).await.into_iter().flatten().collect();
+        tracing::debug!(term, ?action, "carried out");
+        (Some(action), InstructionReply { outcomes })
+    }
+
+    fn outcome(&self, action: Action, term: u64, target: &RegionTarget, result: WorkResult) -> RegionOutcome {
+        let region = RegionId(target.region_id);
+        let held = self.keeper.region(region).map_or(Epoch(0), |open| open.epoch());
+        let epoch = if result.is_ok() { held.max(Epoch(target.epoch)) } else { held };
+        let (position, storage_epoch, error) = match result {
+            Ok(position) => (position, None, String::new()),
+            Err(error) => (0, error.storage_epoch, error.into_message()),
+        };
+        if !error.is_empty() {
+            tracing::warn!(term, %region, %epoch, ?action, error, "an instruction was not carried out");
+        }
+        let storage_epoch = storage_epoch.unwrap_or_default().0;
+        let open_time = if target.candidate { self.server.abilities().open_time() } else { Duration::ZERO };
+        RegionOutcome {
+            region_id: region.0,
+            epoch: epoch.0,
+            error,
+            position,
+            storage_epoch,
+            open_time_ms: u32::try_from(open_time.as_millis()).unwrap_or(u32::MAX),
+            ..RegionOutcome::default()
+        }
+    }
+
+    fn check_term_and_nonce(&self, term: u64, nonce: u64) -> Result<(), RegionError> {
+        let highest = self.client.highest_term();
+        if term < highest {
+            return Err(RegionError::new(format!(
+                "the instruction is of term {term}, but term {highest} has been seen"
+            )));
+        }
+        if nonce != 0 && nonce != self.nonce {
+            return Err(RegionError::new("the instruction is meant for another process of this node"));
+        }
+        Ok(())
+    }
+
+    /// Queues an action for one region, behind that region's earlier work. Fails if the epoch is outdated or
+    /// the queue is full.
+    fn submit_action(
+        self: &Arc<Self>,
+        action: Action,
+        term: u64,
+        target: &RegionTarget,
+    ) -> Result<WorkHandle, RegionError> {
+        let (region, epoch) = (RegionId(target.region_id), Epoch(target.epoch));
+        self.check_epoch(region, epoch)?;
+        if let Action::Downgrade = action {
+            // Stop writes before queueing, because the downgrade would have to wait for any write that began
+            // meanwhile.
+            self.keeper.stop(region, epoch);
+        }
+        let (this, wanted) = (Arc::clone(self), target.clone());
+        let work = || async move { this.run_action(action, term, wanted).await };
+        self.work_queues.submit(
+            region,
+            WorkKey::Instruction(term, action, target.clone()),
+            self.limiters.for_action(action),
+            work,
+        )
+    }
+
+    /// Performs an action on one region. Returns the resulting log position, or 0 if there is none.
+    async fn run_action(self: &Arc<Self>, action: Action, term: u64, target: RegionTarget) -> WorkResult {
+        let (region, epoch) = (RegionId(target.region_id), Epoch(target.epoch));
+        // Check the term and epoch again, because either may have risen while the work was queued.
+        self.check_term_and_nonce(term, 0)?;
+        let held = self.check_epoch(region, epoch)?;
+        match action {
+            Action::Open if target.candidate => self.open_candidate(held, &target).await.map(|()| 0),
+            Action::Open => self.open_for_writing(held, &target, false).await.map(|()| 0),
+            Action::Close => self.close(region).await.map(|()| 0),
+            Action::Flush => self.server.flush(region).await.map(|()| 0),
+            Action::Downgrade => self.downgrade(region, epoch).await,
+            Action::Pause => self.pause(region).await.map(|()| 0),
+            Action::CatchUp if held == Some(OpenOptions::candidate(epoch)) => {
+                self.catch_up(region, target.position).await
+            }
+            Action::CatchUp => Err(RegionError::new(format!(
+                "it is not open as a candidate beside the leader of epoch {epoch}"
+            ))),
+            // If the region was closed meanwhile, an ordinary open has the same effect.
+            Action::Upgrade => self.open_for_writing(held, &target, held.is_some()).await.map(|()| 0),
+        }
+    }
+
+    /// Returns the options with which the region is open, if it is. Fails if it is open under an epoch above
+    /// `epoch`.
+    fn check_epoch(&self, region: RegionId, epoch: Epoch) -> Result<Option<OpenOptions>, RegionError> {
+        let held = self.keeper.region(region).map(|open| open.options());
+        match held {
+            Some(higher) if higher.epoch > epoch => Err(RegionError::new(format!(
+                "it is held under epoch {}, which is higher than {epoch}",
+                higher.epoch
+            ))),
+            held => Ok(held),
+        }
+    }
+
+    /// Returns the time to wait for in-flight writes. On a remote storage, a write may first have to open a
+    /// database.
+    fn write_drain_timeout(&self) -> Duration {
+        WRITE_DRAIN_TIMEOUT + self.server.abilities().open_time()
+    }
+
+    /// Waits for a region's in-flight writes and makes them durable. Returns the last position. The caller
+    /// has already stopped new writes.
+    async fn downgrade(&self, region: RegionId, epoch: Epoch) -> Result<u64, RegionError> {
+        // Wait even if the region was closed, because a write may outlive the closing.
+        let limit = self.write_drain_timeout();
+        if let Some(writes) = self.keeper.writes(region)
+            && tokio::time::timeout(limit, writes.drained()).await.is_err()
+        {
+            return Err(RegionError::new(format!("writes under way have not ended within {limit:?}")));
+        }
+        match self.keeper.region(region).map(|open| open.options().kind) {
+            Some(OpenAs::Leader) => {
+                self.server.end_writes(region, epoch).await.map(|position| position.map_or(0, Position::get))
+            }
+            // This process does not lead the region, so it has no writes to make durable.
+            Some(OpenAs::Candidate) | None => Ok(0),
+        }
+    }
+
+    async fn pause(&self, region: RegionId) -> Result<(), RegionError> {
+        let Some((open, writes)) = self.keeper.region(region).zip(self.keeper.writes(region)) else {
+            return Ok(());
+        };
+        let pause = self.keeper.migration_pause();
+        open.pause(pause);
+        let ended = tokio::time::timeout(pause, writes.drained()).await;
+        ended.map_err(|_| RegionError::new(format!("writes under way have not ended within {pause:?}")))
+    }
+
+    async fn catch_up(&self, region: RegionId, position: u64) -> Result<u64, RegionError> {
+        let reached = self.server.read_up_to(region, Position::new(position)).await?.map_or(0, Position::get);
+        if reached < position {
+            return Err(RegionError::new(format!("it was read up to {reached}, and not to {position}")));
+        }
+        Ok(reached)
+    }
+
+    fn close_unrouted(self: &Arc<Self>, regions: &[RegionId], sent_at: BootTime) {
+        for region in regions.iter().copied() {
+            let this = Arc::clone(self);
+            let work = || async move {
+                let Some(open) = this.keeper.region(region).filter(|open| !open.is_newer_than(sent_at))
+                else {
+                    return Ok(0);
+                };
+                tracing::info!(%region, epoch = %open.epoch(), "no route gives this region to this node: closing it");
+                let closed = this.close(region).await;
+                if let Err(error) = &closed {
+                    tracing::warn!(%region, %error, "a region could not be closed; metasrv names it again");
+                }
+                closed.map(|()| 0)
+            };
+            // If the queue is full, metasrv lists the region again in its next response.
+            let _ = self.work_queues.submit(
+                region,
+                WorkKey::CloseUnrouted,
+                self.limiters.for_action(Action::Close),
+                work,
+            );
+        }
+    }
+
+    async fn close(&self, region: RegionId) -> Result<(), RegionError> {
+        self.server.close(region).await?;
+        self.keeper.apply_event(RegionServerEvent::Deregistered(region));
+        Ok(())
+    }
+}

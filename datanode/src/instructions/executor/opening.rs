@@ -1,0 +1,173 @@
+//! Opens regions, and closes them again if the open fails.
+//!
+//! A failed open can leave a region half open in the region server, with a raised epoch but without its
+//! take-over. The keeper does not report such a region, so metasrv would never send an instruction to close
+//! it.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use metasrv_core::guard::{self, Rule};
+use metasrv_core::id::{Epoch, RegionId};
+use metasrv_proto::admin::RegionTarget;
+
+use super::InstructionExecutor;
+use crate::instructions::action::{Action, WorkKey};
+use crate::instructions::region_work::catch_panic;
+use crate::open_request::OpenRequest;
+use crate::region_server::{OpenOptions, RegionError, RegionServerEvent};
+
+/// Number of attempts to close a region that was not reported to metasrv as open.
+const CLOSE_ATTEMPTS: u32 = 3;
+
+/// Delay between attempts to close an unreported region.
+const CLOSE_RETRY_DELAY: Duration = Duration::from_millis(100);
+
+impl InstructionExecutor {
+    pub(super) async fn open_candidate(
+        &self,
+        held: Option<OpenOptions>,
+        target: &RegionTarget,
+    ) -> Result<(), RegionError> {
+        let (region, epoch) = (RegionId(target.region_id), Epoch(target.epoch));
+        let options = OpenOptions::candidate(epoch);
+        if is_open_as(held, options)? {
+            return Ok(());
+        }
+        if let Err(error) = catch_panic(async { self.server.open(region, options).await }).await {
+            self.close_after_failed_open(region).await;
+            return Err(error);
+        }
+        self.keeper.apply_event_with_range(
+            RegionServerEvent::RegisteredCandidate(region, epoch),
+            target.range.clone(),
+        );
+        Ok(())
+    }
+
+    pub(super) async fn open_for_writing(
+        self: &Arc<Self>,
+        held: Option<OpenOptions>,
+        target: &RegionTarget,
+        is_upgrade: bool,
+    ) -> Result<(), RegionError> {
+        let mut request = OpenRequest::from_target(target, self.client.installation(), is_upgrade);
+        let (region, epoch) = (request.region, request.epoch);
+        self.check_not_stopped(region, epoch)?;
+        if is_open_as(held, OpenOptions::leader(epoch))? {
+            if request.range.is_none() || request.range == self.keeper.range(region) {
+                return Ok(());
+            }
+            // The earlier open had no range and only fenced the region. Close it first, because the keeper
+            // changes a range only together with the epoch.
+            self.close(region).await?;
+            request.is_upgrade = false;
+        } else if held.is_some() && request.range.is_some() {
+            // Let in-flight writes finish, because the storage rejects them once the epoch is raised.
+            self.end_writes_below(region, epoch).await?;
+        }
+        if let Some(part) = &request.take_over {
+            self.end_writes_below(part.from, part.epoch).await?;
+        }
+        if request.loss_accepted {
+            tracing::warn!(%region, %epoch, "an operator has accepted that data of this region is lost");
+        }
+        let opened = catch_panic(async { self.server.open_for_writing(&request).await }).await;
+        if let Some(part) = &request.take_over {
+            self.close_source(part.from, WorkKey::CloseSource(region, epoch));
+        }
+        if let Err(error) = opened {
+            self.close_after_failed_open(region).await;
+            return Err(error);
+        }
+        if request.take_over.is_some() {
+            self.keeper.register_after_take_over(region, epoch, request.range);
+        } else {
+            self.keeper.apply_event_with_range(RegionServerEvent::Registered(region, epoch), request.range);
+        }
+        if target.until_refused {
+            self.keeper.write_until_refused(region, epoch);
+        }
+        Ok(())
+    }
+
+    /// Closes a region after a failed open. The region is deregistered even if it was open under an earlier
+    /// epoch, because its state in the region server is unknown.
+    async fn close_after_failed_open(&self, region: RegionId) {
+        if guard::enabled(Rule::FailedOpenCloses) {
+            self.keeper.apply_event(RegionServerEvent::Deregistered(region));
+            self.close_unreported(region).await;
+        }
+    }
+
+    /// Closes the source of a take-over, which the region server may have opened to fence it, unless this
+    /// datanode hosts that region. The close is queued behind the source's other work, so it cannot hit a
+    /// region that is being opened.
+    fn close_source(self: &Arc<Self>, source: RegionId, what: WorkKey) {
+        let this = Arc::clone(self);
+        let work = || async move {
+            if this.keeper.region(source).is_none() {
+                this.close_unreported(source).await;
+            }
+            Ok(0)
+        };
+        if let Err(error) =
+            self.work_queues.submit(source, what, self.limiters.for_action(Action::Close), work)
+        {
+            tracing::warn!(region = %source, %error, "the source of a take-over may still be open");
+        }
+    }
+
+    async fn close_unreported(&self, region: RegionId) {
+        for attempt in 1..=CLOSE_ATTEMPTS {
+            match catch_panic(async { self.server.close(region).await }).await {
+                Ok(()) => return,
+                Err(_) if attempt < CLOSE_ATTEMPTS => tokio::time::sleep(CLOSE_RETRY_DELAY).await,
+                Err(error) => {
+                    tracing::error!(%region, %error, "a region that is not served could not be closed")
+                }
+            }
+        }
+    }
+
+    /// Stops writes to a region under epochs below `epoch`, and waits for its in-flight writes.
+    async fn end_writes_below(&self, region: RegionId, epoch: Epoch) -> Result<(), RegionError> {
+        let is_above = || self.keeper.region(region).is_some_and(|open| open.epoch() >= epoch);
+        if is_above() {
+            return Ok(());
+        }
+        self.keeper.stop(region, Epoch(epoch.0.saturating_sub(1)));
+        let limit = self.write_drain_timeout();
+        if let Some(writes) = self.keeper.writes(region)
+            && tokio::time::timeout(limit, writes.drained()).await.is_err()
+            // The in-flight writes may already belong to the new epoch.
+            && !is_above()
+            && !self.keeper.is_fenced()
+        {
+            return Err(RegionError::new(format!(
+                "writes to region {region} have not ended within {limit:?}"
+            )));
+        }
+        Ok(())
+    }
+
+    fn check_not_stopped(&self, region: RegionId, epoch: Epoch) -> Result<(), RegionError> {
+        let stopped = self.keeper.stopped(region);
+        if epoch <= stopped {
+            return Err(RegionError::new(format!("this process has stopped writing under epoch {stopped}")));
+        }
+        Ok(())
+    }
+}
+
+/// Returns whether the region is already open with the `wanted` options. Fails if it is open under the same
+/// epoch in the other role.
+fn is_open_as(held: Option<OpenOptions>, wanted: OpenOptions) -> Result<bool, RegionError> {
+    match held {
+        Some(held) if held == wanted => Ok(true),
+        Some(OpenOptions { epoch, kind }) if epoch == wanted.epoch => {
+            Err(RegionError::new(format!("it is open as a {kind:?} under the same epoch")))
+        }
+        _ => Ok(false),
+    }
+}

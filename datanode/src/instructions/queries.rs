@@ -1,0 +1,180 @@
+//! Answers the instructions that change no region: `FindBound`, `CheckTakeOver` and `ListStoredRegions`.
+
+use std::cmp::Reverse;
+use std::time::Duration;
+
+use metasrv_core::id::{Epoch, RegionId};
+use metasrv_proto::admin::instruction::Action;
+use metasrv_proto::admin::{CheckTakeOver, KeyRange, RegionOutcome, StoredRange};
+
+use crate::abilities::{StoredRegion, TakeOverProposal};
+use crate::instructions::region_work::catch_panic;
+use crate::instructions::split_key::find_bound;
+use crate::lease::alive_keeper::RegionAliveKeeper;
+use crate::region_server::{RegionError, RegionPart, RegionServer};
+
+/// Time limit of a take-over check. An operator's command waits for it.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Time limit for one page of a listing.
+const LIST_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Maximum number of regions in one page of a listing.
+const MAX_PAGE_REGIONS: usize = 1_000;
+
+/// Encoded size at which a page of a listing ends. It is small because heartbeats wait behind the reply on
+/// the same stream.
+const MAX_PAGE_BYTES: usize = 256 << 10;
+
+/// Maximum encoded size of one region's ranges, which cannot span pages. It fits 14,000 ranges with the
+/// longest bounds, and is half of the 16 MiB message limit.
+const MAX_REGION_BYTES: usize = 8 << 20;
+
+/// Upper bound of the encoded size of a region or a range, without the range's keys.
+const ENTRY_BYTES: usize = 48;
+
+/// Returns the reply to a query, or `None` if the instruction is not a query.
+pub(crate) async fn answer_query(
+    server: &dyn RegionServer,
+    keeper: &RegionAliveKeeper,
+    action: &Action,
+) -> Option<Vec<RegionOutcome>> {
+    let (region_id, outcomes) = match action {
+        Action::FindBound(query) => {
+            let region = RegionId(query.region_id);
+            let find = async { Ok(vec![find_bound(server, keeper, region, query.by_bytes).await]) };
+            (query.region_id, catch_panic(find).await)
+        }
+        Action::CheckTakeOver(query) => {
+            let checked =
+                run_with_timeout(CHECK_TIMEOUT, "the take-over check", run_take_over_check(server, query))
+                    .await;
+            let accepted = RegionOutcome { region_id: query.region_id, ..RegionOutcome::default() };
+            (query.region_id, checked.map(|()| vec![accepted]))
+        }
+        Action::ListStoredRegions(query) => {
+            let page = list_stored_regions(server, RegionId(query.after_region_id));
+            (0, run_with_timeout(LIST_TIMEOUT, "the listing of stored regions", page).await)
+        }
+        _ => return None,
+    };
+    Some(outcomes.unwrap_or_else(|error| {
+        vec![RegionOutcome { region_id, error: error.into_message(), ..RegionOutcome::default() }]
+    }))
+}
+
+async fn run_with_timeout<T>(
+    limit: Duration,
+    name: &str,
+    work: impl Future<Output = Result<T, RegionError>>,
+) -> Result<T, RegionError> {
+    let done = tokio::time::timeout(limit, catch_panic(work)).await;
+    done.map_err(|_| RegionError::new(format!("{name} did not finish within {limit:?}")))?
+}
+
+async fn run_take_over_check(server: &dyn RegionServer, query: &CheckTakeOver) -> Result<(), RegionError> {
+    let Some(check) = server.abilities().take_over_check else { return Ok(()) };
+    let part = query.part.as_ref().and_then(RegionPart::from_wire);
+    let part = part.ok_or_else(|| RegionError::new("the take-over check names no range"))?;
+    let merge_into = query.merge.then_some(RegionId(query.region_id));
+    check.check_take_over(&TakeOverProposal { merge_into, part }).await
+}
+
+async fn list_stored_regions(
+    server: &dyn RegionServer,
+    after: RegionId,
+) -> Result<Vec<RegionOutcome>, RegionError> {
+    let recovery = server.abilities().recovery;
+    let recovery = recovery.ok_or_else(|| RegionError::new("this datanode cannot list its storage"))?;
+    build_page(recovery.stored_regions(after, MAX_PAGE_REGIONS).await?, after)
+}
+
+/// Converts the first regions to outcomes, within the limits of a page.
+fn build_page(regions: Vec<StoredRegion>, after: RegionId) -> Result<Vec<RegionOutcome>, RegionError> {
+    // The next page begins after the last id, so another order would skip regions or never end.
+    let ids = std::iter::once(after).chain(regions.iter().map(|stored| stored.region));
+    if !ids.is_sorted_by(|a, b| a < b) {
+        let why = format!("Recovery::stored_regions must return ascending ids above {after}");
+        return Err(RegionError::new(why));
+    }
+    let (mut outcomes, mut page_bytes) = (Vec::new(), 0);
+    for StoredRegion { region, epoch, ranges, unrecorded_writes } in
+        regions.into_iter().take(MAX_PAGE_REGIONS)
+    {
+        let ranges = without_superseded(ranges);
+        let bytes: usize = ranges.iter().map(|(_, it)| ENTRY_BYTES + it.start.len() + it.end.len()).sum();
+        if bytes > MAX_REGION_BYTES {
+            let why = format!("region {region} has {} ranges, more than one reply can hold", ranges.len());
+            return Err(RegionError::new(why));
+        }
+        let to_wire = |(epoch, range): (Epoch, KeyRange)| StoredRange { epoch: epoch.0, range: Some(range) };
+        outcomes.push(RegionOutcome {
+            region_id: region.0,
+            storage_epoch: epoch.0,
+            stored_ranges: ranges.into_iter().map(to_wire).collect(),
+            unrecorded_writes,
+            ..RegionOutcome::default()
+        });
+        page_bytes += ENTRY_BYTES + bytes;
+        if page_bytes >= MAX_PAGE_BYTES {
+            break;
+        }
+    }
+    Ok(outcomes)
+}
+
+/// Drops each range that lies within a newer one. Returns the others, the newest first.
+fn without_superseded(mut ranges: Vec<(Epoch, KeyRange)>) -> Vec<(Epoch, KeyRange)> {
+    ranges.sort_by_key(|(epoch, _)| Reverse(*epoch));
+    let mut kept: Vec<(Epoch, KeyRange)> = Vec::new();
+    for (epoch, range) in ranges {
+        if !kept.iter().rev().any(|(_, newer)| contains(newer, &range)) {
+            kept.push((epoch, range));
+        }
+    }
+    kept
+}
+
+fn contains(outer: &KeyRange, inner: &KeyRange) -> bool {
+    outer.keyspace_id == inner.keyspace_id
+        && outer.start <= inner.start
+        && (outer.end.is_empty() || (!inner.end.is_empty() && inner.end <= outer.end))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn range_at(epoch: u64, end: &str) -> (Epoch, KeyRange) {
+        (Epoch(epoch), KeyRange { keyspace_id: 1, start: b"a".to_vec(), end: end.into(), hashed: false })
+    }
+
+    #[test]
+    fn only_ranges_within_a_newer_one_are_dropped() {
+        let history = vec![
+            range_at(1, ""),
+            range_at(2, ""),
+            range_at(3, "m"),
+            range_at(4, "f"),
+            range_at(5, "m"),
+            range_at(6, "c"),
+        ];
+        assert_eq!(without_superseded(history), [range_at(6, "c"), range_at(5, "m"), range_at(2, "")]);
+    }
+
+    #[test]
+    fn a_page_is_limited_by_count_and_size_and_must_be_ordered() {
+        let regions = |count: u64, end: &str| -> Vec<StoredRegion> {
+            let stored = |id| StoredRegion {
+                ranges: vec![range_at(1, end)],
+                ..StoredRegion::new(RegionId(id), Epoch(1))
+            };
+            (1..=count).map(stored).collect()
+        };
+        assert_eq!(build_page(regions(1_500, "m"), RegionId(0)).unwrap().len(), MAX_PAGE_REGIONS);
+        let long = build_page(regions(1_000, &"m".repeat(256)), RegionId(0)).unwrap();
+        assert_eq!(long.len(), MAX_PAGE_BYTES.div_ceil(2 * ENTRY_BYTES + 257));
+        assert!(build_page(regions(3, "m"), RegionId(1)).is_err());
+        assert!(build_page(regions(3, "m").into_iter().rev().collect(), RegionId(0)).is_err());
+    }
+}

@@ -1,0 +1,311 @@
+//! Chooses the key (bound) at which a region is split.
+//!
+//! | split by | source of the bound, in order of preference |
+//! | --- | --- |
+//! | load | sampled keys of reads and writes; if they cover too little of the load, the sources for size |
+//! | size | [`RegionSizes::halves`](crate::RegionSizes::halves); [`RegionServer::middle`]; in a hash keyspace, the midpoint of the region's hashes |
+//!
+//! Every returned bound is valid for metasrv: a hash in a hash keyspace, otherwise at most 256 bytes of a
+//! key.
+//!
+//! metasrv decides to split by the `rcus` and `wcus` that the region server reports. Reads and writes are
+//! therefore sampled separately, and weighted by those units. The number of SDK calls would be the wrong
+//! weight, because a read may check its key twice, once or never.
+
+use metasrv_core::id::RegionId;
+use metasrv_core::keyspace::{BOUND_BYTES, HASH_BYTES};
+use metasrv_proto::admin::{KeyRange, RegionOutcome};
+
+use crate::halves::{MAX_KEY_PERCENT, truncate_to_bound};
+use crate::lease::alive_keeper::RegionAliveKeeper;
+use crate::region_server::RegionServer;
+
+/// Answers metasrv's `FindBound` instruction for a region, by its size or by its load.
+pub(crate) async fn find_bound(
+    server: &dyn RegionServer,
+    keeper: &RegionAliveKeeper,
+    region: RegionId,
+    by_bytes: bool,
+) -> RegionOutcome {
+    let outcome = RegionOutcome { region_id: region.0, ..RegionOutcome::default() };
+    let Some((open, range)) = keeper.region(region).and_then(|open| Some((open.clone(), open.range()?)))
+    else {
+        return RegionOutcome { error: format!("region {region} is not open here with keys"), ..outcome };
+    };
+    // A split by size ignores the samples, because recent requests do not show where the data is.
+    if !by_bytes && let Some(load) = open.samples().halves(&range) {
+        if load.heaviest_key_percent > MAX_KEY_PERCENT {
+            return RegionOutcome { percent: load.heaviest_key_percent, ..outcome };
+        }
+        if let Some(error) = load.unsplittable_reason(region, "load") {
+            return RegionOutcome { error, ..outcome };
+        }
+        if let Some((bound, percent)) = load.bound {
+            return RegionOutcome { bound, percent, ..outcome };
+        }
+    }
+    match find_size_bound(server, region, &range, by_bytes).await {
+        Ok((bound, percent)) => RegionOutcome { bound, percent, ..outcome },
+        Err(error) => RegionOutcome { error, ..outcome },
+    }
+}
+
+/// Returns the bound that halves the stored data, with the percentage below it. With `must_help`, fails if one part would keep nearly
+/// all bytes.
+async fn find_size_bound(
+    server: &dyn RegionServer,
+    region: RegionId,
+    range: &KeyRange,
+    must_help: bool,
+) -> Result<(Vec<u8>, u32), String> {
+    let halves = match server.abilities().sizes {
+        Some(sizes) => sizes.halves(region, range).await,
+        None => None,
+    };
+    let found = match halves {
+        Some(halves) => match halves.unsplittable_reason(region, "bytes").filter(|_| must_help) {
+            Some(obstacle) => return Err(obstacle),
+            None => halves.bound,
+        },
+        None => server
+            .middle(region)
+            .await
+            .and_then(|middle| middle_to_bound(range, &middle))
+            .map(|bound| (bound, 50)),
+    };
+    found
+        .filter(|(bound, _)| range.has(bound) && *bound != range.start)
+        .or_else(|| Some((range.middle_of_hashes()?, 50)))
+        .ok_or_else(|| {
+            format!(
+                "too little was written to region {region} to tell where it should be split, or its keys differ only after \
+                 {BOUND_BYTES} bytes; `metactl keyspace split --at KEY` sets a bound"
+            )
+        })
+}
+
+/// Converts the result of [`RegionServer::middle`] to a bound.
+///
+/// In a hash keyspace, embedders return either a hash or a key. The median key has an arbitrary hash, so a key yields `None`: the
+/// midpoint of the hashes is the better estimate. Eight bytes can be either. They count as a hash if the region cannot have them as a
+/// key, or if they lie in the central half of its hashes, where they are a good bound in both cases.
+fn middle_to_bound(range: &KeyRange, middle: &[u8]) -> Option<Vec<u8>> {
+    if !range.hashed {
+        return Some(truncate_to_bound(middle).to_vec());
+    }
+    let is_central = || {
+        let midpoint = range.middle_of_hashes()?;
+        let start = KeyRange { end: midpoint.clone(), ..range.clone() }.middle_of_hashes()?;
+        let end = KeyRange { start: midpoint, ..range.clone() }.middle_of_hashes()?;
+        Some(KeyRange { start, end, ..range.clone() }.has(middle))
+    };
+    (middle.len() == HASH_BYTES && (!range.has_key(middle) || is_central() == Some(true)))
+        .then(|| middle.to_vec())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::{Arc, Mutex};
+    use std::time::Duration;
+
+    use async_trait::async_trait;
+    use metasrv_core::id::Epoch;
+    use metasrv_core::keyspace::check_bound;
+
+    use super::*;
+    use crate::abilities::{Abilities, RegionSizes};
+    use crate::clock::ManualClock;
+    use crate::halves::Halves;
+    use crate::region_server::{OpenOptions, RegionError, RegionRole, RegionServerEvent, RegionStat};
+
+    const REGION: RegionId = RegionId(1);
+
+    #[derive(Default)]
+    struct Embedder {
+        middle: Option<Vec<u8>>,
+        /// Keys with their sizes. `None`: the embedder does not implement `halves`.
+        sizes: Option<Vec<(Vec<u8>, u64)>>,
+        stats: Mutex<Vec<RegionStat>>,
+    }
+
+    #[async_trait]
+    impl RegionServer for Embedder {
+        async fn open(&self, _: RegionId, _: OpenOptions) -> Result<(), RegionError> {
+            Ok(())
+        }
+        async fn close(&self, _: RegionId) -> Result<(), RegionError> {
+            Ok(())
+        }
+        async fn set_role(&self, _: RegionId, _: Epoch, _: RegionRole) {}
+        async fn flush(&self, _: RegionId) -> Result<(), RegionError> {
+            Ok(())
+        }
+        fn stats(&self) -> Vec<RegionStat> {
+            std::mem::take(&mut self.stats.lock().unwrap())
+        }
+        async fn middle(&self, _: RegionId) -> Option<Vec<u8>> {
+            self.middle.clone()
+        }
+        fn abilities(&self) -> Abilities<'_> {
+            Abilities::default().with_sizes(self)
+        }
+    }
+
+    #[async_trait]
+    impl RegionSizes for Embedder {
+        async fn halves(&self, _: RegionId, range: &KeyRange) -> Option<Halves> {
+            Some(Halves::from_sizes(
+                range,
+                self.sizes.as_ref()?.iter().map(|(key, bytes)| (key.as_slice(), *bytes)),
+            ))
+        }
+    }
+
+    struct Datanode {
+        embedder: Arc<Embedder>,
+        keeper: RegionAliveKeeper,
+        clock: Arc<ManualClock>,
+        range: KeyRange,
+    }
+
+    impl Datanode {
+        fn new(range: KeyRange, embedder: Embedder) -> Datanode {
+            let (embedder, clock) = (Arc::new(embedder), Arc::new(ManualClock::default()));
+            let keeper = RegionAliveKeeper::new(embedder.clone(), clock.clone(), Duration::from_secs(60));
+            keeper
+                .apply_event_with_range(RegionServerEvent::Registered(REGION, Epoch(1)), Some(range.clone()));
+            Datanode { embedder, keeper, clock, range }
+        }
+
+        fn write(&self, key: &[u8]) {
+            self.keeper.region(REGION).unwrap().samples().record_write(&self.range, key);
+        }
+
+        fn read(&self, key: &[u8]) {
+            self.keeper.covers(REGION, key).unwrap();
+            self.keeper.covers(REGION, key).unwrap();
+        }
+
+        fn heartbeat(&self, rcus: i64, wcus: i64) {
+            let stat = RegionStat { region: REGION, rcus, wcus, ..RegionStat::default() };
+            *self.embedder.stats.lock().unwrap() = vec![stat];
+            self.keeper.report(false, true);
+        }
+
+        async fn find(&self, by_bytes: bool) -> RegionOutcome {
+            let outcome = find_bound(&*self.embedder, &self.keeper, REGION, by_bytes).await;
+            if !outcome.bound.is_empty() {
+                assert_eq!(check_bound(&outcome.bound, self.range.hashed), Ok(()));
+            }
+            outcome
+        }
+    }
+
+    fn whole(hashed: bool) -> KeyRange {
+        KeyRange { keyspace_id: 1, hashed, ..KeyRange::default() }
+    }
+
+    fn with_middle(middle: &[u8]) -> Embedder {
+        Embedder { middle: Some(middle.to_vec()), ..Embedder::default() }
+    }
+
+    fn with_sizes(sizes: impl IntoIterator<Item = (Vec<u8>, u64)>) -> Embedder {
+        Embedder { sizes: Some(sizes.into_iter().collect()), ..Embedder::default() }
+    }
+
+    fn key(number: usize) -> Vec<u8> {
+        format!("key-{number:03}").into_bytes()
+    }
+
+    fn padded(mut key: Vec<u8>) -> Vec<u8> {
+        key.resize(400, b'x');
+        key
+    }
+
+    #[tokio::test]
+    async fn any_result_of_middle_becomes_a_valid_bound() {
+        let midpoint = (1_u64 << 63).to_be_bytes();
+        let central = 0x7000_0000_0000_0000_u64.to_be_bytes();
+        for (middle, bound) in
+            [(&b"customer-150"[..], midpoint), (&150_u64.to_be_bytes(), midpoint), (&central, central)]
+        {
+            assert_eq!(Datanode::new(whole(true), with_middle(middle)).find(true).await.bound, bound);
+        }
+        let long = padded(key(150));
+        assert_eq!(Datanode::new(whole(false), with_middle(&long)).find(true).await.bound, long[..256]);
+        let from_prefix = KeyRange { start: long[..256].to_vec(), ..whole(false) };
+        let outcome = Datanode::new(from_prefix, with_middle(&long)).find(true).await;
+        assert!(outcome.error.contains("256 bytes"), "{outcome:?}");
+    }
+
+    #[tokio::test]
+    async fn sizes_are_halved_in_the_order_of_the_range() {
+        for hashed in [false, true] {
+            let keys: Vec<Vec<u8>> = (0..300).map(|number| padded(key(number))).collect();
+            let datanode = Datanode::new(whole(hashed), with_sizes(keys.iter().map(|key| (key.clone(), 10))));
+            let outcome = datanode.find(true).await;
+            let left = KeyRange { end: outcome.bound, ..whole(hashed) };
+            assert_eq!((keys.iter().filter(|key| left.has_key(key)).count(), outcome.percent), (150, 50));
+        }
+    }
+
+    #[tokio::test]
+    async fn a_split_by_size_that_cannot_help_is_refused() {
+        let one_value = || with_sizes([(key(1), 1 << 20), (key(2), 10)]);
+        for hashed in [false, true] {
+            let datanode = Datanode::new(whole(hashed), one_value());
+            assert!(datanode.find(true).await.error.contains("one key has 99 % of the bytes"));
+            assert_eq!(datanode.find(false).await.error, "", "an operator can still split the region");
+        }
+        let same_prefix = (0..10).map(|number| ([vec![b'p'; 256], key(number)].concat(), 10));
+        let outcome = Datanode::new(whole(false), with_sizes(same_prefix)).find(true).await;
+        assert!(outcome.error.contains("share their first 256 bytes"), "{outcome:?}");
+    }
+
+    #[tokio::test]
+    async fn a_bound_halves_the_writes() {
+        let datanode = Datanode::new(whole(false), Embedder::default());
+        (0..500).for_each(|_| datanode.write(b"c"));
+        assert!(datanode.find(false).await.error.contains("too little"));
+        (0..1_500).for_each(|_| datanode.write(b"c"));
+        let outcome = datanode.find(false).await;
+        assert_eq!((outcome.bound, outcome.percent), (Vec::new(), 100));
+        // Simulates a client that cycles through 64 keys, the size of one sampling block.
+        (0..4_200).for_each(|number| datanode.write(&padded(key(number % 64))));
+        let outcome = datanode.find(false).await;
+        assert!(
+            (key(24)..key(40)).contains(&outcome.bound) && (40..=60).contains(&outcome.percent),
+            "{outcome:?}"
+        );
+        let samples = datanode.keeper.region(REGION).unwrap();
+        let after_split = KeyRange { start: b"z".to_vec(), ..whole(false) };
+        assert_eq!(samples.samples().halves(&after_split), None);
+    }
+
+    #[tokio::test]
+    async fn reads_count_by_their_share_of_the_load() {
+        let datanode = Datanode::new(whole(false), Embedder::default());
+        (0..2_000).for_each(|_| datanode.write(b"counter"));
+        (0..98_000).for_each(|number| datanode.read(&key(number % 300)));
+        datanode.heartbeat(98_000, 2_000);
+        let outcome = datanode.find(false).await;
+        assert!((key(100)..key(200)).contains(&outcome.bound), "{outcome:?}");
+
+        datanode.clock.set(120_000);
+        datanode.heartbeat(0, 2_000);
+        let outcome = datanode.find(false).await;
+        assert!(outcome.bound.is_empty() && outcome.percent > 95, "the reads have stopped: {outcome:?}");
+    }
+
+    #[tokio::test]
+    async fn reads_without_keys_are_not_attributed_to_a_sampled_key() {
+        for scans in [0, 50_000] {
+            let datanode = Datanode::new(whole(false), with_middle(b"m"));
+            (0..2_000).for_each(|_| datanode.write(b"counter"));
+            (0..scans / 50).for_each(|_| datanode.read(b"counter"));
+            (0..scans).for_each(|_| drop(datanode.keeper.range(REGION)));
+            datanode.heartbeat(50_000, 2_000);
+            assert_eq!(datanode.find(false).await.bound, b"m");
+        }
+    }
+}

@@ -1,0 +1,14 @@
+//! Region leases: tracks which regions this datanode may write to, and issues the guards for writes and reads.
+//!
+//! This is the lowest of the three layers. It imports neither `instructions` nor `heartbeat`.
+
+pub(crate) mod alive_keeper;
+pub(crate) mod common_lease;
+pub(crate) mod key_admission;
+mod key_samples;
+mod open_regions;
+mod range_index;
+pub(crate) mod read_guard;
+pub(crate) mod region_lease;
+pub(crate) mod region_report;
+pub(crate) mod write_guard;

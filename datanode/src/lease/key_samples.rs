@@ -1,0 +1,133 @@
+//! Checks keys against a region's range, and samples them so that a busy region can be split where its load is.
+
+use std::borrow::Cow;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use metasrv_core::guard::{Rule, holds};
+use metasrv_proto::admin::KeyRange;
+
+use crate::halves::Halves;
+
+/// Number of requests per sample: one request in each block of this size is sampled.
+const REQUESTS_PER_SAMPLE: u32 = 64;
+
+/// Number of samples kept per region, for reads and for writes each.
+const MAX_SAMPLES: usize = 64;
+
+/// Minimum number of samples needed to locate a region's load.
+const MIN_SAMPLES: usize = 16;
+
+/// Half-life of the weight of reported read and write units, in milliseconds.
+const HALF_LIFE_MS: u64 = 10_000;
+
+/// The sampled keys of one region.
+#[derive(Default, Debug)]
+pub(crate) struct KeySamples {
+    reads: Sampler,
+    writes: Sampler,
+    units: Mutex<CapacityUnits>,
+}
+
+/// Recent read and write units. Only their ratio is used.
+#[derive(Clone, Copy, Default, Debug)]
+struct CapacityUnits {
+    reads: u64,
+    writes: u64,
+    /// The number of half-lives since the keeper started, at the last update.
+    period: u64,
+}
+
+#[derive(Default, Debug)]
+struct Sampler {
+    requests: AtomicU32,
+    /// A ring buffer of sampled keys, or of their hashes in a hash keyspace. `None` is a request without a
+    /// single key, such as a scan.
+    ring: Mutex<Vec<Option<Vec<u8>>>>,
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl Sampler {
+    fn record(&self, range: &KeyRange, key: Option<&[u8]>) {
+        let number = self.requests.fetch_add(1, Ordering::Relaxed);
+        let block = number / REQUESTS_PER_SAMPLE;
+        // The offset varies from block to block. A fixed one would always hit the same key of a client that cycles through its keys.
+        if number % REQUESTS_PER_SAMPLE
+            != block.wrapping_mul(0x9E37_79B9) >> (u32::BITS - REQUESTS_PER_SAMPLE.ilog2())
+        {
+            return;
+        }
+        let place = key.map(|key| range.place(key).into_owned());
+        let mut ring = lock(&self.ring);
+        match ring.get_mut(usize::try_from(block).unwrap_or_default() % MAX_SAMPLES) {
+            Some(oldest) => *oldest = place,
+            None => ring.push(place),
+        }
+    }
+
+    /// Returns the samples, except for keys that a split has since given to another region.
+    fn samples_within(&self, range: &KeyRange) -> Vec<Option<Vec<u8>>> {
+        let ring = lock(&self.ring);
+        ring.iter().filter(|place| place.as_ref().is_none_or(|place| range.has(place))).cloned().collect()
+    }
+}
+
+impl KeySamples {
+    /// Records a write.
+    pub(crate) fn record_write(&self, range: &KeyRange, key: &[u8]) {
+        self.writes.record(range, Some(key));
+    }
+
+    /// Records a read. A scan has no key.
+    pub(crate) fn record_read(&self, range: &KeyRange, key: Option<&[u8]>) {
+        self.reads.record(range, key);
+    }
+
+    /// Adds the units of one heartbeat, at `now_ms` after the keeper started.
+    pub(crate) fn add_units(&self, reads: i64, writes: i64, now_ms: u64) {
+        let mut units = lock(&self.units);
+        let period = now_ms / HALF_LIFE_MS;
+        let halvings = u32::try_from(period.saturating_sub(units.period)).unwrap_or(u32::MAX);
+        let add = |old: u64, new: i64| {
+            old.checked_shr(halvings).unwrap_or(0).saturating_add(u64::try_from(new).unwrap_or(0))
+        };
+        *units = CapacityUnits { reads: add(units.reads, reads), writes: add(units.writes, writes), period };
+    }
+
+    /// Returns the split key that halves the sampled load, or `None` if most of the load has unknown keys.
+    pub(crate) fn halves(&self, range: &KeyRange) -> Option<Halves> {
+        let weights = match *lock(&self.units) {
+            // The region server has reported no units, so each request counts as one.
+            CapacityUnits { reads: 0, writes: 0, .. } => {
+                [&self.reads, &self.writes].map(|sampler| u64::from(sampler.requests.load(Ordering::Relaxed)))
+            }
+            CapacityUnits { reads, writes, .. } => [reads, writes],
+        };
+        let (mut places, mut placed, mut unplaced) = (Vec::new(), 0_u64, 0_u64);
+        for (sampler, weight) in [&self.reads, &self.writes].into_iter().zip(weights) {
+            // Scale the weight up, so that dividing it among the samples keeps its precision.
+            let weight = weight.saturating_mul(1 << 16);
+            let samples = sampler.samples_within(range);
+            if samples.len() < MIN_SAMPLES {
+                unplaced = unplaced.saturating_add(weight);
+                continue;
+            }
+            let each = weight / u64::try_from(samples.len()).unwrap_or(u64::MAX);
+            for sample in samples.into_iter().filter(|_| each > 0) {
+                let sum = if sample.is_some() { &mut placed } else { &mut unplaced };
+                *sum = sum.saturating_add(each);
+                places.extend(sample.map(|place| (Cow::Owned(place), each)));
+            }
+        }
+        (placed > unplaced).then(|| Halves::from_places(places, unplaced))
+    }
+}
+
+/// Returns whether `key` may be written to a region with this range. A region without a range accepts every
+/// key.
+pub(crate) fn is_admitted(range: Option<&KeyRange>, key: &[u8]) -> bool {
+    holds(Rule::KeyIsCheckedAtWrite, range.is_none_or(|range| range.has_key(key)))
+}

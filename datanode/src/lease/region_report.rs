@@ -1,0 +1,277 @@
+//! Chooses the regions that a heartbeat lists: either all of them, or only some together with the digest of
+//! the set.
+//!
+//! An incremental heartbeat lists a region if:
+//!
+//! - it was opened, closed or stopped, or its epoch was raised, since the last heartbeat;
+//! - its statistics differ from the last reported ones by more than a threshold. The largest differences go
+//!   first, because metasrv balances load by them;
+//! - it is next in a rotation that lists every region once per full report interval.
+//!
+//! Each heartbeat that collects statistics carries their totals over all regions, so no load goes unreported.
+//!
+//! Collecting statistics takes time for every open region, and each instruction causes a heartbeat. A
+//! datanode with many regions therefore sends *brief* heartbeats between scheduled ones, which report only
+//! changes of role and epoch. Otherwise opening n regions would cost O(n²).
+
+use std::cmp::Reverse;
+use std::collections::{BTreeSet, HashMap};
+use std::time::Duration;
+
+use metasrv_core::digest::Digest;
+use metasrv_core::id::RegionId;
+use metasrv_core::procedure::instruction::HeldAs;
+use metasrv_proto::admin::RegionSet;
+use metasrv_proto::meta;
+
+use crate::lease::open_regions::OpenRegions;
+use crate::lease::region_lease::RegionLeaseHandle;
+use crate::region_server::{RegionRole, RegionStat};
+
+/// Maximum number of regions that one heartbeat lists for changed statistics. The rest follow in later
+/// heartbeats.
+const MAX_CHANGED_REGIONS: usize = 50;
+
+/// A change of read or write units is reported if it exceeds both this value and an eighth of the last
+/// reported value.
+const MIN_UNITS_CHANGE: i64 = 16;
+/// A change of size is reported if it exceeds both this number of bytes and an eighth of the last reported
+/// size.
+const MIN_BYTES_CHANGE: i64 = 1 << 20;
+
+/// Maximum number of open regions for which every heartbeat collects statistics. With more regions, only
+/// scheduled heartbeats do.
+pub(crate) const BRIEF_REPORT_THRESHOLD: usize = 2_000;
+
+/// Builds the region reports of heartbeats. Tracks the last reported statistics and the position in the
+/// rotation.
+pub(crate) struct RegionReporter {
+    /// Maximum interval between two listings of one region.
+    full_interval: Duration,
+    listed: HashMap<RegionId, RegionUsage>,
+    /// The last region that the rotation listed.
+    rotation_cursor: Option<RegionId>,
+    /// The fraction of a region that the rotation carries over to the next heartbeat, multiplied by the full
+    /// interval in milliseconds.
+    rotation_remainder: u128,
+    /// Time at which the rotation last advanced, in milliseconds since the keeper's creation.
+    rotated_at_ms: u64,
+    /// Regions that a brief heartbeat listed with old statistics. The next collection lists them again if it
+    /// has statistics for them.
+    outdated: BTreeSet<RegionId>,
+    /// Total size of all regions at the last collection, in bytes.
+    bytes: i64,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+struct RegionUsage {
+    rcus: i64,
+    wcus: i64,
+    bytes: i64,
+}
+
+impl RegionUsage {
+    fn from_stat(stat: &RegionStat) -> RegionUsage {
+        RegionUsage { rcus: stat.rcus, wcus: stat.wcus, bytes: stat.approximate_bytes }
+    }
+
+    fn plus(self, other: RegionUsage) -> RegionUsage {
+        RegionUsage {
+            rcus: self.rcus.saturating_add(other.rcus.max(0)),
+            wcus: self.wcus.saturating_add(other.wcus.max(0)),
+            bytes: self.bytes.saturating_add(other.bytes.max(0)),
+        }
+    }
+
+    /// Returns the largest change since `listed`, as a multiple of its reporting threshold. Returns `None` if
+    /// no change is large enough to report.
+    fn difference(self, listed: RegionUsage) -> Option<i64> {
+        let difference = |now: i64, then: i64, least: i64| {
+            let difference = now.saturating_sub(then).saturating_abs();
+            (difference > least && difference > then / 8).then_some(difference / least)
+        };
+        let units = difference(self.rcus, listed.rcus, MIN_UNITS_CHANGE).max(difference(
+            self.wcus,
+            listed.wcus,
+            MIN_UNITS_CHANGE,
+        ));
+        units.max(difference(self.bytes, listed.bytes, MIN_BYTES_CHANGE))
+    }
+}
+
+/// The region part of a heartbeat: the listed regions, and the summary of the whole set.
+pub(crate) type ReportBody = (Vec<meta::RegionStat>, RegionSet);
+
+impl RegionReporter {
+    /// Creates a reporter that lists each region at least once per `full_interval`.
+    pub(crate) fn new(full_interval: Duration) -> RegionReporter {
+        RegionReporter {
+            full_interval,
+            listed: HashMap::new(),
+            rotation_cursor: None,
+            rotation_remainder: 0,
+            rotated_at_ms: 0,
+            outdated: BTreeSet::new(),
+            bytes: 0,
+        }
+    }
+
+    /// Builds a brief report of the regions whose role or epoch changed, with their last known statistics.
+    /// New load is counted at the next collection.
+    pub(crate) fn brief_report(&mut self, open: &mut OpenRegions) -> ReportBody {
+        let (mut listed, mut closed) = (Vec::new(), Vec::new());
+        for region in open.take_unreported() {
+            let Some(handle) = open.get(region) else {
+                self.listed.remove(&region);
+                closed.push(region);
+                continue;
+            };
+            let RegionUsage { rcus, wcus, bytes } = self.listed.get(&region).copied().unwrap_or_default();
+            let stat = RegionStat { rcus, wcus, approximate_bytes: bytes, ..RegionStat::default() };
+            listed.push(to_wire_stat(region, handle, &stat));
+            self.outdated.insert(region);
+        }
+        (
+            listed,
+            summarize_set(open, RegionUsage { bytes: self.bytes, ..RegionUsage::default() }, false, closed),
+        )
+    }
+
+    /// Builds a report that lists all open regions.
+    pub(crate) fn full_report(
+        &mut self,
+        open: &mut OpenRegions,
+        stats: Vec<RegionStat>,
+        now_ms: u64,
+    ) -> ReportBody {
+        open.take_unreported();
+        (self.rotation_remainder, self.rotated_at_ms) = (0, now_ms);
+        let stats: HashMap<RegionId, RegionStat> =
+            stats.into_iter().map(|stat| (stat.region, stat)).collect();
+        let unknown = RegionStat::default();
+        let (mut sums, mut listed) = (RegionUsage::default(), Vec::with_capacity(open.len()));
+        self.listed.clear();
+        for (region, handle) in open.iter() {
+            let stat = stats.get(region).unwrap_or(&unknown);
+            sums = sums.plus(RegionUsage::from_stat(stat));
+            self.listed.insert(*region, RegionUsage::from_stat(stat));
+            listed.push(to_wire_stat(*region, handle, stat));
+        }
+        self.outdated.clear();
+        self.bytes = sums.bytes;
+        (listed, summarize_set(open, sums, true, Vec::new()))
+    }
+
+    /// Builds an incremental report of the regions that changed or are next in the rotation.
+    pub(crate) fn incremental_report(
+        &mut self,
+        open: &mut OpenRegions,
+        stats: Vec<RegionStat>,
+        now_ms: u64,
+    ) -> ReportBody {
+        let unsaid = open.take_unreported();
+        let closed: Vec<RegionId> =
+            unsaid.iter().copied().filter(|region| open.get(*region).is_none()).collect();
+        for region in &closed {
+            self.listed.remove(region);
+        }
+        let mut to_list: BTreeSet<RegionId> = unsaid;
+        let outdated = std::mem::take(&mut self.outdated);
+        self.advance_rotation(open, now_ms, &mut to_list);
+        let mut sums = RegionUsage::default();
+        let mut known: HashMap<RegionId, RegionStat> = HashMap::new();
+        let mut changed: Vec<(Reverse<i64>, RegionStat)> = Vec::new();
+        for stat in stats {
+            if open.get(stat.region).is_none() {
+                continue;
+            }
+            let figures = RegionUsage::from_stat(&stat);
+            sums = sums.plus(figures);
+            let listed = self.listed.get(&stat.region).copied().unwrap_or_default();
+            if to_list.contains(&stat.region) || outdated.contains(&stat.region) {
+                to_list.insert(stat.region);
+                self.listed.insert(stat.region, figures);
+                known.insert(stat.region, stat);
+            } else if let Some(difference) = figures.difference(listed) {
+                changed.push((Reverse(difference), stat));
+            }
+        }
+        self.bytes = sums.bytes;
+        if changed.len() > MAX_CHANGED_REGIONS {
+            changed.select_nth_unstable_by_key(MAX_CHANGED_REGIONS, |(difference, stat)| {
+                (*difference, stat.region)
+            });
+            changed.truncate(MAX_CHANGED_REGIONS);
+        }
+        for (_, stat) in changed {
+            to_list.insert(stat.region);
+            self.listed.insert(stat.region, RegionUsage::from_stat(&stat));
+            known.insert(stat.region, stat);
+        }
+        let unknown = RegionStat::default();
+        let describe = |region: &RegionId| {
+            let handle = open.get(*region)?;
+            Some(to_wire_stat(*region, handle, known.get(region).unwrap_or(&unknown)))
+        };
+        (to_list.iter().filter_map(describe).collect(), summarize_set(open, sums, false, closed))
+    }
+
+    /// Adds the next regions of the rotation to `to_list`, in proportion to the elapsed time.
+    fn advance_rotation(&mut self, open: &OpenRegions, now_ms: u64, to_list: &mut BTreeSet<RegionId>) {
+        let elapsed = u128::from(now_ms.saturating_sub(self.rotated_at_ms));
+        self.rotated_at_ms = now_ms;
+        let full = self.full_interval.as_millis().max(1);
+        let regions = u128::try_from(open.len()).unwrap_or(u128::MAX);
+        self.rotation_remainder = self.rotation_remainder.saturating_add(regions.saturating_mul(elapsed));
+        let due = usize::try_from(self.rotation_remainder / full).unwrap_or(usize::MAX).min(open.len());
+        self.rotation_remainder %= full;
+        let before = to_list.len();
+        let mut given = 0_usize;
+        for region in open.ids_after(self.rotation_cursor).take(due) {
+            to_list.insert(*region);
+            (self.rotation_cursor, given) = (Some(*region), given.saturating_add(1));
+        }
+        if given < due {
+            for region in open.ids_after(None).take(due.saturating_sub(given)) {
+                to_list.insert(*region);
+                self.rotation_cursor = Some(*region);
+            }
+        }
+        tracing::trace!(due, listed = to_list.len().saturating_sub(before), "regions have their turn");
+    }
+}
+
+fn summarize_set(open: &OpenRegions, sums: RegionUsage, complete: bool, closed: Vec<RegionId>) -> RegionSet {
+    let Digest { sum, count } = open.digest();
+    RegionSet {
+        digest: sum,
+        count,
+        version: open.version(),
+        complete,
+        closed_region_ids: closed.into_iter().map(|region| region.0).collect(),
+        rcus: sums.rcus,
+        wcus: sums.wcus,
+        approximate_bytes: sums.bytes,
+        until_refused: false,
+    }
+}
+
+fn to_wire_stat(region: RegionId, handle: &RegionLeaseHandle, stat: &RegionStat) -> meta::RegionStat {
+    let role = match handle.role() {
+        RegionRole::Leader => meta::RegionRole::Leader,
+        RegionRole::Follower => meta::RegionRole::Follower,
+        RegionRole::Downgrading => meta::RegionRole::DowngradingLeader,
+    };
+    let held = handle.reported_state();
+    meta::RegionStat {
+        region_id: region.0,
+        rcus: stat.rcus,
+        wcus: stat.wcus,
+        approximate_bytes: stat.approximate_bytes,
+        engine: stat.engine.clone(),
+        role: role.into(),
+        epoch: held.epoch.0,
+        candidate: held.role == HeldAs::Candidate,
+        ..meta::RegionStat::default()
+    }
+}

@@ -1,0 +1,215 @@
+//! Authorizes gRPC calls by the identity in the client's certificate.
+//!
+//! | service | allowed clients |
+//! | --- | --- |
+//! | `Heartbeat` stream | the node itself, by role, cluster and id; frontends; replicas, for probes |
+//! | `Supervisor` | the datanode whose process the report is about |
+//! | `Replica` | replicas |
+//! | `Admin`, `Operations`, `Inspection`; `Keyspaces` except `List` and `Locate` | operators; replicas, for calls that their consoles relay |
+//! | `Overview` | operators and replicas |
+//! | `AskLeader`, `Routes`, `Keyspaces.List` and `Locate`, health, reflection | any client with a certificate |
+//!
+//! If client certificates are not required, every call is allowed, as without TLS.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use metasrv_core::id::{NodeKey, Role};
+use metasrv_core::time::{BootTime, Clock};
+use metasrv_tls::Identity;
+pub use metasrv_tls::incoming::Peer;
+use parking_lot::Mutex;
+use tonic::{Request, Status};
+
+use crate::actor::ConsoleRelay;
+use crate::metrics::Metrics;
+
+/// Minimum interval between log lines about rejected clients.
+const REJECTION_LOG_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Counts every client that is rejected because of its certificate, and logs the rejections at a limited
+/// rate.
+pub struct RejectionLog {
+    clock: Arc<dyn Clock>,
+    metrics: Arc<Metrics>,
+    state: Mutex<RejectionLogState>,
+}
+
+#[derive(Default)]
+struct RejectionLogState {
+    last: Option<BootTime>,
+    /// Number of rejections that were not logged since `last`.
+    suppressed: u64,
+}
+
+impl RejectionLog {
+    /// Creates a rejection log that counts in the given metrics.
+    pub fn new(clock: Arc<dyn Clock>, metrics: Arc<Metrics>) -> RejectionLog {
+        RejectionLog { clock, metrics, state: Mutex::default() }
+    }
+
+    /// Records a rejection. `reason` is the metric's label, and `whom` and `why` appear in the log.
+    pub fn record(&self, reason: &'static str, whom: &str, why: &str) {
+        self.metrics.tls_refused.with_label_values(&[reason]).inc();
+        let now = self.clock.now();
+        let mut told = self.state.lock();
+        if told.last.is_some_and(|last| now.since(last) < REJECTION_LOG_INTERVAL) {
+            told.suppressed = told.suppressed.saturating_add(1);
+            return;
+        }
+        let others = std::mem::take(&mut told.suppressed);
+        told.last = Some(now);
+        drop(told);
+        tracing::warn!(peer = whom, reason, why, others, "refused by its certificate");
+    }
+}
+
+/// The authorization check that all gRPC services share.
+#[derive(Clone)]
+pub struct Authorizer {
+    /// The log of rejections, or `None` if client certificates are not required.
+    refusals: Option<Arc<RejectionLog>>,
+}
+
+impl Authorizer {
+    /// Returns a check that authorizes each client by its certificate.
+    pub fn by_certificate(refusals: Arc<RejectionLog>) -> Authorizer {
+        Authorizer { refusals: Some(refusals) }
+    }
+
+    /// Returns a check that allows every client, for replicas that require no client certificates.
+    pub fn allow_all() -> Authorizer {
+        Authorizer { refusals: None }
+    }
+
+    /// Allows only operators.
+    ///
+    /// # Errors
+    /// `PERMISSION_DENIED` for any other client.
+    pub fn require_admin(&self, peer: &Peer) -> Result<(), Status> {
+        self.admit(peer, "admin", Identity::is_admin)
+    }
+
+    /// Allows only replicas.
+    ///
+    /// # Errors
+    /// `PERMISSION_DENIED` for any other client.
+    pub fn require_replica(&self, peer: &Peer) -> Result<(), Status> {
+        self.admit(peer, "replica", Identity::is_replica)
+    }
+
+    /// Allows only a client whose certificate identifies `node`. Any frontend or operator certificate may act
+    /// as a frontend.
+    ///
+    /// # Errors
+    /// `PERMISSION_DENIED` for any other client.
+    pub fn require_node(&self, peer: &Peer, node: &NodeKey) -> Result<(), Status> {
+        let (role, cluster, id) = (node.role.name(), node.cluster.0, node.id.0);
+        match node.role {
+            Role::Frontend => {
+                self.admit(peer, "frontend", |identity| identity.is_frontend() || identity.is_admin())
+            }
+            Role::Datanode | Role::Flownode => {
+                self.admit(peer, &format!("{role}/{cluster}/{id}"), |identity| {
+                    identity.is_node(role, cluster, id)
+                })
+            }
+        }
+    }
+
+    fn admit(&self, peer: &Peer, wanted: &str, fits: impl Fn(&Identity) -> bool) -> Result<(), Status> {
+        let Some(refusals) = &self.refusals else { return Ok(()) };
+        if peer.0.as_deref().is_some_and(fits) {
+            return Ok(());
+        }
+        let named = peer.0.as_deref().cloned().unwrap_or_default();
+        let why = format!("its certificate names {named}; this takes {wanted}");
+        refusals.record("identity", &named.to_string(), &why);
+        Err(Status::permission_denied(format!(
+            "{why} (a URI spiffe://DOMAIN/metasrv/{wanted} among the certificate's names)"
+        )))
+    }
+
+    /// Allows operators, and replicas that relay a call from their console.
+    ///
+    /// # Errors
+    /// `PERMISSION_DENIED` for any other client.
+    pub fn require_admin_or_console<T>(&self, request: &Request<T>) -> Result<(), Status> {
+        if request.extensions().get::<ConsoleRelay>().is_some() {
+            Ok(())
+        } else {
+            self.require_admin(&peer(request))
+        }
+    }
+
+    /// Returns an interceptor that allows operators and replicas.
+    pub fn admins_and_replicas(
+        &self,
+    ) -> impl FnMut(Request<()>) -> Result<Request<()>, Status> + Clone + use<> {
+        let (admission, fits) = (self.clone(), |it: &Identity| it.is_admin() || it.is_replica());
+        move |request| admission.admit(&peer(&request), "admin", fits).map(|()| request)
+    }
+
+    /// Returns an interceptor that allows operators, directly or through a replica's console.
+    pub fn admins(&self) -> impl FnMut(Request<()>) -> Result<Request<()>, Status> + Clone + use<> {
+        let admission = self.clone();
+        move |request| admission.require_admin_or_console(&request).map(|()| request)
+    }
+
+    /// Returns an interceptor that allows only replicas.
+    pub fn replicas(&self) -> impl FnMut(Request<()>) -> Result<Request<()>, Status> + Clone + use<> {
+        let admission = self.clone();
+        move |request| admission.require_replica(&peer(&request)).map(|()| request)
+    }
+}
+
+/// Returns the identity from the client certificate of a request's connection.
+pub fn peer<T>(request: &Request<T>) -> Peer {
+    request.extensions().get::<Peer>().cloned().unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use metasrv_core::id::{ClusterId, NodeId};
+
+    use super::*;
+    use crate::clock::SystemClock;
+
+    fn named(uris: &[&str]) -> Peer {
+        Peer(Some(Arc::new(Identity::named(uris.iter().copied()))))
+    }
+
+    fn node(role: Role, id: u64) -> NodeKey {
+        NodeKey { role, ..NodeKey::datanode(ClusterId(0), NodeId(id)) }
+    }
+
+    #[test]
+    fn each_may_do_what_its_certificate_names_and_nothing_else() {
+        let metrics = Arc::new(Metrics::new());
+        let refusals = Arc::new(RejectionLog::new(Arc::new(SystemClock), Arc::clone(&metrics)));
+        let admission = Authorizer::by_certificate(refusals);
+        let seven = named(&["spiffe://x/metasrv/datanode/0/7"]);
+        let (admin, replica) = (named(&["spiffe://x/metasrv/admin"]), named(&["spiffe://x/metasrv/replica"]));
+        let frontend = named(&["spiffe://x/metasrv/frontend"]);
+        assert!(admission.require_node(&seven, &node(Role::Datanode, 7)).is_ok());
+        assert!(admission.require_node(&frontend, &node(Role::Frontend, 0)).is_ok());
+        assert!(admission.require_admin(&admin).is_ok() && admission.require_replica(&replica).is_ok());
+        let refused = [
+            admission.require_node(&seven, &node(Role::Datanode, 8)),
+            admission.require_node(&seven, &node(Role::Flownode, 7)),
+            admission.require_node(&seven, &node(Role::Frontend, 7)),
+            admission.require_node(&admin, &node(Role::Datanode, 7)),
+            admission.require_node(&Peer(None), &node(Role::Datanode, 7)),
+            admission.require_admin(&seven),
+            admission.require_admin(&replica),
+            admission.require_replica(&admin),
+            admission.require_admin(&Peer::default()),
+        ];
+        for refusal in &refused {
+            assert_eq!(refusal.as_ref().unwrap_err().code(), tonic::Code::PermissionDenied);
+        }
+        let counted = metrics.tls_refused.with_label_values(&["identity"]).get();
+        assert_eq!(counted, u64::try_from(refused.len()).unwrap());
+        assert!(Authorizer::allow_all().require_admin(&Peer::default()).is_ok());
+    }
+}

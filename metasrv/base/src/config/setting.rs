@@ -1,0 +1,234 @@
+//! The list of settings. Flags, environment variables, file keys and the documentation all come from it.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+
+use clap::error::ErrorKind;
+use clap::{Arg, ArgMatches, Command};
+pub use metasrv_settings::Setting;
+use metasrv_settings::{Program, setting};
+
+/// The settings of the `metasrv` program, with their environment prefix.
+pub const PROGRAM: Program = Program { prefix: "METASRV", settings: SETTINGS, others: &OTHER_VARIABLES };
+
+/// `METASRV_*` variables that are not settings. They name the settings file, or are inherited from a program
+/// that starts replicas.
+const OTHER_VARIABLES: [&str; 5] =
+    [CONFIG_VARIABLE, "METASRV_ETCD", "METASRV_PLAYGROUND_DIR", "METASRV_BIN_DIR", "METASRV_OTHER_BIN_DIR"];
+
+/// Every setting, in the order in which help and documentation list them.
+pub const SETTINGS: &[Setting] = &[
+    setting("name", "NAME", None, "Name among the replicas [default: the host's name and the gRPC port]"),
+    setting("grpc-addr", "IP:PORT", Some("127.0.0.1:3002"), "Where to listen for gRPC"),
+    setting(
+        "http-addr",
+        "IP:PORT",
+        Some("127.0.0.1:3003"),
+        "Where to listen for the console, /livez, /readyz and /metrics",
+    ),
+    setting(
+        "console",
+        "read|operate|off",
+        Some("read"),
+        "The web console on the HTTP port; operate: with buttons for operators' certificates",
+    ),
+    setting("console-hosts", "NAME,…", None, "Further host names under which browsers reach the console"),
+    setting("advertise-addr", "HOST:PORT", None, "How others reach the gRPC address [default: grpc-addr]"),
+    setting("etcd-endpoints", "URL,…", None, "Members of the etcd cluster, such as http://10.0.0.1:2379"),
+    setting(
+        "embedded",
+        "DIR",
+        None,
+        "Keep the state in this directory instead of etcd; one replica, no election",
+    ),
+    setting("prefix", "/PREFIX", Some("/metasrv"), "Begins every key in the store"),
+    setting("etcd-lease-ttl", "DURATION", Some("5s"), "TTL of the etcd lease under the leader's key"),
+    setting("heartbeat-interval", "DURATION", Some("1s"), "Time between two heartbeats of a node"),
+    setting(
+        "full-rate-nodes",
+        "COUNT",
+        Some("10000"),
+        "Datanodes up to which that interval holds; it grows with more of them, up to two fifths of region-lease",
+    ),
+    setting(
+        "renewal-lane",
+        "auto|off",
+        Some("auto"),
+        "Whether leases are also renewed by UDP, on the number of metasrv's gRPC port",
+    ),
+    setting(
+        "region-lease",
+        "DURATION",
+        Some("5s"),
+        "How long a datanode may write to a region without renewal",
+    ),
+    setting(
+        "tls-ca",
+        "FILE",
+        None,
+        "Authorities of the certificates of nodes, operators and other replicas (PEM)",
+    ),
+    setting(
+        "tls-certificate",
+        "FILE",
+        None,
+        "This replica's certificate, for its ports and for other replicas (PEM)",
+    ),
+    setting("tls-key", "FILE", None, "The certificate's private key (PEM)"),
+    setting(
+        "tls-clients",
+        "WHAT",
+        Some("required"),
+        "required: who connects needs a certificate; none: nobody does",
+    ),
+    setting(
+        "tls-http",
+        "on|off",
+        Some("on"),
+        "Whether the HTTP port takes TLS as well, where the gRPC port does",
+    ),
+    setting(
+        "etcd-tls-ca",
+        "FILE",
+        None,
+        "Authorities of etcd's certificates, where its addresses are https (PEM)",
+    ),
+    setting("etcd-tls-certificate", "FILE", None, "The certificate that etcd is shown (PEM)"),
+    setting("etcd-tls-key", "FILE", None, "That certificate's private key (PEM)"),
+    setting("etcd-user", "USER", None, "This replica's user of etcd, where etcd asks for a password"),
+    setting("etcd-password-file", "FILE", None, "That user's password, alone in a file"),
+    setting(
+        "log-level",
+        "LEVEL",
+        Some("info"),
+        "off, error, warn, info, debug, trace; by module: warn,metasrv=debug",
+    ),
+    setting("log-format", "FORMAT", Some("text"), "text or json"),
+    setting(
+        "otlp-endpoint",
+        "URL",
+        None,
+        "Export spans to this collector, by OTLP over gRPC; in builds that can (cargo feature otlp)",
+    ),
+];
+
+/// The flag that names the settings file. It is not a setting, because one file cannot include another.
+const CONFIG_FLAG: &str = "config";
+
+/// The environment variable that corresponds to [`Flags::config`].
+pub const CONFIG_VARIABLE: &str = "METASRV_CONFIG";
+
+/// The settings given on the command line, as unparsed text.
+#[derive(Clone, Default, Debug)]
+pub struct Flags {
+    /// Path of the settings file, from `--config`.
+    pub config: Option<PathBuf>,
+    /// The text of each flag that was given, by setting name.
+    pub values: BTreeMap<&'static str, String>,
+}
+
+impl clap::Args for Flags {
+    fn augment_args(command: Command) -> Command {
+        augment(command, |_| true)
+    }
+
+    fn augment_args_for_update(command: Command) -> Command {
+        Flags::augment_args(command)
+    }
+}
+
+/// Adds `--config` to a command, and a flag for each setting that the predicate selects.
+fn augment(command: Command, is_meant: impl Fn(&Setting) -> bool) -> Command {
+    let file = Arg::new(CONFIG_FLAG)
+        .long(CONFIG_FLAG)
+        .value_name("FILE")
+        .value_parser(clap::value_parser!(PathBuf))
+        .help(format!(
+            "Read settings from this TOML file; its keys are the flags' names [env: {CONFIG_VARIABLE}]"
+        ));
+    PROGRAM.augment(command.arg(file), is_meant)
+}
+
+impl clap::FromArgMatches for Flags {
+    fn from_arg_matches(matches: &ArgMatches) -> Result<Flags, clap::Error> {
+        let unusable = |error: clap::parser::MatchesError| clap::Error::raw(ErrorKind::InvalidValue, error);
+        let config = matches.try_get_one::<PathBuf>(CONFIG_FLAG).map_err(unusable)?.cloned();
+        Ok(Flags { config, values: PROGRAM.flag_values(matches) })
+    }
+
+    fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
+        *self = Flags::from_arg_matches(matches)?;
+        Ok(())
+    }
+}
+
+/// The settings that a health probe needs: the replica's addresses and its TLS files.
+const PROBE_SETTINGS: [&str; 7] =
+    ["grpc-addr", "http-addr", "advertise-addr", "tls-ca", "tls-certificate", "tls-key", "tls-http"];
+
+/// The flags of a health probe: `--config`, the replica's addresses and its TLS settings.
+#[derive(Clone, Default, Debug)]
+pub struct HttpFlags(pub Flags);
+
+impl clap::Args for HttpFlags {
+    fn augment_args(command: Command) -> Command {
+        augment(command, |setting| PROBE_SETTINGS.contains(&setting.name))
+    }
+
+    fn augment_args_for_update(command: Command) -> Command {
+        HttpFlags::augment_args(command)
+    }
+}
+
+impl clap::FromArgMatches for HttpFlags {
+    fn from_arg_matches(matches: &ArgMatches) -> Result<HttpFlags, clap::Error> {
+        Flags::from_arg_matches(matches).map(HttpFlags)
+    }
+
+    fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
+        self.0.update_from_arg_matches(matches)
+    }
+}
+
+/// The settings that a tool needs to connect directly to the store.
+const STORE_SETTINGS: [&str; 8] = [
+    "etcd-endpoints",
+    "embedded",
+    "prefix",
+    "etcd-tls-ca",
+    "etcd-tls-certificate",
+    "etcd-tls-key",
+    "etcd-user",
+    "etcd-password-file",
+];
+
+/// The flags of a tool that connects directly to the store: `--config` and the store's settings.
+#[derive(Clone, Default, Debug)]
+pub struct StoreFlags(pub Flags);
+
+impl StoreFlags {
+    /// Returns whether any store flag, or `--config`, was given on the command line.
+    pub fn are_given(&self) -> bool {
+        self.0.config.is_some() || !self.0.values.is_empty()
+    }
+}
+
+impl clap::Args for StoreFlags {
+    fn augment_args(command: Command) -> Command {
+        augment(command, |setting| STORE_SETTINGS.contains(&setting.name))
+    }
+
+    fn augment_args_for_update(command: Command) -> Command {
+        StoreFlags::augment_args(command)
+    }
+}
+
+impl clap::FromArgMatches for StoreFlags {
+    fn from_arg_matches(matches: &ArgMatches) -> Result<StoreFlags, clap::Error> {
+        Flags::from_arg_matches(matches).map(StoreFlags)
+    }
+
+    fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
+        self.0.update_from_arg_matches(matches)
+    }
+}

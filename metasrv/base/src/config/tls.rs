@@ -1,0 +1,196 @@
+//! Validates the TLS settings for the replica's own connections and for connections to etcd.
+
+use std::path::PathBuf;
+use std::time::SystemTime;
+
+use metasrv_settings::address::certified_host;
+use metasrv_settings::value;
+use metasrv_tls::{CertificateUsage, ClientTls, Clients, FaultKind, ServerTls, TlsFiles};
+
+use super::check::ConfigChecker;
+use super::{StoreConfig, TlsConfig};
+
+/// Names of the replica's own TLS settings: authority, certificate and key, in the order that [`TlsFiles`]
+/// takes them.
+const REPLICA_TLS_SETTINGS: [&str; 3] = ["tls-ca", "tls-certificate", "tls-key"];
+
+/// Names of the TLS settings for etcd: authority, certificate and key.
+const ETCD_TLS_SETTINGS: [&str; 3] = ["etcd-tls-ca", "etcd-tls-certificate", "etcd-tls-key"];
+
+/// Validates the TLS settings for the replica's ports and its connections to other replicas.
+pub(super) fn check_replica_tls(
+    checker: &mut ConfigChecker<'_>,
+    advertised: Option<&str>,
+    store: Option<&StoreConfig>,
+) -> Option<TlsConfig> {
+    let clients = match value::word(&checker.text("tls-clients")?, &["required", "none"]) {
+        Some("required") => Clients::Required,
+        Some(_) => Clients::None,
+        None => {
+            checker.add_error("tls-clients", "must be required or none");
+            return None;
+        }
+    };
+    let Ok(http) = value::boolean(&checker.text("tls-http")?) else {
+        checker.add_error("tls-http", "must be on or off");
+        return None;
+    };
+    let files = check_tls_files(checker, REPLICA_TLS_SETTINGS)?;
+    if files.own.is_none() {
+        checker.add_error(
+            "tls-certificate",
+            "must be set, because tls-ca is: a replica needs a certificate of its own",
+        );
+        return None;
+    }
+    if let Err(error) = ServerTls::new(files.clone(), clients, b"h2") {
+        checker.add_error("tls-certificate", error.to_string());
+        return None;
+    }
+    let is_alone = matches!(store, Some(StoreConfig::Embedded { .. }));
+    check_certificate(checker, &files, advertised, clients, is_alone);
+    Some(TlsConfig { files, clients, http })
+}
+
+/// Checks the replica's certificate as another replica would, both as a server and as a client certificate.
+fn check_certificate(
+    checker: &mut ConfigChecker<'_>,
+    files: &TlsFiles,
+    advertised: Option<&str>,
+    clients: Clients,
+    is_alone: bool,
+) {
+    let host = advertised.and_then(certified_host);
+    let is_client = clients == Clients::Required;
+    let used = CertificateUsage { host, is_client, name: is_client.then_some("replica") };
+    for fault in files.faults(&used, SystemTime::now()).unwrap_or_default() {
+        match fault.kind {
+            // Only other replicas check these properties, and the embedded store has no other replicas.
+            FaultKind::Client | FaultKind::Name if is_alone => {
+                checker.add_warning("tls-certificate", fault.why)
+            }
+            _ => checker.unfit("tls-certificate", fault.why),
+        }
+    }
+}
+
+/// Validates the TLS settings for etcd. They must be set if and only if the endpoints use `https://`.
+pub(super) fn check_etcd_tls(
+    checker: &mut ConfigChecker<'_>,
+    store: Option<&StoreConfig>,
+) -> Option<TlsFiles> {
+    let files = check_tls_files(checker, ETCD_TLS_SETTINGS);
+    let secured = match store {
+        Some(StoreConfig::Etcd { endpoints }) => {
+            let secured = endpoints.iter().filter(|endpoint| endpoint.starts_with("https://")).count();
+            if secured != 0 && secured != endpoints.len() {
+                checker.add_error("etcd-endpoints", "must all begin with https://, or all with http://");
+            }
+            secured != 0
+        }
+        _ => false,
+    };
+    match (&files, secured) {
+        (None, true) => {
+            checker.add_error("etcd-tls-ca", "must be set, because etcd-endpoints begin with https://")
+        }
+        (Some(_), false) => {
+            checker.add_error("etcd-tls-ca", "is for etcd-endpoints that begin with https://, and none does")
+        }
+        (Some(files), true) => {
+            if let Err(error) = ClientTls::new(files.clone()) {
+                checker.add_error("etcd-tls-ca", error.to_string());
+            }
+            // Ignore authority faults, because etcd may trust other authorities for clients than the one that
+            // signed its own certificate.
+            let used = CertificateUsage { is_client: true, ..CertificateUsage::default() };
+            let faults = files.faults(&used, SystemTime::now()).unwrap_or_default();
+            for fault in faults.into_iter().filter(|fault| fault.kind != FaultKind::Authority) {
+                checker.unfit("etcd-tls-certificate", fault.why);
+            }
+        }
+        (None, false) => {}
+    }
+    files
+}
+
+fn check_tls_files(checker: &mut ConfigChecker<'_>, names: [&str; 3]) -> Option<TlsFiles> {
+    let path = |name: &str| checker.text(name).filter(|text| !text.is_empty()).map(PathBuf::from);
+    let [ca, certificate, key] = names.map(path);
+    match TlsFiles::from_paths(ca, certificate, key) {
+        Ok(files) => files,
+        Err(missing) => {
+            let rule = format!("must be set together with the others of {}", names.join(", "));
+            checker.add_error(names.get(missing).copied().unwrap_or_default(), rule);
+            None
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+    use std::time::Duration;
+
+    use super::super::setting::Flags;
+    use super::super::{LoadedConfig, load};
+    use crate::certificates::{Authority, CertificateSpec};
+
+    const DAY: Duration = Duration::from_secs(24 * 60 * 60);
+
+    /// Loads the configuration of a replica at 10.0.0.1, with a certificate for `host` and `holder` that
+    /// expires in `days` minus 10 days.
+    fn loaded(
+        directory: &Path,
+        host: &str,
+        holder: &str,
+        days: u32,
+        more: &[(&'static str, &str)],
+    ) -> LoadedConfig {
+        let now = std::time::SystemTime::now();
+        let (authority, ca) = Authority::new(now - 30 * DAY..now + 30 * DAY).unwrap();
+        let (hosts, uris) = ([host.to_owned()], [format!("spiffe://example.org/metasrv/{holder}")]);
+        let valid = now - 30 * DAY..now + days * DAY - 10 * DAY;
+        let own =
+            authority.issue(&CertificateSpec { name: "m1", hosts: &hosts, uris: &uris, valid }).unwrap();
+        let put = |name: &str, text: &str| {
+            std::fs::write(directory.join(name), text).unwrap();
+            directory.join(name).display().to_string()
+        };
+        let mut values = vec![
+            ("advertise-addr", "10.0.0.1:3002".to_owned()),
+            ("tls-ca", put("ca.pem", &ca.certificate)),
+            ("tls-certificate", put("own.pem", &own.certificate)),
+            ("tls-key", put("own.key", &own.key)),
+        ];
+        values.extend(more.iter().map(|(name, value)| (*name, (*value).to_owned())));
+        load(&Flags { config: None, values: values.into_iter().collect() }, [])
+    }
+
+    /// Checks that a certificate that peers would reject is reported, but does not prevent startup. A wrong
+    /// holder is accepted if no peer would check it.
+    #[test]
+    fn a_certificate_is_looked_at_as_other_replicas_do() {
+        let directory = tempfile::tempdir().unwrap();
+        let etcd = ("etcd-endpoints", "http://10.0.0.9:2379");
+        let unfit = |host, holder, days, more: &[(&'static str, &str)]| {
+            let loaded = loaded(directory.path(), host, holder, days, more);
+            assert!(loaded.config.is_ok(), "{:?}", loaded.config);
+            loaded.certificate_problems.iter().map(ToString::to_string).collect::<Vec<_>>()
+        };
+        assert_eq!(unfit("10.0.0.1", "replica", 20, &[etcd]), Vec::<String>::new());
+        for (host, holder, days, why) in [
+            ("10.0.0.2", "replica", 20, "10.0.0.1"),
+            ("10.0.0.1", "admin", 20, "metasrv/replica"),
+            ("10.0.0.1", "replica", 5, "expired 5 days ago"),
+        ] {
+            let found = unfit(host, holder, days, &[etcd]);
+            assert!(
+                matches!(found.as_slice(), [one] if one.starts_with("tls-certificate") && one.contains(why)),
+                "{found:?}"
+            );
+        }
+        assert!(unfit("10.0.0.1", "admin", 20, &[etcd, ("tls-clients", "none")]).is_empty());
+        assert!(unfit("10.0.0.1", "admin", 20, &[("embedded", "/data")]).is_empty());
+    }
+}

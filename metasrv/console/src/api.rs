@@ -1,0 +1,204 @@
+//! The console's HTTP routes, and the checks and limits that apply to every request.
+//!
+//! Every response closes its connection. Otherwise each browser would keep six idle connections, and twenty
+//! browsers would leave none for health probes.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::body::to_bytes;
+use axum::extract::{Request, State};
+use axum::http::request::Parts;
+use axum::http::{HeaderValue, Method};
+use axum::response::{IntoResponse, Response};
+use axum::routing::any;
+use axum::{Extension, Router};
+use metasrv_base::http::Connection;
+use metasrv_report::table::Format;
+use serde_json::{Value, json};
+use tokio::time::timeout;
+
+use super::access::{Session, check_site, header};
+use super::error::Error;
+use super::query::{Query, number};
+use super::state::Console;
+use super::{actions, events, files, nodes, regions, stream};
+
+/// Maximum number of concurrent API connections: 32 streams and 16 other requests.
+pub const MAX_CONNECTIONS: usize = 48;
+
+/// Maximum time that a request waits for a connection permit. Most permits are released within a millisecond.
+const QUEUE_TIMEOUT: Duration = Duration::from_millis(250);
+
+/// Timeout of a read request, and of receiving a request body.
+const READ_TIMEOUT: Duration = Duration::from_secs(8);
+
+/// Maximum size of a request body. Fits a reason of 1,024 bytes, each escaped as six, and a few numbers.
+const MAX_BODY_BYTES: usize = 8 * 1024;
+
+const HEADERS: [(&str, &str); 6] = [
+    (
+        "content-security-policy",
+        "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
+         base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'",
+    ),
+    ("x-content-type-options", "nosniff"),
+    ("cross-origin-resource-policy", "same-origin"),
+    ("referrer-policy", "same-origin"),
+    ("cache-control", "no-store"),
+    ("connection", "close"),
+];
+
+/// The read-only routes below `/api/v1`, each with its query parameters.
+const READ_ROUTES: [(&str, &str); 15] = [
+    ("", ""),
+    ("/overview", "snapshot"),
+    ("/stream", ""),
+    ("/session", ""),
+    ("/nodes", "health state role zone find order limit after"),
+    ("/nodes/{id}", "cluster"),
+    ("/regions", "writer node cluster group limit after"),
+    ("/regions/{id}", ""),
+    ("/regions/{id}/history", "at limit after"),
+    ("/keyspaces", "limit after"),
+    ("/keyspaces/{id}", "limit after"),
+    ("/keyspaces/{id}/advice", "limit after"),
+    ("/events", "kind node region actor since until find grouped group limit after"),
+    ("/procedures", "limit after"),
+    ("/series", "node cluster"),
+];
+
+/// Builds the router for the console's page and API.
+pub fn routes(console: Arc<Console>) -> Router {
+    let paths = ["/", "/ui/{*file}", "/api/v1", "/api/v1/", "/api/v1/{*route}"];
+    paths.into_iter().fold(Router::new(), |router, path| router.route(path, any(serve))).with_state(console)
+}
+
+async fn serve(
+    State(console): State<Arc<Console>>,
+    Extension(connection): Extension<Arc<Connection>>,
+    request: Request,
+) -> Response {
+    let mut response = handle_request(console, &connection, request).await.into_response();
+    for (name, value) in HEADERS {
+        response.headers_mut().entry(name).or_insert(HeaderValue::from_static(value));
+    }
+    connection.end_after(stream::SLOW_READER_TIMEOUT);
+    response
+}
+
+async fn handle_request(
+    console: Arc<Console>,
+    connection: &Arc<Connection>,
+    request: Request,
+) -> Result<Response, Error> {
+    let (request, body) = request.into_parts();
+    // Read the body before any rejection. Closing a connection with unread bytes resets it, and the client
+    // may never receive the error.
+    let body = timeout(READ_TIMEOUT, to_bytes(body, MAX_BODY_BYTES)).await.ok().and_then(Result::ok);
+    check_site(&request.headers, &console.options.hosts)?;
+    let reads = matches!(request.method, Method::GET | Method::HEAD);
+    let path = match request.uri.path().strip_prefix("/api/v1") {
+        None if reads => return files::serve(request.uri.path(), &request.headers),
+        path => path.unwrap_or_default().trim_end_matches('/'),
+    };
+    let session = console.options.access.admit(&request.headers, connection.identity.as_ref())?;
+    let Ok(Ok(permit)) = timeout(QUEUE_TIMEOUT, Arc::clone(&console.connections).acquire_owned()).await
+    else {
+        return Err(Error::too_many_readers(format!(
+            "this console answers {MAX_CONNECTIONS} requests already"
+        )));
+    };
+    connection.permit.get_or_init(|| permit);
+    if reads && !path.starts_with("/actions/") {
+        let late =
+            |_| Error::unavailable(format!("the cluster gave no answer within {} s", READ_TIMEOUT.as_secs()));
+        return timeout(READ_TIMEOUT, handle_read(console, connection, &request, path, session))
+            .await
+            .map_err(late)?;
+    }
+    let actor = session.authorize_change(&request.headers)?;
+    let action = path.strip_prefix("/actions/").filter(|_| request.method == Method::POST);
+    let action = action
+        .ok_or_else(|| Error::bad_request("a change is POST /api/v1/actions/NAME; GET /api/v1 lists them"))?;
+    let ids = Query::parse(&request.uri, "")?.ids()?;
+    let body = body.ok_or_else(|| {
+        Error::bad_request(format!("the body is late, or has more than {MAX_BODY_BYTES} bytes"))
+    })?;
+    let fields = serde_json::from_slice(&body)
+        .map_err(|error| Error::bad_request(format!("the body is no JSON object: {error}")))?;
+    let done = match (action, &console.options.playground) {
+        ("playground", Some(playground)) => {
+            json!({ "done": playground.act(Value::Object(fields)).await.map_err(Error::refused)? })
+        }
+        _ => actions::run(&*console.view().await?, actor, action, fields).await?,
+    };
+    Ok(json_response(ids.to_json(done)))
+}
+
+async fn handle_read(
+    console: Arc<Console>,
+    connection: &Arc<Connection>,
+    request: &Parts,
+    path: &str,
+    session: Session,
+) -> Result<Response, Error> {
+    let mut segments: Vec<&str> = path.split('/').collect();
+    let id = segments.get_mut(2).map_or("", |id| std::mem::replace(id, "{id}"));
+    let pattern = segments.join("/");
+    let Some((route, parameters)) = READ_ROUTES.into_iter().find(|(route, _)| *route == pattern) else {
+        return Err(Error::not_found(format!("there is no {path}; GET /api/v1 lists the routes")));
+    };
+    let query = &Query::parse(&request.uri, parameters)?;
+    let (ids, view) = (query.ids()?, &console.view().await?);
+    let accepts = |media_type| header(&request.headers, "accept").contains(media_type);
+    let answer = match route {
+        "/stream" => {
+            return stream::open(
+                console,
+                Arc::clone(connection),
+                ids,
+                header(&request.headers, "last-event-id"),
+            );
+        }
+        "/overview" if query.is_set("snapshot")? => {
+            return Ok(json_response(stream::snapshot(&console, ids)));
+        }
+        "/overview" if (accepts("text/plain") || accepts("text/html")) && !accepts("application/json") => {
+            return Ok(view.status.render(Format::Table).into_response());
+        }
+        "/overview" => view.overview(),
+        "/session" => json!({
+            "actor": session.actor,
+            "may_change": session.read_only_reason.is_none(),
+            "why_not": session.read_only_reason,
+            "build": files::build_hash(),
+        }),
+        "/nodes" => nodes::list(view, query)?,
+        "/nodes/{id}" => nodes::show(view, number("datanode", id)?, query).await?,
+        "/series" => nodes::series(&console, view, query)?,
+        "/regions" => regions::list(view, query).await?,
+        "/regions/{id}" => regions::show(view, number("region", id)?).await?,
+        "/regions/{id}/history" => regions::history(view, number("region", id)?, query).await?,
+        "/keyspaces" => regions::keyspaces(view, query).await?,
+        "/keyspaces/{id}" => regions::ranges(view, id, query).await?,
+        "/keyspaces/{id}/advice" => regions::advice(view, id, query).await?,
+        "/procedures" => regions::procedures(view, query).await?,
+        "/events" => events::list(&console.history, view, query).await?,
+        _ => index(),
+    };
+    Ok(json_response(ids.to_json(answer)))
+}
+
+fn index() -> Value {
+    let route = |method: &str, path: String, names: &str| json!({ "method": method, "path": path, "parameters": names.split_whitespace().collect::<Value>() });
+    let reads = READ_ROUTES.map(|(path, names)| route("GET", format!("/api/v1{path}"), names));
+    let changes = actions::ACTIONS.map(|(name, fields)| {
+        route("POST", format!("/api/v1/actions/{name}"), &format!("{fields} reason dry_run"))
+    });
+    json!({ "routes": reads.into_iter().chain(changes).collect::<Value>() })
+}
+
+fn json_response(json: String) -> Response {
+    ([("content-type", "application/json")], json + "\n").into_response()
+}

@@ -1,0 +1,161 @@
+// Datanode views: the card on the overview page, the list, and the details of one datanode.
+
+import * as actions from "./actions.js";
+import { address } from "./api.js";
+import { h } from "./dom.js";
+import { age, bytes, capital, clock, counted, number, rate, spaced, span } from "./format.js";
+import { related } from "./history.js";
+import { ask, live, now } from "./live.js";
+import { answered, badge, bar, card, clusterOf, curve, facts, filters, link, nodeLink, pager, regionLink, table, tone } from "./parts.js";
+import { moving } from "./procedures.js";
+import { regionTable } from "./regions.js";
+import { banner, causes } from "./verdict.js";
+
+const STATES = ["lost", "silent", "restarting", "awaited", "stopped", "unknown", "alive"];
+
+const key = (node) => `${node.cluster_id}/${node.node_id}`;
+const byId = (one, other) => one.cluster_id - other.cluster_id || one.node_id - other.node_id;
+const regionsOf = (node) => ({ node: node.node_id, cluster: node.cluster_id });
+const nodeTone = (node) => node.failure ? "bad" : tone(node.state);
+const workAt = (node, end) => live.overview.procedures.filter((work) => work.cluster_id === node.cluster_id && work[end] === node.node_id);
+
+/** Returns the attributes of a card, marked as stale if its data does not come from a current leader. */
+function dated(title, aside) {
+  const at = live.overview.nodes_as_of;
+  return { title, class: at && "stale", aside: at ? h("span.dim", `as of ${clock(at)}, ${age(at)} ago`) : aside };
+}
+
+function state(node) {
+  const silentMs = Math.max(0, now() - Date.parse(node.silent_since));
+  const left = `${span(node.restarting_ms)} left`;
+  const texts = {
+    silent: node.silent_since && `silent ${(silentMs / 1000).toFixed(1)} s`,
+    lost: node.silent_since ? `LOST ${span(silentMs)}` : "LOST",
+    restarting: `restarts, ${left}`,
+  };
+  const arriving = workAt(node, "to_node_id")[0];
+  const notes = [
+    node.duty !== "open" && node.duty,
+    node.restarting_ms && node.state !== "restarting" && `restart announced, ${left}`,
+    arriving && `region ${arriving.region_id} arrives, ${age(arriving.started_at)}`,
+  ];
+  const failure = node.failure && h("small", badge("lost", node.failure));
+  return [badge(node.state, texts[node.state] ?? node.state), failure, notes.map((note) => note && h("small", note))];
+}
+
+/** Renders linked squares, hidden from screen readers and the keyboard. The adjacent link leads to the same data as a table. */
+function squares(items) {
+  const square = ([href, name, title]) => h("a", { href, class: name, title, tabindex: -1 });
+  return h("span.squares", { "aria-hidden": "true" }, items.map(square));
+}
+
+function holdings(node, most) {
+  const square = ({ region_id: id, writer }) => [`#/regions/${id}`, tone(writer), `region ${id}: writer ${spaced(writer)}`];
+  const writable = node.regions_writable ?? 0;
+  const parts = [["good", writable], [nodeTone(node) === "bad" ? "bad" : "warn", node.regions - writable]];
+  const picture = node.writers ? squares(node.writers.map(square)) : node.regions > 0 && bar(parts, most);
+  return h("div.beside", link("regions", regionsOf(node), counted(node.regions, "region")), picture);
+}
+
+function nodeTable(nodes, none) {
+  const most = Math.max(...nodes.map((node) => node.regions));
+  const load = (node) => {
+    const { wcus_per_second, curve: samples } = live.loads[key(node)] ?? node;
+    return h("div.beside", h("span", { "data-title": "writes" }, rate(wcus_per_second)), curve("write load", samples));
+  };
+  const menu = (node) => {
+    const title = `Datanode ${node.node_id}`;
+    const onclick = () => actions.show(title, actions.lines(actions.ofNode(node)));
+    return h("button.quiet", { onclick, "data-action": "menu", "aria-label": `${title}: actions` }, "▾");
+  };
+  const why = (node) => nodeTone(node) !== "good" && link(`nodes/${node.node_id}`, { cluster: clusterOf(node) }, "Why?");
+  const columns = {
+    Datanode: (node) => [nodeLink(node), h("small", [node.zone, node.host || node.hostname].filter(Boolean).join(" · "))],
+    State: state,
+    Regions: (node) => holdings(node, most),
+    "Write load": load,
+    "": (node) => h("div.beside.end", why(node), actions.mayChange() && menu(node)),
+  };
+  return table(nodes, key, columns, none);
+}
+
+/** Renders a zone as one square per datanode, or as a single bar if the stream does not include all datanodes. */
+function zone({ zone: name, datanodes: counts }, nodes) {
+  const states = STATES.filter((state) => counts[state]);
+  const whole = states.reduce((sum, state) => sum + counts[state], 0);
+  const cell = (node) => {
+    return [address(`#/nodes/${node.node_id}`, { cluster: clusterOf(node) }), nodeTone(node), `datanode ${node.node_id}: ${node.state}`];
+  };
+  const picture = nodes.length === live.overview.datanodes
+    ? squares(nodes.filter((node) => (node.zone ?? "") === name).sort(byId).map(cell))
+    : bar(states.map((state) => [tone(state), counts[state]]), whole);
+  const links = states.map((state) => link("nodes", { zone: name, state }, badge(state, `${number(counts[state])} ${state}`)));
+  return h("div.zone", { key: name }, h("div.beside", h("strong", name || "No zone"), links), picture);
+}
+
+/** Renders the datanode card of the overview page. */
+export function fleet() {
+  const { datanodes, zones, regions, leader } = live.overview;
+  const all = Object.values(live.nodes).filter(Boolean);
+  const rows = live.order.worst.map((key) => live.nodes[key]).filter(Boolean);
+  const counts = [link("nodes", {}, counted(datanodes, "datanode")), " · ", link("regions", {}, counted(regions ?? 0, "region"))];
+  const many = rows.length < datanodes && [zones.map((each) => zone(each, all)), h("h3", `The ${rows.length} worst`)];
+  const none = leader?.confirmed ? "No datanode has connected yet." : "Not known without a leader.";
+  // Sort a short list by id, so that rows do not move. All of them are visible anyway.
+  const rowsInOrder = rows.length <= 8 ? rows.sort(byId) : rows;
+  return card({ id: "datanodes", ...dated("Datanodes", leader?.confirmed && h("span", counts)) }, many, nodeTable(rowsInOrder, none));
+}
+
+export function list(query) {
+  const fields = [["find", "Host or address", "h2"], ["zone", "Zone", "z1"], ["state", "State", STATES]];
+  const answer = ask("nodes", { ...query, role: "datanode", order: "worst" }, 2000);
+  const draw = ({ items, next }) => [nodeTable(items, "No datanode passes these filters."), pager("nodes", query, next)];
+  return card(dated("Datanodes, the worst first"), filters("nodes", query, fields), answered(answer, draw));
+}
+
+function mayStop(node) {
+  const name = `Datanode ${node.node_id}`;
+  const own = causes(live.overview.causes.filter((cause) => cause.node_id === node.node_id));
+  // Also check the live verdict, because `may_stop` may be several seconds old.
+  const isSafe = node.may_stop && live.overview.verdict === "healthy";
+  const why = h("p", `${capital(isSafe === node.may_stop ? node.may_stop_why : live.overview.summary)}.`);
+  const advice = isSafe && node.regions > 0 && h("p", "Drain it first, so that no write has to wait for a failover.");
+  const heading = isSafe ? `${name} may be stopped now` : `${name} should not be stopped now`;
+  if (["lost", "stopped"].includes(node.state)) return banner(node.state, { id: "may-stop" }, `${name} is ${node.state}`, own ?? why);
+  return banner(isSafe ? "healthy" : "planned", { id: "may-stop" }, heading, why, advice, own);
+}
+
+function busiest({ busiest, busiest_at }) {
+  const columns = {
+    Region: (region) => regionLink(region.region_id),
+    Writes: (region) => number(region.wcus),
+    Reads: (region) => number(region.rcus),
+    Size: (region) => bytes(region.approximate_bytes),
+  };
+  if (!busiest?.length) return null;
+  return card(
+    { title: "Busiest regions", aside: h("span.dim", `in one heartbeat, as of ${clock(busiest_at)}`) },
+    table(busiest, null, columns),
+  );
+}
+
+function details(node) {
+  const series = ask("series", regionsOf(node)).data;
+  const load = (name, figure) => [name, h("strong", rate(node[figure])), curve(name, series?.[figure])];
+  const about = facts([
+    ["State", state(live.nodes[key(node)] ?? node)],
+    ["Machine", node.host || node.hostname, node.zone && ` in ${node.zone}`, h("small", node.addr)],
+    ["Size", bytes(node.approximate_bytes), node.version && h("small", `version ${node.version}`)],
+    load("Write load", "wcus_per_second"),
+    load("Read load", "rcus_per_second"),
+  ]);
+  const aside = link("regions", regionsOf(node), counted(node.regions, "region"));
+  const regions = card({ title: "Regions", aside }, answered(ask("regions", { ...regionsOf(node), limit: 20 }), regionTable));
+  const left = h("div.stack", card({ title: "Operate" }, actions.lines(actions.ofNode(node))), regions, busiest(node));
+  const right = h("div.stack", moving(workAt(node, "from_node_id")), related("What happened", { node: node.node_id }));
+  return [mayStop(node), card(dated(`Datanode ${node.node_id}`), about), h("div.columns", left, right)];
+}
+
+export function one(id, { cluster }) {
+  return answered(ask(`nodes/${id}`, { cluster }), details);
+}

@@ -1,0 +1,89 @@
+//! Assesses the cluster's health: counts regions by the state of their writers, and names the causes for
+//! regions without one.
+
+use std::time::Duration;
+
+use metasrv_base::format::{format_count, format_duration};
+use metasrv_core::health_verdict::{Verdict, WriterCounts};
+use metasrv_core::id::{NodeKey, RegionId};
+use metasrv_core::procedure::Kind as ProcedureKind;
+use metasrv_core::time::BootTime;
+use metasrv_proto::admin::Assessment;
+
+use super::causes;
+use crate::context::Context;
+use crate::state::{CachedAssessment, ControlState};
+use metasrv_leader::Node;
+
+/// Lifetime of a cached assessment, per node and region that it examined. Counting thus takes a hundredth of
+/// the control loop's time. In a small fleet the cache expires so fast that a script never sees a result from
+/// before its last command.
+const CACHE_TTL_PER_ITEM: Duration = Duration::from_micros(50);
+
+/// Maximum lifetime of a cached assessment.
+const MAX_CACHE_TTL: Duration = Duration::from_millis(200);
+
+/// Maximum number of datanodes whose faults an assessment explains.
+const MAX_EXPLAINED_NODES: usize = 5;
+
+/// Returns the current health assessment, from the cache if that is still valid.
+pub fn assess(state: &mut ControlState, now: BootTime) -> Assessment {
+    let ControlState { cx, assessment: cached, .. } = state;
+    let settings_version = cx.settings.version();
+    if now < cached.expires_at && cached.settings_version == settings_version {
+        return cached.value.clone();
+    }
+    let (mut census, mut steps) = (WriterCounts::default(), 0_usize);
+    let mut faults: Vec<(bool, NodeKey, RegionId)> = Vec::new();
+    for mut entry in cx.leader.nodes().iter_mut() {
+        let key = *entry.key();
+        let Node { taken_over, regions, .. } = &mut **entry;
+        if !taken_over.is_empty() {
+            taken_over.retain(|id, _| {
+                cx.claims.has(ProcedureKind::Failover, *id)
+                    || (regions.contains_key(id) && regions.granted_at(id).is_none())
+            });
+        }
+        let restarts = cx.settings.restarts_until(&key, now).is_some();
+        let (missing, examined) = cx.leader.count_writers(&mut entry, restarts, &mut census, now);
+        faults.extend(missing.map(|region| (restarts, key, region)));
+        steps = steps.saturating_add(examined).saturating_add(1);
+    }
+    // Unplanned faults sort before announced restarts.
+    faults.sort_unstable();
+    let named = faults.iter().take(MAX_EXPLAINED_NODES).map(|(_, node, region)| (*node, *region));
+    let assessment = Assessment {
+        verdict: census.verdict.name().to_owned(),
+        since_ms: 0,
+        summary: summary(cx, &census, now),
+        regions_confirmed: census.confirmed,
+        regions_unconfirmed: census.unconfirmed,
+        regions_in_doubt: census.in_doubt,
+        regions_without_writer: census.without_writer,
+        causes: causes::for_regions(cx, named, now),
+    };
+    let ttl = CACHE_TTL_PER_ITEM.saturating_mul(u32::try_from(steps).unwrap_or(u32::MAX)).min(MAX_CACHE_TTL);
+    *cached = CachedAssessment { value: assessment.clone(), expires_at: now + ttl, settings_version };
+    assessment
+}
+
+fn summary(cx: &Context, census: &WriterCounts, now: BootTime) -> String {
+    let (missing, all) = (census.missing(), format_count(census.regions, "region"));
+    match census.verdict {
+        Verdict::Healthy if census.regions == 0 => "there are no regions yet".to_owned(),
+        Verdict::Healthy => "every region has a writer".to_owned(),
+        Verdict::Settling if census.unconfirmed > 0 => {
+            let led = cx.leader.nodes().silence_clock().elapsed(now);
+            format!(
+                "the leader began {} ago. {} of {all} keep their leases of an earlier term, for at most another {}",
+                format_duration(led),
+                census.unconfirmed,
+                format_duration(cx.leader.timing().region_lease.saturating_sub(led)),
+            )
+        }
+        Verdict::Settling => format!("{} of {all} are being opened or moved", census.under_way),
+        Verdict::Planned => format!("{missing} of {all} wait for an announced restart"),
+        Verdict::Unhealthy if census.in_doubt > 0 => format!("{missing} of {all} may have no writer"),
+        Verdict::Unhealthy => format!("{missing} of {all} have no writer"),
+    }
+}

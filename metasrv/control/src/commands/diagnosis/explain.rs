@@ -1,0 +1,261 @@
+//! Explains where a region is, what it waits for, and where it would go if its datanode were lost.
+//!
+//! | first state that applies | the verdict names |
+//! | --- | --- |
+//! | a procedure has claimed the region | the procedure, its source and target, and its state |
+//! | the region is being failed over | the lost datanode |
+//! | its datanode is lost, or its process has ended | the reason why failover waits: [`BlockReason`] |
+//! | its datanode holds a lease | the time of the last renewal |
+//! | its datanode holds no lease | whether an open was sent, and any announced restart |
+//!
+//! This module makes no decisions. It calls the functions that failover and placement use, so the explanation
+//! matches their behavior.
+
+use std::collections::BTreeMap;
+
+use metasrv_core::detector::Health;
+use metasrv_core::failover::{BlockReason, LostNode, Situation, plan};
+use metasrv_core::failover_brake::PauseReason;
+use metasrv_core::id::{NodeKey, RegionId};
+use metasrv_core::placement::{self, Candidate, Explanation, Group, Needs, Outcome};
+use metasrv_core::procedure::Kind as ProcedureKind;
+use metasrv_core::time::BootTime;
+use metasrv_proto::admin::{ExplainRegionRequest, ExplainRegionResponse, PlacementOpinion, ProcedureView};
+use metasrv_store::schema::region::Region;
+
+use super::causes;
+use crate::context::Context;
+use crate::context::view::{self, RegionSnapshot};
+use crate::procedures::runner::ProcedureRunner;
+use metasrv_leader::{ControlError, Node};
+
+/// Explains a region. The caller adds the region's events, which are in the store.
+pub fn region(
+    cx: &Context,
+    procedures: &ProcedureRunner,
+    request: &ExplainRegionRequest,
+    now: BootTime,
+) -> Result<ExplainRegionResponse, ControlError> {
+    let region = RegionId(request.region_id);
+    let not_found = || {
+        let left_out = cx.leader.unreadable_route(region);
+        let why = left_out.map_or(String::new(), |left_out| {
+            format!(
+                " that the leader knows: the record under {} cannot be read: {}",
+                left_out.key, left_out.why
+            )
+        });
+        ControlError::NotFound(format!("there is no region {region}{why}"))
+    };
+    let (node, epoch) = cx.leader.nodes().route_of(region).ok_or_else(not_found)?;
+    let (group, writer, health) = {
+        let entry = cx.leader.nodes().get(&node).ok_or_else(not_found)?;
+        let group = entry.regions.get(&region).and_then(|known| known.group().cloned());
+        (
+            group,
+            cx.leader.writer_of(&entry, region, now),
+            cx.leader.nodes().health(&entry, &cx.leader.nodes().silence_clock(), now),
+        )
+    };
+    let procedure = cx.claims.procedure_on(region);
+    let label = group.as_deref().unwrap_or_default();
+    let candidates = view::candidates(cx, node.cluster, now);
+    let groups = view::groups(cx, node.cluster, &group.as_deref().into_iter().collect());
+    Ok(ExplainRegionResponse {
+        region_id: region.0,
+        cluster_id: node.cluster.0,
+        node_id: node.id.0,
+        epoch: epoch.0,
+        group: label.to_owned(),
+        node_health: health_name(&health).to_owned(),
+        verdict: verdict(cx, procedures, region, &node, &candidates, &groups, now),
+        procedure_id: procedure.map_or(0, |id| id.0),
+        placement: placement_opinions(
+            &candidates,
+            groups.get(label),
+            &node,
+            RegionSnapshot::lookup(&cx.leader, &node, region).needs(),
+        ),
+        events: Vec::new(),
+        writer: writer.name().to_owned(),
+        causes: causes::for_regions(cx, writer.is_missing().then_some((node, region)), now),
+    })
+}
+
+/// Returns the name of a node's health in API responses.
+pub fn health_name(health: &Health) -> &'static str {
+    match health {
+        Health::Alive => "alive",
+        Health::Suspect { .. } => "suspect",
+        Health::Lost { .. } => "lost",
+    }
+}
+
+/// Returns one sentence that explains the region's state, or what the region waits for.
+fn verdict(
+    cx: &Context,
+    procedures: &ProcedureRunner,
+    region: RegionId,
+    node: &NodeKey,
+    candidates: &[Candidate],
+    groups: &BTreeMap<String, Group>,
+    now: BootTime,
+) -> String {
+    if let Some(id) = cx.claims.procedure_on(region) {
+        let running = procedures.describe(id);
+        return running
+            .map_or_else(|| format!("procedure {id} is at work on it"), |view| describe_procedure(&view));
+    }
+    if cx.claims.has(ProcedureKind::Failover, region) {
+        return format!("it is being given to another node, because {node} is lost");
+    }
+    if let Some(waits) = describe_failover(cx, region, node, candidates, groups, now) {
+        return waits;
+    }
+    let Some(entry) = cx.leader.nodes().get(node) else { return format!("{node} is not known") };
+    let Some(known) = entry.regions.get(&region) else { return format!("{node} does not have it any more") };
+    let mut verdict = describe_lease(cx, &entry, known, region, node, now);
+    if let Some(until) = cx.settings.restarts_until(node, now) {
+        let left = until.since(now).as_secs_f64();
+        verdict.push_str(&format!(
+            "; the node's restart is announced, its regions wait for it {left:.1} s more"
+        ));
+    }
+    verdict
+}
+
+/// Describes the procedure that moves a region.
+fn describe_procedure(view: &ProcedureView) -> String {
+    let ProcedureView { id, kind, from_node, to_node, state, .. } = view;
+    format!("procedure {id} ({kind}, {state}) is moving it from node {from_node} to node {to_node}")
+}
+
+/// Describes what the region's failover waits for or is about to do. Returns `None` if the region needs no
+/// failover.
+fn describe_failover(
+    cx: &Context,
+    region: RegionId,
+    node: &NodeKey,
+    candidates: &[Candidate],
+    groups: &BTreeMap<String, Group>,
+    now: BootTime,
+) -> Option<String> {
+    let unserved = cx.leader.nodes().get(node).and_then(|entry| entry.unserved_reason(region));
+    if !cx.lost_nodes.contains(node) && unserved.is_none() {
+        return None;
+    }
+    if cx.settings.maintenance() {
+        let reason = cx.settings.failover_record(now).reason;
+        return Some(format!(
+            "{node} is lost, and maintenance is on, so that nothing moves by itself: {reason}"
+        ));
+    }
+    let entry = cx.leader.nodes().get(node)?;
+    let snapshot = RegionSnapshot::from_route(&cx.leader, &entry, region, entry.regions.get(&region)?);
+    let held = [snapshot.as_plan_input()];
+    let gone = [LostNode {
+        node: node.id,
+        health: cx.leader.nodes().health(&entry, &cx.leader.nodes().silence_clock(), now),
+        holder: entry.holder.current(),
+        certificate: entry.exit_proof.as_deref().copied(),
+        regions: &held,
+    }];
+    let verdict = cx.brake_decision(now);
+    let restarting = cx.settings.restarting_nodes(node.cluster, now);
+    let situation = Situation {
+        gone: &gone,
+        grant_wait: cx.leader.timing().grant_wait(),
+        old_leases_expired_at: cx.leader.leadership().old_leases_expired_at(),
+        storages_refuse: cx.leader.leadership().fencing().is_relied_on(),
+        verdict: &verdict,
+        restarting: &restarting,
+        candidates,
+        groups,
+    };
+    let plan = plan(&situation, now);
+    let mut verdict = match (plan.takeovers.first(), plan.stays.first()) {
+        (Some(takeover), _) => format!("it is about to be given to node {}: {}", takeover.to, takeover.by),
+        (None, stay) => match &stay?.why {
+            // The plan does not know which operator paused failovers, so use the text of the cause.
+            BlockReason::Paused { why: PauseReason::Operator { .. } } => {
+                format!("it waits: {}", causes::failover_hold(cx, false, now)?.text)
+            }
+            why => format!("it waits: {}", why.describe(now)),
+        },
+    };
+    if let Some(unserved) = unserved {
+        verdict.push_str(&format!("; {unserved}"));
+    }
+    if let Some(failure) = entry.failure(region) {
+        verdict.push_str(&format!(", which says: {}", failure.why));
+    }
+    Some(verdict)
+}
+
+/// Describes the lease of a region whose datanode is not lost.
+fn describe_lease(
+    cx: &Context,
+    entry: &Node,
+    known: &Region,
+    region: RegionId,
+    node: &NodeKey,
+    now: BootTime,
+) -> String {
+    let epoch = known.epoch;
+    if entry.regions.is_withheld(&region) {
+        return format!(
+            "{node} leads it under epoch {epoch}, and is granted nothing more: it is about to leave"
+        );
+    }
+    match entry.regions.granted_at(&region) {
+        Some(at) if cx.leader.is_writable(entry, region, now) => {
+            let ago = now.since(at).as_secs_f64();
+            format!("{node} leads it under epoch {epoch}, with a lease that was renewed {ago:.1} s ago")
+        }
+        Some(at) => {
+            let ago = now.since(at).as_secs_f64();
+            format!(
+                "{node} had a lease for it {ago:.1} s ago and has not asked for the next one: it waits for its node"
+            )
+        }
+        None if entry.openings.any_sent() => {
+            let failure = entry.failure(region);
+            let why =
+                failure.map_or_else(String::new, |it| format!("; {} attempts failed: {}", it.count, it.why));
+            format!("{node} was told to open it under epoch {epoch}, and has not reported it yet{why}")
+        }
+        None => format!("it waits for {node}, which has not been told yet to open it"),
+    }
+}
+
+/// Returns placement's rating of each datanode as the region's next holder, best first.
+fn placement_opinions(
+    candidates: &[Candidate],
+    group: Option<&Group>,
+    holder: &NodeKey,
+    needs: Needs<'_>,
+) -> Vec<PlacementOpinion> {
+    let mut group = group.cloned().unwrap_or_default();
+    view::remove_from_group(&mut group, holder.id);
+    let explained = placement::explain(candidates, &group, Some(holder.id), needs);
+    let second = explained.get(1).map(|second| second.outcome);
+    let opinion = |Explanation { node, outcome }: &Explanation| {
+        let (name, why) = match outcome {
+            Outcome::Chosen { .. } => match second {
+                Some(Outcome::Behind { by, .. }) => ("best", format!("ahead of the next one by: {by}")),
+                _ => ("best", "it is the only node that can take it".to_owned()),
+            },
+            Outcome::Behind { by, .. } => ("beaten", by.to_string()),
+            Outcome::Excluded { .. } if *node == holder.id => ("holds", "the region is there".to_owned()),
+            Outcome::Excluded { by } => ("excluded", by.to_string()),
+        };
+        let regions = candidates.iter().find(|candidate| candidate.node == *node);
+        PlacementOpinion {
+            node_id: node.0,
+            outcome: name.to_owned(),
+            why,
+            regions: regions.map_or(0, |found| u64::try_from(found.regions).unwrap_or(u64::MAX)),
+        }
+    };
+    explained.iter().map(opinion).collect()
+}

@@ -1,0 +1,5 @@
+//! Read-only explanations of the cluster's health and of single regions.
+
+pub mod assessment;
+pub mod causes;
+pub mod explain;

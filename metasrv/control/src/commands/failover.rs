@@ -1,0 +1,190 @@
+//! Commands on automatic failover: pause, resume, maintenance, fencing, and the current state.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use metasrv_base::limits::MAX_FAILOVER_PAUSE;
+use metasrv_core::failover_brake::BrakeDecision;
+use metasrv_core::id::{ClusterId, RegionId};
+use metasrv_core::time::BootTime;
+use metasrv_proto::admin::set_failover_request::Order;
+use metasrv_proto::admin::{
+    Assessment, FencingRequest, FencingResponse, GetFailoverRequest, GetFailoverResponse, SetFailoverRequest,
+    SetMaintenanceRequest, StuckRegion,
+};
+use metasrv_store::schema::event;
+use metasrv_store::store::fenced::Write;
+
+use super::background::{commit_and_reply, origin};
+use super::diagnosis::{assessment, causes};
+use super::queue::Command;
+use crate::context::settings::{self, ReportTarget, SettingChange, SettingSubject};
+use crate::state::ControlState;
+use metasrv_leader::{ControlError, Reply, answer};
+
+/// Pauses failovers, or resumes them.
+impl Command for SetFailoverRequest {
+    type Response = GetFailoverResponse;
+
+    fn subject(&self) -> Option<SettingSubject> {
+        Some(SettingSubject::Failover)
+    }
+
+    fn run(self, state: &mut ControlState, reply: Reply<GetFailoverResponse>, now: BootTime) {
+        let cx = &mut state.cx;
+        let change_origin = origin(cx, &self.reason, now);
+        let (pauses, lasts_ms) = match self.order {
+            Some(Order::PauseMs(ms)) => (true, ms),
+            Some(Order::ResumeMs(ms)) => (false, ms),
+            None => {
+                let why = "pause_ms or resume_ms must be set".to_owned();
+                return answer(reply, Err(ControlError::Invalid { field: "order", why }));
+            }
+        };
+        let duration = Duration::from_millis(lasts_ms);
+        if duration > MAX_FAILOVER_PAUSE {
+            let why = format!(
+                "{} h is longer than the {} h that are allowed: a pause that is forgotten must end",
+                duration.as_secs() / 3_600,
+                MAX_FAILOVER_PAUSE.as_secs() / 3_600
+            );
+            return answer(reply, Err(ControlError::Refused(why)));
+        }
+        let keys = cx.leader.keys();
+        let (change, event) = if pauses {
+            (cx.settings.pause(keys, duration, change_origin), event::failover_paused(duration, &self.reason))
+        } else {
+            (
+                cx.settings.resume(keys, duration, change_origin),
+                event::failover_resumed(duration, &self.reason),
+            )
+        };
+        commit_failover_setting(state, change, ReportTarget::History(event), reply);
+    }
+}
+
+/// Switches maintenance on or off.
+impl Command for SetMaintenanceRequest {
+    type Response = GetFailoverResponse;
+
+    fn subject(&self) -> Option<SettingSubject> {
+        Some(SettingSubject::Failover)
+    }
+
+    fn run(self, state: &mut ControlState, reply: Reply<GetFailoverResponse>, now: BootTime) {
+        let cx = &mut state.cx;
+        let change_origin = origin(cx, &self.reason, now);
+        match cx.settings.set_maintenance(cx.leader.keys(), self.on, change_origin) {
+            None => answer(reply, Ok(failover_state(state, None))),
+            Some(change) => {
+                let new_event = if self.on { event::maintenance_on } else { event::maintenance_off };
+                let report = ReportTarget::History(new_event(&self.reason));
+                commit_failover_setting(state, change, report, reply);
+            }
+        }
+    }
+}
+
+/// Returns the state of automatic failover, and the regions of one cluster that wait for it.
+impl Command for GetFailoverRequest {
+    type Response = GetFailoverResponse;
+
+    fn run(self, state: &mut ControlState, reply: Reply<GetFailoverResponse>, _: BootTime) {
+        answer(reply, Ok(failover_state(state, Some(ClusterId(self.cluster_id)))));
+    }
+}
+
+/// Returns the state of automatic failover without the waiting regions.
+pub struct GetFailoverVerdict;
+
+impl Command for GetFailoverVerdict {
+    type Response = GetFailoverResponse;
+
+    fn run(self, state: &mut ControlState, reply: Reply<GetFailoverResponse>, _: BootTime) {
+        answer(reply, Ok(failover_verdict(state)));
+    }
+}
+
+/// Returns the leader's assessment of whether every region has a writer.
+pub struct Assess;
+
+impl Command for Assess {
+    type Response = Assessment;
+
+    fn run(self, state: &mut ControlState, reply: Reply<Assessment>, now: BootTime) {
+        answer(reply, Ok(assessment::assess(state, now)));
+    }
+}
+
+/// Shows whether the leader relies on storages to fence old writers, or switches that on or off.
+impl Command for FencingRequest {
+    type Response = FencingResponse;
+
+    fn run(self, state: &mut ControlState, reply: Reply<FencingResponse>, _: BootTime) {
+        state.monitors.fencing.handle(&state.cx, &self, reply);
+    }
+}
+
+/// Commits a change of the failover setting, and replies with the new state.
+fn commit_failover_setting(
+    state: &mut ControlState,
+    change: (Write, SettingChange),
+    report: ReportTarget,
+    reply: Reply<GetFailoverResponse>,
+) {
+    let commit = settings::commit(Arc::clone(&state.cx.leader), change, report);
+    commit_and_reply(state, commit, reply, |state| {
+        state.failover.replan();
+        failover_state(state, None)
+    });
+}
+
+/// Returns the state of automatic failover, with the waiting regions of one cluster, or of all for `None`.
+fn failover_state(state: &mut ControlState, cluster: Option<ClusterId>) -> GetFailoverResponse {
+    let in_cluster = |region: RegionId| {
+        cluster.is_none_or(|cluster| {
+            state.cx.leader.nodes().route_of(region).is_some_and(|(node, _)| node.cluster == cluster)
+        })
+    };
+    let waiting = state.failover.waiting.iter().filter(|(region, _)| in_cluster(*region));
+    let waiting =
+        waiting.map(|(region, why)| StuckRegion { region_id: region.0, why: why.clone() }).collect();
+    GetFailoverResponse { waiting, ..failover_verdict(state) }
+}
+
+/// Returns the state of automatic failover without the waiting regions, each of which costs a route lookup.
+fn failover_verdict(state: &mut ControlState) -> GetFailoverResponse {
+    let now = state.cx.leader.clock().now();
+    let mut causes = assessment::assess(state, now).causes;
+    let cx = &state.cx;
+    let hold =
+        causes::failover_hold(cx, false, now).filter(|hold| causes.iter().all(|it| it.code != hold.code));
+    causes.extend(hold);
+    let order = cx.settings.failover_record(now);
+    let (verdict, why) = if order.maintenance {
+        ("hold", format!("maintenance is on, nothing moves by itself: {}", order.reason))
+    } else {
+        match cx.brake_decision_for_operator(now) {
+            BrakeDecision::Proceed { .. } => ("proceed", String::new()),
+            BrakeDecision::ReapedOnly { why, .. } => ("reaped_only", why.describe(now).to_string()),
+            BrakeDecision::Paused { why } => ("hold", why.describe(now).to_string()),
+        }
+    };
+    GetFailoverResponse {
+        verdict: verdict.to_owned(),
+        why,
+        nodes: count(cx.node_counts.nodes),
+        silent: count(cx.node_counts.silent),
+        paused_until_ms: order.paused_until_ms,
+        resumed_until_ms: order.resumed_until_ms,
+        maintenance: order.maintenance,
+        reason: order.reason,
+        term: cx.leader.term().0,
+        waiting: Vec::new(),
+        causes,
+    }
+}
+
+fn count(nodes: usize) -> u64 {
+    u64::try_from(nodes).unwrap_or(u64::MAX)
+}

@@ -1,0 +1,276 @@
+//! Commands on datanodes: cordon, drain, announce a restart, decommission, and leave at shutdown.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use metasrv_core::id::{ClusterId, NodeId, NodeKey, Role};
+use metasrv_core::placement::{Candidate, Needs, suitable};
+use metasrv_core::time::BootTime;
+use metasrv_proto::admin::{
+    AnnounceRestartRequest, AnnounceRestartResponse, CordonNodeRequest, CordonNodeResponse,
+    DecommissionNodeRequest, DecommissionNodeResponse, DrainNodeRequest, DrainNodeResponse, LeaveRequest,
+};
+use metasrv_store::schema::event;
+
+use super::background::{commit_and_reply, origin};
+use super::queue::Command;
+use crate::context::settings::{self, ReportTarget, SettingSubject};
+use crate::context::{Context, view};
+use crate::procedures::drain::{self, Cordon, DrainSpec};
+use crate::procedures::runner::{Origin, ProcedureRunner};
+use crate::state::ControlState;
+use metasrv_leader::{ControlError, NodeScheduling, Reply, answer, no_candidate_reason};
+
+/// Cordons or uncordons a datanode.
+impl Command for CordonNodeRequest {
+    type Response = CordonNodeResponse;
+
+    fn subject(&self) -> Option<SettingSubject> {
+        Some(SettingSubject::Node(datanode(self.cluster_id, self.node_id)))
+    }
+
+    fn run(self, state: &mut ControlState, reply: Reply<CordonNodeResponse>, now: BootTime) {
+        let cx = &mut state.cx;
+        let node = datanode(self.cluster_id, self.node_id);
+        // A cordon can be lifted even if the datanode is no longer known.
+        if !cx.settings.is_cordoned(&node)
+            && let Err(error) = known_datanode(cx, self.cluster_id, self.node_id)
+        {
+            return answer(reply, Err(error));
+        }
+        if !self.cordoned && cx.claims.is_draining(&node) {
+            let why = format!("{node} is being drained, which would go on: cancel the drain first");
+            return answer(reply, Err(ControlError::Refused(why)));
+        }
+        let change_origin = origin(cx, &self.reason, now);
+        let new_event = if self.cordoned { event::node_cordoned } else { event::node_uncordoned };
+        match cx.settings.set_cordon(cx.leader.keys(), node, self.cordoned, change_origin) {
+            None => answer(reply, Ok(CordonNodeResponse {})),
+            Some(change) => {
+                let report = ReportTarget::History(new_event(&node, &self.reason));
+                let commit = settings::commit(Arc::clone(&cx.leader), change, report);
+                commit_and_reply(state, commit, reply, |_| CordonNodeResponse {});
+            }
+        }
+    }
+}
+
+/// Announces the restart of a datanode, or withdraws the announcement.
+impl Command for AnnounceRestartRequest {
+    type Response = AnnounceRestartResponse;
+
+    fn subject(&self) -> Option<SettingSubject> {
+        Some(SettingSubject::Node(datanode(self.cluster_id, self.node_id)))
+    }
+
+    fn run(self, state: &mut ControlState, reply: Reply<AnnounceRestartResponse>, now: BootTime) {
+        let cx = &mut state.cx;
+        let node = match known_datanode(cx, self.cluster_id, self.node_id) {
+            Ok(node) => node,
+            Err(error) => return answer(reply, Err(error)),
+        };
+        let duration = Duration::from_millis(self.for_ms);
+        let change_origin = origin(cx, &self.reason, now);
+        let (event, until_ms) = if duration.is_zero() {
+            (event::restart_withdrawn(&node, &self.reason), 0)
+        } else {
+            let until_ms = change_origin.wall_ms.saturating_add(self.for_ms);
+            (event::restart_announced(&node, duration, &self.reason), until_ms)
+        };
+        let process = cx.leader.nodes().get(&node).and_then(|entry| entry.holder.current());
+        let announced = (node, process.map_or(0, |process| process.epoch));
+        match cx.settings.announce_restart(cx.leader.keys(), announced, duration, change_origin) {
+            None => answer(reply, Ok(AnnounceRestartResponse { until_ms })),
+            Some(change) => {
+                let report = ReportTarget::History(event);
+                let commit = settings::commit(Arc::clone(&cx.leader), change, report);
+                commit_and_reply(state, commit, reply, move |_| AnnounceRestartResponse { until_ms });
+            }
+        }
+    }
+}
+
+/// Deletes the records of a datanode, and marks it as decommissioned so that it gets no regions if it
+/// returns.
+impl Command for DecommissionNodeRequest {
+    type Response = DecommissionNodeResponse;
+
+    fn subject(&self) -> Option<SettingSubject> {
+        Some(SettingSubject::Node(datanode(self.cluster_id, self.node_id)))
+    }
+
+    fn run(self, state: &mut ControlState, reply: Reply<DecommissionNodeResponse>, now: BootTime) {
+        let cx = &mut state.cx;
+        let node = match known_datanode(cx, self.cluster_id, self.node_id) {
+            Ok(node) => node,
+            Err(error) => return answer(reply, Err(error)),
+        };
+        let regions = cx.leader.nodes().get(&node).map_or(0, |entry| entry.regions.len());
+        let coming = cx.claims.incoming(&node);
+        let refusal = if !cx.settings.is_cordoned(&node) {
+            Some(format!("{node} is not cordoned: cordon it first, so that it gets no more regions"))
+        } else if regions > 0 {
+            Some(format!("{node} still has {regions} regions: drain it first"))
+        } else if coming > 0 {
+            Some(format!("{coming} regions are on their way to {node}: wait for them, then drain it"))
+        } else if cx.claims.is_draining(&node) {
+            Some(format!("a drain of {node} is still at work: wait for its end, or cancel it"))
+        } else if cx.mailbox.pushers().is_connected(&node) {
+            Some(format!("{node} is connected: stop it first"))
+        } else {
+            None
+        };
+        if let Some(why) = refusal {
+            return answer(reply, Err(ControlError::Refused(why)));
+        }
+        let change_origin = origin(cx, &self.reason, now);
+        let Some(change) = cx.settings.mark_decommissioned(cx.leader.keys(), node, change_origin) else {
+            return answer(reply, Err(ControlError::Refused(format!("{node} is not cordoned"))));
+        };
+        let report = ReportTarget::History(event::node_decommissioned(&node, &self.reason));
+        let commit = settings::commit_decommission(Arc::clone(&cx.leader), node, change, report);
+        commit_and_reply(state, commit, reply, |_| DecommissionNodeResponse {});
+    }
+}
+
+/// Cordons a datanode and starts to drain it, or previews the drain. Replies when the drain is stored.
+impl Command for DrainNodeRequest {
+    type Response = DrainNodeResponse;
+
+    fn subject(&self) -> Option<SettingSubject> {
+        Some(SettingSubject::Node(datanode(self.cluster_id, self.node_id)))
+    }
+
+    fn run(self, state: &mut ControlState, reply: Reply<DrainNodeResponse>, now: BootTime) {
+        let cx = &mut state.cx;
+        if let Err(error) = check_drain(cx, &self, now) {
+            return answer(reply, Err(error));
+        }
+        let node = datanode(self.cluster_id, self.node_id);
+        let preview = drain::preview(cx, node, now);
+        if self.dry_run {
+            return answer(reply, Ok(preview));
+        }
+        let change_origin = origin(cx, &self.reason, now);
+        let cordon = cx.settings.set_cordon(cx.leader.keys(), node, true, change_origin);
+        let cordon = cordon.map(|(write, change)| Cordon {
+            write,
+            change,
+            event: event::node_cordoned(&node, &self.reason),
+        });
+        let spec = DrainSpec { node, reason: self.reason, leaving: None, cordon };
+        let caller =
+            Origin::reply(reply, move |receipt| DrainNodeResponse { procedure_id: receipt.id.0, ..preview });
+        let _ = state.procedures.submit(cx, Box::new(spec), caller, now);
+    }
+}
+
+/// Moves the regions off a datanode whose process is shutting down.
+impl Command for LeaveRequest {
+    type Response = ();
+
+    fn run(self, state: &mut ControlState, reply: Reply<()>, now: BootTime) {
+        answer(reply, drain_for_shutdown(&mut state.cx, &mut state.procedures, &self, now));
+    }
+}
+
+/// Returns the scheduling state of every datanode.
+pub struct ListScheduling;
+
+impl Command for ListScheduling {
+    type Response = BTreeMap<NodeKey, NodeScheduling>;
+
+    fn run(self, state: &mut ControlState, reply: Reply<BTreeMap<NodeKey, NodeScheduling>>, now: BootTime) {
+        answer(reply, Ok(view::scheduling_of_all(&state.cx, now)));
+    }
+}
+
+/// Starts a drain for a datanode process that is shutting down. The datanode is not cordoned, and the drain
+/// ends with the process. A repeated request succeeds as long as the drain can continue.
+fn drain_for_shutdown(
+    cx: &mut Context,
+    procedures: &mut ProcedureRunner,
+    request: &LeaveRequest,
+    now: BootTime,
+) -> Result<(), ControlError> {
+    let node = known_datanode(cx, request.cluster_id, request.node_id)?;
+    let process = cx.leader.nodes().get(&node).and_then(|entry| {
+        let recorded = entry.holder.current().filter(|_| !entry.is_dead());
+        recorded.filter(|recorded| recorded.nonce == request.incarnation_nonce)
+    });
+    if process.is_none() {
+        return Err(ControlError::Refused(format!("another process of {node} is known")));
+    }
+    if cx.settings.maintenance() {
+        return Err(ControlError::Refused("maintenance is on: nothing moves by itself".to_owned()));
+    }
+    if cx.settings.restarts_until(&node, now).is_some() {
+        let why = format!("the restart of {node} is announced: its regions wait for it");
+        return Err(ControlError::Refused(why));
+    }
+    if cx.claims.is_draining(&node) && cx.claims.outgoing(&node) > 0 {
+        return Ok(());
+    }
+    check_has_target(cx, node, now)?;
+    if !cx.claims.is_draining(&node) {
+        let spec = DrainSpec {
+            node,
+            reason: "the datanode is about to end".to_owned(),
+            leaving: process,
+            cordon: None,
+        };
+        procedures.submit(cx, Box::new(spec), Origin::detached(), now)?;
+    }
+    Ok(())
+}
+
+/// Checks that a drain may start. A drain that could move no region is refused, because it would cordon the
+/// datanode for nothing. A dry run is allowed, and reports each stuck region.
+fn check_drain(cx: &Context, request: &DrainNodeRequest, now: BootTime) -> Result<(), ControlError> {
+    let node = known_datanode(cx, request.cluster_id, request.node_id)?;
+    if request.dry_run {
+        return Ok(());
+    }
+    if cx.claims.is_draining(&node) {
+        return Err(ControlError::Refused(format!("{node} is being drained already")));
+    }
+    check_has_target(cx, node, now)
+}
+
+/// Fails if the datanode has regions and no other datanode could take any of them.
+fn check_has_target(cx: &Context, node: NodeKey, now: BootTime) -> Result<(), ControlError> {
+    let candidates = view::candidates(cx, node.cluster, now);
+    let Some(entry) = cx.leader.nodes().get(&node) else { return Ok(()) };
+    let groups: BTreeSet<&str> =
+        entry.regions.values().map(|region| region.group().map_or("", |group| &**group)).collect();
+    // Assume that the regions are in the datanode's own storage.
+    let needs = |group| Needs::new(&entry.storage, group, false, &[]);
+    let suitable = suitable(&candidates, Some(node.id), &entry.storage);
+    let takes = |candidate: &Candidate| {
+        groups.iter().any(|group| candidate.exclusion_for(Some(node.id), suitable, needs(group)).is_none())
+    };
+    if let Some(group) = groups.first().filter(|_| !candidates.iter().any(takes)) {
+        let reason = no_candidate_reason(&candidates, node.cluster, Some(node.id), needs(group));
+        return Err(ControlError::Refused(format!("{node} cannot be drained: {reason}")));
+    }
+    Ok(())
+}
+
+fn datanode(cluster: u64, id: u64) -> NodeKey {
+    NodeKey::datanode(ClusterId(cluster), NodeId(id))
+}
+
+/// Returns the key of the datanode that a request names. Fails if the leader does not know the datanode.
+fn known_datanode(cx: &Context, cluster: u64, id: u64) -> Result<NodeKey, ControlError> {
+    let node = datanode(cluster, id);
+    if cx.leader.nodes().contains_key(&node) {
+        return Ok(node);
+    }
+    if cx.settings.is_decommissioned(&node) {
+        return Err(ControlError::NotFound(format!("{node} is not there: it was decommissioned")));
+    }
+    let of_cluster = |key: &NodeKey| key.role == Role::Datanode && key.cluster == node.cluster;
+    let count = cx.leader.nodes().iter().filter(|entry| of_cluster(entry.key())).count();
+    Err(ControlError::NotFound(format!("there is no {node}; cluster {cluster} has {count} datanodes")))
+}

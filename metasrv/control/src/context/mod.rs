@@ -1,0 +1,132 @@
+//! The state that all parts of the control loop share.
+
+pub mod claims;
+pub mod settings;
+pub mod storage_calls;
+pub mod take_overs;
+pub mod tasks;
+pub mod view;
+
+use std::collections::{BTreeSet, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
+
+use metasrv_base::peer::PeerConnector;
+use metasrv_core::failover_brake::{BrakeDecision, FailoverBrake, FleetHealth, Limits};
+use metasrv_core::id::{ClusterId, NodeKey, RegionId};
+use metasrv_core::procedure::Kind;
+use metasrv_core::sharding::SplitKeyResult;
+use metasrv_core::time::BootTime;
+
+use claims::Claims;
+use metasrv_leader::Leader;
+use metasrv_leader::mailbox::HeartbeatMailbox;
+use settings::OperatorSettings;
+use take_overs::TakeOvers;
+
+/// Interval between ticks of an idle loop. Events wake the loop at once; only silence is found by polling.
+pub const TICK_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Number of migrations whose durations are kept: enough for a median, and few enough to follow a change of
+/// load.
+const MAX_DURATIONS: usize = 32;
+
+/// The leader, its connections to datanodes, and the facts that more than one part of the loop needs.
+pub struct Context {
+    pub leader: Arc<Leader>,
+    pub mailbox: Arc<HeartbeatMailbox>,
+    pub peers: PeerConnector,
+    pub settings: OperatorSettings,
+    pub brake: FailoverBrake,
+    pub claims: Claims,
+    /// Datanodes that have regions and are lost, or whose recorded process has ended.
+    pub lost_nodes: BTreeSet<NodeKey>,
+    /// The latest count of all datanodes and of the silent ones.
+    pub node_counts: FleetHealth,
+    pub take_overs: TakeOvers,
+    /// Replies to queries for split keys that the schedulers have not received yet.
+    pub split_hints: Vec<SplitHint>,
+    pub migration_durations: RecentDurations,
+}
+
+/// A datanode's reply to the query where a region can be split.
+#[derive(Clone, Copy, Debug)]
+pub struct SplitHint {
+    pub cluster: ClusterId,
+    pub region: RegionId,
+    pub result: SplitKeyResult,
+    pub received_at: BootTime,
+}
+
+impl Context {
+    /// Creates the context of a new term, without operator settings or claims.
+    pub fn new(leader: Arc<Leader>, mailbox: Arc<HeartbeatMailbox>, peers: PeerConnector) -> Context {
+        Context {
+            leader,
+            mailbox,
+            peers,
+            settings: OperatorSettings::default(),
+            brake: FailoverBrake::new(Limits::default()),
+            claims: Claims::default(),
+            lost_nodes: BTreeSet::new(),
+            node_counts: FleetHealth::default(),
+            take_overs: TakeOvers::default(),
+            split_hints: Vec::new(),
+            migration_durations: RecentDurations::default(),
+        }
+    }
+
+    /// Returns whether the brake allows more failovers, and how many.
+    pub fn brake_decision(&self, now: BootTime) -> BrakeDecision {
+        self.brake.verdict(self.claims.count(Kind::Failover), now)
+    }
+
+    /// Like [`Context::brake_decision`], but includes a pause or resume that the brake only receives on the
+    /// next tick. An operator must see the effect of a command in its reply.
+    pub fn brake_decision_for_operator(&self, now: BootTime) -> BrakeDecision {
+        let mut brake = self.brake.clone();
+        self.settings.apply_to(&mut brake, now);
+        brake.verdict(self.claims.count(Kind::Failover), now)
+    }
+}
+
+/// Durations of the latest successful migrations. A drain estimates its end from them until it has its own
+/// rate.
+#[derive(Default)]
+pub struct RecentDurations(VecDeque<Duration>);
+
+impl RecentDurations {
+    /// Adds a duration, and drops the oldest one beyond the limit.
+    pub fn record(&mut self, duration: Duration) {
+        if self.0.len() >= MAX_DURATIONS {
+            self.0.pop_front();
+        }
+        self.0.push_back(duration);
+    }
+
+    /// Returns the median, or `None` before the first migration has succeeded.
+    pub fn median(&self) -> Option<Duration> {
+        let mut sorted: Vec<Duration> = self.0.iter().copied().collect();
+        sorted.sort_unstable();
+        sorted.get(sorted.len() / 2).copied()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_typical_duration_is_the_median_of_the_last_ones() {
+        let mut durations = RecentDurations::default();
+        assert_eq!(durations.median(), None);
+        for seconds in [1, 100, 2] {
+            durations.record(Duration::from_secs(seconds));
+        }
+        assert_eq!(durations.median(), Some(Duration::from_secs(2)));
+        for _ in 0..MAX_DURATIONS {
+            durations.record(Duration::from_secs(7));
+        }
+        assert_eq!((durations.median(), durations.0.len()), (Some(Duration::from_secs(7)), MAX_DURATIONS));
+    }
+}

@@ -1,0 +1,197 @@
+//! Read-only queries that combine the node table with the claims and the operator settings.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use metasrv_core::failover::{AssignedRegion, Tenure, Unserved};
+use metasrv_core::failover_brake::BrakeDecision;
+use metasrv_core::id::{ClusterId, Epoch, NodeId, NodeKey, RegionId, Role};
+use metasrv_core::placement::{Candidate, Group, Needs, SchedulingState};
+use metasrv_core::procedure::Kind as ProcedureKind;
+use metasrv_core::sharding::SchedulingPause;
+use metasrv_core::time::BootTime;
+use metasrv_store::schema::region::Region;
+
+use super::Context;
+use metasrv_leader::{ControlError, Leader, Node, NodeScheduling, last_grant};
+
+/// A walk over more regions than this gets its own thread, because it would delay the heartbeat streams.
+pub const LONG_WALK_REGIONS: usize = 20_000;
+
+/// Number of regions that a walk reads while it holds a datanode's lock, so that its heartbeats hardly wait.
+pub const REGIONS_PER_LOCK: usize = 4_096;
+
+/// The properties of a region that placement and failover plans need, copied out of the node table.
+#[derive(PartialEq, Default)]
+pub struct RegionSnapshot {
+    pub region: RegionId,
+    pub epoch: Epoch,
+    pub group: Option<Arc<str>>,
+    storage: Arc<str>,
+    range: bool,
+    zones: Vec<String>,
+    last_grant: Option<BootTime>,
+    stopped: Option<Tenure>,
+    pub unserved: Option<Unserved>,
+}
+
+impl RegionSnapshot {
+    /// Copies the properties of a region from its route and its datanode.
+    pub fn from_route(leader: &Leader, node: &Node, id: RegionId, region: &Region) -> RegionSnapshot {
+        RegionSnapshot {
+            region: id,
+            epoch: region.epoch,
+            group: region.group().cloned(),
+            storage: node.storage_of(id).into(),
+            range: region.range().is_some(),
+            zones: leader.zones_of(region),
+            last_grant: last_grant(node, id),
+            stopped: node.given_up(id),
+            unserved: node.unserved_reason(id),
+        }
+    }
+
+    /// Returns the snapshot of a region on the given datanode, or an empty one if the region is not there.
+    pub fn lookup(leader: &Leader, node: &NodeKey, id: RegionId) -> RegionSnapshot {
+        let entry = leader.nodes().get(node);
+        entry
+            .and_then(|entry| Some(RegionSnapshot::from_route(leader, &entry, id, entry.regions.get(&id)?)))
+            .unwrap_or_default()
+    }
+
+    /// Returns the region's requirements for its next datanode.
+    pub fn needs(&self) -> Needs<'_> {
+        Needs::new(&self.storage, self.group.as_deref().unwrap_or_default(), self.range, &self.zones)
+    }
+
+    /// Returns the region in the form that [`metasrv_core::failover::plan()`] takes.
+    pub fn as_plan_input(&self) -> AssignedRegion<'_> {
+        AssignedRegion {
+            region: self.region,
+            epoch: self.epoch,
+            group: self.group.as_deref(),
+            last_grant: self.last_grant,
+            stopped: self.stopped,
+            fenced: None,
+            storage: &self.storage,
+            range: self.range,
+            zones: &self.zones,
+            unserved: self.unserved,
+        }
+    }
+}
+
+/// Returns the datanodes of a cluster as placement candidates, with their operator settings and pending
+/// transfers.
+pub fn candidates(cx: &Context, cluster: ClusterId, now: BootTime) -> Vec<Candidate> {
+    let mut candidates = cx.leader.nodes().candidates(cluster, now);
+    for candidate in &mut candidates {
+        let known = scheduling(cx, &NodeKey::datanode(cluster, candidate.node), now);
+        (candidate.incoming, candidate.outgoing) = (known.incoming, known.outgoing);
+        candidate.scheduling = known.state;
+        candidate.is_restarting = known.restarting_until.is_some();
+    }
+    candidates
+}
+
+/// Counts the regions of the given groups by datanode.
+pub fn groups(cx: &Context, cluster: ClusterId, labels: &BTreeSet<&str>) -> BTreeMap<String, Group> {
+    if labels.is_empty() {
+        return BTreeMap::new();
+    }
+    count_groups(&cx.leader, cluster, |label| labels.contains(label))
+}
+
+/// Walks all regions of a cluster, and counts those of the wanted groups by node.
+pub fn count_groups(
+    leader: &Leader,
+    cluster: ClusterId,
+    is_wanted: impl Fn(&str) -> bool,
+) -> BTreeMap<String, Group> {
+    let mut groups: BTreeMap<String, Group> = BTreeMap::new();
+    for entry in leader.nodes().iter().filter(|entry| entry.key().cluster == cluster) {
+        #[cfg(test)]
+        WALKED.set(WALKED.get() + entry.regions.len());
+        let mut on_node: BTreeMap<&str, usize> = BTreeMap::new();
+        let labels = entry.regions.values().filter_map(|region| region.group().map(|group| &**group));
+        for label in labels.filter(|label| is_wanted(label)) {
+            let held = on_node.entry(label).or_default();
+            *held = held.saturating_add(1);
+        }
+        for (label, held) in on_node {
+            groups.entry(label.to_owned()).or_default().insert(entry.key().id, held);
+        }
+    }
+    groups
+}
+
+/// Returns the datanode and epoch of a region. Fails if the region does not exist, or a procedure or failover
+/// has claimed it.
+pub fn unclaimed_route(cx: &Context, region: RegionId) -> Result<(NodeKey, Epoch), ControlError> {
+    let Some(route) = cx.leader.nodes().route_of(region) else {
+        return Err(ControlError::NotFound(format!("there is no region {region}")));
+    };
+    if let Some(id) = cx.claims.procedure_on(region) {
+        let why = format!("procedure {id} is at work on region {region}: wait for its end, or cancel it");
+        return Err(ControlError::Refused(why));
+    }
+    if cx.claims.has(ProcedureKind::Failover, region) {
+        let why = format!("region {region} is being given to another node, because its node is lost");
+        return Err(ControlError::Refused(why));
+    }
+    Ok(route)
+}
+
+/// Returns the scheduling state of a datanode and the number of regions on their way to and from it.
+pub fn scheduling(cx: &Context, node: &NodeKey, now: BootTime) -> NodeScheduling {
+    NodeScheduling {
+        state: match (cx.claims.is_draining(node), cx.settings.is_cordoned(node)) {
+            (true, _) => SchedulingState::Draining,
+            (false, true) => SchedulingState::Cordoned,
+            (false, false) => SchedulingState::Schedulable,
+        },
+        restarting_until: cx.settings.restarts_until(node, now),
+        incoming: cx.claims.incoming(node),
+        outgoing: cx.claims.outgoing(node),
+    }
+}
+
+/// Returns [`scheduling`] for every datanode.
+pub fn scheduling_of_all(cx: &Context, now: BootTime) -> BTreeMap<NodeKey, NodeScheduling> {
+    let datanodes = cx.leader.nodes().iter().filter(|entry| entry.key().role == Role::Datanode);
+    datanodes.map(|entry| (*entry.key(), scheduling(cx, entry.key(), now))).collect()
+}
+
+/// Returns the reason why schedulers may not start anything in the cluster now, if there is one.
+pub fn scheduling_pause(cx: &Context, cluster: ClusterId, now: BootTime) -> Option<SchedulingPause> {
+    let has_lost_node = cx.lost_nodes.iter().any(|node| node.cluster == cluster);
+    if cx.settings.maintenance() {
+        Some(SchedulingPause::Maintenance)
+    } else if !matches!(cx.brake_decision(now), BrakeDecision::Proceed { .. }) {
+        Some(SchedulingPause::Brake)
+    } else if has_lost_node || cx.claims.count(ProcedureKind::Failover) > 0 {
+        Some(SchedulingPause::Failover)
+    } else {
+        cx.claims.has_drain(cluster).then_some(SchedulingPause::Drain)
+    }
+}
+
+/// Counts one region of the group fewer on the datanode.
+pub fn remove_from_group(group: &mut Group, node: NodeId) {
+    if let Some(count) = group.get_mut(&node) {
+        *count = count.saturating_sub(1);
+    }
+}
+
+/// Counts one region of the group as moved from one datanode to another.
+pub fn move_in_group(group: &mut Group, from: NodeId, to: NodeId) {
+    remove_from_group(group, from);
+    let count = group.entry(to).or_default();
+    *count = count.saturating_add(1);
+}
+
+#[cfg(test)]
+thread_local! {
+    /// Number of regions that [`count_groups`] has walked on this thread.
+    pub static WALKED: std::cell::Cell<usize> = const { std::cell::Cell::new(0) };
+}

@@ -1,0 +1,564 @@
+//! Moves the regions of lost datanodes to other datanodes, up to 126 regions and their events per fenced
+//! transaction.
+//!
+//! [`metasrv_core::failover`] decides which regions may move now, and where. This module upholds the plan's
+//! preconditions. Before a transaction is sent, each region is withheld from its datanode and checked for a
+//! grant since the plan was made. The region then stays claimed until the outcome is certain.
+
+mod reopening;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use metasrv_base::conditions::Kind;
+use metasrv_base::format::{format_count, format_list};
+use metasrv_core::detector::Health;
+use metasrv_core::failover::{
+    AssignedRegion, BlockReason, BlockedFailover, ExitProof, LostNode, Plan, Reassignment, ReleaseReason,
+    Situation, plan,
+};
+use metasrv_core::failover_brake::BrakeDecision;
+use metasrv_core::grant::Reported;
+use metasrv_core::guard::{Rule, carried};
+use metasrv_core::id::{ClusterId, Incarnation, NodeId, NodeKey, RegionId};
+use metasrv_core::placement::Group;
+use metasrv_core::procedure::ProcedureId;
+use metasrv_core::time::BootTime;
+use metasrv_proto::admin::StoredEvent;
+use metasrv_store::schema::event::{self, DataOutcome, RouteChange};
+use metasrv_store::store::MAX_CHANGES;
+use metasrv_store::store::fenced::CommitError;
+
+use crate::context::Context;
+use crate::context::tasks::Tasks;
+use crate::context::view::{self, RegionSnapshot};
+use crate::procedures::transaction::RetryTimer;
+use metasrv_leader::mailbox::HeartbeatMailbox;
+use metasrv_leader::{Leader, ProbeState, RelocateError};
+use reopening::ReopenTracker;
+
+/// Maximum number of regions in one transaction. One change is reserved for the history entry.
+const MAX_BATCH_REGIONS: usize = MAX_CHANGES - 1;
+
+/// Interval between plans while their inputs are unchanged. Each plan walks the waiting regions.
+const REPLAN_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Maximum number of blocked regions whose reasons are kept for operators.
+const MAX_WAITING_REGIONS: usize = 100;
+
+/// Interval between reports of unserved regions and unreadable records.
+const REPORT_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Delay before a datanode gets back a region that it gave up, if no other datanode can take it. The disk may
+/// have recovered by then.
+const SAME_NODE_RETRY_DELAY: Duration = Duration::from_secs(30);
+
+/// A batch waits while one of its targets has more regions than this still to open. Each heartbeat of a
+/// datanode costs the leader time in proportion to that backlog, and a datanode drops instructions that
+/// overflow its queue.
+const MAX_BACKLOG: usize = 1_000;
+
+/// The longest wait of a batch for its targets. A datanode that opens nothing slows a failover down, and does
+/// not stop it.
+const BACKLOG_TIMEOUT: Duration = Duration::from_millis(100);
+
+/// Interval between two checks of the backlog.
+const BACKLOG_POLL_INTERVAL: Duration = Duration::from_millis(2);
+
+/// Lifetime of a cached group count, per counted region. Counting takes a few thousandths of that time.
+const GROUP_COUNT_TTL_PER_REGION: Duration = Duration::from_micros(20);
+
+/// Time for which silence on its port cannot mark a datanode as lost, after the datanode received regions
+/// from one that was marked that way.
+pub const SILENCE_GRACE_PERIOD: Duration = Duration::from_secs(60);
+
+/// The running failovers, and the regions that the last plan could not move.
+#[derive(Default)]
+pub struct Failover {
+    plan_at: BootTime,
+    /// The affected datanodes at the last plan, and whether the brake was paused. A change triggers a plan at
+    /// once.
+    last_inputs: Option<(BTreeSet<NodeKey>, bool)>,
+    /// The last region that the previous plan examined. `None` if that plan reached the end.
+    cursor: Option<(NodeKey, RegionId)>,
+    /// Back-off of all plans while the store refuses transactions.
+    retry_timer: RetryTimer,
+    /// Regions from batches that hit a route conflict. Each is committed alone, so that it cannot block the
+    /// others.
+    isolated: BTreeMap<RegionId, RetryTimer>,
+    /// The time until which each region is not failed over, because an operator is accepting its loss.
+    held_until: BTreeMap<RegionId, BootTime>,
+    report_at: BootTime,
+    /// Storages that were reported as missing. Cleared once no region waits.
+    missing_storages: BTreeSet<String>,
+    /// Cached placement of each cluster's groups. Counting them for each plan would make a failover
+    /// quadratic.
+    groups: BTreeMap<ClusterId, CountedGroups>,
+    /// Blocked regions and the reason for each, up to [`MAX_WAITING_REGIONS`].
+    pub waiting: Vec<(RegionId, String)>,
+    reopening: ReopenTracker,
+    tasks: Tasks<BatchResult>,
+}
+
+/// The result of one failover transaction.
+struct BatchResult {
+    batch: Vec<RouteChange>,
+    /// The owner ids of the claims on its regions.
+    claims: Vec<ProcedureId>,
+    outcome: Result<i64, RelocateError>,
+}
+
+/// The regions of each group by datanode, including the failovers that began since they were counted.
+struct CountedGroups {
+    groups: BTreeMap<String, Group>,
+    expires_at: BootTime,
+}
+
+impl CountedGroups {
+    /// Removes the cluster's count from the cache and returns it, or counts again if it has expired.
+    fn take(
+        cache: &mut BTreeMap<ClusterId, CountedGroups>,
+        cx: &Context,
+        cluster: ClusterId,
+        now: BootTime,
+    ) -> CountedGroups {
+        if let Some(counted) = cache.remove(&cluster).filter(|counted| now < counted.expires_at) {
+            return counted;
+        }
+        let regions: usize = cx.leader.nodes().iter().map(|entry| entry.regions.len()).sum();
+        let lifetime = GROUP_COUNT_TTL_PER_REGION.saturating_mul(u32::try_from(regions).unwrap_or(u32::MAX));
+        CountedGroups {
+            groups: view::count_groups(&cx.leader, cluster, |_| true),
+            expires_at: now + lifetime,
+        }
+    }
+
+    fn record_move(&mut self, label: &str, change: &RouteChange) {
+        let Some(group) = self.groups.get_mut(label) else { return };
+        view::move_in_group(group, change.from.id, change.to.id);
+    }
+}
+
+impl Failover {
+    /// Prevents the failover of a region before `until`.
+    pub fn hold(&mut self, region: RegionId, now: BootTime, until: BootTime) {
+        self.held_until.retain(|_, until| *until > now);
+        self.held_until.insert(region, until);
+    }
+
+    /// Makes the next tick plan again, after an operator has changed the failover setting.
+    pub fn replan(&mut self) {
+        self.waiting.clear();
+        self.last_inputs = None;
+    }
+
+    /// Returns whether the region is neither backing off after a failed transaction nor held for an operator.
+    fn is_due(&self, region: RegionId, now: BootTime) -> bool {
+        self.isolated.get(&region).is_none_or(|pause| pause.until() <= now)
+            && self.held_until.get(&region).is_none_or(|until| *until <= now)
+    }
+}
+
+impl Failover {
+    /// Starts the failovers that are possible now, and reports those whose regions are writable again.
+    pub fn tick(&mut self, cx: &mut Context, now: BootTime) {
+        self.plan(cx, now);
+        self.reopening.report_writable(&cx.leader, now);
+    }
+
+    /// Applies the results of finished transactions.
+    pub fn collect(&mut self, cx: &mut Context, now: BootTime) {
+        for result in self.tasks.take_results() {
+            self.finish_batch(cx, result, now);
+        }
+    }
+
+    /// Makes a plan if one is due, and starts its transactions.
+    fn plan(&mut self, cx: &mut Context, now: BootTime) {
+        if now >= self.report_at {
+            self.report_at = now + REPORT_INTERVAL;
+            cx.leader.report_unserved(now);
+            cx.leader.report_unreadable_records(now);
+        }
+        let mut gone = cx.lost_nodes.clone();
+        gone.extend(cx.leader.nodes().nodes_with_unserved_regions());
+        if gone.is_empty() {
+            self.waiting.clear();
+            (self.last_inputs, self.cursor) = (None, None);
+            self.isolated.clear();
+            self.groups.clear();
+            for storage in std::mem::take(&mut self.missing_storages) {
+                cx.leader.metrics().found.clear(Kind::StorageMissing, &storage);
+            }
+            return;
+        }
+        if now < self.retry_timer.until() {
+            return;
+        }
+        let verdict = cx.brake_decision(now);
+        let inputs = (gone, matches!(verdict, BrakeDecision::Paused { .. }));
+        let changed = self.last_inputs.as_ref() != Some(&inputs);
+        if !changed && now < self.plan_at {
+            return;
+        }
+        if self.cursor.is_none() {
+            self.waiting.clear();
+        }
+        self.plan_at = now + REPLAN_INTERVAL;
+        if !cx.settings.maintenance() {
+            self.plan_page(cx, &inputs.0, &verdict, now);
+        }
+        self.last_inputs = Some(inputs);
+    }
+
+    /// Plans for as many regions as the brake allows, plus [`MAX_WAITING_REGIONS`] to explain the wait. The
+    /// next plan continues after them, so the cost of a plan does not grow with the number of remaining
+    /// regions.
+    fn plan_page(
+        &mut self,
+        cx: &mut Context,
+        gone: &BTreeSet<NodeKey>,
+        verdict: &BrakeDecision,
+        now: BootTime,
+    ) {
+        let mut budget = MAX_WAITING_REGIONS.saturating_add(match verdict {
+            BrakeDecision::Paused { .. } => 0,
+            BrakeDecision::Proceed { at_most } | BrakeDecision::ReapedOnly { at_most, .. } => *at_most,
+        });
+        let begin = self.cursor.take();
+        let nodes = gone.iter().filter(|node| begin.is_none_or(|(last, _)| **node >= last));
+        let mut clusters: BTreeMap<ClusterId, Vec<LostNodeSnapshot>> = BTreeMap::new();
+        for key in nodes {
+            let after = begin.filter(|(last, _)| last == key).map(|(_, region)| region);
+            let Some(lost) = self.snapshot_node(cx, key, after, budget, now) else { continue };
+            budget = budget.saturating_sub(lost.regions.len());
+            let last = lost.regions.last().map(|last| (*key, last.region));
+            clusters.entry(key.cluster).or_default().push(lost);
+            if budget == 0 {
+                self.cursor = last;
+                self.plan_at = now;
+                break;
+            }
+        }
+        if begin.is_some() && self.cursor.is_none() {
+            // This plan reached the end, so the next one starts from the first region.
+            self.plan_at = now;
+        }
+        for (cluster, lost) in clusters {
+            self.plan_cluster(cx, cluster, &lost, verdict, now);
+        }
+    }
+
+    fn plan_cluster(
+        &mut self,
+        cx: &mut Context,
+        cluster: ClusterId,
+        lost: &[LostNodeSnapshot],
+        verdict: &BrakeDecision,
+        now: BootTime,
+    ) {
+        let held: Vec<Vec<AssignedRegion<'_>>> = lost
+            .iter()
+            .map(|lost| lost.regions.iter().map(RegionSnapshot::as_plan_input).collect())
+            .collect();
+        let gone: Vec<LostNode<'_>> = lost
+            .iter()
+            .zip(&held)
+            .map(|(lost, regions)| LostNode {
+                node: lost.key.id,
+                health: lost.health,
+                holder: lost.holder,
+                certificate: lost.exit_proof,
+                regions,
+            })
+            .collect();
+        let candidates = view::candidates(cx, cluster, now);
+        let has_groups = lost.iter().flat_map(|lost| &lost.regions).any(|region| region.group.is_some());
+        let mut counted = has_groups.then(|| CountedGroups::take(&mut self.groups, cx, cluster, now));
+        let no_groups = BTreeMap::new();
+        let restarting = cx.settings.restarting_nodes(cluster, now);
+        let situation = Situation {
+            gone: &gone,
+            grant_wait: cx.leader.timing().grant_wait(),
+            old_leases_expired_at: cx.leader.leadership().old_leases_expired_at(),
+            storages_refuse: cx.leader.leadership().fencing().is_relied_on(),
+            verdict,
+            restarting: &restarting,
+            candidates: &candidates,
+            groups: counted.as_ref().map_or(&no_groups, |counted| &counted.groups),
+        };
+        let Plan { mut takeovers, stays } = plan(&situation, now);
+        for stay in &stays {
+            if let BlockReason::MayBeWritten { until, .. } = &stay.why {
+                self.plan_at = self.plan_at.min(*until);
+            }
+            takeovers.extend(retry_on_same_node(cx, cluster, stay, now));
+            if self.waiting.len() < MAX_WAITING_REGIONS {
+                self.waiting.push((stay.region, stay.why.describe(now).to_string()));
+            }
+            if let BlockReason::NoData { storage } = stay.why {
+                let (node, region) = (NodeKey::datanode(cluster, stay.node), stay.region);
+                let what =
+                    format!("region {region} of {node}, and perhaps others, wait for a datanode that has it");
+                let storage = format!("storage {storage}");
+                cx.leader.raise_condition(Kind::StorageMissing, &storage, &what, now);
+                self.missing_storages.insert(storage);
+            }
+        }
+        let changes: Vec<(RouteChange, String)> =
+            takeovers.iter().filter_map(|takeover| withhold(&cx.leader, cluster, lost, takeover)).collect();
+        if let Some(counted) = &mut counted {
+            for (change, _) in &changes {
+                if let Some(label) =
+                    find_snapshot(lost, change.from.id, change.region).and_then(|(_, it)| it.group.as_deref())
+                {
+                    counted.record_move(label, change);
+                }
+            }
+        }
+        self.groups.extend(counted.map(|counted| (cluster, counted)));
+        let is_isolated = |change: &(RouteChange, String)| self.isolated.contains_key(&change.0.region);
+        let (apart, together): (Vec<_>, Vec<_>) = changes.into_iter().partition(is_isolated);
+        for batch in together.chunks(MAX_BATCH_REGIONS).chain(apart.chunks(1)) {
+            self.start_batch(cx, batch);
+        }
+    }
+}
+
+/// Reassigns a region to its own datanode under the next epoch, if that datanode gave it up at least
+/// [`SAME_NODE_RETRY_DELAY`] ago and no other can take it.
+fn retry_on_same_node(
+    cx: &Context,
+    cluster: ClusterId,
+    stay: &BlockedFailover<'_>,
+    now: BootTime,
+) -> Option<Reassignment> {
+    if !matches!(stay.why, BlockReason::NoData { .. } | BlockReason::NoNode) {
+        return None;
+    }
+    let entry = cx.leader.nodes().get(&NodeKey::datanode(cluster, stay.node))?;
+    let failure =
+        entry.failure(stay.region).filter(|failure| now.since(failure.since) >= SAME_NODE_RETRY_DELAY)?;
+    entry.given_up(stay.region)?;
+    let epoch = failure.epoch.next();
+    let by = ReleaseReason::Stopped;
+    (epoch > failure.epoch).then_some(Reassignment {
+        region: stay.region,
+        from: stay.node,
+        to: stay.node,
+        epoch,
+        by,
+    })
+}
+
+/// Returns the snapshots of a region and its datanode that the plan was based on.
+fn find_snapshot(
+    lost: &[LostNodeSnapshot],
+    node: NodeId,
+    region: RegionId,
+) -> Option<(&LostNodeSnapshot, &RegionSnapshot)> {
+    let lost = lost.iter().find(|lost| lost.key.id == node)?;
+    let at = lost.regions.binary_search_by_key(&region, |snapshot| snapshot.region).ok()?;
+    Some((lost, lost.regions.get(at)?))
+}
+
+/// Stops grants of the region to its datanode, and returns the route change with its reason. Returns `None`
+/// if the region or the datanode's process has changed since the snapshot, for example by a new grant.
+fn withhold(
+    leader: &Leader,
+    cluster: ClusterId,
+    lost: &[LostNodeSnapshot],
+    takeover: &Reassignment,
+) -> Option<(RouteChange, String)> {
+    let (lost, planned) = find_snapshot(lost, takeover.from, takeover.region)?;
+    let mut entry = leader.nodes().get_mut(&lost.key)?;
+    let present =
+        RegionSnapshot::from_route(leader, &entry, takeover.region, entry.regions.get(&takeover.region)?);
+    if present != *planned || entry.holder.current() != lost.holder {
+        return None;
+    }
+    entry.regions.withhold(takeover.region);
+    let change = RouteChange {
+        region: takeover.region,
+        from: lost.key,
+        from_epoch: planned.epoch,
+        to: NodeKey::datanode(cluster, takeover.to),
+        epoch: takeover.epoch,
+        data: DataOutcome::Kept,
+    };
+    let why = match planned.unserved {
+        Some(unserved) => format!("{unserved}; {}", takeover.by),
+        None => takeover.by.to_string(),
+    };
+    Some((change, why))
+}
+
+impl Failover {
+    fn start_batch(&mut self, cx: &mut Context, batch: &[(RouteChange, String)]) {
+        let trusted_until = cx.leader.clock().now() + SILENCE_GRACE_PERIOD;
+        for (change, _) in batch {
+            let nodes = cx.leader.nodes();
+            let by_silence =
+                nodes.get(&change.from).is_some_and(|from| matches!(from.port, ProbeState::Unresponsive(_)));
+            if let Some(mut to) = nodes.get_mut(&change.to) {
+                to.taken_over.insert(change.region, change.from);
+                if by_silence {
+                    to.trusted_until = trusted_until;
+                }
+            }
+        }
+        let claims =
+            batch.iter().map(|(change, _)| cx.claims.claim_failover(change.region, change.to)).collect();
+        let to_event = |(change, why): &(RouteChange, String)| StoredEvent {
+            cause_id: cx
+                .leader
+                .nodes()
+                .get(&change.from)
+                .and_then(|from| from.lost_event)
+                .unwrap_or_default(),
+            ..event::region_failed_over(change, why)
+        };
+        let events = batch.iter().map(to_event).collect();
+        let batch: Vec<RouteChange> = batch.iter().map(|(change, _)| *change).collect();
+        let (leader, mailbox) = (Arc::clone(&cx.leader), Arc::clone(&cx.mailbox));
+        self.tasks.spawn(&cx.leader, async move {
+            let too_early = carried(Rule::ToldAfterCommit, false, || true);
+            if too_early {
+                send_open_instructions(&leader, &mailbox, &batch);
+            }
+            let outcome = leader.change_routes(&batch, Vec::new(), events).await;
+            if outcome.is_ok() && !too_early {
+                send_open_instructions(&leader, &mailbox, &batch);
+            }
+            if outcome.is_ok() {
+                wait_for_targets(&leader, &batch).await;
+            }
+            BatchResult { batch, claims, outcome }
+        });
+    }
+}
+
+/// Waits until the targets of a batch keep up. The batch stays in flight meanwhile, which holds back the next
+/// ones.
+async fn wait_for_targets(leader: &Leader, batch: &[RouteChange]) {
+    let targets: BTreeSet<NodeKey> = batch.iter().map(|change| change.to).collect();
+    let lags =
+        |node: &NodeKey| leader.nodes().get(node).is_some_and(|entry| entry.regions.unopened() > MAX_BACKLOG);
+    let deadline = tokio::time::Instant::now() + BACKLOG_TIMEOUT;
+    while targets.iter().any(lags) && tokio::time::Instant::now() < deadline {
+        tokio::time::sleep(BACKLOG_POLL_INTERVAL).await;
+    }
+}
+
+/// Instructs the target datanodes to open their new regions. A lost instruction is repeated in a heartbeat
+/// response.
+pub fn send_open_instructions(leader: &Leader, mailbox: &HeartbeatMailbox, batch: &[RouteChange]) {
+    let mut by_node: BTreeMap<NodeKey, Vec<Reported>> = BTreeMap::new();
+    for change in batch {
+        let opened = Reported { region: change.region, epoch: change.epoch };
+        by_node.entry(change.to).or_default().push(opened);
+    }
+    for (node, regions) in by_node {
+        leader.send_open_instruction(mailbox, &node, &regions);
+    }
+}
+
+impl Failover {
+    /// Releases the claims of a batch, and applies the outcome of its transaction.
+    fn finish_batch(
+        &mut self,
+        cx: &mut Context,
+        BatchResult { batch, claims, outcome }: BatchResult,
+        now: BootTime,
+    ) {
+        claims.into_iter().for_each(|owner| cx.claims.release(owner));
+        match outcome {
+            Ok(_) => {
+                self.retry_timer.reset();
+                cx.claims.bump_capacity_version();
+                for change in &batch {
+                    self.isolated.remove(&change.region);
+                }
+                cx.leader.count_failovers(batch.len());
+                let from = format_list(batch.iter().map(|change| change.from.id).collect::<BTreeSet<_>>());
+                let to = format_list(batch.iter().map(|change| change.to.id).collect::<BTreeSet<_>>());
+                let regions = format_count(batch.len(), "region");
+                tracing::info!(term = %cx.leader.term(), "{regions} of datanode {from} moved to datanode {to}");
+                self.reopening.track(&cx.leader, &batch);
+            }
+            Err(error) => {
+                tracing::warn!(term = %cx.leader.term(), %error, regions = batch.len(), "a failover was not done; it is planned anew");
+                self.groups.clear();
+                for change in &batch {
+                    cx.leader.nodes().withhold(&change.from, change.region, false);
+                }
+                match error {
+                    // At least one route record conflicted. The leader has the stored route now, but a retry
+                    // may still fail, so each region is retried alone.
+                    RelocateError::Moved(_) | RelocateError::Commit(CommitError::Conflict { .. }) => {
+                        for change in &batch {
+                            let pause = self.isolated.entry(change.region).or_default();
+                            if batch.len() == 1 {
+                                pause.record_failure(now);
+                            }
+                        }
+                    }
+                    _ => self.retry_timer.record_failure(now),
+                }
+            }
+        }
+        // Plan the next batch or the retry at once. Recount first: a datanode without regions is no longer
+        // listed as lost.
+        cx.leader.control_loop().wake();
+        self.last_inputs = None;
+    }
+}
+
+/// A copy of the state of a datanode that is lost, or is alive but cannot lead some of its regions.
+struct LostNodeSnapshot {
+    key: NodeKey,
+    health: Health,
+    holder: Option<Incarnation>,
+    exit_proof: Option<ExitProof>,
+    /// The regions to plan for, sorted by id.
+    regions: Vec<RegionSnapshot>,
+}
+
+impl Failover {
+    /// Copies a datanode's state with up to `limit` regions that follow `after`. Skips regions that are
+    /// claimed or not due. For a live datanode, includes only the regions that it cannot lead.
+    fn snapshot_node(
+        &self,
+        cx: &Context,
+        key: &NodeKey,
+        after: Option<RegionId>,
+        limit: usize,
+        now: BootTime,
+    ) -> Option<LostNodeSnapshot> {
+        let listening = cx.leader.nodes().silence_clock();
+        let entry = cx.leader.nodes().get(key)?;
+        let health = cx.leader.nodes().health(&entry, &listening, now);
+        // The datanode may have come back since it was counted as lost.
+        let is_gone = entry.is_dead() || matches!(health, Health::Lost { .. });
+        let is_free =
+            |region: &RegionId| cx.claims.admits_failover(key.cluster, *region) && self.is_due(*region, now);
+        let snapshot =
+            |id: &RegionId| Some(RegionSnapshot::from_route(&cx.leader, &entry, *id, entry.regions.get(id)?));
+        let regions: Vec<RegionSnapshot> = if is_gone {
+            let remaining = entry.regions.iter_after(after).map(|(id, _)| id);
+            remaining.filter(|id| is_free(id)).take(limit).filter_map(snapshot).collect()
+        } else {
+            let unserved: BTreeSet<RegionId> = entry.unserved_regions().collect();
+            let remaining = unserved.iter().filter(|id| after.is_none_or(|after| **id > after));
+            remaining.filter(|id| is_free(id)).take(limit).filter_map(snapshot).collect()
+        };
+        Some(LostNodeSnapshot {
+            key: *key,
+            health,
+            holder: entry.holder.current(),
+            exit_proof: entry.exit_proof.as_deref().copied(),
+            regions,
+        })
+    }
+}

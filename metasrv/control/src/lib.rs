@@ -1,0 +1,20 @@
+//! The leader's control loop, which fails over, moves, splits and merges regions.
+//!
+//! Schedulers propose, one function admits (`ProcedureRunner::submit`), and one runner executes. Each module
+//! imports only from those after it in this order: `controller`, `commands`, `state`, `schedulers`,
+//! `monitors`, `failover`, `procedures`, `context`.
+//!
+//! This crate is internal to metasrv, and its API may change with any commit.
+
+pub mod commands;
+mod context;
+mod controller;
+mod failover;
+mod monitors;
+mod procedures;
+mod schedulers;
+mod state;
+
+pub use commands::diagnosis::explain::health_name;
+pub use controller::{ActiveLeader, lead};
+pub use monitors::history;

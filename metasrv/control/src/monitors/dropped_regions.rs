@@ -1,0 +1,91 @@
+//! Fences the last writer of a dropped region in its storage.
+//!
+//! With fencing on, a partitioned datanode never learns of a drop, and would keep acknowledging writes that
+//! are never read. So a datanode with the same storage opens the region under the next epoch, which no route
+//! will ever have. That datanode gets no lease for the region, and its next heartbeat response closes it.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use metasrv_base::wire;
+use metasrv_core::id::{Epoch, NodeKey, RegionId};
+use metasrv_proto::admin::RegionTarget;
+
+use crate::context::Context;
+use crate::context::storage_calls::{call, is_fenced};
+use crate::context::tasks::Tasks;
+use metasrv_leader::mailbox::HeartbeatMailbox;
+use metasrv_leader::{Leader, Reply, answer};
+
+/// Maximum number of datanodes that are tried, one after another.
+const MAX_FENCE_ATTEMPTS: usize = 3;
+
+/// Time limit for one datanode to fence the regions.
+const FENCE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The running attempts to fence dropped regions.
+#[derive(Default)]
+pub struct DroppedRegionFencer {
+    tasks: Tasks<()>,
+}
+
+impl DroppedRegionFencer {
+    /// Raises the storage epoch of each dropped region above its last writer's. Replies when that is done, or
+    /// when every attempt has failed.
+    pub fn fence(&mut self, cx: &Context, dropped: Vec<(NodeKey, RegionId, Epoch)>, reply: Reply<()>) {
+        let mut by_node: BTreeMap<NodeKey, Vec<RegionTarget>> = BTreeMap::new();
+        for (node, region, epoch) in dropped {
+            let target =
+                RegionTarget { region_id: region.0, epoch: epoch.next().0, ..RegionTarget::default() };
+            by_node.entry(node).or_default().push(target);
+        }
+        let (leader, mailbox) = (Arc::clone(&cx.leader), Arc::clone(&cx.mailbox));
+        self.tasks.take_results();
+        self.tasks.spawn(&cx.leader, async move {
+            join_all(
+                by_node.into_iter().map(|(node, targets)| raise_epochs(&leader, &mailbox, node, targets)),
+            )
+            .await;
+            answer(reply, Ok(()));
+        });
+    }
+}
+
+async fn raise_epochs(
+    leader: &Leader,
+    mailbox: &HeartbeatMailbox,
+    writer: NodeKey,
+    mut left: Vec<RegionTarget>,
+) {
+    for node in nodes_sharing_storage(leader, mailbox, writer) {
+        let action = wire::open_regions(leader.term(), left.clone()).action;
+        if let Ok(outcomes) = call(leader, mailbox, &node, ("fence_dropped", FENCE_TIMEOUT), action).await {
+            let raised: BTreeSet<u64> =
+                outcomes.into_iter().filter(is_fenced).map(|it| it.region_id).collect();
+            left.retain(|target| !raised.contains(&target.region_id));
+        }
+        if left.is_empty() {
+            return;
+        }
+    }
+    tracing::warn!(
+        node = %writer, regions = left.len(),
+        "no datanode could raise the epochs of dropped regions: this one may write to them until it is heard again, or stopped"
+    );
+}
+
+/// Returns the live, connected datanodes that share the writer's storage. The writer comes first, because it
+/// has the regions open.
+fn nodes_sharing_storage(leader: &Leader, mailbox: &HeartbeatMailbox, writer: NodeKey) -> Vec<NodeKey> {
+    let (nodes, now) = (leader.nodes(), leader.clock().now());
+    let storage = nodes.get(&writer).map(|entry| Arc::clone(&entry.storage));
+    let same =
+        nodes.iter().filter(|entry| Some(&entry.storage) == storage.as_ref() && nodes.is_alive(entry, now));
+    let mut found: Vec<NodeKey> = same.map(|entry| *entry.key()).collect();
+    found.retain(|node| mailbox.pushers().is_connected(node));
+    found.sort_unstable_by_key(|node| (*node != writer, *node));
+    found.truncate(MAX_FENCE_ATTEMPTS);
+    found
+}

@@ -1,0 +1,253 @@
+//! Switches fencing on and off at an operator's request. With fencing, datanodes keep writing while metasrv
+//! is down. [`metasrv_leader::FencingMode`] lists the states.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use metasrv_base::clock::wall_clock_ms;
+use metasrv_base::conditions::Kind;
+use metasrv_base::wire;
+use metasrv_core::id::{Incarnation, NodeKey, Role};
+use metasrv_core::time::BootTime;
+use metasrv_proto::admin::instruction::Action;
+use metasrv_proto::admin::{CloseRegions, FencingRecord, FencingRequest, FencingResponse, Instruction};
+use metasrv_proto::meta::mailbox_message::Payload;
+use metasrv_store::schema::{event, record};
+use metasrv_store::store::Change;
+use metasrv_store::store::fenced::Write;
+
+use crate::context::Context;
+use crate::context::tasks::Tasks;
+use metasrv_leader::mailbox::{HeartbeatMailbox, Pushers};
+use metasrv_leader::{ControlError, FencingMode, Leader, Node, Reply, answer};
+
+/// Maximum number of datanodes that a response lists.
+const MAX_LISTED_NODES: usize = 16;
+
+/// Maximum number of barriers in flight.
+const MAX_BARRIERS: usize = 512;
+
+/// Time for which a barrier occupies its slot if it gets no reply.
+const BARRIER_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The transactions and barriers that switch fencing on or off.
+#[derive(Default)]
+pub struct FencingSwitch {
+    tasks: Tasks<()>,
+}
+
+impl FencingSwitch {
+    /// Replies with the fencing state, after applying the requested change if there is one. The reply to a
+    /// change waits until it is stored.
+    pub fn handle(&mut self, cx: &Context, request: &FencingRequest, reply: Reply<FencingResponse>) {
+        let (leader, connected) = (Arc::clone(&cx.leader), Arc::clone(cx.mailbox.pushers()));
+        let fencing = leader.leadership().fencing();
+        let target = match (request.on, fencing.state()) {
+            (Some(true), FencingMode::Off | FencingMode::Disabling) => FencingMode::On,
+            (Some(false), FencingMode::On) => FencingMode::Disabling,
+            _ => return answer(reply, Ok(describe(&leader, &connected))),
+        };
+        if !fencing.begin_change() {
+            return answer(reply, Err(ControlError::Busy));
+        }
+        if target == FencingMode::On {
+            let before = fencing.state();
+            // First stop admitting datanodes whose storage accepts older writers, then check the ones that
+            // are already admitted.
+            if before == FencingMode::Off {
+                fencing.set(FencingMode::Enabling);
+            }
+            let missing = unfenced_nodes(&leader, &connected);
+            if !missing.is_empty() {
+                fencing.set(before);
+                fencing.end_change();
+                let why = format!("not every datanode can: {}", missing.join("; "));
+                return answer(reply, Err(ControlError::Refused(why)));
+            }
+        }
+        let stored = FencingRecord {
+            ends: target == FencingMode::Disabling,
+            reason: request.reason.clone(),
+            at_ms: wall_clock_ms(),
+            term: leader.term().0,
+        };
+        let build_event = if target == FencingMode::On { event::fencing_on } else { event::fencing_off };
+        let new_event = build_event(&request.reason);
+        self.tasks.spawn(&cx.leader, async move {
+            let fencing = leader.leadership().fencing();
+            let change = Change::Put { key: leader.keys().fencing(), value: record::encode(&stored) };
+            let write = Write { change, expected_mod_revision: fencing.revision() };
+            let outcome = leader.change_routes(&[], vec![write], vec![new_event]).await;
+            match &outcome {
+                Ok(revision) => fencing.set_stored(target, *revision),
+                Err(_) if fencing.state() == FencingMode::Enabling => fencing.set(FencingMode::Off),
+                Err(_) => {}
+            }
+            fencing.end_change();
+            answer(reply, outcome.map(|_| describe(&leader, &connected)).map_err(ControlError::from));
+        });
+    }
+
+    /// Finishes switching fencing off once every datanode obeys its leases again.
+    pub fn tick(&mut self, cx: &Context) {
+        self.tasks.take_results();
+        let leader = Arc::clone(&cx.leader);
+        let fencing = leader.leadership().fencing();
+        if fencing.state() != FencingMode::Disabling {
+            return;
+        }
+        self.send_barriers(cx);
+        if !nodes_writing_past_lease(&leader, cx.mailbox.pushers()).is_empty() || !fencing.begin_change() {
+            return;
+        }
+        self.tasks.spawn(&cx.leader, async move {
+        let fencing = leader.leadership().fencing();
+        let change = Change::Delete { key: leader.keys().fencing() };
+        let write = Write { change, expected_mod_revision: fencing.revision() };
+        match leader.change_routes(&[], vec![write], Vec::new()).await {
+            Ok(_) => fencing.set_stored(FencingMode::Off, 0),
+            Err(error) => tracing::warn!(term = %leader.term(), %error, "that storages are not relied on any more is not stored"),
+        }
+        fencing.end_change();
+    });
+    }
+
+    /// Sends a barrier to each datanode whose permission to write past its leases was withdrawn.
+    fn send_barriers(&mut self, cx: &Context) {
+        let (mut in_flight, mut due) = (0_usize, Vec::new());
+        for entry in cx.leader.nodes().iter() {
+            in_flight = in_flight.saturating_add(usize::from(entry.past_lease.has_barrier_in_flight()));
+            let process = entry.holder.current().filter(|_| entry.past_lease.needs_barrier());
+            let connected =
+                process.filter(|process| cx.mailbox.pushers().stream_id(entry.key(), *process).is_some());
+            due.extend(connected.map(|process| (*entry.key(), process)));
+        }
+        for (node, process) in due.into_iter().take(MAX_BARRIERS.saturating_sub(in_flight)) {
+            let entry = cx.leader.nodes().get_mut(&node);
+            if !entry.is_some_and(|mut entry| {
+                entry.holder.current() == Some(process) && entry.past_lease.begin_barrier()
+            }) {
+                continue;
+            }
+            let (leader, mailbox) = (Arc::clone(&cx.leader), Arc::clone(&cx.mailbox));
+            self.tasks.spawn(&cx.leader, async move {
+                // A datanode without a nonce supports neither instructions nor writes past a lease.
+                let replied = process.nonce == 0 || send_barrier(&leader, &mailbox, &node, process).await;
+                if let Some(mut entry) =
+                    leader.nodes().get_mut(&node).filter(|it| it.holder.current() == Some(process))
+                {
+                    entry.past_lease.end_barrier(replied);
+                }
+            });
+        }
+    }
+}
+
+/// Sends an instruction that changes nothing, and returns whether the process replied.
+async fn send_barrier(
+    leader: &Leader,
+    mailbox: &HeartbeatMailbox,
+    node: &NodeKey,
+    process: Incarnation,
+) -> bool {
+    let action = Some(Action::CloseRegions(CloseRegions::default()));
+    let instruction = Instruction { term: leader.term().0, incarnation_nonce: process.nonce, action };
+    let message = mailbox.new_message(node, "barrier", Payload::Instruction(instruction));
+    let header = wire::response_header(node, leader.term(), leader.installation());
+    let deadline = tokio::time::Instant::now() + BARRIER_TIMEOUT;
+    let replied = mailbox.send(node, header, message, BARRIER_TIMEOUT).await.is_ok();
+    if !replied {
+        // A send to a full queue fails at once. Wait, so that the next tick does not retry without a pause.
+        tokio::time::sleep_until(deadline).await;
+    }
+    replied && mailbox.pushers().process(node) == Some(process)
+}
+
+/// Raises or clears the warning about datanodes that stop writing without metasrv although fencing is on.
+pub fn report_lease_bound(leader: &Leader, now: BootTime) {
+    let nodes = if leader.leadership().fencing().allows_writes_past_lease() {
+        list_lease_bound(leader)
+    } else {
+        Vec::new()
+    };
+    if nodes.is_empty() {
+        leader.metrics().found.clear(Kind::LeaseBoundDatanodes, "");
+    } else {
+        let what =
+            format!("fencing is on, but without metasrv these datanodes stop writing: {}", nodes.join(", "));
+        leader.raise_condition(Kind::LeaseBoundDatanodes, "", &what, now);
+    }
+}
+
+fn describe(leader: &Leader, connected: &Pushers) -> FencingResponse {
+    let fencing = leader.leadership().fencing();
+    let waits_for = match fencing.state() {
+        FencingMode::Off => unfenced_nodes(leader, connected),
+        FencingMode::Disabling => nodes_writing_past_lease(leader, connected),
+        FencingMode::On => unconfirmed_nodes(leader, connected),
+        FencingMode::Enabling => Vec::new(),
+    };
+    let (state, lease_bound_nodes) = (fencing.state().name().to_owned(), list_lease_bound(leader));
+    FencingResponse { state, term: leader.term().0, waits_for, lease_bound_nodes }
+}
+
+/// Lists the datanodes that stop writing when their leases expire, even while fencing is on.
+fn list_lease_bound(leader: &Leader) -> Vec<String> {
+    list_nodes(leader, |_, node| (node.past_lease.is_lease_bound() && !node.is_dead()).then_some(""))
+}
+
+/// Lists the datanodes that have not yet reported that they write past their leases.
+fn unconfirmed_nodes(leader: &Leader, connected: &Pushers) -> Vec<String> {
+    list_nodes(leader, |key, node| {
+        let matters = !node.is_dead() && (connected.is_connected(key) || !node.regions.is_empty());
+        let is_known = node.writes_past_lease || node.past_lease.is_lease_bound();
+        (matters && !is_known).then_some("has not confirmed that it writes past its leases")
+    })
+}
+
+/// Lists the datanodes that prevent fencing: their storage is not declared to reject older writers, or they
+/// have regions and are disconnected. A disconnected datanode without regions is checked when it connects.
+fn unfenced_nodes(leader: &Leader, connected: &Pushers) -> Vec<String> {
+    list_nodes(leader, |key, node| match connected.is_connected(key) {
+        false if node.regions.is_empty() => None,
+        false => Some("is not connected, and has regions"),
+        true if node.fences => None,
+        true => Some("does not say that its storage refuses older writers (RegionServer::storage)"),
+    })
+}
+
+/// Lists the datanodes that may still write past their leases.
+fn nodes_writing_past_lease(leader: &Leader, connected: &Pushers) -> Vec<String> {
+    let now = leader.clock().now();
+    // The previous writer of a region is fenced only once the next one has opened the region.
+    let is_opening = |node: &Node| {
+        leader.regions_outside_bulk_renewal(node, now).into_iter().any(|region| {
+            node.regions.granted_at(&region).is_none()
+                && !node.is_unwritten(region)
+                && !node.regions.is_withheld(&region)
+                && node.failure(region).is_none()
+        })
+    };
+    list_nodes(leader, |key, node| match connected.is_connected(key) {
+        _ if node.regions.is_empty() || node.is_dead() => None,
+        false => Some("is not connected, and may write past its leases"),
+        true if node.writes_past_lease => Some("writes past its leases still"),
+        true if !node.past_lease.is_settled() => Some("has not confirmed that it keeps to its leases"),
+        true => {
+            is_opening(node).then_some("is opening regions whose previous writer may write past its leases")
+        }
+    })
+}
+
+fn list_nodes(leader: &Leader, reason_for: impl Fn(&NodeKey, &Node) -> Option<&'static str>) -> Vec<String> {
+    let datanodes = leader.nodes().iter().filter(|entry| entry.key().role == Role::Datanode);
+    let mut found: Vec<(NodeKey, &str)> =
+        datanodes.filter_map(|entry| Some((*entry.key(), reason_for(entry.key(), &entry)?))).collect();
+    found.sort_unstable();
+    let more = found.len().saturating_sub(MAX_LISTED_NODES);
+    let shown = found
+        .into_iter()
+        .take(MAX_LISTED_NODES)
+        .map(|(node, why)| format!("{node} {why}").trim_end().to_owned());
+    shown.chain((more > 0).then(|| format!("and {more} more"))).collect()
+}

@@ -1,0 +1,157 @@
+//! Counts the silent datanodes, passes the count to the failover brake, and reports the brake's state.
+//!
+//! The brake counts the datanodes of all clusters together, because a fault of this leader's network silences
+//! datanodes in every cluster.
+//!
+//! A count walks all nodes, and the control loop ticks hundreds of times per second during a drain. So the
+//! count runs only ten times per second, which is as fast as silence can be detected. It also runs at once
+//! when a process is known to have ended, or a datanode's regions have moved away.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use metasrv_core::detector::Health;
+use metasrv_core::failover_brake::{self, BrakeDecision, PauseReason};
+use metasrv_core::id::{NodeKey, Role};
+use metasrv_core::incarnation::Holds;
+use metasrv_core::time::BootTime;
+use metasrv_store::schema::event;
+
+use super::{fencing, presence};
+use crate::context::{Context, TICK_INTERVAL};
+use metasrv_leader::{Node, NodeGauges};
+
+/// Interval between checks for copied storages, and for datanodes that need leases.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The schedule of datanode counts, and the brake state that was last reported.
+#[derive(Default)]
+pub struct FleetMonitor {
+    /// Time of the last count.
+    counted_at: Option<BootTime>,
+    /// When the checks of [`CHECK_INTERVAL`] are due.
+    check_at: BootTime,
+    is_pause_logged: bool,
+    /// Whether the history's latest brake event is `brake_engaged`.
+    is_pause_recorded: bool,
+    /// The reason for holding failovers that the gauge shows. The outer `None` means that the gauge was never
+    /// set.
+    gauge_reason: Option<Option<&'static str>>,
+}
+
+impl FleetMonitor {
+    /// Counts the datanodes if that is due, runs the periodic checks, and reports changes of the brake.
+    pub fn tick(&mut self, cx: &mut Context, now: BootTime) {
+        let is_due = self.counted_at.is_none_or(|at| now.since(at) >= TICK_INTERVAL);
+        if cx.leader.control_loop().take_recount_request() || is_due {
+            self.count(cx, now);
+        }
+        if now >= self.check_at {
+            self.check_at = now + CHECK_INTERVAL;
+            cx.leader.check_storage_copies(now);
+            fencing::report_lease_bound(&cx.leader, now);
+        }
+        self.report_brake(cx, now);
+    }
+
+    fn count(&mut self, cx: &mut Context, now: BootTime) {
+        let listening = cx.leader.nodes().silence_clock();
+        let mut counted = failover_brake::FleetHealth::default();
+        let mut measured = NodeGauges::default();
+        let mut gone = BTreeSet::new();
+        let mut not_lost = 0_usize;
+        let mut changed = Vec::new();
+        for entry in cx.leader.nodes().iter().filter(|entry| entry.key().role == Role::Datanode) {
+            let health = cx.leader.nodes().health(&entry, &listening, now);
+            if presence::has_changed(cx, entry.key(), &entry, &health, now) {
+                changed.push(*entry.key());
+            }
+            let holds = if entry.regions.is_empty() { Holds::Nothing } else { Holds::Regions };
+            if matches!(health, Health::Alive) || !is_expected(cx, entry.key(), &entry, now) {
+                counted.count(&health, holds);
+            }
+            match health {
+                Health::Alive => measured.alive += 1,
+                Health::Suspect { .. } => measured.suspect += 1,
+                Health::Lost { .. } if holds == Holds::Regions => measured.lost += 1,
+                Health::Lost { .. } => {}
+            }
+            not_lost = not_lost.saturating_add(usize::from(!matches!(health, Health::Lost { .. })));
+            if holds == Holds::Regions && (entry.is_dead() || matches!(health, Health::Lost { .. })) {
+                gone.insert(*entry.key());
+                measured.waiting += entry.regions.len();
+                if entry.writes_past_lease && !entry.is_dead() {
+                    measured.past_lease += entry.regions.len();
+                }
+            }
+        }
+        for node in &changed {
+            presence::report_change(cx, node, now);
+        }
+        cx.leader.set_node_gauges(measured);
+        cx.leader.adjust_heartbeat_interval(not_lost);
+        cx.brake.observe(counted, now);
+        cx.lost_nodes = gone;
+        cx.node_counts = counted;
+        self.counted_at = Some(now);
+    }
+
+    /// Logs and records each change between paused and running failovers once.
+    fn report_brake(&mut self, cx: &Context, now: BootTime) {
+        let verdict = cx.brake_decision(now);
+        self.update_metric(cx, &verdict);
+        // An operator's pause has its own event, and hides the brake's own decision.
+        match &verdict {
+            BrakeDecision::Paused { why: PauseReason::Operator { .. } } => {}
+            BrakeDecision::Paused { why } if !self.is_pause_recorded => {
+                cx.leader.record_event(event::brake_engaged(&why.describe(now).to_string()));
+                self.is_pause_recorded = true;
+            }
+            BrakeDecision::Paused { .. } => {}
+            BrakeDecision::ReapedOnly { .. } | BrakeDecision::Proceed { .. } => {
+                if std::mem::take(&mut self.is_pause_recorded) {
+                    cx.leader.record_event(event::brake_released());
+                }
+            }
+        }
+        let held = match &verdict {
+            BrakeDecision::Paused { why } if !self.is_pause_logged => {
+                tracing::warn!(term = %cx.leader.term(), why = %why.describe(now), "automatic failovers are paused");
+                true
+            }
+            BrakeDecision::Paused { .. } => true,
+            BrakeDecision::ReapedOnly { .. } | BrakeDecision::Proceed { .. } => {
+                if self.is_pause_logged {
+                    tracing::info!(term = %cx.leader.term(), "automatic failovers have resumed");
+                }
+                false
+            }
+        };
+        self.is_pause_logged = held;
+    }
+
+    /// Updates the gauge that shows why failovers are held.
+    fn update_metric(&mut self, cx: &Context, verdict: &BrakeDecision) {
+        let why = match verdict {
+            _ if cx.settings.maintenance() => Some("maintenance"),
+            BrakeDecision::Proceed { .. } => None,
+            BrakeDecision::ReapedOnly { why, .. } | BrakeDecision::Paused { why } => Some(match why {
+                PauseReason::Operator { .. } => "paused",
+                PauseReason::TooManySilent { .. } => "too_many_silent",
+                PauseReason::CalmingDown { .. } => "calming_down",
+                PauseReason::Stalled { .. } => "stalled",
+            }),
+        };
+        if self.gauge_reason != Some(why) {
+            cx.leader.set_failover_hold_gauge(why);
+            self.gauge_reason = Some(why);
+        }
+    }
+}
+
+/// Returns whether a datanode's silence has a known cause: its process has ended or is shutting down, or its
+/// restart is announced. Such silence does not indicate a fault of the network or the leader, and must not
+/// delay other failovers.
+fn is_expected(cx: &Context, key: &NodeKey, node: &Node, now: BootTime) -> bool {
+    node.is_dead() || node.is_leaving || cx.settings.restarts_until(key, now).is_some()
+}

@@ -1,0 +1,297 @@
+//! Probes datanode ports, to detect a dead or hung process before its lease expires.
+//!
+//! | observation | the datanode counts as lost |
+//! | --- | --- |
+//! | its stream has ended, and its port refuses connections twice | at once |
+//! | its heartbeat is overdue, and its port gives no response within [`PROBE_TIMEOUT`] | after that timeout, unless it is within its [`SILENCE_GRACE_PERIOD`] |
+//!
+//! The kernel accepts connections even for a hung process, and some live ports never respond (another
+//! protocol, a proxy). Silence therefore counts only on a port that has responded before.
+//!
+//! Both signals can be wrong: a firewall also refuses connections, and a host may be busy. They are used only
+//! while storages reject older writers ([`metasrv_leader::Fencing`]), so a mistake costs a move but no
+//! acknowledged write. [`SILENCE_GRACE_PERIOD`] keeps an overloaded fleet from moving the same regions
+//! repeatedly. A new leader applies the grace period to all datanodes, because it does not know which regions
+//! its predecessor moved.
+//!
+//! Whether a port accepts connections is stored with the datanode's address, so that detection also works
+//! when a datanode and the leader fail together. [`refusals`] decides which refusals to trust.
+
+mod refusals;
+
+use std::collections::BTreeMap;
+use std::io::ErrorKind;
+use std::time::Duration;
+
+use metasrv_base::peer::PeerConnector;
+use metasrv_core::detector::SilenceClock;
+use metasrv_core::id::{Incarnation, NodeKey, Role};
+use metasrv_core::time::BootTime;
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
+
+use crate::context::Context;
+use crate::context::tasks::Tasks;
+use crate::failover::SILENCE_GRACE_PERIOD;
+use metasrv_leader::{Node, ProbeState};
+use refusals::RefusalTracker;
+
+/// Time limit for a process to respond to a probe.
+const PROBE_TIMEOUT: Duration = Duration::from_millis(400);
+
+/// Delay before the second probe that confirms a result, such as a refusal.
+const CONFIRM_DELAY: Duration = Duration::from_millis(50);
+
+/// Interval between probes while a datanode's heartbeats are missing, or a failed probe is unexplained.
+const SUSPECT_PROBE_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Interval between probes while a datanode appears healthy, or its port has never accepted a connection.
+const IDLE_PROBE_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Maximum number of concurrent probes.
+const MAX_PROBES: usize = 64;
+
+/// The HTTP/2 connection preface with empty settings. An HTTP/2 server replies with its own settings, and
+/// most other servers close the connection.
+const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
+
+/// The schedule and the running tasks of port probes.
+#[derive(Default)]
+pub struct PortProber {
+    in_flight: usize,
+    /// The time of each datanode's next probe, and whether the datanode was in doubt at the last one. A
+    /// datanode that comes into doubt is probed at once. The time is [`BootTime::MAX`] while a probe is
+    /// running.
+    next_probe: BTreeMap<NodeKey, (BootTime, bool)>,
+    refusals: RefusalTracker,
+    tasks: Tasks<ProbeResult>,
+}
+
+impl PortProber {
+    fn is_due(&self, node: &Node, key: &NodeKey, listening: &SilenceClock, now: BootTime) -> bool {
+        match self.next_probe.get(key) {
+            None => true,
+            Some((BootTime::MAX, _)) => false,
+            Some((_, was_in_doubt)) => !was_in_doubt && is_in_doubt(node, listening, now),
+        }
+    }
+}
+
+/// The result of probing one datanode's port.
+#[derive(Debug)]
+struct ProbeResult {
+    node: NodeKey,
+    process: Option<Incarnation>,
+    outcome: ProbeOutcome,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum ProbeOutcome {
+    /// The process responded on the connection.
+    Responded,
+    /// The connection was accepted, but the process did not respond.
+    Accepted,
+    Refused,
+    /// The connection attempt timed out, or failed without a refusal.
+    NoConnection,
+}
+
+impl PortProber {
+    /// Starts the probes that are due and could change the state of a port.
+    pub fn tick(&mut self, cx: &Context, now: BootTime) {
+        if !cx.leader.leadership().fencing().is_relied_on() {
+            return;
+        }
+        // Dropping past deadlines also removes the entries of deleted datanodes.
+        self.next_probe.retain(|_, (at, _)| *at > now);
+        self.refusals.retain_current(&cx.leader);
+        let listening = cx.leader.nodes().silence_clock();
+        let datanodes = cx.leader.nodes().iter().filter(|entry| entry.key().role == Role::Datanode);
+        let due: Vec<(NodeKey, Option<Incarnation>, String, bool)> = datanodes
+            .filter(|entry| {
+                is_probe_useful(entry, &listening, now) || self.refusals.needs_probe(entry.key(), entry)
+            })
+            .filter(|entry| self.is_due(entry, entry.key(), &listening, now))
+            .take(MAX_PROBES.saturating_sub(self.in_flight))
+            .map(|entry| {
+                (
+                    *entry.key(),
+                    entry.holder.current(),
+                    entry.addr.clone(),
+                    entry.seen_in_term && !has_stream(&entry),
+                )
+            })
+            .collect();
+        for (node, process, addr, has_left) in due {
+            self.in_flight = self.in_flight.saturating_add(1);
+            self.next_probe.insert(node, (BootTime::MAX, false));
+            let peers = cx.peers.clone();
+            self.tasks.spawn(&cx.leader, async move {
+                let mut outcome = probe(&peers, &addr).await;
+                // The kernel closes the sockets of a killed process one after another: its port may outlive
+                // its stream by a moment.
+                if has_left && matches!(outcome, ProbeOutcome::Accepted | ProbeOutcome::Responded) {
+                    tokio::time::sleep(CONFIRM_DELAY).await;
+                    outcome = probe(&peers, &addr).await;
+                }
+                if outcome == ProbeOutcome::Refused {
+                    tokio::time::sleep(CONFIRM_DELAY).await;
+                    outcome = probe(&peers, &addr).await;
+                }
+                ProbeResult { node, process, outcome }
+            });
+        }
+    }
+}
+
+/// Returns whether a probe is needed, either to learn how the port behaves or to check that the process is
+/// alive.
+fn is_probe_useful(node: &Node, listening: &SilenceClock, now: BootTime) -> bool {
+    let is_informative = match node.port {
+        ProbeState::Unknown => has_stream(node),
+        ProbeState::Inherited | ProbeState::Accepting => true,
+        ProbeState::Responsive => is_in_doubt(node, listening, now),
+        ProbeState::Refusing(_) | ProbeState::Unresponsive(_) => false,
+    };
+    is_informative && !node.regions.is_empty() && !node.is_dead()
+}
+
+fn has_stream(node: &Node) -> bool {
+    node.heartbeats.is_some_and(|heartbeats| heartbeats.has_stream())
+}
+
+fn is_overdue(node: &Node, listening: &SilenceClock, now: BootTime) -> bool {
+    node.heartbeats.is_some_and(|heartbeats| heartbeats.is_overdue(listening, now))
+}
+
+fn is_in_doubt(node: &Node, listening: &SilenceClock, now: BootTime) -> bool {
+    !has_stream(node) || is_overdue(node, listening, now)
+}
+
+/// Returns whether an unanswered probe is enough to mark the datanode as lost.
+fn silence_proves_loss(node: &Node, listening: &SilenceClock, now: BootTime) -> bool {
+    is_overdue(node, listening, now)
+        && listening.elapsed(now) >= SILENCE_GRACE_PERIOD
+        && now >= node.trusted_until
+}
+
+async fn probe(peers: &PeerConnector, addr: &str) -> ProbeOutcome {
+    let mut outcome = ProbeOutcome::NoConnection;
+    let attempt = async {
+        let connection = match peers.open(addr).await {
+            Ok(connection) => connection,
+            Err(error) if error.kind() == ErrorKind::ConnectionRefused => return ProbeOutcome::Refused,
+            Err(error) if error.kind() == ErrorKind::ConnectionReset => return ProbeOutcome::Accepted,
+            Err(_) => return ProbeOutcome::NoConnection,
+        };
+        outcome = ProbeOutcome::Accepted;
+        let responded = match peers.tls() {
+            // A TLS handshake that ends, even with an error, shows that a process is running.
+            Some(tls) => {
+                let host = addr.rsplit_once(':').map_or(addr, |(host, _)| host);
+                drop(tls.connect(host, connection).await);
+                true
+            }
+            None => exchange_preface(connection).await.is_ok(),
+        };
+        if responded { ProbeOutcome::Responded } else { ProbeOutcome::Accepted }
+    };
+    tokio::time::timeout(PROBE_TIMEOUT, attempt).await.unwrap_or(outcome)
+}
+
+/// Sends the HTTP/2 preface, and waits until the peer sends data or closes the connection. A reset is an
+/// error, because it comes from the kernel.
+async fn exchange_preface(mut connection: impl AsyncRead + AsyncWrite + Unpin) -> std::io::Result<usize> {
+    connection.write_all(HTTP2_PREFACE).await?;
+    connection.read(&mut [0_u8; 16]).await
+}
+
+impl PortProber {
+    /// Applies the results of finished probes.
+    pub fn collect(&mut self, cx: &Context) {
+        for result in self.tasks.take_results() {
+            self.apply(cx, result);
+        }
+    }
+
+    /// Updates the state of a port with the result of its probe.
+    fn apply(&mut self, cx: &Context, ProbeResult { node, process, outcome }: ProbeResult) {
+        let now = cx.leader.clock().now();
+        let listening = cx.leader.nodes().silence_clock();
+        self.in_flight = self.in_flight.saturating_sub(1);
+        self.next_probe.remove(&node);
+        let Some(mut entry) = cx.leader.nodes().get_mut(&node) else { return };
+        if entry.holder.current() != process {
+            return;
+        }
+        let refusals = &mut self.refusals;
+        let next = match (outcome, refusals.record_outcome(&cx.leader, &node, &entry, outcome, now)) {
+            (
+                ProbeOutcome::Responded,
+                ProbeState::Unknown | ProbeState::Inherited | ProbeState::Accepting,
+            ) => ProbeState::Responsive,
+            (ProbeOutcome::Accepted, ProbeState::Unknown | ProbeState::Inherited) => ProbeState::Accepting,
+            (ProbeOutcome::Accepted | ProbeOutcome::NoConnection, ProbeState::Responsive)
+                if silence_proves_loss(&entry, &listening, now) =>
+            {
+                ProbeState::Unresponsive(now)
+            }
+            (_, port) => port,
+        };
+        let before = std::mem::replace(&mut entry.port, next);
+        if (before == ProbeState::Unknown) != (next == ProbeState::Unknown) {
+            // Make the next heartbeat store the new port state with the lease record.
+            entry.lease_due_at = BootTime::ZERO;
+        }
+        let is_in_doubt = is_in_doubt(&entry, &listening, now);
+        let addr = entry.addr.clone();
+        drop(entry);
+        let why = match next {
+            ProbeState::Refusing(_) => "its stream has ended, and its port refuses connections",
+            ProbeState::Unresponsive(_) => {
+                "its heartbeat is overdue, and its process says nothing on its port"
+            }
+            ProbeState::Unknown | ProbeState::Inherited | ProbeState::Accepting | ProbeState::Responsive => {
+                let is_undecided = refusals.is_undecided(&node);
+                let pause = match next {
+                    ProbeState::Inherited if is_undecided => CONFIRM_DELAY,
+                    _ if is_undecided || (is_in_doubt && next != ProbeState::Unknown) => {
+                        SUSPECT_PROBE_INTERVAL
+                    }
+                    _ => IDLE_PROBE_INTERVAL,
+                };
+                self.next_probe.insert(node, (now + pause, is_in_doubt));
+                return;
+            }
+        };
+        tracing::debug!(term = %cx.leader.term(), %node, addr, why, "a datanode counts as lost");
+        cx.leader.control_loop().wake();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Checks that a probe distinguishes a hung, a live and an ended process. A local listener that never
+    /// calls `accept` stands in for the hung process.
+    #[tokio::test]
+    async fn a_port_says_whether_its_process_lives() {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let addr = listener.local_addr().unwrap().to_string();
+        let peers = PeerConnector::default();
+        assert_eq!(probe(&peers, &addr).await, ProbeOutcome::Accepted, "nobody has accepted it");
+        let server = tokio::spawn(async move {
+            loop {
+                let (mut connection, _) = listener.accept().await.unwrap();
+                let mut greeting = [0_u8; HTTP2_PREFACE.len()];
+                connection.read_exact(&mut greeting).await.unwrap();
+                // The first probe has already timed out, so the write to its connection may fail.
+                drop(connection.write_all(b"\0").await);
+            }
+        });
+        assert_eq!(probe(&peers, &addr).await, ProbeOutcome::Responded);
+        server.abort();
+        assert!(server.await.is_err_and(|ended| ended.is_cancelled()));
+        assert_eq!(probe(&peers, &addr).await, ProbeOutcome::Refused);
+    }
+}

@@ -1,0 +1,70 @@
+//! Records one event and one log line when a datanode is lost, and again when it returns. A graceful shutdown
+//! or an announced restart does not count as a loss.
+
+use std::time::Duration;
+
+use metasrv_base::format::format_duration;
+use metasrv_core::detector::Health;
+use metasrv_core::failover::Proof;
+use metasrv_core::id::NodeKey;
+use metasrv_core::time::BootTime;
+use metasrv_proto::admin::StoredEvent;
+use metasrv_store::schema::event;
+
+use crate::context::Context;
+use metasrv_leader::{Node, ProbeState};
+
+/// Returns whether the datanode's loss or return still has to be reported.
+pub fn has_changed(cx: &Context, key: &NodeKey, node: &Node, health: &Health, now: BootTime) -> bool {
+    if node.lost_event.is_some() {
+        return cx.leader.nodes().is_alive(node, now);
+    }
+    // An earlier leader has reported the losses before this term. A process that already has a successor was
+    // restarted, not lost.
+    let is_lost = match node.exit_proof.as_ref().filter(|_| node.is_dead()) {
+        Some(certificate) => node.seen_in_term && certificate.proof == Proof::Reaped,
+        None => matches!(health, Health::Lost { .. }) && (node.seen_in_term || !node.regions.is_empty()),
+    };
+    is_lost && !node.has_left() && cx.settings.restarts_until(key, now).is_none()
+}
+
+/// Records and logs the datanode's loss or return, if that is still unreported.
+pub fn report_change(cx: &Context, key: &NodeKey, now: BootTime) {
+    let (leader, term) = (&cx.leader, cx.leader.term());
+    let Some(mut node) = leader.nodes().get_mut(key) else { return };
+    if !has_changed(cx, key, &node, &leader.nodes().health(&node, &leader.nodes().silence_clock(), now), now)
+    {
+        return;
+    }
+    let regions = node.regions.len();
+    if let Some(cause_id) = node.lost_event.take() {
+        leader
+            .writer()
+            .queue_event(StoredEvent { cause_id, ..event::node_returned(key, "it is heard again") });
+        tracing::info!(%term, node = %key, regions, "datanode {} is back", key.id);
+    } else {
+        let why = format!("it {}", describe_absence(cx, &node, now));
+        node.lost_event = Some(leader.writer().queue_event(event::node_lost(key, &why)));
+        tracing::warn!(%term, node = %key, regions, "datanode {} is lost: {why}", key.id);
+    }
+}
+
+/// Returns how long this leader has received no heartbeat from the datanode.
+pub fn silence(cx: &Context, node: &Node, now: BootTime) -> Duration {
+    let listening = cx.leader.nodes().silence_clock();
+    node.heartbeats.map_or_else(|| listening.elapsed(now), |heard| heard.silence(&listening, now))
+}
+
+/// Describes a datanode that sends no heartbeats, as a phrase to follow its name, such as "has ended".
+pub fn describe_absence(cx: &Context, node: &Node, now: BootTime) -> String {
+    let silent = format!("is silent for {}", format_duration(silence(cx, node, now)));
+    match node.port {
+        _ if node.has_left() => "was stopped in order".to_owned(),
+        _ if node.is_dead() => "has ended".to_owned(),
+        ProbeState::Refusing(_) => format!("{silent}, and its port refuses connections"),
+        ProbeState::Unresponsive(_) => format!("{silent}, also on its port"),
+        ProbeState::Unknown | ProbeState::Inherited | ProbeState::Accepting | ProbeState::Responsive => {
+            silent
+        }
+    }
+}

@@ -1,0 +1,406 @@
+//! After a restore, compares the routes of keyspaces with their storages before any of those regions is
+//! opened.
+//!
+//! A restore marks each such route with the snapshot's epoch, and a marked region is never opened. For each
+//! storage the leader then:
+//!
+//! 1. lists the stored regions through a datanode;
+//! 2. changes the marked routes to the ranges that [`metasrv_core::recovery`] finds;
+//! 3. fences the stored regions that have no route;
+//! 4. stores its warnings, and clears the marks, except those of held regions.
+//!
+//! The marks are the only progress that is stored, so the next leader starts again at step 1. One listing is
+//! enough: a region accepts writes for keys that it took over only after a lease, and no lease was granted
+//! since the restore began.
+
+mod reshape;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use metasrv_base::actor;
+use metasrv_base::conditions::Kind;
+use metasrv_base::event_kind::EventKind;
+use metasrv_base::format::{format_count, format_list};
+use metasrv_core::guard::{Rule, enabled};
+use metasrv_core::health_verdict::Contact;
+use metasrv_core::id::{Epoch, NodeKey, RegionId};
+use metasrv_core::time::BootTime;
+use metasrv_proto::admin::{ConfirmRestoreRequest, ConfirmRestoreResponse, RecoveryRecord, StuckRegion};
+use metasrv_store::schema::event;
+use metasrv_store::schema::record::Versioned;
+use tokio::sync::Mutex;
+
+use crate::context::Context;
+use crate::context::storage_calls::{self, StorageListing};
+use crate::context::tasks::Tasks;
+use metasrv_leader::mailbox::HeartbeatMailbox;
+use metasrv_leader::{ControlError, Leader, Reply, answer};
+use reshape::MarkedRoute;
+
+/// Interval between rounds while marked regions wait for a datanode.
+const PENDING_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Interval between rounds after a failure.
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Interval between rounds while nothing is pending. Each round renews the conditions, and lists the storages
+/// of held regions again.
+const IDLE_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Rounds in which a fence may fail before the leader warns and continues without it.
+const FENCE_ATTEMPTS: u32 = 5;
+
+/// Maximum number of warnings in the recovery record. Each has a few hundred bytes.
+const MAX_WARNINGS: usize = 32;
+
+/// Maximum number of storages in the recovery record. Each id has up to 256 bytes.
+const MAX_STORAGES: usize = 1_000;
+
+/// Maximum number of held regions that a response lists.
+const MAX_LISTED_REGIONS: usize = 1_000;
+
+/// The schedule of the rounds that compare restored routes with their storages.
+#[derive(Default)]
+pub struct RecoveryMonitor {
+    /// When the next round starts. [`BootTime::MAX`] while a round is running, or if the store was never
+    /// restored.
+    due_at: BootTime,
+    /// Locked by a round or a confirmation, so that the two never overlap.
+    progress: Arc<Mutex<RecoveryProgress>>,
+    /// The running round. Its result is the time until the next one.
+    rounds: Tasks<Option<Duration>>,
+    confirmations: Tasks<()>,
+}
+
+#[derive(Default)]
+struct RecoveryProgress {
+    /// No route is marked. Only a restore adds marks, so the routes need no further scan.
+    is_released: bool,
+    failed_fences: u32,
+}
+
+impl RecoveryMonitor {
+    /// Starts a round if one is due.
+    pub fn tick(&mut self, cx: &Context, now: BootTime) {
+        self.confirmations.take_results();
+        if let Some(next) = self.rounds.take_results().pop() {
+            self.due_at = next.map_or(BootTime::MAX, |wait| now + wait);
+        }
+        if now < self.due_at {
+            return;
+        }
+        self.due_at = BootTime::MAX;
+        let (leader, mailbox) = (Arc::clone(&cx.leader), Arc::clone(&cx.mailbox));
+        let progress = Arc::clone(&self.progress);
+        self.rounds.spawn(&cx.leader, async move {
+        let next = run_round(&leader, &mailbox, &mut *progress.lock().await).await;
+        let error = next.as_ref().err().cloned().unwrap_or_default();
+        if std::mem::replace(&mut leader.recovery().error, error.clone()) != error && !error.is_empty() {
+            tracing::warn!(term = %leader.term(), error, "the check for restored routes failed; retrying");
+        }
+        report_conditions(&leader);
+        next.unwrap_or(Some(RETRY_INTERVAL))
+    });
+    }
+}
+
+/// Compares every storage that needs it and has a datanode. Returns the time until the next round.
+async fn run_round(
+    leader: &Leader,
+    mailbox: &HeartbeatMailbox,
+    progress: &mut RecoveryProgress,
+) -> Result<Option<Duration>, String> {
+    let record = leader.read_recovery().await.map_err(|error| error.to_string())?;
+    let mut marked = if progress.is_released { BTreeMap::new() } else { reshape::marked_routes(leader) };
+    if record.is_none() && marked.is_empty() {
+        return Ok(None);
+    }
+    let mut record = record.unwrap_or(Versioned { value: RecoveryRecord::default(), revision: 0 });
+    // A scan can miss a route that moves between two nodes, so one empty scan at the start of a term is not
+    // trusted.
+    let listened = leader.nodes().silence_clock().elapsed(leader.clock().now());
+    progress.is_released = marked.is_empty() && listened > IDLE_INTERVAL.saturating_mul(12);
+    let ids: BTreeSet<RegionId> = marked.values().flatten().map(|route| route.id).collect();
+    {
+        let mut status = leader.recovery();
+        status.warnings.clone_from(&record.value.warnings);
+        status.held.retain(|region, _| ids.contains(region));
+    }
+    let (mut next, mut failure) = (IDLE_INTERVAL, None);
+    for (storage, access) in storage_access(leader, mailbox) {
+        let routes = marked.remove(&storage).unwrap_or_default();
+        let compared = &record.value.compared_storages;
+        let is_compared = compared.len() >= MAX_STORAGES || compared.iter().any(|id| **id == *storage);
+        let mut comparison = StorageComparison { leader, mailbox, storage: &storage, record: &mut record };
+        let result = match access {
+            _ if routes.is_empty() && is_compared => continue,
+            StorageAccess::Lists { node, fences } => {
+                comparison.compare((node, fences), routes, progress).await
+            }
+            StorageAccess::CannotList if !routes.is_empty() => comparison.release_unverified(routes).await,
+            StorageAccess::CannotList => continue,
+            StorageAccess::Awaited => {
+                marked.insert(Arc::clone(&storage), routes);
+                continue;
+            }
+        };
+        failure = failure.or(result.err());
+    }
+    if marked.values().any(|routes| !routes.is_empty()) {
+        next = if listened < IDLE_INTERVAL.saturating_mul(6) { PENDING_INTERVAL } else { RETRY_INTERVAL };
+    }
+    failure.map_or(Ok(Some(next)), Err)
+}
+
+/// How the leader can reach a storage. Among the storage's datanodes, the greatest value applies.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum StorageAccess {
+    /// The storage's datanodes cannot list it.
+    CannotList,
+    /// A datanode that may be able to list the storage has not connected to this leader yet.
+    Awaited,
+    /// This datanode can list the storage.
+    Lists { node: NodeKey, fences: bool },
+}
+
+fn storage_access(leader: &Leader, mailbox: &HeartbeatMailbox) -> BTreeMap<Arc<str>, StorageAccess> {
+    let now = leader.clock().now();
+    let mut storages: BTreeMap<Arc<str>, StorageAccess> = BTreeMap::new();
+    for entry in leader.nodes().iter().filter(|entry| entry.holder.current().is_some()) {
+        let node = *entry.key();
+        let is_current = mailbox.pushers().process(&node).is_some_and(|it| entry.holder.may_be_granted(it));
+        let access = match leader.contact(&entry, now) {
+            Contact::Heard if is_current && entry.lists_stored_regions => {
+                StorageAccess::Lists { node, fences: entry.fences }
+            }
+            // The abilities of a process are known once its handshake was accepted.
+            Contact::Heard if is_current && (entry.supports_ranges || entry.heartbeat_count > 2) => {
+                StorageAccess::CannotList
+            }
+            Contact::Heard | Contact::Awaited => StorageAccess::Awaited,
+            Contact::Silent | Contact::Ended => continue,
+        };
+        let known = storages.entry(Arc::clone(&entry.storage)).or_insert(access);
+        *known = access.max(*known);
+    }
+    storages
+}
+
+/// The comparison of one storage with the restored routes.
+struct StorageComparison<'a> {
+    leader: &'a Leader,
+    mailbox: &'a HeartbeatMailbox,
+    storage: &'a str,
+    record: &'a mut Versioned<RecoveryRecord>,
+}
+
+impl StorageComparison<'_> {
+    async fn compare(
+        &mut self,
+        (node, fences): (NodeKey, bool),
+        routes: Vec<MarkedRoute>,
+        progress: &mut RecoveryProgress,
+    ) -> Result<(), String> {
+        let (leader, mailbox) = (self.leader, self.mailbox);
+        let listing = storage_calls::list(leader, mailbox, &node).await?;
+        let keyspaces: BTreeSet<u64> = routes.iter().map(|route| route.range.keyspace_id).collect();
+        let is_new = !self.record.value.compared_storages.iter().any(|id| id == self.storage);
+        let mut warnings =
+            if is_new { self.unrecorded_write_warnings(&routes, &listing) } else { Vec::new() };
+        let mut outcome =
+            reshape::reshape(leader, routes, &listing).await.map_err(|error| error.to_string())?;
+        let (ended, orphans) = self.unrouted_regions(&listing, &keyspaces);
+        if is_new && !orphans.is_empty() {
+            warnings.push(format!(
+                "storage {} has {} created after the snapshot, with no route to their data: {}",
+                self.storage,
+                format_count(orphans.len(), "region"),
+                format_list(orphans.iter().take(10)),
+            ));
+        }
+        if fences && enabled(Rule::RestoreFencesRegions) {
+            let regions: Vec<RegionId> =
+                ended.into_iter().chain(orphans.into_iter().filter(|_| is_new)).collect();
+            let failed = storage_calls::fence(leader, mailbox, &node, &regions, outcome.next_epoch()).await?;
+            if let Some((region, error)) = failed.first_key_value().filter(|_| is_new) {
+                let what = format!(
+                    "region {region} has no route and cannot be fenced, so its last datanode may still write to it"
+                );
+                progress.failed_fences = progress.failed_fences.saturating_add(1);
+                if progress.failed_fences < FENCE_ATTEMPTS {
+                    return Err(format!("{what}: {error}"));
+                }
+                warnings.push(format!("{what}: {}", error.chars().take(200).collect::<String>()));
+            }
+        }
+        self.record_compared(warnings).await?;
+        leader.recovery().held.append(&mut outcome.held);
+        let epoch = outcome.next_epoch();
+        reshape::release(leader, self.mailbox, outcome.ready, epoch).await.map_err(|error| error.to_string())
+    }
+
+    /// Serves the snapshot's ranges on a storage that cannot be listed, and warns. Held regions stay held.
+    async fn release_unverified(&mut self, mut routes: Vec<MarkedRoute>) -> Result<(), String> {
+        routes.retain(|route| !self.leader.recovery().held.contains_key(&route.id));
+        if routes.is_empty() {
+            return Ok(());
+        }
+        let names: BTreeSet<&str> = routes.iter().map(MarkedRoute::keyspace).collect();
+        let warning = format!(
+            "storage {} cannot list its regions. If keyspace {} was split or merged after the snapshot, newer writes are hidden",
+            if self.storage.is_empty() { "(unnamed)" } else { self.storage },
+            format_list(names.iter().take(10)),
+        );
+        self.record_compared(vec![warning]).await?;
+        reshape::release(self.leader, self.mailbox, routes, Epoch(0)).await.map_err(|error| error.to_string())
+    }
+
+    /// Warns of writes that are newer than the snapshot and whose range the storage does not know.
+    fn unrecorded_write_warnings(&self, routes: &[MarkedRoute], listing: &StorageListing) -> Vec<String> {
+        let is_newer = |route: &&MarkedRoute| {
+            let stored = listing.get(&route.id);
+            stored.is_some_and(|it| {
+                it.unrecorded_writes && Epoch(it.storage_epoch) > route.region.attributes.restored
+            })
+        };
+        let names: BTreeSet<&str> = routes.iter().filter(is_newer).map(MarkedRoute::keyspace).collect();
+        let warning = |name: &str| {
+            format!(
+                "keyspace {name} was written by datanodes that record no ranges. If it was split or merged after the snapshot, newer writes are hidden"
+            )
+        };
+        names.into_iter().map(warning).collect()
+    }
+
+    /// Returns the stored regions without a route: those of `keyspaces` that are not fenced yet, and those
+    /// that were created after the snapshot outside of any known keyspace.
+    fn unrouted_regions(
+        &self,
+        listing: &StorageListing,
+        keyspaces: &BTreeSet<u64>,
+    ) -> (Vec<RegionId>, Vec<RegionId>) {
+        let RecoveryRecord { saved_region_id, floor_region_id, .. } = self.record.value;
+        let (mut routed, mut known) = (BTreeSet::new(), keyspaces.clone());
+        for entry in self.leader.nodes().iter() {
+            routed.extend(entry.regions.keys().copied());
+            known.extend(entry.regions.values().filter_map(|region| Some(region.range()?.keyspace_id())));
+        }
+        let (mut ended, mut orphans) = (Vec::new(), Vec::new());
+        for (id, stored) in listing.iter().filter(|(id, _)| !routed.contains(id)) {
+            let newest = stored.stored_ranges.iter().max_by_key(|range| range.epoch);
+            let keyspace = newest.and_then(|newest| Some(newest.range.as_ref()?.keyspace_id));
+            // The take-over of a merge raises the epoch of the region that ends, and records no range for it.
+            let is_fenced =
+                !stored.unrecorded_writes && newest.is_some_and(|it| it.epoch < stored.storage_epoch);
+            let is_later = saved_region_id < id.0 && id.0 <= floor_region_id;
+            let list = match keyspace {
+                Some(keyspace) if keyspaces.contains(&keyspace) && !is_fenced => &mut ended,
+                Some(keyspace) if known.contains(&keyspace) => continue,
+                _ if is_later && (keyspace.is_some() || stored.unrecorded_writes) => &mut orphans,
+                _ => continue,
+            };
+            // The scan above can miss a route that was moving.
+            if self.leader.nodes().route_of(*id).is_none() {
+                list.push(*id);
+            }
+        }
+        (ended, orphans)
+    }
+
+    /// Stores that this storage was compared, with new warnings.
+    async fn record_compared(&mut self, warnings: Vec<String>) -> Result<(), String> {
+        let mut value = self.record.value.clone();
+        if !value.compared_storages.iter().any(|id| id == self.storage) {
+            value.compared_storages.push(self.storage.to_owned());
+        }
+        for warning in warnings {
+            if value.warnings.len() < MAX_WARNINGS && !value.warnings.contains(&warning) {
+                value.warnings.push(warning);
+            }
+        }
+        if value == self.record.value {
+            return Ok(());
+        }
+        self.leader.write_recovery(self.record, value, Vec::new()).await.map_err(|error| error.to_string())
+    }
+}
+
+/// Raises the conditions of held regions and of warnings, and clears those that have ended.
+fn report_conditions(leader: &Leader) {
+    let (now, found) = (leader.clock().now(), &leader.metrics().found);
+    let status = leader.recovery();
+    match status.held.values().next() {
+        Some(why) => found.raise(
+            Kind::RestoreHeld,
+            "",
+            &format!("{} held; {why}", format_count(status.held.len(), "region")),
+            now,
+        ),
+        None => found.clear(Kind::RestoreHeld, ""),
+    }
+    match status.warnings.is_empty() {
+        false => found.raise(Kind::RestoreUnconfirmed, "", &status.warnings.join("; "), now),
+        true => found.clear(Kind::RestoreUnconfirmed, ""),
+    }
+}
+
+impl RecoveryMonitor {
+    /// Releases the held regions and clears the warnings. Replies when that is stored.
+    pub fn confirm(
+        &mut self,
+        cx: &Context,
+        request: ConfirmRestoreRequest,
+        reply: Reply<ConfirmRestoreResponse>,
+    ) {
+        let (leader, mailbox) = (Arc::clone(&cx.leader), Arc::clone(&cx.mailbox));
+        let progress = Arc::clone(&self.progress);
+        self.confirmations.spawn(
+            &cx.leader,
+            actor::inherit(async move {
+                let _no_round = progress.lock().await;
+                let confirmed = confirm_now(&leader, &mailbox, &request).await;
+                report_conditions(&leader);
+                answer(reply, confirmed);
+            }),
+        );
+    }
+}
+
+async fn confirm_now(
+    leader: &Leader,
+    mailbox: &HeartbeatMailbox,
+    request: &ConfirmRestoreRequest,
+) -> Result<ConfirmRestoreResponse, ControlError> {
+    let record = leader.read_recovery().await;
+    let record =
+        record.map_err(|error| ControlError::Refused(format!("the store cannot be read: {error}")))?;
+    let reasons = leader.recovery().held.clone();
+    let marked = reshape::marked_routes(leader).into_values().flatten();
+    let (held, pending): (Vec<MarkedRoute>, Vec<MarkedRoute>) =
+        marked.partition(|route| reasons.contains_key(&route.id));
+    let released =
+        reasons.into_iter().take(MAX_LISTED_REGIONS).map(|(id, why)| StuckRegion { region_id: id.0, why });
+    let response = ConfirmRestoreResponse {
+        released: released.collect(),
+        warnings: record.as_ref().map(|record| record.value.warnings.clone()).unwrap_or_default(),
+        pending_regions: u64::try_from(pending.len()).unwrap_or(u64::MAX),
+    };
+    let Some(mut record) = record.filter(|_| !request.dry_run) else { return Ok(response) };
+    if held.is_empty() && response.warnings.is_empty() {
+        return Ok(response);
+    }
+    let why = format!(
+        "{} released, {} cleared: {}",
+        format_count(held.len(), "held region"),
+        format_count(response.warnings.len(), "warning"),
+        request.reason
+    );
+    reshape::release(leader, mailbox, held, Epoch(0)).await.map_err(ControlError::from)?;
+    let value = RecoveryRecord { warnings: Vec::new(), ..record.value.clone() };
+    leader
+        .write_recovery(&mut record, value, vec![event::new_event(EventKind::RestoreConfirmed, &why)])
+        .await?;
+    Ok(response)
+}

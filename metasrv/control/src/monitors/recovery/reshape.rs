@@ -1,0 +1,279 @@
+//! Changes the routes that a restore has marked to the ranges that their storage has, and clears the marks.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use metasrv_base::clock::wall_clock_ms;
+use metasrv_core::grant::Reported;
+use metasrv_core::guard::{Rule, enabled};
+use metasrv_core::id::{Epoch, NodeKey, RegionId};
+use metasrv_core::recovery::{Claim, Owner, Part, Span, Step, plan, steps};
+use metasrv_proto::admin::{KeyRange, RegionPart, StoredEvent};
+use metasrv_store::schema::event;
+use metasrv_store::schema::region::{Region, SharedAttributes};
+use metasrv_store::store::MAX_CHANGES;
+
+use crate::context::storage_calls::StorageListing;
+use metasrv_leader::mailbox::HeartbeatMailbox;
+use metasrv_leader::{Leader, RelocateError, RouteEdit};
+
+/// A route that a restore has marked.
+#[derive(Clone)]
+pub struct MarkedRoute {
+    pub node: NodeKey,
+    pub id: RegionId,
+    pub region: Region,
+    pub range: KeyRange,
+}
+
+impl MarkedRoute {
+    /// Returns the name of the region's keyspace.
+    pub fn keyspace(&self) -> &str {
+        self.region.group().map_or("", |group| group)
+    }
+
+    fn change(&mut self, change: impl FnOnce(SharedAttributes) -> SharedAttributes) {
+        self.region =
+            self.region.with_attributes(self.region.attributes.with_common(change).with_range(&self.range));
+    }
+
+    fn edit(&self, route: Option<Region>) -> RouteEdit {
+        RouteEdit { node: self.node, region: self.id, revision: self.region.revision, route }
+    }
+}
+
+/// Returns all marked routes, by the id of the storage that has their data.
+pub fn marked_routes(leader: &Leader) -> BTreeMap<Arc<str>, Vec<MarkedRoute>> {
+    let mut marked: BTreeMap<Arc<str>, Vec<MarkedRoute>> = BTreeMap::new();
+    for entry in leader.nodes().iter() {
+        for (id, region) in entry.regions.iter().filter(|(_, region)| region.awaits_recovery()) {
+            let Some(range) = region.range() else { continue };
+            let route =
+                MarkedRoute { node: *entry.key(), id: *id, region: region.clone(), range: range.unpack() };
+            let storage = region.attributes.storage.as_ref().unwrap_or(&entry.storage);
+            marked.entry(Arc::clone(storage)).or_default().push(route);
+        }
+    }
+    marked
+}
+
+/// The routes of a storage after they were changed. All are still marked.
+pub struct ReshapedRoutes {
+    /// Routes that can be released.
+    pub ready: Vec<MarkedRoute>,
+    /// Regions that wait for an operator, each with the reason.
+    pub held: BTreeMap<RegionId, String>,
+    /// The highest epoch in the storage or in these routes.
+    epoch: Epoch,
+}
+
+impl ReshapedRoutes {
+    /// Returns an epoch that no region of this storage has had.
+    pub fn next_epoch(&mut self) -> Epoch {
+        self.epoch = self.epoch.next();
+        self.epoch
+    }
+}
+
+/// Gives the marked routes of one storage the ranges that its listing shows.
+pub async fn reshape(
+    leader: &Leader,
+    routes: Vec<MarkedRoute>,
+    listing: &StorageListing,
+) -> Result<ReshapedRoutes, RelocateError> {
+    // If the store was lost twice, the storage has ids and epochs above the floors of the restore.
+    let last_listed = listing.keys().next_back().map_or(0, |last| last.0);
+    leader.reserve_region_ids(last_listed, 0).await?;
+    let epochs = listing.values().map(|stored| Epoch(stored.storage_epoch));
+    let epoch = epochs.chain(routes.iter().map(|route| route.region.epoch)).max().unwrap_or_default();
+    let mut reshaped = ReshapedRoutes { ready: Vec::new(), held: BTreeMap::new(), epoch };
+
+    let mut stored: BTreeMap<u64, Vec<Claim>> = BTreeMap::new();
+    for (id, region) in listing.iter().filter(|_| enabled(Rule::RestoreAdoptsRanges)) {
+        for (epoch, range) in
+            region.stored_ranges.iter().filter_map(|it| Some((it.epoch, it.range.as_ref()?)))
+        {
+            let claim = Claim::new(*id, Epoch(epoch), Span::new(&range.start, &range.end));
+            stored.entry(range.keyspace_id).or_default().push(claim);
+        }
+    }
+    let mut keyspaces: BTreeMap<u64, KeyspaceRoutes> = BTreeMap::new();
+    for route in routes {
+        keyspaces.entry(route.range.keyspace_id).or_default().insert(route.range.start.clone(), route);
+    }
+    for (keyspace, division) in keyspaces {
+        let stored = stored.remove(&keyspace).unwrap_or_default();
+        reshape_keyspace(leader, division, &stored, &mut reshaped).await?;
+    }
+    Ok(reshaped)
+}
+
+/// The marked routes of one keyspace, by their first keys.
+type KeyspaceRoutes = BTreeMap<Vec<u8>, MarkedRoute>;
+
+async fn reshape_keyspace(
+    leader: &Leader,
+    mut division: KeyspaceRoutes,
+    stored: &[Claim],
+    reshaped: &mut ReshapedRoutes,
+) -> Result<(), RelocateError> {
+    let claim = |route: &MarkedRoute| {
+        Claim::new(
+            route.id,
+            route.region.attributes.restored,
+            Span::new(&route.range.start, &route.range.end),
+        )
+    };
+    let parts = plan(&division.values().map(claim).collect::<Vec<_>>(), stored);
+    let from: BTreeMap<Vec<u8>, RegionId> =
+        division.iter().map(|(start, it)| (start.clone(), it.id)).collect();
+    let mut to = BTreeMap::new();
+    for Part { span, owner, .. } in &parts {
+        // A region that was created for held keys in an earlier round has the source in its take-over.
+        let takes_them = |route: &&MarkedRoute| {
+            let takes_over = route.region.attributes.takes_over.as_ref();
+            takes_over.is_some_and(|part| part.region_id == owner.source().0)
+                && stored.iter().all(|claim| claim.region != route.id)
+        };
+        let region =
+            match owner.region().or_else(|| division.get(&span.start).filter(takes_them).map(|it| it.id)) {
+                Some(region) => region,
+                None => RegionId(leader.reserve_region_ids(0, 1).await?.saturating_add(1)),
+            };
+        to.insert(span.start.clone(), region);
+    }
+    // A step changes at most two routes, and one change of each transaction is the history's.
+    for batch in steps(&from, &to).chunks((MAX_CHANGES - 1) / 2) {
+        commit_steps(leader, &mut division, batch, reshaped.next_epoch()).await?;
+    }
+    for Part { span, owner, .. } in parts {
+        let Some(mut route) = division.remove(&span.start) else { continue };
+        match owner {
+            Owner::Stored(_) => route.change(|common| SharedAttributes { takes_over: None, ..common }),
+            Owner::Saved(_) => {}
+            held => {
+                let (id, why) =
+                    hold_region(leader, route, held.source(), stored, reshaped.next_epoch()).await?;
+                reshaped.held.insert(id, why);
+                continue;
+            }
+        }
+        reshaped.ready.push(route);
+    }
+    Ok(())
+}
+
+/// Applies steps to the division and to the store, in one transaction.
+async fn commit_steps(
+    leader: &Leader,
+    division: &mut KeyspaceRoutes,
+    steps: &[Step],
+    epoch: Epoch,
+) -> Result<(), RelocateError> {
+    let (mut changed, mut ended) = (BTreeSet::new(), Vec::new());
+    for step in steps {
+        match step {
+            Step::Insert(start, id) => {
+                let Some((_, cut)) = division.range_mut(..=start.clone()).next_back() else { continue };
+                let region = Region::new(epoch, 0, wall_clock_ms(), Arc::clone(&cut.region.attributes));
+                let range = KeyRange { start: start.clone(), ..cut.range.clone() };
+                let mut new = MarkedRoute { node: cut.node, id: *id, region, range };
+                // The origin of the bound is unknown. Keep it, because sharding by load must not remove a
+                // bound that an operator has set.
+                new.change(|common| SharedAttributes { takes_over: None, bound_is_kept: true, ..common });
+                if cut.range.start != *start {
+                    cut.range.end.clone_from(start);
+                    changed.insert(cut.range.start.clone());
+                }
+                ended.extend(division.insert(start.clone(), new));
+                changed.insert(start.clone());
+            }
+            Step::Remove(start) => {
+                let Some(gone) = division.remove(start) else { continue };
+                if let Some((_, left)) = division.range_mut(..start.clone()).next_back() {
+                    left.range.end.clone_from(&gone.range.end);
+                    changed.insert(left.range.start.clone());
+                }
+                ended.push(gone);
+            }
+            _ => {}
+        }
+    }
+    let why = "the storage has newer ranges than the restored snapshot";
+    let mut edits: Vec<RouteEdit> = ended.iter().map(|route| route.edit(None)).collect();
+    let dropped = |route: &MarkedRoute| event::region_dropped(&route.node, route.id, route.region.epoch, why);
+    let mut events: Vec<StoredEvent> = ended.iter().map(dropped).collect();
+    for start in &changed {
+        let Some(route) = division.get_mut(start) else { continue };
+        route.change(|common| SharedAttributes { takes_over: None, ..common });
+        edits.push(route.edit(Some(route.region.with_epoch(epoch, 0))));
+        let why = format!("{}: {why}", describe(route));
+        events.push(event::region_recovered(&route.node, route.id, epoch, &why));
+    }
+    leader.edit_routes(&edits, events).await?;
+    for start in &changed {
+        let Some(route) = division.get_mut(start) else { continue };
+        let stored = leader.nodes().get(&route.node).and_then(|entry| entry.regions.get(&route.id).cloned());
+        route.region = stored.ok_or(RelocateError::Moved(route.id))?;
+    }
+    Ok(())
+}
+
+/// Makes a held region take its keys over from `source` when it is released. Returns the region and the
+/// reason for the hold.
+async fn hold_region(
+    leader: &Leader,
+    mut route: MarkedRoute,
+    source: RegionId,
+    stored: &[Claim],
+    epoch: Epoch,
+) -> Result<(RegionId, String), RelocateError> {
+    let why = format!(
+        "region {source} gave up {} after the snapshot, and the storage has no region that took them over: the split was not finished, or that region is missing",
+        describe(&route)
+    );
+    let newest = stored.iter().filter(|claim| claim.region == source).map(|claim| claim.epoch.0).max();
+    let part =
+        RegionPart { region_id: source.0, epoch: newest.unwrap_or(1), range: Some(route.range.clone()) };
+    let known = route.region.attributes.takes_over.as_deref();
+    if known.is_none_or(|known| known.region_id != part.region_id || known.range != part.range) {
+        route.change(|common| SharedAttributes { takes_over: Some(Arc::new(part)), ..common });
+        let held_event = event::region_held(&route.node, route.id, epoch, &why);
+        leader.edit_routes(&[route.edit(Some(route.region.with_epoch(epoch, 0)))], vec![held_event]).await?;
+    }
+    Ok((route.id, why))
+}
+
+fn describe(route: &MarkedRoute) -> String {
+    let KeyRange { start, end, .. } = &route.range;
+    format!("the keys [{}, {}) of keyspace {}", start.escape_ascii(), end.escape_ascii(), route.keyspace())
+}
+
+/// Clears the marks of these routes, raises their epochs to at least `epoch`, and instructs their datanodes
+/// to open them.
+pub async fn release(
+    leader: &Leader,
+    mailbox: &HeartbeatMailbox,
+    mut routes: Vec<MarkedRoute>,
+    epoch: Epoch,
+) -> Result<(), RelocateError> {
+    for batch in routes.chunks_mut(MAX_CHANGES - 1) {
+        let (mut edits, mut events) = (Vec::with_capacity(batch.len()), Vec::with_capacity(batch.len()));
+        let mut by_node: BTreeMap<NodeKey, Vec<Reported>> = BTreeMap::new();
+        for route in batch {
+            route.change(|common| SharedAttributes { restored: Epoch(0), ..common });
+            let epoch = epoch.max(route.region.epoch.next());
+            edits.push(route.edit(Some(route.region.with_epoch(epoch, 0))));
+            events.push(event::region_recovered(&route.node, route.id, epoch, "released after the restore"));
+            by_node.entry(route.node).or_default().push(Reported { region: route.id, epoch });
+        }
+        leader.edit_routes(&edits, events).await?;
+        for edit in &edits {
+            leader.recovery().held.remove(&edit.region);
+        }
+        for (node, regions) in by_node {
+            leader.send_open_instruction(mailbox, &node, &regions);
+        }
+    }
+    Ok(())
+}

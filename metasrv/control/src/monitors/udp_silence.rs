@@ -1,0 +1,82 @@
+//! Requests a heartbeat on the stream when a datanode's UDP renewals stop, and counts the datanodes that do
+//! not respond.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use metasrv_base::wire;
+use metasrv_core::detector::Heartbeats;
+use metasrv_core::id::NodeKey;
+use metasrv_core::time::BootTime;
+use metasrv_core::udp_renewal::SilenceAction;
+use metasrv_proto::meta::HeartbeatResponse;
+
+use crate::context::{Context, TICK_INTERVAL};
+
+/// Minimum interval between two walks over all nodes.
+const MIN_CHECK_INTERVAL: Duration = Duration::from_millis(15);
+
+/// Minimum interval between walks per node with UDP renewals, up to [`TICK_INTERVAL`] in total. A walk delays
+/// renewals, and should take a few per cent of the time at most.
+const CHECK_INTERVAL_PER_NODE: Duration = Duration::from_micros(10);
+
+/// Maximum number of heartbeat requests per [`TICK_INTERVAL`]. A request costs as much as ten datagrams, and
+/// many missing datagrams suggest that this leader is overloaded. Until a node gets its request, its stream
+/// determines its health.
+const MAX_HEARTBEAT_REQUESTS: usize = 32;
+
+/// The schedule of checks for missing UDP renewals, and the result of the last one.
+#[derive(Default)]
+pub struct UdpSilence {
+    due: BootTime,
+    /// The number of heartbeat requests that are left, and the time at which that budget is refilled.
+    budget: (usize, BootTime),
+    suspects: BTreeSet<NodeKey>,
+}
+
+impl UdpSilence {
+    /// Checks for missing UDP renewals if that is due. Returns the time of the next check, at most
+    /// [`TICK_INTERVAL`] away.
+    pub fn tick(&mut self, cx: &Context, now: BootTime) -> BootTime {
+        let Context { leader, mailbox, .. } = cx;
+        if now < self.due {
+            return self.due;
+        }
+        let (listened, metrics) = (leader.nodes().silence_clock().elapsed(now), leader.metrics());
+        let (mut next, mut udp_nodes, mut silent, mut suspects) =
+            (TICK_INTERVAL, 0_i64, Vec::new(), BTreeSet::new());
+        let (left, until) =
+            if now < self.budget.1 { self.budget } else { (MAX_HEARTBEAT_REQUESTS, now + TICK_INTERVAL) };
+        for mut node in leader.nodes().iter_mut() {
+            let key = *node.key();
+            let Some(watch) = node.heartbeats.as_mut().and_then(Heartbeats::udp_timer) else { continue };
+            let due = watch.due(listened);
+            udp_nodes += i64::from(due != SilenceAction::Suspicion);
+            match due {
+                SilenceAction::In(wait) => next = next.min(wait),
+                SilenceAction::Question if silent.len() < left => {
+                    watch.record_probe(listened);
+                    silent.push(key);
+                }
+                SilenceAction::Question => {}
+                SilenceAction::Suspicion => suspects.extend([key]),
+            }
+        }
+        let budget = (left - silent.len(), until);
+        for node in silent {
+            let header = Some(wire::response_header(&node, leader.term(), leader.installation()));
+            // Ignore a failed push: the node then counts as not responding.
+            let _ = mailbox
+                .pushers()
+                .push(&node, HeartbeatResponse { header, heartbeat_wanted: true, ..Default::default() });
+            metrics.lane_questions.inc();
+        }
+        suspects.difference(&self.suspects).for_each(|_| metrics.lane_suspicions.inc());
+        metrics.lane_nodes.set(udp_nodes);
+        let min_interval = CHECK_INTERVAL_PER_NODE
+            .saturating_mul(udp_nodes.try_into().unwrap_or(u32::MAX))
+            .clamp(MIN_CHECK_INTERVAL, TICK_INTERVAL);
+        *self = UdpSilence { due: now + next.max(min_interval), budget, suspects };
+        self.due
+    }
+}

@@ -1,0 +1,131 @@
+//! The request for a migration, and the preconditions that it must meet.
+//!
+//! A migration that would be rolled back at once is refused:
+//!
+//! | refused if | because |
+//! | --- | --- |
+//! | the region has no route | there is nothing to move |
+//! | the region was split or merged, and is not writable yet | a report that it stopped would not cover the region that had its keys before |
+//! | a failover or a procedure has claimed the region | each would decide from what the other is about to change |
+//! | its datanode is lost, or cannot lead it | failover moves it |
+//! | a datanode does not support instructions | it could not be stopped |
+//! | placement excludes the target, or the region is there already | |
+//! | no higher epoch is left | the target needs one |
+//! | the limits are reached | each migration costs its datanodes an open, a flush and a catch-up |
+
+use metasrv_base::clock::wall_clock_ms;
+use metasrv_core::id::{Incarnation, NodeId, NodeKey, RegionId};
+use metasrv_core::placement::suitable;
+use metasrv_core::procedure::migrate::{Migration, State};
+use metasrv_core::procedure::{Kind, ProcedureId};
+use metasrv_core::time::BootTime;
+use metasrv_store::schema::procedure_record::StoredMigration;
+
+use super::MigrationRun;
+use super::targets::TargetChooser;
+use crate::context::Context;
+use crate::context::view::{self, RegionSnapshot};
+use crate::procedures::{Action, Procedure};
+use metasrv_leader::ControlError;
+
+/// A request to move a region to another datanode.
+#[derive(Clone, Debug)]
+pub struct MigrationSpec {
+    pub region: RegionId,
+    /// The target datanode. `None` lets placement choose.
+    pub to: Option<NodeId>,
+    /// The reason to record in the history.
+    pub reason: String,
+    /// The drain that this migration belongs to, and that drain's number of regions.
+    pub drain: Option<(ProcedureId, usize)>,
+}
+
+impl Action for MigrationSpec {
+    fn prepare(self: Box<Self>, cx: &Context, now: BootTime) -> Result<Box<dyn Procedure>, ControlError> {
+        let (leader, region) = (&cx.leader, self.region);
+        let (from, epoch) = leader
+            .nodes()
+            .route_of(region)
+            .ok_or_else(|| ControlError::NotFound(format!("region {region} does not exist")))?;
+        if cx.claims.has(Kind::Failover, region) {
+            return Err(ControlError::Refused(format!("region {region} is being failed over")));
+        }
+        if let Some(why) = leader.nodes().get(&from).and_then(|entry| entry.unserved_reason(region)) {
+            return Err(ControlError::Refused(format!(
+                "region {region} cannot be moved from {from}, which does not lead it: {why}"
+            )));
+        }
+        if leader.find_route(region).is_some_and(|(_, route)| route.awaits_recovery()) {
+            return Err(ControlError::Refused(format!(
+                "region {region} was restored and is not open yet: `metactl why region {region}` says why"
+            )));
+        }
+        if leader.nodes().get(&from).is_some_and(|entry| entry.has_pending_take_over(region)) {
+            return Err(ControlError::Refused(format!(
+                "region {region} was split or merged just now, and is not written to yet"
+            )));
+        }
+        if epoch.next() <= epoch {
+            return Err(ControlError::Refused(format!("region {region} has the highest epoch there is")));
+        }
+        let process = instructable_process(cx, &from, now)?;
+        let to = resolve_target(cx, &from, region, self.to, now)?;
+        instructable_process(cx, &NodeKey { id: to, ..from }, now)?;
+        let migration = Migration {
+            id: ProcedureId(leader.writer().new_id()),
+            region,
+            from: from.id,
+            leader: process,
+            to,
+            candidate: None,
+            epoch,
+            state: State::Preparing,
+            reason: self.reason,
+        };
+        let (drain, drain_size) = self.drain.unzip();
+        let stored = StoredMigration { cluster: from.cluster, started_ms: wall_clock_ms(), drain, migration };
+        Ok(Box::new(MigrationRun::new(stored, drain_size.unwrap_or(1), now)))
+    }
+}
+
+/// Returns the current process of a datanode. Fails if the datanode cannot receive instructions.
+fn instructable_process(cx: &Context, node: &NodeKey, now: BootTime) -> Result<Incarnation, ControlError> {
+    let view = cx.leader.nodes().node_view(node, RegionId(0), now);
+    match view.process {
+        _ if view.is_lost() => {
+            Err(ControlError::Refused(format!("{node} is lost: its regions are failed over")))
+        }
+        None => Err(ControlError::Refused(format!("{node} was never admitted"))),
+        Some(process) if process.nonce == 0 => Err(ControlError::Refused(format!(
+            "{node} does not understand instructions: its regions cannot be moved while it lives"
+        ))),
+        Some(process) => Ok(process),
+    }
+}
+
+fn resolve_target(
+    cx: &Context,
+    from: &NodeKey,
+    region: RegionId,
+    to: Option<NodeId>,
+    now: BootTime,
+) -> Result<NodeId, ControlError> {
+    let candidates = view::candidates(cx, from.cluster, now);
+    let Some(to) = to else {
+        return TargetChooser::new(cx, *from, &candidates).choose(region).map_err(ControlError::Exhausted);
+    };
+    if to == from.id {
+        return Err(ControlError::Refused(format!("region {region} is on node {to} already")));
+    }
+    let candidate = candidates.iter().find(|candidate| candidate.node == to);
+    let candidate = candidate.ok_or_else(|| ControlError::NotFound(format!("node {to} is not known")))?;
+    let snapshot = RegionSnapshot::lookup(&cx.leader, from, region);
+    let needs = snapshot.needs();
+    // An operator who names the target vouches for a datanode that reports no storage, as older versions do.
+    // This applies even if other datanodes report the region's storage.
+    let named = if candidate.storage.is_empty() { "" } else { needs.storage };
+    match candidate.exclusion_for(None, suitable(&candidates, Some(from.id), named), needs) {
+        Some(why) => Err(ControlError::Refused(format!("node {to} may not take it: {why}"))),
+        None => Ok(to),
+    }
+}

@@ -1,0 +1,70 @@
+//! Chooses the target datanode of a migration.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use metasrv_core::id::{NodeId, NodeKey, RegionId};
+use metasrv_core::placement::{Candidate, Group, Placer};
+
+use crate::context::Context;
+use crate::context::view::{self, RegionSnapshot};
+use metasrv_leader::no_candidate_reason;
+
+/// Chooses targets for the regions of one datanode, counting the regions that are already on their way.
+///
+/// Regions chosen one after another count as placed, so that they do not all go to the emptiest datanode.
+pub struct TargetChooser<'a> {
+    cx: &'a Context,
+    from: NodeKey,
+    candidates: &'a [Candidate],
+    placer: Placer<'a>,
+    /// Region counts by datanode for each group that has been needed so far.
+    groups: BTreeMap<String, Group>,
+}
+
+impl<'a> TargetChooser<'a> {
+    /// Creates a chooser for the regions of `from`. `candidates` comes from [`view::candidates`] for its
+    /// cluster.
+    pub fn new(cx: &'a Context, from: NodeKey, candidates: &'a [Candidate]) -> TargetChooser<'a> {
+        TargetChooser { cx, from, candidates, placer: Placer::new(candidates), groups: BTreeMap::new() }
+    }
+
+    /// Returns the target datanode for one region.
+    ///
+    /// # Errors
+    /// A message for operators that explains why no datanode can take the region.
+    pub fn choose(&mut self, region: RegionId) -> Result<NodeId, String> {
+        let from = self.from;
+        let snapshot = RegionSnapshot::lookup(&self.cx.leader, &from, region);
+        let needs = snapshot.needs();
+        let chosen = match region_group(self.cx, &from, region) {
+            None => self.placer.place(Some(from.id), needs.storage),
+            Some(label) => {
+                let cx = self.cx;
+                let group =
+                    self.groups.entry(label).or_insert_with_key(|label| count_group(cx, &from, label));
+                view::remove_from_group(group, from.id);
+                self.placer.place_in_group(group, Some(from.id), needs)
+            }
+        };
+        chosen.ok_or_else(|| no_candidate_reason(self.candidates, from.cluster, Some(from.id), needs))
+    }
+}
+
+/// Returns the group of a region, if it has one.
+fn region_group(cx: &Context, node: &NodeKey, region: RegionId) -> Option<String> {
+    let entry = cx.leader.nodes().get(node)?;
+    entry.regions.get(&region)?.group().map(|group| (**group).to_owned())
+}
+
+/// Counts the regions of a group by datanode, as they will be after the running migrations.
+fn count_group(cx: &Context, node: &NodeKey, group: &str) -> Group {
+    let mut counts =
+        view::groups(cx, node.cluster, &BTreeSet::from([group])).remove(group).unwrap_or_default();
+    for transfer in cx.claims.transfers(node.cluster) {
+        let Some(from) = transfer.from else { continue };
+        if region_group(cx, &NodeKey { id: from, ..*node }, transfer.region).as_deref() == Some(group) {
+            view::move_in_group(&mut counts, from, transfer.to);
+        }
+    }
+    counts
+}

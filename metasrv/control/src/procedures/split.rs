@@ -1,0 +1,159 @@
+//! Splits a region of a keyspace in two. A split is one transaction, so it has no record.
+
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use futures_util::FutureExt as _;
+use metasrv_core::keyspace::{BOUND_BYTES, HASH_BYTES};
+use metasrv_core::procedure::{Kind, ProcedureId};
+use metasrv_core::sharding::SplitKeyResult;
+use metasrv_core::time::BootTime;
+use metasrv_proto::admin::{FindBound, KeyRange, instruction};
+use metasrv_store::schema::event;
+
+use super::ranges::{check_ready, check_split_key, check_take_over, notify_node};
+use super::{Action, Event, Procedure, Receipt, Step};
+use crate::context::claims::Claim;
+use crate::context::{Context, SplitHint, storage_calls};
+use metasrv_leader::mailbox::HeartbeatMailbox;
+use metasrv_leader::{ControlError, Leader, RangeRegion, SplitOrigin};
+
+/// Time limit for a datanode to reply with a split key.
+const SPLIT_KEY_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The way to choose the key at which a region is split.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum SplitPoint {
+    /// Split at the given key.
+    Key(Vec<u8>),
+    /// Split at the key that halves the region's load.
+    HalfOfLoad,
+    /// Split at the key that halves the region's size in bytes.
+    HalfOfBytes,
+}
+
+/// A request to split a region. The receipt names the new region, its epoch and its first key.
+#[derive(Clone, Debug)]
+pub struct SplitSpec {
+    pub piece: RangeRegion,
+    pub at: SplitPoint,
+    /// Whether an operator or sharding by load requested the split.
+    pub origin: SplitOrigin,
+    /// The reason to record in the history.
+    pub reason: String,
+}
+
+impl Action for SplitSpec {
+    fn prepare(self: Box<Self>, cx: &Context, now: BootTime) -> Result<Box<dyn Procedure>, ControlError> {
+        check_ready(cx, &self.piece, now)?;
+        Ok(Box::new(SplitRun {
+            id: ProcedureId(cx.leader.writer().new_id()),
+            spec: *self,
+            hint: Arc::default(),
+        }))
+    }
+}
+
+struct SplitRun {
+    id: ProcedureId,
+    spec: SplitSpec,
+    /// The datanode's reply to the query for a split key. Sharding by load learns from it, also if the split
+    /// fails.
+    hint: Arc<OnceLock<SplitKeyResult>>,
+}
+
+impl Procedure for SplitRun {
+    fn id(&self) -> ProcedureId {
+        self.id
+    }
+
+    fn claims(&self) -> Vec<Claim> {
+        vec![Claim::route(self.spec.piece.node.cluster, Kind::Range, self.spec.piece.region)]
+    }
+
+    fn step(&mut self, cx: &mut Context, _: BootTime) -> Step {
+        let (leader, mailbox, hint) =
+            (Arc::clone(&cx.leader), Arc::clone(&cx.mailbox), Arc::clone(&self.hint));
+        let (id, SplitSpec { piece, at, origin: by, reason }) = (self.id, self.spec.clone());
+        let run = async move {
+            leader.check_region_limit(1).map_err(|full| ControlError::Refused(full.to_string()))?;
+            let key = match at {
+                SplitPoint::Key(key) => key,
+                SplitPoint::HalfOfLoad => query_split_key(&leader, &mailbox, &piece, false, &hint).await?,
+                SplitPoint::HalfOfBytes => query_split_key(&leader, &mailbox, &piece, true, &hint).await?,
+            };
+            check_split_key(&key, &piece)?;
+            let right_part = RangeRegion {
+                range: KeyRange { start: key.clone(), ..piece.range.clone() },
+                ..piece.clone()
+            };
+            check_take_over(&leader, &mailbox, &right_part, None).await?;
+            let (region, epoch) = leader.split_region(&piece, &key, by, &reason).await?;
+            notify_node(&leader, &mailbox, &piece, &[piece.region, region], epoch);
+            Ok(Receipt { id, region, epoch, key, ..Receipt::default() })
+        };
+        Step::Run(run.boxed())
+    }
+
+    fn on_event(&mut self, cx: &mut Context, event: Event<'_>, now: BootTime) {
+        let Event::Completed(result) = event else { return };
+        if let Ok(receipt) = result {
+            cx.take_overs.record_stored(receipt.region, receipt.epoch);
+        }
+        if let Some(result) = self.hint.get().copied() {
+            let (cluster, region) = (self.spec.piece.node.cluster, self.spec.piece.region);
+            cx.split_hints.push(SplitHint { cluster, region, result, received_at: now });
+        }
+    }
+}
+
+/// Queries the region's datanode for a split key. Stores the reported division of the region in `hint`.
+async fn query_split_key(
+    leader: &Leader,
+    mailbox: &HeartbeatMailbox,
+    piece: &RangeRegion,
+    by_bytes: bool,
+    hint: &OnceLock<SplitKeyResult>,
+) -> Result<Vec<u8>, ControlError> {
+    let RangeRegion { node, region, .. } = piece;
+    let action = Some(instruction::Action::FindBound(FindBound { region_id: region.0, by_bytes }));
+    let outcome =
+        match storage_calls::call(leader, mailbox, node, ("find_bound", SPLIT_KEY_TIMEOUT), action).await {
+            Ok(outcomes) => outcomes.into_iter().next(),
+            Err(error) => {
+                return Err(ControlError::Refused(format!(
+                    "{node} does not say where region {region} can be split: {error}"
+                )));
+            }
+        };
+    if let Some(outcome) = &outcome {
+        let percent = u64::from(outcome.percent);
+        hint.get_or_init(|| match (outcome.error.is_empty(), outcome.bound.is_empty()) {
+            (false, _) => SplitKeyResult::Nothing,
+            (true, false) => SplitKeyResult::Bound { left_percent: percent },
+            (true, true) => SplitKeyResult::OneKey { percent },
+        });
+    }
+    match outcome {
+        Some(outcome) if !outcome.error.is_empty() => Err(ControlError::Refused(outcome.error)),
+        // Older datanodes may reply with a key where a hash is needed, or with a key that is too long for a
+        // bound.
+        Some(outcome)
+            if !outcome.bound.is_empty() && piece.range.hashed && outcome.bound.len() != HASH_BYTES =>
+        {
+            Ok(piece.range.middle_of_hashes().unwrap_or(outcome.bound))
+        }
+        Some(mut outcome) if !outcome.bound.is_empty() => {
+            outcome.bound.truncate(BOUND_BYTES);
+            Ok(outcome.bound)
+        }
+        Some(outcome) => {
+            leader.record_event(event::region_hot_key(node, *region, outcome.percent));
+            Err(ControlError::Refused(format!(
+                "one key has {} % of the load of region {region}: no split would spread it",
+                outcome.percent
+            )))
+        }
+        None => Err(ControlError::Refused(format!("{node} does not say where region {region} can be split"))),
+    }
+}

@@ -1,0 +1,361 @@
+//! `metactl debug bundle`: writes the state of the cluster and of every replica to a directory, for later
+//! analysis.
+//!
+//! Bundles are made during incidents, so a failed query does not stop the collection. Its error is listed in
+//! `MANIFEST.txt`. A bundle holds no secrets, because replica settings name key files and not their contents.
+//! It does hold addresses, names and the reasons that operators gave.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use metasrv_base::clock::wall_clock_ms;
+use metasrv_proto::admin::{InspectReplicaResponse, ListEventsRequest, ReadLogRequest};
+use metasrv_report::text::{Timestamp, cell};
+use serde::Serialize;
+
+use crate::cli::{Format, RegionFilter};
+use crate::doctor::evidence::Evidence;
+use crate::doctor::run_checks;
+use crate::exit::{Exit, Failure};
+use crate::output::{print, print_stderr, render_json, render_list, render_pairs, render_value};
+use crate::session::Session;
+use crate::{events, failover, fsck, logs, member, node, procedure, region, status};
+
+/// Number of events in a bundle. Covers the last minutes of a busy cluster, or months of a quiet one.
+const MAX_EVENTS: u32 = 2_000;
+
+/// One file of a debug bundle. The JSON field names are stable.
+#[derive(Serialize)]
+struct BundleEntry {
+    file: String,
+    /// The reason why the file is missing. Null if it was written.
+    missing: Option<String>,
+}
+
+/// The summary of a finished debug bundle.
+#[derive(Serialize)]
+struct Bundle {
+    directory: String,
+    files: usize,
+    missing: usize,
+    parts: Vec<BundleEntry>,
+}
+
+/// Collects a debug bundle. With a `period`, first writes the initial state and metrics to `before/`, and
+/// then waits.
+pub async fn collect(
+    session: &Session,
+    directory: Option<PathBuf>,
+    period: Option<Duration>,
+) -> Result<(), Failure> {
+    let directory = directory.unwrap_or_else(|| default_directory(wall_clock_ms()));
+    let mut files = BundleWriter::create(&directory)?;
+    // The bundle's files are always JSON, regardless of `--output`.
+    let json_session = session.with_new_deadline().with_format(Format::Json);
+    if let Some(period) = period {
+        files.add_file(
+            "before/status.json",
+            status::render_status(&json_session).await.map(|screen| screen.text),
+        )?;
+        files.add_file("before/nodes.json", node::list(&json_session.with_new_deadline()).await)?;
+        for (name, replica) in
+            Evidence::collect(&json_session.with_new_deadline()).await.iter().flat_map(Evidence::inspected)
+        {
+            files.add_file(
+                &format!("before/replicas/{}/metrics.txt", file_name(name)),
+                Ok(replica.metrics.clone()),
+            )?;
+        }
+        print_stderr(&format!("waiting for {}", humantime::format_duration(period)));
+        tokio::time::sleep(period).await;
+    }
+    let json_session = &json_session.with_new_deadline();
+    print_stderr("asking every replica");
+    files.add_file("status.json", status::render_status(json_session).await.map(|screen| screen.text))?;
+    files.add_file("members.json", member::list(json_session).await.map(|screen| screen.text))?;
+    let evidence = Evidence::collect(&json_session.with_new_deadline()).await.map_err(Failure::from);
+    let judged =
+        evidence.as_ref().map(|evidence| run_checks(evidence, wall_clock_ms())).map_err(Failure::clone);
+    files.add_file("doctor.json", judged.and_then(|judgements| render_list(&judgements, Format::Json)))?;
+    if let Ok(evidence) = &evidence {
+        for (replica, answer) in evidence.survey.replicas.iter().zip(&evidence.inspected) {
+            files.add_replica(&replica.addr, answer)?;
+            if let Ok(inspected) = answer {
+                let log = logs::read(json_session, &replica.addr, &mut ReadLogRequest::default()).await;
+                files.add_file(
+                    &format!("replicas/{}/log.txt", file_name(&inspected.name)),
+                    log.map_err(Failure::from),
+                )?;
+            }
+        }
+    }
+    print_stderr("asking for nodes, regions and what is at work");
+    let nodes = node::list(&json_session.with_new_deadline()).await;
+    files.hosts = nodes.as_deref().map(hosts).unwrap_or_default();
+    files.add_file("nodes.json", nodes)?;
+    files.add_file(
+        "regions.jsonl",
+        region::list(&json_session.with_new_deadline().with_format(Format::Jsonl), &RegionFilter::default())
+            .await,
+    )?;
+    files.add_file("procedures.json", procedure::list(&json_session.with_new_deadline()).await)?;
+    files.add_file("failovers.json", failover::render_state(&json_session.with_new_deadline(), 0).await)?;
+    print_stderr("asking for the history, and checking what is stored");
+    let request = ListEventsRequest { limit: MAX_EVENTS, ..ListEventsRequest::default() };
+    files.add_file(
+        "events.jsonl",
+        events::list(&json_session.with_new_deadline().with_format(Format::Jsonl), request).await,
+    )?;
+    files.add_file("fsck.json", fsck::render_check(&json_session.with_new_deadline()).await)?;
+    let bundle = files.finish()?;
+    print(&render_value(&bundle, |bundle, _| bundle.render(), session.format)?)?;
+    print_stderr(&format!("to send it as one file: tar czf {0}.tar.gz {0}", bundle.directory));
+    if bundle.files == 0 {
+        return Err(Failure::new(Exit::Unreachable, "nothing could be had; the manifest says why"));
+    }
+    Ok(())
+}
+
+impl Bundle {
+    fn render(&self) -> String {
+        let mut page = render_pairs(&[
+            ("DIRECTORY", cell(&self.directory)),
+            ("FILES", self.files.to_string()),
+            ("MISSING", self.missing.to_string()),
+        ]);
+        for part in &self.parts {
+            if let Some(why) = &part.missing {
+                page.push_str(&format!("{}: {}\n", cell(&part.file), cell(why)));
+            }
+        }
+        page
+    }
+}
+
+/// Returns one manifest line for each datanode in the contents of `nodes.json`.
+fn hosts(nodes: &str) -> String {
+    let nodes: Vec<serde_json::Value> = serde_json::from_str(nodes).unwrap_or_default();
+    let datanodes = nodes.iter().filter(|node| node["role"] == "datanode");
+    datanodes
+        .map(|node| format!("  datanode {} on {} at {}\n", node["node_id"], node["hostname"], node["addr"]))
+        .collect()
+}
+
+fn default_directory(now_ms: u64) -> PathBuf {
+    let time: String = Timestamp(now_ms).format_utc().chars().filter(|c| c.is_ascii_alphanumeric()).collect();
+    PathBuf::from(format!("metasrv-debug-{time}"))
+}
+
+/// Writes the files of a debug bundle, and tracks them for the manifest.
+struct BundleWriter {
+    directory: PathBuf,
+    /// The manifest lines that list each datanode's host and address.
+    hosts: String,
+    parts: Vec<BundleEntry>,
+}
+
+impl BundleWriter {
+    /// Creates the bundle's directory. Fails if it exists, so that no other files are overwritten.
+    fn create(directory: &Path) -> Result<BundleWriter, Failure> {
+        fs::create_dir(directory).map_err(|error| {
+            Failure::new(Exit::Failed, format!("{}: it cannot be made: {error}", directory.display()))
+                .with_advice("Name another one by --directory.")
+        })?;
+        Ok(BundleWriter { directory: directory.to_owned(), hosts: String::new(), parts: Vec::new() })
+    }
+
+    /// Writes a response to `file`, or records the error for the manifest.
+    fn add_file(&mut self, file: &str, answer: Result<String, Failure>) -> Result<(), Failure> {
+        let missing = match answer {
+            Ok(text) => {
+                self.write(file, &text)?;
+                None
+            }
+            Err(failure) => Some(failure.to_string().split_whitespace().collect::<Vec<_>>().join(" ")),
+        };
+        self.parts.push(BundleEntry { file: file.to_owned(), missing });
+        Ok(())
+    }
+
+    /// Writes a replica's metrics and settings, or records the error for the manifest.
+    fn add_replica(
+        &mut self,
+        addr: &str,
+        answer: &Result<InspectReplicaResponse, String>,
+    ) -> Result<(), Failure> {
+        let folder = match answer {
+            Ok(replica) => file_name(&replica.name),
+            Err(_) => file_name(addr),
+        };
+        let folder = format!("replicas/{folder}");
+        let replica = match answer {
+            Ok(replica) => replica,
+            Err(why) => {
+                self.parts.push(BundleEntry { file: folder, missing: Some(why.clone()) });
+                return Ok(());
+            }
+        };
+        self.add_file(&format!("{folder}/metrics.txt"), Ok(replica.metrics.clone()))?;
+        self.add_file(
+            &format!("{folder}/settings.json"),
+            render_json(&Settings::from_response(replica), Format::Json),
+        )
+    }
+
+    fn write(&self, file: &str, text: &str) -> Result<(), Failure> {
+        let path = self.directory.join(file);
+        let written = path.parent().map_or(Ok(()), fs::create_dir_all).and_then(|()| fs::write(&path, text));
+        written.map_err(|error| Failure::new(Exit::Failed, format!("{}: {error}", path.display())))
+    }
+
+    /// Writes the manifest, and returns the bundle's summary.
+    fn finish(self) -> Result<Bundle, Failure> {
+        let mut manifest = format!(
+            "Made by metactl {} at {}.\n\n",
+            env!("CARGO_PKG_VERSION"),
+            Timestamp(wall_clock_ms()).format_utc()
+        );
+        for BundleEntry { file, missing } in &self.parts {
+            let line = missing.as_ref().map_or_else(|| "ok".to_owned(), |why| format!("MISSING: {why}"));
+            manifest.push_str(&format!("{file}: {line}\n"));
+        }
+        manifest.push_str(
+            "\nThe logs of datanodes are not here: metasrv cannot read them. Fetch them from their hosts.\n",
+        );
+        manifest.push_str(&self.hosts);
+        manifest.push_str("\nMay be confidential: addresses, names of hosts and people, reasons, and the keys at which regions were split.\n");
+        self.write("MANIFEST.txt", &manifest)?;
+        let missing = self.parts.iter().filter(|part| part.missing.is_some()).count();
+        Ok(Bundle {
+            directory: self.directory.display().to_string(),
+            files: self.parts.len().saturating_sub(missing),
+            missing,
+            parts: self.parts,
+        })
+    }
+}
+
+/// A replica's settings, log filter and readiness checks, as written to `settings.json`.
+#[derive(Serialize)]
+struct Settings<'a> {
+    name: &'a str,
+    log_filter: Option<&'a str>,
+    checks: Vec<Check<'a>>,
+    settings: Vec<Setting<'a>>,
+}
+
+#[derive(Serialize)]
+struct Check<'a> {
+    name: &'a str,
+    ok: bool,
+    what: &'a str,
+}
+
+#[derive(Serialize)]
+struct Setting<'a> {
+    name: &'a str,
+    value: String,
+    source: &'a str,
+}
+
+impl<'a> Settings<'a> {
+    fn from_response(replica: &'a InspectReplicaResponse) -> Settings<'a> {
+        let checks = replica.checks.iter();
+        let settings = replica.settings.iter();
+        Settings {
+            name: &replica.name,
+            log_filter: replica.log.as_ref().map(|log| log.filter.as_str()),
+            checks: checks
+                .map(|check| Check { name: &check.name, ok: check.ok, what: &check.what })
+                .collect(),
+            settings: settings
+                .map(|setting| Setting {
+                    name: &setting.name,
+                    value: without_password(&setting.value),
+                    source: &setting.source,
+                })
+                .collect(),
+        }
+    }
+}
+
+/// Masks credentials in URLs. No setting expects any, but an operator may have put a password into an
+/// address.
+fn without_password(value: &str) -> String {
+    let mut clean = String::new();
+    for (index, part) in value.split("://").enumerate() {
+        if index > 0 {
+            clean.push_str("://");
+        }
+        let end = part.find(['/', ',']).unwrap_or(part.len());
+        let (authority, rest) = part.split_at(end);
+        match authority.rsplit_once('@') {
+            Some((_, host)) if index > 0 => clean.push_str(&format!("***@{host}{rest}")),
+            _ => clean.push_str(part),
+        }
+    }
+    clean
+}
+
+/// Converts a name chosen by a replica into a safe file name.
+fn file_name(name: &str) -> String {
+    let clean: String = name
+        .chars()
+        .map(|c| if c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | '_') { c } else { '_' })
+        .collect();
+    // Prefix an underscore to avoid empty names, `.`, `..` and hidden files.
+    format!("{}{clean}", if clean.starts_with('.') || clean.is_empty() { "_" } else { "" })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_could_not_be_had_is_in_the_manifest_and_stops_nothing() {
+        let above = tempfile::tempdir().unwrap();
+        let directory = above.path().join("bundle");
+        let mut files = BundleWriter::create(&directory).unwrap();
+        files.add_file("status.json", Ok("{}\n".to_owned())).unwrap();
+        files
+            .add_file("nodes.json", Err(Failure::new(Exit::Unhealthy, "no leader").with_advice("wait")))
+            .unwrap();
+        files.add_replica("a:1", &Err("refused".to_owned())).unwrap();
+        let replica = InspectReplicaResponse {
+            name: "../m1".to_owned(),
+            metrics: "up 1\n".to_owned(),
+            ..Default::default()
+        };
+        files.add_replica("b:1", &Ok(replica)).unwrap();
+        let bundle = files.finish().unwrap();
+        assert_eq!((bundle.files, bundle.missing), (3, 2));
+        let manifest = fs::read_to_string(directory.join("MANIFEST.txt")).unwrap();
+        for line in [
+            "status.json: ok",
+            "nodes.json: MISSING: error: no leader wait",
+            "replicas/a_1: MISSING: refused",
+        ] {
+            assert!(manifest.contains(line), "{line}: {manifest}");
+        }
+        assert_eq!(fs::read_to_string(directory.join("replicas/_.._m1/metrics.txt")).unwrap(), "up 1\n");
+        assert!(BundleWriter::create(&directory).is_err(), "what is there is somebody else's");
+    }
+
+    #[test]
+    fn no_password_leaves() {
+        for (value, clean) in [
+            ("http://a:1,http://u:p@b:2/x", "http://a:1,http://***@b:2/x"),
+            ("https://u@h", "https://***@h"),
+            ("/etc/key@home.pem", "/etc/key@home.pem"),
+            ("5s", "5s"),
+        ] {
+            assert_eq!(without_password(value), clean);
+        }
+    }
+
+    #[test]
+    fn the_directory_says_when() {
+        assert_eq!(default_directory(1_700_000_000_000), PathBuf::from("metasrv-debug-20231114T221320Z"));
+    }
+}

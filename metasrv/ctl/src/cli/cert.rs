@@ -1,0 +1,37 @@
+//! Subcommands and flags of `metactl cert`, which creates test certificates.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::{Args, Subcommand};
+
+/// The subcommands of `metactl cert`.
+#[derive(Subcommand)]
+pub enum CertCommand {
+    /// Create a private CA and a set of certificates, for testing only
+    Dev(DevCertArgs),
+}
+
+/// The arguments of `metactl cert dev`.
+#[derive(Args)]
+pub struct DevCertArgs {
+    /// The output directory. An existing CA in it is reused; all other files are recreated
+    #[arg(long, value_name = "DIR")]
+    pub directory: PathBuf,
+    /// Host names and addresses of replicas, etcd and datanodes
+    #[arg(long, value_name = "HOST,…", value_delimiter = ',', default_value = "localhost,127.0.0.1")]
+    pub hosts: Vec<String>,
+    /// Ids of the datanodes that get a certificate
+    #[arg(long, value_name = "ID,…", value_delimiter = ',', default_value = "1,2,3")]
+    #[arg(value_parser = clap::value_parser!(u64).range(1..))]
+    pub nodes: Vec<u64>,
+    /// Id of the cluster (namespace) that the datanodes belong to
+    #[arg(long, value_name = "N", default_value_t = 0)]
+    pub cluster: u64,
+    /// The domain in the names of certificates: spiffe://DOMAIN/metasrv/…
+    #[arg(long, value_name = "DOMAIN", default_value = "metasrv.example")]
+    pub domain: String,
+    /// Validity period of the certificates, from now
+    #[arg(long, value_name = "DURATION", default_value = "90d", value_parser = humantime::parse_duration)]
+    pub valid_for: Duration,
+}

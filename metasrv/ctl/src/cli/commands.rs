@@ -1,0 +1,416 @@
+//! Subcommands and flags for members, the leader, nodes, regions, routes, failovers, fencing and procedures.
+
+use std::time::Duration;
+
+use clap::{Args, Subcommand, ValueEnum};
+
+use super::value;
+
+/// Maximum number of regions per create call. This is the leader's limit, checked before the request is sent.
+const MAX_REGIONS: i64 = 10_000;
+
+/// Returns a parser for region and procedure ids, which start at 1.
+pub(super) fn id_parser() -> clap::builder::RangedU64ValueParser<u64> {
+    clap::value_parser!(u64).range(1..)
+}
+
+/// The `--reason` flag of commands that change the cluster.
+#[derive(Args, Clone, PartialEq, Eq, Debug)]
+pub struct ReasonArg {
+    /// Reason for the change, kept for auditing
+    #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true)]
+    pub reason: String,
+}
+
+/// The arguments that identify a datanode.
+#[derive(Args, Clone, Copy, PartialEq, Eq, Debug)]
+pub struct NodeArg {
+    /// The datanode's id
+    #[arg(value_name = "NODE", value_parser = value::parse_node_id)]
+    pub node: u64,
+    /// Id of the cluster (namespace) that the datanode belongs to
+    #[arg(long, value_name = "CLUSTER", default_value_t = 0, hide_default_value = true)]
+    pub cluster: u64,
+}
+
+/// Formats the datanode as command-line arguments, such as `3 --cluster 2`.
+impl std::fmt::Display for NodeArg {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self.cluster {
+            0 => write!(f, "{}", self.node),
+            cluster => write!(f, "{} --cluster {cluster}", self.node),
+        }
+    }
+}
+
+/// The `--watch` flag of read-only commands.
+#[derive(Args, Clone, Copy, PartialEq, Eq, Debug)]
+pub struct WatchArg {
+    /// Print the output again whenever it changes, until Ctrl-C
+    #[arg(long)]
+    pub watch: bool,
+}
+
+/// The subcommands of `metactl member`.
+#[derive(Subcommand)]
+pub enum MemberCommand {
+    /// List the replicas, the leader first
+    List(WatchArg),
+}
+
+/// The subcommands of `metactl leader`.
+#[derive(Subcommand)]
+pub enum LeaderCommand {
+    /// Show the leader and its term
+    Show,
+    /// Transfer leadership, wait for the new leader, and show it
+    Transfer {
+        /// Name of the replica to lead next; without it, the next in the election queue
+        #[arg(long, value_name = "NAME", default_value = "", hide_default_value = true)]
+        to: String,
+        /// The reason to record in the event log.
+        #[command(flatten)]
+        why: ReasonArg,
+    },
+}
+
+/// The subcommands of `metactl node`.
+#[derive(Subcommand)]
+pub enum NodeCommand {
+    /// List every node, with its lease and its regions
+    List(WatchArg),
+    /// Show one datanode
+    Show {
+        /// The datanode to show.
+        #[command(flatten)]
+        which: NodeArg,
+        /// Whether to keep printing changes.
+        #[command(flatten)]
+        watch: WatchArg,
+    },
+    /// Place no more regions on a datanode; its current regions stay
+    Cordon {
+        /// The datanode to cordon.
+        #[command(flatten)]
+        which: NodeArg,
+        /// The reason to record in the event log.
+        #[command(flatten)]
+        why: ReasonArg,
+    },
+    /// Allow placing regions on a datanode again
+    Uncordon {
+        /// The datanode to uncordon.
+        #[command(flatten)]
+        which: NodeArg,
+        /// The reason to record in the event log.
+        #[command(flatten)]
+        why: ReasonArg,
+    },
+    /// Move all regions away from a datanode
+    Drain(DrainArgs),
+    /// Remove a datanode permanently: it must be cordoned, empty and disconnected
+    Decommission(DecommissionArgs),
+    /// Announce a datanode's restart, to delay the failover of its regions
+    Restarting(RestartArgs),
+}
+
+/// The arguments of `metactl node drain`.
+#[derive(Args)]
+pub struct DrainArgs {
+    /// The datanode to drain.
+    #[command(flatten)]
+    pub which: NodeArg,
+    /// The reason to record in the event log.
+    #[command(flatten)]
+    pub why: ReasonArg,
+    /// Wait until the datanode is empty, and print progress
+    #[arg(long)]
+    pub wait: bool,
+}
+
+/// The arguments of `metactl node decommission`.
+#[derive(Args)]
+pub struct DecommissionArgs {
+    /// The datanode to remove.
+    #[command(flatten)]
+    pub which: NodeArg,
+    /// The reason to record in the event log.
+    #[command(flatten)]
+    pub why: ReasonArg,
+    /// Skip the confirmation prompt
+    #[arg(long)]
+    pub yes: bool,
+}
+
+/// The arguments of `metactl node restarting`.
+#[derive(Args)]
+#[command(group = clap::ArgGroup::new("order").required(true))]
+pub struct RestartArgs {
+    /// The datanode that will restart.
+    #[command(flatten)]
+    pub which: NodeArg,
+    /// How long to delay the failover of the datanode's regions: 1s to 1h, from now
+    #[arg(long = "for", value_name = "DURATION", value_parser = value::parse_restart_duration, group = "order")]
+    pub time: Option<Duration>,
+    /// Withdraw the restart announcement
+    #[arg(long, group = "order")]
+    pub cancel: bool,
+    /// The reason to record in the event log.
+    #[command(flatten)]
+    pub why: ReasonArg,
+}
+
+/// The subcommands of `metactl region`.
+#[derive(Subcommand)]
+pub enum RegionCommand {
+    /// Create regions and list them
+    Create(CreateRegionsArgs),
+    /// List regions and their writers
+    List {
+        /// The filters for the list of regions.
+        #[command(flatten)]
+        filter: RegionFilter,
+        /// Whether to keep printing changes.
+        #[command(flatten)]
+        watch: WatchArg,
+    },
+    /// Show one region
+    Show {
+        /// The region's id
+        #[arg(value_name = "REGION", value_parser = id_parser())]
+        region: u64,
+        /// Whether to keep printing changes.
+        #[command(flatten)]
+        watch: WatchArg,
+    },
+    /// Move a live region to another datanode
+    Migrate(MigrateArgs),
+    /// Drop a region: its datanode closes it, and its data stays in the storage
+    Drop(DropRegionArgs),
+    /// Accept the data loss of regions whose storage is gone, to make them writable again
+    AcceptLoss(AcceptLossArgs),
+}
+
+/// The filters of `metactl region list`.
+#[derive(Args, Default)]
+pub struct RegionFilter {
+    /// Only regions on this datanode
+    #[arg(long, value_name = "NODE", value_parser = value::parse_node_id)]
+    pub node: Option<u64>,
+    /// Only regions whose writer is in one of these states
+    #[arg(long, value_name = "WRITER,…", value_delimiter = ',')]
+    #[arg(value_parser = ["confirmed", "unconfirmed", "in_doubt", "opening", "moving", "none"])]
+    pub writer: Vec<String>,
+    /// Only regions of this group or keyspace
+    #[arg(long, value_name = "LABEL")]
+    pub group: Option<String>,
+}
+
+/// The arguments of `metactl region accept-loss`.
+#[derive(Args)]
+pub struct AcceptLossArgs {
+    /// The regions' ids
+    #[arg(value_name = "REGION", value_parser = id_parser(), required = true)]
+    pub regions: Vec<u64>,
+    /// Reason for permanently giving up the regions' data, kept for auditing
+    #[arg(
+        long,
+        value_name = "TEXT",
+        required_unless_present = "dry_run",
+        default_value = "",
+        hide_default_value = true
+    )]
+    pub reason: String,
+    /// Show what would be lost, and change nothing
+    #[arg(long)]
+    pub dry_run: bool,
+}
+
+/// The arguments of `metactl region create`.
+#[derive(Args)]
+pub struct CreateRegionsArgs {
+    /// Number of regions to create
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=MAX_REGIONS))]
+    pub count: u32,
+    /// The datanode for the new regions; without it, placement goes by group, zone, host and weighted load
+    #[arg(long, value_name = "NODE", value_parser = value::parse_node_id)]
+    pub on: Option<u64>,
+    /// Group of the new regions, a table for example: a group's regions are spread over zones and hosts
+    #[arg(long, value_name = "LABEL", default_value = "", hide_default_value = true)]
+    pub group: String,
+    /// The reason to record in the event log.
+    #[command(flatten)]
+    pub why: ReasonArg,
+    /// Wait until every new region is writable
+    #[arg(long)]
+    pub wait: bool,
+}
+
+/// The arguments of `metactl region migrate`.
+#[derive(Args)]
+pub struct MigrateArgs {
+    /// The region's id
+    #[arg(value_name = "REGION", value_parser = id_parser())]
+    pub region: u64,
+    /// The target datanode; without it, placement chooses one
+    #[arg(long, value_name = "NODE", value_parser = value::parse_node_id)]
+    pub to: Option<u64>,
+    /// The reason to record in the event log.
+    #[command(flatten)]
+    pub why: ReasonArg,
+    /// Wait until the region has moved
+    #[arg(long)]
+    pub wait: bool,
+}
+
+/// The arguments of `metactl region drop`.
+#[derive(Args)]
+pub struct DropRegionArgs {
+    /// The region's id
+    #[arg(value_name = "REGION", value_parser = id_parser())]
+    pub region: u64,
+    /// The reason to record in the event log.
+    #[command(flatten)]
+    pub why: ReasonArg,
+    /// Skip the confirmation prompt
+    #[arg(long)]
+    pub yes: bool,
+}
+
+/// The subcommands of `metactl failover`.
+#[derive(Subcommand)]
+pub enum FailoverCommand {
+    /// Show whether failovers proceed and, if not, why
+    Show {
+        /// Id of the cluster (namespace) whose failovers to show
+        #[arg(long, value_name = "CLUSTER", default_value_t = 0, hide_default_value = true)]
+        cluster: u64,
+        /// Whether to keep printing changes.
+        #[command(flatten)]
+        watch: WatchArg,
+    },
+    /// Start no failovers for a given time; the pause ends automatically
+    Pause {
+        /// Duration of the pause: 1s to 24h
+        #[arg(long = "for", value_name = "DURATION", value_parser = value::parse_failover_duration)]
+        time: Duration,
+        /// The reason to record in the event log.
+        #[command(flatten)]
+        why: ReasonArg,
+    },
+    /// Resume paused failovers
+    Resume {
+        /// Also override the brake on mass failovers for this duration: 1s to 24h
+        #[arg(long = "for", value_name = "DURATION", value_parser = value::parse_failover_duration)]
+        time: Option<Duration>,
+        /// The reason to record in the event log.
+        #[command(flatten)]
+        why: ReasonArg,
+    },
+}
+
+/// The subcommands of `metactl fencing`.
+#[derive(Subcommand)]
+pub enum FencingCommand {
+    /// Show whether writes continue without metasrv, and what prevents that
+    Show,
+    /// Let datanodes write until their storage rejects them, even while metasrv or etcd is down
+    On {
+        /// The reason to record in the event log.
+        #[command(flatten)]
+        why: ReasonArg,
+    },
+    /// Make datanodes stop writing when their leases expire
+    Off {
+        /// The reason to record in the event log.
+        #[command(flatten)]
+        why: ReasonArg,
+    },
+}
+
+/// The argument of `metactl maintenance`.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
+pub enum Switch {
+    /// Move no region automatically
+    On,
+    /// Resume normal operation
+    Off,
+}
+
+/// The arguments of `metactl rebalance`.
+#[derive(Args)]
+pub struct RebalanceArgs {
+    /// Id of the cluster (namespace) to rebalance
+    #[arg(long, value_name = "CLUSTER", default_value_t = 0, hide_default_value = true)]
+    pub cluster: u64,
+    /// Show which regions would move, and move none
+    #[arg(long)]
+    pub dry_run: bool,
+    /// The reason to record in the event log.
+    #[command(flatten)]
+    pub why: ReasonArg,
+}
+
+/// The subcommands of `metactl procedure`.
+#[derive(Subcommand)]
+pub enum ProcedureCommand {
+    /// List running migrations and drains
+    List(WatchArg),
+    /// Show one running procedure
+    Show {
+        /// The procedure's id
+        #[arg(value_name = "PROCEDURE", value_parser = id_parser())]
+        id: u64,
+        /// Whether to keep printing changes.
+        #[command(flatten)]
+        watch: WatchArg,
+    },
+    /// Cancel a procedure: a migration is rolled back, a drain moves no further regions
+    Cancel {
+        /// The procedure's id
+        #[arg(value_name = "PROCEDURE", value_parser = id_parser())]
+        id: u64,
+        /// The reason to record in the event log.
+        #[command(flatten)]
+        why: ReasonArg,
+    },
+}
+
+/// The subcommands of `metactl plan`.
+#[derive(Subcommand)]
+pub enum PlanCommand {
+    /// Show where each region of a datanode would go, and how long the drain would take
+    Drain {
+        /// The datanode whose drain to plan.
+        #[command(flatten)]
+        which: NodeArg,
+    },
+}
+
+/// A condition that `metactl wait` can wait for.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
+pub enum WaitCondition {
+    /// The writer of every region is confirmed
+    Healthy,
+    /// A leader responds
+    Leader,
+    /// No migration or drain is running
+    Idle,
+}
+
+/// The subcommands of `metactl route`.
+#[derive(Subcommand)]
+pub enum RouteCommand {
+    /// List the route of each region, from any replica
+    List {
+        /// Only the route of this region
+        #[arg(long, value_name = "REGION", value_parser = id_parser())]
+        region: Option<u64>,
+    },
+    /// Show all routes, then every change, until Ctrl-C; --timeout covers only the first listing
+    Watch {
+        /// Only the route of this region
+        #[arg(long, value_name = "REGION", value_parser = id_parser())]
+        region: Option<u64>,
+    },
+}

@@ -1,0 +1,131 @@
+//! Subcommands and flags for troubleshooting: `top`, `debug`, `logs`, `log-level`, `events`, `history` and
+//! `why`.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::{Args, Subcommand};
+
+use super::commands::{ReasonArg, id_parser};
+use super::value;
+
+/// Maximum number of events per call. This is the leader's limit, checked before the request is sent.
+const MAX_EVENTS: i64 = 10_000;
+
+/// The subcommands of `metactl debug`.
+#[derive(Subcommand)]
+pub enum DebugCommand {
+    /// Write the state of the cluster and of every replica to a directory, for later analysis
+    Bundle {
+        /// The output directory, which must not exist yet [default: metasrv-debug- and the time]
+        #[arg(long, value_name = "DIR")]
+        directory: Option<PathBuf>,
+        /// Collect state and metrics twice, with this interval: 1s to 1h
+        #[arg(long = "for", value_name = "DURATION", value_parser = value::parse_restart_duration)]
+        period: Option<Duration>,
+    },
+}
+
+/// The arguments of `metactl top`.
+#[derive(Args, Clone, Copy, PartialEq, Eq, Debug)]
+pub struct TopArgs {
+    /// Print one screen and exit, even on a terminal
+    #[arg(long)]
+    pub once: bool,
+    /// Number of datanodes to show, the busiest first
+    #[arg(long, value_name = "N", default_value_t = 20, value_parser = clap::value_parser!(u64).range(1..=10_000))]
+    pub nodes: u64,
+}
+
+/// The arguments of `metactl log-level`.
+#[derive(Args, Clone, PartialEq, Eq, Debug)]
+pub struct LogLevelArgs {
+    /// off, error, warn, info, debug, trace; or by module: info,metasrv::election=debug. Without it: show the
+    /// current level
+    #[arg(value_name = "LEVEL", value_parser = value::parse_log_filter)]
+    pub filter: Option<String>,
+    /// Time until the configured level is restored automatically: 1s to 24h
+    #[arg(long = "for", value_name = "DURATION", value_parser = value::parse_log_level_duration, default_value = "10m", requires = "filter")]
+    pub lasts: Duration,
+    /// Restore the configured level now
+    #[arg(long, conflicts_with = "filter")]
+    pub cancel: bool,
+    /// Apply only to the replica with this name
+    #[arg(long, value_name = "NAME")]
+    pub member: Option<String>,
+    /// The reason to write to the replicas' logs.
+    #[command(flatten)]
+    pub why: ReasonArg,
+}
+
+/// The arguments of `metactl logs`.
+#[derive(Args)]
+pub struct LogsArgs {
+    /// The replica's name [default: the leader]
+    #[arg(value_name = "NAME")]
+    pub member: Option<String>,
+    /// Keep printing new lines, until Ctrl-C
+    #[arg(short, long)]
+    pub follow: bool,
+    /// Only lines since this time: 10m, 14:03, "2026-12-18 14:03", or RFC 3339
+    #[arg(long, value_name = "TIME", value_parser = value::parse_time)]
+    pub since: Option<u64>,
+}
+
+/// The arguments of `metactl events`.
+#[derive(Args, Default)]
+pub struct EventsArgs {
+    /// Keep printing new events, until Ctrl-C
+    #[arg(long)]
+    pub follow: bool,
+    /// Only events since this time: 10m, 14:03, "2026-12-18 14:03", or RFC 3339
+    #[arg(long, value_name = "TIME", value_parser = value::parse_time)]
+    pub since: Option<u64>,
+    /// Only events up to this time
+    #[arg(long, value_name = "TIME", value_parser = value::parse_time, conflicts_with = "follow")]
+    pub until: Option<u64>,
+    /// Only events of these kinds, such as node_lost
+    #[arg(long, value_name = "KIND,…", value_delimiter = ',')]
+    pub kind: Vec<String>,
+    /// Only events caused by this user; metasrv: automatic decisions
+    #[arg(long, value_name = "NAME")]
+    pub actor: Option<String>,
+    /// Print one line per event, instead of one per cause
+    #[arg(long)]
+    pub each: bool,
+    /// Only events about this region
+    #[arg(long, value_name = "REGION", value_parser = id_parser())]
+    pub region: Option<u64>,
+    /// Only events about this datanode
+    #[arg(long, value_name = "NODE", value_parser = value::parse_node_id)]
+    pub node: Option<u64>,
+    /// Maximum number of events, the latest ones: 1,000 by default, 10,000 with --since, 10 with --follow
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=MAX_EVENTS))]
+    pub limit: Option<u32>,
+}
+
+/// The subcommands of `metactl history`.
+#[derive(Subcommand)]
+pub enum HistoryCommand {
+    /// Show which datanodes held a region, and for which periods
+    Region {
+        /// The region's id
+        #[arg(value_name = "REGION", value_parser = id_parser())]
+        region: u64,
+        /// Only the datanode that held the region at this time: 14:03, "2026-12-18 14:03", 10m ago, or RFC
+        /// 3339
+        #[arg(long, value_name = "TIME", value_parser = value::parse_time)]
+        at: Option<u64>,
+    },
+}
+
+/// The subcommands of `metactl why`.
+#[derive(Subcommand)]
+pub enum WhyCommand {
+    /// Explain a region's placement, and show where it would move
+    Region {
+        /// The region's id
+        #[arg(value_name = "REGION", value_parser = id_parser())]
+        region: u64,
+    },
+}

@@ -1,0 +1,219 @@
+//! Subcommands and flags of `metactl keyspace`, and the syntax of keys.
+
+use clap::{ArgGroup, Args, Subcommand, ValueEnum};
+
+use super::commands::{ReasonArg, WatchArg};
+use super::value;
+
+/// Maximum number of regions in a new keyspace. This is the leader's limit, checked before the request is
+/// sent.
+const MAX_REGIONS: i64 = 10_000;
+
+/// Maximum weight of a keyspace. This is the leader's limit, checked before the request is sent.
+const MAX_WEIGHT: i64 = 10_000;
+
+/// A key from the command line, written as text or as `0x` and hexadecimal digits.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Key(pub Vec<u8>);
+
+impl std::str::FromStr for Key {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Key, String> {
+        metasrv_settings::value::key(text).map(Key)
+    }
+}
+
+/// The subcommands of `metactl keyspace`.
+#[derive(Subcommand)]
+pub enum KeyspaceCommand {
+    /// Create a keyspace and its regions
+    Create(CreateKeyspace),
+    /// List the keyspaces
+    List(WatchArg),
+    /// Show the key range and datanode of each region of a keyspace
+    Show {
+        /// The keyspace's name
+        #[arg(value_name = "NAME")]
+        name: String,
+        /// Whether to keep printing changes.
+        #[command(flatten)]
+        watch: WatchArg,
+    },
+    /// Show the region and datanode that hold a key
+    Locate {
+        /// The keyspace's name
+        #[arg(value_name = "NAME")]
+        name: String,
+        /// Keys, as text or as 0x and hexadecimal digits
+        #[arg(value_name = "KEY", required = true)]
+        keys: Vec<Key>,
+    },
+    /// Split a region in two; its datanode continues to write to both
+    Split(SplitRegion),
+    /// Merge two neighbouring regions into one
+    Merge(MergeRegions),
+    /// Change a keyspace's zones, and how its regions are split, moved and merged by load
+    Set(SetKeyspace),
+    /// Show the next load-based splits, moves and merges, and what blocks further ones
+    Advise {
+        /// The keyspace to show advice for [default: all]
+        #[arg(value_name = "NAME", default_value = "", hide_default_value = true)]
+        name: String,
+        /// Whether to keep printing changes.
+        #[command(flatten)]
+        watch: WatchArg,
+    },
+    /// Drop a keyspace and its regions; their data stays in the storage
+    Drop(DropKeyspace),
+}
+
+/// The arguments of `metactl keyspace create`.
+#[derive(Args)]
+#[command(group = ArgGroup::new("kind").required(true))]
+pub struct CreateKeyspace {
+    /// The keyspace's name: letters (a to z), digits and hyphens, a letter first
+    #[arg(value_name = "NAME")]
+    pub name: String,
+    /// Spread keys evenly over regions, by their hashes
+    #[arg(long, group = "kind")]
+    pub hash: bool,
+    /// Keep keys sorted, so that neighbouring keys share a region
+    #[arg(long, group = "kind")]
+    pub range: bool,
+    /// With --hash: the number of regions [default: 16 for each datanode]
+    #[arg(long, value_name = "N", conflicts_with = "range")]
+    #[arg(value_parser = clap::value_parser!(u32).range(1..=MAX_REGIONS))]
+    pub regions: Option<u32>,
+    /// With --range: the first key of each region except the first, in ascending order
+    #[arg(long, value_name = "KEY", num_args = 1.., conflicts_with = "hash")]
+    pub at: Vec<Key>,
+    /// The new keyspace's sharding and placement settings.
+    #[command(flatten)]
+    pub settings: KeyspaceSettingsArgs,
+    /// The reason to record in the event log.
+    #[command(flatten)]
+    pub why: ReasonArg,
+    /// Wait until each region is writable
+    #[arg(long)]
+    pub wait: bool,
+    /// Skip the confirmation prompts
+    #[arg(long)]
+    pub yes: bool,
+}
+
+/// Whether regions are split, moved and merged by load.
+#[derive(Clone, Copy, PartialEq, Eq, ValueEnum, Debug)]
+pub enum AutoMode {
+    /// Split, move and merge regions automatically
+    On,
+    /// Only report the steps that would be taken
+    Advise,
+    /// Never split, move or merge regions by load
+    Off,
+}
+
+/// The flags for a keyspace's load-based sharding and placement.
+#[derive(Args, Debug)]
+pub struct KeyspaceSettingsArgs {
+    /// Whether regions are split, moved and merged by load
+    #[arg(long, value_enum)]
+    pub auto: Option<AutoMode>,
+    /// Weight of this keyspace's load, where 100 is normal
+    #[arg(long, value_name = "N")]
+    #[arg(value_parser = clap::value_parser!(u32).range(1..=MAX_WEIGHT))]
+    pub weight: Option<u32>,
+    /// Split regions above this size, such as 10GiB; 0: no limit
+    #[arg(long, value_name = "SIZE", value_parser = value::parse_size)]
+    pub max_bytes: Option<u64>,
+    /// Place the keyspace's regions only in these zones; any: in all zones
+    #[arg(long, value_name = "ZONE,…", value_delimiter = ',')]
+    pub zones: Option<Vec<String>>,
+}
+
+/// The arguments of `metactl keyspace set`.
+#[derive(Args)]
+#[command(group = ArgGroup::new("what").required(true).multiple(true).args(["auto", "weight", "max_bytes", "zones"]))]
+pub struct SetKeyspace {
+    /// The keyspace's name
+    #[arg(value_name = "NAME")]
+    pub name: String,
+    /// The keyspace settings to change.
+    #[command(flatten)]
+    pub settings: KeyspaceSettingsArgs,
+    /// The reason to record in the event log.
+    #[command(flatten)]
+    pub why: ReasonArg,
+    /// Skip the confirmation prompt for a zone that has no datanode
+    #[arg(long)]
+    pub yes: bool,
+}
+
+/// The arguments of `metactl keyspace split`.
+#[derive(Args)]
+#[command(group = ArgGroup::new("where").required(true))]
+pub struct SplitRegion {
+    /// The keyspace's name
+    #[arg(value_name = "NAME")]
+    pub name: String,
+    /// The first key of the new region; in a hash keyspace, 0x and sixteen digits of a hash
+    #[arg(long, value_name = "KEY", group = "where")]
+    pub at: Option<Key>,
+    /// Split this region at the key that halves its load
+    #[arg(long, value_name = "ID", group = "where")]
+    #[arg(value_parser = clap::value_parser!(u64).range(1..))]
+    pub region: Option<u64>,
+    /// The reason to record in the event log.
+    #[command(flatten)]
+    pub why: ReasonArg,
+    /// Wait until both regions are writable
+    #[arg(long)]
+    pub wait: bool,
+}
+
+/// The arguments of `metactl keyspace merge`.
+#[derive(Args)]
+pub struct MergeRegions {
+    /// The keyspace's name
+    #[arg(value_name = "NAME")]
+    pub name: String,
+    /// The first key of the region to merge away: the preceding region takes over its keys
+    #[arg(long, value_name = "KEY")]
+    pub at: Key,
+    /// The reason to record in the event log.
+    #[command(flatten)]
+    pub why: ReasonArg,
+    /// Wait until the merged region is writable
+    #[arg(long)]
+    pub wait: bool,
+}
+
+/// The arguments of `metactl keyspace drop`.
+#[derive(Args)]
+pub struct DropKeyspace {
+    /// The keyspace's name
+    #[arg(value_name = "NAME")]
+    pub name: String,
+    /// The reason to record in the event log.
+    #[command(flatten)]
+    pub why: ReasonArg,
+    /// Skip the confirmation prompt
+    #[arg(long)]
+    pub yes: bool,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_key_is_text_or_hexadecimal_digits() {
+        let key = |text: &str| text.parse::<Key>().map(|key| key.0);
+        assert_eq!(key("user-17"), Ok(b"user-17".to_vec()));
+        assert_eq!(key("0x00Ff"), Ok(vec![0, 255]));
+        assert_eq!(key(""), Ok(Vec::new()));
+        for wrong in ["0x", "0x1", "0xzz", "0x+1", "0xää"] {
+            assert!(key(wrong).is_err(), "{wrong}");
+        }
+    }
+}

@@ -1,0 +1,190 @@
+//! Defines the commands and flags of `metactl`. Scripts rely on these names.
+//!
+//! This file has the top-level commands. The submodules have the global flags, the subcommands and the value
+//! parsers.
+
+mod cert;
+mod commands;
+mod global;
+mod incident;
+mod keyspace;
+mod parse;
+mod snapshot;
+#[cfg(test)]
+pub mod tests;
+mod value;
+
+use clap::{Parser, Subcommand};
+use clap_complete::Shell;
+
+pub use cert::{CertCommand, DevCertArgs};
+pub use commands::{
+    AcceptLossArgs, CreateRegionsArgs, DecommissionArgs, DrainArgs, DropRegionArgs, FailoverCommand,
+    FencingCommand, LeaderCommand, MemberCommand, MigrateArgs, NodeArg, NodeCommand, PlanCommand,
+    ProcedureCommand, ReasonArg, RebalanceArgs, RegionCommand, RegionFilter, RestartArgs, RouteCommand,
+    Switch, WaitCondition, WatchArg,
+};
+pub use global::{GlobalArgs, TlsFlags};
+pub use incident::{DebugCommand, EventsArgs, HistoryCommand, LogLevelArgs, LogsArgs, TopArgs, WhyCommand};
+pub use keyspace::{
+    AutoMode, CreateKeyspace, DropKeyspace, Key, KeyspaceCommand, KeyspaceSettingsArgs, MergeRegions,
+    SetKeyspace, SplitRegion,
+};
+use metasrv_base::config::setting::StoreFlags;
+pub use metasrv_report::table::Format;
+pub use parse::{ParsedCli, command, parse};
+pub use snapshot::{Restore, SnapshotCommand};
+pub use value::normalize_globals;
+
+/// The list of exit codes, shown at the end of the help for authors of scripts.
+const EXIT_CODES: &str = "\
+Exit codes: 0 done, 1 failed, 2 wrong usage, 3 no replica reachable, 4 not found, 5 refused by a safety check,
+            6 timed out waiting, 10 unhealthy (regions without a writer, findings of fsck and doctor)";
+
+/// The command line of `metactl`.
+#[derive(Parser)]
+#[command(name = "metactl", version, about = "Inspect and operate a metasrv cluster", after_help = EXIT_CODES)]
+#[command(subcommand_required = true, arg_required_else_help = true)]
+pub struct Cli {
+    /// Flags that every command accepts.
+    #[command(flatten)]
+    pub global: GlobalArgs,
+    /// The command to run.
+    #[command(subcommand)]
+    pub command: Command,
+}
+
+/// The top-level commands of `metactl`.
+#[derive(Subcommand)]
+pub enum Command {
+    /// Show the cluster's health on one screen: exit code 10 if unhealthy
+    Status(WatchArg),
+    /// Show the busiest datanodes, the leader and etcd, live on a terminal
+    Top(TopArgs),
+    /// Run all health checks and suggest fixes: exit code 10 on a fault
+    Doctor,
+    /// Serve the web console locally with your permissions, and print its link
+    Console,
+    /// Inspect the replicas of metasrv
+    Member {
+        /// The `member` subcommand to run.
+        #[command(subcommand)]
+        command: MemberCommand,
+    },
+    /// Show the leader, or transfer leadership
+    Leader {
+        /// The `leader` subcommand to run.
+        #[command(subcommand)]
+        command: LeaderCommand,
+    },
+    /// Inspect datanodes and frontends, drain a datanode, announce a restart
+    Node {
+        /// The `node` subcommand to run.
+        #[command(subcommand)]
+        command: NodeCommand,
+    },
+    /// Inspect, create, move or drop regions
+    Region {
+        /// The `region` subcommand to run.
+        #[command(subcommand)]
+        command: RegionCommand,
+    },
+    /// Inspect, create, configure or drop keyspaces; split or merge their regions
+    Keyspace {
+        /// The `keyspace` subcommand to run.
+        #[command(subcommand)]
+        command: KeyspaceCommand,
+    },
+    /// Show the routes that frontends receive
+    Route {
+        /// The `route` subcommand to run.
+        #[command(subcommand)]
+        command: RouteCommand,
+    },
+    /// Inspect, pause or resume failovers
+    Failover {
+        /// The `failover` subcommand to run.
+        #[command(subcommand)]
+        command: FailoverCommand,
+    },
+    /// Let writes continue without metasrv, if the storage rejects stale writers
+    Fencing {
+        /// The `fencing` subcommand to run.
+        #[command(subcommand)]
+        command: FencingCommand,
+    },
+    /// Switch maintenance mode, in which no region moves automatically
+    Maintenance {
+        /// Whether to turn maintenance mode on or off
+        #[arg(value_enum)]
+        switch: Switch,
+        /// The reason to record in the event log.
+        #[command(flatten)]
+        why: ReasonArg,
+    },
+    /// Start a batch of up to 10 moves towards an even load
+    Rebalance(RebalanceArgs),
+    /// List, show or cancel running migrations and drains
+    Procedure {
+        /// The `procedure` subcommand to run.
+        #[command(subcommand)]
+        command: ProcedureCommand,
+    },
+    /// List events with their reasons and actors
+    Events(EventsArgs),
+    /// Show which datanode held a region, and when
+    History {
+        /// The `history` subcommand to run.
+        #[command(subcommand)]
+        command: HistoryCommand,
+    },
+    /// Explain why a region is where it is, or has no writer
+    Why {
+        /// The `why` subcommand to run.
+        #[command(subcommand)]
+        command: WhyCommand,
+    },
+    /// Show what a drain would do, without starting it
+    Plan {
+        /// The `plan` subcommand to run.
+        #[command(subcommand)]
+        command: PlanCommand,
+    },
+    /// Check the stored metadata for consistency: exit code 10 on findings. Uses a replica, or reads the
+    /// store directly if one is named
+    Fsck(Box<StoreFlags>),
+    /// Back up and restore the metadata store
+    Snapshot {
+        /// The `snapshot` subcommand to run.
+        #[command(subcommand)]
+        command: SnapshotCommand,
+    },
+    /// Collect diagnostics for later analysis
+    Debug {
+        /// The `debug` subcommand to run.
+        #[command(subcommand)]
+        command: DebugCommand,
+    },
+    /// Print a replica's recent log
+    Logs(LogsArgs),
+    /// Change the log level of every replica temporarily
+    LogLevel(LogLevelArgs),
+    /// Wait for a condition: exit code 6 if it is not met within --timeout
+    Wait {
+        /// The condition to wait for
+        #[arg(long = "for", value_enum, value_name = "CONDITION")]
+        condition: WaitCondition,
+    },
+    /// Create a test CA and certificates (not for production)
+    Cert {
+        /// The `cert` subcommand to run.
+        #[command(subcommand)]
+        command: CertCommand,
+    },
+    /// Print a script that completes commands and flags in a shell
+    Completions {
+        /// The shell to generate the script for
+        #[arg(value_enum)]
+        shell: Shell,
+    },
+}

@@ -1,0 +1,160 @@
+//! Parses the command line. Adds shorthands, aliases, `--dry-run` and grouped help to the derived clap
+//! definition.
+
+use std::ffi::OsString;
+use std::fmt::Write as _;
+
+use clap::parser::ValueSource;
+use clap::{Arg, ArgAction, CommandFactory as _, FromArgMatches as _};
+
+use super::Cli;
+
+/// The headings of the top-level help, with their commands. Every command must appear under exactly one.
+const HELP_GROUPS: [(&str, &str); 4] = [
+    ("Look", "status top console member route events history why plan"),
+    ("Change", "node region keyspace leader rebalance procedure fencing"),
+    ("In an incident", "doctor failover maintenance logs log-level debug fsck snapshot"),
+    ("For scripts", "wait cert completions"),
+];
+
+/// Subcommands that get a client-side `--dry-run` flag. Commands such as `rebalance` define their own.
+const DRY_RUN_COMMANDS: [&str; 9] =
+    ["drain", "decommission", "migrate", "drop", "split", "merge", "transfer", "cancel", "restore"];
+
+/// Names of commands and subcommands that change nothing.
+const READ_ONLY_COMMANDS: [&str; 15] = [
+    "status", "top", "doctor", "events", "history", "why", "plan", "logs", "wait", "fsck", "list", "show",
+    "watch", "locate", "advise",
+];
+
+/// Commands that have a `list` subcommand.
+const LISTABLE_NOUNS: [&str; 6] = ["node", "region", "member", "keyspace", "procedure", "route"];
+
+/// A parsed command line.
+pub struct ParsedCli {
+    /// The command and the global flags.
+    pub cli: Cli,
+    /// Whether to only print what the command would do.
+    pub dry_run: bool,
+    /// Whether the command may fall back to a playground: it is read-only, and no replica address was given.
+    pub may_use_playground: bool,
+}
+
+/// Parses a command line whose first word is the program's name.
+///
+/// # Errors
+/// Returns the text to print instead of running a command: a usage error, the help or the version.
+pub fn parse(words: Vec<OsString>) -> Result<ParsedCli, clap::Error> {
+    let matches = command().try_get_matches_from(expand_shorthands(words))?;
+    let path = || std::iter::successors(matches.subcommand(), |(_, matches)| matches.subcommand());
+    Ok(ParsedCli {
+        cli: Cli::from_arg_matches(&matches)?,
+        dry_run: path().any(|(_, matches)| matches!(matches.try_get_one("dry-run"), Ok(Some(true)))),
+        may_use_playground: path().any(|(word, _)| READ_ONLY_COMMANDS.contains(&word))
+            && matches.value_source("metasrv") == Some(ValueSource::DefaultValue),
+    })
+}
+
+/// Builds the complete clap definition, with aliases, `--dry-run` flags and grouped help.
+pub fn command() -> clap::Command {
+    let dry_run = Arg::new("dry-run")
+        .long("dry-run")
+        .action(ArgAction::SetTrue)
+        .help("Say what it would do, and change nothing");
+    let command = Cli::command().mut_subcommands(|first| {
+        let changes = !READ_ONLY_COMMANDS.contains(&first.get_name());
+        first.mut_subcommands(|second| {
+            let has_dry_run = changes && DRY_RUN_COMMANDS.contains(&second.get_name());
+            let alias = [("list", "ls"), ("show", "describe"), ("migrate", "move")]
+                .into_iter()
+                .find(|it| it.0 == second.get_name());
+            second.aliases(alias.map(|it| it.1)).args(has_dry_run.then(|| dry_run.clone()))
+        })
+    });
+    let mut help = "{about-with-newline}\n{usage-heading} {usage}\n\nCommands:\n".to_owned();
+    for (title, names) in HELP_GROUPS {
+        // Writing to a `String` cannot fail.
+        let _ = writeln!(help, " {title}:");
+        for first in names.split(' ').filter_map(|name| command.find_subcommand(name)) {
+            let _ = writeln!(help, "  {:<12} {}", first.get_name(), first.get_about().unwrap_or_default());
+        }
+    }
+    command.help_template(help + "\nFlags of every command:\n{options}{after-help}")
+}
+
+/// Expands shorthands: `drain 3` becomes `node drain 3`, and `ls nodes` becomes `node ls`.
+fn expand_shorthands(mut words: Vec<OsString>) -> Vec<OsString> {
+    let word = |at: usize| words.get(at).and_then(|word| word.to_str()).unwrap_or_default();
+    let mut at = 1;
+    while word(at).starts_with('-') {
+        // Every flag that may precede a command takes a value.
+        let has_value = word(at).contains('=') || (word(at).len() > 2 && !word(at).starts_with("--"));
+        at += if has_value { 1 } else { 2 };
+    }
+    let noun =
+        |word: &str| LISTABLE_NOUNS.into_iter().find(|noun| *noun == word.strip_suffix('s').unwrap_or(word));
+    let (first, second) = (word(at), word(at + 1));
+    let is_last = second.is_empty() || second.starts_with('-');
+    let (typed, meant) = match (first, noun(second)) {
+        ("version", _) => (1, vec!["--version"]),
+        ("ls" | "list" | "describe" | "show", Some(noun)) => (2, vec![noun, first]),
+        ("ls", None) if is_last => (1, vec!["node", "list"]),
+        ("describe", None) if second.starts_with('d') => (1, vec!["node", first]),
+        ("drain" | "cordon" | "uncordon", noun) => {
+            (1 + usize::from(noun == Some("node")), vec!["node", first])
+        }
+        ("move" | "migrate", noun) => (1 + usize::from(noun == Some("region")), vec!["region", first]),
+        ("why" | "history", _) if second.parse::<u64>().is_ok() => (1, vec![first, "region"]),
+        _ => match noun(first).filter(|noun| *noun != first) {
+            Some(noun) if is_last => (1, vec![noun, "list"]),
+            Some(noun) => (1, vec![noun]),
+            None => return words,
+        },
+    };
+    let meant: Vec<OsString> = meant.into_iter().map(OsString::from).collect();
+    words.splice(at..at + typed, meant);
+    words
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn words(line: &str) -> Vec<OsString> {
+        format!("metactl {line}").split(' ').map(OsString::from).collect()
+    }
+
+    #[test]
+    fn guesses_are_understood() {
+        for (typed, meant) in [
+            ("-o json nodes", "-o json node list"),
+            ("--timeout=3s ls regions --node d2", "--timeout=3s region ls --node d2"),
+            ("describe region 7", "region describe 7"),
+            ("drain datanode-3 --reason move", "node drain datanode-3 --reason move"),
+            ("--metasrv drain move region 7 --to d3", "--metasrv drain region move 7 --to d3"),
+            ("why 7", "why region 7"),
+        ] {
+            assert_eq!(expand_shorthands(words(typed)), words(meant));
+            assert!(parse(words(typed)).is_ok(), "{typed}");
+        }
+        for unclear in ["drain region 3", "move node 3", "move d3", "drain d0", "cordon 3 --dry-run"] {
+            assert!(parse(words(unclear)).is_err(), "{unclear}");
+        }
+    }
+
+    #[test]
+    fn a_dry_run_is_told_from_the_command_itself() {
+        for line in ["drain 3", "move 7", "region drop 7", "keyspace drop a", "leader transfer"] {
+            let [real, dry] = ["", " --dry-run"].map(|flag| parse(words(&format!("{line}{flag}"))).unwrap());
+            assert!(!real.dry_run && !real.may_use_playground && dry.dry_run, "{line}");
+        }
+    }
+
+    #[test]
+    fn the_help_has_every_command() {
+        let help = command().render_help().to_string();
+        for first in Cli::command().get_subcommands() {
+            assert_eq!(help.matches(&format!("\n  {} ", first.get_name())).count(), 1, "{help}");
+        }
+    }
+}

@@ -1,0 +1,71 @@
+//! Subcommands and flags of `metactl snapshot`.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::{Args, Subcommand};
+use metasrv_base::config::setting::StoreFlags;
+
+use super::commands::ReasonArg;
+use super::value;
+
+/// The subcommands of `metactl snapshot`.
+#[derive(Subcommand)]
+pub enum SnapshotCommand {
+    /// Save all stored metadata, read at one revision, to a file
+    Save {
+        /// The snapshot file; an existing one is replaced once the new one is complete. `-` is stdout
+        #[arg(value_name = "FILE")]
+        file: PathBuf,
+        /// The metadata store to read.
+        #[command(flatten)]
+        store: StoreFlags,
+    },
+    /// Show a snapshot's contents: exit code 1 if the file is damaged, 10 if its records are inconsistent
+    Show {
+        /// The snapshot file; `-` is stdin
+        #[arg(value_name = "FILE")]
+        file: PathBuf,
+    },
+    /// Restore the store from a snapshot while no replica runs; run it again to resume an interrupted restore
+    Restore(Box<Restore>),
+    /// Confirm a restore: serve held keys with the values that the storage still has, and clear the warnings
+    Confirm {
+        /// List the held keys and the warnings, and change nothing
+        #[arg(long = "dry-run")]
+        list_only: bool,
+        /// The reason to record in the event log.
+        #[command(flatten)]
+        why: ReasonArg,
+    },
+}
+
+/// The arguments of `metactl snapshot restore`.
+#[derive(Args)]
+pub struct Restore {
+    /// The snapshot file; `-` is stdin
+    #[arg(value_name = "FILE")]
+    pub file: PathBuf,
+    /// The metadata store to restore into.
+    #[command(flatten)]
+    pub store: StoreFlags,
+    /// Replace everything that the store holds under this prefix
+    #[arg(long)]
+    pub replace: bool,
+    /// Replace the data even though it belongs to this other installation, as `metactl status` shows its id
+    #[arg(long, value_name = "HEX", requires = "replace", value_parser = value::parse_installation)]
+    pub replace_installation: Option<u64>,
+    /// Restore the snapshot even if its records are inconsistent
+    #[arg(long)]
+    pub accept_findings: bool,
+    /// Maximum time for which a datanode may hold a lease granted before the restore: etcd-lease-ttl plus
+    /// region-lease [default: the longest that is recorded]
+    #[arg(long, value_name = "DURATION", value_parser = value::parse_age, default_value = "0s", hide_default_value = true)]
+    pub wait: Duration,
+    /// Skip the confirmation prompt
+    #[arg(long)]
+    pub yes: bool,
+    /// The reason to record for the restore.
+    #[command(flatten)]
+    pub why: ReasonArg,
+}

@@ -1,0 +1,77 @@
+//! Collects the input of the `doctor` checks: each replica's own state, the leader's view of the datanodes,
+//! and a consistency check of the store.
+
+use futures_util::future::{join, join_all};
+use metasrv_client::{ClientError, NodeList};
+use metasrv_proto::admin::{
+    CheckStoreResponse, GetFailoverResponse, InspectReplicaResponse, ListProceduresResponse,
+};
+
+use crate::session::Session;
+use crate::survey::{self, Survey};
+
+/// The responses that the `doctor` checks evaluate. A failed query is kept as its error message.
+pub struct Evidence {
+    /// The status and member list of every replica.
+    pub survey: Survey,
+    /// Each replica's readiness checks, settings and metrics, in the order of `survey`.
+    pub inspected: Vec<Result<InspectReplicaResponse, String>>,
+    /// The nodes known to the leader.
+    pub nodes: Result<NodeList, String>,
+    /// The leader's report on whether failovers proceed.
+    pub failover: Result<GetFailoverResponse, String>,
+    /// The running migrations and drains.
+    pub procedures: Result<ListProceduresResponse, String>,
+    /// The result of the store's consistency check.
+    pub store: Result<CheckStoreResponse, String>,
+}
+
+impl Evidence {
+    /// Queries the replicas and the leader for everything that the checks need.
+    ///
+    /// # Errors
+    /// [`ClientError::NobodyReachable`] if no replica responds.
+    pub async fn collect(session: &Session) -> Result<Evidence, ClientError> {
+        let survey = survey::query_after_election(session).await?;
+        let inspection = session.client.inspection();
+        let asked = survey.replicas.iter().map(async |replica| match &replica.status {
+            Ok(_) => inspection.inspect(&replica.addr).await.map_err(error_text),
+            // Do not query a replica again that just failed to respond.
+            Err(error) => Err(error.to_string()),
+        });
+        let inspected = join_all(asked);
+        // Without a leader, skip the queries that only a leader can serve.
+        let has_leader = survey.leader().is_some();
+        let (nodes, failover, procedures) = match has_leader {
+            true => {
+                let (admin, operations) =
+                    (session.admin_with_half_time(), session.operations_with_half_time());
+                let (nodes, (failover, procedures)) =
+                    join(admin.list_live_nodes(), join(operations.failover(0), operations.procedures()))
+                        .await;
+                (nodes.map_err(error_text), failover.map_err(error_text), procedures.map_err(error_text))
+            }
+            false => {
+                let nobody = || "no leader answers".to_owned();
+                (Err(nobody()), Err(nobody()), Err(nobody()))
+            }
+        };
+        let store = async {
+            match metasrv_report::verdict::etcd_cause(&survey).filter(|cause| cause.code == "etcd_silent") {
+                Some(cause) => Err(cause.text),
+                None => session.operations_with_half_time().check_store().await.map_err(error_text),
+            }
+        };
+        let (inspected, store) = join(inspected, store).await;
+        Ok(Evidence { inspected, nodes, failover, procedures, store, survey })
+    }
+
+    /// Returns the name and inspection result of each replica that responded.
+    pub fn inspected(&self) -> impl Iterator<Item = (&str, &InspectReplicaResponse)> {
+        self.inspected.iter().flatten().map(|replica| (replica.name.as_str(), replica))
+    }
+}
+
+fn error_text(error: ClientError) -> String {
+    error.to_string()
+}

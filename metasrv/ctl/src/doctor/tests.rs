@@ -1,0 +1,221 @@
+//! Tests of the `doctor` checks. Each test injects one fault into the responses of a healthy cluster.
+
+use metasrv_client::NodeList;
+use metasrv_proto::admin::{
+    CheckStoreResponse, Finding, FollowerView, GetFailoverResponse, InspectReplicaResponse,
+    ListProceduresResponse, LogFilter, Member, Node, ProcedureView, ReplicaCheck, ReplicaSetting,
+    StuckRegion,
+};
+
+use super::*;
+use crate::cli::Format;
+use crate::output::render_json;
+use crate::survey::Survey;
+use crate::survey::tests::{reachable_replica, unreachable_replica};
+
+const NOW_MS: u64 = 1_700_000_000_000;
+
+fn inspected(name: &str) -> Result<InspectReplicaResponse, String> {
+    let checks = ["store", "mirror", "leader"].map(|check| ReplicaCheck {
+        name: check.to_owned(),
+        ok: true,
+        what: "fine".to_owned(),
+    });
+    let setting = |name: &str, value: &str| ReplicaSetting {
+        name: name.to_owned(),
+        value: value.to_owned(),
+        source: "default".to_owned(),
+    };
+    Ok(InspectReplicaResponse {
+        name: name.to_owned(),
+        checks: checks.to_vec(),
+        settings: vec![setting("prefix", "/metasrv"), setting("region-lease", "5s")],
+        metrics: "metasrv_store_out_of_space 0\nmetasrv_write_behind_keys 3\n".to_owned(),
+        log: Some(LogFilter { filter: "info".to_owned(), configured: "info".to_owned(), ends_in_ms: 0 }),
+    })
+}
+
+fn healthy() -> Evidence {
+    let mut leader = reachable_replica("m1", "leader", 3, "m1");
+    let member = |name: &str| Member { name: name.to_owned(), version: "1".to_owned(), ..Member::default() };
+    leader.members = vec![member("m1"), member("m2")];
+    if let Ok(status) = &mut leader.status {
+        (status.regions, status.regions_writable) = (4, 4);
+    }
+    let node = |node_id| Node {
+        node_id,
+        role: "datanode".to_owned(),
+        health: "alive".to_owned(),
+        duty: "open".to_owned(),
+        regions: 2,
+        ..Node::default()
+    };
+    Evidence {
+        survey: Survey { replicas: vec![leader, reachable_replica("m2", "follower", 3, "m1")] },
+        inspected: vec![inspected("m1"), inspected("m2")],
+        nodes: Ok(NodeList { nodes: vec![node(1), node(2)], term: 3, follower: None }),
+        failover: Ok(GetFailoverResponse { verdict: "proceed".to_owned(), ..Default::default() }),
+        procedures: Ok(ListProceduresResponse::default()),
+        store: Ok(CheckStoreResponse { revision: 9, records: 20, findings: Vec::new() }),
+    }
+}
+
+/// Runs all checks, and returns the first result of the check named `check`.
+fn find_check(evidence: &Evidence, check: &str) -> CheckOutcome {
+    run_checks(evidence, NOW_MS).into_iter().find(|judgement| judgement.check == check).expect(check)
+}
+
+#[test]
+fn a_healthy_system_has_no_finding_and_exits_well() {
+    let judgements = run_checks(&healthy(), NOW_MS);
+    assert!(judgements.len() >= 15, "{judgements:?}");
+    assert!(
+        judgements
+            .iter()
+            .all(|judgement| judgement.verdict == CheckSeverity::Ok && judgement.remedy.is_none()),
+        "{judgements:#?}"
+    );
+    assert_eq!(fail_on_faults(&judgements), Ok(()));
+}
+
+/// A function that injects one fault into the responses of a healthy cluster.
+type InjectFault = fn(&mut Evidence);
+
+fn first(evidence: &mut Evidence) -> &mut InspectReplicaResponse {
+    evidence.inspected[0].as_mut().expect("it answers")
+}
+
+fn node(evidence: &mut Evidence) -> &mut Node {
+    &mut evidence.nodes.as_mut().expect("they are listed").nodes[0]
+}
+
+fn failover(evidence: &mut Evidence) -> &mut GetFailoverResponse {
+    evidence.failover.as_mut().expect("it answers")
+}
+
+#[test]
+fn each_thing_that_is_wrong_is_found_by_its_check_with_a_remedy() {
+    let spoiled: &[(&str, CheckSeverity, &str, InjectFault)] = &[
+        ("replicas", CheckSeverity::Bad, "m3:3002", |it| {
+            it.survey.replicas.push(unreachable_replica("m3"));
+            it.inspected.push(Err("refused".to_owned()));
+        }),
+        ("leader", CheckSeverity::Bad, "no replica leads", |it| {
+            it.survey.replicas[0] = reachable_replica("m1", "follower", 3, "m9")
+        }),
+        ("leader", CheckSeverity::Warning, "m1, m2", |it| {
+            it.survey.replicas[1] = reachable_replica("m2", "leader", 4, "m2")
+        }),
+        ("standby", CheckSeverity::Warning, "nobody stands", |it| it.survey.replicas[0].members.truncate(1)),
+        ("standby", CheckSeverity::Warning, "m2", |it| {
+            it.survey.replicas[1] = reachable_replica("m2", "candidate", 3, "m1")
+        }),
+        ("versions", CheckSeverity::Warning, "1, 2", |it| {
+            it.survey.replicas[0].members[1].version = "2".to_owned()
+        }),
+        ("ready", CheckSeverity::Bad, "m1: store: no answer", |it| {
+            let check = &mut first(it).checks[0];
+            (check.ok, check.what) = (false, "no answer".to_owned());
+        }),
+        ("ready", CheckSeverity::Warning, "m1 does not say", |it| {
+            it.inspected[0] = Err("unimplemented".to_owned())
+        }),
+        ("mirrors", CheckSeverity::Warning, "m2 (9s old)", |it| {
+            let status = it.survey.replicas[1].status.as_mut().expect("it answers");
+            status.follower = Some(FollowerView { revision: 1, as_of_ms_ago: 9_000 });
+        }),
+        ("space", CheckSeverity::Bad, "m1", |it| {
+            first(it).metrics = "metasrv_store_out_of_space 1\n".to_owned()
+        }),
+        ("certificates", CheckSeverity::Bad, "expired: m1", |it| {
+            first(it).metrics = "metasrv_tls_certificate_expiry_timestamp_seconds 1699999999\n".to_owned();
+        }),
+        ("certificates", CheckSeverity::Warning, "within a week", |it| {
+            first(it).metrics = "metasrv_tls_certificate_expiry_timestamp_seconds 1700000099\n".to_owned();
+        }),
+        ("backlog", CheckSeverity::Warning, "m1 (20000)", |it| {
+            first(it).metrics = "metasrv_write_behind_keys 20000\n".to_owned()
+        }),
+        ("clocks", CheckSeverity::Warning, "m2 is at least 2m ahead of that of m1", |it| {
+            it.survey.replicas[0].ahead_ms = Some((-180_000, -179_900));
+            it.survey.replicas[1].ahead_ms = Some((-10, 90));
+        }),
+        ("configuration", CheckSeverity::Warning, "region-lease is 5s or 9s", |it| {
+            first(it).settings[1].value = "9s".to_owned()
+        }),
+        ("regions", CheckSeverity::Bad, "1 of 4", |it| {
+            it.survey.replicas[0].status.as_mut().expect("it answers").regions_writable = 3;
+        }),
+        ("nodes", CheckSeverity::Bad, "routes still name them: 1", |it| node(it).health = "lost".to_owned()),
+        ("nodes", CheckSeverity::Warning, "suspect: 1", |it| node(it).health = "suspect".to_owned()),
+        ("nodes", CheckSeverity::Bad, "none of 2", |it| {
+            let nodes = it.nodes.as_mut().expect("they are listed");
+            nodes.nodes.iter_mut().for_each(|node| node.duty = "cordoned".to_owned());
+        }),
+        ("failovers", CheckSeverity::Bad, "half are silent", |it| {
+            failover(it).verdict = "hold".to_owned();
+            failover(it).why = "half are silent".to_owned();
+        }),
+        ("failovers", CheckSeverity::Warning, "paused", |it| {
+            failover(it).verdict = "hold".to_owned();
+            failover(it).paused_until_ms = 1;
+        }),
+        ("failovers", CheckSeverity::Warning, "maintenance", |it| failover(it).maintenance = true),
+        ("waiting", CheckSeverity::Bad, "region 7: no node", |it| {
+            failover(it).waiting = vec![StuckRegion { region_id: 7, why: "no node".to_owned() }];
+        }),
+        ("procedures", CheckSeverity::Warning, "drain 9 (since 11m)", |it| {
+            let drain = ProcedureView {
+                id: 9,
+                kind: "drain".to_owned(),
+                started_at_ms: NOW_MS - 11 * 60_000,
+                ..Default::default()
+            };
+            it.procedures = Ok(ListProceduresResponse { procedures: vec![drain], ..Default::default() });
+        }),
+        ("stored", CheckSeverity::Bad, "1 findings; k: bad", |it| {
+            it.store.as_mut().expect("it is checked").findings =
+                vec![Finding { key: "k".to_owned(), what: "bad".to_owned() }];
+        }),
+        ("stored", CheckSeverity::Bad, "could not be checked", |it| it.store = Err("nobody".to_owned())),
+    ];
+    for (check, wanted, part, spoil) in spoiled {
+        let mut evidence = healthy();
+        spoil(&mut evidence);
+        let found = find_check(&evidence, check);
+        assert_eq!(found.verdict, *wanted, "{check}: {found:?}");
+        assert!(found.what.contains(part) && found.remedy.is_some(), "{check}, {part}: {found:?}");
+        let judgements = run_checks(&evidence, NOW_MS);
+        let exit = fail_on_faults(&judgements).err().map(|failure| failure.exit);
+        let bad = judgements.iter().any(|judgement| judgement.verdict == CheckSeverity::Bad);
+        assert_eq!(exit, bad.then_some(Exit::Unhealthy), "{check}");
+        let worst = judgements.first().map(|judgement| judgement.verdict);
+        assert_eq!(worst == Some(CheckSeverity::Bad), bad, "the worst comes first");
+    }
+}
+
+#[test]
+fn a_missing_leader_explains_only_the_readiness_check_for_a_leader() {
+    for (failing, because_of) in [("leader", Some("leader")), ("store", None)] {
+        let mut evidence = healthy();
+        evidence.survey.replicas[0] = reachable_replica("m1", "follower", 3, "m9");
+        for check in &mut evidence.inspected[0].as_mut().expect("it answers").checks {
+            check.ok = check.name != failing;
+        }
+        assert_eq!(find_check(&evidence, "ready").because_of, because_of, "{failing}");
+    }
+}
+
+#[test]
+fn the_names_of_its_fields_stay() {
+    let json = render_json(&CheckOutcome::bad("leader", "none", "wait"), Format::Jsonl);
+    let expected = "{\"check\":\"leader\",\"verdict\":\"bad\",\"what\":\"none\",\"remedy\":\"wait\",\"because_of\":null,\"command\":null,\"causes\":[]}\n";
+    assert_eq!(json.as_deref(), Ok(expected));
+}
+
+#[test]
+fn many_are_named_by_some() {
+    assert_eq!(join_truncated([1, 2]), "1, 2");
+    assert_eq!(join_truncated(1..=5), "1, 2, 3, 4, 5");
+    assert_eq!(join_truncated(1..=7), "1, 2, 3, 4, 5 and 2 more");
+}

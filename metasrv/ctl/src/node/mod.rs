@@ -1,0 +1,116 @@
+//! `metactl node`: lists nodes with their leases and regions, and changes the state of a datanode.
+//!
+//! Lists come from the leader, or from a standby if no leader responds.
+
+pub mod drain;
+pub mod lifecycle;
+
+use metasrv_client::NodeList;
+use metasrv_proto::admin::Node;
+use metasrv_report::node::NodeRow;
+
+use crate::cli::NodeArg;
+use crate::exit::{Exit, Failure};
+use crate::output::{render_list, render_pairs, render_value, row_details};
+use crate::session::Session;
+use crate::standby_fallback;
+
+/// Renders the list of all nodes.
+pub async fn list(session: &Session) -> Result<String, Failure> {
+    let list = standby_fallback::nodes(session).await?;
+    let rows: Vec<NodeRow> =
+        list.nodes.into_iter().map(|node| NodeRow::from_node(node, list.follower)).collect();
+    render_list(&rows, session.format)
+}
+
+/// Renders the details of one datanode.
+pub async fn show(session: &Session, which: NodeArg) -> Result<String, Failure> {
+    let node = find(standby_fallback::nodes(session).await?, which).ok_or_else(|| node_not_found(which))?;
+    render_value(&node, |node, now| render_pairs(&row_details(node, now)), session.format)
+}
+
+fn find(list: NodeList, which: NodeArg) -> Option<NodeRow> {
+    let is_it = |node: &Node| {
+        node.role == "datanode" && (node.node_id, node.cluster_id) == (which.node, which.cluster)
+    };
+    list.nodes.into_iter().find(is_it).map(|node| NodeRow::from_node(node, list.follower))
+}
+
+/// Returns the failure for a datanode that does not exist.
+fn node_not_found(which: NodeArg) -> Failure {
+    let cluster = if which.cluster == 0 { String::new() } else { format!(" of cluster {}", which.cluster) };
+    Failure::new(Exit::NotFound, format!("metasrv knows no datanode {}{cluster}", which.node))
+        .with_advice("`metactl node list` shows those that it knows.")
+}
+
+#[cfg(test)]
+mod tests {
+    use metasrv_proto::admin::FollowerView;
+
+    use super::*;
+    use crate::cli::Format;
+    use crate::output::{render_json, render_table};
+
+    #[test]
+    fn the_names_of_its_fields_stay() {
+        let node = Node { node_id: 3, incarnation_nonce: 0xff, ..Node::default() };
+        let json = render_json(&NodeRow::from_node(node, None), Format::Jsonl);
+        assert_eq!(
+            json.as_deref(),
+            Ok(concat!(
+                r#"{"node_id":3,"cluster_id":0,"role":"","addr":"","node_epoch":0,"#,
+                r#""incarnation_nonce":"00000000000000ff","connected":false,"last_activity":null,"#,
+                r#""regions":0,"regions_writable":0,"persisted_stats":0,"persisted_term":0,"#,
+                r#""version":"","hostname":"","zone":"","host":"","weight":null,"health":null,"duty":null,"#,
+                r#""restarting_ms":null,"storage":null,"revision":null,"as_of_ms_ago":null,"#,
+                r#""rcus_per_second":null,"wcus_per_second":null,"approximate_bytes":null}"#,
+                "\n"
+            ))
+        );
+        let view = FollowerView { revision: 7, as_of_ms_ago: 9 };
+        let json = render_json(&NodeRow::from_node(Node::default(), Some(view)), Format::Jsonl).unwrap();
+        for part in [r#""connected":null"#, r#""regions_writable":null"#, r#""revision":7,"as_of_ms_ago":9"#]
+        {
+            assert!(json.contains(part), "{part} is not in {json}");
+        }
+    }
+
+    #[test]
+    fn a_datanode_is_found_by_its_id_and_its_namespace() {
+        let node = |role: &str, cluster_id, addr: &str| Node {
+            node_id: 3,
+            cluster_id,
+            role: role.to_owned(),
+            addr: addr.to_owned(),
+            health: "suspect".to_owned(),
+            restarting_ms: 59_000,
+            ..Node::default()
+        };
+        let nodes =
+            || vec![node("frontend", 0, "f:1"), node("datanode", 1, "b:1"), node("datanode", 0, "a:1")];
+        let list = |follower| NodeList { nodes: nodes(), term: 1, follower };
+        let found = |cluster, follower| find(list(follower), NodeArg { node: 3, cluster });
+        assert_eq!(found(0, None).map(|node| node.addr), Some("a:1".to_owned()));
+        assert_eq!(found(1, None).map(|node| node.addr), Some("b:1".to_owned()));
+        assert!(found(2, None).is_none());
+        let view = FollowerView { revision: 7, as_of_ms_ago: 9 };
+        assert_eq!(found(0, Some(view)).and_then(|node| node.health), None, "a follower does not know");
+        let shown = found(0, None).map(|node| render_pairs(&row_details(&node, 0))).unwrap_or_default();
+        for line in ["NODE             3\n", "HEALTH           suspect\n", "59s more\n"] {
+            assert!(shown.contains(line), "{line} is missing:\n{shown}");
+        }
+    }
+
+    #[test]
+    fn a_node_cannot_write_into_another_row() {
+        let node = Node {
+            node_id: 3,
+            addr: "a:1\n4".to_owned(),
+            hostname: "\u{1b}[2J".to_owned(),
+            ..Node::default()
+        };
+        let shown = render_table(&[NodeRow::from_node(node, None)], Format::Wide, 0);
+        assert_eq!(shown.lines().count(), 2, "{shown}");
+        assert!(!shown.contains('\u{1b}'), "{shown}");
+    }
+}

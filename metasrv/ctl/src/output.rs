@@ -1,0 +1,140 @@
+//! Writes data to stdout in the requested format, and messages to stderr.
+
+use std::io::{ErrorKind, Write};
+
+use metasrv_base::clock::wall_clock_ms;
+use metasrv_report::table::Format;
+pub use metasrv_report::table::{
+    Column, Row, Visibility, render_aligned, render_pairs, render_table, row_details,
+};
+use serde::Serialize;
+
+use crate::exit::{Exit, Failure};
+
+/// Prints rows as a table, a JSON array, or one JSON object per line.
+pub fn print_list<R: Row>(rows: &[R], format: Format) -> Result<(), Failure> {
+    print(&render_list(rows, format)?)
+}
+
+/// Renders rows in `format`. For an empty table, also prints a note on stderr.
+pub fn render_list<R: Row>(rows: &[R], format: Format) -> Result<String, Failure> {
+    // Print the note only once, even with `--watch`.
+    static EMPTY_NOTE: std::sync::Once = std::sync::Once::new();
+    if rows.is_empty() && matches!(format, Format::Table | Format::Wide) {
+        EMPTY_NOTE.call_once(|| print_stderr(R::EMPTY_MESSAGE));
+    }
+    render_rows(rows, format, wall_clock_ms())
+}
+
+/// Prints one row as a JSON object or as a one-row table.
+pub fn print_one<R: Row>(row: &R, format: Format) -> Result<(), Failure> {
+    match format {
+        Format::Json | Format::Jsonl => print(&render_json(row, format)?),
+        Format::Table | Format::Wide => {
+            print(&render_table(std::slice::from_ref(row), format, wall_clock_ms()))
+        }
+    }
+}
+
+/// Renders `value` as JSON, or as text by calling `page`. The second argument of `page` is the current time
+/// in milliseconds since 1970.
+pub fn render_value<D: Serialize>(
+    value: &D,
+    page: impl FnOnce(&D, u64) -> String,
+    format: Format,
+) -> Result<String, Failure> {
+    match format {
+        Format::Json | Format::Jsonl => render_json(value, format),
+        Format::Table | Format::Wide => Ok(page(value, wall_clock_ms())),
+    }
+}
+
+/// Renders a value as JSON: on one line for `jsonl`, otherwise pretty-printed.
+pub fn render_json<D: Serialize>(value: &D, format: Format) -> Result<String, Failure> {
+    let text = match format {
+        Format::Jsonl => serde_json::to_string(value),
+        _ => serde_json::to_string_pretty(value),
+    };
+    text.map(|text| text + "\n")
+        .map_err(|error| Failure::new(Exit::Failed, format!("the answer cannot be written as JSON: {error}")))
+}
+
+/// Writes data to stdout. A closed pipe, as with `| head`, is not an error.
+pub fn print(text: &str) -> Result<(), Failure> {
+    print_or_closed(text).map(drop)
+}
+
+/// Writes data to stdout, and returns false if the reader has closed the pipe.
+pub fn print_or_closed(text: &str) -> Result<bool, Failure> {
+    let mut stdout = std::io::stdout().lock();
+    match stdout.write_all(text.as_bytes()).and_then(|()| stdout.flush()) {
+        Err(error) if error.kind() == ErrorKind::BrokenPipe => Ok(false),
+        Err(error) => Err(Failure::new(Exit::Failed, format!("cannot write to stdout: {error}"))),
+        Ok(()) => Ok(true),
+    }
+}
+
+/// Prints a line on stderr. Unlike `eprintln!`, does not panic if stderr is closed.
+pub fn print_stderr(text: &str) {
+    let _ = writeln!(std::io::stderr(), "{text}");
+}
+
+fn render_rows<R: Row>(rows: &[R], format: Format, now_ms: u64) -> Result<String, Failure> {
+    match format {
+        Format::Json => render_json(&rows, format),
+        Format::Jsonl => rows.iter().map(|row| render_json(row, format)).collect(),
+        Format::Table | Format::Wide => Ok(render_table(rows, format, now_ms)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[derive(Serialize)]
+    struct Fruit {
+        name: &'static str,
+        weight: u64,
+    }
+
+    impl Row for Fruit {
+        const COLUMNS: &'static [Column<Fruit>] = &[
+            Column { title: "NAME", visibility: Visibility::Always, cell: |fruit, _| fruit.name.to_owned() },
+            Column {
+                title: "WEIGHT",
+                visibility: Visibility::Wide,
+                cell: |fruit, _| fruit.weight.to_string(),
+            },
+            Column { title: "NOW", visibility: Visibility::Always, cell: |_, now| now.to_string() },
+        ];
+    }
+
+    const BASKET: [Fruit; 2] = [Fruit { name: "fig", weight: 7 }, Fruit { name: "mango", weight: 300 }];
+
+    fn listed(rows: &[Fruit], format: Format) -> String {
+        render_rows(rows, format, 9).expect("these can be written")
+    }
+
+    #[test]
+    fn tables_are_columns_and_wide_ones_have_more_of_them() {
+        assert_eq!(listed(&BASKET, Format::Table), "NAME   NOW\nfig    9\nmango  9\n");
+        assert_eq!(listed(&BASKET, Format::Wide), "NAME   WEIGHT  NOW\nfig    7       9\nmango  300     9\n");
+        assert_eq!(listed(&[], Format::Table), "NAME  NOW\n");
+    }
+
+    #[test]
+    fn json_is_an_array_and_json_lines_are_objects() {
+        let parsed: serde_json::Value = serde_json::from_str(&listed(&BASKET, Format::Json)).unwrap();
+        assert_eq!(parsed[1]["weight"], 300);
+        assert_eq!(listed(&[], Format::Json), "[]\n");
+        let lines = listed(&BASKET, Format::Jsonl);
+        assert_eq!(lines, "{\"name\":\"fig\",\"weight\":7}\n{\"name\":\"mango\",\"weight\":300}\n");
+        assert_eq!(listed(&[], Format::Jsonl), "");
+    }
+
+    #[test]
+    fn facts_stand_below_each_other() {
+        let text = render_pairs(&[("LEADER", "m1".to_owned()), ("TERM", "7".to_owned())]);
+        assert_eq!(text, "LEADER  m1\nTERM    7\n");
+    }
+}

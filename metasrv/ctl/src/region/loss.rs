@@ -1,0 +1,162 @@
+//! `metactl region accept-loss`: gives up the data of regions whose storage is gone, to make them writable
+//! again.
+
+use std::time::Duration;
+
+use metasrv_proto::admin::{AcceptLossRequest, RegionLoss};
+use metasrv_report::text::{Timestamp, cell, format_count, unless_zero};
+use serde::Serialize;
+use tokio::time::Instant;
+
+use crate::cli::AcceptLossArgs;
+use crate::exit::{Exit, Failure};
+use crate::output::{Column, Row, Visibility, print_list, print_stderr};
+use crate::session::Session;
+
+/// Time limit for retrying temporary refusals. Covers a default lease several times.
+const RETRY_LIMIT: Duration = Duration::from_secs(60);
+
+/// Interval between retries after a temporary refusal.
+const RETRY_INTERVAL: Duration = Duration::from_millis(250);
+
+/// The data loss of one region, and whether it was accepted.
+#[derive(Serialize)]
+struct LossRow {
+    region_id: u64,
+    /// Whether the region's data was given up. False after a dry run, or if `refusal` is set.
+    given_up: bool,
+    /// Id of the storage that held the region's data. Empty if unknown.
+    storage: String,
+    /// The datanode that last led the region. `last_node_heard` is the time of its last contact.
+    last_node_id: u64,
+    last_node_heard: Timestamp,
+    /// The region's size as its datanode last reported it. Null if unknown.
+    approximate_bytes: Option<u64>,
+    /// The epoch up to which all writes are lost.
+    epoch: u64,
+    /// The datanode on which the region restarts. Null if there is none.
+    to_node_id: Option<u64>,
+    /// The reason why the leader refused to give up the data. Null if it did not refuse.
+    refusal: Option<String>,
+}
+
+impl Row for LossRow {
+    const COLUMNS: &'static [Column<LossRow>] = &[
+        Column { title: "REGION", visibility: Visibility::Always, cell: |row, _| row.region_id.to_string() },
+        Column { title: "STORAGE", visibility: Visibility::Always, cell: |row, _| cell(&row.storage) },
+        Column {
+            title: "LAST NODE",
+            visibility: Visibility::Always,
+            cell: |row, _| row.last_node_id.to_string(),
+        },
+        Column {
+            title: "HEARD",
+            visibility: Visibility::Always,
+            cell: |row, now| row.last_node_heard.age(now),
+        },
+        Column {
+            title: "BYTES",
+            visibility: Visibility::Always,
+            cell: |row, _| format_count(row.approximate_bytes),
+        },
+        Column {
+            title: "LOST UP TO EPOCH",
+            visibility: Visibility::Always,
+            cell: |row, _| row.epoch.to_string(),
+        },
+        Column {
+            title: "BEGINS ANEW ON",
+            visibility: Visibility::Always,
+            cell: |row, _| format_count(row.to_node_id),
+        },
+        Column {
+            title: "NOT GIVEN UP, BECAUSE",
+            visibility: Visibility::Always,
+            cell: |row, _| cell(row.refusal.as_deref().unwrap_or_default()),
+        },
+    ];
+}
+
+impl LossRow {
+    fn from_loss(loss: RegionLoss, dry_run: bool) -> LossRow {
+        let refusal = Some(loss.refusal).filter(|refusal| !refusal.is_empty());
+        LossRow {
+            region_id: loss.region_id,
+            given_up: refusal.is_none() && !dry_run,
+            storage: loss.storage,
+            last_node_id: loss.last_node,
+            last_node_heard: Timestamp(loss.last_node_heard_ms),
+            approximate_bytes: loss.approximate_bytes,
+            epoch: loss.epoch,
+            to_node_id: unless_zero(loss.to_node),
+            refusal,
+        }
+    }
+}
+
+/// Accepts the data loss of the given regions, or only prints it with `--dry-run`.
+pub async fn accept(session: &Session, accept: AcceptLossArgs) -> Result<(), Failure> {
+    let AcceptLossArgs { regions, reason, dry_run } = accept;
+    let request = AcceptLossRequest { region_ids: regions, reason, dry_run };
+    let advice = "`metactl events` tells whether it was done; look before you repeat it.";
+    let mut losses =
+        session.run_change(session.operations().accept_loss(request.clone()), advice).await?.regions;
+    let waits = |loss: &&RegionLoss| loss.retry && !dry_run;
+    if let Some(loss) = losses.iter().find(waits) {
+        print_stderr(&format!(
+            "waiting, with the failover of region {} held: {}",
+            loss.region_id, loss.refusal
+        ));
+    }
+    let began = Instant::now();
+    while losses.iter().any(|loss| waits(&loss)) && began.elapsed() < RETRY_LIMIT {
+        let region_ids = losses.iter().filter(waits).map(|loss| loss.region_id).collect();
+        let retry = async {
+            tokio::time::sleep(RETRY_INTERVAL).await;
+            session
+                .with_new_deadline()
+                .operations()
+                .accept_loss(AcceptLossRequest { region_ids, ..request.clone() })
+                .await
+        };
+        let answers = session.run_change(retry, advice).await?.regions;
+        for (loss, answer) in losses.iter_mut().filter(|loss| loss.retry).zip(answers) {
+            *loss = answer;
+        }
+    }
+    let rows: Vec<LossRow> = losses.into_iter().map(|loss| LossRow::from_loss(loss, dry_run)).collect();
+    print_list(&rows, session.format)?;
+    match rows.iter().filter(|row| row.refusal.is_some()).count() {
+        0 => Ok(()),
+        refused => {
+            let what = format!("{refused} of {} regions are not given up", rows.len());
+            Err(Failure::new(Exit::Refused, what).with_advice("The last column says why."))
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cli::Format;
+    use crate::output::render_json;
+
+    #[test]
+    fn the_names_of_its_fields_stay() {
+        let loss = RegionLoss {
+            region_id: 7,
+            storage: "s".to_owned(),
+            last_node: 1,
+            epoch: 3,
+            to_node: 2,
+            ..Default::default()
+        };
+        let json = render_json(&LossRow::from_loss(loss, false), Format::Jsonl);
+        let expected = concat!(
+            r#"{"region_id":7,"given_up":true,"storage":"s","last_node_id":1,"last_node_heard":null,"#,
+            r#""approximate_bytes":null,"epoch":3,"to_node_id":2,"refusal":null}"#,
+            "\n"
+        );
+        assert_eq!(json.as_deref(), Ok(expected));
+    }
+}

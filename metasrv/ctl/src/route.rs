@@ -1,0 +1,316 @@
+//! `metactl route list` and `metactl route watch`: show the routes that replicas serve to frontends.
+//!
+//! These commands need no leader. In contrast, `region list` comes from the leader, which knows whether each
+//! region is writable right now.
+
+use std::time::Duration;
+
+use metasrv_base::clock::wall_clock_ms;
+use metasrv_base::format::format_duration;
+use metasrv_client::{ClientError, Route, RouteCache, RouteChange, RouteState};
+use metasrv_report::text::{Timestamp, cell};
+use serde::Serialize;
+
+use crate::cli::Format;
+use crate::exit::{Exit, Failure};
+use crate::output::{Column, Row, Visibility, print_list, print_or_closed, print_stderr, render_json};
+use crate::session::Session;
+
+/// Age at which cached routes count as stale. Replicas report an age only above this, and a connected cache
+/// is always younger.
+const STALE_AFTER: Duration = Duration::from_secs(3);
+
+/// Time limit for finding an up-to-date replica after a stale one has responded.
+const SEARCH_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// Interval between checks of the route cache's age while searching for an up-to-date replica.
+const SEARCH_INTERVAL: Duration = Duration::from_millis(20);
+
+/// One row of `metactl route list`. JSON fields appear in this order.
+#[derive(Serialize)]
+struct RouteRow {
+    region_id: u64,
+    node_id: u64,
+    node_addr: String,
+    epoch: u64,
+    group: String,
+    revision: u64,
+    /// One of `serving`, `moving`, `leader_ended` and `unknown`.
+    state: &'static str,
+    followers: Vec<Follower>,
+    /// The age of the route. Present only if no replica reaches etcd.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    age_ms: Option<u64>,
+}
+
+/// A datanode that has the region open without the right to write.
+#[derive(Serialize)]
+struct Follower {
+    node_id: u64,
+    node_addr: String,
+}
+
+impl Row for RouteRow {
+    const COLUMNS: &'static [Column<RouteRow>] = &[
+        Column {
+            title: "REGION",
+            visibility: Visibility::Always,
+            cell: |route, _| route.region_id.to_string(),
+        },
+        Column { title: "NODE", visibility: Visibility::Always, cell: |route, _| route.node_id.to_string() },
+        Column {
+            title: "NODE ADDR",
+            visibility: Visibility::Always,
+            cell: |route, _| cell(&route.node_addr),
+        },
+        Column { title: "EPOCH", visibility: Visibility::Always, cell: |route, _| route.epoch.to_string() },
+        Column { title: "STATE", visibility: Visibility::Always, cell: |route, _| route.state.to_owned() },
+        Column {
+            title: "FOLLOWERS",
+            visibility: Visibility::Wide,
+            cell: |route, _| format_followers(&route.followers),
+        },
+        Column { title: "GROUP", visibility: Visibility::Wide, cell: |route, _| cell(&route.group) },
+        Column {
+            title: "REVISION",
+            visibility: Visibility::Wide,
+            cell: |route, _| route.revision.to_string(),
+        },
+    ];
+}
+
+impl From<Route> for RouteRow {
+    fn from(route: Route) -> RouteRow {
+        RouteRow {
+            region_id: route.region_id,
+            node_id: route.node_id,
+            node_addr: route.node_addr.to_string(),
+            epoch: route.epoch,
+            group: route.group.to_string(),
+            revision: route.revision,
+            state: match route.state {
+                RouteState::Serving => "serving",
+                RouteState::Moving => "moving",
+                RouteState::LeaderEnded => "leader_ended",
+                RouteState::Unknown => "unknown",
+            },
+            followers: route
+                .followers
+                .iter()
+                .map(|follower| Follower {
+                    node_id: follower.node_id,
+                    node_addr: follower.node_addr.to_string(),
+                })
+                .collect(),
+            age_ms: None,
+        }
+    }
+}
+
+fn format_followers(followers: &[Follower]) -> String {
+    let ids: Vec<String> = followers.iter().map(|follower| follower.node_id.to_string()).collect();
+    ids.join(", ")
+}
+
+/// One line of `metactl route watch`.
+#[derive(Serialize)]
+struct RouteUpdate {
+    at: Timestamp,
+    /// `changed`, `dropped`, or `known` for a full listing, which is printed at the start and after missed
+    /// changes.
+    change: &'static str,
+    region_id: u64,
+    /// The region's route. Absent if the region was dropped.
+    #[serde(flatten)]
+    route: Option<RouteDetails>,
+}
+
+/// The route fields in a line of `metactl route watch`.
+#[derive(Serialize)]
+struct RouteDetails {
+    node_id: u64,
+    node_addr: String,
+    epoch: u64,
+    group: String,
+    revision: u64,
+    state: &'static str,
+    followers: Vec<Follower>,
+}
+
+impl RouteUpdate {
+    fn from_route(at_ms: u64, change: &'static str, route: Route) -> RouteUpdate {
+        let RouteRow { region_id, node_id, node_addr, epoch, group, revision, state, followers, .. } =
+            RouteRow::from(route);
+        let route = Some(RouteDetails { node_id, node_addr, epoch, group, revision, state, followers });
+        RouteUpdate { at: Timestamp(at_ms), change, region_id, route }
+    }
+
+    fn dropped(at_ms: u64, region_id: u64) -> RouteUpdate {
+        RouteUpdate { at: Timestamp(at_ms), change: "dropped", region_id, route: None }
+    }
+
+    fn line(&self, format: Format) -> Result<String, Failure> {
+        if matches!(format, Format::Json | Format::Jsonl) {
+            return render_json(self, Format::Jsonl);
+        }
+        let RouteUpdate { change, region_id, route, .. } = self;
+        Ok(match route {
+            Some(RouteDetails { node_id, node_addr, epoch, revision, state, .. }) => {
+                let addr = cell(node_addr);
+                format!(
+                    "{revision:<10}  {change:<8}  {region_id:<10}  {node_id:<8}  {epoch:<6}  {state:<12}  {addr}\n"
+                )
+            }
+            None => format!("{:<10}  {change:<8}  {region_id}\n", ""),
+        })
+    }
+}
+
+/// Lists all routes, or that of one region.
+pub async fn list(session: &Session, region: Option<u64>) -> Result<(), Failure> {
+    let cache = open_route_cache(session).await?;
+    let age_ms = note_age(stale_age_ms(&cache));
+    let rows: Vec<RouteRow> = cache
+        .all()
+        .into_iter()
+        .filter(|route| is_wanted(region, route.region_id))
+        .map(|route| RouteRow { age_ms, ..RouteRow::from(route) })
+        .collect();
+    if let Some(region) = region.filter(|_| rows.is_empty()) {
+        return Err(Failure::new(Exit::NotFound, format!("there is no region {region}"))
+            .with_advice("`metactl route list` shows all that there are."));
+    }
+    print_list(&rows, session.format)
+}
+
+/// Prints all routes and then every change, until Ctrl-C or until stdout is closed.
+pub async fn watch(session: &Session, region: Option<u64>) -> Result<(), Failure> {
+    let cache = open_route_cache(session).await?;
+    note_age(stale_age_ms(&cache));
+    let mut changes = cache.watch();
+    if matches!(session.format, Format::Table | Format::Wide) {
+        let header = format!(
+            "{:<10}  {:<8}  {:<10}  {:<8}  {:<6}  {:<12}  {}\n",
+            "REVISION", "CHANGE", "REGION", "NODE", "EPOCH", "STATE", "NODE ADDR"
+        );
+        print_or_closed(&header)?;
+    }
+    let mut goes_on = print_all(&cache, session.format, region)?;
+    while goes_on {
+        goes_on = match changes.next().await {
+            Some(RouteChange::Changed(route)) if is_wanted(region, route.region_id) => print_or_closed(
+                &RouteUpdate::from_route(wall_clock_ms(), "changed", route).line(session.format)?,
+            )?,
+            Some(RouteChange::Dropped { region_id }) if is_wanted(region, region_id) => {
+                print_or_closed(&RouteUpdate::dropped(wall_clock_ms(), region_id).line(session.format)?)?
+            }
+            Some(RouteChange::Replaced) => {
+                print_stderr("more has changed than was told one by one; this is what is known now:");
+                print_all(&cache, session.format, region)?
+            }
+            Some(_) => true,
+            None => false,
+        };
+    }
+    Ok(())
+}
+
+fn print_all(cache: &RouteCache, format: Format, region: Option<u64>) -> Result<bool, Failure> {
+    let now = wall_clock_ms();
+    let mut text = String::new();
+    for route in cache.all().into_iter().filter(|route| is_wanted(region, route.region_id)) {
+        text.push_str(&RouteUpdate::from_route(now, "known", route).line(format)?);
+    }
+    print_or_closed(&text)
+}
+
+fn is_wanted(region: Option<u64>, region_id: u64) -> bool {
+    region.is_none_or(|region| region == region_id)
+}
+
+/// Returns a route cache that has loaded its first snapshot. Fails at once if no replica is reachable.
+async fn open_route_cache(session: &Session) -> Result<RouteCache, Failure> {
+    // This call only tests reachability: the route cache needs no leader.
+    if let Err(error @ ClientError::NobodyReachable { .. }) = session.client.ask_leader().await {
+        return Err(error.into());
+    }
+    let cache = session.client.route_cache(0);
+    cache.ready(session.time_left()).await?;
+    // The cache switches away from a stale replica automatically, so give it a moment.
+    let deadline = tokio::time::Instant::now() + SEARCH_TIMEOUT.min(session.time_left());
+    while stale_age_ms(&cache) > 0 && tokio::time::Instant::now() < deadline {
+        tokio::time::sleep(SEARCH_INTERVAL).await;
+    }
+    Ok(cache)
+}
+
+/// Returns the age of the cache's routes, or 0 if they are current.
+fn stale_age_ms(cache: &RouteCache) -> u64 {
+    let age = cache.age().filter(|age| *age >= STALE_AFTER);
+    age.map_or(0, |age| u64::try_from(age.as_millis()).unwrap_or(u64::MAX))
+}
+
+/// Prints a note on stderr if routes are stale, and returns their age then.
+pub fn note_age(age_ms: u64) -> Option<u64> {
+    (age_ms > 0).then(|| {
+        let age = format_duration(Duration::from_millis(age_ms));
+        print_stderr(&format!(
+            "note: these are the last known routes, {age} old: etcd does not answer. See `metactl status`."
+        ));
+        age_ms
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use metasrv_client::RouteFollower;
+
+    use super::*;
+
+    fn route() -> Route {
+        Route {
+            region_id: 7,
+            node_id: 2,
+            node_addr: "n2:1".into(),
+            epoch: 3,
+            group: "t".into(),
+            revision: 90,
+            state: RouteState::Moving,
+            followers: vec![RouteFollower { node_id: 3, node_addr: "n3:1".into() }],
+        }
+    }
+
+    #[test]
+    fn the_names_of_its_fields_stay() {
+        let json = render_json(&RouteRow::from(route()), Format::Jsonl);
+        let expected = concat!(
+            r#"{"region_id":7,"node_id":2,"node_addr":"n2:1","epoch":3,"group":"t","revision":90,"#,
+            r#""state":"moving","followers":[{"node_id":3,"node_addr":"n3:1"}]}"#,
+            "\n"
+        );
+        assert_eq!(json.as_deref(), Ok(expected));
+        let told = RouteUpdate::from_route(0, "changed", route()).line(Format::Jsonl);
+        let expected = concat!(
+            r#"{"at":null,"change":"changed","region_id":7,"#,
+            r#""node_id":2,"node_addr":"n2:1","epoch":3,"group":"t","revision":90,"#,
+            r#""state":"moving","followers":[{"node_id":3,"node_addr":"n3:1"}]}"#,
+            "\n"
+        );
+        assert_eq!(told.as_deref(), Ok(expected));
+        let dropped = RouteUpdate::dropped(0, 7).line(Format::Json);
+        assert_eq!(dropped.as_deref(), Ok("{\"at\":null,\"change\":\"dropped\",\"region_id\":7}\n"));
+    }
+
+    #[test]
+    fn lines_for_people_stand_below_their_headings() {
+        let line = RouteUpdate::from_route(0, "changed", route()).line(Format::Table);
+        assert_eq!(
+            line.as_deref(),
+            Ok("90          changed   7           2         3       moving        n2:1\n")
+        );
+        assert_eq!(
+            RouteUpdate::dropped(0, 7).line(Format::Table).as_deref(),
+            Ok("            dropped   7\n")
+        );
+    }
+}

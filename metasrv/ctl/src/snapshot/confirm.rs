@@ -1,0 +1,70 @@
+//! `metactl snapshot confirm`: releases the keys that the leader holds after a restore, and clears its warnings.
+
+use metasrv_proto::admin::ConfirmRestoreRequest;
+use metasrv_report::text::cell;
+use serde::Serialize;
+
+use crate::cli::GlobalArgs;
+use crate::exit::{Exit, Failure};
+use crate::output::{print, render_value};
+use crate::session::Session;
+
+/// The output of `metactl snapshot confirm`. The JSON field names are stable.
+#[derive(Serialize)]
+struct Confirmation {
+    dry_run: bool,
+    held: Vec<HeldRegion>,
+    warnings: Vec<String>,
+    pending_regions: u64,
+}
+
+#[derive(Serialize)]
+struct HeldRegion {
+    region_id: u64,
+    why: String,
+}
+
+impl Confirmation {
+    fn render(&self) -> String {
+        let held =
+            self.held.iter().map(|held| format!("held: region {}: {}\n", held.region_id, cell(&held.why)));
+        let warnings = self.warnings.iter().map(|warning| format!("warning: {}\n", cell(warning)));
+        let end = match (self.held.is_empty() && self.warnings.is_empty(), self.dry_run) {
+            (true, _) => "No keys are held, and there is no warning to confirm.\n",
+            (false, true) => {
+                "Nothing was changed. `metactl snapshot confirm` releases held keys and clears the warnings.\n"
+            }
+            (false, false) => "Confirmed. Held keys are released, and the warnings are cleared.\n",
+        };
+        held.chain(warnings).chain([end.to_owned()]).collect()
+    }
+}
+
+/// Confirms the restore, or lists what a confirmation would cover.
+pub async fn run(global: &GlobalArgs, reason: String, dry_run: bool) -> Result<(), Failure> {
+    let session = Session::start(global)?;
+    session.wait_for_replica().await;
+    let operations = session.operations();
+    let call = operations.confirm_restore(ConfirmRestoreRequest { reason, dry_run });
+    let response = session
+        .run_change(call, "`metactl snapshot confirm --dry-run` shows what is left to confirm.")
+        .await?;
+    let held = response.released.into_iter().map(|it| HeldRegion { region_id: it.region_id, why: it.why });
+    let confirmation = Confirmation {
+        dry_run,
+        held: held.collect(),
+        warnings: response.warnings,
+        pending_regions: response.pending_regions,
+    };
+    print(&render_value(&confirmation, |confirmation, _| confirmation.render(), session.format)?)?;
+    match confirmation.pending_regions {
+        0 => Ok(()),
+        pending => {
+            let what = format!(
+                "{pending} restored regions stay closed: the leader has not compared them with their storage yet"
+            );
+            Err(Failure::new(Exit::Refused, what)
+                .with_advice("`metactl status` says what the leader waits for."))
+        }
+    }
+}

@@ -1,0 +1,89 @@
+//! The summary of a snapshot that `metactl snapshot save` and `show` print.
+
+use std::path::Path;
+
+use metasrv_report::text::{HexId, Timestamp, cell};
+use metasrv_store::snapshot::Snapshot;
+use metasrv_store::snapshot::file::hex;
+use serde::Serialize;
+
+use crate::cli::Format;
+use crate::fsck::FindingRow;
+use crate::output::{render_pairs, render_table};
+
+/// A summary of a snapshot file. The JSON field names are stable.
+#[derive(Serialize)]
+pub struct SnapshotSummary {
+    file: String,
+    bytes: u64,
+    sha256: String,
+    prefix: String,
+    installation: HexId,
+    source: String,
+    revision: i64,
+    taken_at: Timestamp,
+    taken_by: String,
+    term: u64,
+    highest_epoch: u64,
+    last_region_id: u64,
+    records: u64,
+    regions: u64,
+    nodes: u64,
+    procedures: u64,
+    /// The inconsistencies that `metactl fsck` would find in the snapshot.
+    pub findings: Vec<FindingRow>,
+}
+
+impl SnapshotSummary {
+    /// Summarizes a snapshot and checks its consistency. `bytes` and `digest` describe the file at `path`.
+    pub fn from_snapshot(path: &Path, snapshot: &Snapshot, bytes: u64, digest: &[u8]) -> SnapshotSummary {
+        let header = &snapshot.header;
+        SnapshotSummary {
+            file: path.display().to_string(),
+            bytes,
+            sha256: hex(digest),
+            prefix: header.prefix.clone(),
+            installation: HexId(header.installation),
+            source: header.source.clone(),
+            revision: header.revision,
+            taken_at: Timestamp(header.taken_at_ms),
+            taken_by: header.taken_by.clone(),
+            term: header.high_water_marks.term,
+            highest_epoch: header.high_water_marks.epoch,
+            last_region_id: header.high_water_marks.region,
+            records: header.records(),
+            regions: header.count("region"),
+            nodes: header.count("node"),
+            procedures: header.count("procedure"),
+            findings: snapshot.check().findings.into_iter().map(FindingRow::from).collect(),
+        }
+    }
+
+    /// Renders the summary as human-readable text.
+    pub fn render(&self, format: Format, now_ms: u64) -> String {
+        let mut page = render_pairs(&[
+            ("FILE", cell(&self.file)),
+            ("TAKEN", format!("{} ({})", self.taken_at.format_utc(), self.taken_at.age(now_ms))),
+            ("FROM", format!("{}, {}, revision {}", cell(&self.source), cell(&self.prefix), self.revision)),
+            ("INSTALLATION", self.installation.to_string()),
+            ("TERM", self.term.to_string()),
+            (
+                "REGIONS",
+                format!(
+                    "{}, the last id {}, the highest epoch {}",
+                    self.regions, self.last_region_id, self.highest_epoch
+                ),
+            ),
+            ("NODES", self.nodes.to_string()),
+            ("PROCEDURES", self.procedures.to_string()),
+            ("RECORDS", format!("{} in {} bytes", self.records, self.bytes)),
+            ("SHA256", self.sha256.clone()),
+            ("FINDINGS", self.findings.len().to_string()),
+        ]);
+        if !self.findings.is_empty() {
+            page.push('\n');
+            page.push_str(&render_table(&self.findings, format, now_ms));
+        }
+        page
+    }
+}

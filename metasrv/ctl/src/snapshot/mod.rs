@@ -1,0 +1,130 @@
+//! `metactl snapshot save|show|restore|confirm`: backup and restore of the metadata store.
+//!
+//! Only `confirm` contacts a replica. `save` and `restore` access the store directly, for the reasons given
+//! in `metasrv_store::snapshot`.
+//!
+//! The file name `-` means stdout or stdin, because a container's file system may be read-only.
+
+mod confirm;
+mod contents;
+pub mod restore;
+
+use std::io::{Read as _, Write as _};
+use std::path::Path;
+
+use metasrv_base::clock::wall_clock_ms;
+use metasrv_base::config::setting::StoreFlags;
+use metasrv_store::snapshot::file::{self, Digest, FileError};
+use metasrv_store::snapshot::{Snapshot, TakeError};
+
+use crate::cli::{Format, GlobalArgs, SnapshotCommand};
+use crate::exit::{Exit, Failure};
+use crate::output::{print, print_stderr, render_value};
+use crate::store::{self, IfMissing};
+use contents::SnapshotSummary;
+
+/// The file name that stands for stdout or stdin.
+const STDIO: &str = "-";
+
+/// Runs a `snapshot` subcommand.
+pub async fn run(command: SnapshotCommand, global: &GlobalArgs) -> Result<(), Failure> {
+    match command {
+        SnapshotCommand::Save { file, store } => save(&file, &store, global.output).await,
+        SnapshotCommand::Confirm { list_only, why } => confirm::run(global, why.reason, list_only).await,
+        SnapshotCommand::Show { file } => show(&file, global.output),
+        SnapshotCommand::Restore(args) => restore::restore(&args, global).await,
+    }
+}
+
+async fn save(path: &Path, flags: &StoreFlags, format: Format) -> Result<(), Failure> {
+    let opened = store::open(flags, IfMissing::Fail).await?;
+    print_stderr(&format!("reading everything under {} at one revision", opened.prefix));
+    let taken = Snapshot::take(opened.store.as_ref(), &opened.prefix, &opened.source).await;
+    let snapshot = taken.map_err(|error| match error {
+        TakeError::Store(error) => store::store_failure(error),
+        TakeError::Empty(_) => {
+            Failure::new(Exit::NotFound, error.to_string()).with_advice("Name it by --prefix.")
+        }
+        TakeError::Restoring => Failure::new(Exit::Refused, error.to_string())
+            .with_advice("Run `metactl snapshot restore` again, with the file that it was begun with."),
+    })?;
+    if path == Path::new(STDIO) {
+        return write_to_stdout(&snapshot);
+    }
+    print_stderr(&format!(
+        "writing {} records to {}, and reading them again",
+        snapshot.records.len(),
+        path.display()
+    ));
+    let (bytes, digest) = file::write(path, &snapshot).map_err(file_failure)?;
+    print_summary(&SnapshotSummary::from_snapshot(path, &snapshot, bytes, &digest), format)
+}
+
+/// Writes a snapshot to stdout, and its summary to stderr.
+fn write_to_stdout(snapshot: &Snapshot) -> Result<(), Failure> {
+    let (bytes, digest) = file::encode(snapshot);
+    let mut stdout = std::io::stdout().lock();
+    let poured = stdout.write_all(&bytes).and_then(|()| stdout.flush()).and_then(|()| {
+        // Sync only a regular file: a pipe or a terminal cannot be synced.
+        let file = std::fs::File::from(std::os::fd::AsFd::as_fd(&stdout).try_clone_to_owned()?);
+        if file.metadata()?.is_file() { file.sync_all() } else { Ok(()) }
+    });
+    poured.map_err(|error| Failure::new(Exit::Failed, format!("cannot write to stdout: {error}")))?;
+    let length = u64::try_from(bytes.len()).unwrap_or(u64::MAX);
+    let contents = SnapshotSummary::from_snapshot(Path::new(STDIO), snapshot, length, &digest);
+    print_stderr(contents.render(Format::Table, wall_clock_ms()).trim_end());
+    fail_on_findings(&contents)
+}
+
+fn show(path: &Path, format: Format) -> Result<(), Failure> {
+    let (snapshot, digest) = read(path)?;
+    let (bytes, _) = file::encode(&snapshot);
+    let length = u64::try_from(bytes.len()).unwrap_or(u64::MAX);
+    print_summary(&SnapshotSummary::from_snapshot(path, &snapshot, length, &digest), format)
+}
+
+/// Reads a snapshot from a file, or from stdin if `path` is `-`.
+fn read(path: &Path) -> Result<(Snapshot, Digest), Failure> {
+    if path != Path::new(STDIO) {
+        return file::read(path).map_err(file_failure);
+    }
+    let mut bytes = Vec::new();
+    let path = || path.to_owned();
+    std::io::stdin()
+        .lock()
+        .read_to_end(&mut bytes)
+        .map_err(|source| file_failure(FileError::Io { path: path(), what: "read it", source }))?;
+    file::decode(&bytes).map_err(|why| file_failure(FileError::Damaged { path: path(), why }))
+}
+
+/// Prints a snapshot's summary. Fails if the snapshot's records are inconsistent.
+fn print_summary(contents: &SnapshotSummary, format: Format) -> Result<(), Failure> {
+    print(&render_value(contents, |contents, now| contents.render(format, now), format)?)?;
+    fail_on_findings(contents)
+}
+
+fn fail_on_findings(contents: &SnapshotSummary) -> Result<(), Failure> {
+    match contents.findings.len() {
+        0 => Ok(()),
+        count => Err(Failure::new(
+            Exit::Unhealthy,
+            format!("it is whole, and does not fit together: {count} findings"),
+        )
+        .with_advice(
+            "`metactl fsck` says the same of the store that it was taken from. Keep older snapshots.",
+        )),
+    }
+}
+
+/// Converts an I/O error or a damaged snapshot file into a failure.
+fn file_failure(error: FileError) -> Failure {
+    let exit = match &error {
+        FileError::Io { source, .. } if source.kind() == std::io::ErrorKind::NotFound => Exit::NotFound,
+        _ => Exit::Failed,
+    };
+    let failure = Failure::new(exit, error.to_string());
+    match error {
+        FileError::Damaged { .. } => failure.with_advice("Nothing was changed. Take another snapshot file."),
+        FileError::Io { .. } => failure,
+    }
+}

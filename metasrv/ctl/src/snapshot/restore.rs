@@ -1,0 +1,296 @@
+//! `metactl snapshot restore`: the command around `metasrv_store::snapshot::restore`, which documents the
+//! steps and why they are safe.
+
+use std::time::Duration;
+
+use metasrv_base::clock::SystemClock;
+use metasrv_base::format::format_count;
+use metasrv_report::text::cell;
+use metasrv_store::snapshot::changes::{self, ChangedKeyspace};
+use metasrv_store::snapshot::file::hex;
+use metasrv_store::snapshot::restore::{Progress, Restore, RestoreError, RestoreSummary};
+use metasrv_store::snapshot::{Snapshot, replicas};
+use metasrv_store::store::Page;
+use parking_lot::Mutex;
+use serde::Serialize;
+
+use super::read;
+use crate::cli::{Format, GlobalArgs, Restore as RestoreArgs};
+use crate::exit::{Exit, Failure};
+use crate::output::{print, print_stderr, render_aligned, render_pairs, render_value};
+use crate::store::{self, IfMissing, OpenedStore};
+
+/// Interval between progress messages while the restore waits for old leases to expire.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The result of a completed restore. The JSON field names are stable.
+#[derive(Serialize)]
+struct RestoreReport {
+    file: String,
+    sha256: String,
+    prefix: String,
+    records: u64,
+    terms_above: u64,
+    epoch: u64,
+    region_ids_above: u64,
+    procedures_left_out: u64,
+    resumed: bool,
+    #[serde(flatten)]
+    comparison: KeyspaceComparison,
+}
+
+/// The result of `snapshot restore --dry-run`. The JSON field names are stable.
+#[derive(Serialize)]
+struct RestorePlan {
+    dry_run: bool,
+    would: String,
+    #[serde(flatten)]
+    comparison: KeyspaceComparison,
+}
+
+/// The differences between the keyspaces in the store and in the snapshot. Exactly one field is null.
+#[derive(Serialize)]
+struct KeyspaceComparison {
+    changed_keyspaces: Option<Vec<KeyspaceRow>>,
+    not_compared: Option<String>,
+}
+
+/// A keyspace that changed after the snapshot was taken.
+#[derive(Serialize)]
+struct KeyspaceRow {
+    name: String,
+    changes: Vec<&'static str>,
+    regions_in_snapshot: usize,
+    regions_in_store: usize,
+}
+
+impl KeyspaceComparison {
+    fn new(opened: &OpenedStore, snapshot: &Snapshot, stored: &Page) -> KeyspaceComparison {
+        let row = |ChangedKeyspace { name, changes, regions_in_snapshot, regions_in_store }| {
+            let changes = changes.into_iter().map(changes::Change::name).collect();
+            KeyspaceRow { name, changes, regions_in_snapshot, regions_in_store }
+        };
+        match changes::compare(&opened.keys, snapshot, stored) {
+            Ok(changed) => KeyspaceComparison {
+                changed_keyspaces: Some(changed.into_iter().map(row).collect()),
+                not_compared: None,
+            },
+            Err(why) => KeyspaceComparison::impossible(why.to_string()),
+        }
+    }
+
+    fn impossible(why: String) -> KeyspaceComparison {
+        KeyspaceComparison { changed_keyspaces: None, not_compared: Some(why) }
+    }
+
+    fn render(&self) -> String {
+        let Some(changed) = &self.changed_keyspaces else {
+            let why = cell(self.not_compared.as_deref().unwrap_or_default());
+            return format!("Keyspaces were not compared with the store: {why}\n");
+        };
+        if changed.is_empty() {
+            return "No keyspace was split, merged, created or dropped after the snapshot.\n".to_owned();
+        }
+        let titles = ["KEYSPACE", "CHANGE", "REGIONS IN SNAPSHOT", "REGIONS IN STORE"].map(str::to_owned);
+        let rows = changed.iter().map(|row| {
+            let (before, after) = (row.regions_in_snapshot.to_string(), row.regions_in_store.to_string());
+            vec![cell(&row.name), row.changes.join(", "), before, after]
+        });
+        let table = render_aligned(std::iter::once(titles.to_vec()).chain(rows));
+        format!("{} changed after the snapshot:\n{table}", format_count(changed.len(), "keyspace"))
+    }
+}
+
+impl RestoreReport {
+    fn render(&self) -> String {
+        let facts = render_pairs(&[
+            ("FILE", cell(&self.file)),
+            ("RECORDS", self.records.to_string()),
+            ("TERMS ABOVE", self.terms_above.to_string()),
+            ("EPOCH OF REGIONS", self.epoch.to_string()),
+            ("REGION IDS ABOVE", self.region_ids_above.to_string()),
+            ("PROCEDURES LEFT OUT", self.procedures_left_out.to_string()),
+        ]);
+        format!("{facts}\n{}", self.comparison.render())
+    }
+}
+
+/// Prints what a restore would do, and compares the snapshot with the store if the store is readable. Safe to
+/// run while replicas are running.
+pub async fn plan(args: &RestoreArgs, format: Format) -> Result<(), Failure> {
+    let (snapshot, _) = read(&args.file)?;
+    let checked = snapshot.check();
+    let place =
+        if args.replace { "in the place of all that the store holds" } else { "into a store that is empty" };
+    let (records, findings) = (checked.records, checked.findings.len());
+    let would = format!("write {records} records with {findings} findings {place}, if no replica runs");
+    let compared = async {
+        let opened = store::open(&args.store, IfMissing::Fail).await?;
+        let stored = opened.store.list(&opened.keys.all()).await.map_err(store::store_failure)?;
+        Ok(KeyspaceComparison::new(&opened, &snapshot, &stored))
+    };
+    let comparison = compared.await.unwrap_or_else(|failure: Failure| {
+        let text = failure.to_string();
+        let lines: Vec<&str> = text.trim_start_matches("error: ").lines().map(str::trim).collect();
+        KeyspaceComparison::impossible(lines.join(". "))
+    });
+    let page = |plan: &RestorePlan, _| {
+        format!("This would {}. Nothing was changed.\n{}", cell(&plan.would), plan.comparison.render())
+    };
+    print(&render_value(&RestorePlan { dry_run: true, would, comparison }, page, format)?)
+}
+
+/// Compares the snapshot with the store, without changing anything. Fails if it detects running replicas that
+/// the restore's own check would miss.
+async fn prepare(opened: &OpenedStore, snapshot: &Snapshot) -> Result<KeyspaceComparison, Failure> {
+    let stored = opened.store.list(&opened.keys.all()).await.map_err(store::store_failure)?;
+    if let Some(queue) = &opened.queue
+        && replicas::may_be_out_of_queue(&opened.keys, &stored)
+    {
+        print_stderr(&format!(
+            "watching the election for {}s, to find running replicas",
+            replicas::QUEUE_WATCH_DURATION.as_secs()
+        ));
+        let running =
+            replicas::find_campaigning_replicas(queue.as_ref()).await.map_err(store::store_failure)?;
+        if !running.is_empty() {
+            return Err(restore_failure(RestoreError::Alive(running)));
+        }
+    }
+    let comparison = KeyspaceComparison::new(opened, snapshot, &stored);
+    // Print the changes now: an interrupted restore prints no result, and a resumed one can no longer
+    // compare.
+    let changed = comparison.changed_keyspaces.iter().flatten();
+    for KeyspaceRow { name, changes, .. } in changed {
+        print_stderr(&format!("keyspace {} was {} after the snapshot", cell(name), changes.join(" and ")));
+    }
+    Ok(comparison)
+}
+
+/// Restores the store from a snapshot file, and prints the result.
+pub async fn restore(args: &RestoreArgs, global: &GlobalArgs) -> Result<(), Failure> {
+    let (snapshot, digest) = read(&args.file)?;
+    let findings = snapshot.check().findings.len();
+    if findings > 0 && !args.accept_findings {
+        let what = format!(
+            "nothing was changed: what {} holds does not fit together: {findings} findings",
+            args.file.display()
+        );
+        return Err(Failure::new(Exit::Unhealthy, what).with_advice(
+            "`metactl snapshot show` lists them. Take another file, or add --accept-findings.",
+        ));
+    }
+    let opened = store::open(&args.store, IfMissing::Create).await?;
+    let printer = ProgressPrinter::default();
+    let restore = Restore {
+        store: opened.store.as_ref(),
+        keys: &opened.keys,
+        guard: opened.guard,
+        snapshot: &snapshot,
+        digest,
+        replace: args.replace,
+        given_up: args.replace_installation,
+        least_wait: args.wait,
+        reason: &args.why.reason,
+        clock: &SystemClock,
+        progress: &|progress| printer.print(progress),
+    };
+    let limit = global.timeout;
+    let too_long = async {
+        match limit {
+            Some(limit) => tokio::time::sleep(limit).await,
+            None => std::future::pending().await,
+        }
+    };
+    let retry_advice =
+        "It may be half done, and then nobody comes to lead: run it again, with the same file, to its end.";
+    let run = async {
+        let comparison = prepare(&opened, &snapshot).await?;
+        Ok::<_, Failure>((restore.run().await.map_err(restore_failure)?, comparison))
+    };
+    let (restored, comparison): (RestoreSummary, KeyspaceComparison) = tokio::select! {
+        biased;
+        _ = tokio::signal::ctrl_c() => return Err(Failure::new(Exit::Failed, "interrupted").with_advice(retry_advice)),
+        () = too_long => return Err(Failure::new(Exit::TimedOut, "not done within --timeout").with_advice(retry_advice)),
+        result = run => result?,
+    };
+    let done = RestoreReport {
+        file: args.file.display().to_string(),
+        sha256: hex(&digest),
+        prefix: opened.prefix.clone(),
+        records: restored.records,
+        terms_above: restored.floors.term,
+        epoch: restored.floors.epoch,
+        region_ids_above: restored.floors.region_id,
+        procedures_left_out: restored.procedures,
+        resumed: restored.resumed,
+        comparison,
+    };
+    print(&render_value(&done, |done, _| done.render(), global.output)?)?;
+    print_stderr(
+        "restored: start the replicas, then `metactl wait --for healthy --timeout 60s` and `metactl fsck`",
+    );
+    print_stderr(
+        "The leader compares each keyspace with the storage before it serves the keyspace. `metactl status` shows the result.",
+    );
+    Ok(())
+}
+
+fn restore_failure(error: RestoreError) -> Failure {
+    const UNCHANGED: &str = "nothing was changed: ";
+    let what = error.to_string();
+    match error {
+        RestoreError::Store(error) => store::store_failure(error)
+            .with_advice("It may be half done, and then nobody comes to lead: run it again, with the same file, to its end."),
+        RestoreError::Alive(_) => Failure::new(Exit::Refused, format!("{UNCHANGED}{what}"))
+            .with_advice("End every replica first. One that was killed stands there until its lease ends, after etcd-lease-ttl."),
+        RestoreError::NotOurs(_) => Failure::new(Exit::Refused, format!("{UNCHANGED}{what}")).with_advice(
+            "Another installation may have its prefix there: restore under another --prefix. Keys that are nobody's: `etcdctl del KEY`.",
+        ),
+        RestoreError::NotEmpty { .. } => Failure::new(Exit::Refused, format!("{UNCHANGED}{what}"))
+            .with_advice("Save it first (`metactl snapshot save`), then add --replace to give it up."),
+        RestoreError::OtherInstallation { there, .. } => Failure::new(Exit::Refused, format!("{UNCHANGED}{what}"))
+            .with_advice(format!("Another --prefix keeps both. To give up the one that is there, add --replace-installation {there:016x}.")),
+        RestoreError::OtherRestore => Failure::new(Exit::Refused, format!("{UNCHANGED}{what}"))
+            .with_advice("Finish it with its own file, or add --replace to begin anew with this one."),
+        RestoreError::TooHigh(_) => Failure::new(Exit::Refused, what).with_advice("Take another snapshot file."),
+        RestoreError::Overtaken => Failure::new(Exit::Failed, what).with_advice("Let one of them run, to its end."),
+        RestoreError::Differs(_) => {
+            Failure::new(Exit::Failed, what).with_advice("Somebody else writes there. End it, then run this again.")
+        }
+        RestoreError::Findings(_) => {
+            Failure::new(Exit::Unhealthy, what).with_advice("Nobody comes to lead. Take another snapshot file, with --replace.")
+        }
+    }
+}
+
+/// Prints the progress of a restore. Remembers the last phase and step, to avoid repeating a message.
+#[derive(Default)]
+struct ProgressPrinter(Mutex<Option<(u8, u64)>>);
+
+impl ProgressPrinter {
+    fn print(&self, progress: Progress) {
+        let (now, text) = match progress {
+            Progress::Reading => ((0, 0), "reading what is there".to_owned()),
+            Progress::Writing { done, of } => {
+                let tenth = done.saturating_mul(10).checked_div(of).unwrap_or_default();
+                let tenth = u64::try_from(tenth).unwrap_or_default();
+                ((1, tenth), format!("writing: {done} of {of} batches"))
+            }
+            Progress::Verifying => ((2, 0), "reading it again, and checking it".to_owned()),
+            Progress::Waiting { left } => {
+                let (steps, seconds) =
+                    (left.as_secs().div_ceil(PROGRESS_INTERVAL.as_secs()), left.as_millis().div_ceil(1000));
+                (
+                    (3, steps),
+                    format!("waiting {seconds}s, until nothing that was granted before is valid any more"),
+                )
+            }
+        };
+        let mut last = self.0.lock();
+        if *last != Some(now) {
+            print_stderr(&text);
+            *last = Some(now);
+        }
+    }
+}

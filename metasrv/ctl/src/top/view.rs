@@ -1,0 +1,309 @@
+//! Computes and renders the rates that `metactl top` shows, from two samples.
+
+use std::collections::BTreeMap;
+
+use metasrv_core::time::BootTime;
+use metasrv_proto::admin::{GetStatusResponse, Node};
+use metasrv_report::text::cell;
+use serde::Serialize;
+
+use crate::cli::Format;
+use crate::exposition::sum;
+use crate::output::{Column, Row, Visibility, render_pairs, render_table};
+
+/// The cluster's counters at one point in time.
+pub struct TopSample {
+    /// The time at which the sample was taken.
+    pub at: BootTime,
+    /// The leader's status.
+    pub leader: GetStatusResponse,
+    /// The nodes known to the leader.
+    pub nodes: Vec<Node>,
+    /// The Prometheus metrics text of each replica, by replica name.
+    pub metrics: BTreeMap<String, String>,
+}
+
+/// One screen of `metactl top`. The JSON field names are stable.
+#[derive(Serialize)]
+pub struct TopView {
+    leader_name: String,
+    term: u64,
+    nodes: u64,
+    nodes_connected: u64,
+    regions: u64,
+    regions_writable: u64,
+    heartbeats_per_second: f64,
+    etcd: Vec<EtcdRow>,
+    datanodes: Vec<NodeRow>,
+}
+
+/// The rate and latency of one replica's etcd requests.
+#[derive(Serialize)]
+struct EtcdRow {
+    replica: String,
+    requests_per_second: f64,
+    /// Rate of requests that got no response or had an unknown outcome.
+    failed_per_second: f64,
+    /// Mean request latency. Null if there were no requests.
+    mean_ms: Option<f64>,
+}
+
+/// The heartbeat rate and region counts of one datanode.
+#[derive(Serialize)]
+struct NodeRow {
+    node_id: u64,
+    cluster_id: u64,
+    addr: String,
+    health: String,
+    duty: String,
+    connected: bool,
+    heartbeats_per_second: f64,
+    regions: u64,
+    regions_writable: u64,
+}
+
+impl Row for EtcdRow {
+    const COLUMNS: &'static [Column<EtcdRow>] = &[
+        Column { title: "REPLICA", visibility: Visibility::Always, cell: |row, _| cell(&row.replica) },
+        Column {
+            title: "ETCD REQUESTS/S",
+            visibility: Visibility::Always,
+            cell: |row, _| rate(row.requests_per_second),
+        },
+        Column {
+            title: "FAILED/S",
+            visibility: Visibility::Always,
+            cell: |row, _| rate(row.failed_per_second),
+        },
+        Column {
+            title: "MEAN",
+            visibility: Visibility::Always,
+            cell: |row, _| row.mean_ms.map_or_else(|| "-".to_owned(), |mean| format!("{mean:.1} ms")),
+        },
+    ];
+}
+
+impl Row for NodeRow {
+    const COLUMNS: &'static [Column<NodeRow>] = &[
+        Column { title: "NODE", visibility: Visibility::Always, cell: |row, _| row.node_id.to_string() },
+        Column { title: "CLUSTER", visibility: Visibility::Wide, cell: |row, _| row.cluster_id.to_string() },
+        Column { title: "ADDR", visibility: Visibility::Always, cell: |row, _| cell(&row.addr) },
+        Column { title: "HEALTH", visibility: Visibility::Always, cell: |row, _| cell(&row.health) },
+        Column { title: "DUTY", visibility: Visibility::Always, cell: |row, _| cell(&row.duty) },
+        Column {
+            title: "HEARTBEATS/S",
+            visibility: Visibility::Always,
+            cell: |row, _| rate(row.heartbeats_per_second),
+        },
+        Column { title: "REGIONS", visibility: Visibility::Always, cell: |row, _| row.regions.to_string() },
+        Column {
+            title: "WRITABLE",
+            visibility: Visibility::Always,
+            cell: |row, _| row.regions_writable.to_string(),
+        },
+    ];
+}
+
+fn rate(per_second: f64) -> String {
+    format!("{per_second:.1}")
+}
+
+/// Returns a counter's increase per second. A decrease means that a new leader or process restarted the
+/// counter at zero.
+fn per_second(before: f64, now: f64, seconds: f64) -> f64 {
+    let more = if now < before { now } else { now - before };
+    if seconds > 0.0 { (more / seconds * 1000.0).round() / 1000.0 } else { 0.0 }
+}
+
+fn float(count: u64) -> f64 {
+    count as f64
+}
+
+impl TopView {
+    /// Computes the rates between two samples, keeping only the `max_nodes` busiest datanodes.
+    pub fn between(before: &TopSample, now: &TopSample, max_nodes: usize) -> TopView {
+        let seconds = now.at.since(before.at).as_secs_f64();
+        let leader = &now.leader;
+        let same_term = before.leader.term == leader.term;
+        let counted = |count: u64| if same_term { float(count) } else { 0.0 };
+        let known: BTreeMap<(u64, u64), u64> = before
+            .nodes
+            .iter()
+            .filter(|node| node.role == "datanode")
+            .map(|node| ((node.cluster_id, node.node_id), node.heartbeats))
+            .collect();
+        let mut datanodes: Vec<NodeRow> = now
+            .nodes
+            .iter()
+            .filter(|node| node.role == "datanode")
+            .map(|node| NodeRow {
+                node_id: node.node_id,
+                cluster_id: node.cluster_id,
+                addr: node.addr.clone(),
+                health: node.health.clone(),
+                duty: node.duty.clone(),
+                connected: node.connected,
+                heartbeats_per_second: per_second(
+                    counted(known.get(&(node.cluster_id, node.node_id)).copied().unwrap_or_default()),
+                    float(node.heartbeats),
+                    seconds,
+                ),
+                regions: node.regions,
+                regions_writable: node.regions_writable,
+            })
+            .collect();
+        datanodes.sort_by(|a, b| {
+            let busy = b.heartbeats_per_second.total_cmp(&a.heartbeats_per_second);
+            busy.then(b.regions.cmp(&a.regions))
+                .then((a.cluster_id, a.node_id).cmp(&(b.cluster_id, b.node_id)))
+        });
+        datanodes.truncate(max_nodes);
+        let etcd = now.metrics.iter().filter_map(|(replica, page)| {
+            EtcdRow::between(replica, before.metrics.get(replica)?, page, seconds)
+        });
+        TopView {
+            leader_name: leader.name.clone(),
+            term: leader.term,
+            nodes: leader.nodes,
+            nodes_connected: leader.nodes_connected,
+            regions: leader.regions,
+            regions_writable: leader.regions_writable,
+            heartbeats_per_second: per_second(
+                counted(before.leader.heartbeats),
+                float(leader.heartbeats),
+                seconds,
+            ),
+            etcd: etcd.collect(),
+            datanodes,
+        }
+    }
+
+    /// Renders the screen as human-readable text.
+    pub fn render(&self, format: Format, now_ms: u64) -> String {
+        let mut page = render_pairs(&[
+            ("LEADER", format!("{} of term {}", cell(&self.leader_name), self.term)),
+            ("NODES", format!("{} known, {} connected", self.nodes, self.nodes_connected)),
+            ("REGIONS", format!("{}, {} writable", self.regions, self.regions_writable)),
+            ("HEARTBEATS", format!("{} a second", rate(self.heartbeats_per_second))),
+        ]);
+        if !self.etcd.is_empty() {
+            page.push('\n');
+            page.push_str(&render_table(&self.etcd, format, now_ms));
+        }
+        page.push('\n');
+        page.push_str(&render_table(&self.datanodes, format, now_ms));
+        page
+    }
+}
+
+impl EtcdRow {
+    /// Computes a replica's etcd rates from two metrics pages. Returns `None` if the replica does not use
+    /// etcd.
+    fn between(replica: &str, before: &str, now: &str, seconds: f64) -> Option<EtcdRow> {
+        const REQUESTS: &str = "metasrv_etcd_requests_total";
+        const TIME: &str = "metasrv_etcd_request_duration_seconds_sum";
+        sum(now, REQUESTS, &[])?;
+        let more = |name: &str, labels: &[(&str, &str)]| {
+            let value = |page: &str| sum(page, name, labels).unwrap_or_default();
+            per_second(value(before), value(now), seconds)
+        };
+        let requests = more(REQUESTS, &[]);
+        let failed = ["unavailable", "unknown"].map(|outcome| more(REQUESTS, &[("outcome", outcome)]));
+        Some(EtcdRow {
+            replica: replica.to_owned(),
+            requests_per_second: requests,
+            failed_per_second: failed.iter().sum(),
+            mean_ms: (requests > 0.0).then(|| (more(TIME, &[]) / requests * 1e6).round() / 1000.0),
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+    use crate::output::render_json;
+
+    fn sample(seconds: u64, term: u64, heartbeats: [u64; 2]) -> TopSample {
+        let node = |node_id: u64, heartbeats| Node {
+            node_id,
+            role: "datanode".to_owned(),
+            addr: "a:1".to_owned(),
+            heartbeats,
+            regions: 3,
+            ..Node::default()
+        };
+        let leader = GetStatusResponse {
+            name: "m1".to_owned(),
+            term,
+            heartbeats: heartbeats.iter().sum(),
+            ..GetStatusResponse::default()
+        };
+        let requests = seconds * 10;
+        let page = format!(
+            "metasrv_etcd_requests_total{{outcome=\"ok\"}} {requests}\nmetasrv_etcd_requests_total{{outcome=\"unknown\"}} {seconds}\n\
+             metasrv_etcd_request_duration_seconds_sum{{operation=\"get\"}} {}\n",
+            seconds * 22
+        );
+        TopSample {
+            at: BootTime::ZERO + Duration::from_secs(seconds),
+            leader,
+            nodes: vec![
+                node(1, heartbeats[0]),
+                node(2, heartbeats[1]),
+                Node { role: "frontend".to_owned(), ..node(9, 50) },
+            ],
+            metrics: BTreeMap::from([
+                ("m1".to_owned(), page),
+                ("m2".to_owned(), "metasrv_leader 0\n".to_owned()),
+            ]),
+        }
+    }
+
+    #[test]
+    fn rates_are_what_happened_between_two_looks_the_busiest_first() {
+        let view = TopView::between(&sample(10, 1, [100, 100]), &sample(12, 1, [102, 110]), 5);
+        let busy: Vec<(u64, f64)> =
+            view.datanodes.iter().map(|row| (row.node_id, row.heartbeats_per_second)).collect();
+        assert_eq!((busy, view.heartbeats_per_second), (vec![(2, 5.0), (1, 1.0)], 6.0));
+        assert_eq!(view.etcd.len(), 1, "who has no etcd has no line");
+        let etcd = &view.etcd[0];
+        assert_eq!(
+            (etcd.requests_per_second, etcd.failed_per_second, etcd.mean_ms),
+            (11.0, 1.0, Some(2000.0))
+        );
+        assert_eq!(TopView::between(&sample(10, 1, [1, 1]), &sample(12, 1, [1, 1]), 1).datanodes.len(), 1);
+        let page = view.render(Format::Table, 0);
+        assert!(page.contains("HEARTBEATS/S") && page.contains("m1 of term 1"), "{page}");
+    }
+
+    #[test]
+    fn another_term_counts_anew() {
+        let view = TopView::between(&sample(10, 1, [1_000, 1_000]), &sample(12, 2, [4, 2]), 5);
+        assert_eq!(view.heartbeats_per_second, 3.0);
+        assert_eq!(view.datanodes[0].heartbeats_per_second, 2.0);
+    }
+
+    #[test]
+    fn the_names_of_its_fields_stay() {
+        let json =
+            render_json(&TopView::between(&sample(1, 1, [0, 0]), &sample(2, 1, [0, 0]), 1), Format::Json)
+                .unwrap();
+        let json: serde_json::Value = serde_json::from_str(&json).unwrap();
+        let names = |value: &serde_json::Value| {
+            let mut names: Vec<String> = value.as_object().unwrap().keys().cloned().collect();
+            names.sort();
+            names.join(" ")
+        };
+        assert_eq!(
+            names(&json),
+            "datanodes etcd heartbeats_per_second leader_name nodes nodes_connected regions regions_writable term"
+        );
+        assert_eq!(names(&json["etcd"][0]), "failed_per_second mean_ms replica requests_per_second");
+        assert_eq!(
+            names(&json["datanodes"][0]),
+            "addr cluster_id connected duty health heartbeats_per_second node_id regions regions_writable"
+        );
+    }
+}

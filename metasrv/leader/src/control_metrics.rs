@@ -1,0 +1,96 @@
+//! Metrics reported by the control loop.
+//!
+//! The leader's gauges are reset to zero when the loop exits. Otherwise a former leader would export stale
+//! values forever.
+
+use std::time::Duration;
+
+use super::leader::Leader;
+
+/// Metric label values for the reasons why automatic failover is on hold.
+pub const FAILOVER_HOLD_REASONS: [&str; 5] =
+    ["paused", "maintenance", "too_many_silent", "calming_down", "stalled"];
+
+/// Numbers of datanodes by health, and of the regions affected by lost datanodes.
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+pub struct NodeGauges {
+    /// Number of datanodes with recent heartbeats.
+    pub alive: usize,
+    /// Number of datanodes whose heartbeats are overdue, but that are not lost yet.
+    pub suspect: usize,
+    /// Number of lost datanodes that still have regions.
+    pub lost: usize,
+    /// Number of regions on datanodes that are lost or whose process has exited.
+    pub waiting: usize,
+    /// Number of `waiting` regions that their datanode may still write to without a lease.
+    pub past_lease: usize,
+}
+
+impl Leader {
+    /// Returns the replica's metrics.
+    pub fn metrics(&self) -> &metasrv_base::metrics::Metrics {
+        &self.metrics
+    }
+
+    /// Adds `regions` to the counter of failed-over regions.
+    pub fn count_failovers(&self, regions: usize) {
+        self.metrics.failovers.inc_by(u64::try_from(regions).unwrap_or(0));
+    }
+
+    /// Sets the gauges of running migrations and drains.
+    pub fn count_procedures(&self, migrations: usize, drains: usize) {
+        for (kind, count) in [("migration", migrations), ("drain", drains)] {
+            self.metrics.procedures.with_label_values(&[kind]).set(gauge(count));
+        }
+    }
+
+    /// Counts a finished migration by its outcome.
+    pub fn count_migration(&self, outcome: &str) {
+        self.metrics.migrations.with_label_values(&[outcome]).inc();
+    }
+
+    /// Counts a step of load-based sharding by its outcome: begun, done, refused or advised.
+    pub fn count_sharding(&self, step: &str, outcome: &str) {
+        self.metrics.sharding_steps.with_label_values(&[step, outcome]).inc();
+    }
+
+    /// Records how long a migrating region had no writer, as observed by the leader.
+    pub fn observe_write_pause(&self, duration: Duration) {
+        self.metrics.migration_stopped.observe(duration.as_secs_f64());
+    }
+
+    /// Counts an instruction to a node by its kind and by whether it was sent.
+    pub fn count_instruction(&self, kind: &str, outcome: &str) {
+        self.metrics.instructions.with_label_values(&[kind, outcome]).inc();
+    }
+
+    /// Sets the gauges of datanode health and of regions that wait for failover.
+    pub fn set_node_gauges(&self, nodes: NodeGauges) {
+        let NodeGauges { alive, suspect, lost, waiting, past_lease } = nodes;
+        for (health, count) in [("alive", alive), ("suspect", suspect), ("lost", lost)] {
+            self.metrics.nodes.with_label_values(&[health]).set(gauge(count));
+        }
+        self.metrics.regions_waiting.set(gauge(waiting));
+        self.metrics.regions_past_lease.set(gauge(past_lease));
+    }
+
+    /// Sets the gauge of why automatic failover is on hold. `why` is one of [`FAILOVER_HOLD_REASONS`], or
+    /// `None` if failover is running.
+    pub fn set_failover_hold_gauge(&self, why: Option<&str>) {
+        for reason in FAILOVER_HOLD_REASONS {
+            self.metrics.failovers_held.with_label_values(&[reason]).set(i64::from(why == Some(reason)));
+        }
+    }
+
+    /// Resets the gauges that only a leader maintains.
+    pub fn reset_gauges(&self) {
+        self.count_procedures(0, 0);
+        self.set_node_gauges(NodeGauges::default());
+        self.set_failover_hold_gauge(None);
+        self.metrics.regions.set(0);
+    }
+}
+
+fn gauge(count: usize) -> i64 {
+    i64::try_from(count).unwrap_or(i64::MAX)
+}

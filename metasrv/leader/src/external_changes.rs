@@ -1,0 +1,85 @@
+//! Handles external changes to records that only the leader should write. The leader adopts the stored value
+//! and logs an error.
+
+use std::sync::Arc;
+
+use metasrv_core::id::{ClusterId, Epoch, Incarnation, NodeId, NodeKey, RegionId};
+use metasrv_core::incarnation::Holder;
+use metasrv_proto::admin::NodeRecord;
+use metasrv_store::schema::region::{Region, RouteAttributes};
+use metasrv_store::schema::{event, record};
+use metasrv_store::store::Record;
+
+use super::leader::Leader;
+
+impl Leader {
+    /// Updates the node table from the stored routes after a write conflict, and logs each external change. A
+    /// deleted route is removed, and a route that names another node moves there. Otherwise every transaction
+    /// that includes the route would keep failing.
+    pub fn reconcile_routes<'a>(
+        &self,
+        node: &NodeKey,
+        found: impl Iterator<Item = (RegionId, Option<&'a Record>)>,
+    ) {
+        for (id, stored) in found {
+            let Some(stored) = stored else {
+                let removed = self.nodes.get_mut(node).is_some_and(|mut entry| {
+                    let was_there = entry.regions.contains_key(&id);
+                    entry.regions.remove(&id);
+                    was_there
+                });
+                if removed {
+                    self.metrics.regions.dec();
+                    tracing::error!(term = %self.leadership.term, region = %id, %node, "a route was deleted by somebody else than its leader");
+                    self.record_event(event::region_dropped(
+                        node,
+                        id,
+                        Epoch(0),
+                        "its route was deleted by hand",
+                    ));
+                }
+                continue;
+            };
+            let Ok(route) = record::decode_route(stored) else { continue };
+            let home = NodeKey::datanode(ClusterId(route.cluster_id), NodeId(route.node_id));
+            let known = self.nodes.route_of(id);
+            let revision = known.and_then(|(at, _)| Some(self.nodes.get(&at)?.regions.get(&id)?.revision));
+            if revision.is_some_and(|revision| revision >= stored.mod_revision) {
+                continue;
+            }
+            tracing::error!(term = %self.leadership.term, region = %id, %home, "a route was changed by somebody else than its leader");
+            let epoch = known.map_or(Epoch(0), |(_, epoch)| epoch).max(Epoch(route.epoch));
+            if let Some((at, _)) = known.filter(|(at, _)| *at == home) {
+                if let Some(mut entry) = self.nodes.get_mut(&at) {
+                    entry.regions.change(id, |region| {
+                        (region.revision, region.epoch) = (stored.mod_revision, epoch);
+                    });
+                }
+                continue;
+            }
+            let about = Arc::new(RouteAttributes::from_route(&route));
+            let region = Region::new(epoch, stored.mod_revision, route.created_at_ms, about);
+            self.nodes.entry(home).or_default().regions.insert(id, region);
+            if let Some((at, _)) = known
+                && let Some(mut entry) = self.nodes.get_mut(&at)
+            {
+                entry.regions.remove(&id);
+            }
+        }
+    }
+
+    /// Adopts the stored record of a node after a write to it has conflicted. `None` means that it was deleted.
+    pub fn reconcile_node(&self, node: &NodeKey, found: Option<&Record>) {
+        let revision = found.map_or(0, |found| found.mod_revision);
+        let mut entry = self.nodes.entry(*node).or_default();
+        if entry.record_revision == revision {
+            return;
+        }
+        tracing::error!(term = %self.leadership.term, %node, "the record of a node was changed by somebody else than its leader");
+        entry.record_revision = revision;
+        if let Some(Ok(record)) = found.map(record::decode::<NodeRecord>) {
+            entry.holder =
+                Holder::recorded(Incarnation { epoch: record.node_epoch, nonce: record.incarnation_nonce });
+        }
+    }
+}

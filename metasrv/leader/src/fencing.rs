@@ -1,0 +1,119 @@
+//! The fencing state: whether metasrv relies on storage to reject writes with an older epoch.
+//!
+//! | state | a datanode may write | a region of a lost datanode moves |
+//! | --- | --- | --- |
+//! | off | until its lease expires | after every lease that the datanode may hold has expired |
+//! | begins | until its lease expires | as when off, but datanodes without a fencing storage are no longer admitted |
+//! | on | until its storage rejects the write | immediately: the new owner raises the epoch at the storage |
+//! | ends | until its lease expires, once it has been notified | immediately, while any datanode may not have been notified |
+//!
+//! With fencing on, an outage of metasrv or etcd stops no writer. This is safe because every datanode has a
+//! fencing storage. No other datanode is admitted from before the first one is allowed to write past its
+//! lease until the last one has confirmed that it stopped.
+
+mod past_lease;
+
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU8, Ordering};
+
+use metasrv_proto::admin::FencingRecord;
+use metasrv_store::schema::record::Versioned;
+
+pub use past_lease::PastLeaseTracker;
+
+/// Whether leases or storage fencing protect regions from a second writer, including the transitions between
+/// the two.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum FencingMode {
+    /// Fencing is off, and only leases protect regions.
+    Off,
+    /// Fencing is being enabled, but the fencing record is not stored yet.
+    Enabling,
+    /// Fencing is on, and the storage rejects writes with an older epoch.
+    On,
+    /// Fencing is being disabled, but is still relied on until every datanode obeys its leases again.
+    Disabling,
+}
+
+impl FencingMode {
+    const ALL: [FencingMode; 4] =
+        [FencingMode::Off, FencingMode::Enabling, FencingMode::On, FencingMode::Disabling];
+
+    /// Returns the name of the state, as used in API responses.
+    pub fn name(self) -> &'static str {
+        match self {
+            FencingMode::Off => "off",
+            FencingMode::Enabling => "begins",
+            FencingMode::On => "on",
+            FencingMode::Disabling => "ends",
+        }
+    }
+}
+
+/// The current fencing state and the revision of its stored record.
+#[derive(Default)]
+pub struct Fencing {
+    state: AtomicU8,
+    /// Mod revision of the fencing record. 0 if there is none.
+    revision: AtomicI64,
+    /// Whether a write of the fencing record is in flight.
+    changing: AtomicBool,
+}
+
+impl Fencing {
+    /// Restores the fencing state from the record that an earlier term stored.
+    pub fn inherited(record: Option<&Versioned<FencingRecord>>) -> Fencing {
+        let fencing = Fencing::default();
+        if let Some(Versioned { value, revision }) = record {
+            fencing.set_stored(if value.ends { FencingMode::Disabling } else { FencingMode::On }, *revision);
+        }
+        fencing
+    }
+
+    /// Returns the current fencing state.
+    pub fn state(&self) -> FencingMode {
+        let at = usize::from(self.state.load(Ordering::Acquire));
+        FencingMode::ALL.get(at).copied().unwrap_or(FencingMode::Off)
+    }
+
+    /// Returns whether a region's old writer is fenced off as soon as another datanode opens the region.
+    pub fn is_relied_on(&self) -> bool {
+        matches!(self.state(), FencingMode::On | FencingMode::Disabling)
+    }
+
+    /// Returns whether datanodes may write past their leases.
+    pub fn allows_writes_past_lease(&self) -> bool {
+        self.state() == FencingMode::On
+    }
+
+    /// Returns whether a datanode is admitted only if its storage rejects writes with an older epoch.
+    pub fn is_required(&self) -> bool {
+        self.state() != FencingMode::Off
+    }
+
+    /// Returns the mod revision of the fencing record, or 0 if there is none.
+    pub fn revision(&self) -> i64 {
+        self.revision.load(Ordering::Acquire)
+    }
+
+    /// Marks a write of the fencing record as in flight. Returns `false` if one already is.
+    pub fn begin_change(&self) -> bool {
+        !self.changing.swap(true, Ordering::AcqRel)
+    }
+
+    /// Sets the fencing state in memory only. Used before the record is written, or after that write failed.
+    pub fn set(&self, state: FencingMode) {
+        self.state.store(state as u8, Ordering::Release);
+    }
+
+    /// Sets the fencing state after the record was written at `revision`. A revision of 0 means that the
+    /// record was deleted.
+    pub fn set_stored(&self, state: FencingMode, revision: i64) {
+        self.revision.store(revision, Ordering::Release);
+        self.set(state);
+    }
+
+    /// Marks the write of the fencing record as finished, whether or not it succeeded.
+    pub fn end_change(&self) {
+        self.changing.store(false, Ordering::Release);
+    }
+}

@@ -1,0 +1,384 @@
+//! Creates, configures and drops keyspaces. A keyspace consists of a record and the regions whose routes
+//! carry its key ranges.
+//!
+//! | state in the record | meaning | action of a new leader |
+//! | --- | --- | --- |
+//! | creating | not all regions exist yet | deletes the keyspace |
+//! | ready | all regions exist | none |
+//! | dropping | regions are being deleted in batches | finishes the deletion |
+//!
+//! Only one keyspace is created or dropped at a time.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use metasrv_base::clock::wall_clock_ms;
+use metasrv_base::format::{format_list, unknown_zones_warning};
+use metasrv_core::grant::Reported;
+use metasrv_core::id::{ClusterId, Epoch, NodeKey, RegionId, Role};
+use metasrv_core::keyspace::{even_bounds, ranges};
+use metasrv_core::placement::{is_allowed, serves};
+use metasrv_proto::admin::{
+    ConfigureKeyspaceRequest, KeyRange, Keyspace, KeyspaceRecord, KeyspaceSettings, KeyspaceState,
+    StoredEvent,
+};
+use metasrv_store::schema::event;
+use metasrv_store::schema::keyspace::{keyspace_to_proto, settings_with_defaults};
+use metasrv_store::schema::record::{self, Versioned};
+use metasrv_store::schema::region::Region;
+use metasrv_store::store::Change;
+use metasrv_store::store::fenced::{CommitError, Write};
+
+use super::keyspace_table::{KeyspaceRecords, KnownKeyspace};
+use super::leader::Leader;
+use super::node::MAX_DELETIONS_PER_TXN;
+use super::node_state::Node;
+use super::regions::{CreateError, NewRegions, RelocateError};
+use crate::mailbox::Pushers;
+
+/// Maximum number of keyspaces in one installation.
+const MAX_KEYSPACES: usize = 1_000;
+
+/// Maximum number of regions in all keyspaces together. This is the largest size that was benchmarked.
+const MAX_KEYSPACE_REGIONS: usize = 1_000_000;
+
+/// Default number of regions per datanode in a hash keyspace. Enough to balance load by moving only a few of
+/// them.
+const DEFAULT_REGIONS_PER_NODE: usize = 16;
+
+/// Delay before retrying the deletion of a partly created or partly dropped keyspace.
+const CLEANUP_RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Maximum number of passes over a keyspace's regions when dropping it. A concurrent route change forces
+/// another pass.
+const MAX_DROP_ATTEMPTS: usize = 100;
+
+/// A request to create a keyspace. The name and bounds are already validated.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct NewKeyspace {
+    /// Name of the new keyspace.
+    pub name: String,
+    /// Number of regions for a hash keyspace, where 0 selects the default. `None` creates a keyspace that is
+    /// partitioned by key.
+    pub hashed: Option<usize>,
+    /// Start keys of all regions except the first. Ignored for a hash keyspace.
+    pub bounds: Vec<Vec<u8>>,
+    /// The cluster whose datanodes host the keyspace.
+    pub cluster: ClusterId,
+    /// Settings for splitting, moving and merging the keyspace's regions by load.
+    pub settings: Option<KeyspaceSettings>,
+    /// Free-text reason, stored in the keyspace record and the history.
+    pub reason: String,
+}
+
+/// The reason why a keyspace could not be created, changed or dropped.
+#[derive(Debug, thiserror::Error)]
+pub enum KeyspaceError {
+    /// A keyspace with this name already exists.
+    #[error("there is a keyspace {0} already")]
+    Taken(String),
+    /// No keyspace with this name exists.
+    #[error("there is no keyspace {0}")]
+    Missing(String),
+    /// The limit on the number of keyspaces is reached.
+    #[error("there are {MAX_KEYSPACES} keyspaces, and no more are allowed")]
+    TooMany,
+    /// The limit on the total number of keyspace regions would be exceeded. Holds the current total.
+    #[error(
+        "keyspaces may have {MAX_KEYSPACE_REGIONS} regions together, and have {0}: merge some, or drop a keyspace"
+    )]
+    TooManyRegions(usize),
+    /// The keyspace's regions could not be created.
+    #[error(transparent)]
+    Regions(#[from] CreateError),
+    /// The store rejected the write, or the term has ended.
+    #[error(transparent)]
+    Store(#[from] CommitError),
+    /// The keyspace could not be dropped, because the routes of its regions kept changing.
+    #[error("the routes of its regions were changed by something else again and again; try once more")]
+    Busy,
+}
+
+impl Leader {
+    /// Creates a keyspace with all its regions. Returns the keyspace and its regions by node. The caller must
+    /// instruct the nodes to open them.
+    ///
+    /// # Errors
+    /// [`KeyspaceError`]. A partly created keyspace is deleted, either immediately or by a later leader.
+    pub async fn create_keyspace(
+        &self,
+        pushers: &Pushers,
+        new: NewKeyspace,
+    ) -> Result<(Keyspace, BTreeMap<NodeKey, Vec<Reported>>), KeyspaceError> {
+        let NewKeyspace { name, hashed, bounds, cluster, settings, reason } = new;
+        let mut known = self.keyspaces.records.lock().await;
+        if known.contains_key(&name) {
+            return Err(KeyspaceError::Taken(name));
+        }
+        if known.len() >= MAX_KEYSPACES {
+            return Err(KeyspaceError::TooMany);
+        }
+        let bounds = match hashed {
+            None => bounds,
+            Some(regions) => {
+                even_bounds(if regions == 0 { self.default_region_count(cluster, &name) } else { regions })
+                    .unwrap_or_default()
+            }
+        };
+        let id = self.writer.new_id();
+        let range = |(start, end)| KeyRange { keyspace_id: id, start, end, hashed: hashed.is_some() };
+        let ranges: Vec<KeyRange> = ranges(&bounds).into_iter().map(range).collect();
+        self.check_region_limit(ranges.len())?;
+        let zones = settings.as_ref().map(|settings| settings.zones.clone()).unwrap_or_default();
+        let wanted = NewRegions {
+            cluster,
+            on: None,
+            count: ranges.len(),
+            group: &name,
+            reason: &reason,
+            ranges: &ranges,
+            zones: &zones,
+        };
+        // Check placement first, so that nothing is written if no datanode can take the regions.
+        self.wait_for_known_nodes(pushers, &wanted).await;
+        self.place_regions(pushers, &wanted).await.map_err(|error| {
+            match (error, self.zone_warning(cluster, &zones)) {
+                (CreateError::Excluded(why), Some(zones)) => CreateError::Excluded(format!("{why}; {zones}")),
+                (error, _) => error,
+            }
+        })?;
+        let mut record = KeyspaceRecord {
+            id,
+            hashed: hashed.is_some(),
+            state: KeyspaceState::Creating.into(),
+            created_at_ms: wall_clock_ms(),
+            reason: reason.clone(),
+            term: self.term().0,
+            settings,
+        };
+        self.write_keyspace(&mut known, &name, &record, None).await?;
+        let created = match self.create_regions(pushers, &wanted).await {
+            Ok(created) => {
+                record.set_state(KeyspaceState::Ready);
+                let history_event = event::keyspace_created(cluster, &name, ranges.len(), &record.reason);
+                let kept = self.write_keyspace(&mut known, &name, &record, Some(history_event)).await;
+                kept.map(|()| created).map_err(KeyspaceError::from)
+            }
+            Err(error) => Err(error.into()),
+        };
+        match created {
+            Ok(created) => Ok((keyspace_to_proto(&name, &record, ranges.len()), created)),
+            Err(error) => {
+                if let Err(left) = self.delete_keyspace(&mut known, &name).await {
+                    tracing::warn!(keyspace = name, %left, "what was made of a keyspace stays until it is dropped, or another replica leads");
+                }
+                Err(error)
+            }
+        }
+    }
+
+    /// Returns warnings about the placement of a keyspace: zones that no datanode has, and datanodes with different storages that all
+    /// may get its regions.
+    pub fn keyspace_warnings(&self, name: &str) -> Vec<String> {
+        let keyspaces = self.ready_keyspaces();
+        let Some((id, keyspace)) = keyspaces.iter().find(|(_, keyspace)| keyspace.name == name) else {
+            return Vec::new();
+        };
+        let Some((NodeKey { cluster, .. }, ..)) = self.keyspace_regions(*id).first().copied() else {
+            return Vec::new();
+        };
+        let zones = &keyspace.settings.zones;
+        let mut storages: BTreeMap<Arc<str>, BTreeSet<u64>> = BTreeMap::new();
+        for entry in self.nodes.iter().filter(|entry| entry.key().cluster == cluster && !entry.is_dead()) {
+            let may_get =
+                entry.supports_ranges && serves(&entry.keyspaces, name) && is_allowed(zones, &entry.zone);
+            if may_get && !entry.storage.is_empty() {
+                storages.entry(Arc::clone(&entry.storage)).or_default().insert(entry.key().id.0);
+            }
+        }
+        let spans = (storages.len() > 1).then(|| {
+            let each = storages.iter().map(|(storage, nodes)| format!("{storage} (datanode {})", format_list(nodes)));
+            format!(
+                "datanodes with {} different storages may get regions of keyspace {name}: {}. A region never leaves its storage. If \
+                 these are different services, start each datanode with the keyspaces that it serves (datanode run --keyspaces), then \
+                 drop the keyspace and create it again before you write to it",
+                storages.len(),
+                format_list(each)
+            )
+        });
+        self.zone_warning(cluster, zones).into_iter().chain(spans).collect()
+    }
+
+    fn zone_warning(&self, cluster: ClusterId, zones: &[String]) -> Option<String> {
+        let datanodes = self
+            .nodes
+            .iter()
+            .filter(|entry| entry.key().role == Role::Datanode && entry.key().cluster == cluster);
+        unknown_zones_warning(
+            zones,
+            datanodes.filter(|entry| !entry.has_left()).map(|entry| entry.zone.clone()),
+        )
+    }
+
+    /// Returns the keyspaces in the ready state, by id.
+    pub fn ready_keyspaces(&self) -> Arc<BTreeMap<u64, KnownKeyspace>> {
+        Arc::clone(&self.keyspaces.ready.read())
+    }
+
+    /// Returns the zones that a region's keyspace allows. Empty means any zone.
+    pub fn zones_of(&self, region: &Region) -> Vec<String> {
+        let zones = |id| Some(self.ready_keyspaces().get(&id)?.settings.zones.clone());
+        region.range().and_then(|range| zones(range.keyspace_id())).unwrap_or_default()
+    }
+
+    /// Checks that `more` additional regions fit within the limit for all keyspaces.
+    ///
+    /// # Errors
+    /// [`KeyspaceError::TooManyRegions`] if they do not fit.
+    pub fn check_region_limit(&self, more: usize) -> Result<(), KeyspaceError> {
+        let room = MAX_KEYSPACE_REGIONS.saturating_sub(more);
+        if self.nodes.iter().map(|entry| entry.regions.len()).sum::<usize>() <= room {
+            return Ok(());
+        }
+        let ranges =
+            self.nodes.iter().map(|entry| entry.regions.values().filter_map(Region::range).count()).sum();
+        if ranges <= room { Ok(()) } else { Err(KeyspaceError::TooManyRegions(ranges)) }
+    }
+
+    /// Changes the settings of a keyspace. Settings that the request omits keep their values.
+    ///
+    /// # Errors
+    /// [`KeyspaceError`] if no ready keyspace has this name, or if the write fails.
+    pub async fn configure_keyspace(
+        &self,
+        change: &ConfigureKeyspaceRequest,
+    ) -> Result<Keyspace, KeyspaceError> {
+        let name = &change.name;
+        let mut known = self.keyspaces.records.lock().await;
+        let held = known.get(name).filter(|held| held.value.state() == KeyspaceState::Ready);
+        let mut record = held.map(|held| held.value.clone()).ok_or(KeyspaceError::Missing(name.clone()))?;
+        let before = settings_with_defaults(record.settings.as_ref());
+        let after = settings_with_defaults(Some(&KeyspaceSettings {
+            auto: change.auto.unwrap_or(before.auto),
+            weight: change.weight.unwrap_or(before.weight),
+            max_bytes: change.max_bytes.unwrap_or(before.max_bytes),
+            zones: change.zones.as_ref().map_or(&before.zones, |zones| &zones.names).clone(),
+        }));
+        if after != before {
+            record.settings = Some(after.clone());
+            record.term = self.term().0;
+            let history_event = event::keyspace_changed(name, &after, &change.reason);
+            self.write_keyspace(&mut known, name, &record, Some(history_event)).await?;
+        }
+        Ok(keyspace_to_proto(name, &record, self.keyspace_regions(record.id).len()))
+    }
+
+    /// Drops a keyspace and its regions. Returns the number of regions dropped. If the drop is interrupted,
+    /// the next call or the next leader finishes it.
+    ///
+    /// # Errors
+    /// [`KeyspaceError`] if the keyspace does not exist, a write fails, or its routes keep changing.
+    pub async fn drop_keyspace(&self, name: &str, reason: &str) -> Result<usize, KeyspaceError> {
+        let mut known = self.keyspaces.records.lock().await;
+        let mut record =
+            known.get(name).map(|held| held.value.clone()).ok_or(KeyspaceError::Missing(name.to_owned()))?;
+        record.set_state(KeyspaceState::Dropping);
+        self.write_keyspace(&mut known, name, &record, Some(event::keyspace_dropped(name, reason))).await?;
+        self.delete_keyspace(&mut known, name).await
+    }
+
+    /// Deletes keyspaces that earlier terms left partly created or partly dropped. Retries until all are
+    /// gone.
+    pub(super) async fn clean_up_keyspaces(&self) {
+        loop {
+            let mut known = self.keyspaces.records.lock().await;
+            let is_left = |held: &Versioned<KeyspaceRecord>| held.value.state() != KeyspaceState::Ready;
+            let left: Vec<String> =
+                known.iter().filter(|(_, held)| is_left(held)).map(|(name, _)| name.clone()).collect();
+            let mut is_done = true;
+            for name in left {
+                match self.delete_keyspace(&mut known, &name).await {
+                    Ok(regions) => {
+                        tracing::info!(keyspace = name, regions, "what was left of a keyspace is gone");
+                    }
+                    Err(error) => {
+                        tracing::warn!(keyspace = name, %error, "what is left of a keyspace cannot be taken away yet");
+                        is_done = false;
+                    }
+                }
+            }
+            drop(known);
+            if is_done {
+                return;
+            }
+            tokio::time::sleep(CLEANUP_RETRY_INTERVAL).await;
+        }
+    }
+
+    fn default_region_count(&self, cluster: ClusterId, name: &str) -> usize {
+        let of_cluster = |node: &NodeKey| node.role == Role::Datanode && node.cluster == cluster;
+        let counts = |node: &Node| !node.is_dead() && serves(&node.keyspaces, name);
+        let nodes = self.nodes.iter().filter(|entry| of_cluster(entry.key()) && counts(entry)).count();
+        nodes.max(1).saturating_mul(DEFAULT_REGIONS_PER_NODE).min(metasrv_core::keyspace::MAX_INITIAL_REGIONS)
+    }
+
+    async fn write_keyspace(
+        &self,
+        known: &mut KeyspaceRecords,
+        name: &str,
+        record: &KeyspaceRecord,
+        history_event: Option<StoredEvent>,
+    ) -> Result<(), CommitError> {
+        let key = self.writer.keys.keyspace(name);
+        let expected_mod_revision = known.get(name).map_or(0, |held| held.revision);
+        let mut writes =
+            vec![Write { change: Change::Put { key, value: record::encode(record) }, expected_mod_revision }];
+        writes.extend(self.writer.timeline_entry(history_event.into_iter().collect()));
+        let revision = self.writer.commit(writes).await?;
+        known.insert(name.to_owned(), Versioned { value: record.clone(), revision });
+        self.keyspaces.refresh_cache(known);
+        Ok(())
+    }
+
+    /// Drops all regions of a keyspace, then its record.
+    async fn delete_keyspace(&self, known: &mut KeyspaceRecords, name: &str) -> Result<usize, KeyspaceError> {
+        let Some(Versioned { value: record, revision }) = known.get(name).cloned() else { return Ok(0) };
+        let mut dropped = 0_usize;
+        for _ in 0..MAX_DROP_ATTEMPTS {
+            let regions = self.keyspace_regions(record.id);
+            if regions.is_empty() {
+                let change = Change::Delete { key: self.writer.keys.keyspace(name) };
+                self.writer.commit(vec![Write { change, expected_mod_revision: revision }]).await?;
+                known.remove(name);
+                self.keyspaces.refresh_cache(known);
+                return Ok(dropped);
+            }
+            for chunk in regions.chunks(MAX_DELETIONS_PER_TXN) {
+                match self.drop_regions(chunk, &format!("keyspace {name} was dropped")).await {
+                    Ok(()) => dropped = dropped.saturating_add(chunk.len()),
+                    Err(RelocateError::Commit(error)) if !matches!(error, CommitError::Conflict { .. }) => {
+                        return Err(error.into());
+                    }
+                    // A route changed concurrently. The node table is up to date again, so start another
+                    // pass.
+                    Err(_) => break,
+                }
+            }
+        }
+        Err(KeyspaceError::Busy)
+    }
+
+    /// Returns the regions of a keyspace, with their nodes and epochs.
+    fn keyspace_regions(&self, keyspace: u64) -> Vec<(NodeKey, RegionId, Epoch)> {
+        let mut found = Vec::new();
+        for entry in self.nodes.iter() {
+            let in_keyspace = entry
+                .regions
+                .iter()
+                .filter(|(_, region)| region.range().is_some_and(|range| range.keyspace_id() == keyspace));
+            found.extend(in_keyspace.map(|(id, region)| (*entry.key(), *id, region.epoch)));
+        }
+        found
+    }
+}

@@ -1,0 +1,68 @@
+//! The state that a replica holds only while it is the leader. Losing leadership drops the [`Leader`].
+//!
+//! This crate is internal to metasrv, and its API may change with any commit.
+
+mod control_metrics;
+mod duplicate_node;
+mod external_changes;
+mod fencing;
+mod heartbeat;
+mod keyspace_table;
+mod keyspaces;
+mod leader;
+mod leadership;
+mod loads;
+mod loop_channel;
+pub mod mailbox;
+mod node;
+mod node_state;
+mod node_table;
+mod old_leases;
+mod ranges;
+mod recovery;
+mod recovery_status;
+mod region_ids;
+mod regions;
+mod registrar;
+mod registrar_request;
+mod resign;
+mod route_edits;
+mod skipped_record;
+mod sparse;
+mod takeover;
+mod term;
+mod term_writer;
+#[cfg(any(test, feature = "testing"))]
+pub mod testing;
+mod throughput;
+mod unreadable_records;
+mod unserved;
+mod writers;
+
+pub use control_metrics::NodeGauges;
+pub use fencing::{Fencing, FencingMode};
+pub use heartbeat::{ExitNotStored, Handshake, ListGrant, ProcessStatus, SetGrant, SetRenewal};
+pub use keyspace_table::KnownKeyspace;
+pub use keyspaces::{KeyspaceError, NewKeyspace};
+pub use leader::Leader;
+pub use leadership::Leadership;
+pub use loop_channel::{
+    ControlError, LeaderRequest, LoopHandle, MAX_TICK_GAP, NodeScheduling, QUEUE_CAPACITY, Reply, answer,
+    call,
+};
+pub use node::{MAX_DELETIONS_PER_TXN, last_grant};
+pub use node_state::{Node, ProbeState};
+pub use node_table::NodeTable;
+pub use ranges::{RangeRegion, SplitOrigin};
+pub use recovery_status::RecoveryStatus;
+pub use regions::{CreateError, NewRegions, RelocateError, no_candidate_reason};
+pub use resign::{NextTerm, Resignation, SuccessionError, hand_over, resign};
+pub use route_edits::RouteEdit;
+pub use takeover::{
+    Candidate, LoadedState, PendingWork, PreparedTerm, StartedLeader, TakeoverError, build_state, take_over,
+};
+pub use term::{TakeoverSnapshot, term_numbers};
+pub use term_writer::{HistoryEntrySize, TermWriter};
+
+#[cfg(test)]
+mod tests;

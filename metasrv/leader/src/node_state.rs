@@ -1,0 +1,222 @@
+//! The leader's state for each node: its process, its regions, and what it has reported about them.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use metasrv_core::detector::Heartbeats;
+use metasrv_core::failover::ExitProof;
+use metasrv_core::id::{Epoch, Incarnation, NodeKey, RegionId, Term};
+use metasrv_core::incarnation::Holder;
+use metasrv_core::lane;
+use metasrv_core::node_regions::NodeRegions;
+use metasrv_core::opening::Openings;
+use metasrv_core::placement::USUAL_WEIGHT;
+use metasrv_core::procedure::instruction::Report;
+use metasrv_core::stats::EpochCache;
+use metasrv_core::time::BootTime;
+use metasrv_proto::admin::{DirectoryLock, NodeLeaseRecord};
+use metasrv_store::schema::region::Region;
+
+use super::fencing::PastLeaseTracker;
+use super::loads::NodeLoads;
+use super::sparse::Sparse;
+use super::throughput::Throughput;
+
+/// The leader's state for one node: its address, its process, and the regions routed to it.
+///
+/// A large fleet does not fit in the CPU cache. Fields that every renewal and every scan reads therefore come
+/// first, up to `regions`, and rarely used data is boxed.
+#[derive(Default)]
+#[repr(C)]
+pub struct Node {
+    /// Heartbeat arrivals in this term. `None` if the node is not a datanode or has not sent a heartbeat yet.
+    pub heartbeats: Option<Heartbeats>,
+    /// Result of the last probe of the node's port.
+    pub port: ProbeState,
+    /// Proof that a process of this node has exited.
+    pub exit_proof: Option<Box<ExitProof>>,
+    /// Id of the event that reported the node as lost. Cleared when the node returns.
+    pub lost_event: Option<u64>,
+    /// Whether the node has sent a heartbeat in this term.
+    pub seen_in_term: bool,
+    /// Whether the registrar is recording a process or raising epochs for this node. No lease is granted
+    /// meanwhile.
+    pub recording: bool,
+    /// Whether the recorded process has announced that it is shutting down.
+    pub is_leaving: bool,
+    /// Whether the node's process reports that it keeps writing after its leases expire.
+    pub writes_past_lease: bool,
+    /// Capacity relative to other nodes, as reported by the node. 0 if not reported.
+    pub weight: u32,
+    /// The UDP renewal session of the node's heartbeat stream.
+    pub udp_session: Option<lane::Session>,
+    /// Tracks which process of the node may be granted leases.
+    pub holder: Holder,
+    /// The regions routed to the node, with their lease state: withheld, reported as open, and last granted.
+    pub regions: NodeRegions<Region>,
+    /// The node's service address, as `host:port`.
+    pub addr: String,
+    /// The process that sent the latest heartbeat.
+    pub process: Option<Incarnation>,
+    /// Software version reported by the node.
+    pub version: String,
+    /// Host name reported by the node.
+    pub hostname: String,
+    /// Zone label of the node. Empty if not reported.
+    pub zone: String,
+    /// Machine label of the node. Empty if not reported.
+    pub host: String,
+    /// Wall-clock time of the last heartbeat, in milliseconds. For display only.
+    pub last_activity_ms: u64,
+    /// Number of heartbeats received from the node in this term.
+    pub heartbeat_count: u64,
+    /// The data directory lock that the recorded process holds while it runs.
+    pub directory_lock: Option<Box<DirectoryLock>>,
+    /// Time at which the node's lease record is next queued for writing.
+    pub lease_due_at: BootTime,
+    /// Term in which the node's lease record was last queued for writing, possibly by an earlier leader.
+    pub lease_record_term: Term,
+    /// Mod revision of the node's [`metasrv_proto::admin::NodeRecord`]. 0 if there is no record.
+    pub record_revision: i64,
+    /// The last process that was rejected because another process was serving under this node id.
+    pub rejected_process: Option<Box<Incarnation>>,
+    /// Regions that a procedure needs to stay open on the node, although they are not routed to it.
+    pub kept_open: Sparse<BTreeSet<RegionId>>,
+    /// Regions that the node must not be instructed to lead yet, because their source node is about to pause
+    /// writes.
+    pub deferred: Sparse<BTreeSet<RegionId>>,
+    /// Regions that a procedure is watching, each with the node's latest report.
+    pub watched: Sparse<BTreeMap<RegionId, Option<Report>>>,
+    /// Tracks the open instructions sent to the node.
+    pub openings: Openings,
+    /// Stats samples that are waiting to be written to the store.
+    pub stats: EpochCache,
+    /// Load of the node's regions, used for load-based sharding.
+    pub loads: NodeLoads,
+    /// Total read and write rates of the node's regions. For display only.
+    pub throughput: Throughput,
+    /// Id of the storage that the recorded process keeps its regions in. Empty if not reported.
+    pub storage: Arc<str>,
+    /// The file systems on which the node's processes access their storage. `None` if not reported.
+    pub instances: Option<Box<StorageInstances>>,
+    /// Until this time, silence shorter than a lease does not mark the node as lost. Set when the node takes
+    /// over regions from a datanode that was marked lost that way.
+    pub trusted_until: BootTime,
+    /// Regions whose data is in a different storage. Their leases are withheld from this node.
+    pub without_data: Sparse<BTreeSet<RegionId>>,
+    /// Regions created in this term that had never been granted when last checked.
+    pub unwritten: Sparse<BTreeSet<RegionId>>,
+    /// The node's reports of regions that it cannot open or lead.
+    pub failures: Sparse<BTreeMap<RegionId, RegionFailure>>,
+    /// Errors that the node returned for instructions about watched regions.
+    pub move_errors: Sparse<BTreeMap<RegionId, String>>,
+    /// Regions that the node received by failover and has not opened yet, each with its previous node.
+    pub taken_over: Sparse<BTreeMap<RegionId, NodeKey>>,
+    /// One region that is opening or moving, and when that was first observed. It stands in for all such
+    /// regions of the node, because a timestamp per region would cost memory.
+    pub in_transition_since: Option<(RegionId, BootTime)>,
+    /// Whether the node's process reports that its storage rejects writes with an older epoch.
+    pub fences: bool,
+    /// Whether the node's process reports that it checks the key of each write against the region's range.
+    pub supports_ranges: bool,
+    /// Whether the node's process can decline a split or merge.
+    pub checks_take_overs: bool,
+    /// Whether the node's process can list the regions in its storage.
+    pub lists_stored_regions: bool,
+    /// Tracks whether `writes_past_lease` is up to date, and whether the process supports writing past its
+    /// leases.
+    pub past_lease: PastLeaseTracker,
+    /// Names of the keyspaces that the node serves. Empty means all keyspaces.
+    pub keyspaces: Vec<String>,
+}
+
+// A larger `Node` would fall into the allocator's next size class, which is 25% larger.
+const _: () = assert!(size_of::<Node>() <= 1024);
+
+/// The result of the leader's probes of a datanode's port.
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+pub enum ProbeState {
+    /// No probe result is available.
+    #[default]
+    Unknown,
+    /// An earlier leader connected to the port, but this leader has not yet.
+    Inherited,
+    /// The port accepts connections.
+    Accepting,
+    /// The port accepts connections, and the process responds on them.
+    Responsive,
+    /// The port has refused connections since this time, and the datanode has no heartbeat stream.
+    Refusing(BootTime),
+    /// The process neither responds on its port nor sends heartbeats. The datanode counts as lost since this
+    /// time.
+    Unresponsive(BootTime),
+}
+
+impl Node {
+    /// Builds the lease record that is persisted for this node.
+    pub fn lease_record(&self, term: Term) -> NodeLeaseRecord {
+        NodeLeaseRecord {
+            addr: self.addr.clone(),
+            last_activity_ms: self.last_activity_ms,
+            node_epoch: self.process.map_or(0, |process| process.epoch),
+            term: term.0,
+            version: self.version.clone(),
+            hostname: self.hostname.clone(),
+            zone: self.zone.clone(),
+            host: self.host.clone(),
+            weight: self.weight,
+            // The record names the newest process, but the port was probed for the recorded one.
+            port_answers: self.port != ProbeState::Unknown && self.process == self.holder.current(),
+            keyspaces: self.keyspaces.clone(),
+        }
+    }
+
+    /// Returns whether the recorded process is proven to have exited.
+    pub fn is_dead(&self) -> bool {
+        self.exit_proof.as_ref().is_some_and(|certificate| Some(certificate.ended) == self.holder.current())
+    }
+
+    /// Returns whether the node has shut down gracefully: it announced the shutdown, and has handed over all
+    /// regions or stopped writing.
+    pub fn has_left(&self) -> bool {
+        self.is_leaving && (self.regions.is_empty() || self.is_dead())
+    }
+
+    /// Returns the node's capacity in the units that placement uses.
+    pub fn capacity(&self) -> u32 {
+        match self.weight {
+            0 => USUAL_WEIGHT,
+            weight => weight.saturating_mul(USUAL_WEIGHT),
+        }
+    }
+}
+
+/// A node's report that it cannot serve a region under the region's current epoch.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct RegionFailure {
+    /// The node's error message.
+    pub why: String,
+    /// Epoch of the region at the time of the failure.
+    pub epoch: Epoch,
+    /// Time of the first failure report. No lease has been granted under this epoch since.
+    pub since: BootTime,
+    /// Time of the latest failure report.
+    pub last: BootTime,
+    /// Number of failure reports.
+    pub count: u32,
+    /// The process that gave the region up and stopped writing to it, if any.
+    pub given_up_by: Option<Incarnation>,
+}
+
+/// The storage instances (boot id and device) of one node's processes.
+#[derive(Default)]
+pub struct StorageInstances {
+    /// Storage instance of the recorded process. Empty if there is none or it is unknown.
+    pub recorded: String,
+    /// Storage instance of the process that is waiting to be recorded.
+    pub successor: String,
+    /// The last process checked for a copied storage, and the time of its first check on the leader's silence
+    /// clock.
+    pub(crate) arrival: Option<(Incarnation, Duration)>,
+}

@@ -1,0 +1,230 @@
+//! The leader's table of nodes, with their regions and health.
+
+use std::collections::BTreeSet;
+use std::ops::Deref;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use dashmap::DashMap;
+use metasrv_core::detector::{Health, Heartbeats, SilenceClock, Stall};
+use metasrv_core::id::{ClusterId, Epoch, Incarnation, NodeKey, RegionId, Role};
+use metasrv_core::placement::{Candidate, Group, Reach, SchedulingState};
+use metasrv_core::procedure::instruction::{NodeView, Presence};
+use metasrv_core::time::BootTime;
+use parking_lot::Mutex;
+
+use super::node_state::{Node, ProbeState};
+
+/// All nodes that the leader knows, connected or not. Dereferences to the underlying map.
+pub struct NodeTable {
+    /// Entries are boxed, because up to half of a hash table's slots are empty.
+    pub(super) nodes: DashMap<NodeKey, Box<Node>>,
+    /// The clock that measures how long nodes have been silent. The control loop advances it.
+    pub(super) silence_clock: Mutex<SilenceClock>,
+    /// The heartbeat interval sent to nodes, in milliseconds.
+    pub(super) interval_ms: AtomicU64,
+    /// Nodes that may have regions which they cannot serve.
+    pub(super) unserved: Mutex<BTreeSet<NodeKey>>,
+}
+
+impl Deref for NodeTable {
+    type Target = DashMap<NodeKey, Box<Node>>;
+
+    fn deref(&self) -> &DashMap<NodeKey, Box<Node>> {
+        &self.nodes
+    }
+}
+
+impl NodeTable {
+    /// Returns the heartbeat interval sent to nodes. The interval grows once the fleet exceeds the configured
+    /// size.
+    pub fn heartbeat_interval(&self) -> Duration {
+        Duration::from_millis(self.interval_ms.load(Ordering::Relaxed))
+    }
+
+    /// Returns a copy of the clock that measures how long nodes have been silent.
+    pub fn silence_clock(&self) -> SilenceClock {
+        *self.silence_clock.lock()
+    }
+
+    /// Advances the silence clock on each iteration of the control loop. Returns the stall if the iteration
+    /// was late.
+    pub fn tick_silence_clock(&self, now: BootTime) -> Option<Stall> {
+        self.silence_clock.lock().tick(now)
+    }
+
+    /// Returns a node's health, based on its heartbeats and port probes.
+    pub fn health(&self, node: &Node, listening: &SilenceClock, now: BootTime) -> Health {
+        if let ProbeState::Refusing(since) | ProbeState::Unresponsive(since) = node.port {
+            return Health::Lost { since };
+        }
+        let none_yet = || Heartbeats::new(self.heartbeat_interval(), listening);
+        node.heartbeats.unwrap_or_else(none_yet).judge(listening, now)
+    }
+
+    /// Returns whether the node's recorded process is alive. Returns `false` while a successor is waiting,
+    /// because the heartbeats then come from the successor.
+    pub fn is_alive(&self, node: &Node, now: BootTime) -> bool {
+        let is_followed = node.holder.newest() != node.holder.current();
+        !is_followed
+            && !node.is_dead()
+            && matches!(self.health(node, &self.silence_clock(), now), Health::Alive)
+    }
+
+    /// Returns whether this process of a node is eligible for leases. Does not check leadership.
+    pub fn may_be_granted(&self, node: &NodeKey, process: Incarnation) -> bool {
+        self.nodes.get(node).is_some_and(|entry| !entry.recording && entry.holder.may_be_granted(process))
+    }
+
+    /// Returns the node that a region is routed to, and the route's epoch.
+    pub fn route_of(&self, region: RegionId) -> Option<(NodeKey, Epoch)> {
+        self.nodes.iter().find_map(|entry| {
+            let found = entry.regions.get(&region)?;
+            Some((*entry.key(), found.epoch))
+        })
+    }
+
+    /// Stops or resumes lease grants for a region on this node. A region stays withheld if the node lacks its
+    /// data or has given it up.
+    pub fn withhold(&self, node: &NodeKey, region: RegionId, withheld: bool) {
+        let Some(mut entry) = self.nodes.get_mut(node) else { return };
+        if withheld {
+            entry.regions.withhold(region);
+        } else if !entry.lacks_data_of(region) && entry.given_up(region).is_none() {
+            entry.regions.release(&region);
+        }
+    }
+
+    /// Sets whether the node keeps its copy of a region open although the region is not routed to it.
+    pub fn keep_open(&self, node: &NodeKey, region: RegionId, kept: bool) {
+        let Some(mut entry) = self.nodes.get_mut(node) else { return };
+        if kept {
+            entry.kept_open.insert(region);
+        } else {
+            entry.kept_open.remove(&region);
+        }
+    }
+
+    /// Sets whether heartbeat responses omit the instruction to open this region as its leader.
+    pub fn defer_opening(&self, node: &NodeKey, region: RegionId, deferred: bool) {
+        let Some(mut entry) = self.nodes.get_mut(node) else { return };
+        if deferred {
+            entry.deferred.insert(region);
+        } else {
+            entry.deferred.remove(&region);
+        }
+    }
+
+    /// Starts recording the node's reports about this region.
+    pub fn watch_region(&self, node: &NodeKey, region: RegionId) {
+        self.nodes.entry(*node).or_default().watched.entry(region).or_default();
+    }
+
+    /// Records that the node failed an instruction about a watched region. Only the first error is kept,
+    /// because later errors follow from it.
+    pub fn record_move_error(&self, node: &NodeKey, region: RegionId, error: &str) {
+        if let Some(mut entry) = self.nodes.get_mut(node).filter(|entry| entry.watched.contains_key(&region))
+        {
+            entry.move_errors.entry(region).or_insert_with(|| error.chars().take(512).collect());
+        }
+    }
+
+    /// Stops recording the node's reports about this region, and discards its instruction error.
+    pub fn unwatch_region(&self, node: &NodeKey, region: RegionId) {
+        if let Some(mut entry) = self.nodes.get_mut(node) {
+            entry.watched.remove(&region);
+            entry.move_errors.remove(&region);
+        }
+    }
+
+    /// Returns a node's process, its reachability and its latest report of a watched region. The `stream`
+    /// field is left unset, because only the mailbox tracks streams.
+    pub fn node_view(&self, node: &NodeKey, region: RegionId, now: BootTime) -> NodeView {
+        let listening = self.silence_clock();
+        let Some(entry) = self.nodes.get(node) else {
+            return NodeView { process: None, presence: Presence::Lost, report: None, stream: None };
+        };
+        let is_lost = matches!(self.health(&entry, &listening, now), Health::Lost { .. });
+        NodeView {
+            process: entry.holder.current(),
+            presence: if entry.is_dead() || is_lost { Presence::Lost } else { Presence::Reachable },
+            report: entry.watched.get(&region).copied().flatten(),
+            stream: None,
+        }
+    }
+
+    /// Returns whether the registrar is recording a process of the node or raising its epochs.
+    pub fn is_recording(&self, node: &NodeKey) -> bool {
+        self.nodes.get(node).is_some_and(|entry| entry.recording)
+    }
+
+    /// Returns the datanodes of a cluster as placement candidates, sorted by id. Operator settings and
+    /// in-flight moves are not filled in, because only the control loop tracks them.
+    pub fn candidates(&self, cluster: ClusterId, now: BootTime) -> Vec<Candidate> {
+        let listening = self.silence_clock();
+        let datanodes = self
+            .nodes
+            .iter()
+            .filter(|entry| entry.key().role == Role::Datanode && entry.key().cluster == cluster)
+            .map(|entry| Candidate {
+                fails_to_open: entry.fails_to_open(),
+                storage: entry.storage.to_string(),
+                takes_ranges: entry.supports_ranges,
+                keyspaces: entry.keyspaces.clone(),
+                weight: entry.capacity(),
+                zone: entry.zone.clone(),
+                host: entry.host.clone(),
+                reach: self.reachability(&entry, &self.health(&entry, &listening, now)),
+                scheduling: SchedulingState::Schedulable,
+                ..Candidate::new(entry.key().id, entry.regions.len())
+            });
+        let mut candidates: Vec<Candidate> = datanodes.collect();
+        candidates.sort_unstable_by_key(|candidate| candidate.node);
+        candidates
+    }
+
+    /// Returns a node's reachability for placement. A node whose process has exited or was never admitted
+    /// counts as lost, however recent its last heartbeat.
+    pub(super) fn reachability(&self, node: &Node, health: &Health) -> Reach {
+        if node.holder.current().is_none() || node.is_dead() { Reach::Lost } else { Reach::from(health) }
+    }
+
+    /// Returns the number of regions of a placement group on each node.
+    pub(super) fn group_placement(&self, cluster: ClusterId, label: &str) -> Group {
+        let mut group = Group::new();
+        for entry in self.nodes.iter().filter(|entry| entry.key().cluster == cluster) {
+            let held = entry
+                .regions
+                .values()
+                .filter(|region| region.group().is_some_and(|group| **group == *label))
+                .count();
+            if held > 0 {
+                group.insert(entry.key().id, held);
+            }
+        }
+        group
+    }
+
+    /// Returns the live nodes that have regions which they cannot serve.
+    pub fn nodes_with_unserved_regions(&self) -> Vec<NodeKey> {
+        let mut unserved = self.unserved.lock();
+        if unserved.is_empty() {
+            return Vec::new();
+        }
+        let still = |node: &NodeKey| {
+            let entry = self.nodes.get(node);
+            entry.is_some_and(|entry| !entry.failures.is_empty() || !entry.without_data.is_empty())
+        };
+        unserved.retain(still);
+        let cannot = |node: &&NodeKey| {
+            self.nodes.get(*node).is_some_and(|entry| entry.unserved_regions().next().is_some())
+        };
+        unserved.iter().filter(cannot).copied().collect()
+    }
+
+    /// Returns whether the process's next stats sample is stored with per-region data, and not only with
+    /// totals.
+    pub fn keeps_region_stats(&self, node: &NodeKey, process: Incarnation) -> bool {
+        self.nodes.get(node).is_none_or(|entry| entry.stats.keeps_regions(process.epoch))
+    }
+}

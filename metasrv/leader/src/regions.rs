@@ -1,0 +1,547 @@
+//! Creates regions and changes their routes. Each change is written in one fenced transaction together with
+//! its events.
+//!
+//! | datanode | gets new regions |
+//! | --- | --- |
+//! | named by the operator, and connected | yes, unless it is cordoned, draining, or has announced a restart |
+//! | not connected | no, because it could not open them |
+//! | suspect, lost, cordoned, draining, restarting, or without capacity | no |
+//! | known to the previous leader, not reconnected yet, and not yet suspect | creation waits for it |
+//! | any other | as [`metasrv_core::placement`] decides: a group's regions spread over zones, hosts and nodes, then the lowest load wins |
+//!
+//! If no datanode can take a region, the error lists each candidate with the most serious rule that excludes
+//! it.
+
+use std::collections::BTreeMap;
+use std::fmt::Write as _;
+use std::sync::Arc;
+use std::time::Duration;
+
+use metasrv_base::clock::wall_clock_ms;
+use metasrv_base::wire;
+use metasrv_core::detector::Health;
+use metasrv_core::grant::Reported;
+use metasrv_core::id::{ClusterId, Epoch, NodeId, NodeKey, RegionId, Role};
+use metasrv_core::placement::{Candidate, Exclusion, Needs, Placer, SchedulingState, serves, suitable};
+use metasrv_proto::admin::{CounterRecord, KeyRange, StoredEvent};
+use metasrv_proto::meta::mailbox_message;
+use metasrv_store::schema::event::{self, DataOutcome, RouteChange};
+use metasrv_store::schema::record;
+use metasrv_store::schema::region::{Region, RouteAttributes, SharedAttributes};
+use metasrv_store::store::fenced::{CommitError, Write};
+use metasrv_store::store::{Change, MAX_CHANGES, Record};
+
+use super::leader::Leader;
+use super::loop_channel::{ControlError, LeaderRequest};
+use super::region_ids::RegionIdCounter;
+use crate::mailbox::{HeartbeatMailbox, OPEN_REGIONS, Pushers};
+
+/// The epoch of a newly created region.
+const FIRST_EPOCH: Epoch = Epoch(1);
+
+/// Maximum length of the reason in a region's creation event, in bytes.
+const MAX_REASON_BYTES: usize = 128;
+
+/// The reason why regions could not be created.
+#[derive(Debug, thiserror::Error)]
+pub enum CreateError {
+    /// No datanode is connected.
+    #[error("no datanode of cluster {0} is connected: there is nothing to place a region on")]
+    NotEnoughDatanodes(ClusterId),
+    /// The requested datanode is unknown or not connected.
+    #[error("{0} is not connected: start it, or leave the choice to metasrv")]
+    NoSuchNode(NodeKey),
+    /// The requested datanode cannot take regions.
+    #[error("{node} cannot take regions: {why}")]
+    Unfit {
+        /// The requested datanode.
+        node: NodeKey,
+        /// The placement rule that excludes the datanode.
+        why: Exclusion,
+    },
+    /// Placement excludes every datanode. The message gives the reason for each.
+    #[error("{0}")]
+    Excluded(String),
+    /// The control loop did not return the scheduling state of the datanodes.
+    #[error(transparent)]
+    Control(#[from] ControlError),
+    /// The store rejected the write, or the term has ended.
+    #[error("{created} of {count} regions were created: {error}")]
+    Store {
+        /// Number of regions created before the error.
+        created: usize,
+        /// Number of regions requested.
+        count: usize,
+        /// The error of the failed transaction.
+        error: CommitError,
+    },
+}
+
+impl Leader {
+    /// Creates regions in transactions of up to 125. Returns the committed regions, grouped by node.
+    ///
+    /// # Errors
+    /// [`CreateError`]. Regions created before the error are kept.
+    pub async fn create_regions(
+        &self,
+        pushers: &Pushers,
+        wanted: &NewRegions<'_>,
+    ) -> Result<BTreeMap<NodeKey, Vec<Reported>>, CreateError> {
+        self.wait_for_known_nodes(pushers, wanted).await;
+        let mut sequence = self.writer.metadata.lock().await;
+        let nodes = self.place_regions(pushers, wanted).await?;
+        let count = wanted.count;
+        let about = Arc::new(RouteAttributes::new(wanted.reason, wanted.group));
+        let mut created: BTreeMap<NodeKey, Vec<Reported>> = BTreeMap::new();
+        let mut done = 0_usize;
+        // Two changes per transaction are reserved for the id counter and the history entry.
+        for chunk in nodes.chunks(MAX_CHANGES - 2) {
+            let ranges = wanted.ranges.get(done..).unwrap_or_default();
+            let mut committed = self.commit_regions(&mut sequence, chunk, &about, ranges).await;
+            // An external write caused the conflict. The id counter has been refreshed, so retry once.
+            if let Err(CommitError::Conflict { .. }) = committed {
+                committed = self.commit_regions(&mut sequence, chunk, &about, ranges).await;
+            }
+            let committed = committed.map_err(|error| CreateError::Store { created: done, count, error })?;
+            done = done.saturating_add(committed.len());
+            for (node, region) in committed {
+                created.entry(node).or_default().push(Reported { region, epoch: FIRST_EPOCH });
+            }
+        }
+        self.metrics.regions.add(i64::try_from(done).unwrap_or(0));
+        Ok(created)
+    }
+
+    async fn commit_regions(
+        &self,
+        sequence: &mut RegionIdCounter,
+        nodes: &[NodeKey],
+        about: &Arc<RouteAttributes>,
+        ranges: &[KeyRange],
+    ) -> Result<Vec<(NodeKey, RegionId)>, CommitError> {
+        let created_at_ms = wall_clock_ms();
+        let mut last = sequence.last;
+        let mut writes = Vec::with_capacity(nodes.len().saturating_add(2));
+        let (mut regions, mut events) = (Vec::with_capacity(nodes.len()), Vec::with_capacity(nodes.len()));
+        let mut ranges = ranges.iter();
+        for node in nodes {
+            last = last.saturating_add(1);
+            let about = match ranges.next() {
+                Some(range) => {
+                    // Hash ranges are divided evenly, so their bounds were not chosen by an operator and need
+                    // not be kept.
+                    let bound_is_kept = !range.hashed && !range.start.is_empty();
+                    about.with_common(|common| SharedAttributes { bound_is_kept, ..common }).with_range(range)
+                }
+                None => Arc::clone(about),
+            };
+            let region = Region::new(FIRST_EPOCH, 0, created_at_ms, about);
+            writes.push(Write {
+                change: Change::Put {
+                    key: self.writer.keys.region(RegionId(last)),
+                    value: record::encode_route(&self.route_record(node, FIRST_EPOCH, &region)),
+                },
+                expected_mod_revision: 0,
+            });
+            events.push(created_event(node, RegionId(last), &region.attributes.reason));
+            regions.push((*node, RegionId(last), region));
+        }
+        // The id counter must be the last write: `reconcile_region_counter` expects it there after a
+        // conflict.
+        writes.extend(self.writer.timeline_entry(events));
+        writes.push(sequence.raise_to(&self.writer.keys, last));
+        let revision = match self.writer.commit(writes).await {
+            Ok(revision) => revision,
+            Err(error) => {
+                if let CommitError::Conflict { found } = &error {
+                    self.reconcile_region_counter(sequence, found);
+                }
+                return Err(error);
+            }
+        };
+        *sequence = RegionIdCounter { last, revision };
+        let now = self.clock.now();
+        let mut created = Vec::with_capacity(regions.len());
+        for (node, id, region) in regions {
+            let mut entry = self.nodes.entry(node).or_default();
+            entry.regions.insert(id, region.with_epoch(FIRST_EPOCH, revision));
+            entry.unwritten.insert(id);
+            // The caller sends the open instruction now. Heartbeat responses repeat it if it is lost.
+            entry.openings.announced(now);
+            tracing::info!(term = %self.leadership.term, region = %id, %node, epoch = %FIRST_EPOCH, "region created");
+            created.push((node, id));
+        }
+        Ok(created)
+    }
+
+    /// Immediately instructs a node to open regions that are routed to it. A heartbeat response repeats the
+    /// instruction if it is lost.
+    pub fn send_open_instruction(&self, mailbox: &HeartbeatMailbox, node: &NodeKey, regions: &[Reported]) {
+        // A peer without metasrv's protocol extensions (nonce 0) would not understand the instruction. A
+        // process that is waiting for its predecessor would claim the epoch at the storage without getting a
+        // lease, leaving the region with no writer.
+        let process = mailbox.pushers().process(node).filter(|process| process.nonce != 0);
+        if !process.is_some_and(|process| self.nodes.may_be_granted(node, process)) {
+            return;
+        }
+        let targets = self.opening_targets(node, regions);
+        let payload =
+            mailbox_message::Payload::Instruction(wire::open_regions(self.leadership.term, targets));
+        let message = mailbox.new_message(node, OPEN_REGIONS, payload);
+        let header = wire::response_header(node, self.leadership.term, self.leadership.installation);
+        let outcome = match mailbox.push(node, header, message) {
+            Ok(()) => "sent",
+            Err(error) => {
+                tracing::debug!(%error, "an instruction waits for the node's next heartbeat");
+                "not_sent"
+            }
+        };
+        self.count_instruction("open_regions", outcome);
+    }
+
+    /// Refreshes the region id counter after an external write changed it or created a region. The counter
+    /// never decreases.
+    pub(super) fn reconcile_region_counter(&self, sequence: &mut RegionIdCounter, found: &[Option<Record>]) {
+        let counter = found.last().and_then(Option::as_ref);
+        let revision = counter.map_or(0, |counter| counter.mod_revision);
+        let counted = counter.and_then(|counter| record::decode::<CounterRecord>(counter).ok());
+        let counted = counted.map_or(0, |counter| counter.value);
+        let taken =
+            found.iter().flatten().filter_map(|record| self.writer.keys.parse_region(&record.key)).max();
+        let taken = taken.map_or(0, |region| region.0);
+        tracing::error!(
+            term = %self.leadership.term, counted, taken, "the counter of region ids was changed by somebody else than the leader"
+        );
+        *sequence = RegionIdCounter { last: sequence.last.max(counted).max(taken), revision };
+    }
+}
+
+/// Builds the history event for a new region. The reason is truncated, because thousands of events may repeat
+/// it and the route keeps the full text.
+fn created_event(node: &NodeKey, region: RegionId, reason: &str) -> StoredEvent {
+    let cut = reason.char_indices().map(|(at, _)| at).find(|at| *at >= MAX_REASON_BYTES);
+    let why = cut.and_then(|at| reason.get(..at)).unwrap_or(reason);
+    event::region_created(node, region, FIRST_EPOCH, why)
+}
+
+/// Interval between checks whether the expected datanodes have reconnected. Short enough not to delay a
+/// region noticeably, and long enough to keep scans of 10,000 nodes rare.
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// A request to create regions.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct NewRegions<'a> {
+    /// The cluster to create the regions in.
+    pub cluster: ClusterId,
+    /// The datanode to create the regions on. `None` lets placement choose.
+    pub on: Option<NodeId>,
+    /// Number of regions to create.
+    pub count: usize,
+    /// Label of the regions' placement group. Empty for no group.
+    pub group: &'a str,
+    /// Free-text reason, stored in the routes and the history.
+    pub reason: &'a str,
+    /// The key range of each region. Empty if the regions belong to no keyspace.
+    pub ranges: &'a [KeyRange],
+    /// The zones that the regions' keyspace allows. Empty means any zone.
+    pub zones: &'a [String],
+}
+
+impl NewRegions<'_> {
+    fn needs(&self) -> Needs<'_> {
+        Needs::new("", self.group, !self.ranges.is_empty(), self.zones)
+    }
+}
+
+impl Leader {
+    /// Waits for datanodes that the previous leader knew to reconnect, which they do when their next
+    /// heartbeat is due.
+    ///
+    /// If the request names a datanode, waits only for that one. Otherwise waits for all, so that placement
+    /// does not choose among the first few to arrive. The wait for a datanode ends when it becomes suspect,
+    /// after two to three heartbeat intervals.
+    pub(super) async fn wait_for_known_nodes(&self, pushers: &Pushers, wanted: &NewRegions<'_>) {
+        let longest = self.nodes.heartbeat_interval().saturating_mul(3);
+        // After a timeout, placement proceeds with the datanodes that are connected.
+        let _ = tokio::time::timeout(longest, async {
+            while self.has_reconnecting_nodes(pushers, wanted) && self.leadership.leads(self.clock.now()) {
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+        })
+        .await;
+    }
+
+    fn has_reconnecting_nodes(&self, pushers: &Pushers, wanted: &NewRegions<'_>) -> bool {
+        let (listening, now) = (self.nodes.silence_clock(), self.clock.now());
+        self.nodes.iter().any(|entry| {
+            let key = entry.key();
+            let counts = key.role == Role::Datanode
+                && key.cluster == wanted.cluster
+                && wanted.on.is_none_or(|id| id == key.id);
+            counts
+                && !entry.seen_in_term
+                && !entry.is_dead()
+                && !pushers.is_connected(key)
+                && matches!(self.nodes.health(&entry, &listening, now), Health::Alive)
+        })
+    }
+
+    /// Chooses a datanode for each requested region.
+    pub(super) async fn place_regions(
+        &self,
+        pushers: &Pushers,
+        wanted: &NewRegions<'_>,
+    ) -> Result<Vec<NodeKey>, CreateError> {
+        let cluster = wanted.cluster;
+        let scheduling = self.control.request(LeaderRequest::ListScheduling).await?;
+        if let Some(id) = wanted.on {
+            let node = NodeKey::datanode(cluster, id);
+            if !pushers.is_connected(&node) || !self.nodes.contains_key(&node) {
+                return Err(CreateError::NoSuchNode(node));
+            }
+            let known = scheduling.get(&node);
+            let why = match known.map_or(SchedulingState::Schedulable, |known| known.state) {
+                SchedulingState::Cordoned => Exclusion::Cordoned,
+                SchedulingState::Draining => Exclusion::Draining,
+                SchedulingState::Schedulable
+                    if known.is_some_and(|known| known.restarting_until.is_some()) =>
+                {
+                    Exclusion::Restarting
+                }
+                SchedulingState::Schedulable
+                    if self.nodes.get(&node).is_some_and(|entry| !serves(&entry.keyspaces, wanted.group)) =>
+                {
+                    Exclusion::OtherKeyspace
+                }
+                SchedulingState::Schedulable => return Ok(vec![node; wanted.count]),
+            };
+            return Err(CreateError::Unfit { node, why });
+        }
+        let known = self.nodes.candidates(cluster, self.clock.now());
+        let mut candidates: Vec<Candidate> = known
+            .into_iter()
+            .filter(|candidate| pushers.is_connected(&NodeKey::datanode(cluster, candidate.node)))
+            .collect();
+        if candidates.is_empty() {
+            return Err(CreateError::NotEnoughDatanodes(cluster));
+        }
+        for candidate in &mut candidates {
+            if let Some(known) = scheduling.get(&NodeKey::datanode(cluster, candidate.node)) {
+                candidate.scheduling = known.state;
+                candidate.is_restarting = known.restarting_until.is_some();
+                (candidate.incoming, candidate.outgoing) = (known.incoming, known.outgoing);
+            }
+        }
+        self.choose_nodes(&candidates, wanted)
+            .map(|chosen| chosen.into_iter().map(|id| NodeKey::datanode(cluster, id)).collect())
+            .ok_or_else(|| {
+                CreateError::Excluded(no_candidate_reason(&candidates, cluster, None, wanted.needs()))
+            })
+    }
+
+    fn choose_nodes(&self, candidates: &[Candidate], wanted: &NewRegions<'_>) -> Option<Vec<NodeId>> {
+        let mut placer = Placer::new(candidates);
+        if wanted.group.is_empty() {
+            return (0..wanted.count).map(|_| placer.place(None, "")).collect();
+        }
+        let mut group = self.nodes.group_placement(wanted.cluster, wanted.group);
+        (0..wanted.count).map(|_| placer.place_in_group(&mut group, None, wanted.needs())).collect()
+    }
+}
+
+/// The reason why routes could not be changed.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+pub enum RelocateError {
+    /// The region's route was changed concurrently. Nothing was written.
+    #[error("the route of region {0} was changed by something else meanwhile")]
+    Moved(RegionId),
+    /// The changes exceed the transaction size limit. Nothing was written.
+    #[error("{0} changes do not fit into one transaction")]
+    TooMany(usize),
+    /// The transaction failed, or its outcome is unknown.
+    #[error(transparent)]
+    Commit(#[from] CommitError),
+}
+
+impl From<RelocateError> for ControlError {
+    fn from(error: RelocateError) -> ControlError {
+        match error {
+            RelocateError::Moved(_) | RelocateError::TooMany(_) => ControlError::Refused(error.to_string()),
+            RelocateError::Commit(error) => error.into(),
+        }
+    }
+}
+
+impl Leader {
+    /// Atomically writes route changes, other records and their events, then updates the node table. Returns
+    /// the revision of the transaction.
+    ///
+    /// This does not take the metadata lock, because a region without a writer must not queue behind other
+    /// changes. Of two concurrent changes to one route, the revision check lets only one succeed.
+    ///
+    /// # Errors
+    /// [`RelocateError`]. Nothing was written, unless leadership ended, in which case the outcome is unknown.
+    pub async fn change_routes(
+        &self,
+        changes: &[RouteChange],
+        others: Vec<Write>,
+        events: Vec<StoredEvent>,
+    ) -> Result<i64, RelocateError> {
+        let mut writes = Vec::with_capacity(changes.len().saturating_add(others.len()).saturating_add(1));
+        let mut abouts = Vec::with_capacity(changes.len());
+        for change in changes {
+            let (write, about) = self.route_write(change).ok_or(RelocateError::Moved(change.region))?;
+            writes.push(write);
+            abouts.push(about);
+        }
+        writes.extend(others);
+        writes.extend(self.writer.timeline_entry(events));
+        if writes.len() > MAX_CHANGES {
+            return Err(RelocateError::TooMany(writes.len()));
+        }
+        let revision = match self.writer.commit(writes).await {
+            Ok(revision) => revision,
+            Err(error) => {
+                if let CommitError::Conflict { found } = &error {
+                    for (change, found) in changes.iter().zip(found) {
+                        self.reconcile_routes(&change.from, std::iter::once((change.region, found.as_ref())));
+                    }
+                }
+                return Err(error.into());
+            }
+        };
+        for (change, about) in changes.iter().zip(abouts) {
+            self.apply_route_change(change, about, revision);
+        }
+        Ok(revision)
+    }
+
+    /// Builds the write for a route change. Returns `None` if the current route is not the expected one, or
+    /// if the change does not raise the epoch.
+    fn route_write(&self, change: &RouteChange) -> Option<(Write, Arc<RouteAttributes>)> {
+        let storage = self.nodes.get(&change.to).map(|entry| Arc::clone(&entry.storage)).unwrap_or_default();
+        let entry = self.nodes.get(&change.from)?;
+        let region = entry.regions.get(&change.region).filter(|region| region.epoch == change.from_epoch)?;
+        if change.epoch <= change.from_epoch {
+            return None;
+        }
+        let about = match change.data {
+            DataOutcome::Kept => self.route_attributes(&entry, (change.region, change.epoch), &storage),
+            DataOutcome::Lost => Arc::new(region.attributes.with_common(|common| SharedAttributes {
+                storage: None,
+                loss_accepted: change.epoch,
+                restored: Epoch(0),
+                // Keep the source of a split or merge only if its keys are not taken over yet. Otherwise its
+                // values are older than the lost data.
+                takes_over: common.takes_over.clone().filter(|_| entry.has_pending_take_over(change.region)),
+                ..common
+            })),
+        };
+        let region = region.with_attributes(about);
+        let route = self.route_record(&change.to, change.epoch, &region);
+        let key = self.writer.keys.region(change.region);
+        let change = Change::Put { key, value: record::encode_route(&route) };
+        Some((Write { change, expected_mod_revision: region.revision }, region.attributes))
+    }
+
+    fn apply_route_change(&self, change: &RouteChange, about: Arc<RouteAttributes>, revision: i64) {
+        let RouteChange { region: id, from, to, epoch, data, .. } = *change;
+        let known = self.nodes.get(&from).and_then(|entry| {
+            Some((
+                entry.regions.get(&id)?.with_attributes(about).with_epoch(epoch, revision),
+                entry.is_unwritten(id),
+            ))
+        });
+        let Some((region, is_unwritten)) = known else { return };
+        // Add the region to the new node first, so that no heartbeat or procedure ever sees it without a
+        // route. No lease is granted under the old route any more.
+        {
+            let mut entry = self.nodes.entry(to).or_default();
+            entry.kept_open.remove(&id);
+            entry.regions.release(&id);
+            entry.without_data.remove(&id);
+            entry.clear_failure(id);
+            entry.regions.insert(id, region);
+            if is_unwritten || data == DataOutcome::Lost {
+                entry.unwritten.insert(id);
+            } else {
+                entry.unwritten.remove(&id);
+            }
+            entry.openings.rerouted();
+        }
+        if from != to
+            && let Some(mut entry) = self.nodes.get_mut(&from)
+        {
+            entry.regions.remove(&id);
+            entry.without_data.remove(&id);
+            entry.unwritten.remove(&id);
+            entry.clear_failure(id);
+        }
+        tracing::debug!(term = %self.leadership.term, region = %id, %from, %to, %epoch, "route changed");
+    }
+}
+
+/// Maximum number of candidates listed in a placement error. The node list serves an operator better beyond
+/// that.
+const MAX_LISTED_CANDIDATES: usize = 8;
+
+/// Formats a message that lists the placement candidates and the rule that excludes each. `except` is the
+/// node that the region is leaving.
+pub fn no_candidate_reason<'n>(
+    candidates: &[Candidate],
+    cluster: ClusterId,
+    except: Option<NodeId>,
+    needs: impl Into<Needs<'n>>,
+) -> String {
+    let needs @ Needs { storage, .. } = needs.into();
+    let suitable = suitable(candidates, except, storage);
+    let others: Vec<&Candidate> =
+        candidates.iter().filter(|candidate| except != Some(candidate.node)).collect();
+    let other = if except.is_some() { "other " } else { "" };
+    if others.is_empty() {
+        return format!("there is no {other}datanode in cluster {cluster}");
+    }
+    let mut why = format!("no {other}datanode of cluster {cluster} can take a region");
+    for (place, candidate) in others.iter().take(MAX_LISTED_CANDIDATES).enumerate() {
+        let separator = if place == 0 { ':' } else { ';' };
+        let node = NodeKey::datanode(cluster, candidate.node);
+        // Writing to a string does not fail.
+        let _ = match candidate.exclusion_for(except, suitable, needs) {
+            Some(by) => write!(why, "{separator} {node}: {by}"),
+            None => write!(why, "{separator} {node}: nothing is against it now"),
+        };
+    }
+    if let Some(more) = others.len().checked_sub(MAX_LISTED_CANDIDATES).filter(|more| *more > 0) {
+        let _ = write!(why, "; and {more} more");
+    }
+    why
+}
+
+#[cfg(test)]
+mod tests {
+    use metasrv_core::placement::{Reach, SchedulingState};
+
+    use super::*;
+
+    #[test]
+    fn each_node_is_named_with_what_is_against_it() {
+        let mut candidates: Vec<Candidate> = (1..=3).map(|id| Candidate::new(NodeId(id), 0)).collect();
+        candidates[0].scheduling = SchedulingState::Cordoned;
+        candidates[1].reach = Reach::Lost;
+        let why = no_candidate_reason(&candidates, ClusterId(0), Some(NodeId(3)), "");
+        assert_eq!(
+            why,
+            "no other datanode of cluster 0 can take a region: datanode-1: it is cordoned; datanode-2: it is lost"
+        );
+        assert_eq!(no_candidate_reason(&[], ClusterId(7), None, ""), "there is no datanode in cluster 7");
+    }
+
+    #[test]
+    fn a_long_list_is_cut_and_says_so() {
+        let candidates: Vec<Candidate> = (1..=20)
+            .map(|id| Candidate { scheduling: SchedulingState::Cordoned, ..Candidate::new(NodeId(id), 0) })
+            .collect();
+        let why = no_candidate_reason(&candidates, ClusterId(0), None, "");
+        assert!(why.ends_with("datanode-8: it is cordoned; and 12 more"), "{why}");
+    }
+}

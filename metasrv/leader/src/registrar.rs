@@ -1,0 +1,431 @@
+//! The registrar: a background task that records, with fenced writes, which process of a node may be granted
+//! leases and when that process has exited. It also raises epochs and the term counter, and writes the
+//! related events.
+//!
+//! A process is recorded before its first grant. A restarted process gets the node's regions under raised
+//! epochs, and only after its predecessor's leases have expired (`metasrv_core::incarnation` decides when).
+//!
+//! Most events are written in the transaction that they describe
+//! ([`TermWriter::timeline_entry`](super::TermWriter::timeline_entry)). Observations, such as the exit of a
+//! process, have no such transaction. They are queued, and the control loop writes them within one or two
+//! iterations. They are lost if the term ends first, so no decision depends on them.
+
+mod storage_copies;
+
+use std::sync::Arc;
+
+use futures_util::StreamExt as _;
+use metasrv_core::failover::{ExitProof, Proof};
+use metasrv_core::grant::Reported;
+use metasrv_core::guard::{Rule, holds};
+use metasrv_core::id::{Epoch, Incarnation, NodeKey, RegionId};
+use metasrv_proto::admin::{DirectoryLock, NodeRecord, RouteRecord, StoredEvent};
+use metasrv_store::schema::region::Region;
+use metasrv_store::schema::{event, record};
+use metasrv_store::store::fenced::{CommitError, Write};
+use metasrv_store::store::{Change, MAX_CHANGES};
+use tokio::sync::{mpsc, oneshot};
+
+use super::fencing::PastLeaseTracker;
+use super::leader::Leader;
+use super::node_state::{Node, ProbeState};
+use super::node_table::NodeTable;
+use super::registrar_request::RegistrarRequest;
+
+use storage_copies::NewProcess;
+
+/// Maximum number of nodes whose epochs are raised concurrently. Their transactions touch different routes,
+/// so etcd can run them in parallel. Done serially, a restart of 10,000 nodes would take 20 s. A higher limit
+/// would delay all other writes.
+const MAX_CONCURRENT_RAISES: usize = 16;
+
+/// Processes registrar requests until the term ends. Nodes without regions are recorded in batches, up to the
+/// transaction size limit.
+pub async fn run(leader: Arc<Leader>, mut requests: mpsc::Receiver<RegistrarRequest>) {
+    loop {
+        let mut batch = Vec::new();
+        tokio::select! {
+            biased;
+            () = leader.ended() => return,
+            received = requests.recv_many(&mut batch, MAX_CHANGES) => if received == 0 { return },
+        }
+        let nodes: Vec<NodeKey> = batch.iter().filter_map(RegistrarRequest::node).collect();
+        let _serial = leader.writer.metadata.lock().await;
+        if let Err(error) = leader.process_requests(batch).await {
+            tracing::warn!(term = %leader.leadership.term, %error, "processes could not be recorded; they ask again");
+        }
+        for node in nodes {
+            if let Some(mut entry) = leader.nodes.get_mut(&node) {
+                entry.recording = false;
+            }
+        }
+        // Procedures send no instructions to a node while it is being recorded, so wake them now.
+        leader.control.wake_procedures();
+    }
+}
+
+/// A process to be recorded.
+struct PendingProcess {
+    node: NodeKey,
+    process: Incarnation,
+    addr: String,
+    lock: Option<DirectoryLock>,
+    storage: Arc<str>,
+    instance: String,
+    done: oneshot::Sender<()>,
+}
+
+/// A route to be written with a higher epoch.
+pub(super) struct EpochRaise {
+    region: RegionId,
+    epoch: Epoch,
+}
+
+impl NodeTable {
+    /// Returns the epoch raises needed before a restarted process takes over: each region's epoch plus one.
+    pub(super) fn raises_for_successor(&self, node: &NodeKey) -> Vec<EpochRaise> {
+        let Some(entry) = self.nodes.get(node) else { return Vec::new() };
+        // With this safety rule disabled, every process is treated as the node's first.
+        let is_first = entry.holder.current().is_none();
+        if holds(Rule::SuccessorRaisesEpochs, is_first) {
+            return Vec::new();
+        }
+        entry
+            .regions
+            .iter()
+            .map(|(id, region)| EpochRaise { region: *id, epoch: region.epoch.next() })
+            .collect()
+    }
+
+    pub(super) fn raises_above(&self, node: &NodeKey, held: &[Reported]) -> Vec<EpochRaise> {
+        let Some(entry) = self.nodes.get(node) else { return Vec::new() };
+        held.iter()
+            .filter(|held| entry.regions.get(&held.region).is_some_and(|region| region.epoch < held.epoch))
+            .map(|held| EpochRaise { region: held.region, epoch: held.epoch.next() })
+            .collect()
+    }
+}
+
+impl Leader {
+    async fn process_requests(&self, batch: Vec<RegistrarRequest>) -> Result<(), CommitError> {
+        let (mut records, mut restarted) = (Vec::new(), Vec::new());
+        let mut result = Ok(());
+        for request in batch {
+            match request {
+                RegistrarRequest::RaiseTerm(seen) => {
+                    result = result.and(self.writer.raise_counter(seen).await)
+                }
+                RegistrarRequest::Ended { node, ended, how, done } => {
+                    let recorded = self.record_exit(&node, ended, &how).await;
+                    if recorded.is_ok() {
+                        // The supervisor may have stopped waiting for the reply.
+                        let _ = done.send(());
+                    }
+                    result = result.and(recorded);
+                }
+                RegistrarRequest::RaiseAbove { node, held } => {
+                    let raises = self.nodes.raises_above(&node, &held);
+                    let why = "the node reported higher epochs";
+                    result = result.and(self.raise_epochs(&node, &raises, None, why).await);
+                }
+                RegistrarRequest::RenameStorage { node, process, storage } => {
+                    result = result.and(self.rename_storage(&node, process, storage).await);
+                }
+                RegistrarRequest::Record { node, process, addr, lock, storage, instance, done } => {
+                    // Copy detection considers only recorded processes. Defer a process whose storage may be
+                    // a copy of another one in this batch.
+                    let is_rival =
+                        |other: &PendingProcess| other.storage == storage && other.instance != instance;
+                    if !instance.is_empty() && restarted.iter().any(is_rival) {
+                        continue;
+                    }
+                    let newcomer = NewProcess { node, process, storage: &storage, instance: &instance };
+                    if let Some(storage) = self.resolve_storage_id(newcomer, self.clock.now()) {
+                        restarted.push(PendingProcess { node, process, addr, lock, storage, instance, done });
+                    }
+                }
+            }
+        }
+        let raising = restarted.into_iter().map(|recording| self.raise_epochs_for_successor(recording));
+        let mut raising = futures_util::stream::iter(raising).buffer_unordered(MAX_CONCURRENT_RAISES);
+        while let Some(raised) = raising.next().await {
+            match raised {
+                Ok(recording) => records.push(recording),
+                Err(error) => result = Err(error),
+            }
+        }
+        result.and(self.record_processes(records).await)
+    }
+
+    /// Raises the epochs of a node's regions before its new process is recorded.
+    async fn raise_epochs_for_successor(
+        &self,
+        recording: PendingProcess,
+    ) -> Result<PendingProcess, CommitError> {
+        let raises = self.nodes.raises_for_successor(&recording.node);
+        let why = "a new process of the node";
+        self.raise_epochs(&recording.node, &raises, Some(&recording.storage), why).await?;
+        Ok(recording)
+    }
+
+    /// Writes routes with raised epochs. `storage` is the storage id of the new process, if the regions go to
+    /// one. A route whose data is in a different storage names that storage from then on.
+    async fn raise_epochs(
+        &self,
+        node: &NodeKey,
+        raises: &[EpochRaise],
+        storage: Option<&str>,
+        why: &str,
+    ) -> Result<(), CommitError> {
+        // One change per transaction is reserved for the history entry.
+        for chunk in raises.chunks(MAX_CHANGES - 1) {
+            let mut writes = Vec::with_capacity(chunk.len().saturating_add(1));
+            let mut events = Vec::with_capacity(chunk.len());
+            let mut changed = Vec::with_capacity(chunk.len());
+            {
+                let Some(entry) = self.nodes.get(node) else { return Ok(()) };
+                for raise in chunk {
+                    let Some(region) = entry.regions.get(&raise.region) else { continue };
+                    let on = storage.unwrap_or(&entry.storage);
+                    let region = region.with_attributes(self.route_attributes(
+                        &entry,
+                        (raise.region, raise.epoch),
+                        on,
+                    ));
+                    let route = self.route_record(node, raise.epoch, &region);
+                    writes.push(Write {
+                        change: Change::Put {
+                            key: self.writer.keys.region(raise.region),
+                            value: record::encode_route(&route),
+                        },
+                        expected_mod_revision: region.revision,
+                    });
+                    events.push(event::region_epoch_raised(node, raise.region, raise.epoch, why));
+                    changed.push((
+                        raise.region,
+                        raise.epoch,
+                        region.attributes,
+                        entry.is_unwritten(raise.region),
+                    ));
+                }
+            }
+            writes.extend(self.writer.timeline_entry(events));
+            let revision = match self.writer.commit(writes).await {
+                Ok(revision) => revision,
+                Err(error) => {
+                    if let CommitError::Conflict { found } = &error {
+                        let regions = changed.iter().map(|(region, ..)| *region);
+                        self.reconcile_routes(node, regions.zip(found.iter().map(Option::as_ref)));
+                    }
+                    return Err(error);
+                }
+            };
+            let Some(mut entry) = self.nodes.get_mut(node) else { return Ok(()) };
+            for (region, epoch, about, is_unwritten) in changed {
+                // If the store replied late, the route may already be newer. Never lower its epoch.
+                if entry.regions.get(&region).is_some_and(|region| region.epoch < epoch) {
+                    let under = |region: &mut Region| {
+                        *region = region.with_attributes(about).with_epoch(epoch, revision)
+                    };
+                    entry.regions.change(region, under);
+                    entry.clear_failure(region);
+                    if !is_unwritten {
+                        entry.unwritten.remove(&region);
+                    }
+                }
+            }
+            // Send the new epochs with the next heartbeat response.
+            entry.openings.reset();
+            tracing::info!(term = %self.leadership.term, %node, regions = chunk.len(), why, "epochs raised");
+        }
+        Ok(())
+    }
+
+    async fn record_processes(&self, records: Vec<PendingProcess>) -> Result<(), CommitError> {
+        if records.is_empty() {
+            return Ok(());
+        }
+        let writes = records
+            .iter()
+            .map(|PendingProcess { node, process, addr, lock, storage, instance, .. }| Write {
+                change: Change::Put {
+                    key: self.writer.keys.node(node),
+                    value: record::encode(&NodeRecord {
+                        node_epoch: process.epoch,
+                        incarnation_nonce: process.nonce,
+                        addr: addr.clone(),
+                        term: self.leadership.term.0,
+                        directory_lock: lock.clone(),
+                        ended: String::new(),
+                        storage: storage.to_string(),
+                        storage_instance: instance.clone(),
+                    }),
+                },
+                expected_mod_revision: self.nodes.get(node).map_or(0, |entry| entry.record_revision),
+            })
+            .collect();
+        let revision = match self.writer.commit(writes).await {
+            Ok(revision) => revision,
+            Err(error) => {
+                if let CommitError::Conflict { found } = &error {
+                    for (recording, found) in records.iter().zip(found) {
+                        self.reconcile_node(&recording.node, found.as_ref());
+                    }
+                }
+                return Err(error);
+            }
+        };
+        for PendingProcess { node, process, addr, lock, storage, instance, done } in records {
+            self.clear_copy_warning(&node, &storage);
+            let mut entry = self.nodes.entry(node).or_default();
+            let cause_id = entry.lost_event.take().unwrap_or_default();
+            self.writer.queue_event(match entry.holder.current() {
+                None => event::node_joined(&node, &addr),
+                Some(_) => {
+                    StoredEvent { cause_id, ..event::node_returned(&node, "a new process has started") }
+                }
+            });
+            (entry.is_leaving, entry.in_transition_since) = (false, None);
+            entry.holder.record(process);
+            entry.record_revision = revision;
+            entry.process = Some(process);
+            entry.exit_proof = None;
+            entry.directory_lock = lock.map(Box::new);
+            entry.recording = false;
+            entry.failures = Default::default();
+            (entry.fences, entry.writes_past_lease, entry.port) = (false, false, ProbeState::Unknown);
+            entry.past_lease = PastLeaseTracker::default();
+            entry.set_storage_instance(&instance);
+            if entry.storage != storage {
+                entry.storage = storage;
+            }
+            entry.refresh_missing_data();
+            let without_data = entry.without_data.len();
+            drop(entry);
+            tracing::info!(term = %self.leadership.term, %node, node_epoch = process.epoch, addr, "process recorded");
+            if without_data > 0 {
+                tracing::error!(
+                    term = %self.leadership.term, %node, regions = without_data,
+                    "the node came with another storage than its regions' data is in: they wait for one that has it"
+                );
+                self.mark_unserved(&node);
+            }
+            // The receiver is gone if the heartbeat stream has ended.
+            let _ = done.send(());
+        }
+        Ok(())
+    }
+
+    /// Stores the exit of the node's recorded process, together with its event. The exit proof takes effect
+    /// only after this write, so the next leader reaches the same decisions.
+    async fn record_exit(&self, node: &NodeKey, ended: Incarnation, how: &str) -> Result<(), CommitError> {
+        let write = {
+            let Some(entry) = self.nodes.get(node) else { return Ok(()) };
+            if entry.holder.current() != Some(ended) || entry.is_dead() {
+                return Ok(());
+            }
+            self.node_write(
+                node,
+                &entry,
+                &NodeRecord { ended: how.to_owned(), ..self.node_record(&entry, ended) },
+            )
+        };
+        let exit_event = event::process_ended(node, how);
+        let revision = match self
+            .writer
+            .commit([write].into_iter().chain(self.writer.timeline_entry(vec![exit_event])).collect())
+            .await
+        {
+            Ok(revision) => revision,
+            Err(error) => {
+                if let CommitError::Conflict { found } = &error {
+                    self.reconcile_node(node, found.first().and_then(Option::as_ref));
+                }
+                return Err(error);
+            }
+        };
+        let mut entry = self.nodes.entry(*node).or_default();
+        entry.record_revision = revision;
+        entry.exit_proof = Some(Box::new(ExitProof { ended, proof: Proof::Reaped }));
+        drop(entry);
+        self.control.wake();
+        Ok(())
+    }
+
+    async fn rename_storage(
+        &self,
+        node: &NodeKey,
+        process: Incarnation,
+        storage: Arc<str>,
+    ) -> Result<(), CommitError> {
+        let write = {
+            let Some(entry) = self.nodes.get(node) else { return Ok(()) };
+            if entry.holder.current() != Some(process) || entry.is_dead() || entry.storage == storage {
+                return Ok(());
+            }
+            self.node_write(
+                node,
+                &entry,
+                &NodeRecord { storage: storage.to_string(), ..self.node_record(&entry, process) },
+            )
+        };
+        let revision = self.writer.commit(vec![write]).await.inspect_err(|error| {
+            if let CommitError::Conflict { found } = error {
+                self.reconcile_node(node, found.first().and_then(Option::as_ref));
+            }
+        })?;
+        if let Some(mut entry) = self.nodes.get_mut(node) {
+            (entry.record_revision, entry.storage) = (revision, storage);
+            entry.refresh_missing_data();
+        }
+        Ok(())
+    }
+
+    /// Builds the stored record for a node's recorded process, with no exit status.
+    fn node_record(&self, entry: &Node, process: Incarnation) -> NodeRecord {
+        NodeRecord {
+            node_epoch: process.epoch,
+            incarnation_nonce: process.nonce,
+            addr: entry.addr.clone(),
+            term: self.leadership.term.0,
+            directory_lock: entry.directory_lock.as_deref().cloned(),
+            ended: String::new(),
+            storage: entry.storage.to_string(),
+            storage_instance: entry.storage_instance().to_owned(),
+        }
+    }
+
+    fn node_write(&self, node: &NodeKey, entry: &Node, record: &NodeRecord) -> Write {
+        Write {
+            change: Change::Put { key: self.writer.keys.node(node), value: record::encode(record) },
+            expected_mod_revision: entry.record_revision,
+        }
+    }
+
+    /// Builds the route record that assigns a region to `node` under `epoch`.
+    pub(super) fn route_record(&self, node: &NodeKey, epoch: Epoch, region: &Region) -> RouteRecord {
+        RouteRecord {
+            cluster_id: node.cluster.0,
+            node_id: node.id.0,
+            epoch: epoch.0,
+            term: self.leadership.term.0,
+            created_at_ms: region.created_at_ms,
+            reason: region.attributes.reason.clone(),
+            group: region.group().map(|group| (**group).to_owned()).unwrap_or_default(),
+            storage: region.attributes.storage.as_deref().unwrap_or_default().to_owned(),
+            loss_accepted_epoch: region.attributes.loss_accepted.0,
+            range: region.range().map(|range| range.unpack()),
+            takes_over: region.attributes.takes_over.as_deref().cloned(),
+            bound_is_kept: region.attributes.bound_is_kept,
+            restored_epoch: region.attributes.restored.0,
+        }
+    }
+}
+
+impl Leader {
+    /// Queues an event and wakes the control loop, which writes it to the history.
+    pub fn record_event(&self, event: StoredEvent) {
+        self.writer.queue_event(event);
+        self.control.wake();
+    }
+}

@@ -1,0 +1,210 @@
+//! Detects a datanode whose storage is a copy of another datanode's, such as a disk snapshot.
+//!
+//! A copy has the original's storage id. Datanodes on a local file system also report its *instance*: the
+//! boot id and the device. Two datanodes that are alive at the same time with one id and different instances
+//! have different storages. The copy is recorded under a derived id, so regions move neither to it nor from
+//! it.
+//!
+//! | case for a new process (first match wins) | the process is recorded |
+//! | --- | --- |
+//! | it reports no instance | under its reported id |
+//! | a copy was already detected on its instance | as that copy |
+//! | a node with the same instance is recorded under the id | under its reported id |
+//! | its node is recorded as a copy | as that copy: a reboot changes the instance, but not the data |
+//! | a node with another instance has sent heartbeats since the process arrived | as a copy |
+//! | a node with another instance is neither lost nor restarted yet | later: both may be on one machine that has rebooted |
+//! | otherwise | under its reported id |
+//!
+//! A datanode that was partitioned away when its copy arrived is detected when it returns. Both then keep
+//! their current regions.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use metasrv_base::conditions::Kind;
+use metasrv_core::detector::Health;
+use metasrv_core::id::{Incarnation, NodeKey};
+use metasrv_core::time::BootTime;
+
+use crate::leader::Leader;
+use crate::node_state::{Node, StorageInstances};
+use crate::registrar_request::RegistrarRequest;
+
+/// Separates the original storage id from the instance in the derived id of a copy.
+const COPY_MARK: &str = "+copy@";
+
+/// Minimum time after a new process's arrival for another node's heartbeat to prove that node alive. An
+/// earlier heartbeat may have waited in a queue.
+const QUEUE_MARGIN: Duration = Duration::from_millis(100);
+
+/// A process that is waiting to be recorded, with the storage that it reports.
+#[derive(Clone, Copy)]
+pub(super) struct NewProcess<'a> {
+    pub node: NodeKey,
+    pub process: Incarnation,
+    pub storage: &'a str,
+    pub instance: &'a str,
+}
+
+/// Facts gathered from all recorded nodes that share a new process's storage id.
+#[derive(Default)]
+struct CopyEvidence {
+    is_known_copy: bool,
+    is_known_original: bool,
+    /// The derived storage id under which the new process's own node is already recorded.
+    recorded_copy_id: Option<Arc<str>>,
+    /// Time of the last heartbeat from a node with the original id on another instance, on the leader's
+    /// silence clock.
+    rival_heartbeat_at: Duration,
+    /// Whether a node with the original id on another instance may still be alive.
+    has_rival: bool,
+}
+
+fn derived_id(storage: &str, instance: &str) -> Arc<str> {
+    format!("{storage}{COPY_MARK}{instance}").into()
+}
+
+/// Returns the original storage id if `storage` is the derived id of a copy.
+fn original_id(storage: &str) -> Option<&str> {
+    storage.split_once(COPY_MARK).map(|(original, _)| original)
+}
+
+impl Node {
+    /// Returns the storage instance of the recorded process. Empty if there is none or it is unknown.
+    pub fn storage_instance(&self) -> &str {
+        self.instances.as_ref().map_or("", |instances| &instances.recorded)
+    }
+
+    /// Sets the storage instance of the recorded process.
+    pub(crate) fn set_storage_instance(&mut self, instance: &str) {
+        let instances =
+            || Box::new(StorageInstances { recorded: instance.to_owned(), ..StorageInstances::default() });
+        self.instances = (!instance.is_empty()).then(instances);
+    }
+
+    /// Returns whether a process on another instance waits to replace the recorded one. The node's heartbeats are then those of that process.
+    fn changes_instance(&self) -> bool {
+        self.holder.newest() != self.holder.current()
+            && self.instances.as_ref().is_some_and(|instances| instances.successor != instances.recorded)
+    }
+}
+
+impl Leader {
+    /// Returns the storage id under which to record a process. Returns `None` if that is not decided yet, and
+    /// the process's next heartbeat retries.
+    pub(super) fn resolve_storage_id(&self, newcomer: NewProcess<'_>, now: BootTime) -> Option<Arc<str>> {
+        let NewProcess { node, process, storage, instance } = newcomer;
+        if storage.is_empty() || instance.is_empty() {
+            return Some(storage.into());
+        }
+        let evidence = self.collect_copy_evidence(newcomer, now);
+        if evidence.is_known_copy {
+            return Some(derived_id(storage, instance));
+        }
+        if evidence.is_known_original {
+            return Some(storage.into());
+        }
+        if evidence.recorded_copy_id.is_some() {
+            return evidence.recorded_copy_id;
+        }
+        let listened = self.nodes.silence_clock().elapsed(now);
+        let mut entry = self.nodes.get_mut(&node)?;
+        let arrival = &mut entry.instances.get_or_insert_default().arrival;
+        arrival.take_if(|(earlier, _)| *earlier != process);
+        let (_, arrived_at) = *arrival.get_or_insert((process, listened));
+        if evidence.rival_heartbeat_at >= arrived_at.saturating_add(QUEUE_MARGIN) {
+            return Some(derived_id(storage, instance));
+        }
+        if evidence.has_rival {
+            tracing::info!(%node, storage, instance, "another datanode had this storage on another file system; waiting to see whether it is alive");
+            return None;
+        }
+        Some(storage.into())
+    }
+
+    fn collect_copy_evidence(&self, newcomer: NewProcess<'_>, now: BootTime) -> CopyEvidence {
+        let (listening, as_copy) =
+            (self.nodes.silence_clock(), derived_id(newcomer.storage, newcomer.instance));
+        let mut evidence = CopyEvidence::default();
+        for other in self.nodes.iter().filter(|other| !other.storage_instance().is_empty()) {
+            let (is_own, is_here) =
+                (*other.key() == newcomer.node, other.storage_instance() == newcomer.instance);
+            if *other.storage == *newcomer.storage {
+                evidence.is_known_original |= is_here;
+                if is_own || is_here || other.changes_instance() {
+                    continue;
+                }
+                let is_lost = matches!(self.nodes.health(&other, &listening, now), Health::Lost { .. });
+                evidence.has_rival |= !is_lost && !other.is_dead();
+                if let Some(heartbeats) = other.heartbeats {
+                    let heard_at = listening.elapsed(now).saturating_sub(heartbeats.silence(&listening, now));
+                    evidence.rival_heartbeat_at = evidence.rival_heartbeat_at.max(heard_at);
+                }
+            } else if original_id(&other.storage) == Some(newcomer.storage) {
+                evidence.is_known_copy |= other.storage == as_copy;
+                if is_own {
+                    evidence.recorded_copy_id = Some(Arc::clone(&other.storage));
+                }
+            }
+        }
+        evidence
+    }
+
+    /// Raises the `storage_copied` condition for live copies, and gives a derived id to copies that were
+    /// recorded under the original's id.
+    pub fn check_storage_copies(&self, now: BootTime) {
+        let mut live: BTreeMap<Arc<str>, BTreeMap<String, InstanceUsers>> = BTreeMap::new();
+        for entry in self.nodes.iter().filter(|entry| !entry.storage_instance().is_empty()) {
+            let has_stream = entry.heartbeats.is_some_and(|heard| heard.has_stream());
+            let Some(process) =
+                entry.holder.current().filter(|_| has_stream && self.nodes.is_alive(&entry, now))
+            else {
+                continue;
+            };
+            if let Some(original) = original_id(&entry.storage) {
+                let what = format!(
+                    "the datanode has a copy of storage {original}: another datanode was alive with that id on another file system. No region moves between them"
+                );
+                self.raise_condition(Kind::StorageCopied, &entry.key().to_string(), &what, now);
+                continue;
+            }
+            let instances = live.entry(Arc::clone(&entry.storage)).or_default();
+            let sharers = instances.entry(entry.storage_instance().to_owned()).or_default();
+            sharers.regions = sharers.regions.saturating_add(entry.regions.len());
+            sharers.processes.push((process, *entry.key()));
+        }
+        for (storage, instances) in live.into_iter().filter(|(_, instances)| instances.len() > 1) {
+            // The instance with the most regions keeps the storage id. On a tie, the one with the oldest
+            // process keeps it.
+            let mut instances = Vec::from_iter(instances);
+            instances
+                .sort_by_key(|(_, it)| (std::cmp::Reverse(it.regions), it.processes.iter().min().copied()));
+            for (instance, sharers) in instances.into_iter().skip(1) {
+                for (process, node) in sharers.processes {
+                    let storage = derived_id(&storage, &instance);
+                    // If the queue is full, the next check repeats the request.
+                    drop(self.writer.registrar.try_send(RegistrarRequest::RenameStorage {
+                        node,
+                        process,
+                        storage,
+                    }));
+                }
+            }
+        }
+    }
+
+    /// Clears the `storage_copied` condition for a node that is recorded under an original storage id.
+    pub(super) fn clear_copy_warning(&self, node: &NodeKey, storage: &str) {
+        if original_id(storage).is_none() {
+            self.metrics.found.clear(Kind::StorageCopied, &node.to_string());
+        }
+    }
+}
+
+/// The live datanodes that share one storage instance.
+#[derive(Default)]
+struct InstanceUsers {
+    regions: usize,
+    processes: Vec<(Incarnation, NodeKey)>,
+}

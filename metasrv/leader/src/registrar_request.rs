@@ -1,0 +1,69 @@
+//! The requests that the registrar task receives.
+
+use std::sync::Arc;
+
+use metasrv_core::grant::Reported;
+use metasrv_core::id::{Incarnation, NodeKey, Term};
+use metasrv_proto::admin::DirectoryLock;
+use tokio::sync::oneshot;
+
+/// A request to the registrar task.
+pub enum RegistrarRequest {
+    /// Records a process as the node's lease holder.
+    Record {
+        /// The node that the process belongs to.
+        node: NodeKey,
+        /// The process to record.
+        process: Incarnation,
+        /// Service address of the process.
+        addr: String,
+        /// The lock that the process holds on its data directory.
+        lock: Option<DirectoryLock>,
+        /// Id of the storage that holds the process's regions. Empty if not reported.
+        storage: Arc<str>,
+        /// Boot id and device of the storage. Empty if not reported.
+        instance: String,
+        /// Completed once the process is recorded. Dropped if it could not be recorded.
+        done: oneshot::Sender<()>,
+    },
+    /// Changes the storage id of a recorded process. The process keeps its regions.
+    RenameStorage {
+        /// The node whose storage id changes.
+        node: NodeKey,
+        /// The node's recorded process.
+        process: Incarnation,
+        /// The new storage id.
+        storage: Arc<str>,
+    },
+    /// Records that a process has exited.
+    Ended {
+        /// The node that the process belonged to.
+        node: NodeKey,
+        /// The process that exited.
+        ended: Incarnation,
+        /// Exit code or signal of the process.
+        how: String,
+        /// Completed once the exit is recorded. Dropped if it could not be recorded.
+        done: oneshot::Sender<()>,
+    },
+    /// Raises the epochs of routes above the epochs that the node reported.
+    RaiseAbove {
+        /// The node that reported the higher epochs.
+        node: NodeKey,
+        /// The regions and epochs that the node reported.
+        held: Vec<Reported>,
+    },
+    /// Raises the term counter to a term that a node has seen.
+    RaiseTerm(Term),
+}
+
+impl RegistrarRequest {
+    pub(crate) fn node(&self) -> Option<NodeKey> {
+        match self {
+            RegistrarRequest::Record { node, .. } | RegistrarRequest::RaiseAbove { node, .. } => Some(*node),
+            RegistrarRequest::Ended { .. }
+            | RegistrarRequest::RenameStorage { .. }
+            | RegistrarRequest::RaiseTerm(_) => None,
+        }
+    }
+}

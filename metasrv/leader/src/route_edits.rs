@@ -1,0 +1,126 @@
+//! Rewrites, creates and deletes routes of keyspace regions in one fenced transaction.
+//!
+//! Recovery after a restore uses this, and so does undoing a split or merge. Both set key ranges directly.
+
+use std::sync::Arc;
+
+use metasrv_core::id::{Epoch, NodeKey, RegionId};
+use metasrv_proto::admin::StoredEvent;
+use metasrv_store::schema::record;
+use metasrv_store::schema::region::Region;
+use metasrv_store::store::Change;
+use metasrv_store::store::fenced::{CommitError, Write};
+
+use super::leader::Leader;
+use super::region_ids::RegionIdCounter;
+use super::regions::RelocateError;
+
+/// A change to one route. A route stays on its node.
+#[derive(Clone, Debug)]
+pub struct RouteEdit {
+    /// The datanode that the route names.
+    pub node: NodeKey,
+    /// The region of the route.
+    pub region: RegionId,
+    /// The mod revision that the route must have. 0 means that the route must not exist.
+    pub revision: i64,
+    /// The new route. `None` deletes it.
+    pub route: Option<Region>,
+}
+
+impl Leader {
+    /// Commits all route edits atomically, and applies them in memory. `events` must name each region that is
+    /// created, deleted or given another epoch, because a region's history is built from them.
+    pub async fn edit_routes(
+        &self,
+        edits: &[RouteEdit],
+        events: Vec<StoredEvent>,
+    ) -> Result<(), RelocateError> {
+        // Splits, merges and drops read the revisions of routes under this lock.
+        let _serial = self.writer.metadata.lock().await;
+        let mut writes = Vec::with_capacity(edits.len().saturating_add(1));
+        for RouteEdit { node, region, revision, route } in edits {
+            let known = self.nodes.get(node).and_then(|entry| Some(entry.regions.get(region)?.revision));
+            if known.unwrap_or_default() != *revision {
+                return Err(RelocateError::Moved(*region));
+            }
+            let key = self.writer.keys.region(*region);
+            let change = match route {
+                Some(route) => Change::Put {
+                    key,
+                    value: record::encode_route(&self.route_record(node, route.epoch, route)),
+                },
+                None => Change::Delete { key },
+            };
+            writes.push(Write { change, expected_mod_revision: *revision });
+        }
+        writes.extend(self.writer.timeline_entry(events));
+        let committed = self.writer.commit(writes).await;
+        if let Err(CommitError::Conflict { found }) = &committed {
+            for (edit, found) in edits.iter().zip(found) {
+                self.reconcile_routes(&edit.node, std::iter::once((edit.region, found.as_ref())));
+            }
+        }
+        let revision = committed?;
+        edits.iter().for_each(|edit| self.apply_edit(edit, revision));
+        Ok(())
+    }
+
+    fn apply_edit(&self, edit: &RouteEdit, revision: i64) {
+        let RouteEdit { node, region, route, .. } = edit;
+        let mut entry = self.nodes.entry(*node).or_default();
+        let known = entry.regions.get(region).map(|known| (known.epoch, known.revision));
+        match (known, route) {
+            (Some((_, newer)), _) if newer > revision => return,
+            // The epoch is unchanged, so update the route in place and keep its leases valid.
+            (Some((epoch, _)), Some(route)) if epoch == route.epoch => {
+                entry.regions.change(*region, |known| {
+                    (known.attributes, known.revision) = (Arc::clone(&route.attributes), revision);
+                });
+                return;
+            }
+            (Some(_), Some(route)) => entry.regions.insert(*region, route.with_epoch(route.epoch, revision)),
+            (None, Some(route)) => {
+                entry.regions.insert(*region, route.with_epoch(route.epoch, revision));
+                self.metrics.regions.inc();
+            }
+            (Some(_), None) => {
+                entry.regions.remove(region);
+                entry.without_data.remove(region);
+                self.metrics.regions.dec();
+            }
+            (None, None) => {}
+        }
+        if route.as_ref().is_some_and(|route| entry.is_on_other_storage(route)) {
+            entry.without_data.insert(*region);
+            entry.regions.withhold(*region);
+        } else {
+            entry.regions.release(region);
+        }
+        entry.clear_failure(*region);
+        entry.unwritten.remove(region);
+        entry.openings.reset();
+    }
+
+    /// Raises the region id counter to at least `floor`, and reserves `count` ids above it. Returns the id
+    /// just before the reserved range.
+    pub async fn reserve_region_ids(&self, floor: u64, count: u64) -> Result<u64, CommitError> {
+        let mut sequence = self.writer.metadata.lock().await;
+        let before = sequence.last.max(floor);
+        let last = before.saturating_add(count);
+        if last > sequence.last {
+            let committed = self.writer.commit(vec![sequence.raise_to(&self.writer.keys, last)]).await;
+            if let Err(CommitError::Conflict { found }) = &committed {
+                self.reconcile_region_counter(&mut sequence, found);
+            }
+            *sequence = RegionIdCounter { last, revision: committed? };
+        }
+        Ok(before)
+    }
+
+    /// Returns a region's node and a copy of its route.
+    pub fn find_route(&self, region: RegionId) -> Option<(NodeKey, Region)> {
+        let (node, _): (NodeKey, Epoch) = self.nodes.route_of(region)?;
+        Some((node, self.nodes.get(&node)?.regions.get(&region)?.clone()))
+    }
+}

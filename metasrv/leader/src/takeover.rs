@@ -1,0 +1,540 @@
+//! Turns an election winner into the leader: begins a term with a fenced write, then loads the cluster state.
+//!
+//! The term begins first, so that no other replica can change the state being loaded. The state comes from
+//! the mirror that this replica kept as a standby. If the mirror does not see the term's first transaction in
+//! time, the state is listed from the store instead.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64};
+use std::time::Duration;
+
+use dashmap::DashMap;
+use metasrv_base::metrics::Metrics;
+use metasrv_base::peer::PeerConnector;
+use metasrv_core::detector::SilenceClock;
+use metasrv_core::failover::{ExitProof, Proof};
+use metasrv_core::id::{Fence, Incarnation, NodeId, NodeKey, Term};
+use metasrv_core::incarnation::Holder;
+use metasrv_core::lease::LeadershipLease;
+use metasrv_core::node_regions::NodeRegions;
+use metasrv_core::procedure::instruction::RegionLeader;
+use metasrv_core::stats::EpochCache;
+use metasrv_core::time::{BootTime, Clock};
+use metasrv_core::timing::Timing;
+use metasrv_proto::admin::{
+    CandidateRecord, FailoverOrderRecord, FencingRecord, KeyspaceRecord, NodeOrderRecord, ProcedureRecord,
+};
+use metasrv_store::installation::{InstallationTracker, MissingInstallation};
+use metasrv_store::mirror::Mirror;
+use metasrv_store::mirror::state::MirroredState;
+use metasrv_store::schema::keys::Keys;
+use metasrv_store::schema::procedure_record::{StoredProcedure, decode_procedure};
+use metasrv_store::schema::record::{RecordError, Versioned};
+use metasrv_store::schema::terms::TermsError;
+use metasrv_store::store::fenced::{CommitError, FencedStore};
+use metasrv_store::store::write_behind::WriteBehind;
+use metasrv_store::store::{Store, StoreError};
+use parking_lot::Mutex;
+use tokio::sync::{mpsc, watch};
+use tokio::task::JoinSet;
+
+use super::fencing::{Fencing, PastLeaseTracker};
+use super::keyspace_table::Keyspaces;
+use super::leader::Leader;
+use super::leadership::{Leadership, OldLeasesExpiredAt};
+use super::loop_channel::{LeaderRequest, LoopHandle, MAX_TICK_GAP};
+use super::node_state::{Node, ProbeState};
+use super::node_table::NodeTable;
+use super::recovery_status::Recovery;
+use super::region_ids::RegionIdCounter;
+use super::skipped_record::UnreadableRecord;
+use super::term::{self, TakeoverSnapshot, TermStart};
+use super::term_writer::{HigherTermTracker, TermWriter};
+use super::{registrar, unreadable_records};
+use crate::mailbox::HeartbeatMailbox;
+
+/// Capacity of the registrar's request queue. If the queue is full, a datanode's next heartbeat repeats the
+/// request.
+const REGISTRAR_QUEUE_CAPACITY: usize = 4096;
+
+/// The configuration and dependencies that a replica needs to become the leader.
+#[derive(Clone)]
+pub struct Candidate {
+    /// The record that the replica publishes in its election key.
+    pub record: CandidateRecord,
+    /// The metadata store.
+    pub store: Arc<dyn Store>,
+    /// The key layout of the metadata store.
+    pub keys: Keys,
+    /// The clock that leases are measured with.
+    pub clock: Arc<dyn Clock>,
+    /// The replica's metrics.
+    pub metrics: Arc<Metrics>,
+    /// The lease and heartbeat durations to use as the leader.
+    pub timing: Timing,
+    /// Interval between evaluations of region load for sharding.
+    pub sharding_round: Duration,
+    /// The replica's in-memory copy of the stored state. `None` in embedded mode.
+    pub mirror: Option<Mirror>,
+    /// The mailbox for sending instructions to nodes.
+    pub mailbox: Arc<HeartbeatMailbox>,
+    /// The connector for probing datanode ports.
+    pub peers: PeerConnector,
+    /// Tracks which installation the replica belongs to.
+    pub installations: Arc<InstallationTracker>,
+}
+
+#[cfg(any(test, feature = "testing"))]
+impl Candidate {
+    /// Creates a candidate for tests, with a virtual clock, no mirror and no connected nodes.
+    pub fn fresh(record: CandidateRecord, store: Arc<dyn Store>, keys: Keys) -> Candidate {
+        let clock: Arc<dyn Clock> = Arc::new(metasrv_base::clock::VirtualClock(tokio::time::Instant::now()));
+        let metrics = Arc::new(Metrics::new());
+        let installations =
+            InstallationTracker::new(&keys, Arc::clone(&clock), Arc::clone(&metrics), Default::default());
+        Candidate {
+            record,
+            store,
+            keys,
+            clock,
+            metrics,
+            timing: Timing::default(),
+            sharding_round: metasrv_core::sharding::ROUND,
+            mirror: None,
+            mailbox: Arc::new(HeartbeatMailbox::new(Arc::default())),
+            peers: PeerConnector::default(),
+            installations: Arc::new(installations),
+        }
+    }
+}
+
+/// The reason why an election winner could not become the leader.
+#[derive(Debug, thiserror::Error)]
+pub enum TakeoverError {
+    /// The store could not be read.
+    #[error("cannot read the state: {0}")]
+    Read(#[from] StoreError),
+    /// An essential record cannot be decoded, or a newer version of metasrv wrote a record.
+    #[error("cannot understand the state: {0}")]
+    Record(#[from] RecordError),
+    /// The winner's election key no longer exists.
+    #[error("the election key is gone")]
+    KeyGone,
+    /// The store was emptied, or belongs to a different installation.
+    #[error("{0}")]
+    InstallationMissing(#[from] MissingInstallation),
+    /// The term's first fenced transaction failed.
+    #[error("cannot raise the term: {0}")]
+    Raise(#[from] CommitError),
+    /// The store has no space for a new term, and this replica has no usable reserved term.
+    #[error(
+        "the store is out of space, and this replica has no term reserved: compact, defragment, then disarm its alarm"
+    )]
+    NothingReserved,
+    /// A restore of the store is in progress or was interrupted.
+    #[error("{}", TermsError::Restoring)]
+    Restoring,
+}
+
+impl From<TermsError> for TakeoverError {
+    fn from(error: TermsError) -> TakeoverError {
+        match error {
+            TermsError::Read(error) => TakeoverError::Read(error),
+            TermsError::Record(error) => TakeoverError::Record(error),
+            TermsError::Restoring => TakeoverError::Restoring,
+        }
+    }
+}
+
+/// A term that has begun, with the loaded cluster state. [`PreparedTerm::lead`] turns it into a leader.
+pub struct PreparedTerm {
+    candidate: Candidate,
+    fence: Fence,
+    lease: Arc<LeadershipLease>,
+    fenced: FencedStore,
+    begun: TermStart,
+    state: LoadedState,
+}
+
+/// Begins a term and loads the cluster state. Call once per election win, after the election key was read
+/// back. `snapshot` may hold data that was read along with that key.
+///
+/// # Errors
+/// After any [`TakeoverError`], the caller must not lead and must release the fence.
+pub async fn take_over(
+    candidate: Candidate,
+    fence: Fence,
+    lease: Arc<LeadershipLease>,
+    snapshot: Option<TakeoverSnapshot>,
+) -> Result<PreparedTerm, TakeoverError> {
+    let fenced = FencedStore::new(
+        Arc::clone(&candidate.store),
+        fence.clone(),
+        Arc::clone(&lease),
+        Arc::clone(&candidate.clock),
+    );
+    let mut begun = term::begin(&candidate, &fence, &fenced, snapshot).await?;
+    let inheritance = load(&candidate, &fence, begun.revision, begun.prefetched.take()).await?;
+    Ok(PreparedTerm { candidate, fence, lease, fenced, begun, state: inheritance })
+}
+
+/// A newly started leader, with the inputs of its control loop.
+pub struct StartedLeader {
+    /// The leader of the new term.
+    pub leader: Arc<Leader>,
+    /// The leader's background tasks, which end with the term.
+    pub tasks: JoinSet<()>,
+    /// The mailbox for sending instructions to nodes.
+    pub mailbox: Arc<HeartbeatMailbox>,
+    /// The connector for probing datanode ports.
+    pub peers: PeerConnector,
+    /// Procedures and operator settings inherited from earlier terms.
+    pub pending_work: PendingWork,
+    /// Receives the leader's requests to its control loop.
+    pub requests: mpsc::Receiver<LeaderRequest>,
+    /// Interval between evaluations of region load for sharding.
+    pub sharding_round: Duration,
+}
+
+impl PreparedTerm {
+    /// Returns the term that has begun.
+    pub fn term(&self) -> Term {
+        Term(self.begun.own.record.term)
+    }
+
+    /// Starts leading. The wait for the leases of earlier terms counts from `read_back`, the time at which
+    /// the election key was read back. The caller must start the control loop.
+    pub fn lead(self, read_back: BootTime) -> StartedLeader {
+        let PreparedTerm {
+            candidate,
+            fence,
+            lease,
+            fenced,
+            begun: TermStart { own, installation, wait, follows_raise, .. },
+            state: LoadedState { sequence, nodes, lease_revisions, pending_work: mut agenda },
+        } = self;
+        agenda.since = candidate.clock.now();
+        candidate.metrics.takeover_duration.observe(agenda.since.since(read_back).as_secs_f64());
+        let mut tasks = JoinSet::new();
+        // The iterator is lazy: the write-behind task builds the lease keys, so the takeover does not wait
+        // for that.
+        let keys = candidate.keys.clone();
+        let (write_behind, writing) = WriteBehind::new(
+            fenced.clone(),
+            lease_revisions.into_iter().map(move |(node, revision)| (keys.lease(&node), revision)),
+            Arc::clone(&candidate.metrics),
+            Arc::clone(&candidate.clock),
+        );
+        let (registrar, requests) = mpsc::channel(REGISTRAR_QUEUE_CAPACITY);
+        let term = Term(own.record.term);
+        candidate.metrics.leader.set(1);
+        candidate.metrics.term.set(i64::try_from(term.0).unwrap_or(i64::MAX));
+        // This must precede the first grant, so that leases which an earlier term was revoking are not
+        // renewed.
+        apply_inherited_procedures(&agenda.procedures, &nodes);
+        let (control, requests_to_loop) = LoopHandle::new();
+        let listening = SilenceClock::new(candidate.timing.region_lease, MAX_TICK_GAP, candidate.clock.now());
+        let metrics = Arc::clone(&candidate.metrics);
+        let interval = u64::try_from(candidate.timing.heartbeat_interval.as_millis()).unwrap_or(u64::MAX);
+        let leader = Arc::new(Leader {
+            leadership: Leadership {
+                term,
+                installation,
+                timing: candidate.timing,
+                fence,
+                lease,
+                old_leases_expired_at: OldLeasesExpiredAt::new(read_back, wait),
+                fencing: Fencing::inherited(agenda.fencing.as_ref()),
+                closing: AtomicBool::new(false),
+                ended: watch::channel(false).0,
+            },
+            nodes: NodeTable {
+                nodes,
+                silence_clock: Mutex::new(listening),
+                interval_ms: AtomicU64::new(interval),
+                unserved: Mutex::default(),
+            },
+            writer: TermWriter {
+                term,
+                keys: candidate.keys,
+                fenced,
+                write_behind,
+                registrar,
+                metadata: tokio::sync::Mutex::new(sequence),
+                term_revision: tokio::sync::Mutex::new(own),
+                higher_terms: HigherTermTracker::new(follows_raise),
+                next_serial: AtomicU32::new(1),
+                pending_events: Mutex::default(),
+                metrics: Arc::clone(&metrics),
+            },
+            clock: candidate.clock,
+            metrics,
+            frontend_serial: AtomicU64::new(0),
+            heartbeat_count: AtomicU64::new(0),
+            attribute_interner: Mutex::default(),
+            unreadable_records: std::mem::take(&mut agenda.unreadable_records),
+            keyspaces: Keyspaces::inherited(std::mem::take(&mut agenda.keyspaces)),
+            recovery: Recovery::default(),
+            control,
+        });
+        leader.finish_decommissions(&agenda.node_settings);
+        leader.metrics.heartbeat_interval.set(leader.nodes().heartbeat_interval().as_secs_f64());
+        let regions: usize = leader.nodes.iter().map(|node| node.regions.len()).sum();
+        leader.metrics.regions.set(i64::try_from(regions).unwrap_or(i64::MAX));
+        tracing::info!(
+            %term, nodes = leader.nodes.len(), regions, settled_in = %wait,
+            "leading; leases are renewed at once, regions change hands when earlier terms are settled"
+        );
+        tasks.spawn(writing);
+        tasks.spawn(registrar::run(Arc::clone(&leader), requests));
+        let (settling, publishing) = (Arc::clone(&leader), Arc::clone(&leader));
+        let finishing = Arc::clone(&leader);
+        tasks.spawn(async move { finishing.clean_up_keyspaces().await });
+        tasks.spawn(async move { settling.settle_earlier_terms(read_back).await });
+        tasks.spawn(async move { publishing.publish_term(candidate.record).await });
+        StartedLeader {
+            leader,
+            tasks,
+            mailbox: candidate.mailbox,
+            peers: candidate.peers,
+            pending_work: agenda,
+            requests: requests_to_loop,
+            sharding_round: candidate.sharding_round,
+        }
+    }
+}
+
+/// Applies inherited procedures to the node table before the first grant of a term. Leases that an earlier
+/// term was revoking are withheld, and regions that it opened on migration targets stay open.
+///
+/// Also starts watching the migrating regions. A node can report before the control loop first runs, and does
+/// not report again for a full heartbeat interval.
+fn apply_inherited_procedures(inherited: &[Versioned<ProcedureRecord>], nodes: &DashMap<NodeKey, Box<Node>>) {
+    for held in inherited {
+        let stored = match StoredProcedure::from_record(&held.value) {
+            Ok(StoredProcedure::Migration(stored)) => stored,
+            // A datanode requests a drain when it shuts down gracefully. Its silence must not count towards
+            // the failover brake.
+            Ok(StoredProcedure::Drain(stored)) if stored.leaving_nonce != 0 => {
+                if let Some(mut node) = nodes.get_mut(&NodeKey::datanode(stored.cluster, stored.drain.node)) {
+                    node.is_leaving |=
+                        node.holder.current().is_some_and(|it| it.nonce == stored.leaving_nonce);
+                }
+                continue;
+            }
+            Ok(StoredProcedure::Drain(_)) | Err(_) => continue,
+        };
+        let migration = &stored.migration;
+        let key = |node: NodeId| NodeKey::datanode(stored.cluster, node);
+        for node in [migration.from, migration.to] {
+            nodes.entry(key(node)).or_default().watched.entry(migration.region).or_default();
+        }
+        if let Some(RegionLeader { node, epoch }) = migration.withholds()
+            && let Some(mut entry) = nodes.get_mut(&key(node))
+            && entry.regions.get(&migration.region).is_some_and(|region| region.epoch == epoch)
+        {
+            entry.regions.withhold(migration.region);
+        }
+        for node in [migration.from, migration.to].into_iter().filter(|node| migration.keeps_open(*node)) {
+            nodes.entry(key(node)).or_default().kept_open.insert(migration.region);
+        }
+    }
+}
+
+/// Maximum time that a takeover waits for the mirror to see the term's first transaction. A watch normally
+/// lags by a few milliseconds. Listing the store instead takes about as long as this timeout.
+const MIRROR_CATCH_UP_TIMEOUT: Duration = Duration::from_millis(150);
+
+/// The cluster state that a new leader loads from the store.
+pub struct LoadedState {
+    /// The region id counter.
+    pub sequence: RegionIdCounter,
+    /// All known nodes, with their regions.
+    pub nodes: DashMap<NodeKey, Box<Node>>,
+    /// Mod revisions of the nodes' lease records.
+    pub lease_revisions: Vec<(NodeKey, i64)>,
+    /// Running procedures and operator settings.
+    pub pending_work: PendingWork,
+}
+
+/// The procedures, operator settings and keyspaces that a term inherits from earlier terms.
+#[derive(Default)]
+pub struct PendingWork {
+    /// Time at which the term started serving. Only node reports from then on count.
+    pub since: BootTime,
+    /// Records of the unfinished procedures.
+    pub procedures: Vec<Versioned<ProcedureRecord>>,
+    /// Operator settings for nodes, sorted by node.
+    pub node_settings: Vec<(NodeKey, Versioned<NodeOrderRecord>)>,
+    /// The cluster-wide operator setting for failover.
+    pub failover_setting: Option<Versioned<FailoverOrderRecord>>,
+    /// The fencing record, which decides whether datanodes may write past their leases.
+    pub fencing: Option<Versioned<FencingRecord>>,
+    /// The keyspace records, by name.
+    pub keyspaces: BTreeMap<String, Versioned<KeyspaceRecord>>,
+    /// Stored records that could not be decoded.
+    pub unreadable_records: Vec<UnreadableRecord>,
+}
+
+/// Cluster state taken from the mirror before the start of the term was confirmed.
+pub struct PrefetchedState {
+    /// Revision at which the mirror saw the election key change.
+    revision: i64,
+    state: LoadedState,
+}
+
+impl PrefetchedState {
+    /// Takes the state from the mirror if the mirror has seen a handover begin a term for this winner.
+    /// Returns `None` otherwise, or if the state cannot be decoded. [`load`] then reads it again.
+    pub fn from_mirror(candidate: &Candidate, fence: &Fence) -> Option<PrefetchedState> {
+        let (state, revision) = candidate.mirror.as_ref()?.take_if_term_started(fence)?;
+        let inheritance = build_state(&candidate.keys, state).ok()?;
+        Some(PrefetchedState { revision, state: inheritance })
+    }
+}
+
+/// Loads the cluster state as of the start of the term or later. `revision` is that of the term's first
+/// transaction, which changed the election key. Only this leader can have written since.
+pub async fn load(
+    candidate: &Candidate,
+    fence: &Fence,
+    revision: i64,
+    early: Option<PrefetchedState>,
+) -> Result<LoadedState, TakeoverError> {
+    if let Some(early) = early.filter(|early| early.revision == revision) {
+        candidate.metrics.takeovers.with_label_values(&["mirror"]).inc();
+        return Ok(early.state);
+    }
+    let began = candidate.clock.now();
+    let mirrored = match &candidate.mirror {
+        Some(mirror) => match mirror.take(&fence.key, revision, MIRROR_CATCH_UP_TIMEOUT).await {
+            Ok(state) => Some(state),
+            Err(lag) => {
+                tracing::info!(%lag, "the state is listed");
+                None
+            }
+        },
+        None => None,
+    };
+    let from = if mirrored.is_some() { "mirror" } else { "list" };
+    candidate.metrics.takeovers.with_label_values(&[from]).inc();
+    let state = match mirrored {
+        Some(state) => state,
+        None => list_state(candidate).await?,
+    };
+    let inheritance = build_state(&candidate.keys, state)?;
+    tracing::info!(from, took = ?candidate.clock.now().since(began), "the state is loaded");
+    Ok(inheritance)
+}
+
+async fn list_state(candidate: &Candidate) -> Result<MirroredState, TakeoverError> {
+    let Candidate { store, keys, .. } = candidate;
+    let (node_prefix, lease_prefix, region_prefix) = (keys.nodes(), keys.leases(), keys.regions());
+    let (order_prefix, procedure_prefix, keyspace_prefix) =
+        (keys.operator_settings(), keys.procedures(), keys.keyspaces());
+    let (nodes, leases, regions, orders, procedures, keyspaces, sequence) = tokio::try_join!(
+        store.list(&node_prefix),
+        store.list(&lease_prefix),
+        store.list(&region_prefix),
+        store.list(&order_prefix),
+        store.list(&procedure_prefix),
+        store.list(&keyspace_prefix),
+        async { store.get(&keys.region_sequence()).await },
+    )?;
+    // The lists may have different revisions. That is safe, because this leader writes nothing in between.
+    let pages = [&nodes, &leases, &regions, &orders, &procedures, &keyspaces]
+        .into_iter()
+        .flat_map(|page| &page.records);
+    Ok(MirroredState::from_records(keys, nodes.revision, pages.chain(&sequence)))
+}
+
+/// Builds the node table and the pending work of a new leader from the stored state.
+///
+/// # Errors
+/// [`TakeoverError::Record`] if a newer version of metasrv wrote a record. Corrupt records are skipped and
+/// listed in [`PendingWork::unreadable_records`].
+pub fn build_state(keys: &Keys, state: MirroredState) -> Result<LoadedState, TakeoverError> {
+    let left_out = UnreadableRecord::from_state(keys, &state)?;
+    let sequence = unreadable_records::recover_region_counter(keys, &state, &left_out);
+    let known: DashMap<NodeKey, Box<Node>> = DashMap::with_capacity(state.leases.len());
+    for (key, held) in state.processes {
+        let process = Incarnation { epoch: held.value.node_epoch, nonce: held.value.incarnation_nonce };
+        let mut node = known.entry(key).or_default();
+        node.holder = Holder::recorded(process);
+        node.process = Some(process);
+        node.record_revision = held.revision;
+        node.addr = held.value.addr;
+        node.directory_lock = held.value.directory_lock.map(Box::new);
+        node.storage = held.value.storage.into();
+        node.set_storage_instance(&held.value.storage_instance);
+        node.past_lease = PastLeaseTracker::inherited();
+        if !held.value.ended.is_empty() {
+            node.holder.certify_end(process);
+            node.exit_proof = Some(Box::new(ExitProof { ended: process, proof: Proof::Reaped }));
+        }
+    }
+    for record in &left_out {
+        let Some((key, holder)) = record.placeholder_holder(keys) else { continue };
+        let mut node = known.entry(key).or_default();
+        (node.holder, node.record_revision) = (holder, record.revision);
+    }
+    let mut lease_revisions = Vec::with_capacity(state.leases.len());
+    for (key, held) in state.leases {
+        lease_revisions.push((key, held.revision));
+        let mut node = known.entry(key).or_default();
+        node.addr = held.value.addr;
+        node.version = held.value.version;
+        node.hostname = held.value.hostname;
+        node.zone = held.value.zone;
+        node.host = held.value.host;
+        node.weight = held.value.weight;
+        node.keyspaces.clone_from(&held.value.keyspaces);
+        // The lease record is written asynchronously, and may describe the port of an earlier process.
+        let is_current = node.holder.current().is_some_and(|process| process.epoch == held.value.node_epoch);
+        node.port =
+            if held.value.port_answers && is_current { ProbeState::Inherited } else { ProbeState::Unknown };
+        node.last_activity_ms = held.value.last_activity_ms;
+        node.lease_record_term = Term(held.value.term);
+        if node.process.is_none() {
+            node.process = Some(Incarnation { epoch: held.value.node_epoch, nonce: 0 });
+        }
+        if let Some(process) = node.process {
+            node.stats = EpochCache::inherited(process.epoch, key.id.0);
+        }
+    }
+    for (key, regions) in state.routes {
+        let mut node = known.entry(key).or_default();
+        node.regions = NodeRegions::from(regions);
+        node.refresh_missing_data();
+    }
+    // A corrupt fencing record may have allowed writes past the lease, so assume that fencing is on.
+    let corrupt = left_out.iter().find(|record| record.key == keys.fencing());
+    let corrupt =
+        corrupt.map(|record| Versioned { value: FencingRecord::default(), revision: record.revision });
+    let mut node_orders: Vec<_> = state.node_settings.into_iter().collect();
+    node_orders.sort_unstable_by_key(|(node, _)| *node);
+    let agenda = PendingWork {
+        since: BootTime::ZERO,
+        procedures: state.procedures.into_values().filter(|held| is_valid_procedure(keys, held)).collect(),
+        node_settings: node_orders,
+        failover_setting: state.failover_settings,
+        fencing: state.fencing.or(corrupt),
+        keyspaces: state.keyspaces,
+        unreadable_records: left_out,
+    };
+    Ok(LoadedState { sequence, nodes: known, lease_revisions, pending_work: agenda })
+}
+
+/// Returns whether a procedure record is valid, and logs an error if not.
+///
+/// An invalid record is skipped and stays in the store, where a store check finds it. Refusing to lead would
+/// soon leave every region without a writer. Skipping is safe: the procedure moves no region, and a node
+/// itself rejects writes that the procedure had stopped.
+fn is_valid_procedure(keys: &Keys, held: &Versioned<ProcedureRecord>) -> bool {
+    let understood = decode_procedure(keys, held);
+    if let Err(error) = &understood {
+        tracing::error!(%error, "the record of a procedure makes no sense: it is left alone");
+    }
+    understood.is_ok()
+}

@@ -1,0 +1,90 @@
+//! Fixtures for tests that run a leader on a memory store, in this crate and in the crates above it.
+
+#![allow(clippy::panic, clippy::unwrap_used, reason = "only tests call these functions")]
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use metasrv_core::grant::Reported;
+use metasrv_core::id::{ClusterId, Epoch, Fence, Incarnation, NodeId, NodeKey, RegionId};
+use metasrv_core::lease::LeadershipLease;
+use metasrv_core::time::BootTime;
+use metasrv_proto::admin::{CandidateRecord, RouteRecord};
+use metasrv_store::schema::keys::Keys;
+use metasrv_store::schema::record::{decode, encode};
+use metasrv_store::store::memory::MemoryStore;
+use metasrv_store::store::{Change, Outcome, Store, Txn};
+
+use crate::heartbeat::{Handshake, ProcessStatus};
+use crate::leader::Leader;
+use crate::takeover::{Candidate, PreparedTerm, TakeoverError, take_over};
+
+/// Time that [`identify`] waits for the store.
+pub const TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Returns the keys of the test installation.
+pub fn keys() -> Keys {
+    Keys::new("/test")
+}
+
+/// Returns a candidate whose election TTL and region lease are five seconds.
+pub fn candidate(store: &Arc<MemoryStore>) -> Candidate {
+    let record = CandidateRecord {
+        name: "one".to_owned(),
+        election_ttl_ms: 5_000,
+        region_lease_ms: 5_000,
+        ..CandidateRecord::default()
+    };
+    Candidate::fresh(record, store.clone(), keys())
+}
+
+/// Commits one change unconditionally, and returns its revision.
+pub async fn write(store: &MemoryStore, change: Change) -> i64 {
+    match store.commit(Txn { compares: vec![], changes: vec![change] }).await {
+        Ok(Outcome::Done { revision }) => revision,
+        other => panic!("{other:?}"),
+    }
+}
+
+/// Simulates an election win: replaces the election key and runs the takeover.
+pub async fn win(store: &Arc<MemoryStore>, candidate: Candidate) -> Result<PreparedTerm, TakeoverError> {
+    let key = keys().embedded_fence();
+    write(store, Change::Delete { key: key.clone() }).await;
+    let value = encode(&candidate.record);
+    let create_revision = write(store, Change::Put { key: key.clone(), value }).await;
+    let lease = Arc::new(LeadershipLease::new(BootTime::MAX, Duration::from_secs(5)));
+    take_over(candidate, Fence { key, create_revision }, lease, None).await
+}
+
+/// Returns the key of a datanode in cluster 0.
+pub fn node(id: u64) -> NodeKey {
+    NodeKey::datanode(ClusterId(0), NodeId(id))
+}
+
+/// Returns a process whose epoch and nonce are both `epoch`.
+pub fn process(epoch: u64) -> Incarnation {
+    Incarnation { epoch, nonce: epoch }
+}
+
+/// Sends the handshake of process `epoch` of datanode `id`.
+pub async fn identify(leader: &Leader, id: u64, epoch: u64) -> ProcessStatus {
+    leader.identify(&node(id), process(epoch), "127.0.0.1:1", Handshake::default(), TIMEOUT).await
+}
+
+/// Stores routes to node `id`, as if an earlier leader had written them.
+pub async fn routes(store: &MemoryStore, id: u64, regions: std::ops::Range<u64>) {
+    for region in regions {
+        let route = RouteRecord { node_id: id, epoch: 3, term: 1, ..RouteRecord::default() };
+        write(store, Change::Put { key: keys().region(RegionId(region)), value: encode(&route) }).await;
+    }
+}
+
+/// Reads and decodes a record that must exist.
+pub async fn stored<M: prost::Message + Default>(store: &MemoryStore, key: String) -> M {
+    decode(&store.get(&key).await.unwrap().unwrap()).unwrap()
+}
+
+/// Returns a report of these regions under one epoch.
+pub fn reported(regions: std::ops::Range<u64>, epoch: u64) -> Vec<Reported> {
+    regions.map(|region| Reported { region: RegionId(region), epoch: Epoch(epoch) }).collect()
+}

@@ -1,0 +1,44 @@
+//! Tests that a new leader rewrites the lease records of all inherited nodes, and spreads those writes over
+//! time.
+
+use std::time::Duration;
+
+use super::*;
+
+const NODES: u64 = 1_000;
+
+fn send_heartbeat(leader: &Leader, id: u64, addr: &str) {
+    leader.on_heartbeat(&node(id), Some(process(7)), addr, None, leader.clock().now(), 1);
+}
+
+/// Counts the stored lease records that were written in the leader's term.
+async fn count_term_leases(store: &MemoryStore, leader: &Leader) -> usize {
+    let page = store.list(&keys().leases()).await.unwrap();
+    let leases = page.records.iter().map(|record| decode::<NodeLeaseRecord>(record).unwrap());
+    leases.filter(|lease| lease.term == leader.term().0).count()
+}
+
+#[tokio::test(start_paused = true)]
+async fn inherited_leases_are_written_over_a_region_lease() {
+    let store = Arc::new(MemoryStore::default());
+    let (first, _tasks) = lead(&store).await;
+    for id in 1..=NODES {
+        assert_eq!(identify(&first, id, 7).await, ProcessStatus::Current);
+        send_heartbeat(&first, id, "h:1");
+    }
+    first.writer().drain(TIMEOUT).await;
+    assert_eq!(count_term_leases(&store, &first).await, 1_000, "nodes that nobody knew are written at once");
+
+    let (second, _tasks) = lead(&store).await;
+    let mut written = Vec::new();
+    for _ in 0..6 {
+        (1..=NODES).for_each(|id| send_heartbeat(&second, id, if id == 17 { "h:2" } else { "h:1" }));
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        written.push(count_term_leases(&store, &second).await);
+    }
+    assert!((1..50).contains(&written[0]), "in the first second the one that moved, and few: {written:?}");
+    assert!(written.windows(2).all(|pair| pair[1] - pair[0] < 300), "in one later second: {written:?}");
+    assert_eq!(written[5], 1_000, "after a region lease all of them: {written:?}");
+    let moved: NodeLeaseRecord = stored(&store, keys().lease(&node(17))).await;
+    assert_eq!(moved.addr, "h:2");
+}

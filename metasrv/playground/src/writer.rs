@@ -1,0 +1,188 @@
+//! A sample client that writes numbers to keys in every region through a [`Router`], and reads each key back
+//! before overwriting it. Every acknowledged write is thus verified a few seconds after it was made.
+
+use std::collections::{BTreeMap, HashMap};
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use dashmap::DashMap;
+use futures_util::future::join_all;
+use metasrv_base::peer::PeerConnector;
+use metasrv_client::{MetaClient, Route, Router};
+use metasrv_proto::admin::key_value_client::KeyValueClient;
+use metasrv_proto::admin::{GetRequest, PutRequest};
+use metasrv_tls::Dialer;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, timeout};
+use tonic::transport::Channel;
+use tonic::{Code, Status};
+
+use super::watch::KEYSPACE;
+
+/// Number of concurrent write workers. Each has one request in flight.
+const WORKERS: usize = 12;
+
+/// Minimum number of keys per worker. With this many, a put that got no response has long settled before its
+/// key is written again.
+const MIN_KEYS_PER_WORKER: usize = 16;
+
+/// Average delay between two writes of a worker. The delay keeps a forgotten playground from filling the
+/// disk.
+const WRITE_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Timeout of one request to a datanode. A slower datanode is presumed paused, and the request is retried on
+/// the key's current route.
+const CALL_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// Statistics of the playground's writer, and the counters used to request a full read-back.
+#[derive(Clone, Copy, Default, Debug)]
+pub struct WriterStats {
+    /// Number of puts that a datanode has acknowledged.
+    pub acknowledged: u64,
+    /// Number of acknowledged puts whose value was missing when read back.
+    pub lost: u64,
+    /// The longest time that a write had to wait.
+    pub longest_gap: Duration,
+    /// Id of the region of the write that waited longest.
+    pub longest_gap_region: Option<u64>,
+    /// The longest wait of a write since this field was last reset to zero.
+    pub recent_gap: Duration,
+    /// Number of full read-backs requested. Increment it to have every key read back now.
+    pub checks_requested: u64,
+    /// Set together with the final read-back request. The workers stop writing after that read-back.
+    pub is_ending: bool,
+    /// Number of requested read-backs that each worker has completed.
+    checked: [u64; WORKERS],
+}
+
+impl WriterStats {
+    /// Returns whether all workers have completed the latest requested read-back.
+    pub fn is_checked(&self) -> bool {
+        self.checked.iter().all(|checked| *checked == self.checks_requested)
+    }
+}
+
+impl fmt::Display for WriterStats {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let WriterStats { acknowledged, lost, longest_gap, .. } = self;
+        write!(
+            f,
+            "writes  {acknowledged} acknowledged, longest gap {} ms, {lost} lost",
+            longest_gap.as_millis()
+        )
+    }
+}
+
+struct Writer {
+    router: Router,
+    peers: PeerConnector,
+    channels: DashMap<Arc<str>, Channel>,
+    tally: watch::Sender<WriterStats>,
+}
+
+/// Writes to the playground's keyspace, which has `regions` regions. Runs until dropped, or until the final
+/// read-back.
+pub async fn write(client: MetaClient, regions: usize, tally: watch::Sender<WriterStats>) {
+    let (router, keys) = loop {
+        if let Ok(router) = client.keyspace(KEYSPACE, CALL_TIMEOUT * 10).await
+            && let Some(keys) = generate_keys(&router, regions)
+        {
+            break (router, keys);
+        }
+        sleep(WRITE_INTERVAL).await;
+    };
+    let peers = PeerConnector::new(Dialer::default().secured(client.config().tls.clone()));
+    let writer = Writer { router, peers, channels: DashMap::new(), tally };
+    let share = |lane: usize| {
+        keys.get(lane * keys.len() / WORKERS..(lane + 1) * keys.len() / WORKERS).unwrap_or_default()
+    };
+    join_all((0..WORKERS).map(|lane| writer.run_worker(lane, share(lane)))).await;
+}
+
+/// Generates up to the same number of keys for each region, ordered by region. Returns `None` if some routes
+/// are not known yet.
+fn generate_keys(router: &Router, regions: usize) -> Option<Vec<Vec<u8>>> {
+    let each = (WORKERS * MIN_KEYS_PER_WORKER).div_ceil(regions);
+    let mut found: BTreeMap<u64, Vec<Vec<u8>>> = BTreeMap::new();
+    // Hashes are distributed evenly, so the chance that a region gets no key is below one in a million.
+    for key in (0..regions * (each * 2 + 14)).map(|number| format!("key-{number}").into_bytes()) {
+        let keys = found.entry(router.locate(&key)?.region_id).or_default();
+        keys.extend((keys.len() < each).then_some(key));
+    }
+    Some(found.into_values().flatten().collect())
+}
+
+impl Writer {
+    async fn run_worker(&self, lane: usize, keys: &[Vec<u8>]) {
+        let mut unread: HashMap<&[u8], Vec<u8>> = HashMap::new();
+        for (number, key) in keys.iter().cycle().enumerate() {
+            let WriterStats { checks_requested: checks_wanted, checked, is_ending, .. } =
+                *self.tally.borrow();
+            if checked[lane] < checks_wanted {
+                for (key, value) in std::mem::take(&mut unread) {
+                    // Keep the verified value, because it must also survive the next fault.
+                    unread.extend(self.verify_value(key, &value).await.then_some((key, value)));
+                }
+                self.tally.send_modify(|tally| tally.checked[lane] = checks_wanted);
+            }
+            if is_ending {
+                return;
+            }
+            let (began, value) = (Instant::now(), number.to_string().into_bytes());
+            if let Some(before) = unread.insert(key, value.clone()) {
+                self.verify_value(key, &before).await;
+            }
+            self.send_with_retry(key, Some(&value)).await;
+            self.tally.send_modify(|tally| {
+                tally.acknowledged += 1;
+                tally.recent_gap = tally.recent_gap.max(began.elapsed());
+                if tally.recent_gap > tally.longest_gap {
+                    tally.longest_gap = tally.recent_gap;
+                    tally.longest_gap_region = self.router.locate(key).map(|route| route.region_id);
+                }
+            });
+            sleep(WRITE_INTERVAL.mul_f64(rand::random_range(0.5..1.5))).await;
+        }
+    }
+
+    async fn verify_value(&self, key: &[u8], value: &[u8]) -> bool {
+        let is_there = self.send_with_retry(key, None).await.as_deref() == Some(value);
+        self.tally.send_modify(|tally| tally.lost += u64::from(!is_there));
+        is_there
+    }
+
+    /// Puts the value `put`, or gets the key's value if `put` is `None`. Retries until the request succeeds.
+    async fn send_with_retry(&self, key: &[u8], put: Option<&[u8]>) -> Option<Vec<u8>> {
+        let call = |route: Route| async move {
+            let answer = timeout(CALL_TIMEOUT, self.send(&route, key.to_vec(), put)).await;
+            answer.unwrap_or_else(|_| Err(Status::unavailable("no answer"))).inspect_err(|status| {
+                self.channels.remove_if(&route.node_addr, |_, _| status.code() != Code::FailedPrecondition);
+            })
+        };
+        loop {
+            match self.router.call_idempotent(key, CALL_TIMEOUT * 20, call).await {
+                Ok(value) => return value,
+                Err(_) => sleep(WRITE_INTERVAL).await,
+            }
+        }
+    }
+
+    async fn send(&self, route: &Route, key: Vec<u8>, put: Option<&[u8]>) -> Result<Option<Vec<u8>>, Status> {
+        let known = self.channels.get(&route.node_addr).map(|channel| channel.clone());
+        let channel = match known {
+            Some(channel) => channel,
+            None => self.peers.connect(&route.node_addr).await.map_err(Status::unavailable)?,
+        };
+        self.channels.insert(Arc::clone(&route.node_addr), channel.clone());
+        let (mut datanode, region_id) = (KeyValueClient::new(channel), route.region_id);
+        match put {
+            Some(value) => {
+                datanode.put(PutRequest { region_id, key, value: value.to_vec() }).await.map(|_| None)
+            }
+            None => {
+                Ok(datanode.get(GetRequest { region_id, key, max_age_ms: None }).await?.into_inner().value)
+            }
+        }
+    }
+}

@@ -1,0 +1,216 @@
+//! Rows for keyspaces, their key ranges, and the advice of load-based sharding.
+
+use metasrv_base::format::{format_hex, sharding_mode_name};
+use metasrv_proto::admin::{Advice, Keyspace, Region, Route};
+use serde::Serialize;
+
+use super::table::{Column, Row, Visibility};
+use super::text::{Timestamp, cell, format_count, unless_zero, yes_or_no};
+
+/// One row of `metactl keyspace list`. JSON fields appear in this order.
+#[derive(Serialize)]
+pub struct KeyspaceRow {
+    name: String,
+    /// The kind of partitioning: `hash` or `range`.
+    kind: &'static str,
+    regions: u64,
+    /// False while the keyspace is being created or dropped.
+    complete: bool,
+    created_at: Timestamp,
+    reason: String,
+    /// The auto-sharding mode: `on`, `advise` or `off`. Null, like `weight` and `max_bytes`, if the replica
+    /// reports no settings.
+    auto: Option<&'static str>,
+    weight: Option<u32>,
+    /// Size above which a region is split. 0 means no limit.
+    max_bytes: Option<u64>,
+    /// Zones in which the keyspace's regions may be placed. Empty means any zone.
+    zones: Vec<String>,
+}
+
+impl Row for KeyspaceRow {
+    const EMPTY_MESSAGE: &'static str = "no keyspaces";
+    const COLUMNS: &'static [Column<KeyspaceRow>] = &[
+        Column { title: "NAME", visibility: Visibility::Always, cell: |row, _| cell(&row.name) },
+        Column { title: "KIND", visibility: Visibility::Always, cell: |row, _| row.kind.to_owned() },
+        Column { title: "REGIONS", visibility: Visibility::Always, cell: |row, _| row.regions.to_string() },
+        Column {
+            title: "COMPLETE",
+            visibility: Visibility::Always,
+            cell: |row, _| yes_or_no(Some(row.complete)),
+        },
+        Column {
+            title: "AUTO",
+            visibility: Visibility::Always,
+            cell: |row, _| row.auto.unwrap_or("-").to_owned(),
+        },
+        Column {
+            title: "WEIGHT",
+            visibility: Visibility::Wide,
+            cell: |row, _| format_count(row.weight.map(u64::from)),
+        },
+        Column {
+            title: "MAX BYTES",
+            visibility: Visibility::Wide,
+            cell: |row, _| format_count(row.max_bytes),
+        },
+        Column { title: "ZONES", visibility: Visibility::Wide, cell: |row, _| cell(&row.zones.join(",")) },
+        Column { title: "CREATED", visibility: Visibility::Always, cell: |row, now| row.created_at.age(now) },
+        Column { title: "REASON", visibility: Visibility::Wide, cell: |row, _| cell(&row.reason) },
+    ];
+}
+
+impl From<Keyspace> for KeyspaceRow {
+    fn from(keyspace: Keyspace) -> KeyspaceRow {
+        KeyspaceRow {
+            name: keyspace.name,
+            kind: if keyspace.hashed { "hash" } else { "range" },
+            regions: keyspace.regions,
+            complete: !keyspace.incomplete,
+            created_at: Timestamp(keyspace.created_at_ms),
+            reason: keyspace.reason,
+            auto: keyspace.settings.as_ref().map(|settings| sharding_mode_name(settings.auto())),
+            weight: keyspace.settings.as_ref().map(|settings| settings.weight),
+            max_bytes: keyspace.settings.as_ref().map(|settings| settings.max_bytes),
+            zones: keyspace.settings.unwrap_or_default().zones,
+        }
+    }
+}
+
+/// The key range of a region, and the datanode that holds the region.
+#[derive(Serialize)]
+pub struct RangeRow {
+    /// The first key of the range. Null if there is no lower bound.
+    start: Option<String>,
+    /// The first key of the next region. Null if there is no upper bound.
+    end: Option<String>,
+    region_id: u64,
+    node_id: u64,
+    node_addr: String,
+    epoch: u64,
+    /// Reads and writes per second. Null, like `bytes`, if no leader reported a value.
+    load: Option<u64>,
+    bytes: Option<u64>,
+}
+
+impl Row for RangeRow {
+    const COLUMNS: &'static [Column<RangeRow>] = &[
+        Column {
+            title: "FROM",
+            visibility: Visibility::Always,
+            cell: |row, _| format_bound(row.start.as_deref()),
+        },
+        Column {
+            title: "TO",
+            visibility: Visibility::Always,
+            cell: |row, _| format_bound(row.end.as_deref()),
+        },
+        Column { title: "REGION", visibility: Visibility::Always, cell: |row, _| row.region_id.to_string() },
+        Column { title: "NODE", visibility: Visibility::Always, cell: |row, _| row.node_id.to_string() },
+        Column { title: "NODE ADDR", visibility: Visibility::Always, cell: |row, _| cell(&row.node_addr) },
+        Column { title: "EPOCH", visibility: Visibility::Always, cell: |row, _| row.epoch.to_string() },
+        Column { title: "LOAD", visibility: Visibility::Always, cell: |row, _| format_count(row.load) },
+        Column { title: "BYTES", visibility: Visibility::Always, cell: |row, _| format_count(row.bytes) },
+    ];
+}
+
+impl RangeRow {
+    /// Builds a row from a route, with load and size taken from `regions`. `regions` must be sorted by id.
+    pub fn with_load(route: Route, regions: &[Region]) -> RangeRow {
+        let at = regions.binary_search_by_key(&route.region_id, |region| region.region_id).ok();
+        let (load, bytes) =
+            at.and_then(|at| regions.get(at)).map(|region| (region.load, region.bytes)).unwrap_or_default();
+        RangeRow { load, bytes, ..RangeRow::from(route) }
+    }
+}
+
+impl From<Route> for RangeRow {
+    fn from(route: Route) -> RangeRow {
+        let range = route.range.unwrap_or_default();
+        // Always show hash bounds in hexadecimal, even if their bytes happen to be printable.
+        let write = if range.hashed { format_hex } else { format_key };
+        let known = |key: Vec<u8>| (!key.is_empty()).then(|| write(&key));
+        RangeRow {
+            start: known(range.start),
+            end: known(range.end),
+            region_id: route.region_id,
+            node_id: route.node_id,
+            node_addr: route.node_addr,
+            epoch: route.epoch,
+            load: None,
+            bytes: None,
+        }
+    }
+}
+
+/// One item of sharding advice: a planned or suggested step, a region that is left alone, or the reason why
+/// sharding is paused.
+#[derive(Serialize)]
+pub struct AdviceRow {
+    keyspace: String,
+    /// One of `stands_still`, `split`, `move`, `merge` and `left_alone`.
+    action: String,
+    region_id: Option<u64>,
+    /// For `merge`, the region that is merged away.
+    merged_region_id: Option<u64>,
+    /// For `move`, the target datanode.
+    to_node_id: Option<u64>,
+    /// Reads and writes per second, scaled by the keyspace's weight.
+    load: Option<u64>,
+    /// Whether the leader performs this step automatically.
+    taken: bool,
+    why: String,
+}
+
+impl Row for AdviceRow {
+    const COLUMNS: &'static [Column<AdviceRow>] = &[
+        Column { title: "KEYSPACE", visibility: Visibility::Always, cell: |row, _| cell(&row.keyspace) },
+        Column {
+            title: "ACTION",
+            visibility: Visibility::Always,
+            cell: |row, _| cell(&row.action.replace('_', " ")),
+        },
+        Column {
+            title: "REGION",
+            visibility: Visibility::Always,
+            cell: |row, _| format_count(row.region_id),
+        },
+        Column {
+            title: "MERGED",
+            visibility: Visibility::Wide,
+            cell: |row, _| format_count(row.merged_region_id),
+        },
+        Column { title: "TO", visibility: Visibility::Always, cell: |row, _| format_count(row.to_node_id) },
+        Column { title: "LOAD", visibility: Visibility::Always, cell: |row, _| format_count(row.load) },
+        Column { title: "TAKEN", visibility: Visibility::Always, cell: |row, _| yes_or_no(Some(row.taken)) },
+        Column { title: "WHY", visibility: Visibility::Always, cell: |row, _| cell(&row.why) },
+    ];
+}
+
+impl From<Advice> for AdviceRow {
+    fn from(advice: Advice) -> AdviceRow {
+        AdviceRow {
+            keyspace: advice.keyspace,
+            action: advice.action,
+            region_id: unless_zero(advice.region_id),
+            merged_region_id: unless_zero(advice.merged_region_id),
+            to_node_id: unless_zero(advice.to_node),
+            load: unless_zero(advice.load),
+            taken: advice.is_taken,
+            why: advice.why,
+        }
+    }
+}
+
+fn format_bound(key: Option<&str>) -> String {
+    key.map_or_else(|| "-".to_owned(), cell)
+}
+
+/// Formats a key in a form that the command line accepts: as text if it is printable, otherwise in
+/// hexadecimal.
+pub fn format_key(key: &[u8]) -> String {
+    match std::str::from_utf8(key) {
+        Ok(text) if key.iter().all(u8::is_ascii_graphic) && !text.starts_with("0x") => text.to_owned(),
+        _ => format_hex(key),
+    }
+}

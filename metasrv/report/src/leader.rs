@@ -1,0 +1,52 @@
+//! The row that shows the current leader.
+
+use metasrv_proto::admin::GetStatusResponse;
+use serde::Serialize;
+
+use super::survey::{ReportedLeader, Survey};
+use super::table::{Column, Row, Visibility};
+use super::text::cell;
+
+/// The current leader of the metasrv cluster.
+#[derive(Serialize, Clone, PartialEq, Eq, Debug)]
+pub struct LeaderRow {
+    /// The leader's replica name.
+    pub name: String,
+    /// The leader's address.
+    pub addr: String,
+    /// The leader's term.
+    pub term: u64,
+    /// Whether the replica itself reports that it leads. If false, only standbys name it, and it may be down.
+    pub confirmed: bool,
+}
+
+impl Row for LeaderRow {
+    const COLUMNS: &'static [Column<LeaderRow>] = &[
+        Column { title: "NAME", visibility: Visibility::Always, cell: |leader, _| cell(&leader.name) },
+        Column { title: "ADDR", visibility: Visibility::Always, cell: |leader, _| cell(&leader.addr) },
+        Column { title: "TERM", visibility: Visibility::Always, cell: |leader, _| leader.term.to_string() },
+        Column {
+            title: "CONFIRMED",
+            visibility: Visibility::Always,
+            cell: |leader, _| if leader.confirmed { "yes" } else { "no" }.to_owned(),
+        },
+    ];
+}
+
+impl LeaderRow {
+    /// Returns the replica that reports itself as leader, or else the leader that the standbys report.
+    pub fn from_survey(survey: &Survey) -> Option<LeaderRow> {
+        let named = |ReportedLeader { name, addr, term }| LeaderRow { name, addr, term, confirmed: false };
+        survey.leader().map(LeaderRow::confirmed).or_else(|| survey.reported_leader().map(named))
+    }
+
+    /// Builds a confirmed row from the leader's own status.
+    pub fn confirmed(status: &GetStatusResponse) -> LeaderRow {
+        LeaderRow {
+            name: status.name.clone(),
+            addr: status.leader_addr.clone(),
+            term: status.term,
+            confirmed: true,
+        }
+    }
+}

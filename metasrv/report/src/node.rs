@@ -1,0 +1,163 @@
+//! The row for a datanode or frontend.
+
+use metasrv_proto::admin::{FollowerView, Node};
+use serde::Serialize;
+
+use super::table::{Column, Row, Visibility};
+use super::text::{HexId, Timestamp, cell, format_count, format_span, unless_zero, yes_or_no};
+
+/// One row of `metactl node list`. JSON fields appear in this order.
+#[derive(Serialize)]
+pub struct NodeRow {
+    node_id: u64,
+    cluster_id: u64,
+    role: String,
+    /// The node's address.
+    pub addr: String,
+    /// Start time of the node's process, in milliseconds since 1970. Mainly used to identify the process.
+    node_epoch: u64,
+    incarnation_nonce: HexId,
+    /// Whether the node is connected to the leader. Null if a standby served the list.
+    connected: Option<bool>,
+    last_activity: Timestamp,
+    regions: u64,
+    /// Number of the node's regions that accept writes. Null if a standby served the list.
+    regions_writable: Option<u64>,
+    /// Number of heartbeats in the node's persisted stats. Null if a standby served the list, because
+    /// standbys do not read stats.
+    pub persisted_stats: Option<u64>,
+    /// Leader term in which the node's lease was last persisted. 0 if it was never persisted.
+    persisted_term: u64,
+    version: String,
+    hostname: String,
+    zone: String,
+    host: String,
+    /// The node's placement weight, 100 by default. Null if unknown.
+    weight: Option<u32>,
+    /// The node's health: `alive`, `suspect` or `lost`. Null if a standby served the list.
+    pub health: Option<String>,
+    /// The node's scheduling state: `open`, `cordoned` or `draining`. Null if unknown.
+    duty: Option<String>,
+    /// Time for which failover still waits for the node's announced restart. Null if no restart is announced.
+    restarting_ms: Option<u64>,
+    /// Id of the storage that holds the node's regions. Null if the node does not report one.
+    storage: Option<String>,
+    /// Store revision of the standby that served the list. Null if the leader served it.
+    revision: Option<u64>,
+    as_of_ms_ago: Option<u64>,
+    /// The node's read load. The next two fields are its write load and total region size. All three are null
+    /// if the node is silent or has not reported them yet.
+    rcus_per_second: Option<u64>,
+    wcus_per_second: Option<u64>,
+    approximate_bytes: Option<u64>,
+}
+
+impl Row for NodeRow {
+    const EMPTY_MESSAGE: &'static str = "no nodes";
+    const COLUMNS: &'static [Column<NodeRow>] = &[
+        Column { title: "NODE", visibility: Visibility::Always, cell: |node, _| node.node_id.to_string() },
+        Column {
+            title: "CLUSTER",
+            visibility: Visibility::Wide,
+            cell: |node, _| node.cluster_id.to_string(),
+        },
+        Column { title: "ROLE", visibility: Visibility::Always, cell: |node, _| cell(&node.role) },
+        Column { title: "ADDR", visibility: Visibility::Always, cell: |node, _| cell(&node.addr) },
+        Column { title: "HEALTH", visibility: Visibility::Always, cell: |node, _| or_dash(&node.health) },
+        Column { title: "DUTY", visibility: Visibility::Always, cell: |node, _| or_dash(&node.duty) },
+        Column {
+            title: "CONNECTED",
+            visibility: Visibility::Always,
+            cell: |node, _| yes_or_no(node.connected),
+        },
+        Column {
+            title: "LAST ACTIVITY",
+            visibility: Visibility::Always,
+            cell: |node, now| node.last_activity.age(now),
+        },
+        Column { title: "REGIONS", visibility: Visibility::Always, cell: |node, _| node.regions.to_string() },
+        Column {
+            title: "WRITABLE",
+            visibility: Visibility::Always,
+            cell: |node, _| format_count(node.regions_writable),
+        },
+        Column {
+            title: "RESTARTING",
+            visibility: Visibility::Wide,
+            cell: |node, _| format_restart(node.restarting_ms),
+        },
+        Column { title: "ZONE", visibility: Visibility::Wide, cell: |node, _| cell(&node.zone) },
+        Column { title: "HOST", visibility: Visibility::Wide, cell: |node, _| cell(&node.host) },
+        Column {
+            title: "WEIGHT",
+            visibility: Visibility::Wide,
+            cell: |node, _| format_count(node.weight.map(u64::from)),
+        },
+        Column {
+            title: "PERSISTED TERM",
+            visibility: Visibility::Wide,
+            cell: |node, _| node.persisted_term.to_string(),
+        },
+        Column {
+            title: "PERSISTED STATS",
+            visibility: Visibility::Wide,
+            cell: |node, _| format_count(node.persisted_stats),
+        },
+        Column { title: "EPOCH", visibility: Visibility::Wide, cell: |node, _| node.node_epoch.to_string() },
+        Column {
+            title: "NONCE",
+            visibility: Visibility::Wide,
+            cell: |node, _| node.incarnation_nonce.to_string(),
+        },
+        Column { title: "HOSTNAME", visibility: Visibility::Wide, cell: |node, _| cell(&node.hostname) },
+        Column { title: "VERSION", visibility: Visibility::Wide, cell: |node, _| cell(&node.version) },
+        Column { title: "STORAGE", visibility: Visibility::Wide, cell: |node, _| or_dash(&node.storage) },
+    ];
+}
+
+impl NodeRow {
+    /// Builds a row from a listed node. `follower` is set if a standby served the list.
+    pub fn from_node(node: Node, follower: Option<FollowerView>) -> NodeRow {
+        let leads = follower.is_none();
+        NodeRow {
+            node_id: node.node_id,
+            cluster_id: node.cluster_id,
+            role: node.role,
+            addr: node.addr,
+            node_epoch: node.node_epoch,
+            incarnation_nonce: HexId(node.incarnation_nonce),
+            connected: leads.then_some(node.connected),
+            last_activity: Timestamp(node.last_activity_ms),
+            regions: node.regions,
+            regions_writable: leads.then_some(node.regions_writable),
+            persisted_stats: leads.then_some(node.persisted_stats),
+            persisted_term: node.persisted_term,
+            version: node.version,
+            hostname: node.hostname,
+            zone: node.zone,
+            host: node.host,
+            weight: Some(node.weight).filter(|weight| *weight != 0),
+            health: non_empty(node.health).filter(|_| leads),
+            duty: non_empty(node.duty),
+            restarting_ms: unless_zero(node.restarting_ms),
+            storage: non_empty(node.storage),
+            revision: follower.map(|view| view.revision),
+            as_of_ms_ago: follower.map(|view| view.as_of_ms_ago),
+            rcus_per_second: node.rcus_per_second,
+            wcus_per_second: node.wcus_per_second,
+            approximate_bytes: node.approximate_bytes,
+        }
+    }
+}
+
+fn non_empty(text: String) -> Option<String> {
+    Some(text).filter(|text| !text.is_empty())
+}
+
+fn or_dash(text: &Option<String>) -> String {
+    cell(text.as_deref().unwrap_or_default())
+}
+
+fn format_restart(left_ms: Option<u64>) -> String {
+    left_ms.map_or_else(|| "-".to_owned(), |left| format!("{} more", format_span(left)))
+}

@@ -1,0 +1,207 @@
+//! The row for a region, and the explanation of a region's placement.
+
+use metasrv_proto::admin::{ExplainRegionResponse, FollowerView, PlacementOpinion, Region};
+use serde::Serialize;
+
+use super::event::EventRow;
+use super::table::{Column, Format, Row, Visibility, render_pairs, render_table};
+use super::text::{Timestamp, cell, format_count, unless_zero, yes_or_no};
+use super::verdict::{self, CauseRow};
+
+/// One row of `metactl region list`. JSON fields appear in this order.
+#[derive(Serialize)]
+pub struct RegionRow {
+    region_id: u64,
+    cluster_id: u64,
+    node_id: u64,
+    node_addr: String,
+    epoch: u64,
+    /// Whether the region accepts writes. Null if a standby served the list.
+    writable: Option<bool>,
+    state: String,
+    created_at: Timestamp,
+    reason: String,
+    /// Label of the region's group. Empty if it has none.
+    group: String,
+    /// Id of the storage that holds the region's data. Empty if unknown or not assigned yet.
+    storage: String,
+    /// The reason why the datanode failed to open the region, or gave it up. Empty if nothing failed.
+    failure: String,
+    /// Store revision of the standby that served the list. Null if the leader served it.
+    revision: Option<u64>,
+    as_of_ms_ago: Option<u64>,
+    /// State of the region's writer, such as `confirmed`. Null if a standby served the list.
+    writer: Option<String>,
+}
+
+impl Row for RegionRow {
+    const EMPTY_MESSAGE: &'static str = "no regions";
+    const COLUMNS: &'static [Column<RegionRow>] = &[
+        Column {
+            title: "REGION",
+            visibility: Visibility::Always,
+            cell: |region, _| region.region_id.to_string(),
+        },
+        Column {
+            title: "CLUSTER",
+            visibility: Visibility::Wide,
+            cell: |region, _| region.cluster_id.to_string(),
+        },
+        Column {
+            title: "NODE",
+            visibility: Visibility::Always,
+            cell: |region, _| region.node_id.to_string(),
+        },
+        Column {
+            title: "NODE ADDR",
+            visibility: Visibility::Wide,
+            cell: |region, _| cell(&region.node_addr),
+        },
+        Column { title: "EPOCH", visibility: Visibility::Always, cell: |region, _| region.epoch.to_string() },
+        Column {
+            title: "WRITABLE",
+            visibility: Visibility::Always,
+            cell: |region, _| yes_or_no(region.writable),
+        },
+        Column {
+            title: "WRITER",
+            visibility: Visibility::Always,
+            cell: |region, _| cell(region.writer.as_deref().unwrap_or_default()),
+        },
+        Column { title: "STATE", visibility: Visibility::Always, cell: |region, _| cell(&region.state) },
+        Column { title: "GROUP", visibility: Visibility::Always, cell: |region, _| cell(&region.group) },
+        Column {
+            title: "CREATED",
+            visibility: Visibility::Always,
+            cell: |region, now| region.created_at.age(now),
+        },
+        Column { title: "REASON", visibility: Visibility::Wide, cell: |region, _| cell(&region.reason) },
+        Column { title: "STORAGE", visibility: Visibility::Wide, cell: |region, _| cell(&region.storage) },
+        Column { title: "FAILURE", visibility: Visibility::Wide, cell: |region, _| cell(&region.failure) },
+    ];
+}
+
+impl RegionRow {
+    /// Builds a row from a listed region. `follower` is set if a standby served the list.
+    pub fn from_region(region: Region, follower: Option<FollowerView>) -> RegionRow {
+        RegionRow {
+            region_id: region.region_id,
+            cluster_id: region.cluster_id,
+            node_id: region.node_id,
+            node_addr: region.node_addr,
+            epoch: region.epoch,
+            writable: follower.is_none().then_some(region.writable),
+            state: region.state,
+            created_at: Timestamp(region.created_at_ms),
+            reason: region.reason,
+            group: region.group,
+            storage: region.storage,
+            failure: region.failure,
+            writer: Some(region.writer).filter(|writer| !writer.is_empty()),
+            revision: follower.map(|view| view.revision),
+            as_of_ms_ago: follower.map(|view| view.as_of_ms_ago),
+        }
+    }
+}
+
+/// The output of `metactl why region`: a region's state, placement candidates and recent events.
+#[derive(Serialize)]
+pub struct RegionExplanation {
+    region_id: u64,
+    cluster_id: u64,
+    node_id: u64,
+    epoch: u64,
+    group: String,
+    /// Health of the region's datanode: `alive`, `suspect` or `lost`.
+    node_health: String,
+    verdict: String,
+    /// Id of the procedure that is running on the region. Null if there is none.
+    procedure_id: Option<u64>,
+    /// Every candidate datanode for the region, best first.
+    placement: Vec<PlacementRow>,
+    /// The most recent events about the region, newest first.
+    events: Vec<EventRow>,
+    /// State of the region's writer, as in `metactl region list`.
+    writer: String,
+    /// The reasons why the region has no writer, primary cause first.
+    causes: Vec<CauseRow>,
+}
+
+/// The placement algorithm's rating of one datanode for a region.
+#[derive(Serialize)]
+pub struct PlacementRow {
+    node_id: u64,
+    /// One of `holds`, `best`, `beaten` and `excluded`.
+    outcome: String,
+    why: String,
+    regions: u64,
+}
+
+impl Row for PlacementRow {
+    const COLUMNS: &'static [Column<PlacementRow>] = &[
+        Column { title: "NODE", visibility: Visibility::Always, cell: |row, _| row.node_id.to_string() },
+        Column { title: "REGIONS", visibility: Visibility::Always, cell: |row, _| row.regions.to_string() },
+        Column {
+            title: "PLACEMENT",
+            visibility: Visibility::Always,
+            cell: |row, _| match row.outcome.as_str() {
+                "best" => "first choice".to_owned(),
+                "beaten" => "later choice".to_owned(),
+                other => cell(other),
+            },
+        },
+        Column { title: "WHY", visibility: Visibility::Always, cell: |row, _| cell(&row.why) },
+    ];
+}
+
+impl From<PlacementOpinion> for PlacementRow {
+    fn from(opinion: PlacementOpinion) -> PlacementRow {
+        let PlacementOpinion { node_id, outcome, why, regions } = opinion;
+        PlacementRow { node_id, outcome, why, regions }
+    }
+}
+
+impl From<ExplainRegionResponse> for RegionExplanation {
+    fn from(answer: ExplainRegionResponse) -> RegionExplanation {
+        RegionExplanation {
+            region_id: answer.region_id,
+            cluster_id: answer.cluster_id,
+            node_id: answer.node_id,
+            epoch: answer.epoch,
+            group: answer.group,
+            node_health: answer.node_health,
+            verdict: answer.verdict,
+            procedure_id: unless_zero(answer.procedure_id),
+            placement: answer.placement.into_iter().map(PlacementRow::from).collect(),
+            events: answer.events.into_iter().map(EventRow::from).collect(),
+            writer: answer.writer,
+            causes: verdict::cause_rows(answer.causes),
+        }
+    }
+}
+
+impl RegionExplanation {
+    /// Renders the explanation as human-readable text.
+    pub fn render(&self, format: Format, now_ms: u64) -> String {
+        let mut lines = verdict::cause_lines(&self.causes);
+        lines.extend([
+            ("REGION", self.region_id.to_string()),
+            ("NODE", format!("{}, {}", self.node_id, cell(&self.node_health))),
+            ("EPOCH", self.epoch.to_string()),
+            ("GROUP", cell(&self.group)),
+            ("PROCEDURE", format_count(self.procedure_id)),
+            ("WRITER", cell(&self.writer)),
+            ("WHY HERE", cell(&self.verdict)),
+        ]);
+        let mut page = render_pairs(&lines);
+        if !self.placement.is_empty() {
+            page.push('\n');
+            page.push_str(&render_table(&self.placement, format, now_ms));
+        }
+        if !self.events.is_empty() {
+            page.push('\n');
+            page.push_str(&render_table(&self.events, format, now_ms));
+        }
+        page
+    }
+}

@@ -1,0 +1,113 @@
+//! The per-replica row of `metactl status`.
+
+use serde::Serialize;
+
+use super::survey::Replica;
+use super::table::{Column, Row, Visibility};
+use super::text::{cell, format_ago, format_count};
+
+/// The status that one replica reports about itself.
+#[derive(Serialize)]
+pub struct ReplicaRow {
+    addr: String,
+    answers: bool,
+    name: Option<String>,
+    role: Option<String>,
+    /// Term of the leader that this replica knows. Null if it knows no leader.
+    term: Option<u64>,
+    leader_name: Option<String>,
+    leader_addr: Option<String>,
+    /// Age of this replica's information about the leader. Null for the leader itself.
+    seen_ms_ago: Option<u64>,
+    /// The standby's store revision. `as_of_ms_ago` is the time since that revision was known to be current.
+    /// Both are null for the leader.
+    revision: Option<u64>,
+    as_of_ms_ago: Option<u64>,
+    /// The error message if the replica did not respond.
+    pub error: Option<String>,
+}
+
+impl Row for ReplicaRow {
+    const COLUMNS: &'static [Column<ReplicaRow>] = &[
+        Column {
+            title: "REPLICA",
+            visibility: Visibility::Always,
+            cell: |replica, _| or_dash(&replica.name),
+        },
+        Column { title: "ADDR", visibility: Visibility::Always, cell: |replica, _| cell(&replica.addr) },
+        Column {
+            title: "ROLE",
+            visibility: Visibility::Always,
+            cell: |replica, _| replica.role.as_deref().map_or_else(|| "no answer".to_owned(), cell),
+        },
+        Column {
+            title: "SEES LEADER",
+            visibility: Visibility::Always,
+            cell: |replica, _| or_dash(&replica.leader_name),
+        },
+        Column {
+            title: "OF TERM",
+            visibility: Visibility::Always,
+            cell: |replica, _| replica.term.map_or_else(|| "-".to_owned(), |term| term.to_string()),
+        },
+        Column {
+            title: "SEEN",
+            visibility: Visibility::Always,
+            cell: |replica, _| replica.seen_ms_ago.map_or_else(|| "-".to_owned(), format_ago),
+        },
+        Column {
+            title: "REVISION",
+            visibility: Visibility::Wide,
+            cell: |replica, _| format_count(replica.revision),
+        },
+        Column {
+            title: "AS OF",
+            visibility: Visibility::Wide,
+            cell: |replica, _| replica.as_of_ms_ago.map_or_else(|| "-".to_owned(), format_ago),
+        },
+        Column {
+            title: "LEADER ADDR",
+            visibility: Visibility::Wide,
+            cell: |replica, _| or_dash(&replica.leader_addr),
+        },
+    ];
+}
+
+impl From<&Replica> for ReplicaRow {
+    fn from(replica: &Replica) -> ReplicaRow {
+        let addr = replica.addr.clone();
+        let present = |text: &String| Some(text.clone()).filter(|text| !text.is_empty());
+        match &replica.status {
+            Ok(status) => ReplicaRow {
+                addr,
+                answers: true,
+                name: present(&status.name),
+                role: present(&status.role),
+                term: Some(status.term).filter(|term| *term != 0),
+                leader_name: present(&status.leader_name),
+                leader_addr: present(&status.leader_addr),
+                seen_ms_ago: status.seen_ms_ago,
+                revision: status.follower.map(|view| view.revision),
+                as_of_ms_ago: status.follower.map(|view| view.as_of_ms_ago),
+                error: None,
+            },
+            Err(error) => ReplicaRow {
+                addr,
+                answers: false,
+                name: None,
+                role: None,
+                term: None,
+                leader_name: None,
+                leader_addr: None,
+                seen_ms_ago: None,
+                revision: None,
+                as_of_ms_ago: None,
+                error: Some(error.to_string()),
+            },
+        }
+    }
+}
+
+fn or_dash(text: &Option<String>) -> String {
+    cell(text.as_deref().unwrap_or_default())
+}

@@ -1,0 +1,129 @@
+//! The status responses of all replicas, kept side by side. Each is shown as its replica reported it.
+
+use std::time::Duration;
+
+use metasrv_proto::admin::{Condition, FollowerView, GetStatusResponse, Member};
+
+/// Upper bound on the time to replace a dead leader, including the expiry of its etcd lease.
+pub const MAX_ELECTION_TIME: Duration = Duration::from_secs(6);
+
+/// The result of querying every replica for its status.
+pub struct Survey {
+    /// One entry per replica. Replicas configured by the caller come before discovered ones.
+    pub replicas: Vec<Replica>,
+}
+
+/// The result of querying one replica.
+pub struct Replica {
+    /// The address that was queried.
+    pub addr: String,
+    /// The replica's status, or the error message if the call failed.
+    pub status: Result<GetStatusResponse, String>,
+    /// The cluster members known to this replica, including itself.
+    pub members: Vec<Member>,
+    /// Lower and upper bound on how far the replica's wall clock is ahead of the local one, in milliseconds.
+    /// `None` if the replica did not report its time.
+    pub ahead_ms: Option<(i64, i64)>,
+}
+
+/// A leader as reported by other replicas, not confirmed by the leader itself.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct ReportedLeader {
+    /// The leader's replica name.
+    pub name: String,
+    /// The leader's address, as other replicas report it.
+    pub addr: String,
+    /// The leader's term.
+    pub term: u64,
+}
+
+impl Survey {
+    /// Keeps only the first entry of each replica. Two addresses can reach the same replica, for example
+    /// through a load balancer.
+    pub fn dedup_replicas(&mut self) {
+        let mut known = std::collections::BTreeSet::new();
+        self.replicas.retain(|replica| match &replica.status {
+            Ok(status) => known.insert((status.name.clone(), status.advertise_addr.clone())),
+            Err(_) => true,
+        });
+    }
+
+    /// Returns the status of the replica that reports itself as leader. If several do, the highest term wins:
+    /// a partitioned former leader may not have noticed its replacement yet.
+    pub fn leader(&self) -> Option<&GetStatusResponse> {
+        self.statuses().filter(|status| status.role == "leader").max_by_key(|status| status.term)
+    }
+
+    /// Returns the leader that the standbys report. Used when no replica reports itself as leader.
+    pub fn reported_leader(&self) -> Option<ReportedLeader> {
+        self.statuses()
+            .filter(|status| status.role != "leader" && !status.leader_addr.is_empty())
+            .max_by_key(|status| status.term)
+            .map(|status| ReportedLeader {
+                name: status.leader_name.clone(),
+                addr: status.leader_addr.clone(),
+                term: status.term,
+            })
+    }
+
+    /// Returns the standby with the highest store revision, and that standby's revision and age.
+    pub fn most_current_standby(&self) -> Option<(&GetStatusResponse, FollowerView)> {
+        self.statuses()
+            .filter_map(|status| Some((status, status.follower?)))
+            .max_by_key(|(_, view)| view.revision)
+    }
+
+    /// Returns the most current member list: the one with the highest term, and then the most members.
+    pub fn members(&self) -> &[Member] {
+        let furthest = self.replicas.iter().max_by_key(|replica| {
+            let term = replica.members.iter().map(|member| member.term).max();
+            (term, replica.members.len())
+        });
+        furthest.map(|replica| replica.members.as_slice()).unwrap_or_default()
+    }
+
+    /// Returns each distinct problem that replicas report, with the name of one reporting replica.
+    pub fn conditions(&self) -> Vec<(&str, &Condition)> {
+        let mut found: Vec<(&str, &Condition)> = Vec::new();
+        // Sort by name, so that every tool names the same reporting replica regardless of query order.
+        let mut answers: Vec<_> = self.statuses().collect();
+        answers.sort_by_key(|status| &status.name);
+        for (name, condition) in answers
+            .into_iter()
+            .flat_map(|status| status.conditions.iter().map(|it| (status.name.as_str(), it)))
+        {
+            let is_same = |(_, known): &(&str, &Condition)| {
+                (&known.name, &known.subject) == (&condition.name, &condition.subject)
+            };
+            if !found.iter().any(is_same) {
+                found.push((name, condition));
+            }
+        }
+        found
+    }
+
+    /// Returns a description of the problem if replicas use different etcd prefixes. Such replicas share no
+    /// state, and each prefix may have its own leader.
+    pub fn differing_prefixes(&self) -> Option<String> {
+        let prefixes: Vec<(&str, &str)> = self
+            .statuses()
+            .filter(|status| !status.prefix.is_empty())
+            .map(|status| (status.name.as_str(), status.prefix.as_str()))
+            .collect();
+        let (_, first) = prefixes.first()?;
+        let differ = prefixes.iter().any(|(_, prefix)| prefix != first);
+        let each: Vec<String> =
+            prefixes.iter().map(|(name, prefix)| format!("{name} has {prefix}")).collect();
+        differ.then(|| {
+            format!(
+                "replicas have different prefixes and share nothing: {}. Correct --prefix of the wrong one",
+                each.join(", ")
+            )
+        })
+    }
+
+    /// Returns the statuses of the replicas that responded.
+    pub fn statuses(&self) -> impl Iterator<Item = &GetStatusResponse> {
+        self.replicas.iter().filter_map(|replica| replica.status.as_ref().ok())
+    }
+}

@@ -1,0 +1,152 @@
+//! Reconstructs from the event log which datanode held a region, and when.
+
+use metasrv_base::event_kind::EventKind;
+use metasrv_proto::admin::{Event, ExplainRegionResponse};
+use serde::Serialize;
+
+use super::table::{Column, Row, Visibility};
+use super::text::{Timestamp, cell, format_count, unless_zero};
+
+/// A period during which one datanode held a region.
+#[derive(Serialize, Clone, PartialEq, Eq, Debug)]
+pub struct Tenure {
+    region_id: u64,
+    /// Id of the datanode that held the region.
+    pub node_id: u64,
+    /// The region's epoch during the period. Null if unknown.
+    pub epoch: Option<u64>,
+    /// Start of the period. Null if it began before the oldest retained event.
+    pub from: Timestamp,
+    /// End of the period. Null if the datanode still holds the region.
+    pub until: Timestamp,
+    /// Kind of the event that began the period. Null if the event log no longer has that event.
+    began_with: Option<String>,
+    term: Option<u64>,
+    procedure_id: Option<u64>,
+    why: String,
+}
+
+impl Row for Tenure {
+    const COLUMNS: &'static [Column<Tenure>] = &[
+        Column {
+            title: "REGION",
+            visibility: Visibility::Wide,
+            cell: |tenure, _| tenure.region_id.to_string(),
+        },
+        Column {
+            title: "NODE",
+            visibility: Visibility::Always,
+            cell: |tenure, _| tenure.node_id.to_string(),
+        },
+        Column {
+            title: "EPOCH",
+            visibility: Visibility::Always,
+            cell: |tenure, _| format_count(tenure.epoch),
+        },
+        Column { title: "FROM", visibility: Visibility::Always, cell: |tenure, _| tenure.from.format_utc() },
+        Column {
+            title: "UNTIL",
+            visibility: Visibility::Always,
+            cell: |tenure, _| tenure.until.format_utc(),
+        },
+        Column {
+            title: "BEGAN WITH",
+            visibility: Visibility::Always,
+            cell: |tenure, _| cell(tenure.began_with.as_deref().unwrap_or_default()),
+        },
+        Column { title: "TERM", visibility: Visibility::Wide, cell: |tenure, _| format_count(tenure.term) },
+        Column {
+            title: "PROCEDURE",
+            visibility: Visibility::Wide,
+            cell: |tenure, _| format_count(tenure.procedure_id),
+        },
+        Column { title: "WHY", visibility: Visibility::Always, cell: |tenure, _| cell(&tenure.why) },
+    ];
+}
+
+/// Returns the tenures of `region` that `events` record, oldest first.
+pub fn tenures(region: u64, events: &[Event]) -> Vec<Tenure> {
+    let mut tenures: Vec<Tenure> = Vec::new();
+    for event in events.iter().filter(|event| event.region_id == region) {
+        let kind = EventKind::from(event.kind.as_str());
+        let names_holder = match kind {
+            EventKind::RegionCreated
+            | EventKind::RegionFailedOver
+            | EventKind::RegionMigrated
+            | EventKind::RegionEpochRaised
+            | EventKind::RegionLossAccepted
+            | EventKind::RegionRecovered
+            | EventKind::RegionHeld
+            | EventKind::TakeOverUndone
+            | EventKind::RegionSplit
+            | EventKind::RegionMerged => true,
+            EventKind::RegionDropped => false,
+            _ => continue,
+        };
+        if tenures.is_empty() && kind != EventKind::RegionCreated {
+            tenures.extend(tenure_before(region, event));
+        }
+        if let Some(last) = tenures.last_mut().filter(|last| last.until == Timestamp(0)) {
+            last.until = Timestamp(event.at_ms);
+        }
+        if names_holder {
+            tenures.push(Tenure {
+                region_id: region,
+                node_id: event.node_id,
+                epoch: unless_zero(event.epoch),
+                from: Timestamp(event.at_ms),
+                until: Timestamp(0),
+                began_with: Some(event.kind.clone()),
+                term: Some(event.term),
+                procedure_id: unless_zero(event.procedure_id),
+                why: event.why.clone(),
+            });
+        }
+    }
+    tenures
+}
+
+/// Returns the tenure that preceded `event`, the oldest retained change of the region.
+fn tenure_before(region: u64, event: &Event) -> Option<Tenure> {
+    let node_id = unless_zero(event.from_node_id).or(unless_zero(event.node_id))?;
+    Some(Tenure {
+        region_id: region,
+        node_id,
+        epoch: None,
+        from: Timestamp(0),
+        until: Timestamp(0),
+        began_with: None,
+        term: None,
+        procedure_id: None,
+        why: String::new(),
+    })
+}
+
+/// Returns the tenure that covers `at_ms`, or the reason why no datanode held the region then.
+pub fn tenure_at(tenures: &[Tenure], at_ms: u64) -> Result<Tenure, String> {
+    let last = tenures.iter().rev().find(|tenure| tenure.from.0 <= at_ms);
+    match last {
+        Some(tenure) if tenure.until == Timestamp(0) || at_ms < tenure.until.0 => Ok(tenure.clone()),
+        Some(tenure) => Err(format!("it was dropped at {}", tenure.until.format_utc())),
+        None => Err(match tenures.first() {
+            Some(first) => format!("it was created at {}", first.from.format_utc()),
+            None => "nothing is known of it".to_owned(),
+        }),
+    }
+}
+
+/// Returns the only tenure of a region without events. Such a region has not moved since the oldest retained
+/// event.
+pub fn current_tenure(now: &ExplainRegionResponse) -> Tenure {
+    Tenure {
+        region_id: now.region_id,
+        node_id: now.node_id,
+        epoch: unless_zero(now.epoch),
+        from: Timestamp(0),
+        until: Timestamp(0),
+        began_with: None,
+        term: None,
+        procedure_id: None,
+        why: String::new(),
+    }
+}

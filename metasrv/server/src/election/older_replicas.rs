@@ -1,0 +1,42 @@
+//! Raises a condition for election candidates that are too old to support fencing.
+//!
+//! Such a replica would lead by leases alone. It would admit datanodes whose storage accepts stale writers,
+//! and would delay failovers until leases expire. `metactl fencing on` is rejected while such a replica
+//! exists, but one can join later.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use metasrv_base::conditions::Kind;
+use metasrv_base::metrics::Metrics;
+use metasrv_control::ActiveLeader;
+use metasrv_core::time::Clock;
+use tokio::sync::watch;
+
+use super::observer::ElectionView;
+
+/// Interval between checks of the election queue for old replicas.
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Raises `ReplicaTooOld` for each candidate without fencing support, while this replica leads and fencing is
+/// on. Never returns.
+pub async fn watch(
+    clock: Arc<dyn Clock>,
+    metrics: Arc<Metrics>,
+    leader: watch::Receiver<Option<Arc<ActiveLeader>>>,
+    view: watch::Receiver<ElectionView>,
+) {
+    loop {
+        let is_demanded =
+            leader.borrow().as_ref().is_some_and(|leader| leader.leadership().fencing().is_required());
+        let members = if is_demanded { view.borrow().members.clone() } else { Vec::new() };
+        for older in members.iter().filter(|member| !member.knows_fencing) {
+            let what = format!(
+                "version {} would lead without `metactl fencing`: it admits datanodes that the others refuse",
+                older.version
+            );
+            metrics.found.raise(Kind::ReplicaTooOld, &older.name, &what, clock.now());
+        }
+        tokio::time::sleep(CHECK_INTERVAL).await;
+    }
+}

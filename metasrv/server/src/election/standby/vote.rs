@@ -1,0 +1,141 @@
+//! Detects a hung or partitioned leader: a majority of the replicas has had no probe reply from it for one
+//! second.
+//!
+//! | failure | result of probes |
+//! | --- | --- |
+//! | the process is frozen (SIGSTOP, a frozen host) | no reply |
+//! | the network drops packets in one or both directions | no reply |
+//! | only the election loop is stalled | replies that report the stall |
+//!
+//! A standby that suspects the leader queries the other candidates. The leader is not queried but counts
+//! towards the total, so with two replicas neither can depose the other. In that case, and if the standby
+//! cannot reach the others, the lease TTL decides (`metasrv_core::suspicion`).
+
+use std::time::Duration;
+
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
+use metasrv_base::peer::PeerConnector;
+use metasrv_core::id::Term;
+use metasrv_core::suspicion::is_majority;
+use metasrv_proto::admin::SuspectsRequest;
+use metasrv_proto::admin::replica_client::ReplicaClient;
+use tokio::sync::watch;
+
+use super::LeaderMonitor;
+use crate::election::observer::{ElectionView, KnownLeader};
+use crate::election::probe::{self, ProbeReply};
+
+/// Interval between checks of the leader's latest probe reply.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Timeout for querying another replica. A replica that does not respond counts as not suspecting the leader.
+const QUERY_TIMEOUT: Duration = Duration::from_millis(250);
+
+/// Returns once a majority of the replicas suspects `leader`.
+pub async fn wait_for_majority(
+    standby: &LeaderMonitor,
+    leader: &KnownLeader,
+    view: &watch::Receiver<ElectionView>,
+) {
+    let (answering, answers) = watch::channel(None);
+    let probing = probe::probe(standby.peers.clone(), leader.addr.clone(), standby.clock.clone(), answering);
+    tokio::select! {
+        // The probe task ends only when its receiver is dropped.
+        () = probing => {}
+        () = poll_votes(standby, leader, view, answers) => {}
+    }
+}
+
+async fn poll_votes(
+    standby: &LeaderMonitor,
+    leader: &KnownLeader,
+    view: &watch::Receiver<ElectionView>,
+    answers: watch::Receiver<Option<ProbeReply>>,
+) {
+    let mut said = false;
+    loop {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        if let Some(ProbeReply { received_at: came_at, term: Some(term) }) = *answers.borrow() {
+            standby.record_reply(term, came_at);
+        }
+        let opinion = standby.opinion(leader.term);
+        if !opinion.suspects {
+            said = false;
+            continue;
+        }
+        let (others, replicas) = electorate(&view.borrow(), leader);
+        let votes = count_votes(&standby.peers, leader.term, others).await.saturating_add(1);
+        let decided = is_majority(votes, replicas);
+        if decided || !said {
+            said = true;
+            tracing::warn!(
+                term = %leader.term, leader = leader.name, silence = ?opinion.silence, votes, replicas, decided,
+                "nothing was heard of the leader for too long"
+            );
+        }
+        // Check again: the leader may have replied while the votes were collected.
+        if decided && standby.opinion(leader.term).suspects {
+            return;
+        }
+    }
+}
+
+/// Returns the addresses of the replicas to query, and the total number of replicas including the leader and
+/// this one.
+fn electorate(view: &ElectionView, leader: &KnownLeader) -> (Vec<String>, usize) {
+    // Deduplicate by address: a replica can briefly have two election keys, under an old lease and a new one.
+    let mut all: Vec<&str> = view.members.iter().map(|member| member.addr.as_str()).collect();
+    all.extend(view.own_addr.as_deref());
+    all.push(&leader.addr);
+    all.sort_unstable();
+    all.dedup();
+    let others = all.iter().filter(|addr| **addr != leader.addr && Some(**addr) != view.own_addr.as_deref());
+    (others.map(|addr| (*addr).to_owned()).collect(), all.len())
+}
+
+/// Returns how many of `others` suspect the leader of `term`.
+async fn count_votes(peers: &PeerConnector, term: Term, others: Vec<String>) -> usize {
+    let asked: FuturesUnordered<_> = others
+        .into_iter()
+        .map(|addr| async move {
+            let answer = tokio::time::timeout(QUERY_TIMEOUT, query_suspicion(peers, &addr, term)).await;
+            matches!(answer, Ok(Some(true)))
+        })
+        .collect();
+    asked.filter(|agrees| std::future::ready(*agrees)).count().await
+}
+
+/// Queries whether the replica at `addr` suspects the leader of `term`. Returns `None` if the call fails.
+pub async fn query_suspicion(peers: &PeerConnector, addr: &str, term: Term) -> Option<bool> {
+    let mut replica = ReplicaClient::new(peers.connect(addr).await.ok()?);
+    let answer = replica.suspects(SuspectsRequest { term: term.0 }).await.ok()?;
+    Some(answer.into_inner().suspects)
+}
+
+#[cfg(test)]
+mod tests {
+    use metasrv_proto::admin::CandidateRecord;
+
+    use super::*;
+
+    fn electorate_of(own: &str, members: &[&str]) -> (Vec<String>, usize) {
+        let member = |addr: &&str| CandidateRecord { addr: (*addr).to_owned(), ..CandidateRecord::default() };
+        let members = members.iter().map(member).collect();
+        let view = ElectionView { own_addr: Some(own.to_owned()), members, ..ElectionView::default() };
+        let leader = KnownLeader { addr: "a:1".to_owned(), name: "a".to_owned(), term: Term(1) };
+        electorate(&view, &leader)
+    }
+
+    #[test]
+    fn everybody_counts_once_and_the_accused_is_not_asked() {
+        assert_eq!(electorate_of("b:1", &["a:1", "b:1", "c:1"]), (vec!["c:1".to_owned()], 3));
+        assert_eq!(electorate_of("b:1", &["a:1", "c:1", "b:1", "c:1"]), (vec!["c:1".to_owned()], 3));
+        assert_eq!(electorate_of("b:1", &["a:1", "b:1"]), (vec![], 2));
+    }
+
+    #[test]
+    fn a_replica_that_is_between_two_attempts_counts_itself() {
+        assert_eq!(electorate_of("b:1", &["a:1", "c:1"]), (vec!["c:1".to_owned()], 3));
+    }
+}

@@ -1,0 +1,177 @@
+//! Grants region leases, which determine the regions that a datanode may write to.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use metasrv_base::wire;
+use metasrv_core::grant::Reported;
+use metasrv_core::id::{Epoch, RegionId, Role};
+use metasrv_leader::mailbox::{HeartbeatMailbox, OPEN_REGIONS};
+use metasrv_leader::{Leader, ListGrant, SetGrant, SetRenewal};
+use metasrv_proto::admin::RenewedSet;
+use metasrv_proto::meta::{GrantedRegion, HeartbeatRequest, RegionLease, RegionRole, mailbox_message};
+
+use super::handlers::{
+    Context, HandleControl, HandlerError, HeartbeatAccumulator, HeartbeatHandler, check_leadership,
+};
+
+/// Renews the lease of each region that is routed to the node and open on it.
+///
+/// The response also lists the open regions that are not routed to the node, and carries an instruction to
+/// open the routed regions that are missing. A node that sends a digest of its regions gets one renewal for
+/// the whole set.
+///
+/// A process that cannot be granted leases yet retries with its next heartbeat. If this replica has stopped
+/// leading since the start of the chain, the response carries `NOT_LEADER`. Otherwise the node would reach
+/// the next leader one heartbeat late.
+pub struct RegionLeaseHandler {
+    mailbox: Arc<HeartbeatMailbox>,
+}
+
+impl RegionLeaseHandler {
+    /// Creates a handler that uses `mailbox` to assign ids to its instructions.
+    pub fn new(mailbox: Arc<HeartbeatMailbox>) -> RegionLeaseHandler {
+        RegionLeaseHandler { mailbox }
+    }
+}
+
+impl HeartbeatHandler for RegionLeaseHandler {
+    fn name(&self) -> &'static str {
+        "RegionLease"
+    }
+
+    fn is_acceptable(&self, role: Role) -> bool {
+        role == Role::Datanode
+    }
+
+    fn handle(
+        &self,
+        request: &HeartbeatRequest,
+        context: &Context,
+        accumulator: &mut HeartbeatAccumulator,
+    ) -> Result<HandleControl, HandlerError> {
+        let (Some(leader), Some(process)) = (context.leader, context.process) else {
+            return Ok(HandleControl::Continue);
+        };
+        // An instruction reply or a bare handshake has no region list to compare with the routes.
+        if request.mailbox_message.is_some() || request.peer.is_none() {
+            return Ok(HandleControl::Continue);
+        }
+        if !request.given_up_regions.is_empty() {
+            leader.record_given_up(&context.node, process, &request.given_up_regions);
+        }
+        if let Some(set) = &request.region_set {
+            match leader.grant_set(&context.node, process, set, &request.region_stats, context.now) {
+                SetGrant::DigestMismatch => tracing::warn!(
+                    node = %context.node, count = set.count, listed = request.region_stats.len(),
+                    "the node states another digest than that of the regions that it lists: each is renewed by itself"
+                ),
+                SetGrant::Denied => return Ok(check_leadership(context, accumulator)),
+                SetGrant::ListRequired => {
+                    context.metrics.region_lists_wanted.inc();
+                    accumulator.list_regions = true;
+                    return Ok(HandleControl::Continue);
+                }
+                SetGrant::Renewed(renewal) => {
+                    self.answer_set(renewal, leader, request, context, accumulator);
+                    return Ok(HandleControl::Continue);
+                }
+            }
+        }
+        leader.record_watched_reports(&context.node, process, &request.region_stats, context.now);
+        let reported = request
+            .region_stats
+            .iter()
+            .map(|stat| Reported { region: RegionId(stat.region_id), epoch: Epoch(stat.epoch) })
+            .collect();
+        let Some(ListGrant { renewed, closeable, to_open, lease, until_refused }) =
+            leader.grant(&context.node, process, reported)
+        else {
+            return Ok(check_leadership(context, accumulator));
+        };
+        context.metrics.region_grants.inc_by(u64::try_from(renewed.len()).unwrap_or(0));
+        context.metrics.regions_closeable.inc_by(u64::try_from(closeable.len()).unwrap_or(0));
+        accumulator.region_lease = Some(RegionLease {
+            regions: renewed
+                .iter()
+                .map(|region| GrantedRegion {
+                    region_id: region.region.0,
+                    role: RegionRole::Leader.into(),
+                    epoch: region.epoch.0,
+                    ..GrantedRegion::default()
+                })
+                .collect(),
+            closeable_region_ids: ids(&closeable),
+            ..empty_lease(request, lease, until_refused)
+        });
+        // A peer without a nonce lacks metasrv's protocol extensions, and would not understand the
+        // instruction.
+        if process.nonce != 0 {
+            self.add_open_instruction(&to_open, leader, context, accumulator);
+        }
+        Ok(HandleControl::Continue)
+    }
+}
+
+impl RegionLeaseHandler {
+    /// Builds the response to a request that carries a region digest. Its size does not grow with the number
+    /// of renewed regions.
+    fn answer_set(
+        &self,
+        renewal: SetRenewal,
+        leader: &Leader,
+        request: &HeartbeatRequest,
+        context: &Context,
+        accumulator: &mut HeartbeatAccumulator,
+    ) {
+        let SetRenewal { count, except, revision, closeable, to_open, lease, until_refused } = renewal;
+        let set = request.region_set.as_ref().map(|set| (set.digest, set.count, set.version));
+        let (digest, stated, version) = set.unwrap_or_default();
+        context.metrics.region_grants.inc_by(u64::try_from(count).unwrap_or(0));
+        context.metrics.regions_closeable.inc_by(u64::try_from(closeable.len()).unwrap_or(0));
+        accumulator.region_lease = Some(RegionLease {
+            closeable_region_ids: ids(&closeable),
+            renewed_set: Some(RenewedSet {
+                digest,
+                count: stated,
+                version,
+                revision,
+                except_region_ids: ids(&except),
+            }),
+            ..empty_lease(request, lease, until_refused)
+        });
+        self.add_open_instruction(&to_open, leader, context, accumulator);
+    }
+
+    fn add_open_instruction(
+        &self,
+        to_open: &[Reported],
+        leader: &Leader,
+        context: &Context,
+        accumulator: &mut HeartbeatAccumulator,
+    ) {
+        if to_open.is_empty() {
+            return;
+        }
+        let targets = leader.opening_targets(&context.node, to_open);
+        let payload = mailbox_message::Payload::Instruction(wire::open_regions(leader.term(), targets));
+        accumulator.mailbox_message =
+            Some(Box::new(self.mailbox.new_message(&context.node, OPEN_REGIONS, payload)));
+        context.metrics.instructions.with_label_values(&["open_regions", "sent"]).inc();
+    }
+}
+
+/// Returns a `RegionLease` of duration `lease` that lists no regions yet.
+fn empty_lease(request: &HeartbeatRequest, lease: Duration, until_refused: bool) -> RegionLease {
+    RegionLease {
+        duration_since_epoch: request.duration_since_epoch,
+        lease_seconds: lease.as_secs(),
+        until_refused,
+        lease_ms: u64::try_from(lease.as_millis()).unwrap_or(u64::MAX),
+        ..RegionLease::default()
+    }
+}
+
+fn ids(regions: &[RegionId]) -> Vec<u64> {
+    regions.iter().map(|region| region.0).collect()
+}

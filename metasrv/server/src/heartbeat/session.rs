@@ -1,0 +1,145 @@
+//! Per-stream state, created from a node's first heartbeat and kept until the stream ends.
+
+use std::pin::Pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use metasrv_base::limits::{self, StreamIdentity};
+use metasrv_control::ActiveLeader;
+use metasrv_core::id::{Incarnation, NodeId, NodeKey, Role};
+use metasrv_core::time::BootTime;
+use metasrv_leader::Leader;
+use metasrv_leader::mailbox::{PusherId, ReplacementReceiver};
+use metasrv_proto::admin::{Capability, DirectoryLock};
+use metasrv_proto::meta::HeartbeatRequest;
+use prometheus::IntCounter;
+use tonic::Status;
+
+use super::stream_close::StreamEnd;
+
+/// A future that a stream polls alongside its requests. Created once per stream, because registering a waiter
+/// takes a lock.
+type BoxedSignal = Pin<Box<dyn Future<Output = ()> + Send + Sync>>;
+
+/// The state of one node's heartbeat stream under one leader.
+pub struct StreamSession {
+    /// The leader that accepted the stream. The session ends with its term.
+    pub leader: Arc<ActiveLeader>,
+    /// The node's key, including any id that the leader assigned.
+    pub node: NodeKey,
+    /// Identity fields that later messages on the stream must repeat.
+    pub identity: StreamIdentity,
+    /// Whether the process has been accepted on this stream as its node's current process.
+    pub was_current: bool,
+    /// Address of the next leader, as last sent to the node.
+    pub standby: Option<String>,
+    /// Arrival time of the node's last request.
+    pub last_request_at: BootTime,
+    /// The heartbeat interval last sent to the node. Zero if none has been sent.
+    pub sent_interval: Duration,
+    /// The directory lock that the process reported in its handshake.
+    pub lock: Option<Box<DirectoryLock>>,
+    /// Id of the storage that holds the node's regions, from the handshake. Empty if not reported.
+    pub storage: Box<str>,
+    /// Boot id and device of the node's storage, if that is a local file system.
+    pub instance: Box<str>,
+    /// Whether the process can keep writing after its leases expire. `None` for an older version.
+    pub writes_until_refused: Option<bool>,
+    /// Whether the node's storage rejects writes with an older epoch.
+    pub fences: bool,
+    /// Whether the node supports key ranges, and checks the key of each write.
+    pub takes_ranges: bool,
+    /// Whether the node can decline a split or merge.
+    pub checks_take_overs: bool,
+    /// Whether the node can list the regions in its storage.
+    pub lists_stored_regions: bool,
+    /// The stream's pusher id, and a receiver that fires when another stream replaces this one.
+    pub pusher: Option<(PusherId, ReplacementReceiver)>,
+    /// Resolves when the leader's term ends. Must not be polled after that.
+    pub term_ended: BoxedSignal,
+    /// Counter of successfully answered heartbeats.
+    pub answered: IntCounter,
+}
+
+impl StreamSession {
+    /// Creates the session for a stream's first request. `sent` is the node key as it appears in that
+    /// request.
+    pub fn new(
+        leader: Arc<ActiveLeader>,
+        node: NodeKey,
+        sent: NodeKey,
+        answered: IntCounter,
+        now: BootTime,
+    ) -> StreamSession {
+        StreamSession {
+            term_ended: Box::pin(leader.ended()),
+            leader,
+            node,
+            identity: StreamIdentity { sent, process: None, begun: false, last_duration_ms: 0 },
+            was_current: false,
+            standby: None,
+            last_request_at: now,
+            sent_interval: Duration::ZERO,
+            lock: None,
+            storage: Box::default(),
+            instance: Box::default(),
+            writes_until_refused: None,
+            fences: false,
+            takes_ranges: false,
+            checks_take_overs: false,
+            lists_stored_regions: false,
+            pusher: None,
+            answered,
+        }
+    }
+
+    /// Waits until a new process may replace the node's previous process. Fails if the previous one is still
+    /// serving.
+    pub async fn wait_for_predecessor(&self, process: Incarnation, addr: &str) -> Result<(), StreamEnd> {
+        if self.was_current {
+            return Ok(());
+        }
+        let way =
+            Box::pin(self.leader.wait_for_predecessor(&self.node, process, addr, self.lock.as_deref())).await;
+        way.map_err(|in_use| StreamEnd::Refused(Status::aborted(in_use.to_string())))
+    }
+
+    /// Returns the epoch of the node's newest known process.
+    pub fn newest_epoch(&self) -> Option<u64> {
+        let known = self.leader.nodes().get(&self.node)?;
+        known.holder.newest().map(|process| process.epoch)
+    }
+}
+
+/// The id used for a GreptimeDB node with id 0. GreptimeDB numbers nodes from 0, which means "none" in
+/// metasrv's API and records. A node that really has this id would be treated as another process of the same
+/// node.
+const ZERO_ID_ALIAS: NodeId = NodeId(u32::MAX as u64);
+
+/// Returns the node key for a stream. A node keeps its own id, and a frontend without an id gets one from
+/// this leader.
+pub fn assign_node_key(
+    leader: &Leader,
+    sent: NodeKey,
+    first: &HeartbeatRequest,
+) -> Result<NodeKey, StreamEnd> {
+    // A peer with no nonce and no capabilities implements only the public GreptimeDB protocol.
+    let is_public = first.incarnation_nonce == 0 && first.capabilities.is_empty();
+    match sent.role {
+        Role::Datanode | Role::Flownode if sent.id.0 == 0 && is_public => {
+            Ok(NodeKey { id: ZERO_ID_ALIAS, ..sent })
+        }
+        Role::Datanode | Role::Flownode => {
+            limits::check_member_id(&sent).map(|()| sent).map_err(StreamEnd::Refused)
+        }
+        Role::Frontend if sent.id.0 == 0 => Ok(NodeKey { id: leader.allocate_frontend_id(), ..sent }),
+        Role::Frontend if leader.is_issued_frontend_id(sent.id) => Ok(sent),
+        Role::Frontend => Err(StreamEnd::Refused(limits::foreign_frontend_id(&sent))),
+    }
+}
+
+/// Returns the capabilities in `named` that this server confirms in its handshake response.
+pub fn supported_capabilities(named: &[i32]) -> Vec<i32> {
+    let sets = i32::from(Capability::RegionSets);
+    if named.contains(&sets) { vec![sets] } else { Vec::new() }
+}

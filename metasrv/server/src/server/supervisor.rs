@@ -1,0 +1,147 @@
+//! The `Supervisor` gRPC service: receives notices that a datanode process is stopping or has exited.
+//!
+//! A stopping process keeps writing while its regions are migrated away, so a graceful stop costs writers no
+//! more than a migration. Regions that were not moved in time are released once the process reports that its
+//! writes have ended.
+//!
+//! An exit certificate ends the wait for the leases of exactly one process, identified by its nonce. A
+//! supervisor resends the certificate until a leader has stored it. The next leader can then finish the
+//! failover if this one ends first. A stopping datanode cannot retry for that long, so replicas forward its
+//! notice ([`relay`]).
+
+mod relay;
+
+use std::sync::Arc;
+
+use metasrv_base::authorization::peer;
+use metasrv_control::ActiveLeader;
+use metasrv_core::id::{ClusterId, NodeId, NodeKey};
+use metasrv_leader::ControlError;
+use metasrv_proto::admin::certify_end_request::How;
+use metasrv_proto::admin::supervisor_server::Supervisor;
+use metasrv_proto::admin::{CertifyEndRequest, CertifyEndResponse, LeaveRequest, LeaveResponse};
+use tonic::{Request, Response, Status};
+
+use super::grpc_status;
+use crate::heartbeat::service::ReplicaState;
+use relay::LeaveRelay;
+
+/// Implements the `Supervisor` gRPC service.
+pub struct SupervisorService {
+    shared: Arc<ReplicaState>,
+    relay: Arc<LeaveRelay>,
+}
+
+impl SupervisorService {
+    /// Creates the service from the replica's shared state.
+    pub fn new(shared: Arc<ReplicaState>) -> SupervisorService {
+        SupervisorService { shared, relay: Arc::default() }
+    }
+
+    /// Returns the task that passes the notices of stopping datanodes on to the next leader. It never ends.
+    pub fn relay(&self) -> impl Future<Output = ()> + Send + 'static {
+        Arc::clone(&self.relay).run(Arc::clone(&self.shared))
+    }
+
+    async fn certify(&self, request: &CertifyEndRequest) -> Result<CertifyEndResponse, Status> {
+        check_process_id(request.node_id, request.incarnation_nonce)?;
+        let Some(how) = &request.how else {
+            return Err(Status::invalid_argument("how: an exit code or a signal must be set"));
+        };
+        let leader = leader_for_installation(&self.shared, request.installation)?;
+        let node = NodeKey::datanode(ClusterId(request.cluster_id), NodeId(request.node_id));
+        let how = match how {
+            How::ExitCode(code) => format!("exit code {code}: its supervisor has reaped it"),
+            How::Signal(signal) => format!("signal {signal}: its supervisor has reaped it"),
+        };
+        let ended = leader
+            .confirm_exit(&node, request.incarnation_nonce, &how)
+            .await
+            .map_err(|error| Status::unavailable(error.to_string()))?;
+        let recorded = leader.nodes().get(&node).and_then(|entry| entry.holder.current());
+        let newer_is_known =
+            ended.is_none() && recorded.is_some_and(|recorded| recorded.epoch > request.node_epoch);
+        Ok(CertifyEndResponse { term: leader.term().0, newer_is_known })
+    }
+
+    async fn handle_leave(&self, request: &LeaveRequest) -> Result<LeaveResponse, Status> {
+        check_process_id(request.node_id, request.incarnation_nonce)?;
+        // Save the notice before the first await: the caller may cancel while the store is unresponsive.
+        self.relay.remember(request, &self.shared);
+        let response = apply_leave(&self.shared, request).await?;
+        self.relay.mark_accepted(request, response.term);
+        Ok(response)
+    }
+}
+
+/// Applies a datanode's stop notice. Fails unless this replica leads.
+async fn apply_leave(shared: &ReplicaState, request: &LeaveRequest) -> Result<LeaveResponse, Status> {
+    let leader = leader_for_installation(shared, request.installation)?;
+    let node = NodeKey::datanode(ClusterId(request.cluster_id), NodeId(request.node_id));
+    let term = leader.term().0;
+    if let Some(mut entry) = leader.nodes().get_mut(&node) {
+        entry.is_leaving |= entry.holder.current().is_some_and(|it| it.nonce == request.incarnation_nonce);
+    }
+    if request.writes_ended {
+        let how = "it was told to end, and writes nothing any more";
+        let ended = leader.confirm_exit(&node, request.incarnation_nonce, how).await;
+        ended.map_err(|error| Status::unavailable(error.to_string()))?;
+        return Ok(LeaveResponse { term, why: String::new() });
+    }
+    match leader.control().send(*request).await {
+        Ok(_) => Ok(LeaveResponse { term, why: String::new() }),
+        Err(error @ (ControlError::Refused(_) | ControlError::NotFound(_) | ControlError::Exhausted(_))) => {
+            Ok(LeaveResponse { term, why: error.to_string() })
+        }
+        Err(error) => Err(Status::unavailable(error.to_string())),
+    }
+}
+
+/// Returns this replica's leader state, after checking the caller's installation id. An id of 0 means that
+/// the node has none yet.
+fn leader_for_installation(shared: &ReplicaState, installation: u64) -> Result<Arc<ActiveLeader>, Status> {
+    let leader = grpc_status::require_leader(shared)?;
+    if installation != 0 && installation != leader.installation() {
+        return Err(Status::invalid_argument(format!(
+            "installation: the node belongs to {installation:016x}, this is {:016x}",
+            leader.installation()
+        )));
+    }
+    Ok(leader)
+}
+
+/// Checks that a request identifies a process: the node id and the nonce must be nonzero.
+fn check_process_id(node_id: u64, nonce: u64) -> Result<(), Status> {
+    if node_id == 0 {
+        return Err(Status::invalid_argument("node_id: 0 is no node"));
+    }
+    if nonce == 0 {
+        return Err(Status::invalid_argument("incarnation_nonce: 0 names no process"));
+    }
+    Ok(())
+}
+
+#[tonic::async_trait]
+impl Supervisor for SupervisorService {
+    async fn certify_end(
+        &self,
+        request: Request<CertifyEndRequest>,
+    ) -> Result<Response<CertifyEndResponse>, Status> {
+        let node =
+            NodeKey::datanode(ClusterId(request.get_ref().cluster_id), NodeId(request.get_ref().node_id));
+        self.shared.admission.require_node(&peer(&request), &node)?;
+        let result = self.certify(request.get_ref()).await;
+        grpc_status::count_and_respond(&self.shared, "certify_end", result)
+    }
+
+    async fn leave(&self, request: Request<LeaveRequest>) -> Result<Response<LeaveResponse>, Status> {
+        let node =
+            NodeKey::datanode(ClusterId(request.get_ref().cluster_id), NodeId(request.get_ref().node_id));
+        let caller = peer(&request);
+        if !caller.0.as_deref().is_some_and(|identity| identity.is_replica()) {
+            self.shared.admission.require_node(&caller, &node)?;
+        }
+        let result = self.handle_leave(request.get_ref()).await;
+        grpc_status::count_and_respond(&self.shared, "leave", result)
+    }
+}

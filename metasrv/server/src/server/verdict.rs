@@ -1,0 +1,287 @@
+//! Assesses overall cluster health, for `GetStatus` and the `metasrv_verdict` metric.
+//!
+//! The leader takes the assessment from its control loop. A standby derives it from the time at which it last
+//! saw a leader. This module also logs etcd outages, and records the cause of each leader change in the event
+//! log.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use metasrv_base::clock::{wall_clock_before, wall_clock_ms};
+use metasrv_base::conditions::{Kind, Severity};
+use metasrv_base::config::{Config, StoreConfig};
+use metasrv_base::format::{format_count, format_duration};
+use metasrv_control::ActiveLeader;
+use metasrv_core::health_verdict::Verdict;
+use metasrv_core::id::Term;
+use metasrv_core::time::BootTime;
+use metasrv_proto::admin::{Assessment, Cause, TermRecord};
+use metasrv_store::schema::{event, record};
+use metasrv_store::store::Store;
+use parking_lot::{Mutex, MutexGuard};
+
+use super::nodes::as_u64;
+use crate::heartbeat::service::ReplicaState;
+
+/// Interval between checks of the current leader and of etcd's availability.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Interval between background assessments, which keep the metric current without `GetStatus` calls.
+const ASSESS_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Time without a successful read after which etcd counts as unresponsive. Covers two consecutive failed
+/// reads, not just one.
+const OUTAGE_THRESHOLD: Duration = Duration::from_secs(1);
+
+/// Interval between log messages during an etcd outage.
+const OUTAGE_LOG_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Assesses overall cluster health from this replica's point of view.
+pub struct Assessor {
+    shared: Arc<ReplicaState>,
+    store: Arc<dyn Store>,
+    name: String,
+    endpoints: String,
+    region_lease: Duration,
+    started: BootTime,
+    state: Mutex<AssessorState>,
+}
+
+#[derive(Clone, Default)]
+struct AssessorState {
+    /// Name and term of the last known leader, and the time at which it was last seen leading.
+    last_leader: Option<(String, Term, BootTime)>,
+    /// Duration of the last etcd outage, and the time at which it was last observed.
+    last_outage: Option<(Duration, BootTime)>,
+    regions: u64,
+    writes_go_on: bool,
+    /// The last verdict, and the wall-clock time in milliseconds since which it has held.
+    verdict: Option<(Verdict, u64)>,
+}
+
+impl Assessor {
+    /// Creates an assessor for the replica configured by `config`.
+    pub fn new(shared: Arc<ReplicaState>, store: Arc<dyn Store>, config: &Config) -> Assessor {
+        let endpoints = match &config.store {
+            StoreConfig::Etcd { endpoints } => endpoints.join(","),
+            StoreConfig::Embedded { .. } => String::new(),
+        };
+        let (name, region_lease, started) =
+            (config.name.clone(), config.timing.region_lease, shared.clock.now());
+        Assessor { shared, store, name, endpoints, region_lease, started, state: Mutex::default() }
+    }
+
+    /// Returns the current assessment of the cluster, and updates the verdict metric.
+    pub async fn assess(&self) -> Assessment {
+        let counted = match self.shared.leading() {
+            Some(leader) => leader.control().send(metasrv_control::commands::Assess).await.ok(),
+            None => None,
+        };
+        // Discard the result if this replica has stepped down: it closed the streams, so its datanodes only
+        // appear silent.
+        let counted = counted.filter(|_| self.shared.leading().is_some());
+        let now = self.shared.clock.now();
+        let etcd = self.etcd_cause(now);
+        let is_led_by_another =
+            counted.is_none() && self.etcd_outage(now).is_none() && self.shared.other_leader().is_some();
+        let mut assessment = counted.unwrap_or_else(|| self.assess_without_leader(now));
+        assessment.causes.splice(0..0, etcd);
+        let verdict = Verdict::named(&assessment.verdict);
+        let mut known = self.state();
+        let same = known.verdict.filter(|(before, _)| *before == verdict);
+        assessment.since_ms = same.map_or_else(wall_clock_ms, |(_, since_ms)| since_ms);
+        known.verdict = (!is_led_by_another).then_some((verdict, assessment.since_ms));
+        // Include bad conditions in the metric's verdict, as `metactl status` does with the conditions of all
+        // replicas.
+        let is_bad =
+            self.shared.metrics.found.current(now).iter().any(|it| it.kind.severity() == Severity::Bad);
+        let measured = verdict.with_conditions(is_bad);
+        for each in Verdict::ALL {
+            let holds = each == measured && !is_led_by_another;
+            self.shared.metrics.verdict.with_label_values(&[each.name()]).set(i64::from(holds));
+        }
+        assessment
+    }
+
+    fn assess_without_leader(&self, now: BootTime) -> Assessment {
+        let AssessorState { last_leader: led, regions, writes_go_on, .. } = self.state().clone();
+        let left = led.map_or(Duration::ZERO, |(.., at)| (at + self.region_lease).since(now));
+        let all = format_count(regions, "region");
+        let (verdict, what) = if writes_go_on {
+            (
+                Verdict::Settling,
+                format!("Datanodes go on writing to {all}, because fencing is on; nothing can move"),
+            )
+        } else if left.is_zero() {
+            (Verdict::Unhealthy, "All leases are over, so no region has a writer".to_owned())
+        } else {
+            (
+                Verdict::Settling,
+                format!("The leases of {all} hold for at most another {}", format_duration(left)),
+            )
+        };
+        let unconfirmed = if verdict == Verdict::Settling { regions } else { 0 };
+        Assessment {
+            verdict: verdict.name().to_owned(),
+            summary: format!("no replica leads. {what}"),
+            regions_unconfirmed: unconfirmed,
+            regions_without_writer: regions.saturating_sub(unconfirmed),
+            ..Assessment::default()
+        }
+    }
+
+    /// Returns the duration of the current etcd outage, if any. An etcd that rejects requests does not count
+    /// as unresponsive.
+    fn etcd_outage(&self, now: BootTime) -> Option<Duration> {
+        self.shared.election.as_ref()?;
+        let view = self.shared.view.borrow();
+        let silence = now.since(view.read_at.unwrap_or(self.started));
+        let is_silent =
+            silence >= OUTAGE_THRESHOLD && (view.failure.is_some() || view.check_fresh(now).is_err());
+        // A replica that has never read etcd may be unable to choose between two clusters, both of which answer.
+        let is_cause = |kind| {
+            kind == Kind::StoreRefuses || (kind == Kind::EtcdClusterMismatch && view.read_at.is_none())
+        };
+        let refuses = || self.shared.metrics.found.current(now).iter().any(|it| is_cause(it.kind));
+        (is_silent && !refuses()).then_some(silence)
+    }
+
+    fn etcd_cause(&self, now: BootTime) -> Option<Cause> {
+        let Assessor { endpoints, name, .. } = self;
+        let (code, text, since_ms, command) = match self.etcd_outage(now) {
+            Some(silence) => {
+                let text = format!("etcd does not answer at {endpoints}, for {}", format_duration(silence));
+                ("etcd_silent", text, wall_clock_before(silence), "etcdctl endpoint health --cluster")
+            }
+            None if self.shared.election.is_some() && self.shared.metrics.store_out_of_space.get() > 0 => {
+                let text = "etcd is out of space: regions cannot be created or moved".to_owned();
+                ("etcd_full", text, 0, "etcdctl alarm list")
+            }
+            None => return None,
+        };
+        Some(Cause {
+            code: code.into(),
+            text,
+            since_ms,
+            member: name.clone(),
+            command: command.into(),
+            ..Cause::default()
+        })
+    }
+
+    /// Tracks the leader and etcd, logs outages, and records leader changes in the event log. Never returns.
+    pub async fn watch(self: Arc<Assessor>) {
+        let (mut count_at, mut logged_at, mut told) = (BootTime::ZERO, None, Term(0));
+        let mut view = self.shared.view.clone();
+        loop {
+            let now = self.shared.clock.now();
+            self.log_outage(&mut logged_at, now);
+            let before = self.state().clone();
+            self.update_state(now);
+            if let Some(leader) = self.shared.leading().filter(|leader| leader.term() > told) {
+                told = leader.term();
+                let why = self.explain_leader_change(&leader, before, now).await;
+                leader.writer().queue_event(event::leader_changed(&self.name, &why));
+            }
+            if now >= count_at {
+                count_at = now + ASSESS_INTERVAL;
+                self.assess().await;
+            }
+            // Record the first leader at once. If it ended before the next poll, the event log would claim
+            // that there was none.
+            let knows_none = self.state().last_leader.is_none();
+            tokio::select! {
+                biased;
+                () = tokio::time::sleep(POLL_INTERVAL) => {}
+                Ok(()) = view.changed(), if knows_none => {}
+            }
+        }
+    }
+
+    fn update_state(&self, now: BootTime) {
+        let (led, state) = match self.shared.leading() {
+            Some(leader) => {
+                let regions = u64::try_from(self.shared.metrics.regions.get()).unwrap_or_default();
+                (
+                    Some((self.name.clone(), leader.term(), now)),
+                    Some((regions, leader.leadership().fencing().allows_writes_past_lease())),
+                )
+            }
+            None => {
+                let read_at = self.shared.view.borrow().read_at;
+                let seen = self.shared.mirror.as_ref().and_then(|mirror| {
+                    mirror.with_state(|state| {
+                        (as_u64(state.regions()), state.fencing.as_ref().is_some_and(|it| !it.value.ends))
+                    })
+                });
+                let led = self
+                    .shared
+                    .other_leader()
+                    .zip(read_at)
+                    .map(|(leader, at)| (leader.name, leader.term, at));
+                (led, seen.map(|(state, _)| state))
+            }
+        };
+        let mut known = self.state();
+        known.last_leader = led.or(known.last_leader.take());
+        if let Some(state) = state {
+            (known.regions, known.writes_go_on) = state;
+        }
+    }
+
+    fn log_outage(&self, logged_at: &mut Option<BootTime>, now: BootTime) {
+        let Some(silence) = self.etcd_outage(now) else {
+            if let Some((_, (silence, _))) = logged_at.take().zip(self.state().last_outage) {
+                tracing::info!("etcd answers again, after {}", format_duration(silence));
+            }
+            return;
+        };
+        self.state().last_outage = Some((silence, now));
+        if logged_at.is_none_or(|at| now.since(at) >= OUTAGE_LOG_INTERVAL) {
+            *logged_at = Some(now);
+            let error = self.shared.view.borrow().failure.clone();
+            tracing::warn!(
+                endpoints = self.endpoints,
+                error,
+                "etcd does not answer, for {}",
+                format_duration(silence)
+            );
+        }
+    }
+
+    /// Returns the event log text for a leader change: why the previous leader ended, and how long there was
+    /// no leader.
+    async fn explain_leader_change(
+        &self,
+        leader: &ActiveLeader,
+        before: AssessorState,
+        now: BootTime,
+    ) -> String {
+        let Some((name, term, led_at)) = before.last_leader else {
+            return "it has started, and found no leader".to_owned();
+        };
+        let key = leader.keys().term_record(term);
+        let read = tokio::time::timeout(OUTAGE_THRESHOLD, self.store.get(&key)).await;
+        let stored = read.ok().and_then(|read| record::decode::<TermRecord>(&read.ok()??).ok());
+        // The old leader's key can stay visible for one election TTL after an etcd outage.
+        let is_recent =
+            |(_, at): &(Duration, BootTime)| led_at.since(*at) <= leader.timing().election_ttl * 2;
+        if let Some((silence, _)) = before.last_outage.filter(is_recent) {
+            return format!("etcd did not answer for {}, and {name} lost the lead", format_duration(silence));
+        }
+        let how = match stored {
+            Some(stored) if stored.resigned => "handed over in order",
+            Some(_) => "ended or stopped answering",
+            None => "does not lead any more",
+        };
+        let gap = now.since(led_at).saturating_sub(leader.nodes().silence_clock().elapsed(now));
+        format!(
+            "{name} {how}; no leader was known for at most {}",
+            format_duration(gap.max(POLL_INTERVAL / 2))
+        )
+    }
+
+    fn state(&self) -> MutexGuard<'_, AssessorState> {
+        self.state.lock()
+    }
+}

@@ -1,0 +1,326 @@
+//! Implements the metadata store on etcd's key-value and transaction APIs.
+
+use async_trait::async_trait;
+use etcd_client::{CompareOp, GetOptions, KeyValue, PutOptions, SortOrder, SortTarget, TxnOp, TxnOpResponse};
+
+use super::connection::{CALL_TIMEOUT, EtcdConnection, Members, kv};
+use super::paging::RangeSplitter;
+use crate::store::{
+    Change, Compare, ListPosition, MAX_PREFIX_RECORDS, Outcome, Page, Record, Store, StoreError, Txn,
+    check_key,
+};
+
+/// Maximum number of records in one page of a list. A page of routes is about 0.5 MB.
+const MAX_PAGE_RECORDS: i64 = 5_000;
+
+/// Factor by which the page size shrinks after a page exceeds the message size limit or times out.
+const PAGE_SHRINK_FACTOR: i64 = 32;
+
+/// Maximum number of times that a list restarts because its revision was compacted.
+const MAX_LIST_RESTARTS: usize = 5;
+
+/// A [`Store`] backed by an etcd cluster.
+pub struct EtcdStore {
+    connection: EtcdConnection,
+}
+
+impl EtcdStore {
+    /// Creates a store that connects on first use.
+    ///
+    /// # Errors
+    /// [`StoreError::Invalid`] if an endpoint is not a URL.
+    pub fn new(members: impl Into<Members>) -> Result<EtcdStore, StoreError> {
+        Ok(EtcdStore { connection: EtcdConnection::new(&members.into())? })
+    }
+
+    /// Returns the etcd cluster id from the response to a read of `key`. The key need not exist, but this
+    /// process must be allowed to read it.
+    ///
+    /// # Errors
+    /// Fails if the read fails.
+    pub async fn cluster_id(&self, key: &str) -> Result<u64, StoreError> {
+        let answer = self
+            .connection
+            .call_with_retry("get", CALL_TIMEOUT, |client| async move {
+                kv(&client).get(key, Some(GetOptions::new().with_count_only())).await
+            })
+            .await?;
+        Ok(answer.header().map_or(0, etcd_client::ResponseHeader::cluster_id))
+    }
+
+    /// Reads one page of `from..end` at `revision`, where 0 means the latest. Returns the records, the
+    /// response's revision, and whether more records follow.
+    ///
+    /// In descending order, etcd reads the whole range for each page.
+    async fn read_page(
+        &self,
+        from: &[u8],
+        end: &[u8],
+        order: SortOrder,
+        revision: i64,
+        limit: i64,
+    ) -> Result<(Vec<Record>, i64, bool), StoreError> {
+        self.connection
+            .call_with_retry("list", CALL_TIMEOUT, |client| {
+                let options = GetOptions::new()
+                    .with_range(end)
+                    .with_limit(limit)
+                    .with_revision(revision)
+                    .with_sort(SortTarget::Key, order);
+                let from = from.to_owned();
+                async move { kv(&client).get(from, Some(options)).await }
+            })
+            .await
+            .and_then(|mut answer| {
+                let at = answer.header().map_or(0, etcd_client::ResponseHeader::revision);
+                let more = answer.more();
+                let records: Result<Vec<Record>, StoreError> =
+                    answer.take_kvs().iter().map(to_record).collect();
+                Ok((records?, at, more))
+            })
+    }
+
+    /// Returns all records in `first..end`, in key order, at one revision.
+    pub(super) async fn range(&self, first: &str, end: &[u8]) -> Result<Page, StoreError> {
+        let mut restarts = 0;
+        loop {
+            match self.read_pages(first, end, RangeSplitter::default(), usize::MAX, true).await {
+                Err(StoreError::Compacted { .. }) if restarts < MAX_LIST_RESTARTS => {
+                    restarts += 1;
+                }
+                result => return result,
+            }
+        }
+    }
+
+    /// Returns up to `most` records of `from..end` in ascending order, limited to one page.
+    async fn read_ascending(
+        &self,
+        from: &str,
+        end: &[u8],
+        parts: RangeSplitter,
+        most: usize,
+    ) -> Result<Vec<Record>, StoreError> {
+        let most = most.min(usize::try_from(MAX_PAGE_RECORDS).unwrap_or(usize::MAX));
+        // etcd rejects an empty range, and treats a limit of 0 as unlimited.
+        if most == 0 || (end != [0] && from.as_bytes() >= end) {
+            return Ok(Vec::new());
+        }
+        Ok(self.read_pages(from, end, parts, most, false).await?.records)
+    }
+
+    /// Reads the first `most` records of `first..end` page by page. Unless `at_one_revision` is set, each
+    /// page is read at the latest revision.
+    async fn read_pages(
+        &self,
+        first: &str,
+        end: &[u8],
+        mut parts: RangeSplitter,
+        most: usize,
+        at_one_revision: bool,
+    ) -> Result<Page, StoreError> {
+        let mut page = Page::default();
+        let mut from = first.as_bytes().to_vec();
+        let mut limit = MAX_PAGE_RECORDS;
+        loop {
+            let left = most.saturating_sub(page.records.len());
+            limit = limit.min(i64::try_from(left).unwrap_or(i64::MAX)).max(1);
+            let stop = parts.end(&from, end);
+            let revision = if at_one_revision { page.revision } else { 0 };
+            let (records, at, more) =
+                match self.read_page(&from, &stop, SortOrder::Ascend, revision, limit).await {
+                    Ok(read) => read,
+                    Err(error) if limit > 1 && may_need_smaller_page(&error) => {
+                        limit = limit.div_euclid(PAGE_SHRINK_FACTOR).max(1);
+                        continue;
+                    }
+                    Err(error) => return Err(error),
+                };
+            if page.revision == 0 {
+                page.revision = at;
+            }
+            let keys: Vec<&str> = records.iter().map(|record| record.key.as_str()).collect();
+            parts.record_page(&keys, usize::try_from(limit).unwrap_or(usize::MAX), more);
+            from = match records.last() {
+                // Appending a zero byte gives the smallest key after the last one read.
+                Some(last) if more => format!("{}\0", last.key).into_bytes(),
+                _ => stop.clone(),
+            };
+            page.records.extend(records);
+            if (!more && stop == end) || page.records.len() >= most {
+                return Ok(page);
+            }
+            // Grow the page size again, so that one timeout does not slow down the rest of a long list.
+            limit = limit.saturating_mul(2).min(MAX_PAGE_RECORDS);
+        }
+    }
+}
+
+#[async_trait]
+impl Store for EtcdStore {
+    async fn get(&self, key: &str) -> Result<Option<Record>, StoreError> {
+        check_key(key)?;
+        let answer = self
+            .connection
+            .call_with_retry("get", CALL_TIMEOUT, |client| {
+                let key = key.to_owned();
+                async move { kv(&client).get(key, None).await }
+            })
+            .await?;
+        answer.kvs().first().map(to_record).transpose()
+    }
+
+    async fn list(&self, prefix: &str) -> Result<Page, StoreError> {
+        // etcd does not allow an empty key. The smallest key is a single zero byte.
+        let first = if prefix.is_empty() { "\0" } else { prefix };
+        self.range(first, &prefix_end(prefix)).await
+    }
+
+    async fn list_part(
+        &self,
+        prefix: &str,
+        place: ListPosition<'_>,
+        most: usize,
+    ) -> Result<Vec<Record>, StoreError> {
+        let first = if prefix.is_empty() { "\0" } else { prefix };
+        let end = match place {
+            ListPosition::First => {
+                return self.read_ascending(first, &prefix_end(prefix), RangeSplitter::default(), most).await;
+            }
+            ListPosition::After(key) => {
+                // Appending a zero byte gives the smallest key after `key`.
+                let from = format!("{key}\0").max(first.to_owned());
+                return self
+                    .read_ascending(&from, &prefix_end(prefix), RangeSplitter::after(key, most), most)
+                    .await;
+            }
+            ListPosition::Last => prefix_end(prefix),
+            ListPosition::Before(key) => key.as_bytes().to_vec(),
+        };
+        let mut limit = i64::try_from(most).unwrap_or(i64::MAX).min(MAX_PAGE_RECORDS);
+        // etcd rejects an empty range, and treats a limit of 0 as unlimited.
+        if limit == 0 || (end != [0] && first.as_bytes() >= end.as_slice()) {
+            return Ok(Vec::new());
+        }
+        loop {
+            match self.read_page(first.as_bytes(), &end, SortOrder::Descend, 0, limit).await {
+                Ok((records, ..)) => return Ok(records),
+                Err(error) if limit > 1 && may_need_smaller_page(&error) => {
+                    limit = limit.div_euclid(PAGE_SHRINK_FACTOR).max(1)
+                }
+                Err(error) => return Err(error),
+            }
+        }
+    }
+
+    /// Uses one read-only etcd transaction, which is as linearizable as a plain read.
+    async fn get_together(
+        &self,
+        keys: &[&str],
+        prefix: &str,
+    ) -> Result<(Vec<Option<Record>>, Vec<Record>), StoreError> {
+        keys.iter().chain([&prefix]).try_for_each(|key| check_key(key))?;
+        let mut reads: Vec<TxnOp> = keys.iter().map(|key| TxnOp::get(*key, None)).collect();
+        let most = i64::try_from(MAX_PREFIX_RECORDS).unwrap_or(i64::MAX);
+        reads.push(TxnOp::get(prefix, Some(GetOptions::new().with_prefix().with_limit(most))));
+        let request = etcd_client::Txn::new().and_then(reads);
+        let answer = self
+            .connection
+            .call_with_retry("get", CALL_TIMEOUT, |client| {
+                let request = request.clone();
+                async move { kv(&client).txn(request).await }
+            })
+            .await?;
+        let mut answers = answer.op_responses().into_iter().map(|response| match response {
+            TxnOpResponse::Get(found) => found.kvs().iter().map(to_record).collect(),
+            _ => Ok(Vec::new()),
+        });
+        let found: Result<Vec<Option<Record>>, StoreError> =
+            answers.by_ref().take(keys.len()).map(|records| Ok(records?.into_iter().next())).collect();
+        Ok((found?, answers.next().transpose()?.unwrap_or_default()))
+    }
+
+    async fn commit(&self, txn: Txn) -> Result<Outcome, StoreError> {
+        txn.check()?;
+        let compares: Vec<etcd_client::Compare> = txn.compares.iter().map(to_compare).collect();
+        let changes: Vec<TxnOp> = txn.changes.iter().map(to_operation).collect();
+        let reads: Vec<TxnOp> = txn.compares.iter().map(|compare| TxnOp::get(compare.key(), None)).collect();
+        let request = etcd_client::Txn::new().when(compares).and_then(changes).or_else(reads);
+        let answer = self
+            .connection
+            .call_once("commit", CALL_TIMEOUT, |client| {
+                let request = request.clone();
+                async move { kv(&client).txn(request).await }
+            })
+            .await?;
+        let revision = answer.header().map_or(0, etcd_client::ResponseHeader::revision);
+        if answer.succeeded() {
+            return Ok(Outcome::Done { revision });
+        }
+        let found: Result<Vec<Option<Record>>, StoreError> = answer
+            .op_responses()
+            .iter()
+            .map(|response| match response {
+                TxnOpResponse::Get(found) => found.kvs().first().map(to_record).transpose(),
+                _ => Ok(None),
+            })
+            .collect();
+        Ok(Outcome::Refused { revision, found: found? })
+    }
+}
+
+/// Returns whether a smaller page might succeed: the response exceeded the message size limit, or timed out.
+fn may_need_smaller_page(error: &StoreError) -> bool {
+    matches!(error, StoreError::MessageTooLarge { .. } | StoreError::TimedOut { .. })
+}
+
+/// Returns the exclusive end of the range of keys that start with `prefix`, by incrementing the prefix's last
+/// byte.
+fn prefix_end(prefix: &str) -> Vec<u8> {
+    let mut end = prefix.as_bytes().to_vec();
+    while let Some(last) = end.pop() {
+        if last < u8::MAX {
+            end.push(last.saturating_add(1));
+            return end;
+        }
+    }
+    // In etcd, a range end of a single zero byte means that there is no upper bound.
+    vec![0]
+}
+
+/// Converts an etcd key-value pair to a [`Record`].
+///
+/// # Errors
+/// [`StoreError::Corrupt`] if the key is not UTF-8. metasrv never writes such a key.
+pub fn to_record(stored: &KeyValue) -> Result<Record, StoreError> {
+    let key = String::from_utf8(stored.key().to_vec()).map_err(|error| StoreError::Corrupt {
+        why: format!("a key under our prefix is no text: {error}"),
+    })?;
+    Ok(Record {
+        key,
+        value: stored.value().to_vec(),
+        create_revision: stored.create_revision(),
+        mod_revision: stored.mod_revision(),
+    })
+}
+
+fn to_compare(compare: &Compare) -> etcd_client::Compare {
+    match compare {
+        Compare::CreateRevision { key, revision } => {
+            etcd_client::Compare::create_revision(key.as_str(), CompareOp::Equal, *revision)
+        }
+        Compare::ModRevision { key, revision } => {
+            etcd_client::Compare::mod_revision(key.as_str(), CompareOp::Equal, *revision)
+        }
+    }
+}
+
+fn to_operation(change: &Change) -> TxnOp {
+    match change {
+        Change::Put { key, value } => TxnOp::put(key.as_str(), value.as_slice(), None),
+        Change::Update { key, value } => {
+            TxnOp::put(key.as_str(), value.as_slice(), Some(PutOptions::new().with_ignore_lease()))
+        }
+        Change::Delete { key } => TxnOp::delete(key.as_str(), None),
+    }
+}

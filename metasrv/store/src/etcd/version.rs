@@ -1,0 +1,102 @@
+//! Polls the status of etcd's members, to warn about releases with known bugs and to export the database
+//! size.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use metasrv_base::conditions::{CONDITION_TTL, Kind};
+use metasrv_base::metrics::Metrics;
+use metasrv_core::time::Clock;
+
+use super::connection::{EtcdConnection, Members};
+
+/// Interval between polls of the etcd members' status. Short enough to raise a condition again before it
+/// expires.
+const POLL_INTERVAL: Duration = Duration::from_secs(CONDITION_TTL.as_secs() / 3);
+
+/// For each etcd release line, the first version (major, minor, patch) in which a bug is fixed.
+type FixedVersions = [(u64, u64, u64); 3];
+
+/// First etcd versions that no longer return stale reads after a leader change or a pause of the process.
+const STALE_READS: FixedVersions = [(3, 4, 42), (3, 5, 28), (3, 6, 9)];
+
+/// First etcd versions that no longer confirm the renewal of a lease that was revoked concurrently.
+const FALSE_RENEWALS: FixedVersions = [(3, 4, 38), (3, 5, 23), (3, 6, 5)];
+
+/// Periodically raises a condition for etcd members whose release has bugs that affect leader election, and
+/// updates the size gauges.
+///
+/// A member that does not report its version is assumed to be fine. With authentication enabled, some
+/// releases report it only to root.
+pub async fn watch(members: Members, clock: Arc<dyn Clock>, metrics: Arc<Metrics>) {
+    let Ok(connection) = EtcdConnection::new(&members) else { return std::future::pending().await };
+    loop {
+        let mut old: BTreeMap<String, Vec<String>> = BTreeMap::new();
+        let statuses = connection.statuses().await;
+        if let Some((_, fullest)) = statuses.iter().max_by_key(|(_, status)| status.db_size()) {
+            metrics.etcd_size.set(fullest.db_size());
+            metrics.etcd_quota.set(fullest.db_size_quota());
+        }
+        for (endpoint, status) in statuses {
+            let version = status.version().to_owned();
+            if known_bugs(&version).is_some() {
+                old.entry(version).or_default().push(endpoint);
+            }
+        }
+        for (version, endpoints) in old {
+            let what = format!("{} at {}", known_bugs(&version).unwrap_or_default(), endpoints.join(", "));
+            metrics.found.raise(Kind::EtcdVersion, &format!("etcd {version}"), &what, clock.now());
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Describes the known bugs of an etcd version. Returns `None` if there are none, or the version cannot be
+/// parsed.
+fn known_bugs(version: &str) -> Option<String> {
+    let mut numbers = version.split(['.', '-', '+']).map(str::parse);
+    let (Some(Ok(major)), Some(Ok(minor)), Some(Ok(patch))) =
+        (numbers.next(), numbers.next(), numbers.next())
+    else {
+        return None;
+    };
+    let has = |fixes: &FixedVersions| {
+        let fixed = fixes.iter().find(|fix| (fix.0, fix.1) == (major, minor));
+        fixed.map_or((major, minor) < (3, 4), |fix| patch < fix.2)
+    };
+    let faults = [
+        (has(&STALE_READS), "may answer a read with what is no longer true"),
+        (has(&FALSE_RENEWALS), "may renew a lease that is gone"),
+    ];
+    let found: Vec<&str> = faults.iter().filter(|(has, _)| *has).map(|(_, what)| *what).collect();
+    (!found.is_empty()).then(|| found.join(" and "))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_line_of_releases_has_its_own_first_sound_one() {
+        let both = "may answer a read with what is no longer true and may renew a lease that is gone";
+        for (version, expected) in [
+            ("3.3.27", Some(both)),
+            ("3.4.23", Some(both)),
+            ("3.4.41", Some("may answer a read with what is no longer true")),
+            ("3.4.42", None),
+            ("3.5.22", Some(both)),
+            ("3.5.27", Some("may answer a read with what is no longer true")),
+            ("3.5.28", None),
+            ("3.5.30+dfsg", None),
+            ("3.6.4", Some(both)),
+            ("3.6.9", None),
+            ("3.7.0-rc.0", None),
+            ("4.0.0", None),
+            ("", None),
+            ("of an unknown version", None),
+        ] {
+            assert_eq!(known_bugs(version).as_deref(), expected, "{version}");
+        }
+    }
+}

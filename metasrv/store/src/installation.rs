@@ -1,0 +1,368 @@
+//! Tracks which installation a replica belongs to, and detects a store that has lost its data.
+//!
+//! An installation is one metasrv deployment, identified by a random id in the store. A store without that id
+//! is either new or was wiped, and its content does not show which. A replica that mistook a wiped store for
+//! a new one would lead an empty installation, which every datanode would reject. The decision therefore also
+//! uses the ids known to this replica and its peers:
+//!
+//! | installation in the store | other evidence | result |
+//! | --- | --- | --- |
+//! | none | none | one is created. It is *young* until it has had a region |
+//! | none | this replica has belonged to one | the replica does not lead, and reports the missing installation |
+//! | young | this replica has belonged to another one | as in the previous row |
+//! | young | a datanode or replica of another one connects | while that continues, no region is created and no first node is admitted |
+//! | settled | a peer of another one connects | the peer is rejected, and the replica reports it |
+//! | corrupt record | this replica has belonged to one | the known id is written back |
+//!
+//! `metasrv serve --new-installation` overrides these checks: an installation that the process creates, or
+//! finds young, becomes settled. The flag applies once. After the process has seen an installation, it treats
+//! a wiped store as an accident again.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use metasrv_base::clock::wall_clock_ms;
+use metasrv_base::conditions::{CONDITION_TTL, Kind};
+use metasrv_base::metrics::Metrics;
+use metasrv_core::time::{BootTime, Clock};
+use metasrv_proto::admin::{CandidateRecord, CounterRecord, InstallationRecord};
+use parking_lot::{Mutex, MutexGuard};
+
+use crate::schema::keys::Keys;
+use crate::schema::record::{self, RecordError};
+use crate::store::{Record, Store, StoreError};
+
+/// Interval between reads of the installation record, once this replica knows its installation.
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Interval between reads of the installation record until this replica knows its installation. The interval
+/// is short, because a replica cannot detect the loss of an installation that it never saw.
+const INITIAL_POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The installation as recorded in the store.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct StoredInstallation {
+    /// The decoded installation record. Holds installation id 0 if the stored record is corrupt.
+    pub record: InstallationRecord,
+    /// Mod revision of the installation record.
+    pub revision: i64,
+    /// Whether the installation has had a region, or was created with `--new-installation`.
+    pub is_settled: bool,
+}
+
+impl StoredInstallation {
+    /// Decodes the installation record and the region id counter. Returns `None` if there is no installation
+    /// record.
+    ///
+    /// # Errors
+    /// Fails if a newer version of metasrv wrote either record.
+    pub fn from_records(
+        installation: Option<&Record>,
+        last_region: Option<&Record>,
+    ) -> Result<Option<StoredInstallation>, RecordError> {
+        let Some(stored) = installation else { return Ok(None) };
+        let record = skip_if_corrupt(record::decode::<InstallationRecord>(stored))?.unwrap_or_default();
+        let has_had_regions = match last_region.map(record::decode::<CounterRecord>) {
+            None => false,
+            // The counter is first written with the first region, so even a corrupt counter proves that one
+            // existed.
+            Some(counter) => skip_if_corrupt(counter)?.is_none_or(|counter| counter.value > 0),
+        };
+        let is_settled = record.asked_for || has_had_regions;
+        Ok(Some(StoredInstallation { record, revision: stored.mod_revision, is_settled }))
+    }
+}
+
+/// Returns the decoded record, or logs an error and returns `None` if it is corrupt. A record of a newer
+/// format stays an error.
+fn skip_if_corrupt<T>(decoded: Result<T, RecordError>) -> Result<Option<T>, RecordError> {
+    match decoded {
+        Ok(record) => Ok(Some(record)),
+        Err(error) if error.is_newer => Err(error),
+        Err(error) => {
+            tracing::error!(%error, "a record is garbage");
+            Ok(None)
+        }
+    }
+}
+
+/// The installation in which a new leader term starts.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum InstallationState {
+    /// The installation with this id is already in the store.
+    Existing(u64),
+    /// This installation record must be written in the transaction that starts the term.
+    ToWrite(InstallationRecord),
+}
+
+/// Error for a store that lacks the expected installation, for example because etcd was wiped.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[error(
+    "the store holds {} under {prefix}, and this replica {}: was etcd emptied, or is it another one? Bring the content back by \
+     `metactl snapshot restore FILE`; to begin anew, start with --new-installation", describe_stored(.there), describe_known(*.known)
+)]
+pub struct MissingInstallation {
+    prefix: String,
+    known: u64,
+    there: Option<u64>,
+}
+
+fn describe_known(known: u64) -> String {
+    match known {
+        0 => "has not belonged to one before".to_owned(),
+        known => format!("belongs to installation {known:016x}"),
+    }
+}
+
+fn describe_stored(there: &Option<u64>) -> String {
+    match there {
+        Some(0) => "garbage in the place of its installation".to_owned(),
+        Some(there) => format!("installation {there:016x}, which never had a region,"),
+        None => "no installation".to_owned(),
+    }
+}
+
+#[derive(Default)]
+struct TrackerState {
+    /// Id of the installation that this replica belongs to, or 0 if it has not seen one yet.
+    known: u64,
+    /// Whether the installation has had a region, or was created with `--new-installation`.
+    is_settled: bool,
+    /// Whether `--new-installation` is in effect. It allows a new installation even if peers belong to
+    /// another one.
+    new_requested: bool,
+    /// Message and time of the latest check that found the installation missing.
+    missing: Option<(String, BootTime)>,
+    /// Message and time of the latest contact with a peer of another installation.
+    foreign_peer: Option<(String, BootTime)>,
+}
+
+/// Tracks the installation that this replica belongs to, and reports when the store or a peer disagrees.
+pub struct InstallationTracker {
+    prefix: String,
+    clock: Arc<dyn Clock>,
+    metrics: Arc<Metrics>,
+    state: Mutex<TrackerState>,
+}
+
+impl InstallationTracker {
+    /// Creates a tracker for a replica that has not seen an installation yet.
+    pub fn new(
+        keys: &Keys,
+        clock: Arc<dyn Clock>,
+        metrics: Arc<Metrics>,
+        asked: InstallationMode,
+    ) -> InstallationTracker {
+        let state = Mutex::new(TrackerState {
+            new_requested: asked == InstallationMode::CreateNew,
+            ..TrackerState::default()
+        });
+        InstallationTracker { prefix: keys.prefix().to_owned(), clock, metrics, state }
+    }
+
+    /// Returns the id of the installation that this replica belongs to, or 0 if it has not seen one yet.
+    pub fn known_id(&self) -> u64 {
+        self.state().known
+    }
+
+    /// Decides in which installation a new leader term starts, given the installation in the store.
+    ///
+    /// # Errors
+    /// [`MissingInstallation`] if the store lacks the expected installation. No replica should lead such a
+    /// store.
+    pub fn resolve_for_term(
+        &self,
+        stored: Option<&StoredInstallation>,
+    ) -> Result<InstallationState, MissingInstallation> {
+        let (known, asked) = {
+            let state = self.state();
+            (state.known, state.new_requested)
+        };
+        let written = |installation: u64| {
+            let created_at_ms = wall_clock_ms();
+            Ok(InstallationState::ToWrite(InstallationRecord {
+                installation,
+                created_at_ms,
+                asked_for: asked,
+            }))
+        };
+        match stored {
+            // Id 0 is avoided, because it means "not known yet" on the wire.
+            None if known == 0 => written(rand::random::<u64>().max(1)),
+            Some(garbage) if garbage.record.installation == 0 && known != 0 => written(known),
+            Some(garbage) if garbage.record.installation == 0 && asked && !garbage.is_settled => {
+                written(rand::random::<u64>().max(1))
+            }
+            Some(garbage) if garbage.record.installation == 0 => Err(self.report_missing(known, stored)),
+            Some(there) if asked && !there.is_settled => written(there.record.installation),
+            Some(there) if known == 0 || known == there.record.installation || there.is_settled => {
+                Ok(InstallationState::Existing(there.record.installation))
+            }
+            _ => Err(self.report_missing(known, stored)),
+        }
+    }
+
+    fn report_missing(&self, known: u64, stored: Option<&StoredInstallation>) -> MissingInstallation {
+        let there = stored.map(|there| there.record.installation);
+        let missing = MissingInstallation { prefix: self.prefix.clone(), known, there };
+        let now = self.clock.now();
+        self.metrics.found.raise(Kind::InstallationMissing, "", &missing.to_string(), now);
+        self.state().missing = Some((missing.to_string(), now));
+        missing
+    }
+
+    /// Records that this replica belongs to `installation`, which was found in the store.
+    pub fn adopt(&self, installation: u64, is_settled: bool) {
+        let mut state = self.state();
+        if state.known != 0 && state.known != installation {
+            tracing::warn!(
+                before = format!("{:016x}", state.known),
+                now = format!("{installation:016x}"),
+                "the store is of another installation than before: this replica belongs to that one now"
+            );
+        }
+        if state.new_requested && is_settled {
+            tracing::info!(
+                installation = format!("{installation:016x}"),
+                "--new-installation has had its effect, if any"
+            );
+        }
+        state.is_settled = is_settled || (state.is_settled && state.known == installation);
+        (state.known, state.new_requested, state.missing) = (installation, false, None);
+        let is_disputed = state.foreign_peer.is_some() && !state.is_settled;
+        drop(state);
+        if !is_disputed {
+            self.metrics.found.clear(Kind::InstallationMissing, "");
+        }
+    }
+
+    /// Marks the installation as settled, because it now has a region. Peers of another installation no
+    /// longer put it in doubt.
+    pub fn mark_settled(&self) {
+        self.state().is_settled = true;
+    }
+
+    /// Raises a condition for a peer that belongs to another installation. If the local installation never
+    /// had a region, it becomes disputed.
+    pub fn report_foreign_peer(&self, who: &str, theirs: u64, ours: u64) {
+        let now = self.clock.now();
+        let what = format!("it belongs to installation {theirs:016x}, and this one is {ours:016x}");
+        self.metrics.found.raise(Kind::OtherInstallation, who, &what, now);
+        let mut state = self.state();
+        if state.is_settled {
+            return;
+        }
+        let what = format!(
+            "{who} belongs to installation {theirs:016x}, and the store holds {ours:016x}, which never had a region: was etcd \
+             emptied, or is it another one? No region is created meanwhile"
+        );
+        state.foreign_peer = Some((what.clone(), now));
+        drop(state);
+        self.metrics.found.raise(Kind::InstallationMissing, "", &what, now);
+    }
+
+    /// Returns a warning if the installation is disputed: it never had a region, and a peer of another
+    /// installation connected recently. No regions should be created meanwhile.
+    pub fn dispute(&self) -> Option<String> {
+        let now = self.clock.now();
+        let state = self.state();
+        let (what, _) = state
+            .foreign_peer
+            .as_ref()
+            .filter(|(_, at)| !state.is_settled && now.since(*at) < CONDITION_TTL)?;
+        Some(what.clone())
+    }
+
+    /// Checks the health of the installation, and returns its id as display text.
+    ///
+    /// # Errors
+    /// Returns a description of the problem if the installation is missing or disputed.
+    pub fn check_health(&self) -> Result<String, String> {
+        if let Some(what) = self.dispute() {
+            return Err(what);
+        }
+        let now = self.clock.now();
+        let state = self.state();
+        match &state.missing {
+            Some((what, at)) if now.since(*at) < CONDITION_TTL => Err(what.clone()),
+            _ if state.known == 0 => Ok("none was seen yet".to_owned()),
+            _ => Ok(format!("{:016x}", state.known)),
+        }
+    }
+
+    /// Polls the installation of the store and of the other replicas until the process exits. This way, even
+    /// a replica that never leads learns which installation to expect.
+    pub async fn watch(
+        self: Arc<Self>,
+        store: Arc<dyn Store>,
+        keys: Keys,
+        replicas: impl Fn() -> Vec<CandidateRecord>,
+    ) {
+        loop {
+            if let Err(error) = self.check_store(store.as_ref(), &keys).await {
+                tracing::debug!(%error, "the installation cannot be read");
+            }
+            let own = self.known_id();
+            let others: Vec<(String, u64)> = replicas()
+                .iter()
+                .filter(|member| own != 0 && member.installation != 0 && member.installation != own)
+                .map(|member| (format!("replica {} at {}", member.name, member.addr), member.installation))
+                .collect();
+            // Another replica's installation matters only while ours is young, because the store may have
+            // been wiped.
+            if !self.state().is_settled {
+                others.iter().for_each(|(who, theirs)| self.report_foreign_peer(who, *theirs, own));
+            }
+            tokio::time::sleep(if own == 0 { INITIAL_POLL_INTERVAL } else { POLL_INTERVAL }).await;
+        }
+    }
+
+    /// Reads the installation record, and raises a condition if it is missing or names another installation.
+    ///
+    /// # Errors
+    /// The store could not be read.
+    pub async fn check_store(&self, store: &dyn Store, keys: &Keys) -> Result<(), StoreError> {
+        let known = self.known_id();
+        let (installation, sequence, mark) =
+            (keys.installation(), keys.region_sequence(), keys.restore_mark());
+        let (found, restoring) = store.get_together(&[&installation, &sequence], &mark).await?;
+        let [installation, sequence] = <[_; 2]>::try_from(found).unwrap_or_default();
+        let stored = StoredInstallation::from_records(installation.as_ref(), sequence.as_ref());
+        let stored = stored.map_err(|error| StoreError::Corrupt { why: error.to_string() })?;
+        // Skip the check during a restore, or if an installation was created after the read.
+        if !restoring.is_empty() || self.known_id() != known {
+            return Ok(());
+        }
+        match stored {
+            None if known == 0 => {}
+            // The next leader rewrites the corrupt record.
+            Some(garbage) if garbage.record.installation == 0 && known != 0 => {}
+            Some(garbage) if garbage.record.installation == 0 => {
+                drop(self.report_missing(known, Some(&garbage)))
+            }
+            Some(there) if known == 0 || known == there.record.installation || there.is_settled => {
+                // `--new-installation` stays in effect until this process has led, or the installation is
+                // settled.
+                if there.is_settled || !self.state().new_requested {
+                    self.adopt(there.record.installation, there.is_settled);
+                }
+            }
+            stored => drop(self.report_missing(known, stored.as_ref())),
+        }
+        Ok(())
+    }
+
+    fn state(&self) -> MutexGuard<'_, TrackerState> {
+        self.state.lock()
+    }
+}
+
+/// Whether the process was started with `--new-installation`.
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+pub enum InstallationMode {
+    /// The flag was not given.
+    #[default]
+    Normal,
+    /// The operator wants a new installation if the store has none, or one that never had a region.
+    CreateNew,
+}

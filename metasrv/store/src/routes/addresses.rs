@@ -1,0 +1,139 @@
+//! The route table's index of datanodes: their addresses, their regions, and whether their processes have
+//! exited.
+//!
+//! Datanodes are numbered, so that a route needs only four bytes to name one. Each datanode's regions are
+//! kept in a compressed bitmap, because a change to the datanode changes all their routes. Without it, a
+//! power failure that gives every datanode a new address would cost one scan of all routes per datanode.
+//!
+//! Two records carry a datanode's address, and the more recently written one wins. The node record is written
+//! before the process gets its first lease. The lease record is written in the background. It also covers a
+//! node that moved without a restart, and a public peer that has no process record.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use metasrv_core::id::{NodeKey, RegionId};
+use roaring::RoaringTreemap;
+
+/// A compact id for a datanode, valid only within one route table.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct NodeNumber(pub(super) u32);
+
+struct DatanodeEntry {
+    node: NodeKey,
+    /// The datanode's address, or an empty string if it is not known yet.
+    addr: Arc<str>,
+    /// Mod revision of the record that supplied the address.
+    at: i64,
+    /// Whether the datanode's current process has exited.
+    ended: bool,
+    /// Ids of the regions routed to the datanode.
+    regions: RoaringTreemap,
+}
+
+/// The address, process state and regions of each datanode in the route table. Entries are never removed.
+#[derive(Default)]
+pub struct DatanodeIndex {
+    entries: Vec<DatanodeEntry>,
+    numbers: HashMap<NodeKey, u32>,
+}
+
+impl DatanodeIndex {
+    /// Returns the number of a datanode, and assigns one if the datanode is new.
+    pub fn number(&mut self, node: NodeKey) -> NodeNumber {
+        let next = u32::try_from(self.entries.len()).unwrap_or(u32::MAX);
+        let number = *self.numbers.entry(node).or_insert(next);
+        if number == next {
+            let regions = RoaringTreemap::new();
+            self.entries.push(DatanodeEntry { node, addr: Arc::from(""), at: 0, ended: false, regions });
+        }
+        NodeNumber(number)
+    }
+
+    /// Records a datanode's address from a record of revision `at`, unless a newer one is known. Returns the
+    /// datanode's number if the address changed.
+    pub fn update_address(&mut self, node: NodeKey, addr: &str, at: i64) -> Option<NodeNumber> {
+        let number = self.number(node);
+        let known = self.entries.get_mut(index(number))?;
+        if at < known.at || addr.is_empty() {
+            return None;
+        }
+        known.at = at;
+        if *known.addr == *addr {
+            return None;
+        }
+        known.addr = Arc::from(addr);
+        Some(number)
+    }
+
+    /// Records whether a datanode's process has exited. Returns the datanode's number if that changed.
+    pub fn set_ended(&mut self, node: NodeKey, ended: bool) -> Option<NodeNumber> {
+        let number = self.number(node);
+        let known = self.entries.get_mut(index(number))?;
+        (std::mem::replace(&mut known.ended, ended) != ended).then_some(number)
+    }
+
+    /// Adds a region to a datanode.
+    pub fn add_region(&mut self, number: NodeNumber, region: RegionId) {
+        if let Some(known) = self.entries.get_mut(index(number)) {
+            known.regions.insert(region.0);
+        }
+    }
+
+    /// Removes a region from a datanode.
+    pub fn remove_region(&mut self, number: NodeNumber, region: RegionId) {
+        if let Some(known) = self.entries.get_mut(index(number)) {
+            known.regions.remove(region.0);
+        }
+    }
+
+    /// Returns the regions routed to a datanode, in id order.
+    pub fn regions(&self, number: NodeNumber) -> Vec<RegionId> {
+        self.entries
+            .get(index(number))
+            .map_or_else(Vec::new, |known| known.regions.iter().map(RegionId).collect())
+    }
+
+    /// Returns whether the datanode's process has exited.
+    pub fn has_ended(&self, number: NodeNumber) -> bool {
+        self.entries.get(index(number)).is_some_and(|known| known.ended)
+    }
+
+    /// Returns the key of the datanode with this number.
+    pub fn node(&self, number: NodeNumber) -> Option<NodeKey> {
+        self.entries.get(index(number)).map(|known| known.node)
+    }
+
+    /// Returns the datanode's address, or an empty string if it is not known.
+    pub fn addr(&self, number: NodeNumber) -> &str {
+        self.entries.get(index(number)).map_or("", |known| &known.addr)
+    }
+}
+
+fn index(number: NodeNumber) -> usize {
+    usize::try_from(number.0).unwrap_or(usize::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use metasrv_core::id::{ClusterId, NodeId};
+
+    use super::*;
+
+    #[test]
+    fn the_record_that_was_written_last_has_the_address() {
+        let mut addresses = DatanodeIndex::default();
+        let node = NodeKey::datanode(ClusterId(0), NodeId(7));
+        let number = addresses.number(node);
+        assert_eq!(addresses.addr(number), "");
+        assert_eq!(addresses.update_address(node, "a:1", 5), Some(number));
+        assert_eq!(addresses.update_address(node, "a:1", 6), None, "no news");
+        assert_eq!(
+            addresses.update_address(node, "b:1", 4),
+            None,
+            "an older record, listed after the newer one"
+        );
+        assert_eq!(addresses.update_address(node, "b:1", 7), Some(number));
+        assert_eq!((addresses.addr(number), addresses.node(number)), ("b:1", Some(node)));
+    }
+}

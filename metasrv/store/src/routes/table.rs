@@ -1,0 +1,461 @@
+//! The content of the route table: all routes at one revision, and the recent changes. This module does no
+//! I/O and reads no clock.
+//!
+//! | event in the store | effect on the table |
+//! | --- | --- |
+//! | a route is written | a change, unless datanode, epoch and label are the same |
+//! | a route is deleted | a change that drops the region |
+//! | a datanode's address changes, or its process exits | a change for each of its regions |
+//! | a migration starts or ends | a change for its region |
+//! | a keyspace is written or deleted | visible to lookups, but not streamed |
+//! | the store is listed again | the difference becomes changes. A client that then connects with an older revision gets a snapshot |
+//! | the store was rolled back (lower revision, lower epoch, or another installation) | a new era starts, and every client gets a snapshot |
+//!
+//! **Revisions.** Clients receive `revision`, the revision of the last change in the watched range, which
+//! every replica's table eventually reaches. The watch resumes from `held`. After a list, `held` is the
+//! store's own revision and may be higher. The table is complete up to `held`, but other replicas may never
+//! report that number.
+//!
+//! A route takes 17 bytes, plus 2 to 8 in its datanode's index. A route in a keyspace takes 80 more for its
+//! key range.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use metasrv_core::id::{ClusterId, NodeId, NodeKey, RegionId, Role};
+use metasrv_proto::admin::procedure_record::Kind;
+use metasrv_proto::admin::{
+    InstallationRecord, KeyspaceRecord, NodeLeaseRecord, NodeRecord, ProcedureRecord, Route, RouteFollower,
+    RouteRecord, RouteState,
+};
+use metasrv_proto::key::{KeyIndex, PackedRange};
+use prost::Message;
+
+use super::addresses::{DatanodeIndex, NodeNumber};
+use super::entries::{Entry, PackedRoutes};
+use super::labels::Labels;
+use super::ring::{ChangeRing, RING_CAPACITY, RouteDelta};
+use crate::schema::keys::Keys;
+use crate::schema::record::{self, RecordError};
+use crate::store::reflector::{Event, OutOfOrder};
+use crate::store::{Page, Record};
+
+/// All routes at one store revision, and the recent changes from which clients can resume.
+pub struct RouteTableState {
+    pub(super) held: i64,
+    pub(super) revision: i64,
+    pub(super) installation: u64,
+    /// Counter that is incremented whenever everything sent to clients so far becomes invalid.
+    pub(super) era: u64,
+    pub(super) routes: PackedRoutes,
+    pub(super) ring: ChangeRing,
+    /// Lowest revision from which a client can resume after a rollback of the store. Lower revisions may have
+    /// been used twice.
+    ambiguous: i64,
+    addresses: DatanodeIndex,
+    labels: Labels,
+    moves: ActiveMigrations,
+    pub(super) keyspaces: BTreeMap<String, KeyspaceRecord>,
+    pub(super) by_key: KeyIndex,
+}
+
+impl Default for RouteTableState {
+    fn default() -> RouteTableState {
+        RouteTableState::with_capacity(RING_CAPACITY)
+    }
+}
+
+impl RouteTableState {
+    /// Creates an empty table that retains up to `changes` recent changes.
+    pub fn with_capacity(changes: usize) -> RouteTableState {
+        RouteTableState {
+            held: 0,
+            revision: 0,
+            installation: 0,
+            era: 0,
+            routes: PackedRoutes::default(),
+            ring: ChangeRing::new(changes),
+            ambiguous: 0,
+            addresses: DatanodeIndex::default(),
+            labels: Labels::default(),
+            moves: ActiveMigrations::default(),
+            keyspaces: BTreeMap::new(),
+            by_key: KeyIndex::default(),
+        }
+    }
+
+    /// Applies watch events, which must contain only complete revisions. Returns the number of route changes.
+    ///
+    /// # Errors
+    /// [`OutOfOrder`] if the events do not follow the table's revision.
+    pub fn apply(&mut self, keys: &Keys, events: &[Event]) -> Result<usize, OutOfOrder> {
+        let (mut last, head) = (None, self.ring.head());
+        for event in events {
+            let revision = event.revision();
+            if !last.map_or(revision > self.held, |last| revision >= last) {
+                return Err(OutOfOrder { held: last.unwrap_or(self.held), event: revision });
+            }
+            last = Some(revision);
+            match event {
+                Event::Put(record) => self.put(keys, record),
+                Event::Deleted { key, .. } => {
+                    if let Some(region) = keys.parse_region(key) {
+                        self.drop_route(region.0, revision);
+                    } else if let Some(procedure) = keys.parse_procedure(key) {
+                        let region = self.moves.end(procedure.0);
+                        self.touch(region, revision);
+                    } else if let Some(name) = keys.parse_keyspace(key) {
+                        self.keyspaces.remove(name);
+                    }
+                }
+            }
+        }
+        self.held = last.unwrap_or(self.held);
+        self.revision = self.revision.max(self.held);
+        Ok(usize::try_from(self.ring.head().saturating_sub(head)).unwrap_or(usize::MAX))
+    }
+
+    /// Updates the table from a full list, recording the difference as changes. Returns true if the store was
+    /// rolled back, in which case the table is rebuilt and every client gets a snapshot.
+    pub fn install(&mut self, keys: &Keys, page: &Page) -> bool {
+        let listed = ListedRecords::from_page(keys, page);
+        let began = self.held == 0;
+        let set_back = page.revision < self.held
+            || (self.installation != 0 && listed.installation != self.installation)
+            || listed.routes.iter().any(|(region, (route, _))| {
+                self.routes.get(RegionId(*region)).is_some_and(|entry| route.epoch < entry.epoch)
+            });
+        if set_back {
+            self.ambiguous = self.ambiguous.max(self.held.saturating_add(1));
+        }
+        if began || set_back {
+            self.rebuild(&listed);
+        } else {
+            self.revision = self.revision.max(listed.revision);
+            self.apply_difference(&listed);
+        }
+        self.keyspaces = listed.keyspaces;
+        self.held = page.revision;
+        self.installation = listed.installation;
+        self.ring.raise_floor(page.revision.max(self.ambiguous));
+        set_back
+    }
+
+    fn rebuild(&mut self, listed: &ListedRecords) {
+        self.era = self.era.saturating_add(1);
+        self.revision = listed.revision;
+        self.ring.clear();
+        (self.addresses, self.labels) = (DatanodeIndex::default(), Labels::default());
+        for heard in &listed.addresses {
+            self.addresses.update_address(heard.node, &heard.addr, heard.at);
+            if let Some(ended) = heard.ended {
+                self.addresses.set_ended(heard.node, ended);
+            }
+        }
+        self.moves = self.listed_moves(listed);
+        self.by_key = KeyIndex::default();
+        self.routes = PackedRoutes::default();
+        for (region, (route, revision)) in &listed.routes {
+            self.by_key.set_range(*region, route.range.as_ref());
+            let node = self.addresses.number(node_of(route));
+            let label = self.labels.acquire(&route.group, 0);
+            self.addresses.add_region(node, RegionId(*region));
+            self.routes
+                .insert(RegionId(*region), Entry { epoch: route.epoch, revision: *revision, node, label });
+        }
+    }
+
+    fn apply_difference(&mut self, listed: &ListedRecords) {
+        let at = self.revision;
+        for heard in &listed.addresses {
+            self.update_node(heard, at);
+        }
+        let is_there =
+            |region: &u64| listed.routes.contains_key(region) || listed.unreadable.contains(region);
+        let gone: Vec<u64> =
+            self.routes.after(None).map(|(region, _)| region).filter(|region| !is_there(region)).collect();
+        for region in gone {
+            self.drop_route(region, at);
+        }
+        for (region, (route, _)) in &listed.routes {
+            self.put_route(*region, route, at);
+        }
+        let moves = self.listed_moves(listed);
+        let otherwise = self.moves.difference(&moves);
+        self.moves = moves;
+        for region in otherwise {
+            self.touch(Some(region), at);
+        }
+    }
+
+    fn listed_moves(&mut self, listed: &ListedRecords) -> ActiveMigrations {
+        let mut moves = ActiveMigrations::default();
+        for (procedure, record) in &listed.procedures {
+            if let Some((region, to)) = migration_target(record) {
+                moves.begin(*procedure, region, self.addresses.number(to));
+            }
+        }
+        moves
+    }
+
+    fn put(&mut self, keys: &Keys, record: &Record) {
+        let at = record.mod_revision;
+        if let Some(region) = keys.parse_region(&record.key) {
+            if let Some(route) = read_route(record) {
+                self.put_route(region.0, &route, at);
+            }
+        } else if let Some(name) = keys.parse_keyspace(&record.key) {
+            if let Some(keyspace) = read::<KeyspaceRecord>(record) {
+                self.keyspaces.insert(name.to_owned(), keyspace);
+            }
+        } else if let Some(heard) = decode_node_update(keys, record) {
+            self.update_node(&heard, at);
+        } else if let Some(procedure) = keys.parse_procedure(&record.key) {
+            let region = match read::<ProcedureRecord>(record).as_ref().and_then(migration_target) {
+                Some((region, to)) => {
+                    let to = self.addresses.number(to);
+                    self.moves.begin(procedure.0, region, to)
+                }
+                None => self.moves.end(procedure.0),
+            };
+            self.touch(region, at);
+        } else if record.key == keys.installation()
+            && let Some(installation) = read::<InstallationRecord>(record)
+        {
+            self.installation = installation.installation;
+        }
+    }
+
+    fn update_node(&mut self, heard: &NodeUpdate, at: i64) {
+        let moved = self.addresses.update_address(heard.node, &heard.addr, heard.at);
+        let ended = heard.ended.and_then(|ended| self.addresses.set_ended(heard.node, ended));
+        let Some(number) = moved.or(ended) else { return };
+        for region in self.addresses.regions(number) {
+            self.touch(Some(region.0), at);
+        }
+    }
+
+    /// Records a change of a region at revision `at`, so that its route is sent to clients again.
+    fn touch(&mut self, region: Option<u64>, at: i64) {
+        if let Some((region, mut entry)) =
+            region.and_then(|region| Some((region, self.routes.get(RegionId(region))?)))
+        {
+            entry.revision = at;
+            self.routes.insert(RegionId(region), entry);
+            self.ring.push(to_delta(region, &entry));
+        }
+    }
+
+    fn put_route(&mut self, region: u64, route: &RouteRecord, at: i64) {
+        // A region's key range changes only together with its epoch, so the comparison below can ignore it.
+        self.by_key.set_range(region, route.range.as_ref());
+        let node = self.addresses.number(node_of(route));
+        let before = self.routes.get(RegionId(region));
+        if before.is_some_and(|before| {
+            before.node == node
+                && before.epoch == route.epoch
+                && self.labels.text(before.label) == route.group
+        }) {
+            return;
+        }
+        // Acquire the new label before releasing the old one, because they are usually the same.
+        let label = self.labels.acquire(&route.group, self.ring.first());
+        let entry = Entry { epoch: route.epoch, revision: at, node, label };
+        self.routes.insert(RegionId(region), entry);
+        self.ring.push(to_delta(region, &entry));
+        self.addresses.add_region(node, RegionId(region));
+        if let Some(before) = before {
+            if before.node != node {
+                self.addresses.remove_region(before.node, RegionId(region));
+            }
+            self.labels.release(before.label, self.ring.head());
+        }
+    }
+
+    fn drop_route(&mut self, region: u64, at: i64) {
+        let Some(entry) = self.routes.remove(RegionId(region)) else { return };
+        self.by_key.set_range(region, None);
+        self.addresses.remove_region(entry.node, RegionId(region));
+        self.ring.push(RouteDelta { dropped: true, ..to_delta(region, &Entry { revision: at, ..entry }) });
+        self.labels.release(entry.label, self.ring.head());
+    }
+
+    /// Returns a region's route in API form, whichever cluster the region belongs to.
+    pub(super) fn route_of(&self, region: RegionId) -> Option<Route> {
+        let entry = &self.routes.get(region)?;
+        self.route_to_proto(self.addresses.node(entry.node)?.cluster, region.0, entry)
+    }
+
+    /// Converts a route to its API form. Returns `None` if its datanode is not in `cluster`.
+    pub(super) fn route_to_proto(&self, cluster: ClusterId, region: u64, entry: &Entry) -> Option<Route> {
+        let node = self.addresses.node(entry.node).filter(|node| node.cluster == cluster)?;
+        // For clients, a migration is over once the route names the target.
+        let target = self.moves.target(region).filter(|target| *target != entry.node);
+        let state = match target {
+            _ if self.addresses.has_ended(entry.node) => RouteState::LeaderEnded,
+            Some(_) => RouteState::Moving,
+            None => RouteState::Serving,
+        };
+        let follower = target.and_then(|target| {
+            let node_addr = self.addresses.addr(target).to_owned();
+            Some(RouteFollower { node_id: self.addresses.node(target)?.id.0, node_addr })
+        });
+        Some(Route {
+            region_id: region,
+            node_id: node.id.0,
+            node_addr: self.addresses.addr(entry.node).to_owned(),
+            epoch: entry.epoch,
+            group: self.labels.text(entry.label).to_owned(),
+            revision: unsigned(entry.revision),
+            state: state.into(),
+            followers: follower.into_iter().collect(),
+            range: self.by_key.range(region).map(PackedRange::unpack),
+        })
+    }
+
+    /// Returns whether a change concerns a region of `cluster`.
+    pub(super) fn is_in_cluster(&self, cluster: ClusterId, change: &RouteDelta) -> bool {
+        self.addresses.node(change.node).is_some_and(|node| node.cluster == cluster)
+    }
+}
+
+/// The decoded result of listing the route table's key range.
+#[derive(Default)]
+struct ListedRecords {
+    /// The highest mod revision among the listed records.
+    revision: i64,
+    installation: u64,
+    routes: BTreeMap<u64, (RouteRecord, i64)>,
+    /// Ids of regions whose route records exist but cannot be decoded.
+    unreadable: BTreeSet<u64>,
+    addresses: Vec<NodeUpdate>,
+    procedures: Vec<(u64, ProcedureRecord)>,
+    keyspaces: BTreeMap<String, KeyspaceRecord>,
+}
+
+/// A datanode's address and process state, taken from its node record or lease record.
+struct NodeUpdate {
+    node: NodeKey,
+    addr: String,
+    at: i64,
+    /// Whether the process has exited. `None` for a lease record, which does not carry that.
+    ended: Option<bool>,
+}
+
+impl ListedRecords {
+    fn from_page(keys: &Keys, page: &Page) -> ListedRecords {
+        let mut listed = ListedRecords::default();
+        for record in &page.records {
+            listed.revision = listed.revision.max(record.mod_revision);
+            if let Some(region) = keys.parse_region(&record.key) {
+                match read_route(record) {
+                    Some(route) => drop(listed.routes.insert(region.0, (route, record.mod_revision))),
+                    None => drop(listed.unreadable.insert(region.0)),
+                }
+            } else if let Some(heard) = decode_node_update(keys, record) {
+                listed.addresses.push(heard);
+            } else if let Some(procedure) = keys.parse_procedure(&record.key) {
+                listed.procedures.extend(read::<ProcedureRecord>(record).map(|record| (procedure.0, record)));
+            } else if let Some(name) = keys.parse_keyspace(&record.key) {
+                listed
+                    .keyspaces
+                    .extend(read::<KeyspaceRecord>(record).map(|record| (name.to_owned(), record)));
+            } else if record.key == keys.installation()
+                && let Some(installation) = read::<InstallationRecord>(record)
+            {
+                listed.installation = installation.installation;
+            }
+        }
+        listed
+    }
+}
+
+fn to_delta(region: u64, entry: &Entry) -> RouteDelta {
+    let Entry { epoch, revision, node, label } = *entry;
+    RouteDelta { revision, region, epoch, node, label, dropped: false }
+}
+
+fn node_of(route: &RouteRecord) -> NodeKey {
+    NodeKey::datanode(ClusterId(route.cluster_id), NodeId(route.node_id))
+}
+
+fn decode_node_update(keys: &Keys, record: &Record) -> Option<NodeUpdate> {
+    let (is_datanode, at) = (|node: &NodeKey| node.role == Role::Datanode, record.mod_revision);
+    if let Some(node) = keys.parse_lease(&record.key).filter(is_datanode) {
+        return read::<NodeLeaseRecord>(record).map(|lease| NodeUpdate {
+            node,
+            addr: lease.addr,
+            at,
+            ended: None,
+        });
+    }
+    let node = keys.parse_node(&record.key).filter(is_datanode)?;
+    let process = read::<NodeRecord>(record)?;
+    Some(NodeUpdate { node, addr: process.addr, at, ended: Some(!process.ended.is_empty()) })
+}
+
+/// Returns the region and the target datanode of a migration, or `None` for any other procedure.
+fn migration_target(record: &ProcedureRecord) -> Option<(u64, NodeKey)> {
+    match &record.kind {
+        Some(Kind::Migration(migration)) => {
+            let to = NodeKey::datanode(ClusterId(record.cluster_id), NodeId(migration.to_node));
+            Some((migration.region_id, to))
+        }
+        _ => None,
+    }
+}
+
+/// Decodes a record, or logs an error and returns `None`. The route table skips a record of a newer format,
+/// whereas a new leader reports it and refuses to lead.
+fn read<M: Message + Default>(record: &Record) -> Option<M> {
+    log_if_undecodable(record::decode(record))
+}
+
+fn read_route(record: &Record) -> Option<RouteRecord> {
+    log_if_undecodable(record::decode_route(record))
+}
+
+fn log_if_undecodable<M>(decoded: Result<M, RecordError>) -> Option<M> {
+    decoded.inspect_err(|error| tracing::error!(%error, "the board of routes leaves a record aside")).ok()
+}
+
+/// Converts a store revision to the unsigned form that the API uses.
+pub(super) fn unsigned(revision: i64) -> u64 {
+    u64::try_from(revision).unwrap_or(0)
+}
+
+/// The target datanodes of the running migrations. A region has at most one migration at a time.
+#[derive(Clone, Default)]
+pub struct ActiveMigrations {
+    by_procedure: BTreeMap<u64, u64>,
+    targets: BTreeMap<u64, NodeNumber>,
+}
+
+impl ActiveMigrations {
+    /// Records that a procedure migrates `region` to the datanode `to`. Returns the region if its target
+    /// changed.
+    pub fn begin(&mut self, procedure: u64, region: u64, to: NodeNumber) -> Option<u64> {
+        self.by_procedure.insert(procedure, region);
+        (self.targets.insert(region, to) != Some(to)).then_some(region)
+    }
+
+    /// Removes a finished procedure. Returns its region if it was a running migration.
+    pub fn end(&mut self, procedure: u64) -> Option<u64> {
+        let region = self.by_procedure.remove(&procedure)?;
+        self.targets.remove(&region).map(|_| region)
+    }
+
+    /// Returns the datanode to which a region is being migrated.
+    pub fn target(&self, region: u64) -> Option<NodeNumber> {
+        self.targets.get(&region).copied()
+    }
+
+    /// Returns the regions whose migration targets differ between `self` and `other`.
+    pub fn difference(&self, other: &ActiveMigrations) -> Vec<u64> {
+        let regions = self.targets.keys().chain(other.targets.keys());
+        let mut regions: Vec<u64> =
+            regions.filter(|region| self.target(**region) != other.target(**region)).copied().collect();
+        regions.sort_unstable();
+        regions.dedup();
+        regions
+    }
+}

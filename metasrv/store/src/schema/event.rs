@@ -1,0 +1,310 @@
+//! Constructors for the event log entries listed in `docs/events.md`.
+//!
+//! The events of migrations and drains are built in the control crate, in `procedures/events.rs`.
+
+use std::time::Duration;
+
+use metasrv_base::actor::Actor;
+use metasrv_base::event_kind::EventKind;
+use metasrv_base::format::sharding_mode_name;
+use metasrv_core::id::{ClusterId, Epoch, NodeKey, RegionId};
+use metasrv_proto::admin::{KeyspaceSettings, StoredEvent};
+
+/// A change to a route: the region moves to another node, or stays on its node under a higher epoch.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct RouteChange {
+    /// Id of the region whose route changes.
+    pub region: RegionId,
+    /// Node that owns the region before the change.
+    pub from: NodeKey,
+    /// Epoch of the route before the change.
+    pub from_epoch: Epoch,
+    /// Node that owns the region after the change.
+    pub to: NodeKey,
+    /// Epoch of the route after the change. Higher than the previous epoch.
+    pub epoch: Epoch,
+    /// Whether the region keeps its data.
+    pub data: DataOutcome,
+}
+
+/// Whether a region keeps its data when its route changes.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum DataOutcome {
+    /// The region's new owner has access to the data.
+    Kept,
+    /// An operator accepted the loss of the data, and the region starts empty.
+    Lost,
+}
+
+/// Returns the event for a region that failed over from a lost node to another node.
+pub fn region_failed_over(change: &RouteChange, why: &str) -> StoredEvent {
+    StoredEvent {
+        cluster_id: change.to.cluster.0,
+        region_id: change.region.0,
+        node_id: change.to.id.0,
+        from_node_id: change.from.id.0,
+        epoch: change.epoch.0,
+        ..new_event(EventKind::RegionFailedOver, why)
+    }
+}
+
+/// Returns the event for a region that stays on its node under a higher epoch.
+pub fn region_epoch_raised(node: &NodeKey, region: RegionId, epoch: Epoch, why: &str) -> StoredEvent {
+    region_event(EventKind::RegionEpochRaised, node, region, epoch, why)
+}
+
+/// Returns the event for a region that got its former range back because a split or merge was rolled back.
+pub fn take_over_undone(node: &NodeKey, region: RegionId, epoch: Epoch, why: &str) -> StoredEvent {
+    region_event(EventKind::TakeOverUndone, node, region, epoch, why)
+}
+
+/// Returns the event for a restored region that adopted the range found in the storage, or was released for
+/// writing.
+pub fn region_recovered(node: &NodeKey, region: RegionId, epoch: Epoch, why: &str) -> StoredEvent {
+    region_event(EventKind::RegionRecovered, node, region, epoch, why)
+}
+
+/// Returns the event for a restored region that waits for an operator.
+pub fn region_held(node: &NodeKey, region: RegionId, epoch: Epoch, why: &str) -> StoredEvent {
+    region_event(EventKind::RegionHeld, node, region, epoch, why)
+}
+
+/// Returns the event for a region that was created on `node`.
+pub fn region_created(node: &NodeKey, region: RegionId, epoch: Epoch, why: &str) -> StoredEvent {
+    region_event(EventKind::RegionCreated, node, region, epoch, why)
+}
+
+/// Returns the event for a region whose route to `node` was deleted.
+pub fn region_dropped(node: &NodeKey, region: RegionId, epoch: Epoch, why: &str) -> StoredEvent {
+    StoredEvent {
+        cluster_id: node.cluster.0,
+        region_id: region.0,
+        from_node_id: node.id.0,
+        epoch: epoch.0,
+        ..new_event(EventKind::RegionDropped, why)
+    }
+}
+
+/// Returns the event for a region that starts empty because an operator accepted the loss of its data.
+pub fn region_loss_accepted(change: &RouteChange, storage: &str, why: &str) -> StoredEvent {
+    let storage = if storage.is_empty() { "that is not known" } else { storage };
+    StoredEvent {
+        cluster_id: change.to.cluster.0,
+        region_id: change.region.0,
+        node_id: change.to.id.0,
+        from_node_id: change.from.id.0,
+        epoch: change.epoch.0,
+        ..new_event(EventKind::RegionLossAccepted, &format!("its data was in storage {storage}: {why}"))
+    }
+}
+
+/// Returns the event for a split of `region` at the key `at`. The new region `child` owns the keys from `at`
+/// on.
+pub fn region_split(
+    node: &NodeKey,
+    (region, child): (RegionId, RegionId),
+    epoch: Epoch,
+    at: &[u8],
+    why: &str,
+) -> StoredEvent {
+    let why =
+        format!("at {}; region {child} has the keys from there on{}", at.escape_ascii(), reason_suffix(why));
+    region_event(EventKind::RegionSplit, node, region, epoch, &why)
+}
+
+/// Returns the event for a merge: `region` absorbed the region `merged`, whose range started at the key `at`.
+pub fn region_merged(
+    node: &NodeKey,
+    (region, merged): (RegionId, RegionId),
+    epoch: Epoch,
+    at: &[u8],
+    why: &str,
+) -> StoredEvent {
+    let why = format!("with region {merged}, which began at {}{}", at.escape_ascii(), reason_suffix(why));
+    region_event(EventKind::RegionMerged, node, region, epoch, &why)
+}
+
+/// Returns the event for a region that is not split because a single key receives `percent` of its writes.
+pub fn region_hot_key(node: &NodeKey, region: RegionId, percent: u32) -> StoredEvent {
+    let why = format!(
+        "one key has {percent} % of its writes, so no split helps: spread that key in the application"
+    );
+    StoredEvent { region_id: region.0, ..node_event(EventKind::RegionHotKey, node, &why) }
+}
+
+/// Returns `: why`, or nothing if no reason was given.
+pub fn reason_suffix(why: &str) -> String {
+    if why.is_empty() { String::new() } else { format!(": {why}") }
+}
+
+/// Returns the event for a keyspace that was created with `regions` regions.
+pub fn keyspace_created(cluster: ClusterId, name: &str, regions: usize, why: &str) -> StoredEvent {
+    StoredEvent {
+        cluster_id: cluster.0,
+        ..new_event(EventKind::KeyspaceCreated, &format!("{name}, {regions} regions{}", reason_suffix(why)))
+    }
+}
+
+/// Returns the event for a change of a keyspace's settings.
+pub fn keyspace_changed(name: &str, settings: &KeyspaceSettings, why: &str) -> StoredEvent {
+    let KeyspaceSettings { weight, max_bytes, .. } = settings;
+    let auto = sharding_mode_name(settings.auto());
+    let zones = if settings.zones.is_empty() { "any".to_owned() } else { settings.zones.join(",") };
+    let settings = format!(
+        "{name}: auto {auto}, weight {weight}, max-bytes {max_bytes}, zones {zones}{}",
+        reason_suffix(why)
+    );
+    new_event(EventKind::KeyspaceChanged, &settings)
+}
+
+/// Returns the event for a keyspace that is dropped with all its regions.
+pub fn keyspace_dropped(name: &str, why: &str) -> StoredEvent {
+    new_event(EventKind::KeyspaceDropped, &format!("{name}{}", reason_suffix(why)))
+}
+
+/// Returns the event for a node that was cordoned, and so receives no new regions.
+pub fn node_cordoned(node: &NodeKey, why: &str) -> StoredEvent {
+    node_event(EventKind::NodeCordoned, node, why)
+}
+
+/// Returns the event for a node that was uncordoned, and so can receive regions again.
+pub fn node_uncordoned(node: &NodeKey, why: &str) -> StoredEvent {
+    node_event(EventKind::NodeUncordoned, node, why)
+}
+
+/// Returns the event for an announced restart. Failover of the node's regions is deferred for up to `lasts`.
+pub fn restart_announced(node: &NodeKey, lasts: Duration, why: &str) -> StoredEvent {
+    node_event(EventKind::RestartAnnounced, node, &reason_with_duration(lasts, why))
+}
+
+/// Returns the event for a restart announcement that an operator withdrew.
+pub fn restart_withdrawn(node: &NodeKey, why: &str) -> StoredEvent {
+    node_event(EventKind::RestartWithdrawn, node, why)
+}
+
+/// Returns the event for an announced restart that finished or expired. This event is only logged, and not
+/// stored in the history.
+pub fn restart_over(node: &NodeKey) -> StoredEvent {
+    node_event(EventKind::RestartOver, node, "the node is back, or its time is over")
+}
+
+/// Returns the event for a node that an operator decommissioned.
+pub fn node_decommissioned(node: &NodeKey, why: &str) -> StoredEvent {
+    node_event(EventKind::NodeDecommissioned, node, why)
+}
+
+/// Returns the event for a replica that became the leader.
+pub fn leader_changed(name: &str, why: &str) -> StoredEvent {
+    new_event(EventKind::LeaderChanged, &format!("{name} leads: {why}"))
+}
+
+/// Returns the event for an operator's request to transfer leadership.
+pub fn transfer_requested(why: &str) -> StoredEvent {
+    new_event(EventKind::TransferRequested, why)
+}
+
+/// Returns the event for an operator's request to cancel a procedure.
+pub fn cancel_requested(procedure_id: u64, why: &str) -> StoredEvent {
+    StoredEvent { procedure_id, ..new_event(EventKind::CancelRequested, why) }
+}
+
+/// Returns the event for a datanode that was admitted for the first time.
+pub fn node_joined(node: &NodeKey, addr: &str) -> StoredEvent {
+    node_event(EventKind::NodeJoined, node, &format!("started at {addr}"))
+}
+
+/// Returns the event for a datanode that exited or went silent without notice.
+pub fn node_lost(node: &NodeKey, why: &str) -> StoredEvent {
+    node_event(EventKind::NodeLost, node, why)
+}
+
+/// Returns the event for a datanode that came back.
+pub fn node_returned(node: &NodeKey, why: &str) -> StoredEvent {
+    node_event(EventKind::NodeReturned, node, why)
+}
+
+/// Returns the event for a datanode that was refused admission. The reason is cut to 512 characters.
+pub fn node_refused(node: &NodeKey, why: &str) -> StoredEvent {
+    node_event(EventKind::NodeRefused, node, &why.chars().take(512).collect::<String>())
+}
+
+/// Returns the event for a datanode's report that it cannot open a region, or can no longer serve it.
+pub fn region_open_failed(node: &NodeKey, region: RegionId, why: &str) -> StoredEvent {
+    StoredEvent { region_id: region.0, ..node_event(EventKind::RegionOpenFailed, node, why) }
+}
+
+/// Returns the event for a node that the leader removed because it had no regions and was silent for a day.
+pub fn node_forgotten(node: &NodeKey) -> StoredEvent {
+    node_event(EventKind::NodeForgotten, node, "it has no regions, and was silent for a day")
+}
+
+/// Returns the event for a pause of all failovers, for the duration `lasts`.
+pub fn failover_paused(lasts: Duration, why: &str) -> StoredEvent {
+    new_event(EventKind::FailoverPaused, &reason_with_duration(lasts, why))
+}
+
+/// Returns the event for the end of a failover pause. A non-zero `lasts` also overrides the failover brake
+/// for that duration.
+pub fn failover_resumed(lasts: Duration, why: &str) -> StoredEvent {
+    new_event(EventKind::FailoverResumed, &reason_with_duration(lasts, why))
+}
+
+/// Returns the event for entering maintenance mode, in which no region moves automatically.
+pub fn maintenance_on(why: &str) -> StoredEvent {
+    new_event(EventKind::MaintenanceOn, why)
+}
+
+/// Returns the event for leaving maintenance mode.
+pub fn maintenance_off(why: &str) -> StoredEvent {
+    new_event(EventKind::MaintenanceOff, why)
+}
+
+/// Returns the event for enabling fencing, which lets datanodes write past their leases.
+pub fn fencing_on(why: &str) -> StoredEvent {
+    new_event(EventKind::FencingOn, why)
+}
+
+/// Returns the event for disabling fencing, after which writes stop when a lease expires.
+pub fn fencing_off(why: &str) -> StoredEvent {
+    new_event(EventKind::FencingOff, why)
+}
+
+/// Returns the event for a node process that is known to have exited.
+pub fn process_ended(node: &NodeKey, how: &str) -> StoredEvent {
+    node_event(EventKind::ProcessEnded, node, how)
+}
+
+/// Returns the event for a process that was rejected because a running process already uses its node id.
+pub fn duplicate_node_id(node: &NodeKey, why: &str) -> StoredEvent {
+    node_event(EventKind::DuplicateNodeId, node, why)
+}
+
+/// Returns the event for the failover brake stopping failovers automatically.
+pub fn brake_engaged(why: &str) -> StoredEvent {
+    new_event(EventKind::BrakeEngaged, why)
+}
+
+/// Returns the event for the failover brake being released, or overridden by an operator.
+pub fn brake_released() -> StoredEvent {
+    new_event(EventKind::BrakeReleased, "")
+}
+
+fn region_event(kind: EventKind, node: &NodeKey, region: RegionId, epoch: Epoch, why: &str) -> StoredEvent {
+    StoredEvent { region_id: region.0, epoch: epoch.0, ..node_event(kind, node, why) }
+}
+
+fn node_event(kind: EventKind, node: &NodeKey, why: &str) -> StoredEvent {
+    StoredEvent { cluster_id: node.cluster.0, node_id: node.id.0, ..new_event(kind, why) }
+}
+
+/// Returns an event of this kind, attributed to the actor of the current task.
+pub fn new_event(kind: EventKind, why: &str) -> StoredEvent {
+    let Actor { name, verified: actor_verified, via } = Actor::current();
+    let (kind, why, actor) = (kind.as_str().to_owned(), why.to_owned(), name.to_string());
+    let via = via.unwrap_or_default().to_owned();
+    StoredEvent { kind, why, actor, actor_verified, via, ..StoredEvent::default() }
+}
+
+fn reason_with_duration(time: Duration, why: &str) -> String {
+    if time.is_zero() { why.to_owned() } else { format!("for {} s: {why}", time.as_secs_f64()) }
+}

@@ -1,0 +1,282 @@
+//! The snapshot file format: a text header (see `head -20 FILE`), an empty line, then the records.
+//!
+//! ```text
+//! metasrv-snapshot: 1
+//! prefix: /metasrv
+//! …
+//! body-bytes: 52133
+//! sha256: 64 hexadecimal digits, of everything in the file but this line
+//!
+//! for each record: length of its key, the key, length of its value, the value; lengths are 4 bytes, the lowest first
+//! ```
+//!
+//! One checksum covers the header and the records, so corruption of either is detected. Unknown header lines
+//! are ignored, and an unknown format version is rejected.
+//!
+//! A snapshot is written to a temporary file, synced, read back, and only then renamed. A file with the final
+//! name is therefore always complete, and an earlier file stays intact until the rename.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io::{self, Write as _};
+use std::os::unix::fs::OpenOptionsExt as _;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use ring::digest::{Context, SHA256};
+
+use super::floors::HighWaterMarks;
+use super::{Header, SavedRecord, Snapshot};
+
+/// First line of a snapshot file, which names the format version.
+const FORMAT: &str = "metasrv-snapshot: 1";
+
+/// Maximum size of a snapshot header. Enough for twenty short lines and the longest key prefix.
+const MAX_HEADER_BYTES: usize = 16 << 10;
+
+/// Prefix of the checksum line, which is the last line of the header.
+const CHECKSUM_PREFIX: &str = "sha256: ";
+
+/// Prefix of the header lines with record counts, as in `records-region: 300`.
+const COUNT_PREFIX: &str = "records-";
+
+/// SHA-256 of a snapshot file, excluding the checksum line.
+pub type Digest = [u8; 32];
+
+/// Error from reading or writing a snapshot file.
+#[derive(Debug, thiserror::Error)]
+pub enum FileError {
+    /// A file system operation failed.
+    #[error("{path}: cannot {what}: {source}")]
+    Io {
+        /// Path of the snapshot file.
+        path: PathBuf,
+        /// The operation that failed.
+        what: &'static str,
+        /// The underlying I/O error.
+        source: io::Error,
+    },
+    /// The file is corrupt, or is not a snapshot.
+    #[error("{path}: {why}")]
+    Damaged {
+        /// Path of the snapshot file.
+        path: PathBuf,
+        /// Description of the defect in the file.
+        why: String,
+    },
+}
+
+/// Encodes a snapshot. Returns the file's bytes and their checksum.
+pub fn encode(snapshot: &Snapshot) -> (Vec<u8>, Digest) {
+    let mut body = Vec::new();
+    for SavedRecord { key, value } in &snapshot.records {
+        for part in [key.as_bytes(), value.as_slice()] {
+            // The length always fits, because the store's size limits are far below 4 GiB.
+            body.extend(u32::try_from(part.len()).unwrap_or(u32::MAX).to_le_bytes());
+            body.extend(part);
+        }
+    }
+    let Header {
+        prefix,
+        installation,
+        source,
+        revision,
+        taken_at_ms,
+        taken_by,
+        high_water_marks: seen,
+        counts,
+    } = &snapshot.header;
+    let taken_at = humantime::format_rfc3339_millis(UNIX_EPOCH + Duration::from_millis(*taken_at_ms));
+    let mut head = format!(
+        "{FORMAT}\nprefix: {prefix}\ninstallation: {installation:016x}\nsource: {source}\nrevision: {revision}\n\
+         taken-at: {taken_at}\ntaken-by: {taken_by}\nhighest-term: {}\nhighest-epoch: {}\nlast-region-id: {}\n",
+        seen.term, seen.epoch, seen.region
+    );
+    for (part, count) in counts {
+        head.push_str(&format!("{COUNT_PREFIX}{part}: {count}\n"));
+    }
+    head.push_str(&format!("body-bytes: {}\n", body.len()));
+    let digest = digest(head.as_bytes(), &body);
+    let mut bytes = head.into_bytes();
+    bytes.extend(format!("{CHECKSUM_PREFIX}{}\n\n", hex(&digest)).into_bytes());
+    bytes.extend(body);
+    (bytes, digest)
+}
+
+/// Decodes and verifies the bytes of a snapshot file. The error describes the defect.
+pub fn decode(bytes: &[u8]) -> Result<(Snapshot, Digest), String> {
+    let first = bytes.split(|byte| *byte == b'\n').next().unwrap_or_default();
+    if first != FORMAT.as_bytes() {
+        return Err(match first.strip_prefix(b"metasrv-snapshot: ") {
+            Some(format) => format!(
+                "it has format {}; this version knows 1: use the metactl that made it",
+                String::from_utf8_lossy(format).escape_debug()
+            ),
+            None => "it is no snapshot: its first line is not \"metasrv-snapshot: 1\"".to_owned(),
+        });
+    }
+    let end = bytes.windows(2).take(MAX_HEADER_BYTES).position(|two| two == b"\n\n");
+    let end = end.ok_or("it is truncated: its header has no end")?;
+    let (head, body) =
+        (bytes.get(..=end).unwrap_or_default(), bytes.get(end.saturating_add(2)..).unwrap_or_default());
+    let head = std::str::from_utf8(head).map_err(|error| format!("its header is no text: {error}"))?;
+    let mut lines = HeaderLines::default();
+    let mut summed = String::new();
+    for line in head.lines() {
+        if line.starts_with(CHECKSUM_PREFIX) {
+            summed.push_str(head.split(CHECKSUM_PREFIX).next().unwrap_or_default());
+        }
+        let (name, value) =
+            line.split_once(": ").ok_or_else(|| format!("its header has a line without a name: {line:?}"))?;
+        lines.0.insert(name, value);
+    }
+    let length: usize = lines.number("body-bytes")?;
+    if body.len() != length {
+        let what = if body.len() < length { "truncated" } else { "damaged" };
+        return Err(format!(
+            "it is {what}: its header says {length} bytes of records, and there are {}",
+            body.len()
+        ));
+    }
+    let digest = digest(summed.as_bytes(), body);
+    if lines.text("sha256")? != hex(&digest) {
+        return Err(format!(
+            "it is damaged: its header says sha256 {}, and what is there has {}",
+            lines.text("sha256")?,
+            hex(&digest)
+        ));
+    }
+    let header = lines.header()?;
+    let records = records(body)?;
+    if header.records() != u64::try_from(records.len()).unwrap_or(u64::MAX) {
+        return Err(format!("its header says {} records, and there are {}", header.records(), records.len()));
+    }
+    Ok((Snapshot { header, records }, digest))
+}
+
+/// Writes a snapshot to `path` atomically. Returns the file's length and checksum.
+///
+/// # Errors
+/// [`FileError`]. An existing file at `path` stays intact, unless only the final sync of the directory fails.
+pub fn write(path: &Path, snapshot: &Snapshot) -> Result<(u64, Digest), FileError> {
+    let failed = |what| move |source| FileError::Io { path: path.to_owned(), what, source };
+    let (bytes, digest) = encode(snapshot);
+    let name = path.file_name().ok_or_else(|| failed("write it")(io::ErrorKind::IsADirectory.into()))?;
+    let beside = path.with_file_name(format!(".{}.{}.new", name.to_string_lossy(), std::process::id()));
+    let written = (|| {
+        let mut file = fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(&beside)?;
+        file.write_all(&bytes)?;
+        file.sync_all()?;
+        fs::read(&beside)
+    })();
+    let put = written.map_err(failed("write it")).and_then(|back| match back == bytes {
+        true => fs::rename(&beside, path).map_err(failed("put it in its place")),
+        false => Err(FileError::Damaged {
+            path: path.to_owned(),
+            why: "what is read back is not what was written".to_owned(),
+        }),
+    });
+    if let Err(error) = put {
+        // Remove the temporary file, which no other process uses.
+        let _ = fs::remove_file(&beside);
+        return Err(error);
+    }
+    let directory = path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    File::open(directory)
+        .and_then(|directory| directory.sync_all())
+        .map_err(failed("bring its name to the disk"))?;
+    Ok((u64::try_from(bytes.len()).unwrap_or(u64::MAX), digest))
+}
+
+/// Reads a snapshot file, and verifies its checksum.
+///
+/// # Errors
+/// [`FileError`] if the file is unreadable, corrupt, or not a snapshot.
+pub fn read(path: &Path) -> Result<(Snapshot, Digest), FileError> {
+    let bytes =
+        fs::read(path).map_err(|source| FileError::Io { path: path.to_owned(), what: "read it", source })?;
+    decode(&bytes).map_err(|why| FileError::Damaged { path: path.to_owned(), why })
+}
+
+/// Formats a checksum as lowercase hexadecimal.
+pub fn hex(digest: &[u8]) -> String {
+    digest.iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+fn digest(head: &[u8], body: &[u8]) -> Digest {
+    let mut context = Context::new(&SHA256);
+    context.update(head);
+    context.update(body);
+    let mut digest = Digest::default();
+    for (to, from) in digest.iter_mut().zip(context.finish().as_ref()) {
+        *to = *from;
+    }
+    digest
+}
+
+fn records(mut body: &[u8]) -> Result<Vec<SavedRecord>, String> {
+    let mut records: Vec<SavedRecord> = Vec::new();
+    while !body.is_empty() {
+        let torn = || format!("record {} is cut off", records.len().saturating_add(1));
+        let key = read_length_prefixed(&mut body).ok_or_else(torn)?;
+        let value = read_length_prefixed(&mut body).ok_or_else(torn)?.to_vec();
+        let key = String::from_utf8(key.to_vec())
+            .map_err(|_| format!("the key of record {} is no text", records.len().saturating_add(1)))?;
+        if records.last().is_some_and(|last| last.key >= key) {
+            return Err(format!("record {key:?} is out of order"));
+        }
+        records.push(SavedRecord { key, value });
+    }
+    Ok(records)
+}
+
+/// Consumes a length-prefixed byte string from `body`. Returns `None` if it is truncated.
+fn read_length_prefixed<'a>(body: &mut &'a [u8]) -> Option<&'a [u8]> {
+    let (length, rest) = body.split_first_chunk::<4>()?;
+    let length = usize::try_from(u32::from_le_bytes(*length)).ok()?;
+    let part = rest.get(..length)?;
+    *body = rest.get(length..)?;
+    Some(part)
+}
+
+/// The values of a snapshot header's lines, by name.
+#[derive(Default)]
+struct HeaderLines<'a>(BTreeMap<&'a str, &'a str>);
+
+impl HeaderLines<'_> {
+    fn text(&self, name: &str) -> Result<&str, String> {
+        self.0.get(name).copied().ok_or_else(|| format!("its header has no line {name:?}"))
+    }
+
+    fn number<N: std::str::FromStr>(&self, name: &str) -> Result<N, String> {
+        let text = self.text(name)?;
+        text.parse().map_err(|_| format!("its header says {name}: {text:?}, which is no number"))
+    }
+
+    fn header(&self) -> Result<Header, String> {
+        let counted = self.0.keys().filter_map(|name| Some((*name, name.strip_prefix(COUNT_PREFIX)?)));
+        let counts = counted.map(|(name, part)| Ok((part.to_owned(), self.number(name)?)));
+        let (installation, taken_at) = (self.text("installation")?, self.text("taken-at")?);
+        let taken_at: SystemTime = humantime::parse_rfc3339(taken_at)
+            .map_err(|error| format!("its header says taken-at: {taken_at:?}: {error}"))?;
+        let taken_at = taken_at.duration_since(UNIX_EPOCH).unwrap_or_default();
+        Ok(Header {
+            prefix: self.text("prefix")?.to_owned(),
+            installation: u64::from_str_radix(installation, 16)
+                .map_err(|_| format!("its header says installation: {installation:?}"))?,
+            source: self.text("source")?.to_owned(),
+            revision: self.number("revision")?,
+            taken_at_ms: u64::try_from(taken_at.as_millis()).unwrap_or(u64::MAX),
+            taken_by: self.text("taken-by")?.to_owned(),
+            high_water_marks: HighWaterMarks {
+                term: self.number("highest-term")?,
+                epoch: self.number("highest-epoch")?,
+                region: self.number("last-region-id")?,
+            },
+            counts: counts.collect::<Result<_, String>>()?,
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests;

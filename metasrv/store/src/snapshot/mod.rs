@@ -1,0 +1,183 @@
+//! Backup and restore. A snapshot holds all records of an installation at one store revision, in one file.
+//!
+//! Both directions access the store directly, not through a replica. A backup must work without a leader, and
+//! a restore requires that there is none. A replica would also have to pass the whole store through its
+//! memory and its port, for no benefit.
+//!
+//! Election keys are not saved, because each is attached to the lease of one process.
+
+pub mod changes;
+pub mod check;
+pub mod file;
+pub mod floors;
+pub mod replicas;
+pub mod restore;
+mod target;
+
+use std::collections::BTreeMap;
+
+use metasrv_base::clock::wall_clock_ms;
+use metasrv_core::id::Term;
+use metasrv_proto::admin::{CheckStoreResponse, InstallationRecord, RouteRecord};
+
+use crate::schema::keys::Keys;
+use crate::schema::record;
+use crate::store::{Page, Record, Store, StoreError};
+use floors::HighWaterMarks;
+
+/// A record in a snapshot. Its key omits the prefix, so that the snapshot can be restored under another
+/// prefix.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct SavedRecord {
+    /// The part of the key after `PREFIX/v1/`.
+    pub key: String,
+    /// The record's value, exactly as stored.
+    pub value: Vec<u8>,
+}
+
+/// The metadata at the top of a snapshot file.
+#[derive(Clone, PartialEq, Eq, Default, Debug)]
+pub struct Header {
+    /// Key prefix under which the snapshot was taken.
+    pub prefix: String,
+    /// Id of the saved installation, or 0 if the store had none yet.
+    pub installation: u64,
+    /// The store that was saved: `etcd` followed by its cluster id, or `embedded`.
+    pub source: String,
+    /// Store revision at which all records were read.
+    pub revision: i64,
+    /// Time at which the snapshot was taken, in Unix milliseconds.
+    pub taken_at_ms: u64,
+    /// Name and version of the program that took the snapshot.
+    pub taken_by: String,
+    /// The highest term, epoch and region id in the snapshot.
+    pub high_water_marks: HighWaterMarks,
+    /// Number of records for each first key segment, such as `region` or `node`.
+    pub counts: BTreeMap<String, u64>,
+}
+
+impl Header {
+    /// Returns the total number of records in the snapshot.
+    pub fn records(&self) -> u64 {
+        self.counts.values().fold(0, |sum, count| sum.saturating_add(*count))
+    }
+
+    /// Returns the number of records whose first key segment is `part`.
+    pub fn count(&self, part: &str) -> u64 {
+        self.counts.get(part).copied().unwrap_or_default()
+    }
+}
+
+/// All records of an installation at one store revision.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Snapshot {
+    /// The snapshot's origin and record counts.
+    pub header: Header,
+    /// The saved records, in key order.
+    pub records: Vec<SavedRecord>,
+}
+
+/// Error from taking a snapshot.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+pub enum TakeError {
+    /// The store could not be read.
+    #[error("what is stored cannot be read: {0}")]
+    Store(#[from] StoreError),
+    /// The store has no records under this prefix.
+    #[error("nothing is stored under {0}: is this the prefix that the replicas have?")]
+    Empty(String),
+    /// A restore is unfinished, so the store holds a mix of old and restored records.
+    #[error("a restore of this store was begun and is not finished: what it holds is no installation")]
+    Restoring,
+}
+
+impl Snapshot {
+    /// Takes a snapshot of all records under `prefix`. The whole snapshot is held in memory, about 30 MB for
+    /// 100,000 regions.
+    ///
+    /// # Errors
+    /// [`TakeError`] if the store is unreadable, empty, or being restored.
+    pub async fn take(store: &dyn Store, prefix: &str, source: &str) -> Result<Snapshot, TakeError> {
+        let keys = Keys::new(prefix);
+        let page = store.list(&keys.all()).await?;
+        if page.records.iter().any(|record| record.key == keys.restore_mark()) {
+            return Err(TakeError::Restoring);
+        }
+        let records: Vec<SavedRecord> =
+            page.records.iter().filter_map(|record| to_saved_record(&keys, record)).collect();
+        if records.is_empty() {
+            return Err(TakeError::Empty(prefix.to_owned()));
+        }
+        let mut counts = BTreeMap::new();
+        for SavedRecord { key, .. } in &records {
+            let part = key.split('/').next().unwrap_or_default().to_owned();
+            let count: &mut u64 = counts.entry(part).or_default();
+            *count = count.saturating_add(1);
+        }
+        let header = Header {
+            prefix: prefix.to_owned(),
+            installation: installation(&records),
+            source: source.to_owned(),
+            revision: page.revision,
+            taken_at_ms: wall_clock_ms(),
+            taken_by: format!("metactl {}", env!("CARGO_PKG_VERSION")),
+            high_water_marks: HighWaterMarks::from_records(
+                records.iter().map(|saved| (saved.key.as_str(), saved.value.as_slice())),
+            ),
+            counts,
+        };
+        Ok(Snapshot { header, records })
+    }
+
+    /// Runs the checks of `metactl fsck` on the snapshot's records.
+    pub fn check(&self) -> CheckStoreResponse {
+        let keys = Keys::new(&self.header.prefix);
+        let stored = |saved: &SavedRecord| Record {
+            key: format!("{}{}", keys.all(), saved.key),
+            value: saved.value.clone(),
+            create_revision: self.header.revision,
+            mod_revision: self.header.revision,
+        };
+        let records = self.records.iter().map(stored).collect();
+        check::check(&keys, &Page { records, revision: self.header.revision })
+    }
+
+    /// Returns the highest leader term in the snapshot.
+    pub fn term(&self) -> Term {
+        Term(self.header.high_water_marks.term)
+    }
+}
+
+/// Converts a stored record to its snapshot form. Returns `None` for election keys and the restore mark.
+fn to_saved_record(keys: &Keys, record: &Record) -> Option<SavedRecord> {
+    let key = record.key.strip_prefix(&keys.all())?;
+    let is_state = !key.starts_with(ELECTION) && record.key != keys.restore_mark();
+    is_state.then(|| SavedRecord { key: key.to_owned(), value: record.value.clone() })
+}
+
+/// Prefix of the election keys, relative to the installation's root.
+const ELECTION: &str = "election/";
+
+/// Returns the installation id in these records, or 0 if it is missing or undecodable.
+fn installation(records: &[SavedRecord]) -> u64 {
+    let named = records.iter().find(|saved| saved.key == "installation");
+    let decoded = named.and_then(|saved| decode::<InstallationRecord>(&saved.key, &saved.value));
+    decoded.map_or(0, |record| record.installation)
+}
+
+/// Decodes a snapshot record. Returns `None` on failure, which the consistency check reports separately.
+fn decode<M: prost::Message + Default>(key: &str, value: &[u8]) -> Option<M> {
+    record::decode(&as_record(key, value)).ok()
+}
+
+/// Decodes a route in a snapshot. Returns `None` on failure, which the consistency check reports separately.
+fn decode_route(key: &str, value: &[u8]) -> Option<RouteRecord> {
+    record::decode_route(&as_record(key, value)).ok()
+}
+
+fn as_record(key: &str, value: &[u8]) -> Record {
+    Record { key: key.to_owned(), value: value.to_vec(), create_revision: 0, mod_revision: 0 }
+}
+
+#[cfg(test)]
+mod tests;

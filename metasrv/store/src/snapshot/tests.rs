@@ -1,0 +1,36 @@
+//! Checks which records a snapshot includes and omits.
+
+use metasrv_core::election::LeaseId;
+use metasrv_core::id::RegionId;
+use metasrv_proto::admin::{CandidateRecord, CounterRecord, RouteRecord};
+
+use super::*;
+use crate::store::memory::MemoryStore;
+
+#[tokio::test]
+async fn a_snapshot_has_everything_under_its_prefix_but_candidates() {
+    let (store, keys) = (MemoryStore::default(), Keys::new("/m"));
+    let empty = Snapshot::take(&store, "/m", "memory").await;
+    assert_eq!(empty, Err(TakeError::Empty("/m".to_owned())));
+    store.put(keys.candidate(LeaseId(7)), record::encode(&CandidateRecord::default())).await;
+    store.put(keys.term_current(), record::encode(&CounterRecord { value: 3 })).await;
+    store
+        .put(keys.region(RegionId(4)), record::encode(&RouteRecord { epoch: 9, ..Default::default() }))
+        .await;
+    let named = InstallationRecord { installation: 5, created_at_ms: 1, ..Default::default() };
+    store.put(keys.installation(), record::encode(&named)).await;
+    store.put(Keys::new("/m2").installation(), Vec::new()).await;
+    let snapshot = Snapshot::take(&store, "/m", "memory").await.expect("there is something");
+    let names: Vec<&str> = snapshot.records.iter().map(|saved| saved.key.as_str()).collect();
+    assert_eq!(names, ["installation", "region/00000000000000000004", "term/current"]);
+    let header = &snapshot.header;
+    assert_eq!((header.installation, header.revision, header.records()), (5, 5, 3));
+    assert_eq!(
+        (header.high_water_marks, header.count("region")),
+        (HighWaterMarks { term: 3, epoch: 9, region: 4 }, 1)
+    );
+    assert!(snapshot.check().findings.iter().any(|finding| finding.key.contains("sequence/region")));
+
+    store.put(keys.restore_mark(), Vec::new()).await;
+    assert_eq!(Snapshot::take(&store, "/m", "memory").await, Err(TakeError::Restoring));
+}
