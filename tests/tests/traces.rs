@@ -69,17 +69,23 @@ async fn a_procedure_is_one_trace_on_leader_and_datanodes() {
         if regions[0].node_id == 2 && regions[0].writable { Ok(()) } else { Err(format!("{regions:?}")) }
     })
     .await;
-    let source = cluster.datanode(1).process().log();
-    let target = cluster.datanode(2).process().log();
-    let leader = cluster.replicas[0].process().log();
-    for (log, subjects) in [
-        (&leader, &["open_candidate", "flush", "downgrade", "catch_up", "upgrade"][..]),
-        (&source, &["flush", "downgrade"]),
-        (&target, &["open_candidate", "catch_up", "upgrade"]),
-    ] {
-        for subject in subjects {
-            let found = lines(log, &trace).iter().any(|line| line.contains(subject));
-            assert!(found, "{subject} is not under {trace}:\n{log}");
+    // An instruction is logged when it has been executed or answered, which can be after the region has become writable.
+    eventually(SOON, "every instruction is logged under the trace", async || {
+        let source = cluster.datanode(1).process().log();
+        let target = cluster.datanode(2).process().log();
+        let leader = cluster.replicas[0].process().log();
+        for (log, subjects) in [
+            (&leader, &["open_candidate", "flush", "downgrade", "catch_up", "upgrade"][..]),
+            (&source, &["flush", "downgrade"]),
+            (&target, &["open_candidate", "catch_up", "upgrade"]),
+        ] {
+            for subject in subjects {
+                if !lines(log, &trace).iter().any(|line| line.contains(subject)) {
+                    return Err(format!("{subject} is not under {trace}:\n{log}"));
+                }
+            }
         }
-    }
+        Ok(())
+    })
+    .await;
 }
