@@ -53,6 +53,15 @@ async fn a_target_that_cannot_catch_up_gets_nothing_and_the_source_writes_at_onc
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_target_that_never_answers_the_catch_up_is_given_up() {
+    let mut world = World::new(3, 2).await;
+    world.ignore("catch_up");
+    world.migrate().await;
+    assert_undone(&mut world, INITIAL_EPOCH + 1, "did not catch up in time").await;
+    world.check(1).await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_target_that_is_lost_before_it_opened_the_region_costs_the_source_nothing() {
     let mut world = World::new(4, 2).await;
     world.ignore("open_candidate");
