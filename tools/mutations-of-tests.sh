@@ -65,8 +65,8 @@ try CatchUpTimesOut metasrv-control procedures::tests::undone
 try StopCoversOlderEpochs datanode region_lease
 
 # The model or the simulation sees these rules too. The procedure runner's tests must notice them in the real control loop.
-for rule in UndoRaisesEpoch SourceIsWaitedFor GapIsWithheld WritesCompareRevisions UnknownIsSettled; do
-    try "$rule" metasrv-control procedures::tests
+for pair in UndoRaisesEpoch:faults SourceIsWaitedFor:faults GapIsWithheld:faults UnknownIsSettled:faults WritesCompareRevisions:undone; do
+    try "${pair%:*}" metasrv-control "procedures::tests::${pair#*:}"
 done
 
 echo "figure mutations_of_tests $tried mutations"
