@@ -27,6 +27,7 @@ impl TraceSource {
         TraceSource(Some(Arc::new(ask)), None)
     }
 
+    /// The former name of [`Self::from_fn`], kept for programs written against a released version.
     #[doc(hidden)]
     pub fn of(ask: impl Fn() -> Option<Context> + Send + Sync + 'static) -> TraceSource {
         Self::from_fn(ask)

@@ -32,6 +32,7 @@ impl Halves {
         Halves::from_places(places.filter(|(place, _)| range.has(place)).collect(), 0)
     }
 
+    /// The former name of [`Self::from_sizes`], kept for programs written against a released version.
     #[doc(hidden)]
     pub fn of<'a>(range: &KeyRange, sizes: impl IntoIterator<Item = (&'a [u8], u64)>) -> Halves {
         Self::from_sizes(range, sizes)

@@ -75,6 +75,7 @@ impl Settings {
         settings
     }
 
+    /// The former name of [`Self::with_defaults`], kept for programs written against a released version.
     #[doc(hidden)]
     pub fn of(program: &Program) -> Settings {
         Self::with_defaults(program)

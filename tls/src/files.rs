@@ -68,6 +68,7 @@ impl TlsFiles {
         }
     }
 
+    /// The former name of [`Self::from_paths`], kept for programs written against a released version.
     #[doc(hidden)]
     pub fn of(
         ca: Option<PathBuf>,

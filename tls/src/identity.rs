@@ -32,6 +32,7 @@ impl Identity {
         Identity::named(parsed.valid_uri_names())
     }
 
+    /// The former name of [`Self::from_certificate`], kept for programs written against a released version.
     #[doc(hidden)]
     pub fn of(certificate: &CertificateDer<'_>) -> Identity {
         Self::from_certificate(certificate)

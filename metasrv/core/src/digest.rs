@@ -35,6 +35,7 @@ impl Digest {
         digest
     }
 
+    /// The former name of [`Self::from_regions`], kept for programs written against a released version.
     #[doc(hidden)]
     pub fn of(regions: impl IntoIterator<Item = (RegionId, OpenRegion)>) -> Digest {
         Self::from_regions(regions)

@@ -80,6 +80,7 @@ impl Writer {
         }
     }
 
+    /// The former name of [`Self::classify`], kept for programs written against a released version.
     #[doc(hidden)]
     pub fn of(contact: Contact, may_write: bool, standing: LeaseStatus) -> Writer {
         Self::classify(contact, may_write, standing)

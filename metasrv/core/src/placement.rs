@@ -177,6 +177,7 @@ impl Load {
         Load(scaled.checked_div(weight).unwrap_or(if regions == 0 { 0 } else { u64::MAX }))
     }
 
+    /// The former name of [`Self::from_regions`], kept for programs written against a released version.
     #[doc(hidden)]
     pub fn of(regions: usize, weight: u64) -> Load {
         Self::from_regions(regions, weight)
