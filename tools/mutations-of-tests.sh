@@ -63,6 +63,12 @@ try ReplyNamesProcess metasrv-core procedure::migrate
 try ReplyNamesEpoch metasrv-core procedure::migrate
 try CatchUpTimesOut metasrv-control procedures::tests::undone
 try StopCoversOlderEpochs datanode region_lease
+try EvacuationNeedsFencing metasrv-control fleet::impairment::an_impaired_datanode_is_only_reported
+try EvacuationNeedsMajority metasrv-control fleet::impairment::an_outage_of_most
+try EvacuationLeavesZone metasrv-control fleet::impairment::regions_go_to_another_zone
+try NoThirdDatanode metasrv-control fleet::impairment::a_region_that_hangs
+try EvacueesGoBack metasrv-control fleet::impairment::a_region_that_hangs
+try ProbationHolds metasrv-control fleet::impairment::a_flapping_datanode
 
 # The model or the simulation sees these rules too. The procedure runner's tests must notice them in the real control loop.
 for pair in UndoRaisesEpoch:faults SourceIsWaitedFor:faults GapIsWithheld:faults UnknownIsSettled:faults WritesCompareRevisions:undone; do

@@ -9,9 +9,10 @@ use metasrv_proto::admin::{
     CancelProcedureRequest, CheckStoreRequest, CheckStoreResponse, ConfirmRestoreRequest,
     ConfirmRestoreResponse, CordonNodeRequest, DecommissionNodeRequest, DrainNodeRequest, DrainNodeResponse,
     DropRegionRequest, DropRegionResponse, Event, ExplainRegionRequest, ExplainRegionResponse,
-    FencingRequest, FencingResponse, GetFailoverRequest, GetFailoverResponse, ListEventsRequest,
-    ListProceduresRequest, ListProceduresResponse, MigrateRegionRequest, MigrateRegionResponse,
-    RebalanceRequest, RebalanceResponse, SetFailoverRequest, SetMaintenanceRequest,
+    FencingRequest, FencingResponse, GetBalanceRequest, GetBalanceResponse, GetFailoverRequest,
+    GetFailoverResponse, ListEventsRequest, ListProceduresRequest, ListProceduresResponse,
+    MigrateRegionRequest, MigrateRegionResponse, RebalanceRequest, RebalanceResponse, SetBalanceRequest,
+    SetFailoverRequest, SetMaintenanceRequest, UnpinRegionsRequest, UnpinRegionsResponse,
 };
 use tonic::transport::Channel;
 use tonic::{Response, Status};
@@ -153,6 +154,28 @@ impl OperationsClient {
         let repeat = idempotent_if_dry_run(request.dry_run);
         let call = async |mut stub: Stub<TracedChannel>| stub.rebalance(request.clone()).await;
         self.call_leader("rebalance", repeat, call).await
+    }
+
+    /// Returns the mode of automatic balancing, and a cluster's next moves or the reason why there are none.
+    pub async fn balance(&self, cluster_id: u64) -> Result<GetBalanceResponse, ClientError> {
+        let request = GetBalanceRequest { cluster_id };
+        let call = async |mut stub: Stub<TracedChannel>| stub.get_balance(request).await;
+        self.call_leader("get balance", Idempotency::Idempotent, call).await
+    }
+
+    /// Sets the mode of automatic balancing, or resets it to the installation's default.
+    pub async fn set_balance(&self, request: SetBalanceRequest) -> Result<GetBalanceResponse, ClientError> {
+        let call = async |mut stub: Stub<TracedChannel>| stub.set_balance(request.clone()).await;
+        self.call_leader("set balance", Idempotency::Idempotent, call).await
+    }
+
+    /// Lets automatic balancing move regions that were placed by name.
+    pub async fn unpin_regions(
+        &self,
+        request: UnpinRegionsRequest,
+    ) -> Result<UnpinRegionsResponse, ClientError> {
+        let call = async |mut stub: Stub<TracedChannel>| stub.unpin_regions(request.clone()).await;
+        self.call_leader("unpin regions", Idempotency::Idempotent, call).await
     }
 
     /// Lists the running procedures, such as migrations and drains.

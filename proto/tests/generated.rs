@@ -28,13 +28,14 @@ const FILES: [&str; 15] = [
     "metasrv/v1/overview.proto",
 ];
 
-/// Fields that are boxed because a steady-state heartbeat omits them. Inline, they would make every request
+/// Fields that are boxed because many or all steady-state heartbeats omit them. Inline, they would make every request
 /// 800 bytes to move, of which about 100 are used.
-const BOXED_FIELDS: [&str; 5] = [
+const BOXED_FIELDS: [&str; 6] = [
     ".greptime.v1.meta.HeartbeatRequest.mailbox_message",
     ".greptime.v1.meta.HeartbeatRequest.info",
     ".greptime.v1.meta.HeartbeatRequest.directory_lock",
     ".greptime.v1.meta.HeartbeatRequest.storage",
+    ".greptime.v1.meta.HeartbeatRequest.write_health",
     ".greptime.v1.meta.HeartbeatResponse.mailbox_message",
 ];
 
@@ -43,13 +44,16 @@ const BOXED_FIELDS: [&str; 5] = [
 ///
 /// The generator's own option for defaults does not fit: it applies to all methods, and removes the
 /// associated stream types that those servers name.
-const METHODS_WITH_DEFAULTS: [(&str, &str); 7] = [
+const METHODS_WITH_DEFAULTS: [(&str, &str); 10] = [
     ("Inspection", "read_log"),
     ("KeyValue", "delete"),
     ("KeyValue", "status"),
     ("Operations", "accept_loss"),
     ("Operations", "confirm_restore"),
     ("Operations", "fencing"),
+    ("Operations", "get_balance"),
+    ("Operations", "set_balance"),
+    ("Operations", "unpin_regions"),
     ("Supervisor", "leave"),
 ];
 

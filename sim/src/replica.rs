@@ -46,6 +46,7 @@ pub fn config(host: &str, timing: Timing) -> Config {
         prefix: PREFIX.to_owned(),
         timing,
         sharding_round: ROUND,
+        balance_delay: None,
         renewal_lane: true,
         console: Default::default(),
         log: LogConfig { level: "info".to_owned(), format: LogFormat::Text },

@@ -92,6 +92,8 @@ impl Today {
     async fn is_sound(&self) {
         let found = self.say("fsck").await;
         assert_eq!(found.code, 0, "{found:?}");
+        let balance = self.say("balance show").await;
+        assert_eq!(balance.json()["mode"], "advise", "a released installation does not start to balance");
     }
 }
 

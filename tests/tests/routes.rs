@@ -147,9 +147,10 @@ async fn routes_follow_the_address_of_their_node() {
     let has = |addr: String| move |route: Option<&Route>| route.is_some_and(|it| *it.node_addr == *addr);
     cache.wait_for(region, LONG, has(node.identity.addr.clone())).await.unwrap();
     node.disconnect();
-    let mut moved = FakeNode::new(Identity { addr: "127.0.0.1:4711".to_owned(), ..Identity::datanode(1) });
+    let other_addr = metasrv_tests::advertised::open_addr().to_owned();
+    let mut moved = FakeNode::new(Identity { addr: other_addr.clone(), ..Identity::datanode(1) });
     moved.connect(&addr).await.unwrap();
-    let route = cache.wait_for(region, LONG, has("127.0.0.1:4711".to_owned())).await.unwrap().unwrap();
+    let route = cache.wait_for(region, LONG, has(other_addr)).await.unwrap().unwrap();
     assert_eq!(route.node_id, 1);
 }
 

@@ -142,7 +142,7 @@ async fn a_certificate_is_for_what_it_names_and_nothing_else() {
         };
         let request = HeartbeatRequest {
             header: Some(header),
-            peer: Some(Peer { id, addr: "127.0.0.1:1".to_owned() }),
+            peer: Some(Peer { id, addr: metasrv_tests::advertised::closed_addr(id) }),
             ..HeartbeatRequest::default()
         };
         let opened =

@@ -302,7 +302,16 @@ fn any_request() -> impl Strategy<Value = HeartbeatRequest> {
             prop_oneof![0..4i32, any::<i32>()],
             prop_oneof![Just(1u64), small.clone()],
         ),
-        (any::<bool>(), any::<bool>(), "[a-z0-9.:]{0,16}"),
+        // The leader probes a valid address, so the only valid one is on loopback.
+        (
+            any::<bool>(),
+            any::<bool>(),
+            prop_oneof![
+                "[a-z0-9.]{0,16}",
+                "[a-z0-9.]{0,8}:[a-z.]{0,4}",
+                Just(metasrv_tests::advertised::closed_addr(1))
+            ],
+        ),
         (small.clone(), small.clone(), small.clone(), small.clone(), any::<u64>()),
         prop::collection::btree_map(small.clone(), small, 0..5),
     )

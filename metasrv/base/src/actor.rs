@@ -26,7 +26,7 @@ const OPERATOR_SERVICES: [&str; 4] =
 pub const CONSOLE: &str = "console";
 
 /// The methods that one replica's console may relay to another replica. None of them is destructive.
-const RELAYED_METHODS: [&str; 15] = [
+const RELAYED_METHODS: [&str; 16] = [
     "Admin/ListNodes",
     "Admin/ListRegions",
     "Admin/TransferLeadership",
@@ -36,6 +36,7 @@ const RELAYED_METHODS: [&str; 15] = [
     "Operations/CordonNode",
     "Operations/DrainNode",
     "Operations/ExplainRegion",
+    "Operations/GetBalance",
     "Operations/ListEvents",
     "Operations/ListProcedures",
     "Operations/MigrateRegion",

@@ -132,7 +132,22 @@ kinds! {
         "Correct the zones with `metactl keyspace set NAME --zones ZONES`, or move the regions with `metactl region migrate REGION`.";
     /// The leader cannot connect to the port of a datanode that sends heartbeats.
     PortUnreachable = "port_unreachable" Warning
-        "Allow connections from every replica to the datanode's advertised address. Until then, its failure is detected only by missing heartbeats.";
+        "Check that the datanode listens on its advertised address, and that clients and every replica may connect to it.";
+    /// A datanode has failed five storage checks in a row.
+    NodeImpaired = "node_impaired" Warning
+        "Restore the datanode's access to its storage. `metactl node show NODE` has the last error.";
+    /// Writes of a datanode have begun, and none of a region has ended for five seconds.
+    WritesStuck = "writes_stuck" Warning
+        "Check the datanode's storage and log. To move its regions, stop the datanode.";
+    /// At least half of a storage's datanodes fail their storage checks.
+    StorageDown = "storage_down" Warning
+        "Repair the storage. If the other datanodes can carry the load, move the regions to them: `metactl failover resume --for 10m`.";
+    /// The planner has moves, but only advises.
+    FleetUneven = "fleet_uneven" Warning
+        "Run `metactl balance on`. `metactl balance show` lists the moves, and `metactl balance off` ends this warning.";
+    /// Datanodes stay uneven, because each possible move would take a group out of a zone or host.
+    BalanceBlocked = "balance_blocked" Warning
+        "Add datanodes to the zones or hosts that have the fullest ones. `metactl balance show` names them.";
     /// Fencing is on, but some datanodes stop writing when their leases expire.
     LeaseBoundDatanodes = "lease_bound_datanodes" Warning
         "Return true from RegionServer::writes_until_refused in the embedder, once its storage passes fencing::test.";

@@ -51,7 +51,7 @@ event_kinds! {
     RegionHeld = "region_held";
     /// One key has nearly all the load of a region.
     RegionHotKey = "region_hot_key";
-    /// A region left a lost datanode.
+    /// A region left a datanode that is lost, is impaired, or cannot serve it.
     RegionFailedOver = "region_failed_over";
     /// All regions that were failed over from a datanode are writable again.
     RegionsWritable = "regions_writable";
@@ -87,6 +87,22 @@ event_kinds! {
     NodeLost = "node_lost";
     /// A datanode came back.
     NodeReturned = "node_returned";
+    /// A datanode failed five storage checks or port probes in a row, and gets no regions.
+    NodeImpaired = "node_impaired";
+    /// An impaired datanode has passed its probation, and gets regions again.
+    NodeRecovered = "node_recovered";
+    /// A datanode reported regions whose writes do not end.
+    WritesStuck = "writes_stuck";
+    /// The leader cannot connect to the advertised port of a datanode that sends heartbeats.
+    PortUnreachable = "port_unreachable";
+    /// At least half of a storage's datanodes fail their checks, so no region leaves them.
+    StorageDown = "storage_down";
+    /// Most datanodes of a storage that was down have passed their checks for 30 s.
+    StorageRecovered = "storage_recovered";
+    /// An operator set the mode of automatic balancing.
+    BalanceChanged = "balance_changed";
+    /// An operator let automatic balancing move a region that was placed by name.
+    RegionUnpinned = "region_unpinned";
     /// A datanode was not admitted.
     NodeRefused = "node_refused";
     /// A process was refused because another one serves under its node id.

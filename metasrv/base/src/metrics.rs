@@ -211,6 +211,22 @@ metrics! {
         "Running migrations and drains, as the leader knows them.";
     migrations: IntCounterVec ["outcome"] "metasrv_migrations_total"
         "Migrations that ended in this leader's term, by their outcome.";
+    balance_moves: IntCounterVec ["rule", "outcome"] "metasrv_balance_moves_total"
+        "Automatic moves by the rule that wanted them (zones, capacity, count, load), and by outcome: done or failed.";
+    balance_pending_moves: IntGauge [] "metasrv_balance_pending_moves"
+        "Moves by zones, capacity and count that the planner wants and has not started, at most 100 per cluster.";
+    nodes_unfit: IntGaugeVec ["state"] "metasrv_nodes_unfit"
+        "Live datanodes that get no regions because of failed storage checks or port probes: impaired, or on probation.";
+    regions_stuck: IntGauge [] "metasrv_regions_stuck"
+        "Regions that have writes in flight, none of which has ended for five seconds.";
+    evacuations: IntCounter [] "metasrv_evacuations_total"
+        "Regions that failed over from an impaired datanode. They also count as failovers.";
+    fleet_load: IntGauge [] "metasrv_fleet_load"
+        "Reads and writes of all live datanodes, in units per second.";
+    fleet_highest_level: Gauge [] "metasrv_fleet_highest_level"
+        "Load of the busiest datanode as a multiple of its share by weight, or 0 without load.";
+    fleet_spare_nodes: IntGauge [] "metasrv_fleet_spare_nodes"
+        "Number of the largest datanodes that could fail before the regions of a storage no longer fit, or -1 if they do not fit now.";
     sharding_steps: IntCounterVec ["step", "outcome"] "metasrv_sharding_steps_total"
         "Splits, merges and moves by load: done, begun (moves), refused, or only advised, each time that loads were looked at.";
     migration_stopped: Histogram [] "metasrv_migration_stopped_seconds"

@@ -1,6 +1,6 @@
 //! Opens connections to other replicas, or to this replica's own listener.
 
-use metasrv_tls::dial::Connection;
+use metasrv_tls::dial::{Connection, Network};
 use metasrv_tls::{ClientTls, DeferredClose, Dialer};
 use tonic::transport::{Channel, Endpoint};
 
@@ -10,10 +10,25 @@ pub struct PeerConnector {
     dialer: Dialer,
 }
 
+struct OfflineNetwork;
+
+#[tonic::async_trait]
+impl Network for OfflineNetwork {
+    async fn connect(&self, _: &str) -> std::io::Result<Connection> {
+        Ok(Box::new(tokio::io::duplex(64).0))
+    }
+}
+
 impl PeerConnector {
     /// Creates a connector from a dialer that has the replica's TLS settings.
     pub fn new(dialer: Dialer) -> PeerConnector {
         PeerConnector { dialer }
+    }
+
+    /// Creates a connector that never uses the network, for tests whose peers have made-up addresses. Each
+    /// connection succeeds, and is closed by the peer at once.
+    pub fn offline() -> PeerConnector {
+        PeerConnector::new(Dialer::over(std::sync::Arc::new(OfflineNetwork)))
     }
 
     /// Returns a connector for reaching this replica over loopback. It verifies the certificate against the

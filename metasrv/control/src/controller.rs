@@ -43,7 +43,7 @@ impl Deref for ActiveLeader {
 /// Starts a term and its control loop. The caller owns the returned tasks, which end with the term.
 pub fn lead(prepared: PreparedTerm, read_back: BootTime) -> (Arc<ActiveLeader>, JoinSet<()>) {
     let started = prepared.lead(read_back);
-    let schedulers = schedulers::periodic(started.sharding_round, started.leader.clock().now());
+    let schedulers = schedulers::periodic(started.balance_timing.round, started.leader.clock().now());
     start(started, schedulers)
 }
 
@@ -52,9 +52,10 @@ pub(crate) fn start(
     started: StartedLeader,
     schedulers: Vec<Box<dyn Scheduler>>,
 ) -> (Arc<ActiveLeader>, JoinSet<()>) {
-    let StartedLeader { leader, mut tasks, mailbox, peers, pending_work: agenda, requests, .. } = started;
+    let StartedLeader { leader, mut tasks, mailbox, peers, pending_work: agenda, requests, balance_timing } =
+        started;
     let (control, commands) = CommandQueue::new();
-    let cx = Context::new(Arc::clone(&leader), mailbox, peers);
+    let cx = Context::new(Arc::clone(&leader), mailbox, peers, balance_timing);
     // Inherited work is loaded on the loop's task, so that the election does not wait for it.
     tasks.spawn(async move {
         Controller { state: ControlState::new(cx, agenda, schedulers), commands }.run(requests).await
@@ -140,10 +141,14 @@ impl Controller {
         self.commands.dispatch_waiting(&mut self.state);
         let ControlState { cx, monitors, failover, procedures, schedulers, .. } = &mut self.state;
         monitors.settings.tick(cx, now);
+        cx.publish_balance_mode();
         monitors.fencing.tick(cx);
         let udp_due = monitors.udp_silence.tick(cx, now);
         monitors.ports.tick(cx, now);
         monitors.fleet_health.tick(cx, now);
+        monitors.reachability.tick(cx, now);
+        monitors.impairment.tick(cx, now);
+        monitors.capacity.tick(cx, now);
         monitors.recovery.tick(cx, now);
         monitors.take_overs.tick(cx, procedures, now);
         failover.tick(cx, now);

@@ -1,10 +1,11 @@
-//! Moves the regions of lost datanodes to other datanodes, up to 126 regions and their events per fenced
+//! Moves the regions of lost and impaired datanodes to other datanodes, up to 126 regions and their events per fenced
 //! transaction.
 //!
 //! [`metasrv_core::failover`] decides which regions may move now, and where. This module upholds the plan's
 //! preconditions. Before a transaction is sent, each region is withheld from its datanode and checked for a
 //! grant since the plan was made. The region then stays claimed until the outcome is certain.
 
+mod evacuation;
 mod reopening;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,7 +23,7 @@ use metasrv_core::failover_brake::BrakeDecision;
 use metasrv_core::grant::Reported;
 use metasrv_core::guard::{Rule, carried};
 use metasrv_core::id::{ClusterId, Incarnation, NodeId, NodeKey, RegionId};
-use metasrv_core::placement::Group;
+use metasrv_core::placement::{Group, admit_last_resorts};
 use metasrv_core::procedure::ProcedureId;
 use metasrv_core::time::BootTime;
 use metasrv_proto::admin::StoredEvent;
@@ -106,6 +107,8 @@ struct BatchResult {
     batch: Vec<RouteChange>,
     /// The owner ids of the claims on its regions.
     claims: Vec<ProcedureId>,
+    /// Whether the regions leave an impaired datanode.
+    is_evacuation: bool,
     outcome: Result<i64, RelocateError>,
 }
 
@@ -164,6 +167,7 @@ impl Failover {
     /// Starts the failovers that are possible now, and reports those whose regions are writable again.
     pub fn tick(&mut self, cx: &mut Context, now: BootTime) {
         self.plan(cx, now);
+        self.evacuate(cx, now);
         self.reopening.report_writable(&cx.leader, now);
     }
 
@@ -186,8 +190,10 @@ impl Failover {
         if gone.is_empty() {
             self.waiting.clear();
             (self.last_inputs, self.cursor) = (None, None);
-            self.isolated.clear();
-            self.groups.clear();
+            if cx.impairment.decisions.is_empty() {
+                self.isolated.clear();
+                self.groups.clear();
+            }
             for storage in std::mem::take(&mut self.missing_storages) {
                 cx.leader.metrics().found.clear(Kind::StorageMissing, &storage);
             }
@@ -273,7 +279,11 @@ impl Failover {
                 regions,
             })
             .collect();
-        let candidates = view::candidates(cx, cluster, now);
+        let mut candidates = view::candidates(cx, cluster, now);
+        // A region that its live datanode gave up in an outage can wait for that datanode.
+        if lost.iter().any(|lost| cx.lost_nodes.contains(&lost.key)) {
+            admit_last_resorts(&mut candidates);
+        }
         let has_groups = lost.iter().flat_map(|lost| &lost.regions).any(|region| region.group.is_some());
         let mut counted = has_groups.then(|| CountedGroups::take(&mut self.groups, cx, cluster, now));
         let no_groups = BTreeMap::new();
@@ -318,10 +328,15 @@ impl Failover {
             }
         }
         self.groups.extend(counted.map(|counted| (cluster, counted)));
+        self.start_batches(cx, changes, false);
+    }
+
+    /// Starts the transactions for route changes whose leases are withheld.
+    fn start_batches(&mut self, cx: &mut Context, changes: Vec<(RouteChange, String)>, is_evacuation: bool) {
         let is_isolated = |change: &(RouteChange, String)| self.isolated.contains_key(&change.0.region);
         let (apart, together): (Vec<_>, Vec<_>) = changes.into_iter().partition(is_isolated);
         for batch in together.chunks(MAX_BATCH_REGIONS).chain(apart.chunks(1)) {
-            self.start_batch(cx, batch);
+            self.start_batch(cx, batch, is_evacuation);
         }
     }
 }
@@ -386,6 +401,7 @@ fn withhold(
         to: NodeKey::datanode(cluster, takeover.to),
         epoch: takeover.epoch,
         data: DataOutcome::Kept,
+        pins: false,
     };
     let why = match planned.unserved {
         Some(unserved) => format!("{unserved}; {}", takeover.by),
@@ -395,7 +411,7 @@ fn withhold(
 }
 
 impl Failover {
-    fn start_batch(&mut self, cx: &mut Context, batch: &[(RouteChange, String)]) {
+    fn start_batch(&mut self, cx: &mut Context, batch: &[(RouteChange, String)], is_evacuation: bool) {
         let trusted_until = cx.leader.clock().now() + SILENCE_GRACE_PERIOD;
         for (change, _) in batch {
             let nodes = cx.leader.nodes();
@@ -434,7 +450,7 @@ impl Failover {
             if outcome.is_ok() {
                 wait_for_targets(&leader, &batch).await;
             }
-            BatchResult { batch, claims, outcome }
+            BatchResult { batch, claims, is_evacuation, outcome }
         });
     }
 }
@@ -469,7 +485,7 @@ impl Failover {
     fn finish_batch(
         &mut self,
         cx: &mut Context,
-        BatchResult { batch, claims, outcome }: BatchResult,
+        BatchResult { batch, claims, is_evacuation, outcome }: BatchResult,
         now: BootTime,
     ) {
         claims.into_iter().for_each(|owner| cx.claims.release(owner));
@@ -481,6 +497,14 @@ impl Failover {
                     self.isolated.remove(&change.region);
                 }
                 cx.leader.count_failovers(batch.len());
+                for RouteChange { region, from, to, .. } in batch.iter().filter(|_| is_evacuation) {
+                    cx.leader.metrics().evacuations.inc();
+                    cx.impairment
+                        .guards
+                        .entry(from.cluster)
+                        .or_default()
+                        .record_move(*region, from.id, to.id, now);
+                }
                 let from = format_list(batch.iter().map(|change| change.from.id).collect::<BTreeSet<_>>());
                 let to = format_list(batch.iter().map(|change| change.to.id).collect::<BTreeSet<_>>());
                 let regions = format_count(batch.len(), "region");

@@ -27,6 +27,8 @@ pub struct ControlState {
     /// Background tasks of commands that continue in the loop.
     pub(crate) command_tasks: Tasks<Continuation>,
     pub(crate) assessment: CachedAssessment,
+    /// Number of plans that are running for `balance show`.
+    pub(crate) balance_previews: usize,
 }
 
 /// The last assessment of the cluster's health.
@@ -47,7 +49,9 @@ impl ControlState {
     ) -> ControlState {
         let now = cx.leader.clock().now();
         cx.settings =
-            OperatorSettings::load(inherited.node_settings, inherited.failover_setting, now, wall_clock_ms());
+            OperatorSettings::load(inherited.node_settings, inherited.failover_setting, now, wall_clock_ms())
+                .with_balance(inherited.balance_setting, inherited.balances_by_default);
+        cx.publish_balance_mode();
         let resumed = crate::procedures::resume::resume_all(&cx, inherited.procedures, inherited.since);
         ControlState {
             procedures: ProcedureRunner::new(&mut cx, resumed),
@@ -57,6 +61,7 @@ impl ControlState {
             schedulers: SchedulerRunner::new(schedulers),
             command_tasks: Tasks::default(),
             assessment: CachedAssessment::default(),
+            balance_previews: 0,
         }
     }
 }

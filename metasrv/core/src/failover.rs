@@ -1,5 +1,5 @@
 //! Decides when a region may safely be taken from a node. [`plan()`] chooses new nodes for the regions of
-//! lost nodes.
+//! lost nodes, and [`plan_evacuation`] for those of impaired ones.
 //!
 //! A region may be reassigned only when its previous holder can no longer write to it (`MoveWaitsForGrants`,
 //! `MoveWaitsForTerms`). The first matching row applies. The last row waits for the later of two deadlines,
@@ -14,11 +14,13 @@
 //! | the storage rejects the process once another node opens the region | at once | 4e |
 //! | none | once this term's last lease on the region and all leases of earlier terms have expired | 4b |
 
+mod evacuation;
 mod explain;
 mod plan;
 
 use std::time::Duration;
 
+pub use evacuation::{EvacuationPlan, plan_evacuation};
 pub use plan::{
     AssignedRegion, BlockReason, BlockedFailover, LostNode, Plan, Reassignment, Situation, Unserved, plan,
 };

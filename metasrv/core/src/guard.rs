@@ -114,6 +114,12 @@ rules! {
         ReplyNamesEpoch = "a migration accepts a reply only for its own epoch",
         CatchUpTimesOut = "a migration is rolled back if its target does not catch up in time",
         StopCoversOlderEpochs = "a datanode that stops writing under an epoch also stops under all older ones",
+        EvacuationNeedsFencing = "regions leave an impaired datanode only on a storage that fences",
+        EvacuationNeedsMajority = "regions leave an impaired datanode only while most datanodes pass their checks",
+        EvacuationLeavesZone = "an impaired datanode's regions go to another zone first",
+        NoThirdDatanode = "a datanode that became impaired after receiving evacuated regions keeps its own",
+        EvacueesGoBack = "evacuated regions go back once if their new datanode becomes impaired",
+        ProbationHolds = "an impaired datanode receives regions again only after 60 s of passed checks",
     }
     /// Rules that the interruption test (`sim/src/interruptions`) checks on a real storage.
     INTERRUPTIONS {

@@ -5,7 +5,8 @@
 //! - A region has no writer ([`Writer::None`]). Its datanode has exited, is silent with no valid lease, or
 //!   cannot open the region. This also covers a region that is still being opened after a failover, or has
 //!   been opening or moving for [`OPEN_TIMEOUT`].
-//! - A region may have no writer ([`Writer::InDoubt`]). Its datanode is silent, but may still be writing.
+//! - A region may have no writer ([`Writer::InDoubt`]). Its datanode is silent but may still be writing, or is
+//!   [impaired](crate::impairment), or the region's writes are stuck.
 //! - A replica reports a condition of severity "bad", even if every region has a writer
 //!   ([`Verdict::with_conditions`]).
 //!
@@ -56,7 +57,7 @@ pub enum Writer {
     Confirmed,
     /// The datanode has not connected to the new leader yet. A lease from an earlier term may still be valid.
     Unconfirmed,
-    /// The datanode is silent, but may still be writing.
+    /// The datanode is silent but may still be writing, or it is impaired, or the region's writes are stuck.
     InDoubt,
     /// The datanode is opening the region, and has no lease for it yet.
     Opening,
@@ -155,7 +156,7 @@ pub struct WriterCounts {
     pub confirmed: u64,
     /// Number of regions whose datanode has not connected to the new leader yet ([`Writer::Unconfirmed`]).
     pub unconfirmed: u64,
-    /// Number of regions whose datanode is silent, but may still write ([`Writer::InDoubt`]).
+    /// Number of regions that may have no writer ([`Writer::InDoubt`]).
     pub in_doubt: u64,
     /// Number of regions that are opening or moving ([`Writer::Opening`], [`Writer::Moving`]).
     pub under_way: u64,

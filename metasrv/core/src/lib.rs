@@ -1,5 +1,5 @@
 //! The decision logic of metasrv, free of I/O: leases, leader election, failure detection, failover,
-//! placement and sharding.
+//! placement, balancing and sharding.
 //!
 //! Nothing in this crate reads a clock, draws a random number, logs or blocks. The current time and any
 //! random input are arguments, and iteration order is deterministic. The server and the datanode execute the
@@ -7,6 +7,7 @@
 
 pub mod backlog;
 pub mod backoff;
+pub mod balance;
 pub mod detector;
 pub mod digest;
 pub mod election;
@@ -17,6 +18,7 @@ pub mod guard;
 pub mod handover;
 pub mod health_verdict;
 pub mod id;
+pub mod impairment;
 pub mod incarnation;
 pub mod keyspace;
 pub mod lease;
@@ -30,6 +32,7 @@ pub mod procedure;
 pub mod recovery;
 pub mod region_map;
 pub mod sharding;
+mod share;
 pub mod stats;
 pub mod suspicion;
 pub mod time;

@@ -6,6 +6,10 @@
 //! hosts and nodes before loads are compared, so that one fault affects as few of them as possible. Moves in
 //! progress count as completed, so a node that is about to receive many regions does not appear empty.
 //!
+//! While balancing is on, three more fields lead the score, so that the [planner](crate::balance) wants no move
+//! afterwards. A group still gets into every zone and onto every host first, but beyond that the even share wins
+//! over an even spread.
+//!
 //! A region goes only to a node that declares the region's storage. If no such node is eligible, a node that
 //! declares no storage may be chosen, because programs built on older versions declare none. A node that
 //! declares another storage is never chosen.
@@ -19,12 +23,14 @@ mod explain;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
 
-pub use balance::{Limits, Move, Rebalanced, Shortfall, rebalance, rebalance_with};
+#[doc(hidden)]
+pub use balance::{Limits, Move, rebalance};
 pub use explain::{Explanation, Outcome, Rule, explain};
 
 use crate::detector::Health;
 use crate::guard::{self, carried, holds};
 use crate::id::NodeId;
+use crate::impairment::Fitness;
 
 /// The default weight of a node. A node with twice the weight gets twice as many regions.
 pub const USUAL_WEIGHT: u32 = 100;
@@ -60,6 +66,12 @@ pub struct Candidate {
     pub takes_ranges: bool,
     /// The keyspaces and groups that the node serves. Empty if the node serves every region.
     pub keyspaces: Vec<String>,
+    /// Maximum number of regions on the node. 0 means no limit.
+    pub max_regions: usize,
+    /// The node's state according to its storage checks and port probes.
+    pub fitness: Fitness,
+    /// Whether balancing is on, so that the node is ranked as the planner would rank it.
+    pub is_balanced: bool,
 }
 
 /// The requirements that a region places on its node.
@@ -140,6 +152,12 @@ pub enum Exclusion {
     FailsToOpen,
     /// The node's weight is 0.
     NoCapacity,
+    /// The node's storage checks fail, or its port is dead.
+    Impaired,
+    /// The node was impaired a moment ago.
+    Probation,
+    /// The node has reached its maximum number of regions.
+    Full,
     /// The node does not use the storage that holds the region's data.
     OtherStorage,
     /// The region belongs to a keyspace, but the node does not check the keys of writes.
@@ -153,13 +171,20 @@ pub enum Exclusion {
 /// Ranks a node as the target for a region. Lower is better, and fields are compared in declaration order.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Score {
+    /// Whether the group is in the node's zone already. This field and the next two are false unless balancing is
+    /// on.
+    pub shares_zone: bool,
+    /// Whether the group is on the node's host already.
+    pub shares_host: bool,
+    /// Whether the node would exceed its share: the planner would move the region on to another eligible node.
+    pub exceeds_share: bool,
     /// Number of regions of the same group in the node's zone.
     pub in_zone: usize,
     /// Number of regions of the same group on the node's host.
     pub on_host: usize,
     /// Number of regions of the same group on the node.
     pub on_node: usize,
-    /// The node's load after it receives the region.
+    /// The node's load after it receives the region. While balancing is on, the region counts half.
     pub load: Load,
     /// Id of the node. Breaks ties deterministically.
     pub node: NodeId,
@@ -175,6 +200,12 @@ impl Load {
         let regions = u64::try_from(regions).unwrap_or(u64::MAX);
         let scaled = regions.saturating_mul(u64::from(USUAL_WEIGHT)).saturating_mul(1_000_000);
         Load(scaled.checked_div(weight).unwrap_or(if regions == 0 { 0 } else { u64::MAX }))
+    }
+
+    /// Returns the load of `regions` regions and half of one more. Giving each region to the node with the lowest
+    /// such load favors neither heavy nor light nodes.
+    pub fn halfway_to_next(regions: usize, weight: u32) -> Load {
+        Load::from_regions(regions.saturating_mul(2).saturating_add(1), u64::from(weight) * 2)
     }
 
     /// The former name of [`Self::from_regions`], kept for programs written against a released version.
@@ -209,12 +240,27 @@ impl Candidate {
             storage: String::new(),
             takes_ranges: true,
             keyspaces: Vec::new(),
+            max_regions: 0,
+            fitness: Fitness::Sound,
+            is_balanced: false,
         }
     }
 
     /// Returns the most severe reason why this node cannot receive any region. The node `except` is always
     /// excluded.
     pub fn exclusion(&self, except: Option<NodeId>) -> Option<Exclusion> {
+        let full = (!self.has_room(0)).then_some(Exclusion::Full);
+        self.state_exclusion(except).or(self.fitness.exclusion()).or(full)
+    }
+
+    /// Returns whether one more region fits after `placed` others. Outgoing regions still take their room.
+    fn has_room(&self, placed: usize) -> bool {
+        self.max_regions == 0
+            || self.regions.saturating_add(self.incoming).saturating_add(placed) < self.max_regions
+    }
+
+    /// Like [`Candidate::exclusion`], without the rules on fitness and room.
+    fn state_exclusion(&self, except: Option<NodeId>) -> Option<Exclusion> {
         match (self.reach, self.scheduling) {
             _ if except == Some(self.node) => Some(Exclusion::Excepted),
             (Reach::Lost, _) => Some(Exclusion::Lost),
@@ -262,15 +308,58 @@ impl Candidate {
     /// run.
     fn score(&self, placed: usize, spread: &GroupSpread<'_>) -> Score {
         let on_node = spread.nodes.get(&self.node).copied().unwrap_or(0);
+        let in_zone = spread.zones.get(self.zone.as_str()).copied().unwrap_or(0);
+        let on_host = spread.hosts.get(self.host.as_str()).copied().unwrap_or(on_node);
+        let regions = self.expected_regions().saturating_add(placed);
         Score {
-            in_zone: spread.zones.get(self.zone.as_str()).copied().unwrap_or(0),
-            on_host: spread.hosts.get(self.host.as_str()).copied().unwrap_or(on_node),
+            shares_zone: self.is_balanced && in_zone > 0,
+            shares_host: self.is_balanced && on_host > 0,
+            exceeds_share: false,
+            in_zone,
+            on_host,
             on_node,
-            load: Load::from_regions(
-                self.expected_regions().saturating_add(placed).saturating_add(1),
-                u64::from(self.weight),
-            ),
+            load: match self.is_balanced {
+                true => Load::halfway_to_next(regions, self.weight),
+                false => Load::from_regions(regions.saturating_add(1), u64::from(self.weight)),
+            },
             node: self.node,
+        }
+    }
+}
+
+/// Returns the scores of the eligible candidates for one region, with their indexes. `eligible` yields each
+/// candidate's index, and the number of regions placed on it in this run.
+fn scores(
+    candidates: &[Candidate],
+    eligible: impl Iterator<Item = (usize, usize)>,
+    group: &Group,
+) -> Vec<(Score, usize)> {
+    let spread = GroupSpread::from_group(group, candidates);
+    let mut scores: Vec<(Score, usize)> =
+        eligible.map(|(index, placed)| (candidates[index].score(placed, &spread), index)).collect();
+    let lowest = scores.iter().map(|(score, _)| score.load).min();
+    for (score, index) in &mut scores {
+        score.exceeds_share = candidates[*index].is_balanced && Some(score.load) > lowest;
+    }
+    scores
+}
+
+/// Makes the best of the unfit nodes eligible in each storage that has no eligible node: those on probation, or
+/// else those whose port is dead. Such a node is better than no writer, and the leader may be the one that is cut
+/// off. A node whose storage checks fail stays excluded.
+pub fn admit_last_resorts(candidates: &mut [Candidate]) {
+    let mut best: BTreeMap<String, Fitness> = BTreeMap::new();
+    if candidates.iter().all(|candidate| candidate.fitness == Fitness::Sound) {
+        return;
+    }
+    for candidate in candidates.iter().filter(|it| it.state_exclusion(None).is_none() && it.has_room(0)) {
+        let fitness = best.entry(candidate.storage.clone()).or_insert(candidate.fitness);
+        *fitness = candidate.fitness.min(*fitness);
+    }
+    for candidate in candidates {
+        if candidate.fitness != Fitness::Impaired && best.get(&candidate.storage) == Some(&candidate.fitness)
+        {
+            candidate.fitness = Fitness::Sound;
         }
     }
 }
@@ -288,10 +377,10 @@ pub fn serves(keyspaces: &[String], group: &str) -> bool {
 
 /// Returns the storage id that a node must declare to receive a region whose data is in `storage`.
 ///
-/// The result is `storage` if an eligible candidate declares it, and otherwise the empty id. `None` allows
-/// any storage, because the location of the data is unknown.
+/// The result is `storage` if a candidate declares it that is eligible, or only unfit or full. Otherwise it is
+/// the empty id. `None` allows any storage, because the location of the data is unknown.
 pub fn suitable<'a>(candidates: &[Candidate], except: Option<NodeId>, storage: &'a str) -> Option<&'a str> {
-    let has_it = |it: &Candidate| it.storage == storage && it.exclusion(except).is_none();
+    let has_it = |it: &Candidate| it.storage == storage && it.state_exclusion(except).is_none();
     match storage {
         "" => None,
         _ if candidates.iter().any(has_it) => Some(storage),
@@ -376,14 +465,20 @@ impl<'a> Placer<'a> {
             self.best = best;
             return chosen;
         }
-        // Fall back to nodes that declare no storage.
-        [storage, ""].into_iter().find_map(|named| {
-            let known = self.best_by_storage.remove(named);
-            let mut best = known.unwrap_or_else(|| self.ranked(|candidate| candidate.storage == named));
-            let chosen = self.place_on(&mut best, except);
-            self.best_by_storage.insert(named.to_owned(), best);
-            chosen
+        self.place_in_storage(storage, except).or_else(|| {
+            // Fall back to nodes that declare no storage, unless one with the data is only unfit or full.
+            let is_held_back = |it: &Candidate| it.storage == storage && serves(&it.keyspaces, "");
+            let mut able = self.candidates.iter().filter(|it| it.state_exclusion(except).is_none());
+            if able.any(is_held_back) { None } else { self.place_in_storage("", except) }
         })
+    }
+
+    fn place_in_storage(&mut self, storage: &str, except: Option<NodeId>) -> Option<NodeId> {
+        let known = self.best_by_storage.remove(storage);
+        let mut best = known.unwrap_or_else(|| self.ranked(|candidate| candidate.storage == storage));
+        let chosen = self.place_on(&mut best, except);
+        self.best_by_storage.insert(storage.to_owned(), best);
+        chosen
     }
 
     fn place_on(&mut self, best: &mut ScoreHeap, except: Option<NodeId>) -> Option<NodeId> {
@@ -391,7 +486,9 @@ impl<'a> Placer<'a> {
         let mut chosen = None;
         while let Some(Reverse((known, index))) = best.pop() {
             let score = self.score(index, &GroupSpread::default())?;
-            if score != known {
+            if !self.has_room(index) {
+                continue;
+            } else if score != known {
                 best.push(Reverse((score, index)));
             } else if except == Some(score.node) {
                 excepted.push(Reverse((score, index)));
@@ -415,14 +512,25 @@ impl<'a> Placer<'a> {
         except: Option<NodeId>,
         needs: impl Into<Needs<'n>>,
     ) -> Option<NodeId> {
-        let needs @ Needs { storage, .. } = needs.into();
-        let spread = GroupSpread::from_group(group, self.candidates);
-        let suitable = suitable(self.candidates, except, storage);
-        let eligible = self.candidates.iter().zip(&self.placed).enumerate();
-        let (score, index) = eligible
-            .filter(|(_, (candidate, _))| candidate.exclusion_for(except, suitable, needs).is_none())
-            .map(|(index, (candidate, placed))| (candidate.score(*placed, &spread), index))
-            .min()?;
+        self.place_among(group, except, needs.into(), |_| true)
+    }
+
+    /// Like [`Placer::place_in_group`], but considers only the nodes for which `is_wanted` returns true.
+    pub fn place_among(
+        &mut self,
+        group: &mut Group,
+        except: Option<NodeId>,
+        needs: Needs<'_>,
+        is_wanted: impl Fn(&Candidate) -> bool,
+    ) -> Option<NodeId> {
+        let suitable = suitable(self.candidates, except, needs.storage);
+        let eligible = self.placed.iter().copied().enumerate().filter(|(index, placed)| {
+            let candidate = &self.candidates[*index];
+            candidate.exclusion_for(except, suitable, needs).is_none()
+                && candidate.has_room(*placed)
+                && is_wanted(candidate)
+        });
+        let (score, index) = scores(self.candidates, eligible, group).into_iter().min()?;
         self.add(index);
         let held = group.entry(score.node).or_default();
         *held = held.saturating_add(1);
@@ -431,6 +539,10 @@ impl<'a> Placer<'a> {
 
     fn score(&self, index: usize, spread: &GroupSpread<'_>) -> Option<Score> {
         Some(self.candidates.get(index)?.score(*self.placed.get(index)?, spread))
+    }
+
+    fn has_room(&self, index: usize) -> bool {
+        self.candidates[index].has_room(self.placed[index])
     }
 
     fn add(&mut self, index: usize) {

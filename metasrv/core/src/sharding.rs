@@ -2,7 +2,8 @@
 //! others.
 //!
 //! Once per [`ROUND`], the leader passes its view of the cluster to [`Sharding`], and gets the steps to
-//! execute. Splits come first, because a region is the smallest unit that can move. Moves come second. Merges
+//! execute. Splits come first, because a region is the smallest unit that can move. Moves come second, and
+//! [`crate::balance`] chooses them. Merges
 //! are planned only while loads are even, because regions merged during a dip in load would have to be split
 //! again.
 //!
@@ -18,26 +19,27 @@ mod bound;
 mod budget;
 mod failures;
 mod memory;
+mod moves;
 mod node;
 mod periods;
 mod plan;
-mod share;
 mod sizes;
 mod view;
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 pub use advice::{Advice, LeftAlone, Planned, Reason, SchedulingPause, Step, Trigger};
 pub use bound::{SplitKeyResult, halve};
 pub use failures::{Failure, Failures};
-pub use periods::ROUND;
-pub use view::{Auto, Constraints, Datanode, Keyspace, Region, View};
+pub use periods::{ROUND, WARM_UP_PERIOD};
+pub use view::{Auto, Constraints, Datanode, Keyspace, Membership, Region, View};
 
+use crate::balance::Progress;
 use crate::id::RegionId;
 use crate::time::BootTime;
 use budget::Budget;
 use memory::ShardingHistory;
-use periods::WARM_UP_PERIOD;
 use plan::Plan;
 
 /// The sharding planner, with the state that it keeps between rounds. Uses 48 bytes per participating region.
@@ -46,12 +48,21 @@ pub struct Sharding {
     leads_since: BootTime,
     memory: ShardingHistory,
     budget: Budget,
+    progress: Progress,
+    /// Whether the limits on migrations left a move out of the last plan.
+    is_limited: bool,
 }
 
 impl Sharding {
     /// Creates a planner for a leader whose term began at `leads_since`.
     pub fn new(leads_since: BootTime) -> Sharding {
-        Sharding { leads_since, memory: ShardingHistory::default(), budget: Budget::default() }
+        Sharding {
+            leads_since,
+            memory: ShardingHistory::default(),
+            budget: Budget::default(),
+            progress: Progress::default(),
+            is_limited: false,
+        }
     }
 
     /// Returns whether the next planning round is due.
@@ -76,10 +87,19 @@ impl Sharding {
         let learns_until = self.leads_since + WARM_UP_PERIOD;
         let still =
             view.still.or((now < learns_until).then_some(SchedulingPause::NewLeader { until: learns_until }));
+        self.is_limited = false;
         if still.is_some() {
             return Advice { still, ..Advice::default() };
         }
-        let mut plan = Plan::new(view, constraints, &mut self.memory, regions, self.budget.allowance(), now);
+        let mut plan = Plan::new(
+            view,
+            constraints,
+            &mut self.memory,
+            regions,
+            self.budget.allowance(),
+            self.progress.clone(),
+            now,
+        );
         let steps = plan.steps(Auto::On);
         let advised = plan.steps(Auto::Advise);
         let advice = Advice {
@@ -89,13 +109,42 @@ impl Sharding {
             steps,
             advised,
         };
-        for planned in &advice.steps {
-            self.memory.begin(planned, now);
-            if let Step::Move { .. } = planned.step {
+        let Plan { progress, is_limited, charged, .. } = plan;
+        (self.progress, self.is_limited) = (progress, is_limited);
+        self.begin(&advice.steps, &charged, now);
+        advice
+    }
+
+    /// Returns whether the limits on migrations left a move out of the last plan.
+    pub fn has_more_moves(&self) -> bool {
+        self.is_limited
+    }
+
+    /// Plans the moves that the limits left out of the last plan, with the loads of the last round. Call this
+    /// between rounds when a migration has ended.
+    pub fn more_moves(&mut self, view: &View<'_>, constraints: &Constraints, now: BootTime) -> Vec<Planned> {
+        if !self.is_limited || view.still.is_some() {
+            return Vec::new();
+        }
+        let (regions, allowance) = (self.memory.recall(view.keyspaces, now), self.budget.allowance());
+        let mut plan =
+            Plan::new(view, constraints, &mut self.memory, regions, allowance, self.progress.clone(), now);
+        let mut steps = Vec::new();
+        plan.plan_moves(Auto::On, &mut steps);
+        let Plan { progress, is_limited, charged, .. } = plan;
+        (self.progress, self.is_limited) = (progress, is_limited);
+        self.begin(&steps, &charged, now);
+        steps
+    }
+
+    fn begin(&mut self, steps: &[Planned], charged: &BTreeSet<RegionId>, now: BootTime) {
+        for planned in steps {
+            let is_charged = matches!(planned.step, Step::Move { region, .. } if charged.contains(&region));
+            self.memory.begin(planned, is_charged, now);
+            if is_charged {
                 self.budget.spend();
             }
         }
-        advice
     }
 
     /// Records a datanode's answer to the request for a key at which to split `region`.

@@ -54,6 +54,31 @@ impl Leader {
         self.metrics.sharding_steps.with_label_values(&[step, outcome]).inc();
     }
 
+    /// Counts an automatic move by the planner's rule, and by its outcome: done or failed.
+    pub fn count_balance_move(&self, rule: &str, outcome: &str) {
+        self.metrics.balance_moves.with_label_values(&[rule, outcome]).inc();
+    }
+
+    /// Sets the gauge of moves that the planner wants and has not started.
+    pub fn set_pending_moves_gauge(&self, moves: usize) {
+        self.metrics.balance_pending_moves.set(gauge(moves));
+    }
+
+    /// Sets the gauges of unfit datanodes and of regions with stuck writes.
+    pub fn set_write_health_gauges(&self, impaired: usize, on_probation: usize, stuck_regions: usize) {
+        for (state, count) in [("impaired", impaired), ("probation", on_probation)] {
+            self.metrics.nodes_unfit.with_label_values(&[state]).set(gauge(count));
+        }
+        self.metrics.regions_stuck.set(gauge(stuck_regions));
+    }
+
+    /// Sets the gauges for an autoscaler. `spare_nodes` is `None` if the regions do not fit now.
+    pub fn set_capacity_gauges(&self, load: u64, highest_level: f64, spare_nodes: Option<usize>) {
+        self.metrics.fleet_load.set(i64::try_from(load).unwrap_or(i64::MAX));
+        self.metrics.fleet_highest_level.set(highest_level);
+        self.metrics.fleet_spare_nodes.set(spare_nodes.map_or(-1, gauge));
+    }
+
     /// Records how long a migrating region had no writer, as observed by the leader.
     pub fn observe_write_pause(&self, duration: Duration) {
         self.metrics.migration_stopped.observe(duration.as_secs_f64());
@@ -87,6 +112,9 @@ impl Leader {
         self.count_procedures(0, 0);
         self.set_node_gauges(NodeGauges::default());
         self.set_failover_hold_gauge(None);
+        self.set_pending_moves_gauge(0);
+        self.set_write_health_gauges(0, 0, 0);
+        self.set_capacity_gauges(0, 0.0, Some(0));
         self.metrics.regions.set(0);
     }
 }

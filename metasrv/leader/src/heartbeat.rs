@@ -204,12 +204,12 @@ impl Leader {
             entry.process = process.or(entry.process);
         }
         if let Some(info) = info {
-            entry.version.clone_from(&info.version);
+            entry.version = info.version.as_str().into();
             entry.hostname.clone_from(&info.hostname);
             entry.zone.clone_from(&info.zone);
             entry.host.clone_from(&info.host);
-            entry.weight = info.weight;
-            entry.keyspaces.clone_from(&info.keyspaces);
+            (entry.weight, entry.max_regions) = (info.weight, info.max_regions);
+            entry.keyspaces.assign(&info.keyspaces);
         }
         if node.role == Role::Datanode {
             let listening = self.nodes.silence_clock();

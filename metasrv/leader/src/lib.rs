@@ -2,6 +2,7 @@
 //!
 //! This crate is internal to metasrv, and its API may change with any commit.
 
+mod balance_history;
 mod control_metrics;
 mod duplicate_node;
 mod external_changes;
@@ -37,6 +38,7 @@ pub mod testing;
 mod throughput;
 mod unreadable_records;
 mod unserved;
+mod write_health;
 mod writers;
 
 pub use control_metrics::NodeGauges;
@@ -59,7 +61,8 @@ pub use regions::{CreateError, NewRegions, RelocateError, no_candidate_reason};
 pub use resign::{NextTerm, Resignation, SuccessionError, hand_over, resign};
 pub use route_edits::RouteEdit;
 pub use takeover::{
-    Candidate, LoadedState, PendingWork, PreparedTerm, StartedLeader, TakeoverError, build_state, take_over,
+    BalanceTiming, Candidate, LoadedState, PendingWork, PreparedTerm, StartedLeader, TakeoverError,
+    build_state, take_over,
 };
 pub use term::{TakeoverSnapshot, term_numbers};
 pub use term_writer::{HistoryEntrySize, TermWriter};

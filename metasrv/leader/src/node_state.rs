@@ -18,10 +18,12 @@ use metasrv_core::time::BootTime;
 use metasrv_proto::admin::{DirectoryLock, NodeLeaseRecord};
 use metasrv_store::schema::region::Region;
 
+use super::balance_history::BalanceHistory;
 use super::fencing::PastLeaseTracker;
 use super::loads::NodeLoads;
 use super::sparse::Sparse;
 use super::throughput::Throughput;
+use super::write_health::NodeHealth;
 
 /// The leader's state for one node: its address, its process, and the regions routed to it.
 ///
@@ -60,7 +62,7 @@ pub struct Node {
     /// The process that sent the latest heartbeat.
     pub process: Option<Incarnation>,
     /// Software version reported by the node.
-    pub version: String,
+    pub version: Box<str>,
     /// Host name reported by the node.
     pub hostname: String,
     /// Zone label of the node. Empty if not reported.
@@ -116,6 +118,8 @@ pub struct Node {
     /// One region that is opening or moving, and when that was first observed. It stands in for all such
     /// regions of the node, because a timestamp per region would cost memory.
     pub in_transition_since: Option<(RegionId, BootTime)>,
+    /// Maximum number of regions on the node. 0 means no limit.
+    pub max_regions: u32,
     /// Whether the node's process reports that its storage rejects writes with an older epoch.
     pub fences: bool,
     /// Whether the node's process reports that it checks the key of each write against the region's range.
@@ -128,7 +132,11 @@ pub struct Node {
     /// leases.
     pub past_lease: PastLeaseTracker,
     /// Names of the keyspaces that the node serves. Empty means all keyspaces.
-    pub keyspaces: Vec<String>,
+    pub keyspaces: Sparse<Vec<String>>,
+    /// The node's storage checks, stuck writes and port probes.
+    pub write_health: Sparse<NodeHealth>,
+    /// The node's starts and losses, and the regions that left it.
+    pub balance_history: Sparse<BalanceHistory>,
 }
 
 // A larger `Node` would fall into the allocator's next size class, which is 25% larger.
@@ -161,7 +169,7 @@ impl Node {
             last_activity_ms: self.last_activity_ms,
             node_epoch: self.process.map_or(0, |process| process.epoch),
             term: term.0,
-            version: self.version.clone(),
+            version: self.version.to_string(),
             hostname: self.hostname.clone(),
             zone: self.zone.clone(),
             host: self.host.clone(),
@@ -169,6 +177,7 @@ impl Node {
             // The record names the newest process, but the port was probed for the recorded one.
             port_answers: self.port != ProbeState::Unknown && self.process == self.holder.current(),
             keyspaces: self.keyspaces.clone(),
+            max_regions: self.max_regions,
         }
     }
 
@@ -181,6 +190,11 @@ impl Node {
     /// regions or stopped writing.
     pub fn has_left(&self) -> bool {
         self.is_leaving && (self.regions.is_empty() || self.is_dead())
+    }
+
+    /// Returns the maximum number of regions on the node. 0 means no limit.
+    pub fn region_limit(&self) -> usize {
+        usize::try_from(self.max_regions).unwrap_or(usize::MAX)
     }
 
     /// Returns the node's capacity in the units that placement uses.

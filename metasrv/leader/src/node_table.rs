@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::ops::Deref;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use dashmap::DashMap;
@@ -25,6 +25,10 @@ pub struct NodeTable {
     pub(super) interval_ms: AtomicU64,
     /// Nodes that may have regions which they cannot serve.
     pub(super) unserved: Mutex<BTreeSet<NodeKey>>,
+    /// Whether a node has reported a problem with its writes since the control loop's last review.
+    pub(super) health_review: AtomicBool,
+    /// Whether automatic balancing is on. The control loop owns the setting, and copies it here.
+    pub(super) is_balanced: AtomicBool,
 }
 
 impl Deref for NodeTable {
@@ -40,6 +44,16 @@ impl NodeTable {
     /// size.
     pub fn heartbeat_interval(&self) -> Duration {
         Duration::from_millis(self.interval_ms.load(Ordering::Relaxed))
+    }
+
+    /// Returns whether automatic balancing is on, so that placement must agree with the planner.
+    pub fn is_balanced(&self) -> bool {
+        self.is_balanced.load(Ordering::Relaxed)
+    }
+
+    /// Sets whether automatic balancing is on.
+    pub fn set_balanced(&self, is_on: bool) {
+        self.is_balanced.store(is_on, Ordering::Relaxed);
     }
 
     /// Returns a copy of the clock that measures how long nodes have been silent.
@@ -171,6 +185,9 @@ impl NodeTable {
                 storage: entry.storage.to_string(),
                 takes_ranges: entry.supports_ranges,
                 keyspaces: entry.keyspaces.clone(),
+                max_regions: entry.region_limit(),
+                fitness: entry.write_health.vitals.fitness(),
+                is_balanced: self.is_balanced(),
                 weight: entry.capacity(),
                 zone: entry.zone.clone(),
                 host: entry.host.clone(),

@@ -3,9 +3,9 @@
 //!
 //! | datanode | gets new regions |
 //! | --- | --- |
-//! | named by the operator, and connected | yes, unless it is cordoned, draining, or has announced a restart |
+//! | named by the operator, and connected | yes, unless it is cordoned, draining, impaired or full, or has announced a restart. The regions are pinned |
 //! | not connected | no, because it could not open them |
-//! | suspect, lost, cordoned, draining, restarting, or without capacity | no |
+//! | suspect, lost, cordoned, draining, restarting, impaired, or without room | no |
 //! | known to the previous leader, not reconnected yet, and not yet suspect | creation waits for it |
 //! | any other | as [`metasrv_core::placement`] decides: a group's regions spread over zones, hosts and nodes, then the lowest load wins |
 //!
@@ -22,7 +22,10 @@ use metasrv_base::wire;
 use metasrv_core::detector::Health;
 use metasrv_core::grant::Reported;
 use metasrv_core::id::{ClusterId, Epoch, NodeId, NodeKey, RegionId, Role};
-use metasrv_core::placement::{Candidate, Exclusion, Needs, Placer, SchedulingState, serves, suitable};
+use metasrv_core::impairment::Fitness;
+use metasrv_core::placement::{
+    Candidate, Exclusion, Needs, Placer, SchedulingState, admit_last_resorts, serves, suitable,
+};
 use metasrv_proto::admin::{CounterRecord, KeyRange, StoredEvent};
 use metasrv_proto::meta::mailbox_message;
 use metasrv_store::schema::event::{self, DataOutcome, RouteChange};
@@ -33,6 +36,7 @@ use metasrv_store::store::{Change, MAX_CHANGES, Record};
 
 use super::leader::Leader;
 use super::loop_channel::{ControlError, LeaderRequest};
+use super::node_state::Node;
 use super::region_ids::RegionIdCounter;
 use crate::mailbox::{HeartbeatMailbox, OPEN_REGIONS, Pushers};
 
@@ -91,7 +95,8 @@ impl Leader {
         let mut sequence = self.writer.metadata.lock().await;
         let nodes = self.place_regions(pushers, wanted).await?;
         let count = wanted.count;
-        let about = Arc::new(RouteAttributes::new(wanted.reason, wanted.group));
+        let about =
+            self.with_pin(Arc::new(RouteAttributes::new(wanted.reason, wanted.group)), wanted.on.is_some());
         let mut created: BTreeMap<NodeKey, Vec<Reported>> = BTreeMap::new();
         let mut done = 0_usize;
         // Two changes per transaction are reserved for the id counter and the history entry.
@@ -308,12 +313,17 @@ impl Leader {
                 {
                     Exclusion::Restarting
                 }
-                SchedulingState::Schedulable
-                    if self.nodes.get(&node).is_some_and(|entry| !serves(&entry.keyspaces, wanted.group)) =>
-                {
-                    Exclusion::OtherKeyspace
+                SchedulingState::Schedulable => {
+                    let incoming = known.map_or(0, |known| known.incoming);
+                    match self
+                        .nodes
+                        .get(&node)
+                        .and_then(|entry| named_node_exclusion(&entry, incoming, wanted))
+                    {
+                        Some(exclusion) => exclusion,
+                        None => return Ok(vec![node; wanted.count]),
+                    }
                 }
-                SchedulingState::Schedulable => return Ok(vec![node; wanted.count]),
             };
             return Err(CreateError::Unfit { node, why });
         }
@@ -332,20 +342,51 @@ impl Leader {
                 (candidate.incoming, candidate.outgoing) = (known.incoming, known.outgoing);
             }
         }
-        self.choose_nodes(&candidates, wanted)
-            .map(|chosen| chosen.into_iter().map(|id| NodeKey::datanode(cluster, id)).collect())
-            .ok_or_else(|| {
-                CreateError::Excluded(no_candidate_reason(&candidates, cluster, None, wanted.needs()))
-            })
+        admit_last_resorts(&mut candidates);
+        let chosen = self.choose_nodes(&candidates, wanted);
+        match chosen.len() {
+            fitting if fitting == wanted.count => {
+                Ok(chosen.into_iter().map(|id| NodeKey::datanode(cluster, id)).collect())
+            }
+            0 => Err(CreateError::Excluded(no_candidate_reason(&candidates, cluster, None, wanted.needs()))),
+            fitting => Err(CreateError::Excluded(format!(
+                "the datanodes of cluster {cluster} have room for only {fitting} of {} regions: add a datanode, or raise \
+                 their limits (datanode run --max-regions)",
+                wanted.count
+            ))),
+        }
     }
 
-    fn choose_nodes(&self, candidates: &[Candidate], wanted: &NewRegions<'_>) -> Option<Vec<NodeId>> {
+    /// Chooses a datanode for each region, until one fits nowhere.
+    fn choose_nodes(&self, candidates: &[Candidate], wanted: &NewRegions<'_>) -> Vec<NodeId> {
         let mut placer = Placer::new(candidates);
         if wanted.group.is_empty() {
-            return (0..wanted.count).map(|_| placer.place(None, "")).collect();
+            return (0..wanted.count).map_while(|_| placer.place(None, "")).collect();
         }
         let mut group = self.nodes.group_placement(wanted.cluster, wanted.group);
-        (0..wanted.count).map(|_| placer.place_in_group(&mut group, None, wanted.needs())).collect()
+        (0..wanted.count).map_while(|_| placer.place_in_group(&mut group, None, wanted.needs())).collect()
+    }
+
+    /// Returns the route attributes with the pin set or cleared.
+    pub fn with_pin(&self, about: Arc<RouteAttributes>, pinned: bool) -> Arc<RouteAttributes> {
+        if about.pinned == pinned {
+            return about;
+        }
+        self.attribute_interner
+            .lock()
+            .intern(about.with_common(|common| SharedAttributes { pinned, ..common }))
+    }
+}
+
+/// Returns the rule that keeps new regions off a schedulable datanode that an operator has named.
+fn named_node_exclusion(node: &Node, incoming: usize, wanted: &NewRegions<'_>) -> Option<Exclusion> {
+    let regions = node.regions.len().saturating_add(incoming).saturating_add(wanted.count);
+    if !serves(&node.keyspaces, wanted.group) {
+        Some(Exclusion::OtherKeyspace)
+    } else if node.write_health.vitals.fitness() == Fitness::Impaired {
+        Some(Exclusion::Impaired)
+    } else {
+        (node.max_regions > 0 && regions > node.region_limit()).then_some(Exclusion::Full)
     }
 }
 
@@ -437,6 +478,7 @@ impl Leader {
                 ..common
             })),
         };
+        let about = if change.from == change.to { about } else { self.with_pin(about, change.pins) };
         let region = region.with_attributes(about);
         let route = self.route_record(&change.to, change.epoch, &region);
         let key = self.writer.keys.region(change.region);
@@ -476,6 +518,7 @@ impl Leader {
             entry.without_data.remove(&id);
             entry.unwritten.remove(&id);
             entry.clear_failure(id);
+            entry.balance_history.record_departure(id);
         }
         tracing::debug!(term = %self.leadership.term, region = %id, %from, %to, %epoch, "route changed");
     }

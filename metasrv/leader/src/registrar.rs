@@ -285,6 +285,9 @@ impl Leader {
                     StoredEvent { cause_id, ..event::node_returned(&node, "a new process has started") }
                 }
             });
+            let follows_exit = entry.holder.current().is_some() && !entry.is_leaving;
+            entry.balance_history.record_process(follows_exit, self.clock.now());
+            entry.write_health.record_restart();
             (entry.is_leaving, entry.in_transition_since) = (false, None);
             entry.holder.record(process);
             entry.record_revision = revision;
@@ -418,6 +421,7 @@ impl Leader {
             takes_over: region.attributes.takes_over.as_deref().cloned(),
             bound_is_kept: region.attributes.bound_is_kept,
             restored_epoch: region.attributes.restored.0,
+            pinned: region.attributes.pinned,
         }
     }
 }

@@ -1,15 +1,15 @@
-//! A wrapper that saves memory on per-node collections that are usually empty.
+//! A wrapper that saves memory on per-node state that is usually empty or rarely read.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Deref, DerefMut};
 
-/// A collection that occupies one word until it is first borrowed mutably.
+/// A value that occupies one word until it is first borrowed mutably.
 #[derive(Default)]
 pub struct Sparse<T>(Option<Box<T>>);
 
-/// A collection type that has a shared, static empty value.
+/// A type that has a shared, static empty value.
 pub trait Empty: Default + 'static {
-    /// The empty collection.
+    /// The empty value.
     const EMPTY: &'static Self;
 }
 
@@ -17,8 +17,21 @@ impl<K: 'static> Empty for BTreeSet<K> {
     const EMPTY: &'static Self = &BTreeSet::new();
 }
 
+impl<T: 'static> Empty for Vec<T> {
+    const EMPTY: &'static Self = &Vec::new();
+}
+
 impl<K: 'static, V: 'static> Empty for BTreeMap<K, V> {
     const EMPTY: &'static Self = &BTreeMap::new();
+}
+
+impl<T: Empty + Clone + PartialEq> Sparse<T> {
+    /// Copies `value`. Allocates nothing if the value stays empty.
+    pub fn assign(&mut self, value: &T) {
+        if **self != *value {
+            T::clone_from(self, value);
+        }
+    }
 }
 
 impl<T: Empty> Deref for Sparse<T> {

@@ -23,7 +23,8 @@ use metasrv_core::stats::EpochCache;
 use metasrv_core::time::{BootTime, Clock};
 use metasrv_core::timing::Timing;
 use metasrv_proto::admin::{
-    CandidateRecord, FailoverOrderRecord, FencingRecord, KeyspaceRecord, NodeOrderRecord, ProcedureRecord,
+    BalanceOrderRecord, CandidateRecord, FailoverOrderRecord, FencingRecord, KeyspaceRecord, NodeOrderRecord,
+    ProcedureRecord,
 };
 use metasrv_store::installation::{InstallationTracker, MissingInstallation};
 use metasrv_store::mirror::Mirror;
@@ -73,8 +74,8 @@ pub struct Candidate {
     pub metrics: Arc<Metrics>,
     /// The lease and heartbeat durations to use as the leader.
     pub timing: Timing,
-    /// Interval between evaluations of region load for sharding.
-    pub sharding_round: Duration,
+    /// The durations of automatic balancing and sharding.
+    pub balance_timing: BalanceTiming,
     /// The replica's in-memory copy of the stored state. `None` in embedded mode.
     pub mirror: Option<Mirror>,
     /// The mailbox for sending instructions to nodes.
@@ -83,6 +84,24 @@ pub struct Candidate {
     pub peers: PeerConnector,
     /// Tracks which installation the replica belongs to.
     pub installations: Arc<InstallationTracker>,
+}
+
+/// The durations of automatic balancing and sharding.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct BalanceTiming {
+    /// Interval between two rounds of the planner.
+    pub round: Duration,
+    /// Time after a datanode's start before it takes part in balancing.
+    pub delay: Duration,
+}
+
+impl BalanceTiming {
+    /// Creates the timing. Without a `delay`, a datanode waits for two rounds.
+    pub fn new(round: Duration, delay: Option<Duration>) -> BalanceTiming {
+        let round = round.max(Duration::from_millis(1));
+        BalanceTiming { round, delay: delay.unwrap_or(round.saturating_mul(2)) }
+    }
 }
 
 #[cfg(any(test, feature = "testing"))]
@@ -100,10 +119,10 @@ impl Candidate {
             clock,
             metrics,
             timing: Timing::default(),
-            sharding_round: metasrv_core::sharding::ROUND,
+            balance_timing: BalanceTiming::new(metasrv_core::sharding::ROUND, None),
             mirror: None,
             mailbox: Arc::new(HeartbeatMailbox::new(Arc::default())),
-            peers: PeerConnector::default(),
+            peers: PeerConnector::offline(),
             installations: Arc::new(installations),
         }
     }
@@ -193,8 +212,8 @@ pub struct StartedLeader {
     pub pending_work: PendingWork,
     /// Receives the leader's requests to its control loop.
     pub requests: mpsc::Receiver<LeaderRequest>,
-    /// Interval between evaluations of region load for sharding.
-    pub sharding_round: Duration,
+    /// The durations of automatic balancing and sharding.
+    pub balance_timing: BalanceTiming,
 }
 
 impl PreparedTerm {
@@ -211,10 +230,10 @@ impl PreparedTerm {
             fence,
             lease,
             fenced,
-            begun: TermStart { own, installation, wait, follows_raise, .. },
+            begun: TermStart { own, installation, balances_by_default, wait, follows_raise, .. },
             state: LoadedState { sequence, nodes, lease_revisions, pending_work: mut agenda },
         } = self;
-        agenda.since = candidate.clock.now();
+        (agenda.since, agenda.balances_by_default) = (candidate.clock.now(), balances_by_default);
         candidate.metrics.takeover_duration.observe(agenda.since.since(read_back).as_secs_f64());
         let mut tasks = JoinSet::new();
         // The iterator is lazy: the write-behind task builds the lease keys, so the takeover does not wait
@@ -254,6 +273,8 @@ impl PreparedTerm {
                 silence_clock: Mutex::new(listening),
                 interval_ms: AtomicU64::new(interval),
                 unserved: Mutex::default(),
+                health_review: AtomicBool::new(false),
+                is_balanced: AtomicBool::new(false),
             },
             writer: TermWriter {
                 term,
@@ -300,7 +321,7 @@ impl PreparedTerm {
             peers: candidate.peers,
             pending_work: agenda,
             requests: requests_to_loop,
-            sharding_round: candidate.sharding_round,
+            balance_timing: candidate.balance_timing,
         }
     }
 }
@@ -369,6 +390,10 @@ pub struct PendingWork {
     pub node_settings: Vec<(NodeKey, Versioned<NodeOrderRecord>)>,
     /// The cluster-wide operator setting for failover.
     pub failover_setting: Option<Versioned<FailoverOrderRecord>>,
+    /// The operator setting for automatic balancing.
+    pub balance_setting: Option<Versioned<BalanceOrderRecord>>,
+    /// Whether the installation balances automatically while there is no such setting.
+    pub balances_by_default: bool,
     /// The fencing record, which decides whether datanodes may write past their leases.
     pub fencing: Option<Versioned<FencingRecord>>,
     /// The keyspace records, by name.
@@ -484,12 +509,12 @@ pub fn build_state(keys: &Keys, state: MirroredState) -> Result<LoadedState, Tak
         lease_revisions.push((key, held.revision));
         let mut node = known.entry(key).or_default();
         node.addr = held.value.addr;
-        node.version = held.value.version;
+        node.version = held.value.version.into();
         node.hostname = held.value.hostname;
         node.zone = held.value.zone;
         node.host = held.value.host;
-        node.weight = held.value.weight;
-        node.keyspaces.clone_from(&held.value.keyspaces);
+        (node.weight, node.max_regions) = (held.value.weight, held.value.max_regions);
+        node.keyspaces.assign(&held.value.keyspaces);
         // The lease record is written asynchronously, and may describe the port of an earlier process.
         let is_current = node.holder.current().is_some_and(|process| process.epoch == held.value.node_epoch);
         node.port =
@@ -519,6 +544,8 @@ pub fn build_state(keys: &Keys, state: MirroredState) -> Result<LoadedState, Tak
         procedures: state.procedures.into_values().filter(|held| is_valid_procedure(keys, held)).collect(),
         node_settings: node_orders,
         failover_setting: state.failover_settings,
+        balance_setting: state.balance_settings,
+        balances_by_default: false,
         fencing: state.fencing.or(corrupt),
         keyspaces: state.keyspaces,
         unreadable_records: left_out,

@@ -62,6 +62,8 @@ pub struct TermStart {
     pub revision: i64,
     /// Id of the installation that the term belongs to.
     pub installation: u64,
+    /// Whether the installation balances automatically while no operator has set a mode.
+    pub balances_by_default: bool,
     /// How long leases granted in earlier terms may stay valid after this term begins.
     pub wait: TakeoverWait,
     /// Whether the previous term has no record in this store, because the term counter was raised to it.
@@ -153,6 +155,8 @@ async fn try_begin(
         installation::InstallationState::Existing(installation) => (installation, None),
         installation::InstallationState::ToWrite(record) => (record.installation, Some(record)),
     };
+    let balances_by_default =
+        new.as_ref().or(installed.as_ref().map(|it| &it.record)).is_some_and(|it| it.balances_by_default);
 
     let wait = |term: Term| stored.wait(term, timing);
     let follows_raise = |term: Term| term > Term(1) && !stored.has_record(Term(term.0.saturating_sub(1)));
@@ -165,6 +169,7 @@ async fn try_begin(
             own: record,
             revision,
             installation,
+            balances_by_default,
             wait: wait(term),
             follows_raise: follows_raise(term),
             prefetched: early,
@@ -196,6 +201,7 @@ async fn try_begin(
                 own,
                 revision,
                 installation,
+                balances_by_default,
                 wait: wait(term),
                 follows_raise: follows_raise(term),
                 prefetched: None,
@@ -224,6 +230,7 @@ async fn try_begin(
                 own,
                 revision,
                 installation,
+                balances_by_default,
                 wait: wait(term),
                 follows_raise: follows_raise(term),
                 prefetched: None,

@@ -29,7 +29,11 @@ impl Leader {
     /// Returns the writer status of one region of this datanode.
     pub fn writer_of(&self, node: &Node, region: RegionId, now: BootTime) -> Writer {
         let standing = down_if_overdue(node, self.lease_status(node, region, now), now);
-        Writer::classify(self.contact(node, now), self.may_write(node, now), standing)
+        with_doubt(
+            node,
+            region,
+            Writer::classify(self.contact(node, now), self.may_write(node, now), standing),
+        )
     }
 
     /// Returns the number of the datanode's regions that have a valid lease from this term.
@@ -58,7 +62,11 @@ impl Leader {
             return (node.regions.keys().next().copied().filter(|_| writer.is_missing()), 0);
         }
         let apart = self.regions_outside_bulk_renewal(node, now);
-        census.count(Writer::Confirmed, node.regions.len().saturating_sub(apart.len()), false);
+        let together = node.regions.len().saturating_sub(apart.len());
+        let in_doubt =
+            node.regions_in_doubt().saturating_sub(apart.iter().filter(|id| node.is_in_doubt(**id)).count());
+        census.count(Writer::Confirmed, together.saturating_sub(in_doubt), false);
+        census.count(Writer::InDoubt, in_doubt.min(together), false);
         let waits = |id: &RegionId| {
             node.regions.contains_key(id) && is_in_transition(self.lease_status(node, *id, now))
         };
@@ -71,10 +79,13 @@ impl Leader {
                 may_write,
                 down_if_overdue(node, self.lease_status(node, *region, now), now),
             );
+            let writer = with_doubt(node, *region, writer);
             census.count(writer, 1, false);
             missing = missing.or(writer.is_missing().then_some(*region));
         }
-        (missing, apart.len())
+        let doubted =
+            node.listed_stuck_regions().chain(node.regions.keys().copied()).next().filter(|_| in_doubt > 0);
+        (missing.or(doubted), apart.len())
     }
 
     /// Returns the datanode's regions whose leases must be checked individually, because they are withheld or
@@ -117,6 +128,11 @@ impl Leader {
             LeaseStatus::Unleased
         }
     }
+}
+
+/// Returns `InDoubt` for a region whose writes are stuck or whose datanode is impaired, unless it has no writer.
+fn with_doubt(node: &Node, region: RegionId, writer: Writer) -> Writer {
+    if writer != Writer::None && node.is_in_doubt(region) { Writer::InDoubt } else { writer }
 }
 
 fn is_in_transition(standing: LeaseStatus) -> bool {

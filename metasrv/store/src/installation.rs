@@ -184,6 +184,8 @@ impl InstallationTracker {
                 installation,
                 created_at_ms,
                 asked_for: asked,
+                // An installation whose record was damaged may have regions that its operator places.
+                balances_by_default: stored.is_none_or(|stored| !stored.is_settled),
             }))
         };
         match stored {

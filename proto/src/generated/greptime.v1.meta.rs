@@ -187,6 +187,12 @@ pub struct HeartbeatRequest {
     pub given_up_regions: ::prost::alloc::vec::Vec<
         super::super::super::metasrv::v1::GivenUpRegion,
     >,
+    /// Whether this datanode can write. Each request with statistics repeats the whole report. Absent if the
+    /// datanode has no storage check and no stuck writes.
+    #[prost(message, optional, boxed, tag = "109")]
+    pub write_health: ::core::option::Option<
+        ::prost::alloc::boxed::Box<super::super::super::metasrv::v1::WriteHealth>,
+    >,
     #[prost(oneof = "heartbeat_request::NodeWorkloads", tags = "10, 11, 12")]
     pub node_workloads: ::core::option::Option<heartbeat_request::NodeWorkloads>,
 }
@@ -267,6 +273,9 @@ pub struct NodeInfo {
     /// region.
     #[prost(string, repeated, tag = "103")]
     pub keyspaces: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Maximum number of regions that metasrv places on this datanode. 0 means no limit.
+    #[prost(uint32, tag = "104")]
+    pub max_regions: u32,
 }
 /// Sent by GreptimeDB peers and ignored by metasrv, as are the workload and topic messages.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -312,6 +321,10 @@ pub struct HeartbeatResponse {
     /// Pushed to a node whose UDP renewals have stopped. The node must send a heartbeat on this stream now.
     #[prost(bool, tag = "104")]
     pub heartbeat_wanted: bool,
+    /// Another datanode of this storage cannot write, so the leader needs current storage checks. The datanode
+    /// checks once a second for the next five seconds, even if it is idle and checks cost money.
+    #[prost(bool, tag = "105")]
+    pub storage_checks_wanted: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct HeartbeatConfig {

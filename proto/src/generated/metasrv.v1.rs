@@ -86,6 +86,42 @@ pub struct RegionStorage {
     #[prost(bool, optional, tag = "4")]
     pub writes_until_refused: ::core::option::Option<bool>,
 }
+/// A datanode's evidence of whether it can write. A heartbeat alone proves only that the process runs.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct WriteHealth {
+    /// Absent if the datanode does not check its storage. `count` is 0 until the first check has ended.
+    #[prost(message, optional, tag = "1")]
+    pub storage_checks: ::core::option::Option<StorageChecks>,
+    /// Regions that have writes in flight, none of which has ended for five seconds. Lists at most 64.
+    #[prost(uint64, repeated, tag = "2")]
+    pub stuck_region_ids: ::prost::alloc::vec::Vec<u64>,
+    /// Number of regions with stuck writes, including those that are not listed.
+    #[prost(uint64, tag = "3")]
+    pub stuck_regions: u64,
+    /// Longest time for which no write of one of these regions has ended.
+    #[prost(uint64, tag = "4")]
+    pub stuck_ms: u64,
+}
+/// The latest run of storage checks with the same result. A check is a small durable write.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct StorageChecks {
+    /// Whether the checks failed. A check fails with an error, or when it is two seconds late. A check that
+    /// hangs counts as one more failure each second.
+    #[prost(bool, tag = "1")]
+    pub failed: bool,
+    /// Number of checks in the run.
+    #[prost(uint32, tag = "2")]
+    pub count: u32,
+    /// Time since the first check of the run began.
+    #[prost(uint64, tag = "3")]
+    pub for_ms: u64,
+    /// Time since the latest check of the run began.
+    #[prost(uint64, tag = "4")]
+    pub latest_ms_ago: u64,
+    /// The error of the latest failed check, at most 512 bytes. Empty if the checks passed.
+    #[prost(string, tag = "5")]
+    pub error: ::prost::alloc::string::String,
+}
 /// A region that its datanode can no longer serve, for example after a disk failure. The process has finished
 /// its writes to the region, and rejects every grant for this or an older epoch.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2380,6 +2416,9 @@ pub struct CandidateRecord {
     /// Whether this replica's version can read routes with key ranges.
     #[prost(bool, tag = "12")]
     pub knows_ranges: bool,
+    /// Whether this replica's version honors `BalanceOrderRecord` when it leads.
+    #[prost(bool, tag = "13")]
+    pub knows_balance: bool,
 }
 /// The permanent record of one term. Written in the term's first fenced transaction, or in the transaction
 /// that ended the previous term.
@@ -2467,6 +2506,10 @@ pub struct InstallationRecord {
     /// stays in force even if nodes belong to another installation.
     #[prost(bool, tag = "3")]
     pub asked_for: bool,
+    /// Whether balancing is on while there is no `BalanceOrderRecord`. Otherwise the planner only advises. Set
+    /// in new installations.
+    #[prost(bool, tag = "4")]
+    pub balances_by_default: bool,
 }
 /// Identifies the one process of a node that may be granted leases.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2523,6 +2566,9 @@ pub struct NodeLeaseRecord {
     /// Names of the keyspaces that the datanode serves, from `NodeInfo.keyspaces`.
     #[prost(string, repeated, tag = "11")]
     pub keyspaces: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The datanode's `NodeInfo.max_regions`. 0 means no limit.
+    #[prost(uint32, tag = "12")]
+    pub max_regions: u32,
 }
 /// A batch of one datanode's heartbeat statistics. Written asynchronously, so the record may lag.
 #[derive(Clone, PartialEq, ::prost::Message)]
@@ -2611,6 +2657,9 @@ pub struct RouteRecord {
     /// storage and cleared this field.
     #[prost(uint64, tag = "13")]
     pub restored_epoch: u64,
+    /// Whether an operator named the region's datanode. No automatic move by count takes a pinned region.
+    #[prost(bool, tag = "14")]
+    pub pinned: bool,
 }
 /// A keyspace: a named mapping from keys to regions. The key ranges are stored in the regions' routes.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -2704,6 +2753,22 @@ pub struct FailoverOrderRecord {
     #[prost(string, tag = "9")]
     pub actor: ::prost::alloc::string::String,
 }
+/// The operator setting for automatic balancing.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BalanceOrderRecord {
+    /// `on`, `advise` or `off`. A leader treats an unknown value as `advise`.
+    #[prost(string, tag = "1")]
+    pub mode: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub reason: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "3")]
+    pub at_ms: u64,
+    #[prost(uint64, tag = "4")]
+    pub term: u64,
+    /// Name of the actor that made this setting.
+    #[prost(string, tag = "5")]
+    pub actor: ::prost::alloc::string::String,
+}
 /// The stored state of a running procedure: a migration or a drain.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ProcedureRecord {
@@ -2770,6 +2835,9 @@ pub struct MigrationRecord {
     /// Id of the drain that started this migration. 0 if there is none.
     #[prost(uint64, tag = "15")]
     pub drain_id: u64,
+    /// Whether an operator named the target, so that the new route pins the region.
+    #[prost(bool, tag = "16")]
+    pub pins: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DrainRecord {
@@ -2933,7 +3001,8 @@ pub struct CreateRegionsRequest {
     /// Number of regions to create, from 1 to 10,000.
     #[prost(uint32, tag = "1")]
     pub count: u32,
-    /// Datanode to create the regions on. If absent, placement chooses by group, zone, host and weighted load.
+    /// Datanode to create and pin the regions on. If absent, placement chooses by group, zone, host and weighted
+    /// load.
     #[prost(uint64, optional, tag = "2")]
     pub node_id: ::core::option::Option<u64>,
     #[prost(uint64, tag = "3")]
@@ -3032,6 +3101,9 @@ pub struct Region {
     /// docs/health.md. Empty from standbys and older versions.
     #[prost(string, tag = "15")]
     pub writer: ::prost::alloc::string::String,
+    /// Whether the region was placed by name, so that no automatic move by count takes it.
+    #[prost(bool, tag = "16")]
+    pub pinned: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListNodesRequest {
@@ -3126,6 +3198,22 @@ pub struct Node {
     /// Names of the keyspaces that the node serves. Empty means any.
     #[prost(string, repeated, tag = "26")]
     pub keyspaces: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Maximum number of regions that metasrv places on the datanode. 0 means no limit.
+    #[prost(uint32, tag = "27")]
+    pub max_regions: u32,
+    /// Whether the datanode may receive regions, judged by its storage checks and its port: `sound`, `impaired`,
+    /// or `probation` (impaired less than a minute ago). Empty from a standby, and for other roles.
+    #[prost(string, tag = "28")]
+    pub fitness: ::prost::alloc::string::String,
+    /// Result of the latest storage check: `passed` or `failed`. Empty if the datanode reports none.
+    #[prost(string, tag = "29")]
+    pub storage_check: ::prost::alloc::string::String,
+    /// Number of regions whose writes are stuck.
+    #[prost(uint64, tag = "30")]
+    pub stuck_regions: u64,
+    /// Human-readable description of failed storage checks, stuck writes or a dead port. Empty if there is none.
+    #[prost(string, tag = "31")]
+    pub problem: ::prost::alloc::string::String,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListMembersRequest {}
@@ -5916,7 +6004,7 @@ pub mod replica_server {
 pub struct MigrateRegionRequest {
     #[prost(uint64, tag = "1")]
     pub region_id: u64,
-    /// Id of the target datanode. If absent, placement chooses one.
+    /// Id of the target datanode, on which the region is then pinned. If absent, placement chooses one.
     #[prost(uint64, optional, tag = "2")]
     pub to_node: ::core::option::Option<u64>,
     #[prost(string, tag = "3")]
@@ -6031,6 +6119,9 @@ pub struct ExplainRegionResponse {
     /// The reasons why the region has no writer, root cause first.
     #[prost(message, repeated, tag = "12")]
     pub causes: ::prost::alloc::vec::Vec<Cause>,
+    /// Whether the region was placed by name, so that no automatic move by count takes it.
+    #[prost(bool, tag = "13")]
+    pub pinned: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PlacementOpinion {
@@ -6209,6 +6300,77 @@ pub struct RebalanceResponse {
     /// Regions and datanodes that the plan does not consider, each with the reason.
     #[prost(string, repeated, tag = "2")]
     pub left_out: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct GetBalanceRequest {
+    #[prost(uint64, tag = "1")]
+    pub cluster_id: u64,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct GetBalanceResponse {
+    /// `on`, `advise` or `off`.
+    #[prost(string, tag = "1")]
+    pub mode: ::prost::alloc::string::String,
+    /// Whether the mode is the installation's default, because no operator has set one.
+    #[prost(bool, tag = "2")]
+    pub is_default: bool,
+    /// Who set the mode, why, and at which wall-clock time. Empty for the default.
+    #[prost(string, tag = "3")]
+    pub actor: ::prost::alloc::string::String,
+    #[prost(string, tag = "4")]
+    pub reason: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "5")]
+    pub since_ms: u64,
+    /// Human-readable reason why the planner starts no move now, such as maintenance. Empty if it may.
+    #[prost(string, tag = "6")]
+    pub paused: ::prost::alloc::string::String,
+    /// The next moves in order, at most 100. In the modes `advise` and `off`, the moves that `on` would make.
+    #[prost(message, repeated, tag = "7")]
+    pub moves: ::prost::alloc::vec::Vec<BalanceMove>,
+    /// Number of migrations that are running in the cluster. The plan counts them as done.
+    #[prost(uint64, tag = "8")]
+    pub running: u64,
+    /// Datanodes and regions that the plan does not even out, each with the reason.
+    #[prost(string, repeated, tag = "9")]
+    pub left_out: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct BalanceMove {
+    #[prost(uint64, tag = "1")]
+    pub region_id: u64,
+    #[prost(uint64, tag = "2")]
+    pub from_node: u64,
+    #[prost(uint64, tag = "3")]
+    pub to_node: u64,
+    /// The rule that wants the move: `zones`, `capacity`, `count` or `load`.
+    #[prost(string, tag = "4")]
+    pub rule: ::prost::alloc::string::String,
+    /// Human-readable figures that justify the move.
+    #[prost(string, tag = "5")]
+    pub why: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SetBalanceRequest {
+    /// `on`, `advise` or `off`. `reset` deletes the setting, so that the installation's default applies. Only
+    /// `reset` is accepted while a replica runs a version without balancing.
+    #[prost(string, tag = "1")]
+    pub mode: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub reason: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct UnpinRegionsRequest {
+    /// Ids of the regions, from 1 to 100 of them. If one does not exist or is being moved, none is changed.
+    #[prost(uint64, repeated, tag = "1")]
+    pub region_ids: ::prost::alloc::vec::Vec<u64>,
+    #[prost(string, tag = "2")]
+    pub reason: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct UnpinRegionsResponse {
+    /// Ids of the regions that were pinned before the call.
+    #[prost(uint64, repeated, tag = "1")]
+    pub region_ids: ::prost::alloc::vec::Vec<u64>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListProceduresRequest {}
@@ -6752,7 +6914,7 @@ pub mod operations_client {
                 .insert(GrpcMethod::new("metasrv.v1.Operations", "SetMaintenance"));
             self.inner.unary(req, path, codec).await
         }
-        /// Moves regions until the load is even. With `dry_run`, only returns the planned moves.
+        /// Runs the balancing planner once, and starts up to ten of its moves. With `dry_run`, only returns them.
         pub async fn rebalance(
             &mut self,
             request: impl tonic::IntoRequest<super::RebalanceRequest>,
@@ -6775,6 +6937,81 @@ pub mod operations_client {
             let mut req = request.into_request();
             req.extensions_mut()
                 .insert(GrpcMethod::new("metasrv.v1.Operations", "Rebalance"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Returns the mode of automatic balancing, and the next moves or the reason why there are none.
+        pub async fn get_balance(
+            &mut self,
+            request: impl tonic::IntoRequest<super::GetBalanceRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::GetBalanceResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::QuietCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/metasrv.v1.Operations/GetBalance",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("metasrv.v1.Operations", "GetBalance"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Sets the mode of automatic balancing. The response has no moves.
+        pub async fn set_balance(
+            &mut self,
+            request: impl tonic::IntoRequest<super::SetBalanceRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::GetBalanceResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::QuietCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/metasrv.v1.Operations/SetBalance",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("metasrv.v1.Operations", "SetBalance"));
+            self.inner.unary(req, path, codec).await
+        }
+        /// Lets automatic balancing move regions that were placed by name. Idempotent.
+        pub async fn unpin_regions(
+            &mut self,
+            request: impl tonic::IntoRequest<super::UnpinRegionsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::UnpinRegionsResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::QuietCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/metasrv.v1.Operations/UnpinRegions",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("metasrv.v1.Operations", "UnpinRegions"));
             self.inner.unary(req, path, codec).await
         }
         pub async fn list_procedures(
@@ -7034,7 +7271,7 @@ pub mod operations_server {
             tonic::Response<super::GetFailoverResponse>,
             tonic::Status,
         >;
-        /// Moves regions until the load is even. With `dry_run`, only returns the planned moves.
+        /// Runs the balancing planner once, and starts up to ten of its moves. With `dry_run`, only returns them.
         async fn rebalance(
             &self,
             request: tonic::Request<super::RebalanceRequest>,
@@ -7042,6 +7279,36 @@ pub mod operations_server {
             tonic::Response<super::RebalanceResponse>,
             tonic::Status,
         >;
+        /// Returns the mode of automatic balancing, and the next moves or the reason why there are none.
+        async fn get_balance(
+            &self,
+            request: tonic::Request<super::GetBalanceRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::GetBalanceResponse>,
+            tonic::Status,
+        > {
+            Err(tonic::Status::unimplemented("Operations::get_balance is not implemented"))
+        }
+        /// Sets the mode of automatic balancing. The response has no moves.
+        async fn set_balance(
+            &self,
+            request: tonic::Request<super::SetBalanceRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::GetBalanceResponse>,
+            tonic::Status,
+        > {
+            Err(tonic::Status::unimplemented("Operations::set_balance is not implemented"))
+        }
+        /// Lets automatic balancing move regions that were placed by name. Idempotent.
+        async fn unpin_regions(
+            &self,
+            request: tonic::Request<super::UnpinRegionsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::UnpinRegionsResponse>,
+            tonic::Status,
+        > {
+            Err(tonic::Status::unimplemented("Operations::unpin_regions is not implemented"))
+        }
         async fn list_procedures(
             &self,
             request: tonic::Request<super::ListProceduresRequest>,
@@ -7694,6 +7961,141 @@ pub mod operations_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = RebalanceSvc(inner);
+                        let codec = crate::codec::QuietCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/metasrv.v1.Operations/GetBalance" => {
+                    #[allow(non_camel_case_types)]
+                    struct GetBalanceSvc<T: Operations>(pub Arc<T>);
+                    impl<
+                        T: Operations,
+                    > tonic::server::UnaryService<super::GetBalanceRequest>
+                    for GetBalanceSvc<T> {
+                        type Response = super::GetBalanceResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::GetBalanceRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Operations>::get_balance(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = GetBalanceSvc(inner);
+                        let codec = crate::codec::QuietCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/metasrv.v1.Operations/SetBalance" => {
+                    #[allow(non_camel_case_types)]
+                    struct SetBalanceSvc<T: Operations>(pub Arc<T>);
+                    impl<
+                        T: Operations,
+                    > tonic::server::UnaryService<super::SetBalanceRequest>
+                    for SetBalanceSvc<T> {
+                        type Response = super::GetBalanceResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::SetBalanceRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Operations>::set_balance(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = SetBalanceSvc(inner);
+                        let codec = crate::codec::QuietCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/metasrv.v1.Operations/UnpinRegions" => {
+                    #[allow(non_camel_case_types)]
+                    struct UnpinRegionsSvc<T: Operations>(pub Arc<T>);
+                    impl<
+                        T: Operations,
+                    > tonic::server::UnaryService<super::UnpinRegionsRequest>
+                    for UnpinRegionsSvc<T> {
+                        type Response = super::UnpinRegionsResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::UnpinRegionsRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Operations>::unpin_regions(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = UnpinRegionsSvc(inner);
                         let codec = crate::codec::QuietCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

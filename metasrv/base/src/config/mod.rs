@@ -45,6 +45,8 @@ pub struct Config {
     pub timing: Timing,
     /// Interval between evaluations of region load. This is not a user setting: only tests shorten it.
     pub sharding_round: Duration,
+    /// Time after a datanode's start before it takes part in balancing. `None` means two rounds.
+    pub balance_delay: Option<Duration>,
     /// Whether leases are also renewed by UDP.
     pub renewal_lane: bool,
     /// Settings of the web console.

@@ -51,6 +51,12 @@ pub const SETTINGS: &[Setting] = &[
         "Datanodes up to which that interval holds; it grows with more of them, up to two fifths of region-lease",
     ),
     setting(
+        "balance-delay",
+        "DURATION",
+        None,
+        "Time after a datanode's start before it takes part in balancing; 60s if not set",
+    ),
+    setting(
         "renewal-lane",
         "auto|off",
         Some("auto"),

@@ -84,6 +84,7 @@ impl Command for AcceptLossRequest {
                         to,
                         epoch: epoch.next(),
                         data: DataOutcome::Lost,
+                        pins: false,
                     };
                     let event = event::region_loss_accepted(&change, &loss.storage, &self.reason);
                     changes.push((change, event));

@@ -5,6 +5,7 @@
 //! background task, and the reply is sent when their outcome is certain.
 
 mod background;
+mod balance;
 pub(crate) mod diagnosis;
 mod failover;
 mod keyspace;

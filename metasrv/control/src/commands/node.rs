@@ -85,7 +85,12 @@ impl Command for AnnounceRestartRequest {
             Some(change) => {
                 let report = ReportTarget::History(event);
                 let commit = settings::commit(Arc::clone(&cx.leader), change, report);
-                commit_and_reply(state, commit, reply, move |_| AnnounceRestartResponse { until_ms });
+                commit_and_reply(state, commit, reply, move |state| {
+                    if let Some(mut entry) = state.cx.leader.nodes().get_mut(&node) {
+                        entry.balance_history.restart_announced_until = now + duration;
+                    }
+                    AnnounceRestartResponse { until_ms }
+                });
             }
         }
     }

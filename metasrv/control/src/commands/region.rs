@@ -1,12 +1,12 @@
-//! Commands on regions: migrate, rebalance, drop and explain.
+//! Commands on regions: migrate, drop and explain.
 
 use std::sync::Arc;
 
-use metasrv_core::id::{ClusterId, NodeId, RegionId};
+use metasrv_core::id::{NodeId, RegionId};
 use metasrv_core::time::BootTime;
 use metasrv_proto::admin::{
     DropRegionRequest, DropRegionResponse, ExplainRegionRequest, ExplainRegionResponse, MigrateRegionRequest,
-    MigrateRegionResponse, RebalanceRequest, RebalanceResponse,
+    MigrateRegionResponse,
 };
 
 use super::background::reply_from_task;
@@ -15,8 +15,6 @@ use super::queue::Command;
 use crate::context::view;
 use crate::procedures::migration::MigrationSpec;
 use crate::procedures::runner::Origin;
-use crate::schedulers::balance::BalanceScheduler;
-use crate::schedulers::runner::{RequestedRun, SchedulerRunner};
 use crate::state::ControlState;
 use metasrv_leader::{ControlError, Reply, answer};
 
@@ -30,6 +28,7 @@ impl Command for MigrateRegionRequest {
             to: self.to_node.map(NodeId),
             reason: self.reason,
             drain: None,
+            pins: self.to_node.is_some(),
         };
         let caller = Origin::reply(reply, |receipt| MigrateRegionResponse {
             procedure_id: receipt.id.0,
@@ -37,38 +36,6 @@ impl Command for MigrateRegionRequest {
             to_node: receipt.to.0,
         });
         let _ = state.procedures.submit(&mut state.cx, Box::new(spec), caller, now);
-    }
-}
-
-/// Starts the migrations that even out the number of regions per datanode, or previews them.
-impl Command for RebalanceRequest {
-    type Response = RebalanceResponse;
-
-    fn run(self, state: &mut ControlState, reply: Reply<RebalanceResponse>, now: BootTime) {
-        let cx = &mut state.cx;
-        if cx.settings.maintenance() && !self.dry_run {
-            let why = "maintenance is on: nothing is moved to even loads out".to_owned();
-            return answer(reply, Err(ControlError::Refused(why)));
-        }
-        let mut balance = BalanceScheduler::new(ClusterId(self.cluster_id), self.reason);
-        let RequestedRun { proposals, mut left_out } =
-            SchedulerRunner::run_on_request(cx, &mut state.procedures, &mut balance, self.dry_run, now);
-        let (mut moves, mut refusal) = (Vec::new(), None);
-        for (token, result) in proposals {
-            let Some(planned) = balance.planned_move(token) else { continue };
-            match result {
-                Ok(()) => moves.push(planned),
-                Err(why) => {
-                    left_out.push(format!("region {} does not move now: {why}", planned.region_id));
-                    refusal.get_or_insert(why);
-                }
-            }
-        }
-        // The next call moves what the limits leave out. If they leave out everything, the call fails.
-        answer(
-            reply,
-            refusal.filter(|_| moves.is_empty()).map_or(Ok(RebalanceResponse { moves, left_out }), Err),
-        );
     }
 }
 

@@ -1,6 +1,7 @@
 //! The state that all parts of the control loop share.
 
 pub mod claims;
+pub mod impairment;
 pub mod settings;
 pub mod storage_calls;
 pub mod take_overs;
@@ -19,9 +20,10 @@ use metasrv_core::sharding::SplitKeyResult;
 use metasrv_core::time::BootTime;
 
 use claims::Claims;
-use metasrv_leader::Leader;
+use impairment::Impairment;
 use metasrv_leader::mailbox::HeartbeatMailbox;
-use settings::OperatorSettings;
+use metasrv_leader::{BalanceTiming, Leader};
+use settings::{BalanceMode, OperatorSettings};
 use take_overs::TakeOvers;
 
 /// Interval between ticks of an idle loop. Events wake the loop at once; only silence is found by polling.
@@ -47,6 +49,10 @@ pub struct Context {
     /// Replies to queries for split keys that the schedulers have not received yet.
     pub split_hints: Vec<SplitHint>,
     pub migration_durations: RecentDurations,
+    pub impairment: Impairment,
+    pub balance_timing: BalanceTiming,
+    /// When the term's control loop was created.
+    pub started_at: BootTime,
 }
 
 /// A datanode's reply to the query where a region can be split.
@@ -60,8 +66,14 @@ pub struct SplitHint {
 
 impl Context {
     /// Creates the context of a new term, without operator settings or claims.
-    pub fn new(leader: Arc<Leader>, mailbox: Arc<HeartbeatMailbox>, peers: PeerConnector) -> Context {
+    pub fn new(
+        leader: Arc<Leader>,
+        mailbox: Arc<HeartbeatMailbox>,
+        peers: PeerConnector,
+        balance_timing: BalanceTiming,
+    ) -> Context {
         Context {
+            started_at: leader.clock().now(),
             leader,
             mailbox,
             peers,
@@ -73,7 +85,14 @@ impl Context {
             take_overs: TakeOvers::default(),
             split_hints: Vec::new(),
             migration_durations: RecentDurations::default(),
+            impairment: Impairment::default(),
+            balance_timing,
         }
+    }
+
+    /// Copies the balancing mode to the node table, where placement reads it.
+    pub fn publish_balance_mode(&self) {
+        self.leader.nodes().set_balanced(self.settings.balance_mode() == BalanceMode::On);
     }
 
     /// Returns whether the brake allows more failovers, and how many.

@@ -1,4 +1,4 @@
-//! Operator settings for datanodes and for failover. Memory mirrors the store, and only fenced writes change
+//! Operator settings for datanodes, failover and balancing. Memory mirrors the store, and only fenced writes change
 //! a setting.
 //!
 //! | setting | record | ends |
@@ -9,6 +9,7 @@
 //! | failovers are paused | `order/failover` | on expiry or resume |
 //! | failovers override the brake | `order/failover` | on expiry, or on the next pause or resume |
 //! | maintenance | `order/failover` | when it is switched off |
+//! | the mode of balancing | `order/balance` | on reset |
 //!
 //! A record stores the remaining duration of a setting, because the next leader may have a different wall
 //! clock. The duration is converted to boot time once, when the setting is made or loaded, and is rewritten
@@ -19,6 +20,7 @@
 //! background task. Then [`OperatorSettings::on_committed`] applies the change, or a failed change is
 //! dropped. Commands for a locked record wait in the command queue.
 
+mod balance;
 mod commit;
 mod departed;
 mod record;
@@ -30,8 +32,9 @@ use std::time::Duration;
 use metasrv_core::failover_brake::FailoverBrake;
 use metasrv_core::id::{ClusterId, NodeId, NodeKey};
 use metasrv_core::time::BootTime;
-use metasrv_proto::admin::{FailoverOrderRecord, NodeOrderRecord};
+use metasrv_proto::admin::{BalanceOrderRecord, FailoverOrderRecord, NodeOrderRecord};
 
+pub use balance::BalanceMode;
 pub use commit::{CommitResult, ReportTarget, commit, commit_decommission};
 pub use departed::MAX_CHANGES_PER_CHECK;
 use metasrv_base::actor::Actor;
@@ -55,6 +58,7 @@ const REMOVAL_RETRY_DELAY: Duration = Duration::from_secs(1);
 pub struct OperatorSettings {
     nodes: BTreeMap<NodeKey, NodeSetting>,
     failover: FailoverSetting,
+    balance: balance::BalanceSetting,
     /// The lock on each record that has a change in flight. Dropping the change releases the lock.
     changing: BTreeMap<SettingSubject, Weak<()>>,
     /// Expired records are not removed before this time, because the last write failed.
@@ -71,6 +75,8 @@ pub enum SettingSubject {
     Node(NodeKey),
     /// The failover setting, which applies to all clusters.
     Failover,
+    /// The mode of balancing, which applies to all clusters.
+    Balance,
 }
 
 /// A prepared change of an operator setting that is not committed yet.
@@ -87,6 +93,8 @@ enum NewSetting {
     /// The new setting of a datanode. `None` deletes the setting.
     Node(NodeKey, Option<NodeSetting>),
     Failover(FailoverSetting),
+    /// The new mode of balancing. `None` deletes the setting.
+    Balance(Option<BalanceOrderRecord>),
 }
 
 impl SettingChange {
@@ -94,6 +102,7 @@ impl SettingChange {
         match self.setting {
             NewSetting::Node(node, _) => SettingSubject::Node(node),
             NewSetting::Failover(_) => SettingSubject::Failover,
+            NewSetting::Balance(_) => SettingSubject::Balance,
         }
     }
 }
@@ -291,6 +300,9 @@ impl OperatorSettings {
             }
             NewSetting::Node(node, None) => drop(self.nodes.remove(&node)),
             NewSetting::Failover(setting) => self.failover = FailoverSetting { revision, ..setting },
+            NewSetting::Balance(record) => {
+                self.balance.stored = record.map(|value| Versioned { value, revision })
+            }
         }
     }
 
@@ -321,6 +333,7 @@ impl OperatorSettings {
                     found.map(|found| load_failover_setting(decode_or_default(found), now, wall_ms));
                 self.failover = setting.unwrap_or_default();
             }
+            SettingSubject::Balance => self.balance.stored = found.map(decode_or_default),
         }
     }
 

@@ -135,8 +135,9 @@ pub fn unclaimed_route(cx: &Context, region: RegionId) -> Result<(NodeKey, Epoch
         let why = format!("procedure {id} is at work on region {region}: wait for its end, or cancel it");
         return Err(ControlError::Refused(why));
     }
-    if cx.claims.has(ProcedureKind::Failover, region) {
-        let why = format!("region {region} is being given to another node, because its node is lost");
+    if cx.claims.has(ProcedureKind::Failover, region) || cx.impairment.withheld.contains_key(&region) {
+        let why =
+            format!("region {region} is being given to another node, because its node is lost or impaired");
         return Err(ControlError::Refused(why));
     }
     Ok(route)

@@ -1,6 +1,7 @@
 //! Tests of a leader together with its control loop, on a memory store in virtual time.
 
 mod certificate;
+mod fleet;
 mod history;
 
 use std::sync::Arc;

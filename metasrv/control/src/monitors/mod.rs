@@ -1,9 +1,11 @@
 //! Periodic checks of the control loop that neither plan moves nor execute them.
 
+pub mod capacity;
 pub mod dropped_regions;
 pub mod fencing;
 pub mod fleet_health;
 pub mod history;
+pub mod impairment;
 pub mod placement_audit;
 pub mod ports;
 pub mod presence;
@@ -23,6 +25,9 @@ pub struct Monitors {
     pub udp_silence: udp_silence::UdpSilence,
     pub ports: ports::PortProber,
     pub fleet_health: fleet_health::FleetMonitor,
+    pub reachability: ports::ReachabilityProber,
+    pub impairment: impairment::ImpairmentMonitor,
+    pub capacity: capacity::CapacityMonitor,
     pub recovery: recovery::RecoveryMonitor,
     pub take_overs: take_overs::TakeOverMonitor,
     pub placement_audit: placement_audit::PlacementAudit,
@@ -39,6 +44,9 @@ impl Monitors {
             udp_silence: Default::default(),
             ports: Default::default(),
             fleet_health: Default::default(),
+            reachability: Default::default(),
+            impairment: Default::default(),
+            capacity: Default::default(),
             recovery: Default::default(),
             take_overs: Default::default(),
             placement_audit: Default::default(),

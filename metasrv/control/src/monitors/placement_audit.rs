@@ -16,6 +16,7 @@ use std::time::Duration;
 use metasrv_base::conditions::Kind;
 use metasrv_base::format::{format_count, format_list};
 use metasrv_core::id::{ClusterId, NodeId, NodeKey, RegionId, Role};
+use metasrv_core::impairment::Fitness;
 use metasrv_core::placement::{Candidate, Needs, Reach, is_allowed, suitable};
 use metasrv_core::time::BootTime;
 
@@ -79,7 +80,7 @@ impl PlacementAudit {
                 // Transient states must not raise a warning. A new leader does not know the capabilities of
                 // all datanodes yet.
                 candidate.takes_ranges |= unheard.contains(&NodeKey::datanode(cluster, candidate.node));
-                candidate.is_restarting = false;
+                (candidate.is_restarting, candidate.fitness) = (false, Fitness::Sound);
                 if candidate.reach == Reach::Suspect {
                     candidate.reach = Reach::Heard;
                 }

@@ -16,7 +16,10 @@
 //!
 //! Whether a port accepts connections is stored with the datanode's address, so that detection also works
 //! when a datanode and the leader fail together. [`refusals`] decides which refusals to trust.
+//!
+//! [`reachability`] uses the same probe for another purpose: to find a dead port on a live datanode.
 
+mod reachability;
 mod refusals;
 
 use std::collections::BTreeMap;
@@ -33,6 +36,7 @@ use crate::context::Context;
 use crate::context::tasks::Tasks;
 use crate::failover::SILENCE_GRACE_PERIOD;
 use metasrv_leader::{Node, ProbeState};
+pub use reachability::ReachabilityProber;
 use refusals::RefusalTracker;
 
 /// Time limit for a process to respond to a probe.

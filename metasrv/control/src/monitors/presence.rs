@@ -38,12 +38,14 @@ pub fn report_change(cx: &Context, key: &NodeKey, now: BootTime) {
     }
     let regions = node.regions.len();
     if let Some(cause_id) = node.lost_event.take() {
+        node.balance_history.uptime.record_start(now);
         leader
             .writer()
             .queue_event(StoredEvent { cause_id, ..event::node_returned(key, "it is heard again") });
         tracing::info!(%term, node = %key, regions, "datanode {} is back", key.id);
     } else {
         let why = format!("it {}", describe_absence(cx, &node, now));
+        node.balance_history.uptime.record_loss(now);
         node.lost_event = Some(leader.writer().queue_event(event::node_lost(key, &why)));
         tracing::warn!(%term, node = %key, regions, "datanode {} is lost: {why}", key.id);
     }

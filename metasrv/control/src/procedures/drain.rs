@@ -134,6 +134,7 @@ impl Procedure for DrainRun {
                 to: Some(planned.to),
                 reason: reason.clone(),
                 drain,
+                pins: false,
             })
         };
         Step::Start(moves.iter().map(migrate).collect(), self.plan_at)

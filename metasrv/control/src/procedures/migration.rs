@@ -148,6 +148,7 @@ impl Procedure for MigrationRun {
                     to,
                     epoch: route.epoch,
                     data: DataOutcome::Kept,
+                    pins: self.initial.pins,
                 };
                 self.transaction(&cx.leader, PendingWrite::Update(then), Some(change)).into()
             }

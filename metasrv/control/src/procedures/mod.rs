@@ -1,4 +1,4 @@
-//! Procedures change routes on purpose: migration, drain, split, merge, and the undo of a split or merge.
+//! Procedures change routes on purpose: migration, drain, split, merge, the undo of a split or merge, and unpinning.
 //!
 //! To add one, write an [`Action`] that checks its preconditions and a [`Procedure`] that decides its steps.
 //! [`runner::ProcedureRunner`] executes every procedure in the same way. A procedure with a record in the
@@ -14,9 +14,10 @@ pub mod resume;
 pub mod runner;
 pub mod split;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 pub mod transaction;
 pub mod undo;
+pub mod unpin;
 
 use futures_util::future::BoxFuture;
 use metasrv_core::id::{Epoch, NodeId, RegionId};

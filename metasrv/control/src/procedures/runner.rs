@@ -18,6 +18,7 @@ use std::sync::Arc;
 use metasrv_base::actor;
 use metasrv_core::id::{ClusterId, Epoch, RegionId};
 use metasrv_core::procedure::{Kind, ProcedureId};
+use metasrv_core::sharding::SchedulingPause;
 use metasrv_core::time::BootTime;
 use metasrv_proto::admin::{CancelProcedureResponse, ProcedureView};
 
@@ -193,8 +194,9 @@ impl ProcedureRunner {
                 cx.leader.nodes().route_of(*region).is_some_and(|(_, current)| current == *epoch)
             };
             let has_lease = cx.leader.leadership().holds_lease(now);
-            if !has_lease || view::scheduling_pause(cx, *cluster, now).is_some() || !planned.iter().all(holds)
-            {
+            // A scheduler decides for itself whether it waits for drains.
+            let pause = view::scheduling_pause(cx, *cluster, now).filter(|it| *it != SchedulingPause::Drain);
+            if !has_lease || pause.is_some() || !planned.iter().all(holds) {
                 return Err(SubmitError::Outdated);
             }
         }

@@ -4,6 +4,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
+use metasrv_core::id::NodeKey;
 use metasrv_core::keyspace::{BOUND_BYTES, HASH_BYTES};
 use metasrv_core::procedure::{Kind, ProcedureId};
 use metasrv_core::sharding::SplitKeyResult;
@@ -46,12 +47,26 @@ pub struct SplitSpec {
 impl Action for SplitSpec {
     fn prepare(self: Box<Self>, cx: &Context, now: BootTime) -> Result<Box<dyn Procedure>, ControlError> {
         check_ready(cx, &self.piece, now)?;
+        check_room(cx, &self.piece.node)?;
         Ok(Box::new(SplitRun {
             id: ProcedureId(cx.leader.writer().new_id()),
             spec: *self,
             hint: Arc::default(),
         }))
     }
+}
+
+/// Checks that a datanode has room for the new region of a split.
+fn check_room(cx: &Context, node: &NodeKey) -> Result<(), ControlError> {
+    let Some(entry) = cx.leader.nodes().get(node) else { return Ok(()) };
+    let (limit, regions) =
+        (entry.region_limit(), entry.regions.len().saturating_add(cx.claims.incoming(node)));
+    if limit > 0 && regions >= limit {
+        return Err(ControlError::Refused(format!(
+            "{node} has reached its limit of {limit} regions: add a datanode, or raise the limit (datanode run --max-regions)"
+        )));
+    }
+    Ok(())
 }
 
 struct SplitRun {

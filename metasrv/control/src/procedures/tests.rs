@@ -3,7 +3,7 @@
 //! The tests run leaders with their control loops on a memory store, in virtual time. Simulated datanodes
 //! execute instructions and send heartbeats. Each heartbeat checks its grants against the store ([`shared`]).
 
-mod datanode;
+pub(crate) mod datanode;
 mod drains;
 mod faults;
 mod leaders;

@@ -1,42 +1,163 @@
-//! `metactl rebalance`: evens out the number of regions per datanode, and explains the differences that
-//! remain.
+//! The scheduler that looks after the fleet: it starts the moves of [`metasrv_core::balance`], and the splits
+//! and merges of [`super::load`].
 //!
-//! [`rebalance_with`] chooses the two datanodes of each move. This file chooses the region: one that the
-//! target may have, of the group that the target has the fewest of.
+//! It plans once per round, when a datanode's delay ends, and when one of its moves ends. It uses at most half of
+//! the limits on migrations, which leaves room for drains and operators. It stores nothing but its migrations.
 
-use std::collections::{BTreeMap, BTreeSet};
+mod explain;
+mod members;
+mod moves;
+mod requested;
+mod survey;
+
+use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
-use metasrv_base::format::{format_count, format_list};
-use metasrv_core::id::{ClusterId, NodeId, NodeKey, RegionId};
-use metasrv_core::placement::{Candidate, Exclusion, Group, Limits, Shortfall, rebalance_with};
+use metasrv_base::conditions::Kind;
+use metasrv_core::balance::{self, MoveReason, Obstacle, Options, Progress};
+use metasrv_core::id::ClusterId;
+use metasrv_core::placement::Candidate;
 use metasrv_core::time::BootTime;
-use metasrv_proto::admin::{AutoSharding, PlannedMove};
+use metasrv_proto::admin::Advice;
 
-use super::scheduler::{ClusterView, Plan, Proposal, Scheduler};
-use crate::context::view::{RegionSnapshot, count_groups, move_in_group};
-use crate::procedures::migration::MigrationSpec;
+pub use members::Members;
+pub use moves::MoveTracker;
+pub use requested::{RequestedBalance, preview};
 
-/// Number of datanodes whose shortfall is explained.
-const MAX_EXPLAINED: usize = 8;
+use super::load::LoadSharding;
+use super::scheduler::{ClusterView, Plan, ProposalOutcome, Scheduler};
+use crate::context::settings::BalanceMode;
+use metasrv_leader::{KnownKeyspace, Leader};
+use survey::Survey;
 
-/// Evens out the number of regions per datanode in one cluster. Runs only on request.
+/// Maximum number of moves in a plan that is only shown or counted.
+const MAX_LISTED_MOVES: usize = 100;
+
+/// Minimum interval between plans, per region. A plan then takes at most a few percent of one core.
+const INTERVAL_PER_REGION: Duration = Duration::from_micros(2);
+
+/// Minimum interval between plans in a small fleet.
+const MIN_INTERVAL: Duration = Duration::from_millis(10);
+
+/// Interval at which warnings are checked and raised again, so that they neither expire nor outlast their cause.
+const WARNING_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The state of automatic balancing in one term.
 pub struct BalanceScheduler {
-    cluster: ClusterId,
-    reason: String,
-    /// The moves of the last plan. A proposal's token is its index here.
-    moves: Vec<PlannedMove>,
+    next_run: BootTime,
+    /// The earliest time of the next plan, whatever happens before.
+    earliest_run: BootTime,
+    /// Whether the last plan saw the mode `on`.
+    was_on: bool,
+    clusters: BTreeMap<ClusterId, ClusterBalance>,
+    moves: MoveTracker,
+    sharding: LoadSharding,
+    /// The text of each raised condition, by kind and subject.
+    warnings: BTreeMap<(Kind, String), String>,
+    warn_at: BootTime,
+}
+
+/// The result of the last plan by count in one cluster.
+#[derive(Default)]
+struct ClusterBalance {
+    progress: Progress,
+    /// Number of wanted moves that were not started.
+    pending: usize,
+    warning: Option<(Kind, String)>,
+    /// The inputs of the last plan, if it started nothing. While they are unchanged, no region is walked.
+    settled: Option<PlanInputs>,
+}
+
+/// Everything that a plan by count depends on, in a form that takes no walk over the regions.
+#[derive(PartialEq)]
+struct PlanInputs {
+    mode: BalanceMode,
+    candidates: Vec<Candidate>,
+    members: members::Summary,
+    keyspaces: Arc<BTreeMap<u64, KnownKeyspace>>,
+    capacity_version: u64,
 }
 
 impl BalanceScheduler {
-    /// Creates a scheduler whose migrations give `reason` in the history.
-    pub fn new(cluster: ClusterId, reason: String) -> BalanceScheduler {
-        BalanceScheduler { cluster, reason, moves: Vec::new() }
+    /// Creates the scheduler of a term that starts at `now`.
+    pub fn new(round: Duration, now: BootTime) -> BalanceScheduler {
+        BalanceScheduler {
+            next_run: now,
+            earliest_run: now,
+            was_on: false,
+            clusters: BTreeMap::new(),
+            moves: MoveTracker::default(),
+            sharding: LoadSharding::new(round, now),
+            warnings: BTreeMap::new(),
+            warn_at: now,
+        }
     }
 
-    /// Returns the move that the proposal with this token makes.
-    pub fn planned_move(&self, token: u64) -> Option<PlannedMove> {
-        self.moves.get(usize::try_from(token).ok()?).copied()
+    /// Plans the moves by zones, capacity and count in one cluster, and proposes those that fit the limits.
+    fn plan_cluster(
+        &mut self,
+        view: &ClusterView,
+        id: ClusterId,
+        members: &mut Members,
+        plan: &mut Plan,
+        now: BootTime,
+    ) {
+        let Some(cluster) = view.clusters.get(&id) else { return };
+        let is_on = view.balance_mode == BalanceMode::On;
+        let state = self.clusters.entry(id).or_default();
+        if view.balance_mode == BalanceMode::Off || (is_on && view.balance_pause(id, now).is_some()) {
+            (state.pending, state.warning, state.settled) = (0, None, None);
+            return;
+        }
+        let inputs = PlanInputs {
+            mode: view.balance_mode,
+            candidates: cluster.candidates.clone(),
+            members: members.summary(),
+            keyspaces: Arc::clone(&view.keyspaces),
+            capacity_version: view.capacity_version,
+        };
+        if state.settled.as_ref() == Some(&inputs) {
+            return;
+        }
+        let survey = Survey::collect(view, id, |region| self.moves.is_backing_off(region, now));
+        let mut options = Options::default();
+        (options.by_load, options.max_moves, options.progress) =
+            (false, MAX_LISTED_MOVES, state.progress.clone());
+        let wanted = survey.plan(members, false, &options);
+        let mut started = Vec::new();
+        if is_on && !wanted.moves.is_empty() {
+            options.max_moves = members.max_moves;
+            started = survey.plan(members, true, &options).moves;
+            started.iter().for_each(|planned| members.start_move(planned.from, planned.to));
+            // Moves by load come last, because these moves change the loads.
+            members.max_moves = 0;
+        }
+        plan.proposals.extend(started.iter().filter_map(|planned| self.moves.propose(view, id, planned)));
+        let is_settled = (!is_on || wanted.moves.is_empty()) && !survey.has_fixed_regions();
+        *state = ClusterBalance {
+            pending: wanted.moves.len().saturating_sub(started.len()),
+            warning: warning(&wanted, is_on, &survey),
+            progress: if is_on { wanted.progress } else { Progress::default() },
+            settled: is_settled.then_some(inputs),
+        };
+    }
+
+    /// Raises the current warnings, and clears those that have ended.
+    fn report(&mut self, leader: &Leader, now: BootTime) {
+        let of_cluster = |(id, state): (&ClusterId, &ClusterBalance)| {
+            let (kind, what) = state.warning.clone()?;
+            Some(((kind, format!("cluster {id}")), what))
+        };
+        let warnings: BTreeMap<_, _> = self.clusters.iter().filter_map(of_cluster).collect();
+        for (kind, subject) in self.warnings.keys().filter(|raised| !warnings.contains_key(raised)) {
+            leader.metrics().found.clear(*kind, subject);
+        }
+        for ((kind, subject), what) in &warnings {
+            leader.raise_condition(*kind, subject, what, now);
+        }
+        leader.set_pending_moves_gauge(self.clusters.values().map(|state| state.pending).sum());
+        (self.warnings, self.warn_at) = (warnings, now + WARNING_INTERVAL);
     }
 }
 
@@ -46,157 +167,52 @@ impl Scheduler for BalanceScheduler {
     }
 
     fn next_run(&self) -> BootTime {
-        BootTime::MAX
+        self.next_run.max(self.earliest_run)
     }
 
-    fn plan(&mut self, view: &ClusterView, _: BootTime) -> Plan {
-        let cluster = self.cluster;
-        let candidates = view.clusters.get(&cluster).map_or(&[][..], |state| &state.candidates);
-        let mut picker =
-            RegionPicker { view, cluster, sources: BTreeMap::new(), groups: None, moves: Vec::new() };
-        let shortfalls =
-            rebalance_with(candidates, &Limits::default(), |from, to| picker.plan_move(from, to)).shortfalls;
-        let explained = shortfalls.iter().take(MAX_EXPLAINED);
-        let mut left_out: Vec<String> =
-            explained.filter_map(|shortfall| picker.explain(shortfall, candidates)).collect();
-        if let Some(more) = shortfalls.len().checked_sub(MAX_EXPLAINED).filter(|more| *more > 0) {
-            left_out.push(format!("{} with too few regions", format_count(more, "more datanode")));
+    fn plan(&mut self, view: &ClusterView, now: BootTime) -> Plan {
+        let mut plan = Plan::default();
+        let mut members: BTreeMap<ClusterId, Members> =
+            view.clusters.keys().map(|id| (*id, Members::collect(view, *id, false, now))).collect();
+        self.clusters.retain(|id, _| members.contains_key(id));
+        for (id, members) in &mut members {
+            self.plan_cluster(view, *id, members, &mut plan, now);
         }
-        self.moves = picker.moves;
-        let propose = |(token, planned): (u64, &PlannedMove)| {
-            let (region, to) = (RegionId(planned.region_id), Some(NodeId(planned.to_node)));
-            let epoch = view.leader.nodes().route_of(region).map(|(_, epoch)| (region, epoch));
-            let action = Box::new(MigrationSpec { region, to, reason: self.reason.clone(), drain: None });
-            Proposal { token, label: "move", cluster, planned: epoch.into_iter().collect(), action }
-        };
-        Plan { proposals: (0..).zip(&self.moves).map(propose).collect(), left_out, ..Plan::default() }
+        self.sharding.plan(view, &members, &mut self.moves, &mut plan, now);
+        let has_warning = self.clusters.values().any(|state| state.warning.is_some());
+        let events = members.values().map(|members| members.next_ready_at);
+        let events = events.chain([view.warm_up_end(), self.moves.next_retry(now)]);
+        let events = events.chain(has_warning.then_some(now + WARNING_INTERVAL));
+        self.next_run = events.filter(|at| *at > now).fold(self.sharding.next_round(), BootTime::min);
+        let interval = INTERVAL_PER_REGION.saturating_mul(u32::try_from(view.regions()).unwrap_or(u32::MAX));
+        self.earliest_run = (now + interval.max(MIN_INTERVAL)).min(self.sharding.next_round());
+        (self.was_on, self.warn_at) = (view.balance_mode == BalanceMode::On, now);
+        plan
     }
-}
 
-/// The regions of one datanode that have the same needs.
-struct RegionClass {
-    /// One region of the class, which supplies the placement requirements.
-    example: RegionSnapshot,
-    /// The regions that no procedure or failover is moving, the lowest id last.
-    free: Vec<RegionId>,
-    /// The keyspace has `--auto on`, so sharding moves its regions.
-    is_automatic: bool,
-}
-
-impl RegionClass {
-    fn exclusion(&self, target: &Candidate) -> Option<Exclusion> {
-        target.exclusion_for(None, None, self.example.needs())
-    }
-}
-
-/// Chooses the region of each move.
-struct RegionPicker<'a> {
-    view: &'a ClusterView,
-    cluster: ClusterId,
-    /// The region classes of each source datanode that the plan has considered.
-    sources: BTreeMap<NodeId, Vec<RegionClass>>,
-    /// The regions of each group by datanode, with the moves so far. Counted when first needed.
-    groups: Option<BTreeMap<String, Group>>,
-    moves: Vec<PlannedMove>,
-}
-
-impl RegionPicker<'_> {
-    /// Plans the move of a region. Returns false if `from` has none that `to` may get.
-    fn plan_move(&mut self, from: NodeId, to: &Candidate) -> bool {
-        let RegionPicker { view, cluster, sources, groups, moves } = self;
-        let classes =
-            sources.entry(from).or_insert_with(|| classify_regions(view, NodeKey::datanode(*cluster, from)));
-        let groups = groups.get_or_insert_with(|| count_groups(&view.leader, *cluster, |_| true));
-        let movable = classes
-            .iter_mut()
-            .filter(|it| !it.is_automatic && !it.free.is_empty() && it.exclusion(to).is_none());
-        let cost = |class: &&mut RegionClass| {
-            let held = groups.get(class.example.needs().group).and_then(|group| group.get(&to.node));
-            (held.copied().unwrap_or_default(), class.free.last().copied())
-        };
-        let Some(class) = movable.min_by_key(cost) else { return false };
-        let Some(region) = class.free.pop() else { return false };
-        if let Some(group) = groups.get_mut(class.example.needs().group) {
-            move_in_group(group, from, to.node);
+    fn observe(&mut self, leader: &Leader, outcomes: &[ProposalOutcome], now: BootTime) {
+        self.sharding.observe(leader, outcomes, now);
+        let has_move_ended = self.moves.observe(leader, outcomes, now);
+        if has_move_ended || self.was_on != leader.nodes().is_balanced() {
+            self.next_run = now;
         }
-        moves.push(PlannedMove { region_id: region.0, from_node: from.0, to_node: to.node.0 });
-        true
-    }
-
-    /// Explains why a datanode gets no more regions of the fullest one.
-    fn explain(&mut self, shortfall: &Shortfall, candidates: &[Candidate]) -> Option<String> {
-        let Shortfall { node, holds, fullest, fullest_holds } = *shortfall;
-        let find = |node: NodeId| candidates.iter().find(|candidate| candidate.node == node);
-        let (target, source) = (find(node)?, find(fullest)?);
-        let named =
-            |storage: &str| if storage.is_empty() { "none named".to_owned() } else { storage.to_owned() };
-        let why = if let Some(exclusion) = target.exclusion(None) {
-            exclusion.to_string()
-        } else if target.storage != source.storage {
-            format!(
-                "it has another storage ({}, not {}), and a region never leaves its storage",
-                named(&target.storage),
-                named(&source.storage)
-            )
-        } else {
-            let key = NodeKey::datanode(self.cluster, fullest);
-            explain_obstacles(
-                self.sources.entry(fullest).or_insert_with(|| classify_regions(self.view, key)),
-                target,
-            )
-        };
-        Some(format!(
-            "datanode {node} stays at {} while datanode {fullest} has {fullest_holds}: {why}",
-            format_count(holds, "region")
-        ))
-    }
-}
-
-/// Explains why none of these regions goes to a datanode that takes regions and has their storage.
-fn explain_obstacles(classes: &[RegionClass], target: &Candidate) -> String {
-    let (mut automatic, mut excluded) = (Vec::new(), BTreeSet::new());
-    for class in classes.iter().filter(|class| !class.free.is_empty()) {
-        match class.exclusion(target) {
-            Some(exclusion) => drop(excluded.insert(exclusion)),
-            None if class.is_automatic => automatic.push(class.example.needs().group),
-            None => {
-                return format!(
-                    "one call makes at most {} moves, so run it again",
-                    Limits::default().at_most
-                );
-            }
+        if now >= self.warn_at {
+            self.report(leader, now);
         }
     }
-    let mut reasons: Vec<String> = excluded.iter().map(ToString::to_string).collect();
-    if let Some(first) = automatic.first() {
-        reasons.push(format!(
-            "keyspace {} has --auto on, which moves regions by load and leaves idle ones alone; to move them by count, run \
-             `metactl keyspace set {first} --auto advise` first",
-            format_list(&automatic)
-        ));
-    }
-    if reasons.is_empty() {
-        "the remaining regions are being moved, split or merged".to_owned()
-    } else {
-        reasons.join("; ")
+
+    fn advise(&self, id: u64, keyspace: &KnownKeyspace, now: BootTime) -> Vec<Advice> {
+        self.sharding.advise(id, keyspace, now)
     }
 }
 
-fn classify_regions(view: &ClusterView, node: NodeKey) -> Vec<RegionClass> {
-    let Some(entry) = view.leader.nodes().get(&node) else { return Vec::new() };
-    let mut classes: BTreeMap<(Option<&Arc<str>>, Option<u64>), RegionClass> = BTreeMap::new();
-    for (id, region) in entry.regions.iter().filter(|(id, _)| !view.claimed.contains(id)) {
-        let keyspace = region.range().map(|range| range.keyspace_id());
-        let class = classes.entry((region.group(), keyspace)).or_insert_with(|| RegionClass {
-            example: RegionSnapshot::from_route(&view.leader, &entry, *id, region),
-            free: Vec::new(),
-            is_automatic: keyspace
-                .and_then(|id| view.keyspaces.get(&id))
-                .is_some_and(|it| it.settings.auto() == AutoSharding::On),
-        });
-        class.free.push(*id);
+/// Returns the warning for a fleet that stays uneven: the planner only advises, or the spread of groups blocks it.
+fn warning(plan: &balance::Plan, is_on: bool, survey: &Survey<'_>) -> Option<(Kind, String)> {
+    if !is_on {
+        // Regions outside their zones have their own condition.
+        let first = plan.moves.iter().find(|planned| planned.reason != MoveReason::Zones)?;
+        return Some((Kind::FleetUneven, format!("{first}. Balancing only advises, and moves no region")));
     }
-    let mut classes: Vec<RegionClass> = classes.into_values().collect();
-    classes.iter_mut().for_each(|class| class.free.reverse());
-    classes
+    let blocked = plan.shortfalls.iter().find(|shortfall| shortfall.obstacles.contains(&Obstacle::Spread))?;
+    plan.moves.is_empty().then(|| (Kind::BalanceBlocked, explain::shortfall(blocked, survey)))
 }

@@ -1,5 +1,5 @@
 //! Sharding by load: splits, moves and merges the regions of keyspaces, as [`metasrv_core::sharding`]
-//! decides.
+//! decides. This is a part of the [balancing scheduler](super::balance), which sets the limits on its moves.
 //!
 //! A round runs every 30 s by default. A step that fails is shown as advice, raises `sharding_fails`, and is
 //! retried after a pause. Nothing is stored, so a new leader measures load for two minutes before it proposes
@@ -12,12 +12,13 @@ mod survey;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use metasrv_core::id::ClusterId;
+use metasrv_core::id::{ClusterId, NodeKey};
 use metasrv_core::sharding::{self as rules, Planned, ROUND, Step, Trigger};
 use metasrv_core::time::BootTime;
 use metasrv_proto::admin::{Advice, AutoSharding};
 
-use super::scheduler::{ClusterView, Plan, Proposal, ProposalOutcome, ProposalResult, Scheduler};
+use super::balance::{Members, MoveTracker};
+use super::scheduler::{ClusterView, Plan, Proposal, ProposalOutcome, ProposalResult};
 use crate::procedures::Action;
 use crate::procedures::merge::MergeSpec;
 use crate::procedures::migration::MigrationSpec;
@@ -27,12 +28,12 @@ use metasrv_leader::{KnownKeyspace, Leader, SplitOrigin};
 use survey::ClusterSurvey;
 
 /// The state of sharding by load in one term.
-pub struct LoadScheduler {
+pub struct LoadSharding {
     /// Interval between rounds.
     round: Duration,
     /// The start of the term, on the rules' clock.
     since: BootTime,
-    next_run: BootTime,
+    next_round: BootTime,
     /// The rules' memory of each cluster's load.
     memory: BTreeMap<ClusterId, rules::Sharding>,
     /// The cluster of each keyspace in the last round.
@@ -41,28 +42,32 @@ pub struct LoadScheduler {
     latest: BTreeMap<ClusterId, rules::Advice>,
     /// The steps whose outcome is pending, by token.
     proposed: BTreeMap<u64, (ClusterId, Planned)>,
-    next_token: u64,
     failed: FailedSteps,
 }
 
-impl LoadScheduler {
-    /// Creates the scheduler of a term that starts at `now`.
-    pub fn new(round: Duration, now: BootTime) -> LoadScheduler {
-        let round = round.max(Duration::from_millis(1));
-        LoadScheduler {
+impl LoadSharding {
+    /// Creates the state of a term that starts at `now`.
+    pub fn new(round: Duration, now: BootTime) -> LoadSharding {
+        LoadSharding {
             round,
             since: rules_time(round, now),
-            next_run: now,
+            next_round: now,
             memory: BTreeMap::new(),
             clusters: BTreeMap::new(),
             latest: BTreeMap::new(),
             proposed: BTreeMap::new(),
-            next_token: 0,
             failed: FailedSteps::default(),
         }
     }
 
-    fn propose(&mut self, cluster: ClusterId, step: &Planned, survey: &ClusterSurvey) -> Option<Proposal> {
+    fn propose(
+        &mut self,
+        cluster: ClusterId,
+        step: &Planned,
+        survey: &ClusterSurvey,
+        moves: &mut MoveTracker,
+    ) -> Option<Proposal> {
+        let token = moves.new_token();
         let reason = format!("by load: {}", step.why);
         let piece = |region| survey.range_region(cluster, region);
         let (regions, action): (_, Box<dyn Action>) = match step.step {
@@ -81,56 +86,83 @@ impl LoadScheduler {
                 (vec![left, right], Box::new(MergeSpec { left: piece(left)?, right: piece(right)?, reason }))
             }
             Step::Move { region, to } => {
-                (vec![region], Box::new(MigrationSpec { region, to: Some(to), reason, drain: None }))
+                moves.track(token, region, NodeKey::datanode(cluster, to), "load");
+                (
+                    vec![region],
+                    Box::new(MigrationSpec { region, to: Some(to), reason, drain: None, pins: false }),
+                )
             }
         };
         let planned =
             regions.into_iter().filter_map(piece).map(|piece| (piece.region, piece.epoch)).collect();
-        self.next_token = self.next_token.wrapping_add(1);
-        self.proposed.insert(self.next_token, (cluster, *step));
-        Some(Proposal { token: self.next_token, label: advice::label(step.step), cluster, planned, action })
-    }
-}
-
-impl Scheduler for LoadScheduler {
-    fn name(&self) -> &'static str {
-        "load"
+        self.proposed.insert(token, (cluster, *step));
+        Some(Proposal { token, label: Some(advice::label(step.step)), cluster, planned, action })
     }
 
-    fn next_run(&self) -> BootTime {
-        self.next_run
+    /// Returns the time of the next round.
+    pub fn next_round(&self) -> BootTime {
+        self.next_round
     }
 
-    fn plan(&mut self, view: &ClusterView, now: BootTime) -> Plan {
-        self.next_run = now + self.round;
-        let (mut plan, mut memory) = (Plan::default(), std::mem::take(&mut self.memory));
-        self.clusters.clear();
-        self.latest.clear();
-        if view.keyspaces.values().all(|keyspace| keyspace.settings.auto() == AutoSharding::Off) {
-            return plan;
-        }
+    /// Adds the steps of a round to `plan` if one is due. Between rounds, adds the moves that the limits on
+    /// migrations have left out.
+    pub fn plan(
+        &mut self,
+        view: &ClusterView,
+        members: &BTreeMap<ClusterId, Members>,
+        moves: &mut MoveTracker,
+        plan: &mut Plan,
+        now: BootTime,
+    ) {
         for hint in &view.split_hints {
-            if let Some(memory) = memory.get_mut(&hint.cluster) {
+            if let Some(memory) = self.memory.get_mut(&hint.cluster) {
                 memory.found_bound(hint.region, hint.result, rules_time(self.round, hint.received_at));
             }
         }
-        let time = rules_time(self.round, now);
+        let (is_round, time) = (now >= self.next_round, rules_time(self.round, now));
+        if is_round {
+            self.next_round = now + self.round;
+            self.clusters.clear();
+            self.latest.clear();
+        } else if !self.memory.values().any(rules::Sharding::has_more_moves) {
+            return;
+        }
+        let mut memory = std::mem::take(&mut self.memory);
+        if view.keyspaces.values().all(|keyspace| keyspace.settings.auto() == AutoSharding::Off) {
+            return;
+        }
         for (id, survey) in survey::survey_all(view) {
-            let Some(cluster) = view.clusters.get(&id) else { continue };
+            let (Some(cluster), Some(members)) = (view.clusters.get(&id), members.get(&id)) else { continue };
             let mut rules = memory.remove(&id).unwrap_or_else(|| rules::Sharding::new(self.since));
             let failures = self.failed.in_cluster(id).cloned().unwrap_or_default();
-            let decisions = survey.run_rules(&mut rules, &view.keyspaces, cluster, failures, time);
-            self.clusters.extend(survey.keyspaces().map(|keyspace| (keyspace, id)));
-            plan.proposals.extend(decisions.steps.iter().filter_map(|step| self.propose(id, step, &survey)));
-            plan.advised.extend(decisions.advised.iter().map(|advised| advice::label(advised.step)));
-            self.latest.insert(id, decisions);
+            let decisions =
+                survey.with_input(&view.keyspaces, cluster, members, failures, |input, constraints| {
+                    match is_round {
+                        true => rules.round_within(input, constraints, time),
+                        false => rules::Advice {
+                            steps: rules.more_moves(input, constraints, time),
+                            ..Default::default()
+                        },
+                    }
+                });
+            plan.proposals
+                .extend(decisions.steps.iter().filter_map(|step| self.propose(id, step, &survey, moves)));
+            if is_round {
+                self.clusters.extend(survey.keyspaces().map(|keyspace| (keyspace, id)));
+                plan.advised.extend(decisions.advised.iter().map(|advised| advice::label(advised.step)));
+                self.latest.insert(id, decisions);
+            } else if let Some(latest) = self.latest.get_mut(&id) {
+                latest.steps.extend(decisions.steps);
+            }
             self.memory.insert(id, rules);
         }
-        self.failed.forget_unneeded(&self.latest, time);
-        plan
+        if is_round {
+            self.failed.forget_unneeded(&self.latest, time);
+        }
     }
 
-    fn observe(&mut self, leader: &Leader, outcomes: &[ProposalOutcome], now: BootTime) {
+    /// Records the outcomes of the proposed steps.
+    pub fn observe(&mut self, leader: &Leader, outcomes: &[ProposalOutcome], now: BootTime) {
         let time = rules_time(self.round, now);
         for outcome in outcomes {
             let Some((cluster, planned)) = self.proposed.remove(&outcome.token) else { continue };
@@ -147,7 +179,8 @@ impl Scheduler for LoadScheduler {
         self.failed.report_if_due(leader, &self.latest, time, now);
     }
 
-    fn advise(&self, id: u64, keyspace: &KnownKeyspace, now: BootTime) -> Vec<Advice> {
+    /// Explains what the last round did with a keyspace, and why it did no more.
+    pub fn advise(&self, id: u64, keyspace: &KnownKeyspace, now: BootTime) -> Vec<Advice> {
         let decided = self.clusters.get(&id).and_then(|cluster| Some((*cluster, self.latest.get(cluster)?)));
         let why = match decided {
             _ if keyspace.settings.auto() == AutoSharding::Off => "auto is off".to_owned(),

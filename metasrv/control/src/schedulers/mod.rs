@@ -16,5 +16,5 @@ pub use scheduler::Scheduler;
 
 /// Returns the schedulers that run on a timer, for a term that starts at `now`.
 pub fn periodic(sharding_round: Duration, now: BootTime) -> Vec<Box<dyn Scheduler>> {
-    vec![Box::new(load::LoadScheduler::new(sharding_round, now))]
+    vec![Box::new(balance::BalanceScheduler::new(sharding_round, now))]
 }

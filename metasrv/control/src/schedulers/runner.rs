@@ -106,8 +106,7 @@ impl SchedulerRunner {
                 continue;
             };
             let view = ClusterView::capture(cx, std::mem::take(&mut slot.split_hints), now);
-            let regions: usize = cx.leader.nodes().iter().map(|entry| entry.regions.len()).sum();
-            self.plans.compute(&cx.leader, regions > LONG_WALK_REGIONS, move || {
+            self.plans.compute(&cx.leader, view.regions() > LONG_WALK_REGIONS, move || {
                 let plan = scheduler.plan(&view, now);
                 (index, scheduler, plan)
             });
@@ -183,15 +182,15 @@ impl SchedulerRunner {
         match procedures.submit(cx, action, Origin::Scheduler { cluster, planned }, now) {
             Ok(id) => {
                 let is_stored = procedures.describe(id).is_some();
-                if is_stored {
+                if let Some(label) = label.filter(|_| is_stored) {
                     cx.leader.count_sharding(label, "begun");
                 }
                 self.running
-                    .insert(id, RunningProposal { slot, token, count_as: (!is_stored).then_some(label) });
+                    .insert(id, RunningProposal { slot, token, count_as: label.filter(|_| !is_stored) });
             }
             Err(SubmitError::Outdated) => self.report(slot, token, ProposalResult::Skipped),
             Err(SubmitError::Refused(error)) => {
-                cx.leader.count_sharding(label, "refused");
+                label.iter().for_each(|label| cx.leader.count_sharding(label, "refused"));
                 self.report(slot, token, ProposalResult::Refused(error.to_string()));
             }
         }

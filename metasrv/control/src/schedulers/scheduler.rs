@@ -3,16 +3,17 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use metasrv_core::id::{ClusterId, Epoch, RegionId};
+use metasrv_core::id::{ClusterId, Epoch, NodeId, RegionId};
 use metasrv_core::placement::Candidate;
-use metasrv_core::procedure::ProcedureId;
-use metasrv_core::sharding::SchedulingPause;
+use metasrv_core::procedure::{Kind, Limits, ProcedureId};
+use metasrv_core::sharding::{ROUND, SchedulingPause, WARM_UP_PERIOD};
 use metasrv_core::time::BootTime;
 use metasrv_proto::admin::Advice;
 
+use crate::context::settings::BalanceMode;
 use crate::context::{Context, SplitHint, view};
 use crate::procedures::Action;
-use metasrv_leader::{KnownKeyspace, Leader};
+use metasrv_leader::{BalanceTiming, KnownKeyspace, Leader};
 
 /// A policy that proposes procedures. Its rules belong in the core.
 pub trait Scheduler: Send {
@@ -45,27 +46,45 @@ pub struct ClusterView {
     pub claimed: BTreeSet<RegionId>,
     /// Replies to queries for split keys since the scheduler's last plan.
     pub split_hints: Vec<SplitHint>,
+    pub balance_mode: BalanceMode,
+    pub timing: BalanceTiming,
+    /// The limits on concurrent procedures.
+    pub limits: Limits,
+    /// A number that changes whenever refused work may have become possible.
+    pub capacity_version: u64,
+    /// When the term's control loop was created.
+    started_at: BootTime,
 }
 
 /// The part of a [`ClusterView`] for one cluster.
 pub struct ClusterState {
     /// The datanodes, with their scheduling state and the regions on their way.
     pub candidates: Vec<Candidate>,
-    /// The reason why proposals for this cluster would not be started now.
+    /// The reason why this cluster should get no proposals now. Only a drain does not make the runner skip them.
     pub pause: Option<SchedulingPause>,
+    /// The target of each region that is on its way to another datanode.
+    pub transfers: BTreeMap<RegionId, NodeId>,
+    /// Number of running migrations of each datanode that has any, as source or target.
+    pub migrations: BTreeMap<NodeId, usize>,
+    /// Number of running migrations in the cluster.
+    pub running_migrations: usize,
 }
 
 impl ClusterView {
-    pub(super) fn capture(cx: &Context, split_hints: Vec<SplitHint>, now: BootTime) -> ClusterView {
+    /// Copies the state that a plan needs.
+    pub(crate) fn capture(cx: &Context, split_hints: Vec<SplitHint>, now: BootTime) -> ClusterView {
         let ids: BTreeSet<ClusterId> = cx.leader.nodes().iter().map(|entry| entry.key().cluster).collect();
         let state = |id| {
-            (
-                id,
-                ClusterState {
-                    candidates: view::candidates(cx, id, now),
-                    pause: view::scheduling_pause(cx, id, now),
-                },
-            )
+            let (candidates, running) = (view::candidates(cx, id, now), cx.claims.running(id));
+            let migrations = candidates.iter().filter_map(|it| Some((it.node, running?.load(it.node))));
+            let state = ClusterState {
+                pause: view::scheduling_pause(cx, id, now),
+                transfers: cx.claims.transfers(id).map(|transfer| (transfer.region, transfer.to)).collect(),
+                migrations: migrations.filter(|(_, count)| *count > 0).collect(),
+                running_migrations: running.map_or(0, |running| running.count(Kind::Migration)),
+                candidates,
+            };
+            (id, state)
         };
         ClusterView {
             leader: Arc::clone(&cx.leader),
@@ -73,7 +92,36 @@ impl ClusterView {
             clusters: ids.into_iter().map(state).collect(),
             claimed: cx.claims.regions(),
             split_hints,
+            balance_mode: cx.settings.balance_mode(),
+            timing: cx.balance_timing,
+            limits: *cx.claims.limits(),
+            capacity_version: cx.claims.capacity_version(),
+            started_at: cx.started_at,
         }
+    }
+
+    /// Returns the number of regions in all clusters.
+    pub fn regions(&self) -> usize {
+        self.clusters
+            .values()
+            .flat_map(|cluster| &cluster.candidates)
+            .map(|candidate| candidate.regions)
+            .sum()
+    }
+
+    /// Returns the time until which a new leader moves no region: two minutes, or less with shorter rounds.
+    pub fn warm_up_end(&self) -> BootTime {
+        self.started_at + self.timing.round.mul_f64(WARM_UP_PERIOD.div_duration_f64(ROUND))
+    }
+
+    /// Returns the reason why no move by count may start in a cluster. A drain is none, because a large fleet
+    /// always has one.
+    pub fn balance_pause(&self, cluster: ClusterId, now: BootTime) -> Option<SchedulingPause> {
+        let pause = self.clusters.get(&cluster).and_then(|cluster| cluster.pause);
+        let until = self.warm_up_end();
+        pause
+            .filter(|pause| *pause != SchedulingPause::Drain)
+            .or((now < until).then_some(SchedulingPause::NewLeader { until }))
     }
 }
 
@@ -91,8 +139,8 @@ pub struct Plan {
 pub struct Proposal {
     /// A number that the scheduler chooses. The [`ProposalOutcome`] repeats it.
     pub token: u64,
-    /// The kind of action, as a metric label.
-    pub label: &'static str,
+    /// The kind of action, as a label of `metasrv_sharding_steps_total`. `None` if it is no step of sharding.
+    pub label: Option<&'static str>,
     pub cluster: ClusterId,
     /// The epochs that the plan assumed. The action is skipped if one has changed.
     pub planned: Vec<(RegionId, Epoch)>,

@@ -38,6 +38,7 @@ impl fmt::Display for Unserved {
             }
             Unserved::NotOpened => "its node lives, and fails to open it",
             Unserved::GivenUp => "its node lives, and has given it up",
+            Unserved::Impaired => "its datanode is impaired",
         })
     }
 }

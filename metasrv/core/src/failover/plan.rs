@@ -77,6 +77,8 @@ pub enum Unserved {
     NotOpened,
     /// The node gave up the region and no longer writes to it.
     GivenUp,
+    /// The node's storage checks fail, or its port is dead. See [`crate::impairment`].
+    Impaired,
 }
 
 /// The inputs of failover planning.
@@ -214,7 +216,7 @@ pub fn plan<'a>(situation: &Situation<'a>, now: BootTime) -> Plan<'a> {
 
 /// Whether a node is known not to serve a region, regardless of its heartbeats.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum KnownUnserved {
+pub(super) enum KnownUnserved {
     Yes,
     No,
 }
@@ -232,7 +234,7 @@ fn no_target_reason<'a>(situation: &Situation<'_>, from: NodeId, storage: &'a st
 
 /// Returns the node-level reason that blocks a failover, if any. `unserved` selects whether the result is for
 /// the regions that the node cannot serve, or for the others.
-fn node_block_reason<'a>(
+pub(super) fn node_block_reason<'a>(
     situation: &Situation<'a>,
     gone: &LostNode<'_>,
     unserved: KnownUnserved,
@@ -259,7 +261,7 @@ fn node_block_reason<'a>(
 
 /// Checks that a region is safe to reassign, fits the concurrency limit and has an epoch left. `begun` is the
 /// number of reassignments already planned.
-fn check_region<'a>(
+pub(super) fn check_region<'a>(
     situation: &Situation<'a>,
     gone: &LostNode<'_>,
     held: &AssignedRegion<'_>,

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use super::{Candidate, Exclusion, Group, GroupSpread, Needs, Score, suitable};
+use super::{Candidate, Exclusion, Group, Needs, Score, scores, suitable};
 use crate::id::NodeId;
 
 /// The placement outcome for one candidate node.
@@ -36,7 +36,7 @@ pub enum Outcome {
     },
 }
 
-/// The criteria that rank eligible nodes: one for each field of [`Score`], in the same order.
+/// The criteria that rank eligible nodes, which correspond to the fields of [`Score`].
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Rule {
     /// Prefer the zone with the fewest regions of the same group.
@@ -55,7 +55,13 @@ impl Score {
     /// Returns the rule for the first field in which the two scores differ, or [`Rule::Tie`] if they are
     /// equal.
     pub fn rule_against(&self, other: &Score) -> Rule {
-        if self.in_zone != other.in_zone {
+        if self.shares_zone != other.shares_zone {
+            Rule::Zone
+        } else if self.shares_host != other.shares_host {
+            Rule::Host
+        } else if self.exceeds_share != other.exceeds_share {
+            Rule::Load
+        } else if self.in_zone != other.in_zone {
             Rule::Zone
         } else if self.on_host != other.on_host {
             Rule::Host
@@ -80,13 +86,11 @@ pub fn explain<'n>(
     needs: impl Into<Needs<'n>>,
 ) -> Vec<Explanation> {
     let needs @ Needs { storage, .. } = needs.into();
-    let spread = GroupSpread::from_group(group, candidates);
     let suitable = suitable(candidates, except, storage);
-    let mut scores: Vec<Score> = candidates
-        .iter()
-        .filter(|candidate| candidate.exclusion_for(except, suitable, needs).is_none())
-        .map(|candidate| candidate.score(0, &spread))
-        .collect();
+    let is_eligible = |index: &usize| candidates[*index].exclusion_for(except, suitable, needs).is_none();
+    let eligible = (0..candidates.len()).filter(is_eligible).map(|index| (index, 0));
+    let mut scores: Vec<Score> =
+        scores(candidates, eligible, group).into_iter().map(|(score, _)| score).collect();
     scores.sort_unstable();
     let chosen = scores.first().copied();
     let ranked = scores.into_iter().enumerate().map(|(place, score)| {
@@ -118,6 +122,9 @@ impl fmt::Display for Exclusion {
             Exclusion::Restarting => "its restart is announced",
             Exclusion::FailsToOpen => "it fails to open the regions that it was given",
             Exclusion::NoCapacity => "its weight is 0",
+            Exclusion::Impaired => "it is impaired: its storage checks fail, or its port is dead",
+            Exclusion::Probation => "it was impaired, and has not passed its checks for 60 s yet",
+            Exclusion::Full => "it has reached its limit of regions (datanode run --max-regions)",
             Exclusion::OtherStorage => "it does not have the region's data",
             Exclusion::OtherZone => "the keyspace does not allow its zone (metactl keyspace set --zones)",
             Exclusion::OtherKeyspace => "it serves only other keyspaces (datanode run --keyspaces)",

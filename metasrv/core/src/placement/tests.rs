@@ -166,7 +166,10 @@ fn the_explanation_names_the_rule_for_each_that_lost() {
     );
     let Outcome::Behind { score, .. } = explanations[3].outcome else { panic!("{explanations:?}") };
     let load = Load(1_000_000);
-    assert_eq!(score, Score { in_zone: 1, on_host: 1, on_node: 1, load, node: NodeId(5) });
+    assert_eq!(
+        (score.in_zone, score.on_host, score.on_node, score.load, score.node),
+        (1, 1, 1, load, NodeId(5))
+    );
     assert_eq!(explain(&[], &Group::new(), None, ""), []);
 }
 
@@ -179,8 +182,12 @@ fn moves(candidates: &[Candidate], at_most: usize, tolerance_percent: u32) -> Ve
 fn rebalancing_moves_from_the_fullest_to_the_emptiest_and_rests_within_tolerance() {
     let fleet = [candidate(1, 10), candidate(2, 0), candidate(3, 5)];
     assert_eq!(moves(&fleet, 100, 0), [(1, 2); 5]);
-    assert_eq!(moves(&fleet, 100, 20), [(1, 2); 4], "6 against 4: one region, and a fifth of 5");
-    assert_eq!(moves(&fleet, 100, 60), [(1, 2); 3], "7 against 3: one region, and 60 % of 5");
+    assert_eq!(
+        moves(&fleet, 100, 20),
+        [(1, 2); 5],
+        "moves that have begun continue until the counts are even"
+    );
+    assert_eq!(moves(&fleet, 100, 100), [], "10 and 0 are within 100 % of the share");
     assert_eq!(moves(&fleet, 2, 0), [(1, 2); 2]);
     assert_eq!(moves(&fleet, 0, 0), []);
     assert_eq!(moves(&[candidate(1, 6), candidate(2, 5)], 100, 0), [], "one region more is even");
@@ -323,20 +330,21 @@ proptest! {
     /// Checks that the reported rule is the first score field that differs, so that explanations match the
     /// ordering.
     #[test]
-    fn the_rule_is_the_order(a in any::<[u8; 5]>(), b in any::<[u8; 5]>()) {
-        let score = |of: [u8; 5]| {
-            let of = of.map(|field| usize::from(field % 3));
-            let (load, node) = (Load(of[3] as u64), NodeId(of[4] as u64));
-            (of, Score { in_zone: of[0], on_host: of[1], on_node: of[2], load, node })
+    fn the_rule_is_the_order(a in any::<[u8; 8]>(), b in any::<[u8; 8]>()) {
+        let score = |of: [u8; 8]| {
+            let of = of.map(|field| usize::from(field % 2));
+            let (shares_zone, shares_host, exceeds_share) = (of[0] > 0, of[1] > 0, of[2] > 0);
+            let (load, node) = (Load(of[6] as u64), NodeId(of[7] as u64));
+            (of, Score { shares_zone, shares_host, exceeds_share, in_zone: of[3], on_host: of[4], on_node: of[5], load, node })
         };
         let ((fields_a, a), (fields_b, b)) = (score(a), score(b));
-        let rules = [Rule::Zone, Rule::Host, Rule::Node, Rule::Load, Rule::Tie];
-        let first = (0..5).find(|&field| fields_a[field] != fields_b[field]).unwrap_or(4);
+        let rules = [Rule::Zone, Rule::Host, Rule::Load, Rule::Zone, Rule::Host, Rule::Node, Rule::Load, Rule::Tie];
+        let first = (0..8).find(|&field| fields_a[field] != fields_b[field]).unwrap_or(7);
         prop_assert_eq!(a.rule_against(&b), rules[first]);
         prop_assert_eq!(a < b, fields_a[first] < fields_b[first]);
     }
 
-    /// Checks that rebalancing respects its limit, makes no indirect moves, never raises the maximum load,
+    /// Checks that rebalancing respects its limit, makes no indirect moves, never raises the maximum of (count − ½) / weight,
     /// and converges.
     #[test]
     fn rebalancing_comes_to_rest(fleet in any_fleet(), at_most in 0_usize..40, percent in 0_u32..50) {
@@ -353,7 +361,7 @@ proptest! {
             done[index(step.to)].regions += 1;
         }
         let highest = |fleet: &[Candidate]| {
-            fleet.iter().map(|c| Load::from_regions(c.expected_regions(), u64::from(c.weight))).max()
+            fleet.iter().map(|c| c.expected_regions().checked_sub(1).map(|fewer| Load::halfway_to_next(fewer, c.weight))).max()
         };
         prop_assert!(highest(&done) <= highest(&fleet));
         if steps.len() < at_most {
@@ -386,15 +394,28 @@ fn a_node_that_names_keyspaces_gets_no_other_region() {
 }
 
 #[test]
-fn nodes_between_which_nothing_can_move_hold_up_no_others() {
-    let candidates =
-        [serving(1, 50, &["a"]), serving(2, 0, &["b"]), serving(3, 12, &["c"]), serving(4, 2, &["c"])];
-    let same_keyspace = |from: NodeId, to: &Candidate| {
-        candidates.iter().any(|it| it.node == from && it.keyspaces == to.keyspaces)
+fn a_full_node_gets_no_region_and_none_goes_to_a_node_without_its_data_instead() {
+    let limited = Candidate { max_regions: 3, incoming: 1, outgoing: 1, ..with_storage(1, 1, "s") };
+    let fleet = [limited, with_storage(2, 0, "")];
+    let mut placer = Placer::new(&fleet);
+    assert_eq!([placer.place(None, "s"), placer.place(None, "s")], [Some(NodeId(1)), None]);
+    let mut placer = Placer::new(&fleet);
+    let placed = [(); 2].map(|()| placer.place_in_group(&mut Group::new(), None, "s"));
+    assert_eq!(placed, [Some(NodeId(1)), None]);
+    assert_eq!(Candidate { regions: 2, ..fleet[0].clone() }.exclusion(None), Some(Exclusion::Full));
+}
+
+#[test]
+fn an_unfit_node_is_a_last_resort_unless_its_storage_fails() {
+    use crate::impairment::Fitness::*;
+    let eligible = |states: &[Fitness]| {
+        let node = |(fitness, id): (&Fitness, u64)| Candidate { fitness: *fitness, ..candidate(id, 0) };
+        let mut fleet: Vec<Candidate> = states.iter().zip(1..).map(node).collect();
+        admit_last_resorts(&mut fleet);
+        fleet.iter().filter(|it| it.exclusion(None).is_none()).map(|it| it.node.0).collect::<Vec<_>>()
     };
-    let limits = Limits { tolerance_percent: 0, ..Limits::default() };
-    let Rebalanced { moves, shortfalls } = rebalance_with(&candidates, &limits, same_keyspace);
-    assert_eq!(moves, [Move { from: NodeId(3), to: NodeId(4) }; 5]);
-    let short: Vec<_> = shortfalls.iter().map(|it| (it.node.0, it.holds, it.fullest.0)).collect();
-    assert_eq!(short, [(2, 0, 1), (3, 7, 1), (4, 7, 1)]);
+    assert_eq!(eligible(&[Impaired, Unreachable, Probation, Sound]), [4]);
+    assert_eq!(eligible(&[Impaired, Unreachable, Probation]), [3]);
+    assert_eq!(eligible(&[Impaired, Unreachable]), [2]);
+    assert_eq!(eligible(&[Impaired]), [0; 0]);
 }

@@ -12,7 +12,7 @@ use crate::time::BootTime;
 #[derive(Clone, PartialEq, Eq, Default, Debug)]
 pub struct Advice {
     /// The reason why planning is paused, if it is. With [`SchedulingPause::Quiet`], oversized regions are
-    /// still split.
+    /// still split, and regions still move.
     pub still: Option<SchedulingPause>,
     /// The steps to execute, in order, for keyspaces in mode `on`.
     pub steps: Vec<Planned>,
@@ -76,7 +76,7 @@ pub enum Trigger {
         /// The keyspace's size limit for a region, in bytes.
         max_bytes: u64,
     },
-    /// A move: the region's datanode is overloaded. Percentages are relative to a datanode's fair share of
+    /// A move: the source is overloaded, or the target underloaded. Percentages are relative to a datanode's fair share of
     /// the load.
     Uneven {
         /// The region's load, in units per second.
@@ -115,11 +115,11 @@ pub enum SchedulingPause {
         /// When the leader starts planning.
         until: BootTime,
     },
-    /// The cluster has too little load to be worth balancing.
+    /// The cluster has too little load for splits by load and for merges.
     Quiet {
         /// The mean load of a datanode, in units per second.
         mean: u64,
-        /// The mean load from which balancing starts, in units per second.
+        /// The mean load from which regions are split and merged, in units per second.
         least: u64,
     },
 }
@@ -232,11 +232,14 @@ impl SchedulingPause {
             SchedulingPause::Failover => "regions are being failed over".to_owned(),
             SchedulingPause::Drain => "a datanode is being drained".to_owned(),
             SchedulingPause::NewLeader { until } => {
-                format!("the leader is new, and looks on for another {} s", until.since(now).as_secs())
+                format!(
+                    "the new leader is still measuring load, and starts in {} s",
+                    until.since(now).as_secs()
+                )
             }
             SchedulingPause::Quiet { mean, least } => {
                 format!(
-                    "a datanode has {mean} units a second on average: below {least}, loads are left alone"
+                    "a datanode has {mean} units a second on average: below {least}, no region is split by load or merged"
                 )
             }
         }

@@ -3,7 +3,7 @@
 //! Only the datanode knows which keys are accessed, so the leader queries it when a region is about to be
 //! split.
 
-use super::share::scaled;
+use crate::share::scaled;
 
 /// Percentage of a region's load on a single key above which no split helps.
 pub(super) const MAX_SKEW_PERCENT: u64 = 90;

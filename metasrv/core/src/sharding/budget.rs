@@ -2,7 +2,7 @@
 //!
 //! Moves are limited by a token bucket: each datanode earns one move per 24 minutes (2.5 per hour), and saves
 //! up to two. A new hot spot is therefore spread at once, but one that keeps jumping is not chased
-//! indefinitely.
+//! indefinitely. Filling a new datanode is free.
 
 use std::time::Duration;
 

@@ -8,10 +8,10 @@ use std::time::Duration;
 
 use super::advice::{Planned, Reason, Step, Trigger};
 use super::bound::{MAX_SKEW_PERCENT, SplitKeyResult};
-use super::share::{MILLION, scaled};
 use super::sizes::SizeSplits;
 use super::view::Keyspace;
 use crate::id::{NodeId, RegionId};
+use crate::share::{MILLION, scaled};
 use crate::time::BootTime;
 
 /// Half-life of the moving average of a region's load.
@@ -59,6 +59,8 @@ struct RecentMove {
     at: BootTime,
     /// The planned target, until the next round shows whether the move happened.
     planned_target: Option<NodeId>,
+    /// Whether the move cost budget, which is refunded if the move does not happen.
+    is_charged: bool,
 }
 
 /// A recent split, tracked to compare the loads of its halves.
@@ -152,18 +154,34 @@ impl ShardingHistory {
         seen
     }
 
+    /// Returns each region's history as of the last round, in the order of the view. A region whose range has
+    /// changed since then has its current load.
+    pub fn recall(&self, keyspaces: &[Keyspace], now: BootTime) -> Vec<RegionLoadHistory> {
+        let mut known = Vec::new();
+        for keyspace in keyspaces {
+            let nexts = keyspace.regions.iter().skip(1).map(|next| next.region).chain([NO_SUCCESSOR]);
+            for (region, next) in keyspace.regions.iter().zip(nexts) {
+                let (node, heat) = (region.node, region.load.saturating_mul(u64::from(keyspace.weight)));
+                let fresh =
+                    RegionLoadHistory { region: region.region, next, node, heat, peak: heat, changed: now };
+                let old = self.get(region.region).filter(|old| old.next == next);
+                known.push(old.map_or(fresh, |old| RegionLoadHistory { node, ..*old }));
+            }
+        }
+        known
+    }
+
     /// Records a move by the planner or an operator, and counts a planned move that did not happen.
     fn observe_move(&mut self, known: &RegionLoadHistory, has_moved: bool, now: BootTime) {
         let asked = self.moved.get_mut(&known.region).and_then(|moved| moved.planned_target.take());
         if asked == Some(known.node) {
             return;
         }
-        if asked.is_some() {
-            self.moved.remove(&known.region);
+        if asked.is_some() && self.moved.remove(&known.region).is_some_and(|moved| moved.is_charged) {
             self.undone = self.undone.saturating_add(1);
         }
         if has_moved {
-            self.moved.insert(known.region, RecentMove { at: now, planned_target: None });
+            self.moved.insert(known.region, RecentMove { at: now, planned_target: None, is_charged: false });
         }
     }
 
@@ -183,11 +201,11 @@ impl ShardingHistory {
         std::mem::take(&mut self.undone)
     }
 
-    /// Records that a planned step has started.
-    pub fn begin(&mut self, planned: &Planned, now: BootTime) {
+    /// Records that a planned step has started. `is_charged` is true for a move that cost budget.
+    pub fn begin(&mut self, planned: &Planned, is_charged: bool, now: BootTime) {
         match planned.step {
             Step::Move { region, to } => {
-                self.moved.insert(region, RecentMove { at: now, planned_target: Some(to) });
+                self.moved.insert(region, RecentMove { at: now, planned_target: Some(to), is_charged });
             }
             Step::Split { region } => {
                 let bytes = if let Trigger::Large { bytes, .. } = planned.why { Some(bytes) } else { None };

@@ -6,4 +6,4 @@ use std::time::Duration;
 pub const ROUND: Duration = Duration::from_secs(30);
 
 /// Time for which a new leader only observes loads, because it has no load history yet.
-pub(super) const WARM_UP_PERIOD: Duration = Duration::from_secs(120);
+pub const WARM_UP_PERIOD: Duration = Duration::from_secs(120);

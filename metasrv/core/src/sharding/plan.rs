@@ -1,9 +1,8 @@
-//! The rules that choose the splits, moves and merges of one sharding round.
+//! The rules that choose the splits and merges of one sharding round. [`crate::balance`] chooses the moves.
 //!
 //! | step | condition | priority |
 //! | --- | --- | --- |
 //! | split | the region exceeds half of a datanode's mean load, or the keyspace's `max-bytes` | the hottest region |
-//! | move | from the hottest datanode to the coolest, while the hottest has more than 1.15 times the mean | the move that most lowers the higher of the two loads |
 //! | merge | two idle neighbours are on one datanode, and no datanode has more than 1.15 times the mean | the pair with the least load |
 
 use std::cmp::Reverse;
@@ -15,20 +14,13 @@ use super::bound::SplitKeyResult;
 use super::budget::{Allowance, take};
 use super::failures::Kind;
 use super::memory::{RegionLoadHistory, ShardingHistory};
-use super::node::{LOAD_SCALE, Node, NodeRanking, compute_node_loads};
+use super::node::{Node, compute_node_loads};
 use super::periods::ROUND;
-use super::share::{MILLION, scaled};
 use super::view::{Auto, Constraints, Keyspace, Region, View};
+use crate::balance::{LOAD_SCALE, MIN_MEAN_LOAD, Progress};
 use crate::id::{NodeId, RegionId};
-use crate::placement::is_allowed;
+use crate::share::scaled;
 use crate::time::BootTime;
-
-/// Mean datanode load, in units per second, below which loads are not balanced.
-const MIN_MEAN_LOAD: u64 = 100;
-
-/// Minimum amount by which a move must lower the higher of the two datanodes' loads, in millionths of the
-/// fair share. The load of an average region applies instead if it is smaller.
-const MIN_MOVE_GAIN: u64 = 40_000;
 
 /// Two regions may be merged if their combined peak load is below this percentage of a datanode's mean load.
 const IDLE_PERCENT: u64 = 12;
@@ -46,14 +38,16 @@ const MIN_REGIONS_PER_NODE: usize = 16;
 /// no step.
 const MAX_EXPLAINED_REGIONS: usize = 3;
 
-struct RegionEntry<'a> {
-    keyspace: &'a Keyspace,
-    region: &'a Region,
-    history: RegionLoadHistory,
+pub(super) struct RegionEntry<'a> {
+    pub keyspace: &'a Keyspace,
+    /// Index of the keyspace in the view.
+    pub keyspace_index: usize,
+    pub region: &'a Region,
+    pub history: RegionLoadHistory,
     /// Index of the region's datanode, or `None` if that datanode sends no heartbeats.
-    node: Option<usize>,
+    pub node: Option<usize>,
     /// Whether a step for this region was planned in this round.
-    is_planned: bool,
+    pub is_planned: bool,
 }
 
 impl RegionEntry<'_> {
@@ -65,12 +59,19 @@ impl RegionEntry<'_> {
 /// The working state of one sharding round.
 pub struct Plan<'a> {
     now: BootTime,
-    memory: &'a ShardingHistory,
-    constraints: &'a Constraints,
-    allowance: Allowance,
-    nodes: Vec<Node<'a>>,
+    pub(super) view: View<'a>,
+    pub(super) memory: &'a ShardingHistory,
+    pub(super) constraints: &'a Constraints,
+    pub(super) allowance: Allowance,
+    pub(super) nodes: Vec<Node>,
     /// All regions, ordered by keyspace and key range.
-    entries: Vec<RegionEntry<'a>>,
+    pub(super) entries: Vec<RegionEntry<'a>>,
+    /// The datanodes that are being filled.
+    pub(super) progress: Progress,
+    /// Whether the limits on migrations left out a move.
+    pub(super) is_limited: bool,
+    /// The regions whose planned moves cost budget.
+    pub(super) charged: BTreeSet<RegionId>,
     /// Number of regions in each keyspace after all planned steps.
     regions: BTreeMap<u64, usize>,
     quiet: Option<SchedulingPause>,
@@ -86,18 +87,19 @@ impl<'a> Plan<'a> {
         memory: &'a mut ShardingHistory,
         known: Vec<RegionLoadHistory>,
         room: Allowance,
+        progress: Progress,
         now: BootTime,
     ) -> Plan<'a> {
         let places: BTreeMap<NodeId, usize> =
             view.datanodes.iter().enumerate().map(|(place, datanode)| (datanode.node, place)).collect();
-        let regions = view
-            .keyspaces
-            .iter()
-            .flat_map(|keyspace| keyspace.regions.iter().map(move |region| (keyspace, region)));
+        let regions = view.keyspaces.iter().enumerate().flat_map(|(index, keyspace)| {
+            keyspace.regions.iter().map(move |region| (index, keyspace, region))
+        });
         let spots: Vec<RegionEntry<'a>> = regions
             .zip(known)
-            .map(|((keyspace, region), known)| RegionEntry {
+            .map(|((keyspace_index, keyspace, region), known)| RegionEntry {
                 keyspace,
+                keyspace_index,
                 region,
                 history: known,
                 node: places.get(&region.node).copied(),
@@ -117,10 +119,24 @@ impl<'a> Plan<'a> {
         let quiet = (mean < MIN_MEAN_LOAD).then_some(SchedulingPause::Quiet { mean, least: MIN_MEAN_LOAD });
         let is_even = !nodes.iter().any(Node::is_overloaded);
         let regions = view.keyspaces.iter().map(|keyspace| (keyspace.id, keyspace.regions.len())).collect();
-        Plan { now, memory, constraints, allowance: room, nodes, entries: spots, regions, quiet, is_even }
+        Plan {
+            now,
+            view: *view,
+            progress,
+            is_limited: false,
+            charged: BTreeSet::new(),
+            memory,
+            constraints,
+            allowance: room,
+            nodes,
+            entries: spots,
+            regions,
+            quiet,
+            is_even,
+        }
     }
 
-    /// Returns a pause reason if the cluster has too little load to be worth balancing.
+    /// Returns a pause reason if the cluster has too little load for splits by load and for merges.
     pub fn quiet(&self) -> Option<SchedulingPause> {
         self.quiet
     }
@@ -130,8 +146,8 @@ impl<'a> Plan<'a> {
         let mut steps = Vec::new();
         if self.entries.iter().any(|spot| spot.keyspace.auto == auto) {
             self.split(auto, &mut steps);
+            self.plan_moves(auto, &mut steps);
             if self.quiet.is_none() {
-                self.even_out(auto, &mut steps);
                 self.merge(auto, &mut steps);
             }
         }
@@ -202,7 +218,7 @@ impl<'a> Plan<'a> {
         Some(why.and_then(|why| paused.map_or(Ok(why), |until| Err(Reason::Failed { until }))))
     }
 
-    fn paused_until(&self, kind: Kind, spot: &RegionEntry<'_>) -> Option<BootTime> {
+    pub(super) fn paused_until(&self, kind: Kind, spot: &RegionEntry<'_>) -> Option<BootTime> {
         self.constraints.failures.paused_until(kind, spot.history.region, self.now)
     }
 
@@ -214,122 +230,6 @@ impl<'a> Plan<'a> {
         let wanted =
             self.entries.iter().filter(has_failed).filter(|spot| self.split_decision(spot).is_some());
         wanted.map(|spot| spot.history.region).collect()
-    }
-
-    fn even_out(&mut self, auto: Auto, steps: &mut Vec<Planned>) {
-        if self.is_even {
-            return;
-        }
-        let movable = self.movable(auto);
-        let mut ranks = NodeRanking::default();
-        self.nodes.iter().enumerate().for_each(|(at, node)| ranks.insert(at, node));
-        // The coolest datanode may be in the wrong zone, or serve other keyspaces. Then try the coolest one
-        // of each other zone and keyspace set.
-        let is_zoned = self.entries.iter().any(|spot| !spot.keyspace.zones.is_empty());
-        let kinds = if is_zoned || !self.constraints.served.is_empty() { usize::MAX } else { 1 };
-        while let Some(&(level, Reverse(from))) = ranks.high.last() {
-            let best =
-                self.coolest(&ranks, from).take(kinds).find_map(|to| self.best_move(&movable, from, to));
-            let Some((at, to, target, why)) = best else {
-                // No move helps this datanode. Skip it, so that it does not block the others.
-                ranks.high.remove(&(level, Reverse(from)));
-                continue;
-            };
-            if !take(&mut self.allowance.moves) {
-                return;
-            }
-            let Some(spot) = self.entries.get_mut(at) else { return };
-            spot.is_planned = true;
-            let (heat, region) = (spot.history.heat, spot.history.region);
-            steps.push(Planned { keyspace: spot.keyspace.id, step: Step::Move { region, to: target }, why });
-            for (at, change) in
-                [(from, u64::saturating_sub as fn(u64, u64) -> u64), (to, u64::saturating_add)]
-            {
-                if let Some(node) = self.nodes.get_mut(at) {
-                    ranks.remove(at, node);
-                    node.heat = change(node.heat, heat);
-                    ranks.insert(at, node);
-                }
-            }
-        }
-    }
-
-    /// Returns the regions that may move, as sorted (datanode index, load, region index) tuples.
-    fn movable(&self, auto: Auto) -> Vec<(usize, u64, usize)> {
-        let may_leave = |(at, spot): (usize, &RegionEntry<'_>)| {
-            let node = self.nodes.get(spot.node?)?;
-            let may = spot.keyspace.auto == auto
-                && self.is_free(spot)
-                && spot.history.heat <= node.mean
-                && self.paused_until(Kind::Move, spot).is_none()
-                && self.memory.cooldown_end(spot.history.region).is_none();
-            may.then_some((spot.node?, spot.history.heat, at))
-        };
-        let mut movable: Vec<_> = self.entries.iter().enumerate().filter_map(may_leave).collect();
-        movable.sort_unstable();
-        movable
-    }
-
-    /// Returns the least loaded target for datanode `from` in each combination of zone and served keyspaces,
-    /// ordered by load.
-    fn coolest(&self, ranks: &NodeRanking<'_>, from: usize) -> impl Iterator<Item = usize> {
-        let open = self.nodes.get(from).and_then(|source| ranks.open.get(source.storage));
-        let mut kinds = BTreeSet::new();
-        let is_first = move |at: &usize| {
-            let kind = self.nodes.get(*at).map(|node| (node.zone, self.constraints.served.get(&node.id)));
-            *at != from && kind.is_some_and(|kind| kinds.insert(kind))
-        };
-        open.into_iter().flatten().map(|(_, at)| *at).filter(is_first)
-    }
-
-    /// Returns the move from datanode `from` to datanode `to` that most lowers the higher of their relative
-    /// loads, if it gains enough.
-    fn best_move(
-        &self,
-        movable: &[(usize, u64, usize)],
-        from: usize,
-        to: usize,
-    ) -> Option<(usize, usize, NodeId, Trigger)> {
-        let source = self.nodes.get(from)?;
-        let target = self.nodes.get(to)?;
-        // Moving a load of `ideal` would equalize the relative loads of both datanodes.
-        let whole = source.fair.saturating_add(target.fair);
-        let ideal =
-            scaled(source.heat, target.fair, whole).saturating_sub(scaled(target.heat, source.fair, whole));
-        let begin = movable.partition_point(|(node, ..)| *node < from);
-        let middle = movable.partition_point(|(node, heat, _)| (*node, *heat) <= (from, ideal));
-        let end = movable.partition_point(|(node, ..)| *node <= from);
-        let served = self.constraints.served.get(&target.id);
-        let is_there = |(_, _, at): &&(usize, u64, usize)| {
-            self.entries.get(*at).is_some_and(|spot| {
-                !spot.is_planned
-                    && is_allowed(&spot.keyspace.zones, target.zone)
-                    && served.is_none_or(|served| served.contains(&spot.keyspace.id))
-            })
-        };
-        let below = movable.get(begin..middle)?.iter().rev().find(is_there);
-        let above = movable.get(middle..end)?.iter().find(is_there);
-        let higher = |heat: u64| {
-            let left = source.level(source.heat.saturating_sub(heat));
-            left.max(target.level(target.heat.saturating_add(heat)))
-        };
-        let (then, heat, at) =
-            below.into_iter().chain(above).map(|(_, heat, at)| (higher(*heat), *heat, *at)).min()?;
-        let percent = |level: u64| level / (MILLION / 100);
-        let why = Trigger::Uneven {
-            load: heat / LOAD_SCALE,
-            from: source.id,
-            from_percent: percent(source.level(source.heat)),
-            to_percent: percent(target.level(target.heat)),
-            then_percent: percent(then),
-        };
-        (then.saturating_add(self.min_gain()) <= source.level(source.heat))
-            .then_some((at, to, target.id, why))
-    }
-
-    fn min_gain(&self) -> u64 {
-        let count = |it: usize| u64::try_from(it).unwrap_or(u64::MAX);
-        MIN_MOVE_GAIN.min(scaled(MILLION, count(self.nodes.len()), count(self.entries.len())))
     }
 
     fn merge(&mut self, auto: Auto, steps: &mut Vec<Planned>) {
@@ -379,7 +279,7 @@ impl<'a> Plan<'a> {
         may.then_some(peak)
     }
 
-    fn is_free(&self, spot: &RegionEntry<'_>) -> bool {
+    pub(super) fn is_free(&self, spot: &RegionEntry<'_>) -> bool {
         !spot.is_planned && !spot.region.is_at_work
     }
 
@@ -425,7 +325,7 @@ impl<'a> Plan<'a> {
                 match (self.paused_until(Kind::Move, spot), self.memory.cooldown_end(spot.history.region)) {
                     (Some(until), _) => Reason::Failed { until },
                     (None, Some(until)) => Reason::Rests { until },
-                    (None, None) if self.allowance.moves == 0 => Reason::Budget,
+                    (None, None) if self.allowance.moves == 0 || self.is_limited => Reason::Budget,
                     (None, None) => Reason::NoGain,
                 }
             }

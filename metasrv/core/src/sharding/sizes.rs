@@ -7,9 +7,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::share::scaled;
 use super::view::Keyspace;
 use crate::id::RegionId;
+use crate::share::scaled;
 use crate::time::BootTime;
 
 /// Time after a split within which both parts must appear in a view for their sizes to be compared.

@@ -386,17 +386,17 @@ fn keys_that_ascend_are_recognised_by_the_last_split() {
 
 #[test]
 fn a_keyspace_on_advice_spends_nothing_and_comes_second() {
-    let mut leader = Leader::new(2, keyspace((0..4).map(|id| region(id, 0, 100))));
+    let mut leader = Leader::new(2, keyspace((0..5).map(|id| region(id, 0, 100))));
     leader.keyspaces.push(Keyspace {
         id: 8,
         auto: Auto::Advise,
-        ..keyspace((10..14).map(|id| region(id, 0, 100)))
+        ..keyspace((10..13).map(|id| region(id, 0, 100)))
     });
     for _ in 0..10 {
         let advice = leader.round();
         assert_eq!(
             advice.steps.iter().map(|it| it.step).collect::<Vec<_>>(),
-            [move_to(3, 1), move_to(2, 1), move_to(1, 1), move_to(0, 1)]
+            [move_to(4, 1), move_to(3, 1), move_to(2, 1), move_to(1, 1)]
         );
         assert_eq!(advice.advised, []);
     }

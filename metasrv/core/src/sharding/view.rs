@@ -24,6 +24,43 @@ pub struct Constraints {
     pub served: BTreeMap<NodeId, BTreeSet<u64>>,
     /// The steps that failed, and must wait before their next attempt.
     pub failures: Failures,
+    /// The limits on each datanode's moves. A datanode without an entry takes part, and has no limits.
+    pub members: BTreeMap<NodeId, Membership>,
+    /// Maximum number of moves to start now. `None` means no limit.
+    pub max_moves: Option<usize>,
+}
+
+/// A datanode's part in moves by load. [`crate::balance::Node`] describes the fields of the same names.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Membership {
+    /// Whether the datanode gives or receives regions now.
+    pub takes_part: bool,
+    /// Host label of the datanode.
+    pub host: String,
+    /// Number of all regions on the datanode after the running migrations.
+    pub regions: usize,
+    /// Maximum number of regions on the datanode. 0 means no limit.
+    pub max_regions: usize,
+    /// Number of further migrations that the datanode may take part in now.
+    pub slots: usize,
+    /// Whether the datanode started recently, so that filling it costs no budget.
+    pub is_new: bool,
+    /// Sorted ids of regions that recently left the datanode.
+    pub former_regions: Vec<RegionId>,
+}
+
+impl Membership {
+    /// The membership of a datanode that takes part, and has no limits.
+    pub const DEFAULT: &Membership = &Membership {
+        takes_part: true,
+        host: String::new(),
+        regions: 0,
+        max_regions: 0,
+        slots: usize::MAX,
+        is_new: false,
+        former_regions: Vec::new(),
+    };
 }
 
 /// A datanode, as input to the sharding planner.

@@ -8,7 +8,7 @@
 //! | 3 | [`MailboxHandler`] | delivers instruction replies, and reports failures to open regions to the leader |
 //! | 4 | [`KeepLeaseHandler`] | records the node's last activity and address |
 //! | 5 | [`CollectStatsHandler`] | collects the stats of the node and its regions |
-//! | 6 | [`RegionLeaseHandler`] | renews the node's region leases |
+//! | 6 | [`RegionLeaseHandler`] | records whether the node can write, and renews its region leases |
 //! | 7 | [`PersistStatsHandler`] | queues stats for the store, in batches |
 //!
 //! An instruction reply arrives as a heartbeat request without stats. The mailbox handler runs early, and the
@@ -85,6 +85,8 @@ pub struct HeartbeatAccumulator {
     pub mailbox_message: Option<Box<MailboxMessage>>,
     /// Whether the response requests the node's full list of regions.
     pub list_regions: bool,
+    /// Whether the response requests current storage checks.
+    pub storage_checks_wanted: bool,
 }
 
 impl HeartbeatAccumulator {
@@ -96,6 +98,7 @@ impl HeartbeatAccumulator {
             heartbeat_config: None,
             sequence,
             list_regions: self.list_regions,
+            storage_checks_wanted: self.storage_checks_wanted,
             ..HeartbeatResponse::default()
         }
     }

@@ -57,6 +57,8 @@ impl HeartbeatHandler for RegionLeaseHandler {
         if request.mailbox_message.is_some() || request.peer.is_none() {
             return Ok(HandleControl::Continue);
         }
+        accumulator.storage_checks_wanted =
+            leader.record_write_health(&context.node, process, request.write_health.as_deref(), context.now);
         if !request.given_up_regions.is_empty() {
             leader.record_given_up(&context.node, process, &request.given_up_regions);
         }

@@ -97,7 +97,7 @@ pub async fn list_nodes(
                 regions: as_u64(entry.regions.len()),
                 regions_writable: as_u64(count_writable(&entry, leader, now)),
                 persisted_stats: as_u64(stats.get(&key).copied().unwrap_or(0)),
-                version: entry.version.clone(),
+                version: entry.version.to_string(),
                 persisted_term: leases.get(&key).copied().unwrap_or(0),
                 hostname: entry.hostname.clone(),
                 zone: entry.zone.clone(),
@@ -116,13 +116,31 @@ pub async fn list_nodes(
                 rcus_per_second,
                 wcus_per_second,
                 approximate_bytes,
-                keyspaces: Vec::new(),
+                keyspaces: entry.keyspaces.clone(),
+                max_regions: entry.max_regions,
+                fitness: if is_judged {
+                    entry.write_health.vitals.fitness().name().to_owned()
+                } else {
+                    String::new()
+                },
+                storage_check: storage_check_name(&entry).to_owned(),
+                stuck_regions: as_u64(entry.stuck_regions()),
+                problem: entry.describe_problems(),
             };
             (key, node)
         })
         .collect();
     nodes.sort_unstable_by_key(|(key, _)| *key);
     Ok(nodes.into_iter().map(|(_, node)| node).collect())
+}
+
+/// Returns the result of a datanode's latest storage check, or an empty string if it reports none.
+fn storage_check_name(node: &Node) -> &'static str {
+    match node.write_health.vitals.checks().filter(|run| run.count > 0) {
+        Some(run) if run.failed => "failed",
+        Some(_) => "passed",
+        None => "",
+    }
 }
 
 /// Scans the store for each datanode's number of stats, and the term of each node's lease record.
@@ -147,13 +165,13 @@ async fn scan_persisted(store: &dyn Store, keys: &Keys) -> Result<PersistedNodeI
     Ok((stats, leases))
 }
 
-/// Returns the number of the node's regions that are currently writable, as defined by
-/// [`metasrv_leader::Leader::is_writable`].
+/// Returns the number of the node's regions that are [writable](metasrv_leader::Leader::is_writable), and not in
+/// doubt.
 pub fn count_writable(node: &Node, leader: &ActiveLeader, now: BootTime) -> usize {
     if !leader.nodes().is_alive(node, now) {
         return 0;
     }
-    leader.leased_count(node, now)
+    leader.leased_count(node, now).saturating_sub(node.regions_in_doubt())
 }
 
 /// Returns the milliseconds from `now` to `until`, at least 1.
@@ -202,6 +220,7 @@ pub fn describe_region(
         load: load.map(|load| load.units),
         bytes: load.map(|load| load.bytes),
         writer: writer.name().to_owned(),
+        pinned: region.attributes.pinned,
     }
 }
 

@@ -19,9 +19,10 @@ use metasrv_proto::admin::{
     ConfirmRestoreRequest, ConfirmRestoreResponse, CordonNodeRequest, CordonNodeResponse,
     DecommissionNodeRequest, DecommissionNodeResponse, DrainNodeRequest, DrainNodeResponse,
     DropRegionRequest, DropRegionResponse, ExplainRegionRequest, ExplainRegionResponse, FencingRequest,
-    FencingResponse, GetFailoverRequest, GetFailoverResponse, ListEventsRequest, ListEventsResponse,
-    ListProceduresRequest, ListProceduresResponse, MigrateRegionRequest, MigrateRegionResponse,
-    RebalanceRequest, RebalanceResponse, SetFailoverRequest, SetMaintenanceRequest, StatsRecord,
+    FencingResponse, GetBalanceRequest, GetBalanceResponse, GetFailoverRequest, GetFailoverResponse,
+    ListEventsRequest, ListEventsResponse, ListProceduresRequest, ListProceduresResponse,
+    MigrateRegionRequest, MigrateRegionResponse, RebalanceRequest, RebalanceResponse, SetBalanceRequest,
+    SetFailoverRequest, SetMaintenanceRequest, StatsRecord, UnpinRegionsRequest, UnpinRegionsResponse,
 };
 use metasrv_store::schema::keys::Keys;
 use metasrv_store::schema::record;
@@ -34,6 +35,9 @@ use crate::heartbeat::service::ReplicaState;
 
 /// Number of a region's latest events included in an `ExplainRegion` response.
 const EXPLAIN_EVENT_LIMIT: u32 = 10;
+
+/// Maximum number of regions in one request to unpin. Their routes and events fit into one transaction.
+const MAX_UNPINNED_REGIONS: usize = 100;
 
 /// Implements the `Operations` gRPC service.
 pub struct OperationsService {
@@ -199,6 +203,37 @@ impl Operations for OperationsService {
         self.handle_command("rebalance", request, check_rebalance).await
     }
 
+    async fn get_balance(
+        &self,
+        request: Request<GetBalanceRequest>,
+    ) -> Result<Response<GetBalanceResponse>, Status> {
+        self.handle_command("get_balance", request, |_| Ok(())).await
+    }
+
+    async fn set_balance(
+        &self,
+        request: Request<SetBalanceRequest>,
+    ) -> Result<Response<GetBalanceResponse>, Status> {
+        if request.get_ref().mode != "reset"
+            && let Err(refusal) = grpc_status::require_support(
+                &self.shared,
+                |member| member.knows_balance,
+                "would ignore this setting",
+            )
+        {
+            return grpc_status::count_and_respond(&self.shared, "set_balance", Err(refusal));
+        }
+        self.handle_command("set_balance", request, |request| grpc_status::check_reason(&request.reason))
+            .await
+    }
+
+    async fn unpin_regions(
+        &self,
+        request: Request<UnpinRegionsRequest>,
+    ) -> Result<Response<UnpinRegionsResponse>, Status> {
+        self.handle_command("unpin_regions", request, check_unpin_regions).await
+    }
+
     async fn list_procedures(
         &self,
         request: Request<ListProceduresRequest>,
@@ -344,6 +379,14 @@ fn check_fencing(request: &FencingRequest) -> Result<(), Status> {
 }
 
 fn check_rebalance(request: &RebalanceRequest) -> Result<(), Status> {
+    grpc_status::check_reason(&request.reason)
+}
+
+fn check_unpin_regions(request: &UnpinRegionsRequest) -> Result<(), Status> {
+    let count = request.region_ids.len();
+    if !(1..=MAX_UNPINNED_REGIONS).contains(&count) {
+        return Err(invalid("region_ids", format!("1 to {MAX_UNPINNED_REGIONS} are accepted, not {count}")));
+    }
     grpc_status::check_reason(&request.reason)
 }
 

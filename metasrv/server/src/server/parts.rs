@@ -113,6 +113,7 @@ impl ReplicaParts {
             installation: 0,
             knows_fencing: true,
             knows_ranges: true,
+            knows_balance: true,
         };
         let installations = InstallationTracker::new(&keys, Arc::clone(&clock), Arc::clone(&metrics), asked);
         let advertised =
@@ -151,7 +152,10 @@ impl ReplicaParts {
             clock: Arc::clone(&self.clock),
             metrics: Arc::clone(&self.metrics),
             timing: self.config.timing,
-            sharding_round: self.config.sharding_round,
+            balance_timing: metasrv_leader::BalanceTiming::new(
+                self.config.sharding_round,
+                self.config.balance_delay,
+            ),
             mirror: self.mirror.clone(),
             mailbox: Arc::clone(&self.mailbox),
             peers: self.peers.clone(),

@@ -6,7 +6,7 @@
 //! | processes | `node/…` | the process of each node that may be granted leases |
 //! | leases | `lease/…` | the last heartbeat of each node |
 //! | routes | `region/…` | the regions of each node, in the leader's own format, so that a takeover can move them |
-//! | settings | `order/…` | operator settings for nodes and for failover |
+//! | settings | `order/…` | operator settings for nodes, failover and balancing |
 //! | fencing | `order/fencing` | whether datanodes may write past their leases |
 //! | keyspaces | `keyspace/…` | the keyspaces, and whether they are complete |
 //! | procedures | `procedure/…` | running migrations and drains |
@@ -22,8 +22,8 @@ use metasrv_core::id::{ClusterId, Epoch, NodeId, NodeKey, RegionId, Term};
 use metasrv_core::procedure::ProcedureId;
 use metasrv_core::region_map::RegionMap;
 use metasrv_proto::admin::{
-    CandidateRecord, CounterRecord, FailoverOrderRecord, FencingRecord, KeyspaceRecord, NodeLeaseRecord,
-    NodeOrderRecord, NodeRecord, ProcedureRecord, RouteRecord,
+    BalanceOrderRecord, CandidateRecord, CounterRecord, FailoverOrderRecord, FencingRecord, KeyspaceRecord,
+    NodeLeaseRecord, NodeOrderRecord, NodeRecord, ProcedureRecord, RouteRecord,
 };
 use prost::Message;
 
@@ -91,6 +91,8 @@ pub struct MirroredState {
     pub node_settings: HashMap<NodeKey, Versioned<NodeOrderRecord>>,
     /// Operator settings that apply to all failovers.
     pub failover_settings: Option<Versioned<FailoverOrderRecord>>,
+    /// The operator setting for automatic balancing.
+    pub balance_settings: Option<Versioned<BalanceOrderRecord>>,
     /// Present while fencing is on, meaning that storages are trusted to reject older writers.
     pub fencing: Option<Versioned<FencingRecord>>,
     /// The keyspace records, by name.
@@ -158,6 +160,7 @@ impl MirroredState {
             KeyKind::Sequence => decode_into_slot(&mut self.sequence, record),
             KeyKind::NodeSettings(node) => decode_into_map(&mut self.node_settings, node, record),
             KeyKind::FailoverSettings => decode_into_slot(&mut self.failover_settings, record),
+            KeyKind::BalanceSettings => decode_into_slot(&mut self.balance_settings, record),
             KeyKind::Fencing => decode_into_slot(&mut self.fencing, record),
             KeyKind::Procedure(id) => match record::decode(record) {
                 Ok(value) => {
@@ -189,6 +192,7 @@ impl MirroredState {
             KeyKind::Sequence => self.sequence = None,
             KeyKind::NodeSettings(node) => drop(self.node_settings.remove(&node)),
             KeyKind::FailoverSettings => self.failover_settings = None,
+            KeyKind::BalanceSettings => self.balance_settings = None,
             KeyKind::Fencing => self.fencing = None,
             KeyKind::Procedure(id) => drop(self.procedures.remove(&id)),
             KeyKind::Keyspace => {
@@ -223,6 +227,7 @@ impl MirroredState {
             leases: self.leases.clone(),
             node_settings: self.node_settings.clone(),
             failover_settings: self.failover_settings.clone(),
+            balance_settings: self.balance_settings.clone(),
             fencing: self.fencing.clone(),
             procedures: self.procedures.clone(),
             unreadable: self.unreadable.clone(),
@@ -294,7 +299,8 @@ impl MirroredState {
         let failover = self.failover_settings.iter().map(|held| (KeyKind::FailoverSettings, held.revision));
         let procedures = self.procedures.iter().map(|(id, held)| (KeyKind::Procedure(*id), held.revision));
         let fencing = self.fencing.iter().map(|held| (KeyKind::Fencing, held.revision));
-        let wanted = orders.chain(failover).chain(fencing).chain(procedures);
+        let balance = self.balance_settings.iter().map(|held| (KeyKind::BalanceSettings, held.revision));
+        let wanted = orders.chain(failover).chain(balance).chain(fencing).chain(procedures);
         processes.chain(leases).chain(routes).chain(sequence).chain(wanted).collect()
     }
 }
@@ -308,6 +314,7 @@ enum KeyKind {
     Sequence,
     NodeSettings(NodeKey),
     FailoverSettings,
+    BalanceSettings,
     Fencing,
     Procedure(ProcedureId),
     /// A keyspace record. The name is parsed from the key separately.
@@ -335,6 +342,8 @@ impl KeyKind {
             KeyKind::Keyspace
         } else if key == keys.failover_settings() {
             KeyKind::FailoverSettings
+        } else if key == keys.balance_settings() {
+            KeyKind::BalanceSettings
         } else if key == keys.fencing() {
             KeyKind::Fencing
         } else if key == keys.region_sequence() {

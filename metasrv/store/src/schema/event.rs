@@ -25,6 +25,8 @@ pub struct RouteChange {
     pub epoch: Epoch,
     /// Whether the region keeps its data.
     pub data: DataOutcome,
+    /// Whether the region is pinned to its new node. Ignored if the region stays on its node.
+    pub pins: bool,
 }
 
 /// Whether a region keeps its data when its route changes.
@@ -67,6 +69,11 @@ pub fn region_recovered(node: &NodeKey, region: RegionId, epoch: Epoch, why: &st
 /// Returns the event for a restored region that waits for an operator.
 pub fn region_held(node: &NodeKey, region: RegionId, epoch: Epoch, why: &str) -> StoredEvent {
     region_event(EventKind::RegionHeld, node, region, epoch, why)
+}
+
+/// Returns the event for a region that automatic balancing may move again.
+pub fn region_unpinned(node: &NodeKey, region: RegionId, epoch: Epoch, why: &str) -> StoredEvent {
+    region_event(EventKind::RegionUnpinned, node, region, epoch, why)
 }
 
 /// Returns the event for a region that was created on `node`.
@@ -293,7 +300,8 @@ fn region_event(kind: EventKind, node: &NodeKey, region: RegionId, epoch: Epoch,
     StoredEvent { region_id: region.0, epoch: epoch.0, ..node_event(kind, node, why) }
 }
 
-fn node_event(kind: EventKind, node: &NodeKey, why: &str) -> StoredEvent {
+/// Returns an event of the given kind about one node.
+pub fn node_event(kind: EventKind, node: &NodeKey, why: &str) -> StoredEvent {
     StoredEvent { cluster_id: node.cluster.0, node_id: node.id.0, ..new_event(kind, why) }
 }
 

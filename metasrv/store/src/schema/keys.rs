@@ -188,6 +188,11 @@ impl Keys {
         format!("{}/order/failover", self.root)
     }
 
+    /// Returns the key of the operator setting for automatic balancing.
+    pub fn balance_settings(&self) -> String {
+        format!("{}/order/balance", self.root)
+    }
+
     /// Returns the key that records that fencing is on, meaning that storages are trusted to reject older
     /// writers.
     pub fn fencing(&self) -> String {
@@ -225,6 +230,7 @@ impl Keys {
             self.recovery(),
             self.region_sequence(),
             self.failover_settings(),
+            self.balance_settings(),
             self.fencing(),
         ];
         let of_node = || self.parse_node(key).is_some() || self.parse_lease(key).is_some();

@@ -39,6 +39,8 @@ pub struct StoredMigration {
     pub started_ms: u64,
     /// Id of the drain that started this migration, if any.
     pub drain: Option<ProcedureId>,
+    /// Whether the new route pins the region.
+    pub pins: bool,
     /// The migration's state machine.
     pub migration: Migration,
 }
@@ -86,6 +88,7 @@ impl StoredProcedure {
                 cluster,
                 started_ms: record.started_at_ms,
                 drain: (of.drain_id != 0).then_some(ProcedureId(of.drain_id)),
+                pins: of.pins,
                 migration: parse_migration(id, of)?,
             })),
             Some(Kind::Drain(of)) => Ok(StoredProcedure::Drain(StoredDrain {
@@ -122,6 +125,7 @@ impl StoredMigration {
             state: state_name(&of.state).to_owned(),
             reason: of.reason.clone(),
             drain_id: self.drain.map_or(0, |drain| drain.0),
+            pins: self.pins,
             ..MigrationRecord::default()
         };
         match &of.state {

@@ -70,6 +70,8 @@ pub struct SharedAttributes {
     /// The region's epoch in a restored snapshot. Set until the region's range has been compared with the
     /// storage, and 0 otherwise.
     pub restored: Epoch,
+    /// Whether an operator named the region's datanode, so that no automatic move by count takes the region.
+    pub pinned: bool,
 }
 
 impl SharedAttributes {
@@ -93,6 +95,7 @@ impl RouteAttributes {
             takes_over: route.takes_over.clone().map(Arc::new),
             bound_is_kept: route.bound_is_kept,
             restored: Epoch(route.restored_epoch),
+            pinned: route.pinned,
             ..SharedAttributes::new(&route.reason, &route.group)
         };
         RouteAttributes { common: Arc::new(common), range: route.range.as_ref().map(PackedRange::from) }

@@ -15,9 +15,10 @@ use metasrv_core::keyspace::find_gap_or_overlap;
 use metasrv_core::procedure::ProcedureId;
 use metasrv_core::procedure::migrate::{Migration, State};
 use metasrv_proto::admin::{
-    CandidateRecord, CheckStoreResponse, CounterRecord, EventsRecord, FailoverOrderRecord, FencingRecord,
-    Finding, InstallationRecord, KeyRange, KeyspaceRecord, KeyspaceState, NodeLeaseRecord, NodeOrderRecord,
-    NodeRecord, ProcedureRecord, RecoveryRecord, SpareRecord, StatsRecord, TermRecord,
+    BalanceOrderRecord, CandidateRecord, CheckStoreResponse, CounterRecord, EventsRecord,
+    FailoverOrderRecord, FencingRecord, Finding, InstallationRecord, KeyRange, KeyspaceRecord, KeyspaceState,
+    NodeLeaseRecord, NodeOrderRecord, NodeRecord, ProcedureRecord, RecoveryRecord, SpareRecord, StatsRecord,
+    TermRecord,
 };
 use prost::Message;
 use tonic::Status;
@@ -222,6 +223,9 @@ impl<'a> RecordChecker<'a> {
             }
         } else if key == keys.failover_settings() {
             let term = self.read::<FailoverOrderRecord>(stored).map(|order| order.term);
+            self.check_term(key, term.unwrap_or_default());
+        } else if key == keys.balance_settings() {
+            let term = self.read::<BalanceOrderRecord>(stored).map(|order| order.term);
             self.check_term(key, term.unwrap_or_default());
         } else if key == keys.fencing() {
             let term = self.read::<FencingRecord>(stored).map(|fencing| fencing.term);

@@ -41,6 +41,7 @@ fn little_is_enough() {
             prefix: "/metasrv".to_owned(),
             timing: Timing::default(),
             sharding_round: ROUND,
+            balance_delay: None,
             renewal_lane: true,
             console: Default::default(),
             tls: None,

@@ -10,7 +10,7 @@ use metasrv_core::detector::Health;
 use metasrv_core::failover_brake::{BrakeDecision, PauseReason};
 use metasrv_core::health_verdict::Contact;
 use metasrv_core::id::{NodeId, NodeKey, RegionId};
-use metasrv_core::placement::{Candidate, Group, Placer};
+use metasrv_core::placement::{Candidate, Group, Placer, admit_last_resorts};
 use metasrv_core::time::BootTime;
 use metasrv_proto::admin::Cause;
 
@@ -31,6 +31,7 @@ pub fn for_regions(
     for (key, region) in faults {
         let candidates =
             by_cluster.entry(key.cluster).or_insert_with(|| view::candidates(cx, key.cluster, now));
+        admit_last_resorts(candidates);
         let target = find_target(cx, &key, region, candidates);
         let Some(node) = cx.leader.nodes().get(&key) else { continue };
         let is_heard = cx.leader.contact(&node, now) == Contact::Heard;
@@ -40,6 +41,16 @@ pub fn for_regions(
         }
         if node.regions.get(&region).is_some_and(|route| route.awaits_recovery()) && is_heard {
             causes.push(restore_cause(cx, region));
+            continue;
+        }
+        let impaired =
+            if is_heard { super::impairment::causes(cx, &key, &node, region, now) } else { Vec::new() };
+        if !impaired.is_empty() {
+            for found in impaired {
+                if !causes.iter().any(|known: &Cause| known.text == found.text) {
+                    causes.push(found);
+                }
+            }
             continue;
         }
         let hold = failover_hold(cx, node.is_dead(), now);
@@ -56,6 +67,7 @@ pub fn for_regions(
             stuck = stuck.or(target.err().map(|why| cause("no_target", why, "metactl node list")));
         }
     }
+    let held = held.filter(|held| causes.iter().all(|known| known.code != held.code));
     causes.extend(held.into_iter().chain(stuck));
     causes
 }
@@ -156,9 +168,7 @@ fn lost_node_cause(cx: &Context, key: &NodeKey, node: &Node, moves: bool, now: B
         };
         (format!("{state}. Its {regions} will move {when}"), Some(left))
     };
-    let host = [&node.host, &node.hostname].into_iter().find(|host| !host.is_empty());
-    let host = host.map_or_else(String::new, |host| format!("{host}, "));
-    let text = format!("datanode {} ({host}{}) {what}", key.id, node.addr);
+    let text = format!("{} {what}", describe_node(key, node));
     Cause {
         since_ms: wall_clock_before(silence),
         until_ms: left.map_or(0, wall_clock_after),
@@ -232,11 +242,18 @@ fn restore_cause(cx: &Context, region: RegionId) -> Cause {
     cause("restore_pending", text, "metactl node list")
 }
 
-fn cause(code: &str, text: String, command: &str) -> Cause {
+/// Names a datanode with its host and address, as in `datanode 3 (host-a, 127.0.0.1:4001)`.
+pub(super) fn describe_node(key: &NodeKey, node: &Node) -> String {
+    let host = [&node.host, &node.hostname].into_iter().find(|host| !host.is_empty());
+    let host = host.map_or_else(String::new, |host| format!("{host}, "));
+    format!("datanode {} ({host}{})", key.id, node.addr)
+}
+
+pub(super) fn cause(code: &str, text: String, command: &str) -> Cause {
     Cause { code: code.to_owned(), text, command: command.to_owned(), ..Cause::default() }
 }
 
-fn show_command(node: &NodeKey) -> String {
+pub(super) fn show_command(node: &NodeKey) -> String {
     match node.cluster.0 {
         0 => format!("metactl node show {}", node.id),
         cluster => format!("metactl node show {} --cluster {cluster}", node.id),

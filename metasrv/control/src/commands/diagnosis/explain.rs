@@ -78,6 +78,7 @@ pub fn region(
         ),
         events: Vec::new(),
         writer: writer.name().to_owned(),
+        pinned: cx.leader.find_route(region).is_some_and(|(_, route)| route.attributes.pinned),
         causes: causes::for_regions(cx, writer.is_missing().then_some((node, region)), now),
     })
 }
@@ -107,7 +108,7 @@ fn verdict(
             .map_or_else(|| format!("procedure {id} is at work on it"), |view| describe_procedure(&view));
     }
     if cx.claims.has(ProcedureKind::Failover, region) {
-        return format!("it is being given to another node, because {node} is lost");
+        return format!("it is being given to another node, because {node} is lost or impaired");
     }
     if let Some(waits) = describe_failover(cx, region, node, candidates, groups, now) {
         return waits;
@@ -115,6 +116,10 @@ fn verdict(
     let Some(entry) = cx.leader.nodes().get(node) else { return format!("{node} is not known") };
     let Some(known) = entry.regions.get(&region) else { return format!("{node} does not have it any more") };
     let mut verdict = describe_lease(cx, &entry, known, region, node, now);
+    let problems = entry.describe_problems();
+    if !problems.is_empty() {
+        verdict.push_str(&format!("; but {problems}"));
+    }
     if let Some(until) = cx.settings.restarts_until(node, now) {
         let left = until.since(now).as_secs_f64();
         verdict.push_str(&format!(

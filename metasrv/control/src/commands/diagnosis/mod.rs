@@ -3,3 +3,4 @@
 pub mod assessment;
 pub mod causes;
 pub mod explain;
+mod impairment;

@@ -137,7 +137,7 @@ impl Scheduler for Pinner {
         let epoch = self.script.epoch.swap(0, Ordering::SeqCst);
         let (planned, action) =
             (vec![(REGION, Epoch(epoch))], Box::new(Pin { region: REGION, lasts: SECOND }));
-        let proposal = Proposal { token: 0, label: "pin", cluster: ClusterId(0), planned, action };
+        let proposal = Proposal { token: 0, label: Some("pin"), cluster: ClusterId(0), planned, action };
         Plan { proposals: (epoch > 0).then_some(proposal).into_iter().collect(), ..Plan::default() }
     }
 

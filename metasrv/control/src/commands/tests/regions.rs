@@ -31,6 +31,13 @@ async fn regions_of_a_group_are_spread_over_nodes_before_loads_are_compared() {
         (1..=3).map(|id| created.iter().filter(|on| **on == node(id)).count()).collect::<Vec<_>>()
     };
     assert_eq!(spread("").await, [0, 0, 6]);
+    assert_eq!(
+        spread("logs").await,
+        [1, 1, 4],
+        "with balancing on, the share wins once each host has the group"
+    );
+    let advise = metasrv_proto::admin::SetBalanceRequest { mode: "advise".to_owned(), reason: String::new() };
+    world.leader.control().send(advise).await.unwrap();
     assert_eq!(spread("metrics").await, [2, 2, 2]);
     assert_eq!(spread("metrics").await, [2, 2, 2], "those that are there count");
 }

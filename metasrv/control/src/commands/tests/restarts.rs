@@ -90,8 +90,13 @@ async fn a_loop_without_a_lease_begins_nothing() {
     store.put(keys().node_settings(&node(1)), encode(&over)).await;
     for ends in [false, true] {
         let prepared = win_election(&store, store.clone(), &pushers, &clock).await;
-        let StartedLeader { leader, mailbox, peers, pending_work: agenda, .. } = prepared.lead(clock.now());
-        let state = ControlState::new(Context::new(Arc::clone(&leader), mailbox, peers), agenda, Vec::new());
+        let StartedLeader { leader, mailbox, peers, pending_work: agenda, balance_timing, .. } =
+            prepared.lead(clock.now());
+        let state = ControlState::new(
+            Context::new(Arc::clone(&leader), mailbox, peers, balance_timing),
+            agenda,
+            Vec::new(),
+        );
         let mut controller = Controller { state, commands: CommandQueue::new().1 };
         if ends {
             leader.end();

@@ -72,7 +72,7 @@ impl World {
 
     fn serves_only(&self, id: u64, keyspaces: &[&str]) {
         let keyspaces = keyspaces.iter().map(|name| (*name).to_owned()).collect();
-        self.leader.nodes().get_mut(&node(id)).unwrap().keyspaces = keyspaces;
+        self.leader.nodes().get_mut(&node(id)).unwrap().keyspaces.assign(&keyspaces);
     }
 
     async fn configure(&self, change: ConfigureKeyspaceRequest) {
@@ -127,7 +127,7 @@ async fn regions_leave_the_busier_datanode_where_that_is_wanted() {
     let history = world.history().await;
     let begun: Vec<&StoredEvent> = history.iter().filter(|event| event.kind == "migration_begun").collect();
     assert_eq!(begun.len(), 2, "{history:?}");
-    assert!(begun[0].why.starts_with("by load: datanode 1 has 200 %"), "{}", begun[0].why);
+    assert!(begun[0].why.starts_with("by load: datanode 1 has 189 %"), "{}", begun[0].why);
     assert!(history.iter().any(|event| event.kind == "keyspace_changed" && event.why.contains("auto on")));
     let request = RebalanceRequest { dry_run: true, ..Default::default() };
     world.create(NewRegions { on: Some(NodeId(1)), ..new_regions(20) }).await.unwrap();
@@ -194,9 +194,9 @@ async fn sharding_stands_still_beside_everything_else() {
     world.keyspace(Some(6), &[], AutoSharding::On).await;
     world.serve(31, 1..=3).await;
     world.load(1, &world.regions_of(1), 300);
-    world.assert_paused("the leader is new").await;
+    world.assert_paused("the new leader").await;
     world.serve(30, 1..=3).await;
-    world.assert_paused("the leader is new").await;
+    world.assert_paused("the new leader").await;
     let maintain = async |on| {
         let request = SetMaintenanceRequest { on, reason: "a test".to_owned() };
         world.leader.control().send(request).await.unwrap();
@@ -223,7 +223,7 @@ async fn sharding_waits_for_failovers_and_for_load() {
     let world = World::new(2, 0).await;
     world.keyspace(Some(4), &[], AutoSharding::On).await;
     world.serve(WARM_UP_SECS + 30, [1, 2]).await;
-    world.assert_paused("loads are left alone").await;
+    world.assert_paused("no region is split by load or merged").await;
     world.cordon(1, true).await.unwrap();
     world.set_failover(Some(Order::ResumeMs(600_000))).await.unwrap();
     world.serve(45, [1]).await;
@@ -397,6 +397,10 @@ async fn rebalance_names_what_it_leaves_out() {
     };
     left_out("it is cordoned").await;
     world.cordon(3, false).await.unwrap();
+    let planned = world.planned_rebalance().await;
+    assert_eq!((planned.moves.len(), planned.left_out.len()), (5, 0), "an idle keyspace is even by count");
+    // Datanode 3 now has load outside the keyspace.
+    world.leader.record_loads(&node(3), world.process(3), 100_000, &[], world.clock.now());
     left_out("keyspace orders has --auto on").await;
     let auto = Some(AutoSharding::Advise.into());
     world.configure(ConfigureKeyspaceRequest { auto, ..Default::default() }).await;

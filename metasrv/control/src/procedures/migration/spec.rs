@@ -7,7 +7,7 @@
 //! | the region has no route | there is nothing to move |
 //! | the region was split or merged, and is not writable yet | a report that it stopped would not cover the region that had its keys before |
 //! | a failover or a procedure has claimed the region | each would decide from what the other is about to change |
-//! | its datanode is lost, or cannot lead it | failover moves it |
+//! | its datanode is lost, cannot lead it, or is being evacuated | failover moves it |
 //! | a datanode does not support instructions | it could not be stopped |
 //! | placement excludes the target, or the region is there already | |
 //! | no higher epoch is left | the target needs one |
@@ -38,6 +38,8 @@ pub struct MigrationSpec {
     pub reason: String,
     /// The drain that this migration belongs to, and that drain's number of regions.
     pub drain: Option<(ProcedureId, usize)>,
+    /// Whether an operator named the target, so that the region is pinned there.
+    pub pins: bool,
 }
 
 impl Action for MigrationSpec {
@@ -47,7 +49,7 @@ impl Action for MigrationSpec {
             .nodes()
             .route_of(region)
             .ok_or_else(|| ControlError::NotFound(format!("region {region} does not exist")))?;
-        if cx.claims.has(Kind::Failover, region) {
+        if cx.claims.has(Kind::Failover, region) || cx.impairment.is_evacuating(&from, region) {
             return Err(ControlError::Refused(format!("region {region} is being failed over")));
         }
         if let Some(why) = leader.nodes().get(&from).and_then(|entry| entry.unserved_reason(region)) {
@@ -83,7 +85,13 @@ impl Action for MigrationSpec {
             reason: self.reason,
         };
         let (drain, drain_size) = self.drain.unzip();
-        let stored = StoredMigration { cluster: from.cluster, started_ms: wall_clock_ms(), drain, migration };
+        let stored = StoredMigration {
+            cluster: from.cluster,
+            started_ms: wall_clock_ms(),
+            drain,
+            pins: self.pins,
+            migration,
+        };
         Ok(Box::new(MigrationRun::new(stored, drain_size.unwrap_or(1), now)))
     }
 }

@@ -13,33 +13,33 @@ use super::INITIAL_EPOCH;
 
 /// The state of a region that a simulated datanode has open.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct RegionCopy {
-    pub(super) epoch: Epoch,
-    pub(super) is_candidate: bool,
+pub(crate) struct RegionCopy {
+    pub(crate) epoch: Epoch,
+    pub(crate) is_candidate: bool,
     /// End of the region's lease.
-    pub(super) writable_until: BootTime,
+    pub(crate) writable_until: BootTime,
 }
 
 /// The open regions and the configured faults of a simulated datanode.
 #[derive(Default)]
-pub(super) struct Datanode {
-    pub(super) process: Incarnation,
-    pub(super) regions: BTreeMap<RegionId, RegionCopy>,
+pub(crate) struct Datanode {
+    pub(crate) process: Incarnation,
+    pub(crate) regions: BTreeMap<RegionId, RegionCopy>,
     /// For each region, the highest epoch for which grants are ignored.
     stopped: BTreeMap<RegionId, Epoch>,
     /// Instructions that the datanode neither executes nor replies to.
-    pub(super) ignores: BTreeSet<&'static str>,
+    pub(crate) ignores: BTreeSet<&'static str>,
     /// Instructions to which the datanode replies with an error.
-    pub(super) refuses: BTreeSet<&'static str>,
+    pub(crate) refuses: BTreeSet<&'static str>,
     /// Whether the datanode sends neither heartbeats nor replies.
-    pub(super) is_silent: bool,
+    pub(crate) is_silent: bool,
     /// The time, name and region of each received instruction.
-    pub(super) received: Vec<(BootTime, &'static str, RegionId)>,
+    pub(crate) received: Vec<(BootTime, &'static str, RegionId)>,
 }
 
 impl Datanode {
     /// Creates a datanode process that has these regions open as their leader.
-    pub(super) fn leading(regions: impl Iterator<Item = RegionId>, process: Incarnation) -> Datanode {
+    pub(crate) fn leading(regions: impl Iterator<Item = RegionId>, process: Incarnation) -> Datanode {
         let copy =
             RegionCopy { epoch: Epoch(INITIAL_EPOCH), is_candidate: false, writable_until: BootTime::ZERO };
         let regions = regions.map(|region| (region, copy)).collect();
@@ -47,7 +47,7 @@ impl Datanode {
     }
 
     /// Returns the region statistics for a heartbeat.
-    pub(super) fn stats(&self) -> Vec<RegionStat> {
+    pub(crate) fn stats(&self) -> Vec<RegionStat> {
         let one = |(region, copy): (&RegionId, &RegionCopy)| RegionStat {
             region_id: region.0,
             epoch: copy.epoch.0,
@@ -59,12 +59,12 @@ impl Datanode {
     }
 
     /// Returns whether the datanode may write to the region at `now`.
-    pub(super) fn writes(&self, region: RegionId, now: BootTime) -> bool {
+    pub(crate) fn writes(&self, region: RegionId, now: BootTime) -> bool {
         self.regions.get(&region).is_some_and(|copy| now < copy.writable_until)
     }
 
     /// Applies a lease that lasts until `until`.
-    pub(super) fn apply_lease(&mut self, region: RegionId, epoch: Epoch, until: BootTime) {
+    pub(crate) fn apply_lease(&mut self, region: RegionId, epoch: Epoch, until: BootTime) {
         let stopped = self.stopped.get(&region).copied().unwrap_or_default();
         if let Some(copy) = self.regions.get_mut(&region)
             && copy.epoch == epoch
@@ -76,7 +76,7 @@ impl Datanode {
     }
 
     /// Opens a region as its leader, or raises its epoch.
-    pub(super) fn open(&mut self, region: RegionId, epoch: Epoch) {
+    pub(crate) fn open(&mut self, region: RegionId, epoch: Epoch) {
         let held = self.regions.get(&region).map_or(Epoch(0), |copy| copy.epoch);
         if epoch > held {
             let copy = RegionCopy { epoch, is_candidate: false, writable_until: BootTime::ZERO };
@@ -86,7 +86,7 @@ impl Datanode {
 
     /// Executes an instruction, and returns the reply. Returns `None` if the datanode ignores the
     /// instruction.
-    pub(super) fn execute(&mut self, instruction: &Instruction, now: BootTime) -> Option<InstructionReply> {
+    pub(crate) fn execute(&mut self, instruction: &Instruction, now: BootTime) -> Option<InstructionReply> {
         let (name, targets) = match instruction.action.as_ref()? {
             Action::OpenRegions(open) => match open.regions.first() {
                 Some(target) if target.candidate => ("open_candidate", &open.regions),

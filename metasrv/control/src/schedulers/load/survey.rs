@@ -8,14 +8,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use metasrv_core::id::{ClusterId, Epoch, NodeId, NodeKey, RegionId, Role};
 use metasrv_core::placement::{Candidate, Reach};
-use metasrv_core::sharding::{
-    Advice, Auto, Constraints, Datanode, Failures, Keyspace, Region, Sharding, View,
-};
-use metasrv_core::time::BootTime;
+use metasrv_core::sharding::{Auto, Constraints, Datanode, Failures, Keyspace, Region, View};
 use metasrv_proto::admin::AutoSharding;
 use metasrv_proto::key::PackedRange;
 
 use crate::context::view::REGIONS_PER_LOCK;
+use crate::schedulers::balance::Members;
 use crate::schedulers::scheduler::{ClusterState, ClusterView};
 use metasrv_leader::{KnownKeyspace, Leader, Node, RangeRegion};
 
@@ -62,6 +60,14 @@ pub fn survey_all(view: &ClusterView) -> BTreeMap<ClusterId, ClusterSurvey> {
             break;
         }
     }
+    // A region that is being moved counts on its target.
+    for (id, cluster) in view.clusters.iter().filter(|(_, cluster)| !cluster.transfers.is_empty()) {
+        for SurveyedRegion { region, .. } in
+            surveys.get_mut(id).into_iter().flat_map(|survey| &mut survey.regions)
+        {
+            region.node = cluster.transfers.get(&region.region).copied().unwrap_or(region.node);
+        }
+    }
     surveys
 }
 
@@ -84,22 +90,27 @@ impl ClusterSurvey {
         })
     }
 
-    /// Runs one round of the rules on the surveyed cluster.
-    pub fn run_rules(
+    /// Builds the input of the sharding rules, and passes it to `run`.
+    pub fn with_input<T>(
         &self,
-        rules: &mut Sharding,
         known: &BTreeMap<u64, KnownKeyspace>,
         cluster: &ClusterState,
+        members: &Members,
         failures: Failures,
-        now: BootTime,
-    ) -> Advice {
+        run: impl FnOnce(&View<'_>, &Constraints) -> T,
+    ) -> T {
         let (candidates, still) = (&cluster.candidates, cluster.pause);
-        let constraints = &Constraints { served: served_keyspaces(candidates, known), failures };
+        let constraints = Constraints {
+            served: served_keyspaces(candidates, known),
+            failures,
+            members: members.by_node.clone(),
+            max_moves: Some(members.max_moves),
+        };
         let live = candidates.iter().filter(|candidate| candidate.reach == Reach::Heard);
         let datanodes = live.map(|candidate| Datanode {
             node: candidate.node,
             weight: candidate.weight,
-            takes_regions: candidate.takes_ranges && candidate.exclusion(None).is_none(),
+            takes_regions: candidate.takes_ranges && members.receives(candidate.node),
             zone: &candidate.zone,
             storage: &candidate.storage,
             other_load: self.other_load.get(&candidate.node).copied().unwrap_or(0),
@@ -121,7 +132,7 @@ impl ClusterSurvey {
         };
         let keyspaces: Vec<Keyspace> =
             self.regions.chunk_by(|a, b| a.keyspace == b.keyspace).filter_map(to_keyspace).collect();
-        rules.round_within(&View { datanodes: &datanodes, keyspaces: &keyspaces, still }, constraints, now)
+        run(&View { datanodes: &datanodes, keyspaces: &keyspaces, still }, &constraints)
     }
 }
 

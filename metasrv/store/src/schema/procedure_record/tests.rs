@@ -59,6 +59,7 @@ prop_compose! {
             _ => Some(candidate),
         };
         StoredMigration {
+            pins: true,
             cluster: ClusterId(cluster),
             started_ms,
             drain: drain.filter(|id| *id != 0).map(ProcedureId),
@@ -162,6 +163,7 @@ proptest! {
             owes_epoch,
             reason: String::new(),
             drain_id: numbers[8],
+            pins: owes_epoch,
         };
         let record = ProcedureRecord {
             id: numbers[9],

@@ -33,6 +33,7 @@ fn node(id: u64) -> NodeKey {
 
 fn migration(region: u64, state: State) -> StoredProcedure {
     StoredProcedure::Migration(StoredMigration {
+        pins: false,
         cluster: CLUSTER,
         started_ms: 1,
         drain: None,

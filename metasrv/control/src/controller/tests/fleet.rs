@@ -1,0 +1,9 @@
+//! Checks that a fleet looks after itself: no test here types a command unless it is about that command.
+//!
+//! A real leader and its control loop run in virtual time with the default durations. Simulated datanodes send
+//! heartbeats, execute migrations, and report storage checks as the SDK does.
+
+mod balance;
+mod impairment;
+mod machine;
+mod world;

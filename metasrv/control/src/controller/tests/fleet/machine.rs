@@ -1,0 +1,201 @@
+//! The simulated datanodes of a fleet, with their storage and their ports.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use metasrv_core::grant::Reported;
+use metasrv_core::id::{ClusterId, Epoch, NodeId, NodeKey, RegionId};
+use metasrv_core::time::{BootTime, Clock};
+use metasrv_leader::Handshake;
+use metasrv_leader::mailbox::{HeartbeatMailbox, PushedResponse};
+use metasrv_proto::admin::{StorageChecks, WriteHealth};
+use metasrv_proto::meta::mailbox_message::Payload;
+use metasrv_proto::meta::{MailboxMessage, NodeInfo};
+use metasrv_tls::dial::{Connection, Network};
+use parking_lot::Mutex;
+
+use crate::controller::ActiveLeader;
+use crate::procedures::tests::datanode::Datanode;
+
+pub(super) fn key(id: u64) -> NodeKey {
+    NodeKey::datanode(ClusterId(0), NodeId(id))
+}
+
+/// The configuration of a datanode.
+#[derive(Clone)]
+pub(super) struct Spec {
+    pub info: NodeInfo,
+    pub storage: &'static str,
+    pub fences: bool,
+    pub checks_storage: bool,
+    pub listens: bool,
+}
+
+impl Default for Spec {
+    fn default() -> Spec {
+        Spec {
+            info: NodeInfo::default(),
+            storage: "shared",
+            fences: true,
+            checks_storage: true,
+            listens: true,
+        }
+    }
+}
+
+/// A running datanode process.
+pub(super) struct Machine {
+    pub spec: Spec,
+    pub datanode: Datanode,
+    /// Whether the datanode is cut off from its storage.
+    pub is_cut_off: bool,
+    /// Whether the storage hangs, and since when it has done so or has worked.
+    pub storage_state: (bool, BootTime),
+    /// Regions whose writes are stuck although the storage checks pass.
+    pub stuck: Vec<u64>,
+}
+
+impl Machine {
+    pub fn hangs(&self) -> bool {
+        self.storage_state.0
+    }
+
+    /// Returns the report of an SDK that checks once a second, and counts a check as failed after two.
+    fn write_health(&self, now: BootTime) -> WriteHealth {
+        let (hangs, since) = self.storage_state;
+        let for_ms = now.since(since).as_millis() as u64;
+        let seconds = (for_ms / 1_000) as u32;
+        let checks = match (hangs, seconds.checked_sub(1)) {
+            (false, _) => StorageChecks { count: seconds, for_ms, ..StorageChecks::default() },
+            (true, None | Some(0)) => {
+                StorageChecks { count: 5, latest_ms_ago: for_ms, ..StorageChecks::default() }
+            }
+            (true, Some(count)) => {
+                StorageChecks { failed: true, count, for_ms, latest_ms_ago: 0, error: "late".to_owned() }
+            }
+        };
+        let open = self.datanode.regions.keys().map(|region| region.0);
+        let stuck: Vec<u64> = if hangs && seconds >= 5 { open.collect() } else { self.stuck.clone() };
+        WriteHealth {
+            storage_checks: self.spec.checks_storage.then_some(checks),
+            stuck_regions: stuck.len() as u64,
+            stuck_region_ids: stuck,
+            stuck_ms: 5_000,
+        }
+    }
+}
+
+/// The running datanodes, and the leader that they talk to.
+pub(super) struct Machines {
+    pub clock: Arc<dyn Clock>,
+    pub running: Mutex<BTreeMap<u64, Machine>>,
+    pub leading: Mutex<Option<(Arc<ActiveLeader>, Arc<HeartbeatMailbox>)>>,
+    /// A region that hangs the storage of every datanode that has it open.
+    pub poison: Mutex<Option<RegionId>>,
+    /// The load of each region, in units per second.
+    pub load_of: Mutex<fn(RegionId) -> i64>,
+}
+
+impl Machines {
+    pub fn leader(&self) -> Arc<ActiveLeader> {
+        Arc::clone(&self.leading.lock().as_ref().unwrap().0)
+    }
+
+    /// Runs a datanode: executes the instructions on its stream, and sends heartbeats.
+    pub async fn run(self: Arc<Self>, id: u64, responses: flume::Receiver<PushedResponse>) {
+        let mut due = tokio::time::interval(Duration::from_secs(1));
+        loop {
+            let is_scheduled = tokio::select! {
+                biased;
+                Ok(response) = responses.recv_async() => {
+                    self.execute(id, response.mailbox_message).await;
+                    false
+                }
+                _ = due.tick() => true,
+            };
+            self.heartbeat(id, is_scheduled).await;
+        }
+    }
+
+    async fn execute(&self, id: u64, message: Option<Box<MailboxMessage>>) {
+        let Some(MailboxMessage { id: number, payload: Some(Payload::Instruction(instruction)), .. }) =
+            message.map(|message| *message)
+        else {
+            return;
+        };
+        // Each instruction takes a moment, so that migrations overlap.
+        tokio::time::sleep(Duration::from_millis(20)).await;
+        let mut running = self.running.lock();
+        let machine = running.get_mut(&id).filter(|machine| !machine.hangs());
+        let Some(reply) = machine.and_then(|it| it.datanode.execute(&instruction, self.clock.now())) else {
+            return;
+        };
+        let reply = MailboxMessage {
+            id: number,
+            payload: Some(Payload::InstructionReply(reply)),
+            ..Default::default()
+        };
+        let _ = self.leading.lock().as_ref().unwrap().1.deliver_reply(&key(id), reply);
+    }
+
+    async fn heartbeat(&self, id: u64, is_scheduled: bool) {
+        let (leader, node, addr) = (self.leader(), key(id), format!("h:{id}"));
+        let Some((process, spec)) =
+            self.running.lock().get(&id).map(|it| (it.datanode.process, it.spec.clone()))
+        else {
+            return;
+        };
+        let handshake = Handshake {
+            storage: spec.storage,
+            fences: spec.fences,
+            supports_ranges: true,
+            ..Default::default()
+        };
+        leader.identify(&node, process, &addr, handshake, Duration::from_secs(1)).await;
+        let (mut running, now) = (self.running.lock(), self.clock.now());
+        let Some(machine) = running.get_mut(&id) else { return };
+        let is_poisoned =
+            self.poison.lock().is_some_and(|region| machine.datanode.regions.contains_key(&region));
+        if machine.hangs() != (machine.is_cut_off || is_poisoned) {
+            machine.storage_state = (!machine.hangs(), now);
+        }
+        let mut stats = machine.datanode.stats();
+        leader.on_heartbeat(&node, Some(process), &addr, Some(&spec.info), now, 1);
+        leader.record_write_health(&node, process, Some(&machine.write_health(now)), now);
+        leader.record_watched_reports(&node, process, &stats, now);
+        if is_scheduled {
+            stats.iter_mut().for_each(|stat| stat.wcus = (self.load_of.lock())(RegionId(stat.region_id)));
+            leader.record_loads(&node, process, stats.iter().map(|stat| stat.wcus).sum(), &stats, now);
+        }
+        let held =
+            stats.iter().map(|stat| Reported { region: RegionId(stat.region_id), epoch: Epoch(stat.epoch) });
+        let Some(granted) = leader.grant(&node, process, held.collect()) else { return };
+        let hangs = machine.hangs();
+        let datanode = &mut machine.datanode;
+        granted.renewed.iter().for_each(|it| datanode.apply_lease(it.region, it.epoch, now + granted.lease));
+        datanode.regions.retain(|region, _| !granted.closeable.contains(region));
+        granted.to_open.iter().filter(|_| !hangs).for_each(|it| datanode.open(it.region, it.epoch));
+        if !leader.leadership().fencing().is_relied_on() {
+            for Reported { region, .. } in &granted.renewed {
+                let writers = running.values().filter(|it| it.datanode.writes(*region, now)).count();
+                assert!(writers <= 1, "{writers} datanodes hold a lease for region {region}");
+            }
+        }
+    }
+}
+
+/// The datanodes' ports, as the leader reaches them.
+pub(super) struct Ports(pub Arc<Machines>);
+
+#[async_trait]
+impl Network for Ports {
+    async fn connect(&self, addr: &str) -> std::io::Result<Connection> {
+        let id: u64 = addr.trim_start_matches("h:").parse().unwrap();
+        if !self.0.running.lock().get(&id).is_some_and(|machine| machine.spec.listens) {
+            return Err(std::io::ErrorKind::ConnectionRefused.into());
+        }
+        Ok(Box::new(tokio::io::duplex(64).0))
+    }
+}
