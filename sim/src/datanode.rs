@@ -8,7 +8,8 @@ use async_trait::async_trait;
 use datanode::{
     Abilities, BootTime, Clock, Epoch, HandleControl, HandlerError, HeartbeatResponseHandler, HeartbeatTask,
     HeartbeatTaskOptions, KeyRange, OpenAs, OpenOptions, OpenRequest, Recovery, RegionAliveKeeper,
-    RegionError, RegionId, RegionPart, RegionRole, RegionServer, RegionStat, ResponseContext, StoredRegion,
+    RegionError, RegionId, RegionPart, RegionRole, RegionServer, RegionStat, ResponseContext, StorageCheck,
+    StoredRegion,
 };
 use metasrv_client::{MetaClient, MetaClientConfig};
 use metasrv_proto::admin::RenewedSet;
@@ -109,6 +110,7 @@ impl Process {
         config.dialer = Dialer::over(Arc::new(network));
         let client = MetaClient::try_new(config).map_err(|error| error.to_string())?;
         let regions = Arc::new(Regions {
+            node: self.node,
             process: self.serial,
             storage: common.storage.clone(),
             fencing: common.fencing,
@@ -130,7 +132,8 @@ impl Process {
         // It is set once: a process has one main function.
         let _ = self.keeper.set(Arc::clone(&keeper));
         task.start();
-        let service = KeyValueService::new(self.serial, common.storage.clone(), Arc::clone(&keeper));
+        let service =
+            KeyValueService::new(self.node, self.serial, common.storage.clone(), Arc::clone(&keeper));
         let server = Server::builder().add_service(KeyValueServer::new(service.clone()));
         tokio::select! {
             biased;
@@ -173,6 +176,7 @@ fn renews(lease: &RegionLease) -> bool {
 
 /// The regions of one process, on the shared storage.
 struct Regions {
+    node: u64,
     process: u64,
     storage: Storage,
     fencing: bool,
@@ -191,6 +195,7 @@ impl Regions {
     async fn write(&self, keeper: &RegionAliveKeeper, service: &KeyValueService) {
         let mut puts = JoinSet::new();
         loop {
+            let mut guards = Vec::new();
             for region in self.open() {
                 if keeper.range(RegionId(region)).is_some() {
                     let key = *KEYS.choose(&mut rand::rng()).unwrap_or(&KEYS[0]);
@@ -199,8 +204,14 @@ impl Regions {
                         async move { service.write(RegionId(region), key, value, Duration::ZERO).await },
                     );
                 } else if let Ok(guard) = keeper.write_guard(RegionId(region)) {
-                    self.storage.write(region, guard.epoch().0, self.process, self.fencing);
+                    guards.push(guard);
                 }
+            }
+            let hangs = self.storage.hangs(self.node);
+            self.storage.reach(self.node).await;
+            // A write that hung lands late. Only a storage that is relied on is offered one whose lease has expired.
+            for guard in guards.into_iter().filter(|guard| !hangs || self.fencing || guard.check().is_ok()) {
+                self.storage.write(guard.region().0, guard.epoch().0, self.process, self.fencing);
             }
             tokio::time::sleep(WRITES).await;
             while puts.try_join_next().is_some() {}
@@ -215,6 +226,15 @@ impl Regions {
     async fn takes(&self, most_ms: u64) {
         let millis = rand::rng().random_range(0..=most_ms);
         tokio::time::sleep(Duration::from_millis(millis)).await;
+        self.storage.reach(self.node).await;
+    }
+}
+
+#[async_trait]
+impl StorageCheck for Regions {
+    async fn check_storage(&self) -> Result<(), RegionError> {
+        self.takes(10).await;
+        Ok(())
     }
 }
 
@@ -256,6 +276,7 @@ impl RegionServer for Regions {
             true => Abilities::default().with_recovery(self),
             false => Abilities::default(),
         }
+        .with_storage_check(self)
     }
 
     async fn open(&self, region: RegionId, options: OpenOptions) -> Result<(), RegionError> {

@@ -54,6 +54,9 @@ faults! {
     NodeMute = "node-mute",
     NodeReset = "node-reset",
     NodeSlow = "node-slow",
+    NodePortClosed = "node-port-closed",
+    NodeStorageHangs = "node-storage-hangs",
+    StorageHangs = "storage-hangs",
     LeaderAndNodeKilled = "leader-and-node-killed",
     EtcdLeaderChange = "etcd-leader-change",
     EtcdMemberAlone = "etcd-member-alone",
@@ -89,6 +92,10 @@ pub enum Action {
     Reset(String, String),
     /// What goes in this direction takes so much longer.
     Slow(String, String, Duration),
+    /// A host refuses new connections, or accepts them again.
+    ClosePorts(String, bool),
+    /// A host's requests to the storage hang, or complete.
+    HangStorage(String, bool),
     /// A replica's election stands still for so long.
     BlockLoop(String, Duration),
     /// A replica answers no heartbeat for so long.
@@ -168,6 +175,11 @@ impl Draft {
         self.end(Action::Mend(from.to_owned(), to.to_owned()));
     }
 
+    fn hang_storage(&mut self, host: &str) {
+        self.begin(Action::HangStorage(host.to_owned(), true));
+        self.end(Action::HangStorage(host.to_owned(), false));
+    }
+
     /// Between one host and others: both ways, or one of them.
     fn part(&mut self, host: &str, others: &[String], random: &mut StdRng) {
         let way = random.random_range(0..4);
@@ -192,6 +204,9 @@ pub fn members() -> Vec<String> {
 pub fn draw(fault: Fault, cast: &Cast<'_>, random: &mut StdRng) -> Plan {
     // Shorter than a keep-alive, about a lease, and longer than any wait.
     let most = *[900, 6_000, 20_000].choose(random).unwrap_or(&6_000);
+    // A datanode becomes impaired only after six seconds.
+    let is_gray = matches!(fault, Fault::NodePortClosed | Fault::NodeStorageHangs | Fault::StorageHangs);
+    let most = if is_gray { 25_000 } else { most };
     let lasts = Duration::from_millis(random.random_range(50..most));
     let mut draft = Draft { steps: Vec::new(), about: Vec::new(), lasts };
     let leader = cast.leader.to_owned();
@@ -255,6 +270,17 @@ pub fn draw(fault: Fault, cast: &Cast<'_>, random: &mut StdRng) -> Plan {
             }
             draft.about.push(node);
         }
+        Fault::NodePortClosed => {
+            draft.begin(Action::ClosePorts(node.clone(), true));
+            draft.end(Action::ClosePorts(node.clone(), false));
+            draft.about.push(node);
+        }
+        Fault::NodeStorageHangs => {
+            draft.hang_storage(&node);
+            draft.about.push(node);
+        }
+        // No datanode counts as disturbed, so I12 fails the run if this fault causes a failover.
+        Fault::StorageHangs => cast.nodes.iter().for_each(|node| draft.hang_storage(node)),
         Fault::LeaderAndNodeKilled => {
             draft.kill(&leader);
             draft.kill(&node);

@@ -21,6 +21,7 @@ const GAP: Duration = Duration::from_millis(500);
 /// See the module. Clones serve the same regions.
 #[derive(Clone)]
 pub struct KeyValueService {
+    node: u64,
     process: u64,
     storage: Storage,
     keeper: Arc<RegionAliveKeeper>,
@@ -34,8 +35,8 @@ async fn way() {
 
 impl KeyValueService {
     /// Of this process.
-    pub fn new(process: u64, storage: Storage, keeper: Arc<RegionAliveKeeper>) -> KeyValueService {
-        KeyValueService { process, storage, keeper }
+    pub fn new(node: u64, process: u64, storage: Storage, keeper: Arc<RegionAliveKeeper>) -> KeyValueService {
+        KeyValueService { node, process, storage, keeper }
     }
 
     /// Writes a key, if it may; returns the epoch.
@@ -45,6 +46,7 @@ impl KeyValueService {
     pub async fn write(&self, region: RegionId, key: u8, value: u64, wait: Duration) -> Result<u64, Status> {
         let guard = self.keeper.admit(region, &[key], wait).await?;
         way().await;
+        self.storage.reach(self.node).await;
         let refused = |error: datanode::NotWritable| Status::failed_precondition(error.to_string());
         if !self.storage.refuses() {
             guard.check().map_err(refused)?;

@@ -30,7 +30,8 @@ pub fn line(outcome: &Outcome) -> String {
         "faults": faults,
         "matrix": matrix,
         "counts": [counts.terms, counts.failovers, counts.migrations, counts.restarts, counts.expiries,
-                   counts.writes, counts.grants, counts.commits, counts.splits, counts.merges, counts.undone],
+                   counts.writes, counts.grants, counts.commits, counts.splits, counts.merges, counts.undone,
+                   counts.balanced, counts.evacuated],
     })
     .to_string()
 }
@@ -89,6 +90,8 @@ impl Report {
             splits,
             merges,
             undone,
+            balanced,
+            evacuated,
         ] = counts[..]
         {
             self.counts.add(&Counts {
@@ -98,6 +101,8 @@ impl Report {
                 splits,
                 merges,
                 undone,
+                balanced,
+                evacuated,
                 restarts,
                 expiries,
                 writes,
@@ -122,6 +127,8 @@ impl Report {
             splits,
             merges,
             undone,
+            balanced,
+            evacuated,
             restarts,
             expiries,
             writes,
@@ -130,7 +137,7 @@ impl Report {
         } = self.counts;
         format!(
             "terms {terms}, failovers {failovers}, migrations {migrations}, splits {splits}, merges {merges}, undone {undone}, \
-             restarts {restarts}, expired leases {expiries}, writes {writes}, grants {grants}, commits {commits}"
+             balanced {balanced}, evacuated {evacuated}, restarts {restarts}, expired leases {expiries}, writes {writes}, grants {grants}, commits {commits}"
         )
     }
 
@@ -140,6 +147,8 @@ impl Report {
         let demanded = [
             ("a region failed over", counts.failovers),
             ("a region was migrated", counts.migrations),
+            ("the planner moved a region", counts.balanced),
+            ("a region left an impaired datanode", counts.evacuated),
             ("a region was split", counts.splits),
             ("regions were merged", counts.merges),
             ("a split or merge was undone", counts.undone),

@@ -16,11 +16,11 @@ use crate::entropy;
 use crate::fault::{Action, Cast, Fault, draw};
 use crate::host;
 use crate::invariant::i14_progress::Counts;
-use crate::invariant::{self, Invariant, Moment, i13_converges};
+use crate::invariant::{self, Invariant, Moment, i13_converges, i20_even};
 use crate::operator::Operation;
 use crate::plant::Plant;
 use crate::trace::{Lines, Trace};
-use crate::world::World;
+use crate::world::{ROUND, World, nanos};
 
 /// A cluster without faults is up after so long.
 const UP: Duration = Duration::from_secs(60);
@@ -31,6 +31,9 @@ const LOOK: u64 = 250_000_000;
 /// What the loss of a node and the leader together may cost beside what is waited for: etcd looks for leases that are over
 /// twice a second, and a region is opened after a retry.
 const SLACK: Duration = Duration::from_secs(4);
+
+/// Time within which a healed fleet is even: the longest balance delay of a datanode, and a probation.
+const BALANCE_TIMEOUT: Duration = Duration::from_secs(32 * 60);
 
 /// Lines of a transcript.
 const LINES: usize = 400;
@@ -331,13 +334,34 @@ impl Run {
             missing = i13_converges::missing(&self.world);
         }
         self.healed_in = Duration::from_nanos(self.world.now - healed);
-        let rest = self.world.now + 8 * LOOK;
+        self.balance()?;
+        let (rest, migrations) = (self.world.now + 8 * LOOK, self.counts.migrations);
         while self.world.now < rest {
             self.tick()?;
+        }
+        if self.counts.migrations > migrations {
+            return Err(broken("I20 even", "the fleet was even, and then a region moved".to_owned()));
         }
         match i13_converges::missing(&self.world) {
             None => Ok(()),
             Some(what) => Err(broken("I13 convergence", format!("all was well, and then {what}"))),
+        }
+    }
+
+    /// Waits until the fleet is even, and no migration has ended for two rounds.
+    fn balance(&mut self) -> Result<(), Broken> {
+        let deadline = self.world.now + nanos(BALANCE_TIMEOUT);
+        loop {
+            let (next, migrations) = (self.world.now + nanos(2 * ROUND), self.counts.migrations);
+            while self.world.now < next {
+                self.tick()?;
+            }
+            let moving = (self.counts.migrations > migrations).then(|| "regions keep moving".to_owned());
+            match i20_even::missing(&self.world).or(moving).or_else(|| i13_converges::missing(&self.world)) {
+                None => return Ok(()),
+                Some(what) if self.world.now > deadline => return Err(broken("I20 even", what)),
+                Some(_) => {}
+            }
         }
     }
 

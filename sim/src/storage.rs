@@ -35,6 +35,8 @@ struct State {
     /// What regions of the keyspace have.
     pairs: Pairs,
     catalog: Catalog,
+    /// The number of faults that make each datanode's requests hang.
+    hangs: BTreeMap<u64, u32>,
 }
 
 /// Two processes have opened a region under one epoch.
@@ -70,6 +72,31 @@ impl Storage {
     /// Whether it refuses older writers.
     pub fn refuses(&self) -> bool {
         self.with(|state| state.refuses)
+    }
+
+    /// Begins or ends one fault that makes a datanode's requests hang.
+    pub fn hang(&self, node: u64, begins: bool) {
+        self.with(|state| {
+            let faults = state.hangs.entry(node).or_default();
+            *faults = if begins { *faults + 1 } else { faults.saturating_sub(1) };
+        });
+    }
+
+    /// Ends all hangs.
+    pub fn heal(&self) {
+        self.with(|state| state.hangs.clear());
+    }
+
+    /// Returns whether a datanode's requests hang.
+    pub fn hangs(&self, node: u64) -> bool {
+        self.with(|state| state.hangs.get(&node).is_some_and(|faults| *faults > 0))
+    }
+
+    /// Waits until a datanode's requests no longer hang.
+    pub async fn reach(&self, node: u64) {
+        while self.hangs(node) {
+            tokio::time::sleep(std::time::Duration::from_millis(50)).await;
+        }
     }
 
     fn with<T>(&self, use_it: impl FnOnce(&mut State) -> T) -> T {

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use metasrv::config::Config;
 use metasrv::faults::Faults;
 use metasrv_core::time::Clock as _;
 use metasrv_proto::admin::CandidateRecord;
@@ -27,6 +28,10 @@ use crate::trace::Trace;
 
 /// A tick, in nanoseconds. What is sent within one arrives in a later one, so that processes may run one after another.
 pub const TICK: u64 = 4_000_000;
+
+/// Interval between the planner's rounds. It is short, so that balancing runs during the faults: a datanode's
+/// delay is two rounds, and a new leader waits for four.
+pub const ROUND: Duration = Duration::from_millis(500);
 
 /// A process that has ended by itself is started again after so long.
 const RESTART: Duration = Duration::from_millis(700);
@@ -240,6 +245,7 @@ impl World {
         self.net.heal();
         self.etcd.heal();
         self.storage.catalog(Catalog::heal);
+        self.storage.heal();
         // One that was asked for while its process stood still has not begun.
         self.machines.iter().for_each(|machine| machine.faults.block_loop(Duration::ZERO));
         self.desk.calm.store(true, std::sync::atomic::Ordering::Relaxed);
@@ -312,6 +318,12 @@ impl World {
             Action::Mend(from, to) => self.net.mend(from, to),
             Action::Reset(a, b) => self.net.reset(a, b),
             Action::Slow(from, to, by) => self.net.slow(from, to, nanos(*by)),
+            Action::ClosePorts(host, is_closed) => self.net.close_ports(host, *is_closed),
+            Action::HangStorage(host, begins) => {
+                if let Some(Runs::Node(node)) = self.index(host).map(|at| &self.machines[at].runs) {
+                    self.storage.hang(*node, *begins);
+                }
+            }
             Action::BlockLoop(host, lasts) => {
                 self.lasting_until = self.lasting_until.max(self.now + nanos(*lasts) / 100 * 102);
                 if let Some(at) = self.index(host) {
@@ -353,7 +365,7 @@ impl World {
                 self.machines[at].shutdown = Some(shutdown);
                 self.machines[at].faults = faults.clone();
                 self.machines[at].held_until = 0;
-                let config = replica::config(name, self.settings.timing);
+                let config = Config { sharding_round: ROUND, ..replica::config(name, self.settings.timing) };
                 let main = replica::run(network, clock, config, faults, told, trace);
                 self.machines[at].host.start(now, main)
             }

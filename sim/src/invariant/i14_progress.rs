@@ -13,6 +13,10 @@ pub struct Counts {
     pub failovers: u64,
     /// Regions that were migrated.
     pub migrations: u64,
+    /// Regions that the planner moved.
+    pub balanced: u64,
+    /// Regions that left an impaired datanode.
+    pub evacuated: u64,
     /// Regions that were split.
     pub splits: u64,
     /// Regions that went to their neighbours.
@@ -42,6 +46,8 @@ impl Counts {
             }
         }
         for event in moment.commits.iter().flat_map(events) {
+            self.balanced += u64::from(event.kind == "region_migrated" && event.why.starts_with("by count"));
+            self.evacuated += u64::from(event.kind == "region_failed_over" && event.why.contains("impaired"));
             match event.kind.as_str() {
                 "region_failed_over" => self.failovers += 1,
                 "region_epoch_raised" => self.restarts += 1,
@@ -83,6 +89,8 @@ impl Counts {
         self.terms += other.terms;
         self.failovers += other.failovers;
         self.migrations += other.migrations;
+        self.balanced += other.balanced;
+        self.evacuated += other.evacuated;
         self.splits += other.splits;
         self.merges += other.merges;
         self.undone += other.undone;

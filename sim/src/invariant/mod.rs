@@ -19,6 +19,7 @@ mod i16_key_writers;
 mod i17_ranges_tile;
 mod i18_key_epochs;
 mod i19_kept;
+pub mod i20_even;
 
 use std::collections::BTreeMap;
 

@@ -50,6 +50,8 @@ struct State {
     random: StdRng,
     trace: Trace,
     listeners: BTreeMap<String, Listener>,
+    /// Hosts that refuse new connections, although a process listens.
+    closed: BTreeSet<String>,
     udp_ports: BTreeMap<String, datagram::Address>,
     /// Machines without power or network card: they answer nothing, and refuse nothing.
     dark: BTreeSet<String>,
@@ -95,6 +97,7 @@ impl Net {
             random: StdRng::seed_from_u64(seed),
             trace,
             listeners: BTreeMap::new(),
+            closed: BTreeSet::new(),
             udp_ports: BTreeMap::new(),
             dark: BTreeSet::new(),
             cut: BTreeSet::new(),
@@ -137,11 +140,22 @@ impl Net {
         self.locked().slow.insert((from.to_owned(), to.to_owned()), nanos);
     }
 
+    /// Makes a host refuse new connections, or accept them again. Open connections are not affected.
+    pub fn close_ports(&self, host: &str, is_closed: bool) {
+        let closed = &mut self.locked().closed;
+        if is_closed {
+            closed.insert(host.to_owned())
+        } else {
+            closed.remove(host)
+        };
+    }
+
     /// Everything arrives again; what was held up comes within a few hundred milliseconds.
     pub fn heal(&self) {
         let mut state = self.locked();
         state.cut.clear();
         state.slow.clear();
+        state.closed.clear();
         state.release();
     }
 
@@ -205,7 +219,7 @@ impl Net {
             return;
         }
         let from = open.from.clone();
-        if !state.listeners.contains_key(&open.to) {
+        if !state.listeners.contains_key(&open.to) || state.closed.contains(&host) {
             open.answer = Some(Err(std::io::ErrorKind::ConnectionRefused.into()));
         } else {
             let (there, back) = (state.pipe(&from, &host), state.pipe(&host, &from));
