@@ -259,3 +259,78 @@ async fn a_migration_that_was_undone_is_a_failure() {
     assert_eq!(undone.code, 1, "{undone:?}");
     assert!(undone.said.contains("region 7 (procedure 9) has ended undone: node 2 was lost"), "{undone:?}");
 }
+
+/// Goal: `balance` sends the mode and the reason, and prints the plan with stable field names.
+/// Method: a leader that only advises, and has one move.
+#[tokio::test(flavor = "multi_thread")]
+async fn balance_sets_the_mode_and_shows_the_plan() {
+    let leader = Leader::start(|_| {
+        let planned = BalanceMove { region_id: 7, rule: "count".to_owned(), ..Default::default() };
+        ScriptedReply::answer(GetBalanceResponse {
+            mode: "advise".to_owned(),
+            moves: vec![planned],
+            ..Default::default()
+        })
+    })
+    .await;
+    for mode in ["on", "advise", "off", "reset"] {
+        let set = leader.run(&format!("balance {mode} --reason because -o json")).await.json();
+        assert_eq!(fields(&set), sorted("mode is_default actor reason since"));
+        let expected = format!("SetBalanceRequest {{ mode: \"{mode}\", reason: \"because\" }}");
+        assert_eq!(leader.last_asked().request, expected);
+    }
+    for (line, cluster) in [("balance", 0), ("balance show --cluster 2", 2)] {
+        let plan = leader.run(&format!("{line} -o json")).await.json();
+        assert_eq!(
+            fields(&plan),
+            sorted("mode is_default actor reason since summary paused running moves left_out")
+        );
+        assert_eq!(fields(&plan["moves"][0]), sorted("region_id from_node_id to_node_id rule why"));
+        assert_eq!(leader.last_asked().request, format!("GetBalanceRequest {{ cluster_id: {cluster} }}"));
+    }
+    let shown = leader.run("balance").await;
+    assert!(shown.data.contains("1 region would move after `metactl balance on`"), "{shown:?}");
+}
+
+/// Goal: an older leader is named as the cause, and other refusals keep their text. Method: both statuses.
+#[tokio::test(flavor = "multi_thread")]
+async fn balancing_commands_explain_an_older_leader() {
+    let leader = Leader::start(|_| ScriptedReply::Error(Code::Unimplemented, String::new())).await;
+    for line in ["balance", "balance on", "region unpin 7"] {
+        leader.run(line).await.fails(5, &["a version without automatic balancing", "metactl member list"]);
+    }
+    leader
+        .operations
+        .set_plan(|_| ScriptedReply::Error(Code::FailedPrecondition, "m2 is too old".to_owned()));
+    leader.run("balance on").await.fails(5, &["m2 is too old"]);
+}
+
+/// Goal: `region unpin` stays within the leader's limit, and reports how far it got.
+/// Method: 250 ids and a duplicate; then a leader that rejects the second call.
+#[tokio::test(flavor = "multi_thread")]
+async fn regions_are_unpinned_in_chunks() {
+    let leader =
+        Leader::start(|_| ScriptedReply::answer(UnpinRegionsResponse { region_ids: vec![2, 250] })).await;
+    let ids: Vec<String> = (1..=250).chain([2]).map(|id| id.to_string()).collect();
+    let line = format!("region unpin {} --reason because -o json", ids.join(" "));
+    let rows = leader.run(&line).await.rows();
+    assert_eq!((rows.len(), fields(&rows[0])), (250, sorted("region_id was_pinned")));
+    let pinned: Vec<_> =
+        rows.iter().filter(|row| row["was_pinned"] == true).map(|row| &row["region_id"]).collect();
+    assert_eq!(pinned, [2, 250]);
+    let requests = [1..=100, 101..=200, 201..=250].map(|ids| {
+        format!("{:?}", UnpinRegionsRequest { region_ids: ids.collect(), reason: "because".to_owned() })
+    });
+    assert_eq!(leader.operations.calls().into_iter().map(|call| call.request).collect::<Vec<_>>(), requests);
+
+    leader.operations.set_plan(|asked| match asked.request.contains("[101,") {
+        true => ScriptedReply::Error(Code::NotFound, "no region 150".to_owned()),
+        false => ScriptedReply::Empty,
+    });
+    let failed = leader.run(&line).await;
+    assert_eq!((failed.code, failed.document().as_array().map(Vec::len)), (4, Some(100)), "{failed:?}");
+    assert!(
+        failed.said.contains("unpinned 100 of 250") && failed.said.contains("no region 150"),
+        "{failed:?}"
+    );
+}

@@ -7,6 +7,7 @@
 //! Output that the web console also shows is built in [`metasrv_report`]. JSON field names are a stable
 //! interface, documented in docs/metactl-json.md.
 
+mod balance;
 mod bundle;
 mod cert;
 mod cli;
@@ -169,6 +170,7 @@ async fn run_with_session(command: Command, global: &GlobalArgs) -> Result<(), F
         Command::Fencing { command } => fencing::run(&session, command).await,
         Command::Failover { command } => failover::run(&session, command).await,
         Command::Maintenance { switch, why } => failover::maintenance(&session, switch, why).await,
+        Command::Balance { command } => balance::run(&session, command).await,
         Command::Rebalance(rebalance) => moves::rebalance(&session, rebalance).await,
         Command::Procedure { command } => run_procedure_command(&session, command).await,
         Command::Events(args) => events::events(&session, args).await,
@@ -212,6 +214,7 @@ async fn run_region_command(session: &Session, command: RegionCommand) -> Result
             watch::show(session, watch, async |session| region::show::show(session, region).await).await
         }
         RegionCommand::Migrate(migrate) => region::change::migrate(session, migrate).await,
+        RegionCommand::Unpin(unpin) => region::pin::unpin(session, unpin).await,
         RegionCommand::Drop(drop) => region::change::drop(session, drop).await,
         RegionCommand::AcceptLoss(accept) => region::loss::accept(session, accept).await,
     }

@@ -1,4 +1,4 @@
-//! `metactl rebalance`: moves regions to even out the load on datanodes.
+//! `metactl rebalance`: runs the balancing planner once.
 
 use metasrv_proto::admin::RebalanceRequest;
 use metasrv_report::procedure::move_rows;

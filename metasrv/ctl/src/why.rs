@@ -37,6 +37,7 @@ mod tests {
             epoch: 2,
             node_health: "alive".to_owned(),
             verdict: "datanode 3 holds its lease".to_owned(),
+            pinned: true,
             placement: vec![opinion(1, "best", "fewest regions"), opinion(2, "excluded", "it is cordoned")],
             events: vec![Event { kind: "region_created".to_owned(), region_id: 7, ..Event::default() }],
             ..ExplainRegionResponse::default()
@@ -60,6 +61,7 @@ mod tests {
         let page = explanation().render(Format::Table, 0);
         for part in [
             "3, alive",
+            "yes, until `metactl region unpin 7`",
             "datanode 3 holds its lease",
             "2     5        excluded",
             "it is cordoned",

@@ -7,7 +7,8 @@
 //! | a different leader, or a later term | the change, and the time since a leader was last observed |
 //! | a datanode connects or disconnects within one term | the datanode's name |
 //! | a lost datanode has no regions left | which datanodes received them |
-//! | that datanode reconnects | the command that gives it regions again |
+//! | that datanode reconnects | that balancing gives it regions again |
+//! | a datanode that sends heartbeats cannot write, or can again | the datanode's name and its fault |
 //! | all datanodes have connected to a new leader | one message for all of them |
 //! | all regions are writable, for the first time or again | the count, and the length of the outage |
 //! | some regions are not writable in two consecutive observations | the number of writable regions |
@@ -54,6 +55,8 @@ pub struct Chronicle {
     region_counts: BTreeMap<u64, u64>,
     /// Lost datanodes whose regions have failed over and that have not reconnected yet.
     emptied: BTreeSet<u64>,
+    /// The last reported fault of each datanode that has one.
+    faults: BTreeMap<u64, &'static str>,
 }
 
 struct LastLeader {
@@ -98,6 +101,7 @@ impl Chronicle {
             leader_changes: 0,
             region_counts: BTreeMap::new(),
             emptied: BTreeSet::new(),
+            faults: BTreeMap::new(),
         }
     }
 
@@ -120,6 +124,7 @@ impl Chronicle {
         self.observe_nodes(at, seen);
         if let Some(nodes) = seen.current_nodes() {
             self.observe_failovers(at, nodes);
+            self.observe_faults(at, nodes);
         }
         self.observe_regions(at, seen.leader.as_ref());
     }
@@ -262,8 +267,28 @@ impl Chronicle {
                     format!("d{} is lost: its {} went to {to}", node.id, format_count(had(node), "region")),
                 );
             } else if !node.is_lost && node.connected && self.emptied.remove(&node.id) {
-                self.record(at, format!("d{} is back, without regions: metactl rebalance", node.id));
+                self.record(at, format!("d{} is back, without regions: balancing refills it soon", node.id));
             }
+        }
+    }
+
+    fn observe_faults(&mut self, at: Duration, nodes: &[ObservedDatanode]) {
+        for node in nodes.iter().filter(|node| node.connected && !node.is_lost) {
+            let before = match node.fault {
+                Some(fault) => self.faults.insert(node.id, fault),
+                None => self.faults.remove(&node.id),
+            };
+            let what = match node.fault {
+                fault if fault == before => continue,
+                None => "has no fault any more".to_owned(),
+                Some("probation") => "passes its checks again, and is on probation".to_owned(),
+                Some("impaired") => {
+                    format!("is impaired, and gets no regions: metactl node show {}", node.id)
+                }
+                Some("writes_stuck") => format!("has stuck writes: metactl node show {}", node.id),
+                Some(_) => format!("fails a check: metactl node show {}", node.id),
+            };
+            self.record(at, format!("d{} {what}", node.id));
         }
     }
 

@@ -526,6 +526,7 @@ metasrv playground ls";
                 id: 2,
                 connected: false,
                 is_lost: false,
+                fault: None,
                 regions: 4,
                 writable: 1,
             }],

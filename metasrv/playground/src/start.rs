@@ -165,6 +165,7 @@ mod tests {
                         id: 1,
                         connected: false,
                         is_lost: false,
+                        fault: None,
                         regions: 4,
                         writable: 0,
                     }];

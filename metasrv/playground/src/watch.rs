@@ -82,6 +82,8 @@ pub struct ObservedDatanode {
     pub connected: bool,
     /// Whether the leader has declared the datanode lost.
     pub is_lost: bool,
+    /// The fault of a datanode that still sends heartbeats, such as `impaired`.
+    pub fault: Option<&'static str>,
     /// Number of regions routed to the datanode.
     pub regions: u64,
     /// Number of regions that the datanode may write to.
@@ -162,6 +164,7 @@ async fn watch_nodes(admin: AdminClient, seen: &watch::Sender<Observation>) {
             id: node.node_id,
             connected: node.connected,
             is_lost: node.health == "lost",
+            fault: metasrv_report::node::fault_name(&node),
             regions: node.regions,
             writable: node.regions_writable,
         });
@@ -227,8 +230,14 @@ mod tests {
 
     #[test]
     fn nodes_that_an_earlier_leader_listed_are_not_present() {
-        let nodes =
-            vec![ObservedDatanode { id: 1, connected: true, is_lost: false, regions: 4, writable: 4 }];
+        let nodes = vec![ObservedDatanode {
+            id: 1,
+            connected: true,
+            is_lost: false,
+            fault: None,
+            regions: 4,
+            writable: 4,
+        }];
         let mut seen = Observation { nodes, nodes_term: 2, ..Observation::default() };
         assert_eq!(seen.current_nodes(), None);
         seen.apply_statuses(vec![status("m1", "leader", 2)]);

@@ -19,7 +19,8 @@ pub fn describe_migration(known: &ExplainRegionResponse, to: Option<u64>) -> Res
     let (region, from) = (known.region_id, known.node_id);
     match known.placement.iter().find(|node| to.map_or(node.outcome == "best", |to| to == node.node_id)) {
         Some(node) if ["best", "beaten"].contains(&node.outcome.as_str()) => {
-            Ok(format!("move region {region} from datanode {from} to datanode {}", node.node_id))
+            let pin = if to.is_some() { ", and pin it there" } else { "" };
+            Ok(format!("move region {region} from datanode {from} to datanode {}{pin}", node.node_id))
         }
         Some(node) => Err(DryRunError::Refused(format!("datanode {}: {}", node.node_id, node.why))),
         None if to.is_some() => Err(DryRunError::NotFound("such datanode")),

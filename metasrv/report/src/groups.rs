@@ -15,12 +15,16 @@ use super::text::{Timestamp, cell};
 /// Maximum gap between similar events that are grouped although they name no common cause.
 const MAX_GAP_MS: u64 = 10_000;
 
+/// The beginnings of the reasons that the planner gives its moves. Moves by load are not listed, because each
+/// has its own cause.
+const PLANNER_RULES: [&str; 3] = ["by count: ", "by zones: ", "by capacity: "];
+
 /// The property that the events of one group share.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 enum GroupKey<'a> {
     /// The id of a transaction or a procedure.
     Id(u64),
-    /// The loss of a datanode: the id of the `node_lost` event, and the datanode's id.
+    /// The loss of a datanode: the id of the `node_lost` or `node_impaired` event, and the datanode's id.
     Loss(u64, u64),
     /// The exit (true) or return (false) of a datanode, with its cluster id and node id.
     Node(bool, u64, u64),
@@ -57,19 +61,32 @@ pub fn group_lines(events: &[Event], is_wanted: impl Fn(&Event) -> bool) -> Vec<
 /// Groups events by cause. The groups are ordered by their first events.
 pub fn group_events<E: Borrow<Event>>(events: &[E]) -> Vec<Vec<&E>> {
     let (mut groups, mut places): (Vec<Vec<&E>>, HashMap<GroupKey<'_>, usize>) = Default::default();
+    // The id of the `node_impaired` event of each impaired datanode, by cluster id and node id.
+    let mut impairments: HashMap<(u64, u64), u64> = HashMap::new();
     for held in events {
         let event: &Event = held.borrow();
         let ended = |node| GroupKey::Node(true, event.cluster_id, node);
         let returned = GroupKey::Node(false, event.cluster_id, event.node_id);
         let sort = GroupKey::Similar(&event.kind, &event.actor, &event.why);
         let kind = kind_of(event);
+        track_impairment(&mut impairments, &kind, event);
         let keys = match kind {
+            EventKind::NodeImpaired => vec![GroupKey::Loss(event.id, event.node_id)],
             EventKind::NodeLost => vec![GroupKey::Loss(event.id, event.node_id), ended(event.node_id)],
             EventKind::ProcessEnded => vec![ended(event.node_id)],
             EventKind::RegionFailedOver | EventKind::RegionsWritable => {
-                vec![GroupKey::Loss(event.cause_id, event.from_node_id), ended(event.from_node_id)]
+                let impairment = impairments.get(&(event.cluster_id, event.from_node_id));
+                let from = event.from_node_id;
+                vec![
+                    GroupKey::Loss(event.cause_id, from),
+                    impairment.map_or(ended(from), |id| GroupKey::Loss(*id, from)),
+                ]
             }
-            EventKind::MigrationBegun if event.cause_id == 0 => vec![GroupKey::Id(event.procedure_id), sort],
+            EventKind::MigrationBegun if event.cause_id == 0 => {
+                let rule = PLANNER_RULES.into_iter().find(|rule| event.why.starts_with(rule));
+                let similar = rule.map_or(sort, |rule| GroupKey::Similar(&event.kind, &event.actor, rule));
+                vec![GroupKey::Id(event.procedure_id), similar]
+            }
             // A datanode that shuts down gracefully requests its own drain.
             EventKind::DrainBegun if event.actor == METASRV => {
                 vec![GroupKey::Id(event.procedure_id), ended(event.node_id)]
@@ -84,7 +101,9 @@ pub fn group_events<E: Borrow<Event>>(events: &[E]) -> Vec<Vec<&E>> {
             | EventKind::RegionRecovered
             | EventKind::NodeRefused
             | EventKind::NodeForgotten => vec![sort],
-            EventKind::RegionCreated | EventKind::RegionDropped => vec![GroupKey::Id(event.id), sort],
+            EventKind::RegionCreated | EventKind::RegionDropped | EventKind::RegionUnpinned => {
+                vec![GroupKey::Id(event.id), sort]
+            }
             EventKind::RegionSplit
             | EventKind::RegionMerged
             | EventKind::TakeOverUndone
@@ -115,6 +134,21 @@ pub fn group_events<E: Borrow<Event>>(events: &[E]) -> Vec<Vec<&E>> {
         }
     }
     groups
+}
+
+/// Records the beginning or the end of a datanode's impairment. A new leader judges each datanode again.
+fn track_impairment(impairments: &mut HashMap<(u64, u64), u64>, kind: &EventKind, event: &Event) {
+    let node = (event.cluster_id, event.node_id);
+    match kind {
+        EventKind::NodeImpaired => {
+            impairments.insert(node, event.id);
+        }
+        EventKind::NodeRecovered | EventKind::NodeLost | EventKind::ProcessEnded => {
+            impairments.remove(&node);
+        }
+        EventKind::LeaderChanged => impairments.clear(),
+        _ => {}
+    }
 }
 
 /// Summarizes a group of events. Returns `None` if the group is empty.
@@ -181,6 +215,18 @@ fn headline<'a>(head: &'a Event, group: &[&Event]) -> (String, &'a str) {
         EventKind::MigrationBegun => format!("move of {regions}"),
         EventKind::TakeOverUndone => format!("split or merge of {regions} undone"),
         EventKind::RegionOpenFailed => format!("{nodes} cannot open {regions}"),
+        EventKind::NodeImpaired => format!("{nodes} is impaired"),
+        EventKind::NodeRecovered => format!("{nodes} takes regions again"),
+        EventKind::WritesStuck => format!("writes of {nodes} are stuck"),
+        EventKind::PortUnreachable => format!("port of {nodes} is unreachable"),
+        EventKind::StorageDown => "a storage is down".to_owned(),
+        EventKind::StorageRecovered => "a storage works again".to_owned(),
+        EventKind::BalanceChanged => {
+            let mode;
+            (mode, why) = why.split_once([':', ' ', ',']).unwrap_or((why, ""));
+            why = why.trim_start();
+            format!("balancing: {mode}")
+        }
         // No wildcard, so that the author of a new kind has to choose its title.
         EventKind::RegionCreated
         | EventKind::RegionDropped
@@ -193,6 +239,7 @@ fn headline<'a>(head: &'a Event, group: &[&Event]) -> (String, &'a str) {
         | EventKind::RegionsWritable
         | EventKind::RegionEpochRaised
         | EventKind::RegionLossAccepted
+        | EventKind::RegionUnpinned
         | EventKind::KeyspaceCreated
         | EventKind::KeyspaceChanged
         | EventKind::KeyspaceDropped
@@ -342,6 +389,69 @@ mod tests {
             assert!(summary(&events[..2]).ends_with("moved to datanode 2 (not confirmed writable)"));
             assert!(summary(&events).ends_with("moved to datanode 2 in 20.0 s"), "{}", summary(&events));
         }
+    }
+
+    fn titles_and_reasons(events: &[Event]) -> Vec<String> {
+        group_lines(events, |_| true).iter().map(|line| format!("{} | {}", line[1], line[3])).collect()
+    }
+
+    #[test]
+    fn events_of_balancing_and_gray_failures_have_titles() {
+        for (kind, why, expected) in [
+            ("node_impaired", "x", "datanode 3 is impaired | x"),
+            ("node_recovered", "x", "datanode 3 takes regions again | x"),
+            ("writes_stuck", "x", "writes of datanode 3 are stuck | x"),
+            ("port_unreachable", "x", "port of datanode 3 is unreachable | x"),
+            ("storage_down", "x", "a storage is down | x"),
+            ("storage_recovered", "x", "a storage works again | x"),
+            ("balance_changed", "off: new rack", "balancing: off | new rack"),
+            ("balance_changed", "advise", "balancing: advise | no reason given"),
+            ("region_unpinned", "x", "region 7 unpinned | x"),
+        ] {
+            let event =
+                Event { kind: kind.into(), why: why.into(), node_id: 3, region_id: 7, ..Event::default() };
+            assert_eq!(titles_and_reasons(&[event]), [expected]);
+        }
+    }
+
+    /// Checks that failovers join the impairment however late they are, and that a later loss stays apart.
+    #[test]
+    fn an_impairment_is_one_line_with_its_failovers() {
+        let event = |(id, kind, at_ms, node_id): (u64, &str, u64, u64)| Event {
+            id,
+            kind: kind.into(),
+            at_ms,
+            node_id,
+            from_node_id: 3,
+            why: "x".into(),
+            ..Event::default()
+        };
+        let events = [
+            (1, "node_impaired", 0, 3),
+            (2, "region_failed_over", 60_000, 1),
+            (3, "regions_writable", 61_000, 0),
+            (4, "node_lost", 62_000, 3),
+        ];
+        assert_eq!(
+            titles_and_reasons(&events.map(event)),
+            ["datanode 3 is impaired | x; 1 region moved to datanode 1 in 1m 1s", "datanode 3 lost | x"]
+        );
+    }
+
+    #[test]
+    fn moves_by_one_rule_are_one_line() {
+        let begun = |(id, why): (u64, &str)| Event {
+            kind: "migration_begun".into(),
+            procedure_id: id,
+            region_id: id,
+            why: why.into(),
+            ..Event::default()
+        };
+        let events = [(1, "by count: 6 to 0"), (2, "by count: 5 to 1"), (3, "by zones: z1")].map(begun);
+        assert_eq!(
+            titles_and_reasons(&events),
+            ["move of regions 1 and 2 | by count: 6 to 0", "move of region 3 | by zones: z1"]
+        );
     }
 
     #[test]

@@ -3,6 +3,7 @@
 //! Both tools use this crate, so their output cannot disagree. The crate only formats responses from replicas
 //! and sends no requests. JSON field names are a stable interface, documented in docs/metactl-json.md.
 
+pub mod balance;
 pub mod dry_run;
 pub mod event;
 pub mod failover;

@@ -4,7 +4,7 @@ use metasrv_proto::admin::{FollowerView, Node};
 use serde::Serialize;
 
 use super::table::{Column, Row, Visibility};
-use super::text::{HexId, Timestamp, cell, format_count, format_span, unless_zero, yes_or_no};
+use super::text::{HexId, Timestamp, cell, format_count, format_span, non_empty, unless_zero, yes_or_no};
 
 /// One row of `metactl node list`. JSON fields appear in this order.
 #[derive(Serialize)]
@@ -50,6 +50,43 @@ pub struct NodeRow {
     rcus_per_second: Option<u64>,
     wcus_per_second: Option<u64>,
     approximate_bytes: Option<u64>,
+    #[serde(flatten)]
+    fitness: NodeFitness,
+}
+
+/// A datanode's capacity, and the evidence of whether it can write. `metactl node list` and `metactl top`
+/// share these JSON fields.
+#[derive(Serialize)]
+pub struct NodeFitness {
+    /// Maximum number of regions that metasrv places on the datanode. Null if there is no limit.
+    pub max_regions: Option<u32>,
+    /// One of `sound`, `impaired` and `probation`. Null if the leader does not report it.
+    pub fitness: Option<String>,
+    /// Result of the latest storage check: `passed` or `failed`. Null if the datanode reports none.
+    pub storage_check: Option<String>,
+    /// Number of regions whose writes are stuck. Null whenever `fitness` is.
+    pub stuck_regions: Option<u64>,
+    /// Description of failed storage checks, stuck writes or a dead port. Null if there are none.
+    pub problem: Option<String>,
+    /// The result of [`fault_name`].
+    #[serde(skip)]
+    pub fault: Option<&'static str>,
+}
+
+impl NodeFitness {
+    /// Extracts the fields from a node. Unless `is_current`, only the capacity is known.
+    pub fn from_node(node: &Node, is_current: bool) -> NodeFitness {
+        let current = |text: &String| non_empty(text.clone()).filter(|_| is_current);
+        let fitness = current(&node.fitness);
+        NodeFitness {
+            max_regions: Some(node.max_regions).filter(|limit| *limit != 0),
+            stuck_regions: fitness.is_some().then_some(node.stuck_regions),
+            fitness,
+            storage_check: current(&node.storage_check),
+            problem: current(&node.problem),
+            fault: fault_name(node).filter(|_| is_current),
+        }
+    }
 }
 
 impl Row for NodeRow {
@@ -63,7 +100,11 @@ impl Row for NodeRow {
         },
         Column { title: "ROLE", visibility: Visibility::Always, cell: |node, _| cell(&node.role) },
         Column { title: "ADDR", visibility: Visibility::Always, cell: |node, _| cell(&node.addr) },
-        Column { title: "HEALTH", visibility: Visibility::Always, cell: |node, _| or_dash(&node.health) },
+        Column {
+            title: "HEALTH",
+            visibility: Visibility::Always,
+            cell: |node, _| node.fitness.fault.map_or_else(|| or_dash(&node.health), str::to_owned),
+        },
         Column { title: "DUTY", visibility: Visibility::Always, cell: |node, _| or_dash(&node.duty) },
         Column {
             title: "CONNECTED",
@@ -80,6 +121,26 @@ impl Row for NodeRow {
             title: "WRITABLE",
             visibility: Visibility::Always,
             cell: |node, _| format_count(node.regions_writable),
+        },
+        Column {
+            title: "MAX REGIONS",
+            visibility: Visibility::Wide,
+            cell: |node, _| format_count(node.fitness.max_regions.map(u64::from)),
+        },
+        Column {
+            title: "FITNESS",
+            visibility: Visibility::Wide,
+            cell: |node, _| or_dash(&node.fitness.fitness),
+        },
+        Column {
+            title: "STORAGE CHECK",
+            visibility: Visibility::Wide,
+            cell: |node, _| or_dash(&node.fitness.storage_check),
+        },
+        Column {
+            title: "STUCK REGIONS",
+            visibility: Visibility::Wide,
+            cell: |node, _| format_count(node.fitness.stuck_regions),
         },
         Column {
             title: "RESTARTING",
@@ -112,6 +173,11 @@ impl Row for NodeRow {
         Column { title: "HOSTNAME", visibility: Visibility::Wide, cell: |node, _| cell(&node.hostname) },
         Column { title: "VERSION", visibility: Visibility::Wide, cell: |node, _| cell(&node.version) },
         Column { title: "STORAGE", visibility: Visibility::Wide, cell: |node, _| or_dash(&node.storage) },
+        Column {
+            title: "PROBLEM",
+            visibility: Visibility::Wide,
+            cell: |node, _| or_dash(&node.fitness.problem),
+        },
     ];
 }
 
@@ -120,6 +186,7 @@ impl NodeRow {
     pub fn from_node(node: Node, follower: Option<FollowerView>) -> NodeRow {
         let leads = follower.is_none();
         NodeRow {
+            fitness: NodeFitness::from_node(&node, leads),
             node_id: node.node_id,
             cluster_id: node.cluster_id,
             role: node.role,
@@ -150,8 +217,16 @@ impl NodeRow {
     }
 }
 
-fn non_empty(text: String) -> Option<String> {
-    Some(text).filter(|text| !text.is_empty())
+/// Returns a word for the fault of a datanode that sends heartbeats, or `None` if it has none. Tables show
+/// this word instead of the health `alive`.
+pub fn fault_name(node: &Node) -> Option<&'static str> {
+    match node.fitness.as_str() {
+        _ if node.health != "alive" => None,
+        "impaired" => Some("impaired"),
+        _ if node.stuck_regions > 0 => Some("writes_stuck"),
+        "probation" => Some("probation"),
+        _ => (!node.problem.is_empty()).then_some("degraded"),
+    }
 }
 
 fn or_dash(text: &Option<String>) -> String {

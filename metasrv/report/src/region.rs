@@ -32,6 +32,8 @@ pub struct RegionRow {
     as_of_ms_ago: Option<u64>,
     /// State of the region's writer, such as `confirmed`. Null if a standby served the list.
     writer: Option<String>,
+    /// Whether the region was placed by name, so that no automatic move by count takes it.
+    pinned: bool,
 }
 
 impl Row for RegionRow {
@@ -71,6 +73,11 @@ impl Row for RegionRow {
         Column { title: "STATE", visibility: Visibility::Always, cell: |region, _| cell(&region.state) },
         Column { title: "GROUP", visibility: Visibility::Always, cell: |region, _| cell(&region.group) },
         Column {
+            title: "PINNED",
+            visibility: Visibility::Always,
+            cell: |region, _| yes_or_no(Some(region.pinned)),
+        },
+        Column {
             title: "CREATED",
             visibility: Visibility::Always,
             cell: |region, now| region.created_at.age(now),
@@ -97,6 +104,7 @@ impl RegionRow {
             group: region.group,
             storage: region.storage,
             failure: region.failure,
+            pinned: region.pinned,
             writer: Some(region.writer).filter(|writer| !writer.is_empty()),
             revision: follower.map(|view| view.revision),
             as_of_ms_ago: follower.map(|view| view.as_of_ms_ago),
@@ -125,6 +133,8 @@ pub struct RegionExplanation {
     writer: String,
     /// The reasons why the region has no writer, primary cause first.
     causes: Vec<CauseRow>,
+    /// Whether the region is pinned, as in `metactl region list`.
+    pinned: bool,
 }
 
 /// The placement algorithm's rating of one datanode for a region.
@@ -176,6 +186,7 @@ impl From<ExplainRegionResponse> for RegionExplanation {
             events: answer.events.into_iter().map(EventRow::from).collect(),
             writer: answer.writer,
             causes: verdict::cause_rows(answer.causes),
+            pinned: answer.pinned,
         }
     }
 }
@@ -184,11 +195,16 @@ impl RegionExplanation {
     /// Renders the explanation as human-readable text.
     pub fn render(&self, format: Format, now_ms: u64) -> String {
         let mut lines = verdict::cause_lines(&self.causes);
+        let pinned = match self.pinned {
+            true => format!("yes, until `metactl region unpin {}`", self.region_id),
+            false => "no".to_owned(),
+        };
         lines.extend([
             ("REGION", self.region_id.to_string()),
             ("NODE", format!("{}, {}", self.node_id, cell(&self.node_health))),
             ("EPOCH", self.epoch.to_string()),
             ("GROUP", cell(&self.group)),
+            ("PINNED", pinned),
             ("PROCEDURE", format_count(self.procedure_id)),
             ("WRITER", cell(&self.writer)),
             ("WHY HERE", cell(&self.verdict)),

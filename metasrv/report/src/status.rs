@@ -34,6 +34,9 @@ pub struct Overview {
     pub problems: Vec<String>,
     /// Descriptions of conditions that do no harm now, but would make another fault worse.
     pub warnings: Vec<String>,
+    /// The warnings whose fault is not also among the causes. Text output and the console show only these.
+    #[serde(skip)]
+    pub independent_warnings: Vec<String>,
     /// One sentence of advice for each problem and warning, in the order in which they were reported.
     pub remedies: Vec<String>,
     /// The current leader. Null if no replica leads or names a leader.
@@ -105,12 +108,16 @@ impl Overview {
         let leading = survey.leader();
         let leader = LeaderRow::from_survey(survey);
         let mut problems = Vec::from_iter(survey.differing_prefixes());
-        let (mut warnings, mut remedies) = (Vec::new(), Vec::new());
+        let (mut warnings, mut independent_warnings, mut remedies) = (Vec::new(), Vec::new(), Vec::new());
         for (replica, condition) in survey.conditions() {
-            let list = if condition.severity == "warning" { &mut warnings } else { &mut problems };
             let subject = Some(&condition.subject).filter(|subject| !subject.is_empty());
             let subject = subject.map_or_else(String::new, |subject| format!("{subject}: "));
-            list.push(format!("{}: {subject}{} (says {replica})", condition.name, condition.what));
+            let line = format!("{}: {subject}{} (says {replica})", condition.name, condition.what);
+            let is_warning = condition.severity == "warning";
+            if is_warning && !verdict::is_explained_by(condition, &assessed.causes) {
+                independent_warnings.push(line.clone());
+            }
+            (if is_warning { &mut warnings } else { &mut problems }).push(line);
             if !remedies.contains(&condition.remedy) {
                 remedies.push(condition.remedy.clone());
             }
@@ -145,6 +152,7 @@ impl Overview {
             regions_without_writer: assessed.regions_without_writer,
             problems,
             warnings,
+            independent_warnings,
             remedies,
             leader,
             counts: counts.unwrap_or_default(),
@@ -215,7 +223,7 @@ impl Overview {
             + &render_table(&self.replicas, format, 0);
         // Skip the problem that is already the headline, unless a remedy for it is printed below.
         let problems = self.problems.get(usize::from(!self.summary_has_remedy)..).unwrap_or_default();
-        for (title, found) in [("PROBLEMS", problems), ("WARNINGS", self.warnings.as_slice())] {
+        for (title, found) in [("PROBLEMS", problems), ("WARNINGS", self.independent_warnings.as_slice())] {
             for (index, what) in found.iter().enumerate() {
                 screen.push_str(&if index == 0 { format!("\n{title}\n") } else { String::new() });
                 screen.push_str(&format!("{}\n", cell(what)));

@@ -9,8 +9,11 @@ static IS_TERMINAL: AtomicBool = AtomicBool::new(false);
 /// ANSI colour codes (green, yellow, red) and the state words shown in each colour.
 const STATE_COLOURS: [(u8, &str); 3] = [
     (32, "HEALTHY ok alive confirmed leased proceed"),
-    (33, "SETTLING PLANNED WARN warning suspect unconfirmed opening moving cordoned draining candidate"),
-    (31, "UNHEALTHY BAD lost in_doubt none silent expired without_data"),
+    (
+        33,
+        "SETTLING PLANNED WARN warning suspect unconfirmed opening moving cordoned draining candidate probation degraded",
+    ),
+    (31, "UNHEALTHY BAD lost in_doubt none silent expired without_data impaired writes_stuck"),
 ];
 
 /// Checks whether stdout is a terminal. Until this is called, stdout is treated as a pipe.

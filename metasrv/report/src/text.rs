@@ -131,6 +131,11 @@ pub fn unless_zero(number: u64) -> Option<u64> {
     Some(number).filter(|number| *number != 0)
 }
 
+/// Returns `None` for an empty string, which the protocol uses for an absent value.
+pub fn non_empty(text: String) -> Option<String> {
+    Some(text).filter(|text| !text.is_empty())
+}
+
 /// Formats a count, or returns `-` if it is unknown.
 pub fn format_count(count: Option<u64>) -> String {
     count.map_or_else(|| "-".to_owned(), |count| count.to_string())

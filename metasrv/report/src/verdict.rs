@@ -1,9 +1,10 @@
 //! Derives the cluster's health verdict and its causes from the replicas' statuses. Shared by `metactl
 //! status`, `wait` and `doctor`.
 
+use metasrv_base::conditions::Kind;
 use metasrv_base::format::format_list;
 use metasrv_core::health_verdict::Verdict;
-use metasrv_proto::admin::{Assessment, Cause, GetStatusResponse};
+use metasrv_proto::admin::{Assessment, Cause, Condition, GetStatusResponse};
 use serde::Serialize;
 
 use super::survey::Survey;
@@ -97,6 +98,27 @@ pub fn etcd_cause(survey: &Survey) -> Option<Cause> {
 /// Returns whether a cause is an etcd problem.
 pub fn is_etcd_cause(cause: &Cause) -> bool {
     cause.code.starts_with("etcd_")
+}
+
+/// Returns whether one of `causes` already reports the fault that raised `condition`. The leader reports a
+/// datanode that cannot write in both ways: as a condition, and as a cause while it has regions. The leader
+/// raises no condition for a datanode whose storage is down, so `storage_down` explains no other kind.
+pub fn is_explained_by(condition: &Condition, causes: &[Cause]) -> bool {
+    let codes: &[&str] = match Kind::ALL.iter().find(|kind| kind.name() == condition.name) {
+        Some(Kind::StorageDown) => &["storage_down"],
+        Some(Kind::PortUnreachable) => &["port_unreachable"],
+        Some(Kind::NodeImpaired) => &["port_unreachable", "node_impaired"],
+        Some(Kind::WritesStuck) => &["node_impaired", "writes_stuck"],
+        _ => return false,
+    };
+    let node_id = subject_node_id(&condition.subject);
+    let has_same_subject = |cause: &Cause| cause.code == "storage_down" || Some(cause.node_id) == node_id;
+    causes.iter().any(|cause| codes.contains(&cause.code.as_str()) && has_same_subject(cause))
+}
+
+/// Returns the node id in a condition's subject, which is `datanode-3`, or `datanode-7/3` in cluster 7.
+fn subject_node_id(subject: &str) -> Option<u64> {
+    subject.strip_prefix("datanode-")?.rsplit('/').next()?.parse().ok()
 }
 
 /// Builds an assessment for a leader of an older version, which reports only region counts.

@@ -1,4 +1,5 @@
-//! Subcommands and flags for members, the leader, nodes, regions, routes, failovers, fencing and procedures.
+//! Subcommands and flags for members, the leader, nodes, regions, routes, failovers, fencing, balancing
+//! and procedures.
 
 use std::time::Duration;
 
@@ -185,6 +186,8 @@ pub enum RegionCommand {
     },
     /// Move a live region to another datanode
     Migrate(MigrateArgs),
+    /// Let automatic balancing move regions that were placed by name
+    Unpin(UnpinArgs),
     /// Drop a region: its datanode closes it, and its data stays in the storage
     Drop(DropRegionArgs),
     /// Accept the data loss of regions whose storage is gone, to make them writable again
@@ -232,7 +235,7 @@ pub struct CreateRegionsArgs {
     /// Number of regions to create
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=MAX_REGIONS))]
     pub count: u32,
-    /// The datanode for the new regions; without it, placement goes by group, zone, host and weighted load
+    /// The datanode for the new regions, which are then pinned to it; without it, placement goes by group, zone, host and weighted load
     #[arg(long, value_name = "NODE", value_parser = value::parse_node_id)]
     pub on: Option<u64>,
     /// Group of the new regions, a table for example: a group's regions are spread over zones and hosts
@@ -252,7 +255,7 @@ pub struct MigrateArgs {
     /// The region's id
     #[arg(value_name = "REGION", value_parser = id_parser())]
     pub region: u64,
-    /// The target datanode; without it, placement chooses one
+    /// The target datanode, to which the region is then pinned; without it, placement chooses one
     #[arg(long, value_name = "NODE", value_parser = value::parse_node_id)]
     pub to: Option<u64>,
     /// The reason to record in the event log.
@@ -261,6 +264,17 @@ pub struct MigrateArgs {
     /// Wait until the region has moved
     #[arg(long)]
     pub wait: bool,
+}
+
+/// The arguments of `metactl region unpin`.
+#[derive(Args)]
+pub struct UnpinArgs {
+    /// The regions' ids
+    #[arg(value_name = "REGION", value_parser = id_parser(), required = true)]
+    pub regions: Vec<u64>,
+    /// The reason to record in the event log.
+    #[command(flatten)]
+    pub why: ReasonArg,
 }
 
 /// The arguments of `metactl region drop`.
@@ -326,6 +340,25 @@ pub enum FencingCommand {
         #[command(flatten)]
         why: ReasonArg,
     },
+}
+
+/// The subcommands of `metactl balance`.
+#[derive(Subcommand)]
+pub enum BalanceCommand {
+    /// Show the mode, and the next moves or why there are none (the default)
+    Show {
+        /// Id of the cluster (namespace) whose moves to show
+        #[arg(long, value_name = "CLUSTER", default_value_t = 0, hide_default_value = true)]
+        cluster: u64,
+    },
+    /// Move regions automatically until the datanodes are even
+    On(ReasonArg),
+    /// Only warn if the datanodes are uneven; keyspaces with `--auto on` still move by load
+    Advise(ReasonArg),
+    /// Neither move regions nor warn; keyspaces with `--auto on` still move by load
+    Off(ReasonArg),
+    /// Delete the setting: `on` applies, or `advise` if an older version created the installation
+    Reset(ReasonArg),
 }
 
 /// The argument of `metactl maintenance`.

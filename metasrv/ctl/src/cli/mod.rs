@@ -19,10 +19,10 @@ use clap_complete::Shell;
 
 pub use cert::{CertCommand, DevCertArgs};
 pub use commands::{
-    AcceptLossArgs, CreateRegionsArgs, DecommissionArgs, DrainArgs, DropRegionArgs, FailoverCommand,
-    FencingCommand, LeaderCommand, MemberCommand, MigrateArgs, NodeArg, NodeCommand, PlanCommand,
-    ProcedureCommand, ReasonArg, RebalanceArgs, RegionCommand, RegionFilter, RestartArgs, RouteCommand,
-    Switch, WaitCondition, WatchArg,
+    AcceptLossArgs, BalanceCommand, CreateRegionsArgs, DecommissionArgs, DrainArgs, DropRegionArgs,
+    FailoverCommand, FencingCommand, LeaderCommand, MemberCommand, MigrateArgs, NodeArg, NodeCommand,
+    PlanCommand, ProcedureCommand, ReasonArg, RebalanceArgs, RegionCommand, RegionFilter, RestartArgs,
+    RouteCommand, Switch, UnpinArgs, WaitCondition, WatchArg,
 };
 pub use global::{GlobalArgs, TlsFlags};
 pub use incident::{DebugCommand, EventsArgs, HistoryCommand, LogLevelArgs, LogsArgs, TopArgs, WhyCommand};
@@ -83,7 +83,7 @@ pub enum Command {
         #[command(subcommand)]
         command: NodeCommand,
     },
-    /// Inspect, create, move or drop regions
+    /// Inspect, create, move, unpin or drop regions
     Region {
         /// The `region` subcommand to run.
         #[command(subcommand)]
@@ -122,7 +122,13 @@ pub enum Command {
         #[command(flatten)]
         why: ReasonArg,
     },
-    /// Start a batch of up to 10 moves towards an even load
+    /// Show or set the mode of automatic balancing
+    Balance {
+        /// The `balance` subcommand to run. `None` means `show`.
+        #[command(subcommand)]
+        command: Option<BalanceCommand>,
+    },
+    /// Run the balancing planner once, and start up to 10 moves
     Rebalance(RebalanceArgs),
     /// List, show or cancel running migrations and drains
     Procedure {

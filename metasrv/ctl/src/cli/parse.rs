@@ -7,12 +7,12 @@ use std::fmt::Write as _;
 use clap::parser::ValueSource;
 use clap::{Arg, ArgAction, CommandFactory as _, FromArgMatches as _};
 
-use super::Cli;
+use super::{Cli, Command};
 
 /// The headings of the top-level help, with their commands. Every command must appear under exactly one.
 const HELP_GROUPS: [(&str, &str); 4] = [
     ("Look", "status top console member route events history why plan"),
-    ("Change", "node region keyspace leader rebalance procedure fencing"),
+    ("Change", "node region keyspace leader balance rebalance procedure fencing"),
     ("In an incident", "doctor failover maintenance logs log-level debug fsck snapshot"),
     ("For scripts", "wait cert completions"),
 ];
@@ -47,10 +47,13 @@ pub struct ParsedCli {
 pub fn parse(words: Vec<OsString>) -> Result<ParsedCli, clap::Error> {
     let matches = command().try_get_matches_from(expand_shorthands(words))?;
     let path = || std::iter::successors(matches.subcommand(), |(_, matches)| matches.subcommand());
+    let cli = Cli::from_arg_matches(&matches)?;
+    let is_read_only = path().any(|(word, _)| READ_ONLY_COMMANDS.contains(&word))
+        || matches!(cli.command, Command::Balance { command: None });
     Ok(ParsedCli {
-        cli: Cli::from_arg_matches(&matches)?,
+        cli,
         dry_run: path().any(|(_, matches)| matches!(matches.try_get_one("dry-run"), Ok(Some(true)))),
-        may_use_playground: path().any(|(word, _)| READ_ONLY_COMMANDS.contains(&word))
+        may_use_playground: is_read_only
             && matches.value_source("metasrv") == Some(ValueSource::DefaultValue),
     })
 }

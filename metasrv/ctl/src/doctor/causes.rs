@@ -46,7 +46,7 @@ pub fn link_causes(judgements: &mut Vec<CheckOutcome>, survey: &Survey) {
         let Some(cause) = judgements.iter().find(is_cause).map(|it| it.verdict) else { continue };
         for it in judgements.iter_mut().filter(|it| explained.split(' ').any(|name| name == it.check)) {
             let follows = match it.check {
-                "conditions" => it.symptom == Some(Symptom::OpeningsFail),
+                "conditions" => matches!(it.symptom, Some(Symptom::OpeningsFail | Symptom::CannotWrite)),
                 "ready" => check == "etcd" || it.symptom == Some(Symptom::NoLeader),
                 _ => it.causes.is_empty(),
             };
@@ -62,7 +62,7 @@ fn check_for_cause(cause: &Cause) -> &'static str {
         "etcd_silent" => "etcd",
         "etcd_full" => "space",
         "failover_paused" | "maintenance" | "too_many_silent" => "failovers",
-        "no_target" => "waiting",
+        "no_target" | "evacuation_held" => "waiting",
         _ => "nodes",
     }
 }

@@ -75,7 +75,14 @@ fn check_nodes(evidence: &Evidence) -> CheckOutcome {
             "Is the process there, and does it reach metasrv? One that shall not come back: `metactl node cordon`, then `decommission`.",
         );
     }
-    CheckOutcome::ok("nodes", format!("{} datanodes, {} take regions", datanodes.len(), open.len()))
+    // The check `conditions` warns of impaired datanodes, so they only change the count here.
+    let unfit = ids(&|node| ["impaired", "probation"].contains(&node.fitness.as_str()));
+    let taking = open.iter().filter(|id| !unfit.contains(id)).count();
+    let mut what = format!("{} datanodes, {taking} take regions", datanodes.len());
+    if !unfit.is_empty() {
+        what.push_str(&format!("; impaired or on probation: {}", join_truncated(&unfit)));
+    }
+    CheckOutcome::ok("nodes", what)
 }
 
 fn none_or(ids: &[u64]) -> String {

@@ -7,6 +7,8 @@ pub mod evidence;
 mod fleet;
 mod replicas;
 
+use std::collections::BTreeSet;
+
 use metasrv_base::clock::wall_clock_ms;
 use metasrv_base::format::{self, format_count};
 use metasrv_report::terminal;
@@ -47,6 +49,9 @@ impl CheckSeverity {
 enum Symptom {
     /// A replica reports the condition `openings_fail`.
     OpeningsFail,
+    /// A replica reports a condition about a datanode that cannot write, and a cause of the verdict has the
+    /// same fault.
+    CannotWrite,
     /// A replica is not ready because it knows no leader.
     NoLeader,
 }
@@ -180,13 +185,18 @@ fn render_findings(judgements: &[CheckOutcome]) -> String {
                 }
             }
             let follow = judgements.iter().filter(|it| it.because_of == Some(found.check));
+            // A cause has only a command, so add the advice of the conditions that it stands for.
+            let repeated = follow.clone().filter(|it| it.symptom == Some(Symptom::CannotWrite));
+            for remedy in repeated.filter_map(|it| it.remedy.as_deref()).collect::<BTreeSet<_>>() {
+                add("", remedy);
+            }
             let (region_findings, others): (Vec<&CheckOutcome>, Vec<&CheckOutcome>) =
                 follow.partition(|it| it.check == "regions");
             for regions in region_findings {
                 add("", &format!("Because of this: {}.", regions.what));
             }
             if !others.is_empty() {
-                let checks: std::collections::BTreeSet<&str> = others.iter().map(|it| it.check).collect();
+                let checks: BTreeSet<&str> = others.iter().map(|it| it.check).collect();
                 add("", &format!("Checks that follow from it: {}.", format::format_list(checks)));
             }
         }

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use metasrv_base::conditions::Kind;
 use metasrv_proto::admin::{Condition, GetStatusResponse, InspectReplicaResponse};
 use metasrv_report::text::format_span;
+use metasrv_report::verdict;
 
 use super::evidence::Evidence;
 use super::{CheckOutcome, Symptom, join_truncated};
@@ -96,6 +97,7 @@ fn check_conditions(evidence: &Evidence) -> Vec<CheckOutcome> {
     if found.is_empty() {
         return vec![CheckOutcome::ok("conditions", "no replica has found anything wrong")];
     }
+    let causes = verdict::assess_cluster(&evidence.survey).causes;
     let judgement = |(replica, condition): (&str, &Condition)| {
         let Condition { name, severity, subject, what, remedy, .. } = condition;
         let what = match subject.is_empty() {
@@ -106,7 +108,10 @@ fn check_conditions(evidence: &Evidence) -> Vec<CheckOutcome> {
             "warning" => CheckOutcome::warning("conditions", what, remedy),
             _ => CheckOutcome::bad("conditions", what, remedy),
         };
-        let symptom = (name == Kind::OpeningsFail.name()).then_some(Symptom::OpeningsFail);
+        let symptom = match verdict::is_explained_by(condition, &causes) {
+            true => Some(Symptom::CannotWrite),
+            false => (name == Kind::OpeningsFail.name()).then_some(Symptom::OpeningsFail),
+        };
         CheckOutcome { symptom, ..judgement }
     };
     found.into_iter().map(judgement).collect()

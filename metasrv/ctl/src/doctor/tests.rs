@@ -1,10 +1,12 @@
 //! Tests of the `doctor` checks. Each test injects one fault into the responses of a healthy cluster.
 
+use metasrv_base::conditions::Kind;
 use metasrv_client::NodeList;
+use metasrv_core::id::{ClusterId, NodeId, NodeKey};
 use metasrv_proto::admin::{
-    CheckStoreResponse, Finding, FollowerView, GetFailoverResponse, InspectReplicaResponse,
-    ListProceduresResponse, LogFilter, Member, Node, ProcedureView, ReplicaCheck, ReplicaSetting,
-    StuckRegion,
+    Assessment, Cause, CheckStoreResponse, Condition, Finding, FollowerView, GetFailoverResponse,
+    InspectReplicaResponse, ListProceduresResponse, LogFilter, Member, Node, ProcedureView, ReplicaCheck,
+    ReplicaSetting, StuckRegion,
 };
 
 use super::*;
@@ -204,6 +206,82 @@ fn a_missing_leader_explains_only_the_readiness_check_for_a_leader() {
         }
         assert_eq!(find_check(&evidence, "ready").because_of, because_of, "{failing}");
     }
+}
+
+/// Returns a cluster whose leader reports these causes and conditions, each about one datanode.
+fn with_faults(causes: &[(&str, u64)], conditions: &[(Kind, u64)]) -> Evidence {
+    let mut evidence = healthy();
+    let status = evidence.survey.replicas[0].status.as_mut().expect("it answers");
+    let cause = |&(code, node_id): &(&str, u64)| Cause {
+        code: code.to_owned(),
+        text: format!("cause {code}"),
+        command: "metactl node list".to_owned(),
+        node_id,
+        ..Cause::default()
+    };
+    let condition = |&(kind, id): &(Kind, u64)| Condition {
+        name: kind.name().to_owned(),
+        severity: kind.severity().name().to_owned(),
+        subject: NodeKey::datanode(ClusterId(0), NodeId(id)).to_string(),
+        remedy: kind.remedy().to_owned(),
+        ..Condition::default()
+    };
+    status.conditions = conditions.iter().map(condition).collect();
+    status.assessment = Some(Assessment {
+        verdict: if causes.is_empty() { "healthy" } else { "unhealthy" }.to_owned(),
+        causes: causes.iter().map(cause).collect(),
+        ..Assessment::default()
+    });
+    evidence
+}
+
+/// Checks `doctor` and `status`: a condition is hidden only by a cause with the same fault of the same datanode.
+#[test]
+fn a_datanode_that_cannot_write_is_reported_once() {
+    use Kind::{NodeImpaired, PortUnreachable, StorageDown, WritesStuck};
+    let cases: [(&str, &[(Kind, u64)], usize); 7] = [
+        ("writes_stuck", &[(WritesStuck, 1)], 0),
+        ("node_impaired", &[(NodeImpaired, 1), (WritesStuck, 1)], 0),
+        ("port_unreachable", &[(PortUnreachable, 1), (NodeImpaired, 1)], 0),
+        ("storage_down", &[(StorageDown, 0), (NodeImpaired, 2)], 1),
+        ("node_impaired", &[(NodeImpaired, 1), (NodeImpaired, 12)], 1),
+        ("node_impaired", &[(NodeImpaired, 1), (PortUnreachable, 1)], 1),
+        ("writes_stuck", &[(WritesStuck, 1), (Kind::FleetUneven, 1)], 1),
+    ];
+    for (code, conditions, warnings) in cases {
+        let evidence = with_faults(&[(code, 1)], conditions);
+        let screen = render_findings(&run_checks(&evidence, NOW_MS));
+        assert!(screen.starts_with(&format!("BAD   cause {code}\n")), "{screen}");
+        assert!(screen.contains(&format!("1 fault, {warnings} warning")), "{conditions:?}: {screen}");
+        assert!(screen.contains(&conditions[0].0.remedy()[..30]), "the advice stays: {screen}");
+        let overview = metasrv_report::status::Overview::from_survey(&evidence.survey);
+        assert_eq!(overview.render(Format::Table).matches("(says m1)").count(), warnings, "{conditions:?}");
+        assert_eq!(overview.warnings.len(), conditions.len(), "scripts get every warning");
+    }
+}
+
+#[test]
+fn a_held_evacuation_is_a_finding_of_its_own() {
+    let evidence = with_faults(&[("node_impaired", 1), ("evacuation_held", 1)], &[]);
+    assert_eq!(find_check(&evidence, "nodes").what, "cause node_impaired");
+    assert_eq!(find_check(&evidence, "waiting").what, "cause evacuation_held");
+}
+
+#[test]
+fn an_uneven_fleet_is_a_warning_with_the_command_that_balances() {
+    let evidence = with_faults(&[], &[(Kind::FleetUneven, 0)]);
+    assert_eq!(find_check(&evidence, "conditions").command.as_deref(), Some("metactl balance on"));
+    assert_eq!(fail_on_faults(&run_checks(&evidence, NOW_MS)), Ok(()));
+}
+
+#[test]
+fn an_impaired_datanode_does_not_count_as_taking_regions() {
+    let mut evidence = healthy();
+    node(&mut evidence).fitness = "impaired".to_owned();
+    assert_eq!(
+        find_check(&evidence, "nodes").what,
+        "2 datanodes, 1 take regions; impaired or on probation: 1"
+    );
 }
 
 #[test]

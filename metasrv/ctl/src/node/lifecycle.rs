@@ -99,7 +99,7 @@ pub async fn cordon(
     session.run_change(operations.cordon_node(request), &verify_advice(which)).await?;
     if !cordoned && matches!(session.format, Format::Table | Format::Wide) {
         print_stderr(&format!(
-            "datanode {node_id} takes regions again; to move some there now: metactl rebalance"
+            "datanode {node_id} takes regions again; `metactl balance show` lists the next moves"
         ));
     }
     print_one(&CordonRow { node_id, cluster_id, cordoned }, session.format)

@@ -63,7 +63,8 @@ mod tests {
                 r#""regions":0,"regions_writable":0,"persisted_stats":0,"persisted_term":0,"#,
                 r#""version":"","hostname":"","zone":"","host":"","weight":null,"health":null,"duty":null,"#,
                 r#""restarting_ms":null,"storage":null,"revision":null,"as_of_ms_ago":null,"#,
-                r#""rcus_per_second":null,"wcus_per_second":null,"approximate_bytes":null}"#,
+                r#""rcus_per_second":null,"wcus_per_second":null,"approximate_bytes":null,"#,
+                r#""max_regions":null,"fitness":null,"storage_check":null,"stuck_regions":null,"problem":null}"#,
                 "\n"
             ))
         );
@@ -98,6 +99,28 @@ mod tests {
         let shown = found(0, None).map(|node| render_pairs(&row_details(&node, 0))).unwrap_or_default();
         for line in ["NODE             3\n", "HEALTH           suspect\n", "59s more\n"] {
             assert!(shown.contains(line), "{line} is missing:\n{shown}");
+        }
+    }
+
+    #[test]
+    fn a_datanode_with_a_fault_is_not_shown_as_alive() {
+        for (health, fitness, stuck_regions, problem, expected) in [
+            ("alive", "sound", 0, "", "alive"),
+            ("alive", "impaired", 2, "5 storage checks failed", "impaired"),
+            ("alive", "sound", 2, "writes are stuck", "writes_stuck"),
+            ("alive", "probation", 0, "", "probation"),
+            ("alive", "sound", 0, "a:1 refuses connections", "degraded"),
+            ("lost", "impaired", 0, "5 storage checks failed", "lost"),
+        ] {
+            let (fitness, problem) = (fitness.to_owned(), problem.to_owned());
+            let node = Node { health: health.to_owned(), fitness, stuck_regions, problem, ..Node::default() };
+            let row = NodeRow::from_node(node.clone(), None);
+            let details = row_details(&row, 0);
+            assert!(details.contains(&("HEALTH", expected.to_owned())), "{details:?}");
+            assert!(render_pairs(&details).contains(&node.problem));
+            let json = serde_json::to_value(&row).unwrap();
+            assert!(json["health"] == health && json["fitness"] == node.fitness, "{json}");
+            assert_eq!(json["stuck_regions"], stuck_regions);
         }
     }
 

@@ -69,6 +69,9 @@ pub async fn migrate(session: &Session, migrate: MigrateArgs) -> Result<(), Fail
     };
     // Print before waiting: the user needs the procedure id without `--wait`, and if the wait fails.
     print_one(&row, session.format)?;
+    if let Some(node) = to {
+        super::pin::print_pin_note(session, "--to", node);
+    }
     let work = ProcedureRef::Migration { id: begun.procedure_id, region };
     if !wait {
         print_stderr(&work.advice());

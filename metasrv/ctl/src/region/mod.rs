@@ -1,7 +1,9 @@
-//! `metactl region`: lists regions with their datanodes and writers, and creates, moves and drops regions.
+//! `metactl region`: lists regions with their datanodes and writers, and creates, moves, unpins and drops
+//! regions.
 
 pub mod change;
 pub mod loss;
+pub mod pin;
 pub mod show;
 
 use std::collections::BTreeMap;
@@ -28,6 +30,9 @@ pub async fn create(session: &Session, create: CreateRegionsArgs) -> Result<(), 
     let admin = session.admin();
     let advice = "`metactl region list` shows what was created; look before you repeat it.";
     let regions = session.run_change(admin.create_regions(request), advice).await?;
+    if let Some(pinned) = regions.iter().find(|region| region.pinned) {
+        pin::print_pin_note(session, "--on", pinned.node_id);
+    }
     let mut created = CreatedRegions::new(regions);
     if !create.wait {
         return created.print(session);
@@ -135,7 +140,7 @@ mod tests {
             json.as_deref(),
             Ok(concat!(
                 r#"{"region_id":7,"cluster_id":0,"node_id":0,"node_addr":"","epoch":0,"writable":true,"#,
-                r#""state":"","created_at":null,"reason":"","group":"","storage":"","failure":"","revision":null,"as_of_ms_ago":null,"writer":null}"#,
+                r#""state":"","created_at":null,"reason":"","group":"","storage":"","failure":"","revision":null,"as_of_ms_ago":null,"writer":null,"pinned":false}"#,
                 "\n"
             ))
         );

@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 
 use metasrv_core::time::BootTime;
 use metasrv_proto::admin::{GetStatusResponse, Node};
-use metasrv_report::text::cell;
+use metasrv_report::node::NodeFitness;
+use metasrv_report::text::{cell, format_count};
 use serde::Serialize;
 
 use crate::cli::Format;
@@ -60,6 +61,8 @@ struct NodeRow {
     heartbeats_per_second: f64,
     regions: u64,
     regions_writable: u64,
+    #[serde(flatten)]
+    fitness: NodeFitness,
 }
 
 impl Row for EtcdRow {
@@ -88,7 +91,11 @@ impl Row for NodeRow {
         Column { title: "NODE", visibility: Visibility::Always, cell: |row, _| row.node_id.to_string() },
         Column { title: "CLUSTER", visibility: Visibility::Wide, cell: |row, _| row.cluster_id.to_string() },
         Column { title: "ADDR", visibility: Visibility::Always, cell: |row, _| cell(&row.addr) },
-        Column { title: "HEALTH", visibility: Visibility::Always, cell: |row, _| cell(&row.health) },
+        Column {
+            title: "HEALTH",
+            visibility: Visibility::Always,
+            cell: |row, _| cell(row.fitness.fault.unwrap_or(&row.health)),
+        },
         Column { title: "DUTY", visibility: Visibility::Always, cell: |row, _| cell(&row.duty) },
         Column {
             title: "HEARTBEATS/S",
@@ -100,6 +107,31 @@ impl Row for NodeRow {
             title: "WRITABLE",
             visibility: Visibility::Always,
             cell: |row, _| row.regions_writable.to_string(),
+        },
+        Column {
+            title: "MAX REGIONS",
+            visibility: Visibility::Wide,
+            cell: |row, _| format_count(row.fitness.max_regions.map(u64::from)),
+        },
+        Column {
+            title: "FITNESS",
+            visibility: Visibility::Wide,
+            cell: |row, _| cell(row.fitness.fitness.as_deref().unwrap_or_default()),
+        },
+        Column {
+            title: "STORAGE CHECK",
+            visibility: Visibility::Wide,
+            cell: |row, _| cell(row.fitness.storage_check.as_deref().unwrap_or_default()),
+        },
+        Column {
+            title: "STUCK REGIONS",
+            visibility: Visibility::Wide,
+            cell: |row, _| format_count(row.fitness.stuck_regions),
+        },
+        Column {
+            title: "PROBLEM",
+            visibility: Visibility::Wide,
+            cell: |row, _| cell(row.fitness.problem.as_deref().unwrap_or_default()),
         },
     ];
 }
@@ -120,7 +152,8 @@ fn float(count: u64) -> f64 {
 }
 
 impl TopView {
-    /// Computes the rates between two samples, keeping only the `max_nodes` busiest datanodes.
+    /// Computes the rates between two samples, keeping only `max_nodes` datanodes: those with a fault, then
+    /// the busiest.
     pub fn between(before: &TopSample, now: &TopSample, max_nodes: usize) -> TopView {
         let seconds = now.at.since(before.at).as_secs_f64();
         let leader = &now.leader;
@@ -150,11 +183,15 @@ impl TopView {
                 ),
                 regions: node.regions,
                 regions_writable: node.regions_writable,
+                fitness: NodeFitness::from_node(node, true),
             })
             .collect();
         datanodes.sort_by(|a, b| {
             let busy = b.heartbeats_per_second.total_cmp(&a.heartbeats_per_second);
-            busy.then(b.regions.cmp(&a.regions))
+            let faulty = b.fitness.fault.is_some().cmp(&a.fitness.fault.is_some());
+            faulty
+                .then(busy)
+                .then(b.regions.cmp(&a.regions))
                 .then((a.cluster_id, a.node_id).cmp(&(b.cluster_id, b.node_id)))
         });
         datanodes.truncate(max_nodes);
@@ -279,6 +316,14 @@ mod tests {
     }
 
     #[test]
+    fn an_impaired_datanode_comes_before_the_busiest() {
+        let mut now = sample(12, 1, [102, 110]);
+        (now.nodes[0].health, now.nodes[0].fitness) = ("alive".to_owned(), "impaired".to_owned());
+        let page = TopView::between(&sample(10, 1, [100, 100]), &now, 1).render(Format::Table, 0);
+        assert!(page.contains("1     a:1   impaired"), "{page}");
+    }
+
+    #[test]
     fn another_term_counts_anew() {
         let view = TopView::between(&sample(10, 1, [1_000, 1_000]), &sample(12, 2, [4, 2]), 5);
         assert_eq!(view.heartbeats_per_second, 3.0);
@@ -303,7 +348,8 @@ mod tests {
         assert_eq!(names(&json["etcd"][0]), "failed_per_second mean_ms replica requests_per_second");
         assert_eq!(
             names(&json["datanodes"][0]),
-            "addr cluster_id connected duty health heartbeats_per_second node_id regions regions_writable"
+            "addr cluster_id connected duty fitness health heartbeats_per_second max_regions node_id problem \
+             regions regions_writable storage_check stuck_regions"
         );
     }
 }

@@ -28,7 +28,7 @@ impl ChronicleFixture {
 fn observation(leader: Option<(&str, u64)>, writable: u64, connected: [bool; 2]) -> Observation {
     let node = |(index, connected): (usize, bool)| {
         let id = index as u64 + 1;
-        ObservedDatanode { id, connected, is_lost: false, regions: 2, writable: 2 }
+        ObservedDatanode { id, connected, is_lost: false, fault: None, regions: 2, writable: 2 }
     };
     Observation {
         leader: leader.map(|(name, term)| ObservedLeader {
@@ -150,4 +150,21 @@ fn only_so_many_events_are_remembered() {
     assert_eq!(story.chronicle.last(1).next().unwrap().text, format!("event {}", MAX_EVENTS + 9));
     assert_eq!(story.chronicle.take_fresh().len(), MAX_EVENTS + 10);
     assert!(story.chronicle.take_fresh().is_empty());
+}
+
+#[test]
+fn each_change_of_a_fault_is_reported_once() {
+    let mut story = ChronicleFixture::new();
+    let mut seen = observation(Some(("m1", 1)), 4, [true, true]);
+    story.observe(&seen);
+    for (fault, expected) in [
+        (Some("writes_stuck"), "d2 has stuck writes: metactl node show 2"),
+        (Some("impaired"), "d2 is impaired, and gets no regions: metactl node show 2"),
+        (Some("probation"), "d2 passes its checks again, and is on probation"),
+        (None, "d2 has no fault any more"),
+    ] {
+        seen.nodes[1].fault = fault;
+        assert_eq!(story.observe(&seen), [expected]);
+        assert_eq!(story.observe(&seen), Vec::<String>::new());
+    }
 }
