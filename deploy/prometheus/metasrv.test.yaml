@@ -29,6 +29,13 @@ tests:
       - {series: 'metasrv_failovers_held{job="metasrv",instance="a:3003",why="paused"}', values: '0x300 1x100 0x300'}
       - {series: 'metasrv_conditions{job="metasrv",instance="a:3003",condition="duplicate_node_id"}', values: '0x300 1 1 0x300'}
       - {series: 'metasrv_conditions{job="metasrv",instance="a:3003",condition="storage_not_named"}', values: '1x600'}
+      - {series: 'metasrv_conditions{job="metasrv",instance="a:3003",condition="fleet_uneven"}', values: '1x600'}
+      - {series: 'metasrv_conditions{job="metasrv",instance="a:3003",condition="balance_blocked"}', values: '1x600'}
+      - {series: 'metasrv_conditions{job="metasrv",instance="a:3003",condition="port_unreachable"}', values: '0x300 1x8 0x300'}
+      - {series: 'metasrv_conditions{job="metasrv",instance="a:3003",condition="writes_stuck"}', values: '0x300 2 2 0x300'}
+      - {series: 'metasrv_fleet_spare_nodes{job="metasrv",instance="a:3003"}', values: '0x600'}
+      - {series: 'metasrv_balance_moves_total{job="metasrv",instance="a:3003",rule="count",outcome="done"}', values: '0+1x600'}
+      - {series: 'metasrv_balance_moves_total{job="metasrv",instance="a:3003",rule="count",outcome="failed"}', values: '0x280 4x320'}
       - {series: 'metasrv_heartbeat_refused_total{job="metasrv",instance="a:3003",reason="invalid_argument"}', values: '0x300 1x300'}
       - {series: 'metasrv_heartbeat_duration_seconds_bucket{job="metasrv",instance="a:3003",le="0.001"}', values: '0+100x600'}
       - {series: 'metasrv_heartbeat_duration_seconds_bucket{job="metasrv",instance="a:3003",le="0.05"}', values: '0+100x600'}
@@ -436,6 +443,86 @@ tests:
       - expr: 'count by (alertname) (ALERTS{alertstate="firing"})'
         eval_time: 50m
         exp_samples: [{labels: '{alertname="MetasrvShardingRefused"}', value: 1}]
+  - name: a storage is down, and the writes to its regions are stuck
+    interval: 15s
+    input_series:
+      - {series: 'metasrv_leader{job="metasrv",instance="a:3003"}', values: '1x200'}
+      - {series: 'metasrv_conditions{job="metasrv",instance="a:3003",condition="storage_down"}', values: '0x19 1x40'}
+      - {series: 'metasrv_regions_stuck{job="metasrv",instance="a:3003"}', values: '0x19 12x40'}
+    promql_expr_test:
+      - expr: 'count by (alertname) (ALERTS{alertstate="firing"})'
+        eval_time: 5m30s
+        exp_samples: []
+      - expr: 'count by (alertname) (ALERTS{alertstate="firing"})'
+        eval_time: 10m
+        exp_samples: [{labels: '{alertname="MetasrvStorageDown"}', value: 1}]
+  - name: one datanode is impaired
+    interval: 15s
+    input_series:
+      - {series: 'metasrv_leader{job="metasrv",instance="a:3003"}', values: '1x200'}
+      - {series: 'metasrv_conditions{job="metasrv",instance="a:3003",condition="storage_down"}', values: '0x60'}
+      - {series: 'metasrv_conditions{job="metasrv",instance="a:3003",condition="node_impaired"}', values: '0x19 1x40'}
+    promql_expr_test:
+      - expr: 'count by (alertname) (ALERTS{alertstate="firing"})'
+        eval_time: 6m30s
+        exp_samples: []
+      - expr: 'count by (alertname) (ALERTS{alertstate="firing"})'
+        eval_time: 8m
+        exp_samples: [{labels: '{alertname="MetasrvNodeImpaired"}', value: 1}]
+  - name: writes are stuck
+    interval: 15s
+    input_series:
+      - {series: 'metasrv_leader{job="metasrv",instance="a:3003"}', values: '1x200'}
+      - {series: 'metasrv_conditions{job="metasrv",instance="a:3003",condition="writes_stuck"}', values: '0x19 1x40'}
+      - {series: 'metasrv_regions_stuck{job="metasrv",instance="a:3003"}', values: '0x19 4x40'}
+    promql_expr_test:
+      - expr: 'count by (alertname) (ALERTS{alertstate="firing"})'
+        eval_time: 5m30s
+        exp_samples: []
+      - expr: 'count by (alertname) (ALERTS{alertstate="firing"})'
+        eval_time: 7m
+        exp_samples: [{labels: '{alertname="MetasrvWritesStuck"}', value: 1}]
+  - name: an advertised port is unreachable
+    interval: 15s
+    input_series:
+      - {series: 'metasrv_leader{job="metasrv",instance="a:3003"}', values: '1x200'}
+      - {series: 'metasrv_conditions{job="metasrv",instance="a:3003",condition="port_unreachable"}', values: '0x19 1x40'}
+    promql_expr_test:
+      - expr: 'count by (alertname) (ALERTS{alertstate="firing"})'
+        eval_time: 9m
+        exp_samples: []
+      - expr: 'count by (alertname) (ALERTS{alertstate="firing"})'
+        eval_time: 11m
+        exp_samples: [{labels: '{alertname="MetasrvPortUnreachable"}', value: 1}]
+  - name: regions do not fit, and a standby exports 0
+    interval: 15s
+    input_series:
+      - {series: 'metasrv_leader{job="metasrv",instance="a:3003"}', values: '1x200'}
+      - {series: 'metasrv_fleet_spare_nodes{job="metasrv",instance="a:3003"}', values: '0x59 -1x100'}
+      - {series: 'metasrv_fleet_spare_nodes{job="metasrv",instance="b:3003"}', values: '0x160'}
+    promql_expr_test:
+      - expr: 'count by (alertname) (ALERTS{alertstate="firing"})'
+        eval_time: 24m
+        exp_samples: []
+      - expr: 'count by (alertname) (ALERTS{alertstate="firing"})'
+        eval_time: 26m
+        exp_samples: [{labels: '{alertname="MetasrvCapacityExceeded"}', value: 1}]
+  - name: automatic moves fail until one succeeds
+    interval: 15s
+    input_series:
+      - {series: 'metasrv_leader{job="metasrv",instance="a:3003"}', values: '1x200'}
+      - {series: 'metasrv_balance_moves_total{job="metasrv",instance="a:3003",rule="count",outcome="failed"}', values: '0x19 1x9 2x9 3x160'}
+      - {series: 'metasrv_balance_moves_total{job="metasrv",instance="a:3003",rule="count",outcome="done"}', values: '5x99 6x100'}
+    promql_expr_test:
+      - expr: 'count by (alertname) (ALERTS{alertstate="firing"})'
+        eval_time: 12m
+        exp_samples: []
+      - expr: 'count by (alertname) (ALERTS{alertstate="firing"})'
+        eval_time: 20m
+        exp_samples: [{labels: '{alertname="MetasrvBalancingFails"}', value: 1}]
+      - expr: 'count by (alertname) (ALERTS{alertstate="firing"})'
+        eval_time: 26m
+        exp_samples: []
   - name: a replica is cut off, and later the leader says unhealthy
     interval: 15s
     input_series:

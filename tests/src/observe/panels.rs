@@ -37,6 +37,7 @@ pub const ROWS: &[Row] = &[
     Row { title: "Heartbeats", panels: HEARTBEATS },
     Row { title: "Leases, nodes and regions", panels: REGIONS },
     Row { title: "Procedures", panels: PROCEDURES },
+    Row { title: "Balancing and capacity", panels: BALANCING },
     Row { title: "Store", panels: STORE },
     Row { title: "Calls", panels: CALLS },
 ];
@@ -199,6 +200,19 @@ const REGIONS: &[Panel] = &[
         "Reported by nodes that no route gives them to.",
         &[("sum(rate(metasrv_regions_closeable_total{@}[~]))", "reported")],
     ),
+    panel(
+        ("Datanodes that get no regions", Lines, "none", Rarely),
+        "Impaired by failed storage checks or port probes, or on probation afterwards.",
+        &[("max by (state) (metasrv_nodes_unfit{@})", "{{state}}")],
+    ),
+    panel(
+        ("Stuck and evacuated regions", Lines, "none", Always),
+        "Regions whose writes do not end, and regions that left an impaired datanode in the interval.",
+        &[
+            ("max(metasrv_regions_stuck{@})", "stuck"),
+            ("sum(increase(metasrv_evacuations_total{@}[~]))", "evacuated"),
+        ],
+    ),
 ];
 
 const PROCEDURES: &[Panel] = &[
@@ -219,6 +233,34 @@ const PROCEDURES: &[Panel] = &[
             (quantile!("0.5", "metasrv_migration_stopped_seconds"), "median"),
             (quantile!("0.99", "metasrv_migration_stopped_seconds"), "99 %"),
         ],
+    ),
+];
+
+const BALANCING: &[Panel] = &[
+    panel(
+        ("Pending moves", Lines, "none", Always),
+        "Moves that the planner wants and has not started. `metactl balance show` lists them.",
+        &[("max(metasrv_balance_pending_moves{@})", "moves")],
+    ),
+    panel(
+        ("Automatic moves", Lines, "none", Rarely),
+        "Moves that ended in the interval, by rule and outcome.",
+        &[("sum by (rule, outcome) (increase(metasrv_balance_moves_total{@}[~]))", "{{rule}}: {{outcome}}")],
+    ),
+    panel(
+        ("Load of the fleet", Lines, "ops", Always),
+        "Reads and writes of all live datanodes, in units per second.",
+        &[("max(metasrv_fleet_load{@})", "load")],
+    ),
+    panel(
+        ("Level of the busiest datanode", Lines, "none", Always),
+        "Its load as a multiple of its share by weight. 1 is even.",
+        &[("max(metasrv_fleet_highest_level{@})", "level")],
+    ),
+    panel(
+        ("Spare datanodes", Lines, "none", Always),
+        "Number of the largest datanodes that could fail before the regions no longer fit. -1: they do not fit now.",
+        &[("min(metasrv_fleet_spare_nodes{@} and metasrv_leader{@} == 1)", "spare")],
     ),
 ];
 

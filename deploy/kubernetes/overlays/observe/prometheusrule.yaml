@@ -107,7 +107,7 @@ spec:
             description: 'Regions of a datanode that dies meanwhile stay without a writer.'
             runbook_url: docs/runbook.md#metasrvfailoverspaused
         - alert: MetasrvConditionBad
-          expr: 'max by (job, namespace, cluster, env, installation, condition) (metasrv_conditions{condition!~"duplicate_replica_name|replica_too_old|storage_not_named|etcd_version|storage_copied|keyspace_spans_storages|no_successor|outside_zones|port_unreachable|lease_bound_datanodes|sharding_fails|restore_unconfirmed"}) > 0'
+          expr: 'max by (job, namespace, cluster, env, installation, condition) (metasrv_conditions{condition!~"duplicate_replica_name|replica_too_old|storage_not_named|etcd_version|storage_copied|keyspace_spans_storages|no_successor|outside_zones|port_unreachable|node_impaired|writes_stuck|storage_down|fleet_uneven|balance_blocked|lease_bound_datanodes|sharding_fails|restore_unconfirmed"}) > 0'
           for: 1m
           labels: {severity: critical}
           annotations:
@@ -226,3 +226,55 @@ spec:
             summary: 'Load cannot be spread: {{ $labels.step }}.'
             description: '{{ $value | humanize }} steps of sharding by load were refused within an hour. A datanode stays hotter than the others.'
             runbook_url: docs/runbook.md#metasrvshardingrefused
+        - alert: MetasrvStorageDown
+          expr: 'max by (job, namespace, cluster, env, installation) (metasrv_conditions{condition="storage_down"}) > 0'
+          for: 1m
+          labels: {severity: critical}
+          annotations:
+            summary: 'A storage fails for at least half of its datanodes.'
+            description: 'Writes to its regions fail or hang, and no region moves because of it.'
+            runbook_url: docs/runbook.md#metasrvstoragedown
+        - alert: MetasrvNodeImpaired
+          # For each datanode, the leader raises only the first that applies of storage_down, node_impaired and writes_stuck.
+          expr: 'max by (job, namespace, cluster, env, installation) (metasrv_conditions{condition="node_impaired"}) > 0'
+          for: 2m
+          labels: {severity: warning}
+          annotations:
+            summary: '{{ $value }} datanodes fail their storage checks.'
+            description: 'They get no regions. MetasrvUnhealthy also fires if they still have some.'
+            runbook_url: docs/runbook.md#metasrvnodeimpaired
+        - alert: MetasrvWritesStuck
+          expr: 'max by (job, namespace, cluster, env, installation) (metasrv_conditions{condition="writes_stuck"}) > 0'
+          for: 1m
+          labels: {severity: warning}
+          annotations:
+            summary: 'Writes do not end on {{ $value }} datanodes.'
+            description: 'They still send heartbeats, and stuck writes alone cause no failover.'
+            runbook_url: docs/runbook.md#metasrvwritesstuck
+        - alert: MetasrvPortUnreachable
+          expr: 'max by (job, namespace, cluster, env, installation) (metasrv_conditions{condition="port_unreachable"}) > 0'
+          for: 5m
+          labels: {severity: warning}
+          annotations:
+            summary: 'The leader cannot connect to {{ $value }} datanodes that send heartbeats.'
+            description: 'Clients may not reach their advertised addresses either.'
+            runbook_url: docs/runbook.md#metasrvportunreachable
+        - alert: MetasrvCapacityExceeded
+          # 0 is normal for a single datanode, so only -1 fires.
+          expr: 'min by (job, namespace, cluster, env, installation) (metasrv_fleet_spare_nodes) < 0'
+          for: 10m
+          labels: {severity: warning}
+          annotations:
+            summary: 'The regions of a storage do not fit on its datanodes.'
+            description: 'A region that needs another datanode will find none.'
+            runbook_url: docs/runbook.md#metasrvcapacityexceeded
+        - alert: MetasrvBalancingFails
+          expr: |-
+            sum by (job, namespace, cluster, env, installation) (increase(metasrv_balance_moves_total{outcome="failed"}[30m])) > 2
+            unless sum by (job, namespace, cluster, env, installation) (increase(metasrv_balance_moves_total{outcome="done"}[30m])) > 0
+          for: 5m
+          labels: {severity: warning}
+          annotations:
+            summary: 'Automatic balancing makes no progress.'
+            description: '{{ $value | humanize }} moves failed within half an hour, and none succeeded.'
+            runbook_url: docs/runbook.md#metasrvbalancingfails
