@@ -34,6 +34,8 @@ pub struct Abilities<'a> {
     pub storage_instance: Option<&'a str>,
     /// Reports how long opens wait for a remote storage.
     pub remote_storage: Option<&'a dyn RemoteStorage>,
+    /// Tests whether the storage takes writes.
+    pub storage_check: Option<&'a dyn StorageCheck>,
 }
 
 impl<'a> Abilities<'a> {
@@ -59,6 +61,13 @@ impl<'a> Abilities<'a> {
     #[must_use]
     pub fn with_remote_storage(self, storage: &'a dyn RemoteStorage) -> Self {
         Abilities { remote_storage: Some(storage), ..self }
+    }
+
+    /// Adds [`StorageCheck`], so that metasrv notices when this datanode cannot write. Offer it from the
+    /// start: the heartbeat task looks for it once, when it is created.
+    #[must_use]
+    pub fn with_storage_check(self, check: &'a dyn StorageCheck) -> Self {
+        Abilities { storage_check: Some(check), ..self }
     }
 
     /// Returns [`RemoteStorage::open_time`], within the limit that the SDK accepts. Zero for a local storage.
@@ -179,5 +188,40 @@ pub trait RemoteStorage: Send + Sync {
     /// without this trait, the limit is 8.
     fn concurrent_opens(&self) -> usize {
         64
+    }
+}
+
+/// Tests whether the storage takes writes. A heartbeat alone proves only that the process runs.
+///
+/// The SDK runs a check once a second, and reports the results to metasrv. After five failures in a row the
+/// datanode is impaired: it gets no regions, and if its storage fences, its own regions can fail over.
+#[async_trait]
+pub trait StorageCheck: Send + Sync {
+    /// Makes a small durable write to the storage that holds the regions. Do not retry, and do not queue
+    /// behind ordinary writes.
+    ///
+    /// A check that takes two seconds counts as failed. After four seconds the SDK drops the future and
+    /// starts the next check. If dropping does not end the work, as with a blocking thread, make the next
+    /// check wait for that work.
+    ///
+    /// # Errors
+    /// The write failed. The operator sees the first 512 bytes of the message.
+    async fn check_storage(&self) -> Result<(), RegionError>;
+
+    /// Returns the interval between checks while nothing suggests a fault, from 1 to 60 seconds. Override it
+    /// if the storage bills requests. Must not block.
+    ///
+    /// The SDK still checks once a second until five checks in a row have passed, while a region's writes
+    /// make no progress, after a region was given up or failed to open, and when metasrv asks for it.
+    fn idle_interval(&self) -> Duration {
+        Duration::from_secs(1)
+    }
+
+    /// Returns the time since the latest successful durable write **began**. Must not block.
+    ///
+    /// A write that began less than two seconds ago replaces a check, unless checks are failing or a region's
+    /// writes make no progress.
+    fn last_write_age(&self) -> Option<Duration> {
+        None
     }
 }

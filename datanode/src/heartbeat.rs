@@ -1,9 +1,11 @@
-//! The connection to the metasrv leader: the heartbeat stream, UDP renewals and graceful shutdown.
+//! The connection to the metasrv leader: the heartbeat stream, UDP renewals, storage checks and graceful
+//! shutdown.
 //!
 //! This is the highest of the three layers. It drives `lease` and `instructions`.
 
 mod session;
 mod shared;
 pub(crate) mod shutdown;
+mod storage_checks;
 pub(crate) mod task;
 mod udp_renewal;

@@ -12,3 +12,5 @@ pub(crate) mod read_guard;
 pub(crate) mod region_lease;
 pub(crate) mod region_report;
 pub(crate) mod write_guard;
+pub(crate) mod write_health;
+pub(crate) mod write_progress;

@@ -88,6 +88,8 @@
 //! | write by key while regions split and merge | [`RegionAliveKeeper::admit`] |
 //! | receive the epoch, range and take-over in one call | [`RegionServer::open_for_writing`] |
 //! | release a region after a disk failure | [`RegionAliveKeeper::give_up`] |
+//! | have regions leave a datanode whose storage hangs | [`StorageCheck`], [`RegionAliveKeeper::write_health`] |
+//! | limit the number of regions | [`HeartbeatTaskOptions::with_max_regions`] |
 //! | move regions away on SIGTERM | [`HeartbeatTask::shutdown`] |
 //! | recover from a crash without waiting for leases | [`supervise`], [`DataDirectory`] |
 //! | recover after a restore, decline splits, measure regions, or tune for a remote storage | [`Abilities`] |
@@ -117,7 +119,8 @@ pub mod testing;
 mod tests;
 
 pub use abilities::{
-    Abilities, Recovery, RegionSizes, RemoteStorage, StoredRegion, TakeOverCheck, TakeOverProposal,
+    Abilities, Recovery, RegionSizes, RemoteStorage, StorageCheck, StoredRegion, TakeOverCheck,
+    TakeOverProposal,
 };
 pub use clock::SystemClock;
 pub use directory::{DataDirectory, is_local};
@@ -129,6 +132,7 @@ pub use lease::key_admission::NotAdmitted;
 pub use lease::read_guard::{NotConfirmed, ReadGuard};
 pub use lease::region_lease::RegionLeaseHandle;
 pub use lease::write_guard::{NotWritable, WriteGuard};
+pub use lease::write_health::WriteHealth;
 pub use metasrv_client::{
     self as client, CallError, ClientError, ClientTls, MetaClient, MetaClientConfig, NodeInfo, Role, Route,
     RouteCache, Router, proto, tls,

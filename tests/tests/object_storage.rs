@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use datanode::fencing::{self, ServerConnection, TestOptions};
+use datanode::{HeartbeatTask, HeartbeatTaskOptions, MetaClient};
 use datanode_object::testing::{ContractServer, Restart};
 use datanode_object::{ObjectRegions, Options};
 use futures_util::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
@@ -17,6 +18,7 @@ use metasrv_tests::cluster::Cluster;
 use metasrv_tests::metactl::{self, Run};
 use metasrv_tests::object::bench::{Setup, orderly_stop};
 use metasrv_tests::object::client::{Keyspace, Writers};
+use metasrv_tests::object::proxy::Proxy;
 use metasrv_tests::object::s3::{self, Environment, S3Server};
 use metasrv_tests::ports::free_port;
 use metasrv_tests::process::set_environment;
@@ -257,6 +259,39 @@ async fn nothing_is_lost_through_a_kill_a_pause_splits_merges_and_a_sweep() {
     }
     let (acknowledged, lost) = writers.finish().await.unwrap();
     assert!(acknowledged > 100 && lost.is_empty(), "{acknowledged} acknowledged, lost: {lost:?}");
+}
+
+/// The proxy never forwards the requests that it got during the hang, so only a new check can notice the end.
+#[tokio::test(flavor = "multi_thread")]
+async fn storage_checks_notice_a_hang_and_its_end() {
+    let Some((server, _directory)) = server().await else { return };
+    let proxy = Proxy::start(server.addr(), Duration::ZERO).await;
+    let mut options = Options::default();
+    options.node_id = Some(7);
+    let regions = ObjectRegions::connect(&s3::location(proxy.endpoint(), "checks"), options).await.unwrap();
+    // Checks do not depend on metasrv.
+    let client = MetaClient::datanode([format!("127.0.0.1:{}", free_port())], 7).unwrap();
+    let task =
+        HeartbeatTask::try_new(HeartbeatTaskOptions::new(client, "127.0.0.1:1", Arc::new(regions))).unwrap();
+    task.start();
+    let wait_for = async |passed, failed| {
+        eventually(LIMIT, "the checks have these counts", async || match task.keeper().write_health() {
+            health if health.passed_checks >= passed && health.failed_checks >= failed => Ok(()),
+            health => Err(format!("{health:?}")),
+        })
+        .await;
+    };
+    wait_for(1, 0).await;
+    proxy.set_delay(Duration::from_secs(3_600));
+    wait_for(0, 5).await;
+    proxy.set_delay(Duration::ZERO);
+    wait_for(1, 0).await;
+
+    let store = s3::location(&server.endpoint(), "checks").store().unwrap();
+    let listed: Vec<_> = store.list(Some(&"scratch/checks".into())).try_collect().await.unwrap();
+    assert!(matches!(&listed[..], [one] if one.location.as_ref() == "scratch/checks/7"), "{listed:?}");
+    let checked = datanode(&s3::datanode_environment(&server.endpoint(), "checks"), "storage check").await;
+    assert_eq!(checked.code, 0, "{checked:?}");
 }
 
 /// The server first hangs, and is then gone. The bucket is away for a minute in all.

@@ -202,8 +202,10 @@ async fn commit(node: &Arc<Node>, region: &Arc<Region>) -> u64 {
         accepted.iter().flat_map(|write| &write.changes).filter(|change| change.value.is_none()).count();
     watch_record(node, region);
     node.options.pauses.reach(Point::BeforeLand).await;
+    let began = Instant::now();
     let result = send(node, region, &engine, batch).await;
     if result.is_ok() {
+        node.bucket().health().committed(began);
         engine.note_write(bytes, deletes as u64);
         region.state().has_served = true;
         node.options.pauses.reach(Point::BeforeConfirm).await;

@@ -26,6 +26,8 @@ struct State {
     failures: [Option<(Instant, String)>; 2],
     last_success: Option<Instant>,
     latency: Option<Duration>,
+    /// The latest start of a commit that succeeded.
+    last_commit: Option<Instant>,
 }
 
 impl Health {
@@ -45,6 +47,17 @@ impl Health {
     pub fn failed(&self, access: Access, message: String) {
         let failure = &mut lock(&self.0).failures[access as usize];
         *failure = Some((failure.as_ref().map_or_else(Instant::now, |(since, _)| *since), message));
+    }
+
+    /// Notes that a commit which began at `began` is durable.
+    pub fn committed(&self, began: Instant) {
+        let mut state = lock(&self.0);
+        state.last_commit = state.last_commit.max(Some(began));
+    }
+
+    /// Returns the time since the latest successful commit began.
+    pub fn last_commit_age(&self) -> Option<Duration> {
+        lock(&self.0).last_commit.map(|began| began.elapsed())
     }
 
     /// The latest failure that no success has followed.

@@ -57,6 +57,7 @@ mod region;
 mod schedule;
 mod server;
 mod sizes;
+mod storage_check;
 mod sweep;
 mod take_over;
 #[cfg(any(test, feature = "testing"))]
@@ -74,4 +75,5 @@ pub use options::Options;
 pub use queue::Change;
 pub use read::Page;
 pub use server::ObjectRegions;
+pub use storage_check::CHECK_FOLDER;
 pub use sweep::{LiveRegions, SweepReport};

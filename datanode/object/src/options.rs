@@ -24,6 +24,9 @@ pub struct Options {
     pub request_timeout: Duration,
     /// The number of regions that the SDK opens at the same time. Default: 64.
     pub concurrent_opens: usize,
+    /// The id of this datanode, which names the object that its storage checks write. By default each process picks one of 256 names
+    /// at random.
+    pub node_id: Option<u64>,
     /// The runtime for the engine. By default the storage starts its own, with threads of lower priority, so that a compaction cannot
     /// delay heartbeats. Tests on a paused clock pass [`Handle::current`].
     pub runtime: Option<Handle>,
@@ -42,6 +45,7 @@ impl Default for Options {
             gc_delay: Duration::from_secs(15 * 60),
             request_timeout: Duration::from_secs(5),
             concurrent_opens: 64,
+            node_id: None,
             runtime: None,
             start_time: None,
             pauses: Pauses::default(),

@@ -380,6 +380,7 @@ impl RegionServer for ObjectRegions {
             .with_take_over_check(self)
             .with_sizes(self)
             .with_remote_storage(self)
+            .with_storage_check(self)
     }
 
     fn storage(&self) -> Option<Storage> {

@@ -10,7 +10,7 @@ use tokio_postgres::config::Host;
 use crate::error::describe;
 use crate::tls::TlsSettings;
 
-/// Connections that transactions cannot take: one for raises, and one for epochs, probes and evictions.
+/// Connections that transactions cannot take: one for raises and storage checks, and one for epochs, probes and evictions.
 pub(crate) const RESERVED_CONNECTIONS: usize = 2;
 
 /// Time limit for connecting and logging in, unless the string has `connect_timeout`.

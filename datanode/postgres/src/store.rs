@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use datanode::shard::{Claim, Error, KeyRange, Result, Store};
-use datanode::{Epoch, Recovery, RegionError, RegionId, StoredRegion};
+use datanode::{Epoch, Recovery, RegionError, RegionId, StorageCheck, StoredRegion};
 use tokio::time::{sleep, timeout};
 
 use crate::config::{self, Options, RESERVED_CONNECTIONS};
@@ -37,12 +37,14 @@ struct Inner {
     id: String,
     trust_storage: bool,
     transactions: Pool,
-    /// The connection reserved for raising epochs while all other connections are busy.
+    /// The connection reserved for storage checks, and for raising epochs while all other connections are busy.
     reserve: Pool,
     /// The connection reserved for statements that never wait for a lock.
     monitor: Pool,
     epochs: EpochReader,
     statements: Arc<Statements>,
+    /// The random key of the advisory lock that this store's checks hold.
+    check_lock: i64,
 }
 
 impl std::fmt::Debug for Postgres {
@@ -88,6 +90,7 @@ impl Postgres {
             epochs: EpochReader::spawn(monitor.clone(), Arc::clone(&statements)),
             monitor,
             statements,
+            check_lock: datanode::new_incarnation().nonce.cast_signed(),
         })))
     }
 
@@ -225,6 +228,31 @@ impl Store for Postgres {
 
     fn recovery(&self) -> Option<&dyn Recovery> {
         Some(self)
+    }
+
+    fn storage_check(&self) -> Option<&dyn StorageCheck> {
+        Some(self)
+    }
+}
+
+#[async_trait]
+impl StorageCheck for Postgres {
+    /// Commits a row lock. Taking the lock writes to the WAL, so the commit waits for the flush and for synchronous standbys. It
+    /// leaves no dead row, and conflicts with no other statement of the store.
+    async fn check_storage(&self) -> Result<(), RegionError> {
+        // A server process that hangs in its commit outlives its connection. Its advisory lock keeps later checks from hanging too,
+        // which would use up the server's connections.
+        let sql = format!(
+            "SELECT metasrv.check_storage({}); SELECT 1 FROM metasrv.storage WHERE pg_try_advisory_xact_lock('{}'::bigint) FOR KEY SHARE",
+            self.storage_arguments(0),
+            self.0.check_lock
+        );
+        match self.0.reserve.run(&sql).await?.as_slice() {
+            [_settings, _locked] => Ok(()),
+            _ => Err(RegionError::new(
+                "PostgreSQL has not finished the commit of an earlier check. Check its disk and its synchronous standbys",
+            )),
+        }
     }
 }
 

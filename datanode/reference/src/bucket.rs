@@ -75,8 +75,10 @@ impl BucketSettings {
     ///
     /// # Errors
     /// A message that explains why the bucket cannot be used, and how to fix it.
-    pub async fn connect(&self) -> Result<Arc<dyn Backend>, String> {
-        let regions = ObjectRegions::connect(&self.location, self.options.clone())
+    pub async fn connect(&self, node: u64) -> Result<Arc<dyn Backend>, String> {
+        let mut options = self.options.clone();
+        options.node_id = Some(node);
+        let regions = ObjectRegions::connect(&self.location, options)
             .await
             .map_err(|error| unusable_message(&self.location, &error))?;
         let storage = regions.storage().map(|storage| storage.id);

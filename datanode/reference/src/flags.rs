@@ -53,6 +53,7 @@ const SETTINGS: &[Setting] = &[
     setting("zone", "NAME", None, "Zone of this node, for placement"),
     setting("host", "NAME", None, "Machine of this node, for placement [default: the host name]"),
     setting("weight", "N", Some("1"), "Capacity relative to the other nodes"),
+    setting("max-regions", "N", Some("0"), "Most regions that metasrv places on this node; 0 means no limit"),
     setting("keyspaces", "NAME,…", None, "Serve only the regions of these keyspaces [default: all regions]"),
     setting("write-intervals", "FILE", None, "Note every acknowledged write in this file, for tests"),
     setting(

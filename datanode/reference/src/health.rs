@@ -4,7 +4,7 @@
 //! not depend on whether regions are writable, because a restart gives a node no lease. `-v` prints the
 //! number of writable regions.
 //!
-//! The probe fails during an outage of the bucket. A restart does not fix that either, so a liveness probe
+//! The probe fails during an outage of the storage. A restart does not fix that either, so a liveness probe
 //! should pass `--live`.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -33,7 +33,7 @@ pub struct HealthOptions {
     /// unreachable
     #[arg(long, short)]
     verbose: bool,
-    /// Succeed even during an outage of the bucket, for a probe that restarts the datanode
+    /// Succeed even during an outage of the storage, for a probe that restarts the datanode
     #[arg(long)]
     live: bool,
     #[command(flatten)]

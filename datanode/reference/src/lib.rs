@@ -6,6 +6,7 @@
 mod backend;
 #[cfg_attr(not(feature = "object"), path = "bucket/absent.rs")]
 mod bucket;
+mod check_file;
 mod client;
 mod content;
 mod error;
@@ -69,8 +70,8 @@ const REQUEST_DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 /// Interval between checks for whether metasrv has sent its installation id.
 const INSTALLATION_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Number of blocking threads reserved for work other than region I/O.
-const SPARE_BLOCKING_THREADS: usize = 8;
+/// Number of blocking threads reserved for work other than region I/O. The storage check takes one.
+const SPARE_BLOCKING_THREADS: usize = 9;
 
 /// Time for which an idle blocking thread is kept. The same burst of puts usually returns after a pause of a
 /// few seconds.
@@ -263,7 +264,7 @@ async fn run(settings: Settings, incarnation: Option<Incarnation>) -> Result<(),
             biased;
             _ = terminate.recv() => return Ok(()),
             _ = interrupt.recv() => return Ok(()),
-            regions = bucket.connect() => regions?,
+            regions = bucket.connect(node) => regions?,
         },
         None => open_directory(&settings, &directory, &client)?,
     };
@@ -271,7 +272,7 @@ async fn run(settings: Settings, incarnation: Option<Incarnation>) -> Result<(),
     options.interval = settings.heartbeat_interval;
     options.info = NodeInfo { zone: settings.zone, weight: settings.weight, ..describe_this_process() };
     options.info.host = settings.host.unwrap_or_else(|| options.info.hostname.clone());
-    options = options.with_keyspaces(settings.keyspaces);
+    options = options.with_keyspaces(settings.keyspaces).with_max_regions(settings.max_regions);
     options.directory_lock = directory.evidence();
     options.incarnation = incarnation;
     let task = Arc::new(HeartbeatTask::try_new(options).map_err(|error| error.to_string())?);

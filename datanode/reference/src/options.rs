@@ -56,6 +56,8 @@ pub struct Settings {
     pub host: Option<String>,
     /// Capacity relative to other nodes, at least 1.
     pub weight: u32,
+    /// Maximum number of regions on this node, or 0 for no limit.
+    pub max_regions: u32,
     /// Keyspaces that this node serves. If empty, the node serves all regions.
     pub keyspaces: Vec<String>,
     /// File to which acknowledged writes are logged, for tests.
@@ -137,26 +139,14 @@ impl Options {
             0 => Err("must be at least 1; cordon a node that is to get no regions".to_owned()),
             weight => Ok(weight),
         });
+        let max_regions = reader.get("max-regions", value::number);
         let heartbeat_interval = reader.get("heartbeat-interval", |text| {
             let interval = value::duration(text)?;
             let is_short = interval < Duration::from_millis(50);
             if is_short { Err("must be at least 50ms".to_owned()) } else { Ok(interval) }
         });
         let shutdown_timeout = reader.get("shutdown-timeout", value::duration).unwrap_or_default();
-        let advertise_addr = match (reader.text("advertise-addr"), grpc_addr) {
-            (Some(_), _) => reader.get("advertise-addr", |text| match parse_address(text) {
-                Ok(plain) => address::to_advertise(&plain, DATANODE_PORT),
-                Err(_) => address::to_advertise(text, DATANODE_PORT),
-            }),
-            (None, Some(own)) if own.ip().is_unspecified() => {
-                let rule = format!(
-                    "must be set, because --grpc-addr {own} is every address, and no address that others can use"
-                );
-                reader.report_problem("advertise-addr", &rule);
-                None
-            }
-            (None, own) => own.map(|own| own.to_string()),
-        };
+        let advertise_addr = read_advertise_addr(&mut reader, grpc_addr);
         let (data, served) = (reader.require("data", path), reader.get("keyspaces", keyspaces));
         let (zone, host) = (reader.get("zone", label), reader.get("host", label));
         let supervised = reader.get("supervised", value::boolean).unwrap_or(false);
@@ -209,6 +199,7 @@ impl Options {
             zone: zone.unwrap_or_default(),
             host,
             weight,
+            max_regions: max_regions.unwrap_or_default(),
             keyspaces: served.unwrap_or_default(),
             write_intervals: reader.text("write-intervals").map(PathBuf::from),
             write_without_right: self.write_without_right,
@@ -226,6 +217,24 @@ impl Options {
             client,
             warnings: reader.warnings,
         })
+    }
+}
+
+/// Parses `--advertise-addr`, whose default is the listen address.
+fn read_advertise_addr(reader: &mut Reader, grpc_addr: Option<SocketAddr>) -> Option<String> {
+    match (reader.text("advertise-addr"), grpc_addr) {
+        (Some(_), _) => reader.get("advertise-addr", |text| match parse_address(text) {
+            Ok(plain) => address::to_advertise(&plain, DATANODE_PORT),
+            Err(_) => address::to_advertise(text, DATANODE_PORT),
+        }),
+        (None, Some(own)) if own.ip().is_unspecified() => {
+            let rule = format!(
+                "must be set, because --grpc-addr {own} is every address, and no address that others can use"
+            );
+            reader.report_problem("advertise-addr", &rule);
+            None
+        }
+        (None, own) => own.map(|own| own.to_string()),
     }
 }
 
@@ -321,6 +330,18 @@ mod tests {
             problems.err().unwrap(),
             ["--weight = \"much\" (environment DATANODE_WEIGHT): must be a whole number"]
         );
+    }
+
+    #[test]
+    fn max_regions_is_a_flag_and_a_variable() {
+        let required = ["--node-id", "1", "--metasrv", "a:1", "--data", "d"];
+        let limit = |flags: &[&str], variables| {
+            check_with(&[&required[..], flags].concat(), variables).map(|settings| settings.max_regions)
+        };
+        assert_eq!(limit(&[], &[]), Ok(0));
+        assert_eq!(limit(&["--max-regions", "40"], &[]), Ok(40));
+        assert_eq!(limit(&[], &[("DATANODE_MAX_REGIONS", "8")]), Ok(8));
+        assert!(limit(&["--max-regions", "many"], &[]).unwrap_err()[0].starts_with("--max-regions"));
     }
 
     #[test]

@@ -9,17 +9,17 @@ use async_trait::async_trait;
 use datanode::{
     Abilities, BootTime, Clock as _, Epoch, Halves, KeyRange, NotWritable, OpenAs, OpenOptions, OpenRequest,
     Position, Recovery, RegionError, RegionId, RegionRole, RegionServer, RegionSizes, RegionStat, Storage,
-    StoredRegion, SystemClock, TakeOverCheck, TakeOverProposal, WriteGuard,
+    StorageCheck, StoredRegion, SystemClock, TakeOverCheck, TakeOverProposal, WriteGuard,
 };
 use tokio::sync::{Mutex as AsyncMutex, Semaphore};
 
 use super::error::{KeyValueError, storage_error};
-use super::listing;
 use super::record::Owner;
 use super::region::RegionStore;
 use super::stale_guards::StaleGuards;
 use super::storage::StorageDirectory;
 use super::write_intervals::WriteIntervals;
+use super::{check_file, io_hooks, listing};
 
 /// Maximum number of concurrent blocking calls, such as puts that wait for the disk. Each thread keeps memory
 /// of its own, and a burst of new threads can stall the others' allocations for up to 100 ms.
@@ -53,6 +53,8 @@ pub struct Regions {
     open: RwLock<BTreeMap<RegionId, Arc<Region>>>,
     io_permits: Arc<Semaphore>,
     open_permits: Arc<Semaphore>,
+    /// The one permit of the storage check, so that a hung disk holds only one thread for checks.
+    check_permit: Arc<Semaphore>,
     intervals: Option<Arc<WriteIntervals>>,
     /// Expired write guards. Set only with `--write-without-right`.
     stale_guards: Option<StaleGuards>,
@@ -98,6 +100,7 @@ impl Regions {
             open: RwLock::default(),
             io_permits: at_work,
             open_permits: opening,
+            check_permit: places(1),
             intervals,
             stale_guards: kept_rights,
         }
@@ -245,7 +248,7 @@ async fn run_blocking<T: Send + 'static>(
         let _place = place;
         work()
     };
-    super::io_hooks::spawn_blocking(work).await.map_err(|error| failed(&error))?
+    io_hooks::spawn_blocking(work).await.map_err(|error| failed(&error))?
 }
 
 impl RegionStores {
@@ -392,11 +395,13 @@ impl RegionServer for Regions {
     }
 
     fn abilities(&self) -> Abilities<'_> {
-        Abilities::default()
+        let abilities = Abilities::default()
             .with_recovery(self)
             .with_take_over_check(self)
             .with_sizes(self)
-            .with_storage_instance(self.files.storage.instance())
+            .with_storage_instance(self.files.storage.instance());
+        // An interceptor counts the file operations of a change, and periodic checks are no part of one.
+        if io_hooks::is_installed() { abilities } else { abilities.with_storage_check(self) }
     }
 
     fn stats(&self) -> Vec<RegionStat> {
@@ -448,6 +453,19 @@ impl TakeOverCheck for Regions {
 }
 
 #[async_trait]
+impl StorageCheck for Regions {
+    async fn check_storage(&self) -> Result<(), RegionError> {
+        let files = Arc::clone(&self.files);
+        let check = move || {
+            // After an unmount, the write would succeed on the file system below the mount point.
+            files.storage.verify_identity().map_err(storage_error)?;
+            check_file::write(files.storage.path(), files.owner.node).map_err(storage_error)
+        };
+        run_blocking(&self.check_permit, check).await.map_err(to_region_error)
+    }
+}
+
+#[async_trait]
 impl RegionSizes for Regions {
     async fn halves(&self, region: RegionId, range: &KeyRange) -> Option<Halves> {
         let (region, range) = (self.region(region).ok()?, range.clone());
@@ -484,6 +502,56 @@ mod tests {
         assert_eq!(regions.read(region, |store| store.get(b"k")).unwrap(), None);
         assert_eq!(regions.stats().len(), 1);
         assert_eq!(regions.stats()[0].engine, ENGINE);
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn the_storage_check_keeps_one_small_file_and_fails_on_a_full_or_replaced_disk() {
+        let place = tempfile::tempdir().unwrap();
+        let (regions, shared) = (regions(place.path(), 7), place.path().join("shared"));
+        let (check, file) = (regions.abilities().storage_check.unwrap(), shared.join("checks/7"));
+        for _ in 0..20 {
+            check.check_storage().await.unwrap();
+            assert!(file.metadata().unwrap().len() < 32 << 10);
+        }
+        assert_eq!(regions.stored_regions(RegionId(0), 10).await.unwrap(), []);
+        let mut printed = Vec::new();
+        crate::inspect::inspect(&crate::inspect::InspectOptions::new(&shared), &mut printed).unwrap();
+        assert!(printed.is_empty());
+
+        std::fs::remove_file(&file).unwrap();
+        std::os::unix::fs::symlink("/dev/full", &file).unwrap();
+        let full = check.check_storage().await.unwrap_err().message;
+        assert!(full.contains("checks/7") && full.contains("No space left"), "{full}");
+
+        std::fs::remove_dir_all(&shared).unwrap();
+        std::fs::create_dir(&shared).unwrap();
+        assert!(check.check_storage().await.unwrap_err().message.contains("Mount it again"));
+        assert_eq!(std::fs::read_dir(&shared).unwrap().count(), 0);
+    }
+
+    /// Opening a FIFO for writing blocks until it has a reader, as a hung disk would. The pool has two
+    /// threads, so a second blocked check would starve the open.
+    #[test]
+    fn abandoned_storage_checks_hold_one_thread() {
+        use rustix::fs::{CWD, FileType, Mode, OFlags, mknodat};
+        let place = tempfile::tempdir().unwrap();
+        let (regions, file) = (regions(place.path(), 1), place.path().join("shared/checks/1"));
+        std::fs::create_dir(file.parent().unwrap()).unwrap();
+        mknodat(CWD, &file, FileType::Fifo, Mode::RWXU, 0).unwrap();
+        let mut builder = tokio::runtime::Builder::new_current_thread();
+        let runtime = builder.enable_time().max_blocking_threads(2).build().unwrap();
+        let (opened, checked) = runtime.block_on(async {
+            let (short, long) = (Duration::from_millis(20), Duration::from_secs(20));
+            for _ in 0..5 {
+                assert!(tokio::time::timeout(short, regions.check_storage()).await.is_err());
+            }
+            let open = regions.open(RegionId(1), OpenOptions::leader(Epoch(1)));
+            let opened = tokio::time::timeout(long, open).await;
+            let _reader = rustix::fs::open(&file, OFlags::RDONLY | OFlags::NONBLOCK, Mode::empty()).unwrap();
+            std::fs::remove_file(&file).unwrap();
+            (opened, tokio::time::timeout(long, regions.check_storage()).await)
+        });
+        assert_eq!((opened, checked), (Ok(Ok(())), Ok(Ok(()))));
     }
 
     /// Checks a split through the SDK's traits, with the child on another node, and then the loss of the

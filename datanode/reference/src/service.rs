@@ -187,7 +187,14 @@ impl KeyValue for KeyValueService {
             writable_regions: count(self.keeper.writable()),
             regions_past_lease: count(past.len()),
             region_ids_past_lease: past.into_iter().take(MAX_LISTED_REGIONS).map(|region| region.0).collect(),
-            storage_outage: self.regions.outage().unwrap_or_default(),
+            storage_outage: self.regions.outage().or_else(|| failed_checks(&self.keeper)).unwrap_or_default(),
         }))
     }
+}
+
+/// Describes the failing storage checks. A single failure does not count, because one slow sync can cause it.
+fn failed_checks(keeper: &RegionAliveKeeper) -> Option<String> {
+    let health = keeper.write_health();
+    let error = health.error.filter(|_| health.failed_checks > 1)?;
+    Some(format!("storage checks have failed for {} s: {error}", health.duration.as_secs()))
 }

@@ -7,6 +7,7 @@
 //! | `REGION/` | The segments of a region. |
 //! | `led/REGION` | The epoch of the region's latest leader; see `marker.rs`. |
 //! | `ranges/REGION` | The key ranges that the region has had; see `range_log.rs`. |
+//! | `checks/NODE` | The file that a datanode's storage check writes; see `check_file.rs`. |
 //!
 //! A copy of the directory is a different storage, because writes to one are missing in the other. A copy is
 //! detected because its `storage` file is not the file that was originally written. Its id is derived from

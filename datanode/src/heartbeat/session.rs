@@ -98,6 +98,7 @@ impl DatanodeSession {
             info: handshake.then(|| Box::new(self.shared.info.clone())),
             directory_lock: self.shared.directory_lock.clone().filter(|_| handshake).map(Box::new),
             given_up_regions: self.shared.keeper.given_up(),
+            write_health: self.shared.keeper.health.report(self.shared.has_storage_check).map(Box::new),
             storage: self.shared.storage.clone().filter(|_| handshake).map(Box::new),
             ..self.base_request()
         }
@@ -179,6 +180,9 @@ impl SessionNode for DatanodeSession {
         let shared = Arc::clone(&self.shared);
         move |response| {
             tracing::trace!(sequence = response.sequence, "response");
+            if response.storage_checks_wanted {
+                shared.keeper.health.note_checks_wanted();
+            }
             if response.heartbeat_wanted {
                 return shared.keeper.report_now();
             }

@@ -22,6 +22,8 @@ pub(crate) struct HeartbeatState {
     pub(crate) nonce: u64,
     pub(crate) directory_lock: Option<DirectoryLock>,
     pub(crate) storage: Option<RegionStorage>,
+    /// Whether the region server offers a storage check.
+    pub(crate) has_storage_check: bool,
     /// The capabilities announced in each stream's handshake.
     pub(crate) capabilities: Vec<i32>,
     pub(crate) leases_notifier: Option<Arc<Notify>>,

@@ -26,6 +26,7 @@ use tokio::task::JoinSet;
 use crate::clock::SystemClock;
 use crate::heartbeat::session::{DatanodeSession, HeartbeatConfigHandler};
 use crate::heartbeat::shared::HeartbeatState;
+use crate::heartbeat::storage_checks;
 use crate::instructions::action::ActionLimiters;
 use crate::instructions::executor::InstructionExecutor;
 use crate::instructions::mailbox::{HeartbeatMailbox, OutgoingMessage};
@@ -58,7 +59,7 @@ pub struct HeartbeatTaskOptions {
     /// Notified after each heartbeat response has been handled, when leases may have been renewed.
     pub leases_notifier: Option<Arc<Notify>>,
     /// The datanode's version, and the attributes that metasrv uses to place regions: `zone`, `host`,
-    /// `weight` and [`keyspaces`](Self::with_keyspaces).
+    /// `weight`, [`keyspaces`](Self::with_keyspaces) and [`max_regions`](Self::with_max_regions).
     pub info: NodeInfo,
     /// Additional response handlers, which run after the SDK's own.
     pub handlers: Vec<Arc<dyn HeartbeatResponseHandler>>,
@@ -106,6 +107,16 @@ impl HeartbeatTaskOptions {
     #[must_use]
     pub fn with_keyspaces(mut self, names: impl IntoIterator<Item = impl Into<String>>) -> Self {
         self.info.keyspaces = names.into_iter().map(Into::into).collect();
+        self
+    }
+
+    /// Limits the number of regions that metasrv places on this datanode. 0, the default, means no limit.
+    ///
+    /// The limit also applies to failovers, so a region that fits on no datanode has no writer. This method
+    /// sets `info.max_regions`, so call it after assigning `info`.
+    #[must_use]
+    pub fn with_max_regions(mut self, max_regions: u32) -> Self {
+        self.info.max_regions = max_regions;
         self
     }
 }
@@ -194,6 +205,7 @@ impl HeartbeatTask {
         } = options;
         let incarnation = incarnation.unwrap_or_else(new_incarnation);
         let capabilities = capabilities(&*region_server);
+        let has_storage_check = region_server.abilities().storage_check.is_some();
         let storage = storage.map(|Storage { id, fences }| RegionStorage {
             id,
             fences,
@@ -235,6 +247,7 @@ impl HeartbeatTask {
             nonce: incarnation.nonce,
             directory_lock,
             storage,
+            has_storage_check,
             capabilities,
             leases_notifier,
             handlers: HandlerGroupExecutor::new(chain),
@@ -420,6 +433,11 @@ async fn run(shared: &Arc<HeartbeatState>, parts: TaskInputs) -> TaskEnd {
     background.spawn(Arc::clone(&shared.keeper).deliver_role_updates());
     background.spawn(Arc::clone(&shared.keeper).drain_given_up());
     background.spawn(instructions.run(orders));
+    background.spawn(storage_checks::sample_writes(Arc::clone(&shared.keeper)));
+    background.spawn(storage_checks::report_changes(Arc::clone(&shared.keeper)));
+    if shared.has_storage_check {
+        background.spawn(storage_checks::check_storage(Arc::clone(&shared.keeper)));
+    }
     let node = DatanodeSession::new(Arc::clone(shared), replies);
     let mut session = NodeSession::new(shared.client.clone(), node, interval);
     tokio::select! {

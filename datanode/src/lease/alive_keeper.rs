@@ -27,6 +27,8 @@ use crate::lease::read_guard::ReadGuard;
 use crate::lease::region_lease::{EVERY_EPOCH, GrantEffect, LeaseInit, RegionLeaseHandle};
 use crate::lease::region_report::{BRIEF_REPORT_THRESHOLD, RegionReporter, ReportBody};
 use crate::lease::write_guard::{InFlightWrites, NotWritable, WriteGuard};
+use crate::lease::write_health::{HealthTracker, WriteHealth};
+use crate::lease::write_progress::ActiveRegions;
 use crate::region_server::{OpenOptions, RegionRole, RegionServer, RegionServerEvent};
 use crate::response_handler::{HandleControl, HandlerError, HeartbeatResponseHandler, ResponseContext};
 
@@ -67,6 +69,10 @@ pub struct RegionAliveKeeper {
     listed_at_ms: AtomicU64,
     /// The in-flight writes of each region. An entry outlives the closing of its region while guards remain.
     writes: Mutex<BTreeMap<RegionId, Weak<InFlightWrites>>>,
+    /// The regions whose writes must be sampled for progress.
+    pub(crate) active_regions: Arc<ActiveRegions>,
+    /// The results of storage checks, and the stuck regions.
+    pub(crate) health: HealthTracker,
     /// For each region, the highest epoch under which writes were stopped. Entries outlive the closing of the
     /// region, which costs a few bytes for each region that ever moved away.
     stopped: Mutex<BTreeMap<RegionId, Epoch>>,
@@ -112,6 +118,8 @@ impl RegionAliveKeeper {
             server,
             regions: RwLock::default(),
             writes: Mutex::default(),
+            active_regions: Arc::default(),
+            health: HealthTracker::default(),
             stopped: Mutex::default(),
             all_stopped: AtomicBool::new(false),
             given_up: GivenUpRegions::default(),
@@ -179,6 +187,14 @@ impl RegionAliveKeeper {
         let now = self.clock.now();
         let open = self.open_regions();
         open.iter().filter(|(_, open)| open.is_past_its_lease(now)).map(|(region, _)| *region).collect()
+    }
+
+    /// Returns the results of the latest storage checks, and the regions whose writes are stuck.
+    ///
+    /// Use it for a status page or metrics. Do not fail a liveness probe on it: a restart does not repair the
+    /// storage, and an outage would restart every datanode.
+    pub fn write_health(&self) -> WriteHealth {
+        self.health.snapshot()
     }
 
     /// Returns the lease handle of a region, or `None` if the region is not open.
@@ -447,7 +463,7 @@ impl RegionAliveKeeper {
         if all.len() > 2 * open + 64 {
             all.retain(|_, writes| writes.strong_count() > 0);
         }
-        let writes = Arc::new(InFlightWrites::default());
+        let writes = Arc::new(InFlightWrites::new(region, Arc::clone(&self.active_regions)));
         all.insert(region, Arc::downgrade(&writes));
         writes
     }

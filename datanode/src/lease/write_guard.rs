@@ -6,12 +6,14 @@
 
 use std::fmt;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use metasrv_core::id::{Epoch, RegionId};
 use metasrv_core::time::{BootTime, Clock};
 use tokio::sync::Notify;
+
+use crate::lease::write_progress::ActiveRegions;
 
 /// The permission to write one batch to one region.
 ///
@@ -23,7 +25,8 @@ use tokio::sync::Notify;
 /// 3. After the storage has responded, call [`WriteGuard::check`]. Acknowledge the write only if that
 ///    succeeds.
 /// 4. Drop the guard. A migration, split or shutdown waits for all guards and their clones, so keep none
-///    longer than its write.
+///    longer than its write. A region that has guards, and whose writes do not end for five seconds, is
+///    reported to metasrv as stuck.
 ///
 /// A thread can be paused for any time between a check and the write. Only a storage that rejects older
 /// epochs closes that gap.
@@ -84,11 +87,40 @@ impl fmt::Debug for WriteGuard {
 /// Counts the in-flight writes of one region, which are its live guards.
 #[derive(Default, Debug)]
 pub(crate) struct InFlightWrites {
+    region: RegionId,
     guards: AtomicUsize,
     drained: Notify,
+    /// Number of dropped guards, without clones.
+    ended: AtomicU64,
+    /// Whether the region is in `active`, or watched by the sampler.
+    is_active: AtomicBool,
+    active: Arc<ActiveRegions>,
 }
 
 impl InFlightWrites {
+    pub(crate) fn new(region: RegionId, active: Arc<ActiveRegions>) -> InFlightWrites {
+        InFlightWrites { region, active, ..InFlightWrites::default() }
+    }
+
+    pub(super) fn region(&self) -> RegionId {
+        self.region
+    }
+
+    /// Returns the number of writes that have ended.
+    pub(super) fn ended(&self) -> u64 {
+        self.ended.load(Ordering::Relaxed)
+    }
+
+    /// Returns whether the sampler must keep watching the region. If not, the next guard lists it again.
+    pub(super) fn stays_active(&self) -> bool {
+        if self.guards.load(Ordering::SeqCst) > 0 {
+            return true;
+        }
+        self.is_active.store(false, Ordering::SeqCst);
+        // A guard that was taken just before the store has seen the old flag, and has not listed the region.
+        self.guards.load(Ordering::SeqCst) > 0 && !self.is_active.swap(true, Ordering::SeqCst)
+    }
+
     /// Waits until no guard is left. Stop or pause the region first, or new guards can appear at any time.
     pub(crate) async fn drained(&self) {
         loop {
@@ -105,25 +137,35 @@ impl InFlightWrites {
 }
 
 /// Counts as one in-flight write until it is dropped.
-struct WriteTicket(Arc<InFlightWrites>);
+struct WriteTicket {
+    writes: Arc<InFlightWrites>,
+    is_clone: bool,
+}
 
 impl WriteTicket {
     fn begin(writes: &Arc<InFlightWrites>) -> WriteTicket {
-        writes.guards.fetch_add(1, Ordering::AcqRel);
-        WriteTicket(Arc::clone(writes))
+        writes.guards.fetch_add(1, Ordering::SeqCst);
+        if !writes.is_active.load(Ordering::SeqCst) && !writes.is_active.swap(true, Ordering::SeqCst) {
+            writes.active.add(writes);
+        }
+        WriteTicket { writes: Arc::clone(writes), is_clone: false }
     }
 }
 
 impl Clone for WriteTicket {
     fn clone(&self) -> WriteTicket {
-        WriteTicket::begin(&self.0)
+        self.writes.guards.fetch_add(1, Ordering::AcqRel);
+        WriteTicket { writes: Arc::clone(&self.writes), is_clone: true }
     }
 }
 
 impl Drop for WriteTicket {
     fn drop(&mut self) {
-        if self.0.guards.fetch_sub(1, Ordering::AcqRel) == 1 {
-            self.0.drained.notify_waiters();
+        if !self.is_clone {
+            self.writes.ended.fetch_add(1, Ordering::Relaxed);
+        }
+        if self.writes.guards.fetch_sub(1, Ordering::AcqRel) == 1 {
+            self.writes.drained.notify_waiters();
         }
     }
 }

@@ -19,12 +19,22 @@ use super::forward::Forwarder;
 use super::region::Region;
 use super::server::Server;
 use super::{Error, NodeOptions, Result, Shard};
+use crate::lease::write_health::DECISIVE_CHECKS;
 use crate::{
     HeartbeatTask, HeartbeatTaskOptions, NotAdmitted, RegionAliveKeeper, SystemClock, TaskEnd, WriteGuard,
+    WriteHealth,
 };
 
 /// Number of failed probes in a row after which a node gives up its regions.
 const MAX_FAILED_PROBES: u32 = 3;
+
+/// Time for which failed storage checks leave the decision to metasrv, which acts after 6 s. A node gives up
+/// its regions after that, because metasrv moves none if it is older or has only two datanodes.
+const FAILOVER_WAIT: Duration = Duration::from_secs(20);
+
+/// Time for which a node keeps its regions after it learned that another node cannot write either. It covers
+/// nodes that regain the store one after another.
+const SHARED_OUTAGE_WAIT: Duration = Duration::from_secs(60);
 
 /// Longest time that a request waits here for a region that is being split, merged or moved.
 pub(super) const ADMIT_WAIT: Duration = Duration::from_secs(1);
@@ -139,6 +149,11 @@ impl<S: Shard> Node<S> {
         self.running.heartbeats.node_id()
     }
 
+    /// Returns the results of the latest checks of the store, for a status page or metrics.
+    pub fn write_health(&self) -> WriteHealth {
+        self.shared.keeper.write_health()
+    }
+
     /// Runs your `server` until SIGTERM or SIGINT, then shuts down gracefully: the server keeps running while
     /// the regions move away.
     ///
@@ -236,8 +251,8 @@ impl<S: Shard> Shared<S> {
         reload.await.map_err(|error| Error::Retry(error.to_string()))?
     }
 
-    /// Reloads a discarded state, or gives up the region if that fails. The caller must hold the write lock,
-    /// and no write guard.
+    /// Reloads a discarded state, or gives up the region if that fails. During an outage of a store with a
+    /// check, the next request retries instead. The caller must hold the write lock, and no write guard.
     pub async fn reload(&self, region: &Region<S>) -> Result<()> {
         let id = region.claim.region;
         let gone = || Error::Retry(format!("region {id} has left this node"));
@@ -249,13 +264,37 @@ impl<S: Shard> Shared<S> {
             () = region.closed() => return Err(gone()),
             loaded = self.server.load(region.claim, &region.range) => loaded,
         };
-        let state = loaded.map_err(|error| {
-            let why = format!("region {id} could not be loaded again: {error}");
+        let error = match loaded {
+            Ok(state) => {
+                region.set_state(Some(state));
+                return Ok(());
+            }
+            Err(error) => error,
+        };
+        let why = format!("region {id} could not be loaded again: {error}");
+        if !matches!(error, Error::Retry(_)) || !self.is_store_down().await {
             self.give_up(region, &why);
-            Error::Retry(why)
-        })?;
-        region.set_state(Some(state));
-        Ok(())
+        }
+        Err(Error::Retry(why))
+    }
+
+    /// Returns whether the store has a check, and is unavailable or was so a moment ago.
+    async fn is_store_down(&self) -> bool {
+        // The probe covers an outage that began after the latest check.
+        self.server.has_check()
+            && (self.keeper.write_health().passed_checks < DECISIVE_CHECKS
+                || self.server.probe().await.is_err())
+    }
+
+    /// Returns whether the node keeps its regions despite failed probes, because its checks report the fault
+    /// to metasrv. Only metasrv can tell whether another node would do better.
+    fn defers_to_metasrv(&self) -> bool {
+        let health = self.keeper.write_health();
+        self.server.has_check()
+            && health.passed_checks < DECISIVE_CHECKS
+            && (health.failed_checks == 0
+                || health.duration < FAILOVER_WAIT
+                || self.keeper.health.has_peer_failed_within(SHARED_OUTAGE_WAIT))
     }
 
     /// Stops serving the region, and reports that to metasrv, which reopens it under a higher epoch.
@@ -335,7 +374,7 @@ async fn probe_store<S: Shard>(shared: Weak<Shared<S>>, interval: Duration) {
         if failures <= MAX_FAILED_PROBES {
             tracing::warn!(%error, failures, "the store failed a probe");
         }
-        if failures >= MAX_FAILED_PROBES {
+        if failures >= MAX_FAILED_PROBES && !shared.defers_to_metasrv() {
             let why = format!("the store failed {failures} probes: {error}");
             shared.server.regions().iter().for_each(|region| shared.give_up(region, &why));
         }

@@ -28,10 +28,11 @@ pub struct NodeOptions {
     /// Maximum number of running and waiting writes per region. Further writes fail with [`Error::Retry`].
     /// Default: 1,024.
     pub max_queued_writes: usize,
-    /// Time between probes of the store. After three failures in a row, the node gives up its regions. `None`
-    /// switches probes off. Default: 1 s.
+    /// Time between probes of the store, and between its [checks](super::Store::storage_check) while they
+    /// pass. A node that cannot use the store loses its regions. `None` switches probes and checks off.
+    /// Default: 1 s.
     pub probe_interval: Option<Duration>,
-    /// The node's version, and its zone, host and weight for placement.
+    /// The node's version, and its zone, host, weight and limit of regions for placement.
     pub info: NodeInfo,
 }
 
@@ -52,6 +53,14 @@ impl Default for NodeOptions {
 }
 
 impl NodeOptions {
+    /// Limits the number of regions that metasrv places on this node. 0, the default, means no limit. This
+    /// method sets `info.max_regions`, so call it after assigning `info`.
+    #[must_use]
+    pub fn with_max_regions(mut self, max_regions: u32) -> NodeOptions {
+        self.info.max_regions = max_regions;
+        self
+    }
+
     pub(super) fn validate(&self) -> Result<()> {
         let durations = [
             ("request_timeout", self.request_timeout),

@@ -14,6 +14,7 @@ use super::region::Region;
 use super::{Claim, Error, KeyRange, NodeOptions, Result, Shard, Store};
 use crate::{
     Abilities, OpenAs, OpenOptions, OpenRequest, RegionError, RegionRole, RegionServer, RegionStat, Storage,
+    StorageCheck,
 };
 
 /// Time limit for raising a region's epoch and recording its range.
@@ -61,6 +62,11 @@ impl<S: Shard> Server<S> {
     pub(super) async fn probe(&self) -> Result<()> {
         let installation = self.installation.load(Ordering::Relaxed);
         within(PROBE_TIMEOUT, "the probe of the store", self.store.probe(installation)).await
+    }
+
+    /// Returns whether this node reports storage checks to metasrv.
+    pub(super) fn has_check(&self) -> bool {
+        self.options.probe_interval.is_some() && self.store.storage_check().is_some()
     }
 
     /// Fences the region and the source of its take-over. Rows do not name their region, so none has to move.
@@ -137,7 +143,8 @@ impl<S: Shard> RegionServer for Server<S> {
     }
 
     fn abilities(&self) -> Abilities<'_> {
-        Abilities { recovery: self.store.recovery(), ..Abilities::default() }
+        let storage_check = self.has_check().then_some(self as &dyn StorageCheck);
+        Abilities { recovery: self.store.recovery(), storage_check, ..Abilities::default() }
     }
 
     fn takes_ranges(&self) -> bool {
@@ -150,5 +157,22 @@ impl<S: Shard> RegionServer for Server<S> {
 
     async fn newest_epoch(&self, region: RegionId) -> Result<Epoch, RegionError> {
         Ok(self.store.newest_epoch(region).await?)
+    }
+}
+
+#[async_trait]
+impl<S: Shard> StorageCheck for Server<S> {
+    async fn check_storage(&self) -> Result<(), RegionError> {
+        let check = self.store.storage_check().ok_or_else(|| RegionError::new("the store has no check"))?;
+        check.check_storage().await
+    }
+
+    fn idle_interval(&self) -> Duration {
+        let wanted = self.store.storage_check().map(|check| check.idle_interval());
+        wanted.max(self.options.probe_interval).unwrap_or_default()
+    }
+
+    fn last_write_age(&self) -> Option<Duration> {
+        self.store.storage_check()?.last_write_age()
     }
 }

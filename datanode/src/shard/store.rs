@@ -4,7 +4,7 @@ use metasrv_core::id::{Epoch, RegionId};
 use metasrv_proto::admin::KeyRange;
 
 use super::error::Result;
-use crate::Recovery;
+use crate::{Recovery, StorageCheck};
 
 /// A process's claim to be the only writer of a region.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -95,6 +95,13 @@ pub trait Store: Send + Sync + 'static {
     /// before you restore a snapshot of metasrv: metasrv cannot fence regions that were created after the
     /// snapshot.
     fn recovery(&self) -> Option<&dyn Recovery> {
+        None
+    }
+
+    /// Returns the store's check, if it has one: a small durable commit that does not wait for the
+    /// transactions of regions. With a check, the regions stay on their nodes while the store is down for all
+    /// nodes. Without one, each node gives up its regions after three failed probes.
+    fn storage_check(&self) -> Option<&dyn StorageCheck> {
         None
     }
 }

@@ -7,6 +7,7 @@ mod guarantees;
 mod http;
 mod lifecycle;
 mod memory;
+mod outages;
 
 use std::time::Duration;
 
@@ -32,7 +33,11 @@ impl World {
     }
 
     async fn start_with(options: NodeOptions) -> World {
-        let (metasrv, first) = (TestMetasrv::start(), Memory::default());
+        World::start_on(Memory::default(), options).await
+    }
+
+    async fn start_on(first: Memory, options: NodeOptions) -> World {
+        let metasrv = TestMetasrv::start();
         let stores = [first.connect(), first];
         let start = async |id: usize| {
             let (addr, store) = (format!("node-{id}:1"), stores[id - 1].clone());

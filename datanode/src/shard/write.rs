@@ -164,7 +164,7 @@ impl<S: Shard> Shared<S> {
         self.verify(&region).await;
         let _ = reply.send(committed);
         if region.with_state(|state| state.is_none()) {
-            // A failed reload gives up the region, and the next request reports that.
+            // The next request repeats a failed reload, or reports that the region was given up.
             let _ = self.reload(&region).await;
         }
         drop(turn);

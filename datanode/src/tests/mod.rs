@@ -8,6 +8,7 @@ mod opening;
 mod shutdown;
 mod silence;
 mod stream;
+mod write_health;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -20,6 +21,7 @@ use metasrv_fakes::replica::{FakeMetasrv, FakeStream, renewal};
 use metasrv_proto::meta::{HeartbeatRequest, Role};
 use tokio::sync::Semaphore;
 
+use crate::abilities::Abilities;
 use crate::heartbeat::task::{HeartbeatTask, HeartbeatTaskOptions};
 use crate::region_server::{OpenOptions, RegionError, RegionRole, RegionServer, RegionStat, Storage};
 
@@ -39,6 +41,7 @@ struct MemoryRegionServer {
     begun: Mutex<Vec<u64>>,
     /// Regions whose loss was accepted, with the epoch.
     lost: Mutex<Vec<(u64, u64)>>,
+    check: Option<Arc<write_health::SwitchedCheck>>,
 }
 
 impl MemoryRegionServer {
@@ -89,6 +92,11 @@ impl RegionServer for MemoryRegionServer {
 
     fn storage(&self) -> Option<Storage> {
         self.identity.lock().unwrap().clone()
+    }
+
+    fn abilities(&self) -> Abilities<'_> {
+        let none = Abilities::default();
+        self.check.as_deref().map_or(none, |check| none.with_storage_check(check))
     }
 }
 

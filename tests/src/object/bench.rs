@@ -1,8 +1,11 @@
 //! `make bench ARGS="--only object"`: real datanodes on a real S3 server, each figure beside its control.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
+use datanode_object::CHECK_FOLDER;
+use datanode_object::object_store::{ObjectMeta, ObjectStore};
 use futures_util::future::join_all;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use metasrv_client::MetaClient;
@@ -86,6 +89,8 @@ pub struct Setup {
     pub proxy: Proxy,
     /// A client of metasrv.
     pub client: MetaClient,
+    /// The prefix, reached without the proxy.
+    store: Arc<dyn ObjectStore>,
 }
 
 impl Setup {
@@ -101,7 +106,8 @@ impl Setup {
             .await;
         cluster.connected(&[1]).await;
         let client = MetaClient::frontend(cluster.addrs()).expect("a client");
-        Setup { cluster, proxy, client }
+        let store = s3::location(&server.endpoint(), prefix).store().expect("a client");
+        Setup { cluster, proxy, client, store }
     }
 
     /// Starts datanodes 2 and 3.
@@ -142,16 +148,27 @@ impl Setup {
         .await
     }
 
-    /// Waits until the datanodes have written and deleted nothing for `length`.
+    /// Waits until the datanodes have written and deleted nothing for `length`, apart from their storage checks.
     async fn quiet_for(&self, length: Duration) {
-        let mut last = (self.proxy.writes(), now());
+        let mut writes = self.proxy.writes();
+        let mut last = (self.list_data().await, now());
         eventually(SETTLE_TIMEOUT, "background work has ended", async || {
-            if self.proxy.writes() != last.0 {
-                last = (self.proxy.writes(), now());
+            if std::mem::replace(&mut writes, self.proxy.writes()) != writes {
+                let objects = self.list_data().await;
+                if objects != last.0 {
+                    last = (objects, now());
+                }
             }
             if now().since(last.1) >= length { Ok(()) } else { Err("it goes on") }
         })
         .await;
+    }
+
+    /// Lists all objects other than those of storage checks.
+    async fn list_data(&self) -> Vec<ObjectMeta> {
+        let mut objects: Vec<ObjectMeta> = self.store.list(None).try_collect().await.expect("a listing");
+        objects.retain(|object| !object.location.as_ref().starts_with(CHECK_FOLDER));
+        objects
     }
 
     async fn await_procedures(&self) -> Result<(), String> {
@@ -185,7 +202,7 @@ pub async fn run(figures: &mut Figures) -> Result<(), String> {
     });
     rest?;
     println!(
-        "Requests of {} idle regions with one key each, and of an idle SlateDB with its defaults:",
+        "Requests of {} idle regions with one key each, including their datanode's storage checks, and of an idle SlateDB with its defaults:",
         size.idle_regions
     );
     figures.add("object_idle_requests_per_bare_engine_hour", idle.1, "1/h");

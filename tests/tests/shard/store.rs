@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use datanode::fencing::{self, Case, TestOptions};
 use datanode::shard::{Claim, Error, KeyRange, Result, Store as _};
-use datanode::{Epoch, Recovery as _, RegionId};
+use datanode::{Epoch, Recovery as _, RegionId, StorageCheck as _};
 use datanode_postgres::testing::CONTRACT_SCHEMA;
 use datanode_postgres::{Options, Postgres};
 use futures_util::future::join_all;
@@ -328,6 +328,10 @@ async fn the_contract_holds_behind_pgbouncer() {
         let (_process, url) = pgbouncer(&database, mode).await;
         options.cache_statements = mode == "session";
         pass_the_contract(&url, &options, 25).await;
+        let store = Postgres::connect_with(&url, "", options).await.unwrap();
+        for _ in 0..5 {
+            assert_eq!(store.check_storage().await, Ok(()), "{mode}");
+        }
     }
 }
 
@@ -362,4 +366,59 @@ async fn pgbouncer_in_statement_mode_fails_without_writing() {
     store.raise(claim(1, 1, 1)).await.unwrap();
     assert!(commit(&store, "INSERT INTO numbers VALUES (1)").await.is_err());
     assert_eq!(database.number("SELECT count(*) FROM numbers").await, 0);
+}
+
+/// Waits until the storage check passes, or fails with `cause`.
+async fn wait_for_check(store: &Postgres, cause: Option<&str>) {
+    eventually(LIMIT, cause.unwrap_or("the check passes"), async || {
+        match (tokio::time::timeout(Duration::from_secs(1), store.check_storage()).await, cause) {
+            (Ok(Ok(())), None) => Ok(()),
+            (Ok(Err(error)), Some(cause)) if error.message.contains(cause) => Ok(()),
+            (other, _) => Err(format!("{other:?}")),
+        }
+    })
+    .await;
+}
+
+async fn configure(database: &Database, setting: &str) {
+    database.execute(&format!("ALTER SYSTEM SET {setting}")).await;
+    database.execute("SELECT pg_reload_conf()").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_storage_check_passes_a_busy_pool_and_fails_on_a_read_only_or_crashed_server() {
+    let (mut database, mut options) = (Database::start(), Options::default());
+    options.max_connections = 3;
+    let store = Postgres::connect_with(&database.url(), SCHEMA, options).await.unwrap();
+    store.raise(claim(1, 1, 1)).await.unwrap();
+    let only_transaction = store.begin(claim(1, 1, 1)).await.unwrap();
+    assert_eq!(tokio::time::timeout(LIMIT, store.check_storage()).await, Ok(Ok(())));
+    drop(only_transaction);
+
+    configure(&database, "default_transaction_read_only = on").await;
+    wait_for_check(&store, Some("the server is read-only")).await;
+    configure(&database, "default_transaction_read_only = off").await;
+    wait_for_check(&store, None).await;
+    database.server.crash();
+    wait_for_check(&store, Some("cannot connect")).await;
+    database.server.restart().unwrap();
+    wait_for_check(&store, None).await;
+}
+
+/// Only a commit that flushes the WAL waits for a synchronous standby. Reads keep working, so a probe would pass.
+#[tokio::test(flavor = "multi_thread")]
+async fn the_storage_check_notices_hung_commits_and_leaves_one_session_waiting() {
+    let (database, store) = start().await;
+    configure(&database, "synchronous_standby_names = absent").await;
+    wait_for_check(&store, Some("commit of an earlier check")).await;
+    for _ in 0..5 {
+        assert!(tokio::time::timeout(LIMIT, store.check_storage()).await.unwrap().is_err());
+    }
+    assert_eq!(store.probe(7).await, Ok(()));
+    assert_eq!(
+        database.number("SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'SyncRep'").await,
+        1
+    );
+    configure(&database, "synchronous_standby_names = ''").await;
+    wait_for_check(&store, None).await;
 }

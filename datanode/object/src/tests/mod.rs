@@ -7,6 +7,7 @@ mod histories;
 mod layout;
 mod races;
 mod ranges;
+mod storage_checks;
 mod upkeep;
 
 use std::collections::BTreeMap;

@@ -21,7 +21,7 @@ impl BucketSettings {
     }
 
     /// Unreachable, because `BucketSettings` has no values in this build.
-    pub async fn connect(&self) -> Result<Arc<dyn Backend>, String> {
+    pub async fn connect(&self, _node: u64) -> Result<Arc<dyn Backend>, String> {
         match *self {}
     }
 }

@@ -94,6 +94,7 @@ impl InstructionExecutor {
     /// Closes a region after a failed open. The region is deregistered even if it was open under an earlier
     /// epoch, because its state in the region server is unknown.
     async fn close_after_failed_open(&self, region: RegionId) {
+        self.keeper.health.note_region_failure();
         if guard::enabled(Rule::FailedOpenCloses) {
             self.keeper.apply_event(RegionServerEvent::Deregistered(region));
             self.close_unreported(region).await;

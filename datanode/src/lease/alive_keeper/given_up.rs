@@ -70,6 +70,7 @@ impl RegionAliveKeeper {
         let end = why.char_indices().map(|(at, _)| at).find(|at| *at > MAX_REASON_BYTES.saturating_sub(4));
         why.truncate(end.unwrap_or(why.len()));
         tracing::error!(%region, %epoch, why, "this datanode gives the region up");
+        self.health.note_region_failure();
         self.stop(region, epoch);
         // Read the deadline after the stop, so that no guard can have a later one.
         let reason = GivenUpEntry { epoch, why, until: open.until(), writes: WriteDrainState::NotStarted };

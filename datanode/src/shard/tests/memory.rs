@@ -8,7 +8,7 @@ use tokio::time::sleep;
 
 use crate::fencing::{self, Case, TestedStore};
 use crate::shard::{Claim, Error, KeyRange, Result, Shard, Store};
-use crate::{Epoch, RegionId};
+use crate::{Epoch, RegionError, RegionId, StorageCheck};
 
 /// `apply` panics when a counter with this key changes.
 pub const PANICS_IN_APPLY: &str = "apply panics";
@@ -40,6 +40,7 @@ pub struct Link {
 pub struct Memory {
     database: Arc<Mutex<Database>>,
     link: Arc<Mutex<Link>>,
+    has_check: bool,
 }
 
 pub struct Tx {
@@ -50,9 +51,13 @@ pub struct Tx {
 }
 
 impl Memory {
+    pub fn with_check() -> Memory {
+        Memory { has_check: true, ..Memory::default() }
+    }
+
     /// Returns another connection to the same database.
     pub fn connect(&self) -> Memory {
-        Memory { database: Arc::clone(&self.database), link: Arc::default() }
+        Memory { link: Arc::default(), ..self.clone() }
     }
 
     pub fn link(&self) -> MutexGuard<'_, Link> {
@@ -120,6 +125,17 @@ impl Store for Memory {
     async fn newest_epoch(&self, region: RegionId) -> Result<Epoch> {
         self.link().epoch_queries += u32::from(region != RegionId(0));
         Ok(self.database()?.regions.get(&region).map_or(Epoch(0), |(owner, _)| owner.epoch))
+    }
+
+    fn storage_check(&self) -> Option<&dyn StorageCheck> {
+        self.has_check.then_some(self)
+    }
+}
+
+#[async_trait::async_trait]
+impl StorageCheck for Memory {
+    async fn check_storage(&self) -> Result<(), RegionError> {
+        Ok(self.database().map(drop)?)
     }
 }
 

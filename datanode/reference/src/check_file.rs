@@ -1,0 +1,41 @@
+//! The storage check of a directory: appends a block to the file `SHARED/checks/NODE`, and syncs it.
+//!
+//! The check appends because overwriting would succeed on a full disk. Nothing reads the file.
+
+use std::fs::OpenOptions;
+use std::io::{Error, ErrorKind, Result, Write as _};
+use std::path::Path;
+
+/// Name of the folder in the shared directory that holds the files of all nodes.
+const FOLDER: &str = "checks";
+
+/// Number of bytes that one check appends. A whole block makes the file system allocate space.
+const BLOCK_BYTES: usize = 4 << 10;
+
+/// Size at which the file is emptied.
+const MAX_FILE_BYTES: u64 = 32 << 10;
+
+/// Makes a small durable write to the file of `node`.
+///
+/// # Errors
+/// The file cannot be created, written or synced.
+pub fn write(shared: &Path, node: u64) -> Result<()> {
+    let folder = shared.join(FOLDER);
+    let path = folder.join(node.to_string());
+    let append = || {
+        let open = || OpenOptions::new().append(true).create(true).open(&path);
+        let mut file = match open() {
+            Err(error) if error.kind() == ErrorKind::NotFound => match std::fs::create_dir(&folder) {
+                Err(error) if error.kind() != ErrorKind::AlreadyExists => Err(error),
+                Ok(()) | Err(_) => open(),
+            },
+            opened => opened,
+        }?;
+        // Not zeros, for which some file systems allocate nothing.
+        file.write_all(&[b'\n'; BLOCK_BYTES])?;
+        file.sync_data()?;
+        // Only after a success, or the freed blocks would let the next checks pass on a full disk.
+        if file.metadata()?.len() >= MAX_FILE_BYTES { file.set_len(0) } else { Ok(()) }
+    };
+    append().map_err(|error| Error::new(error.kind(), format!("{}: {error}", path.display())))
+}

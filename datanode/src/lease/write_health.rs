@@ -1,0 +1,216 @@
+//! The evidence of whether this datanode can write: the results of its storage checks, and its stuck writes.
+//!
+//! `heartbeat/storage_checks.rs` runs the checks. All times are Tokio's, so tests can use virtual time.
+
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use metasrv_core::id::RegionId;
+use metasrv_proto::admin;
+use tokio::sync::Notify;
+use tokio::time::Instant;
+
+use crate::lease::write_progress::WriteProgress;
+
+/// Number of equal results in a row on which metasrv acts.
+pub(crate) const DECISIVE_CHECKS: u32 = 5;
+
+/// Time for which checks run once a second after metasrv asked for them, or after a region failed.
+const ALERT_TIME: Duration = Duration::from_secs(5);
+
+/// Maximum number of stuck regions that a heartbeat lists.
+const MAX_LISTED_REGIONS: usize = 64;
+
+/// Maximum length of a check's error, in bytes.
+const MAX_ERROR_BYTES: usize = 512;
+
+/// Whether a datanode can write, as it reports to metasrv. Returned by
+/// [`RegionAliveKeeper::write_health`](crate::RegionAliveKeeper::write_health).
+///
+/// Both counts are 0 without a [`StorageCheck`](crate::StorageCheck), and until the first check has ended.
+#[derive(Clone, PartialEq, Eq, Default, Debug)]
+#[non_exhaustive]
+pub struct WriteHealth {
+    /// Number of storage checks that have passed since the last failure.
+    pub passed_checks: u32,
+    /// Number of storage checks that have failed since the last success. At 5, metasrv treats the datanode
+    /// as impaired.
+    pub failed_checks: u32,
+    /// Time since the first of the counted checks began.
+    pub duration: Duration,
+    /// The error of the latest check, if it failed.
+    pub error: Option<String>,
+    /// The open regions that have writes in flight, none of which has ended for five seconds. The ids are in
+    /// ascending order.
+    pub stuck_regions: Vec<RegionId>,
+}
+
+/// Collects the evidence, and signals the changes that need a check or a heartbeat.
+#[derive(Default)]
+pub(crate) struct HealthTracker {
+    state: Mutex<State>,
+    /// Notified when checks must run once a second, to end an idle wait.
+    pub(crate) alerted: Notify,
+    /// Notified when metasrv should get the evidence before the next scheduled heartbeat.
+    pub(crate) changed: Notify,
+}
+
+#[derive(Default)]
+struct State {
+    run: Option<CheckRun>,
+    progress: WriteProgress,
+    /// Time at which a region was last given up or failed to open.
+    region_failed_at: Option<Instant>,
+    /// Time of the last response with `storage_checks_wanted`.
+    wanted_at: Option<Instant>,
+    /// Time of the request for checks that no check has followed yet.
+    unanswered_request: Option<Instant>,
+}
+
+/// Consecutive checks with the same result.
+struct CheckRun {
+    count: u32,
+    first_began: Instant,
+    latest_began: Instant,
+    /// The latest error. `None` if the checks passed.
+    error: Option<String>,
+}
+
+impl HealthTracker {
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Counts the result of a check that began at `began`.
+    pub(crate) fn record_check(&self, began: Instant, result: Result<(), String>) {
+        let error = result.err().map(truncate);
+        let mut state = self.state();
+        let previous = state.run.take();
+        let has_flipped = previous.as_ref().is_some_and(|run| run.error.is_some()) != error.is_some();
+        let (count, first_began) = match &previous {
+            Some(run) if !has_flipped => (run.count.saturating_add(1), run.first_began),
+            _ => (1, began),
+        };
+        state.run = Some(CheckRun { count, first_began, latest_began: began, error: error.clone() });
+        let answers_request = state.unanswered_request.take_if(|at| *at <= began).is_some();
+        drop(state);
+        match (error, previous) {
+            (Some(error), _) if has_flipped => tracing::warn!(error, "a storage check failed"),
+            (Some(error), _) if count == DECISIVE_CHECKS => {
+                tracing::error!(error, count, "storage checks keep failing; see `metactl doctor`");
+            }
+            (None, Some(run)) if has_flipped => {
+                tracing::info!(failures = run.count, "storage checks pass again");
+            }
+            _ => {}
+        }
+        if has_flipped || count == DECISIVE_CHECKS || answers_request {
+            self.changed.notify_one();
+        }
+    }
+
+    /// Replaces the error of a check that was counted as late, and has now failed with a cause.
+    pub(crate) fn replace_error(&self, error: String) {
+        if let Some(latest) = self.state().run.as_mut().and_then(|run| run.error.as_mut()) {
+            *latest = truncate(error);
+        }
+    }
+
+    /// Stores the latest sample of the writes in flight.
+    pub(crate) fn record_progress(&self, progress: WriteProgress) {
+        let (has_slow_writes, regions) = (progress.has_slow_writes, progress.stuck.len());
+        let first = progress.stuck.first().map(|(region, _)| *region);
+        let previous = std::mem::replace(&mut self.state().progress, progress);
+        if has_slow_writes && !previous.has_slow_writes {
+            self.alerted.notify_one();
+        }
+        match (first, previous.stuck.is_empty()) {
+            (Some(region), true) => {
+                tracing::warn!(regions, %region, "writes are stuck: none has ended for 5 s")
+            }
+            (None, false) => tracing::info!("no writes are stuck any more"),
+            _ => return,
+        }
+        self.changed.notify_one();
+    }
+
+    /// Notes that a region was given up or failed to open. The storage may be the cause.
+    pub(crate) fn note_region_failure(&self) {
+        self.state().region_failed_at = Some(Instant::now());
+        self.alerted.notify_one();
+    }
+
+    /// Notes a response with `storage_checks_wanted`.
+    pub(crate) fn note_checks_wanted(&self) {
+        let (mut state, now) = (self.state(), Instant::now());
+        if !is_within(state.wanted_at.replace(now), ALERT_TIME) {
+            state.unanswered_request = Some(now);
+            self.alerted.notify_one();
+        }
+    }
+
+    /// Returns whether metasrv reported within `time` that another datanode of this storage cannot write.
+    pub(crate) fn has_peer_failed_within(&self, time: Duration) -> bool {
+        is_within(self.state().wanted_at, time)
+    }
+
+    /// Returns whether checks may run at the storage's idle interval.
+    pub(crate) fn is_calm(&self) -> bool {
+        let state = self.state();
+        state.run.as_ref().is_some_and(|run| run.error.is_none() && run.count >= DECISIVE_CHECKS)
+            && !state.progress.has_slow_writes
+            && !is_within(state.wanted_at.max(state.region_failed_at), ALERT_TIME)
+    }
+
+    /// Returns whether a successful write that began at `began` may count as a passed check. No write counts
+    /// twice, and none answers a request for checks that is newer than the write.
+    pub(crate) fn accepts_write(&self, began: Instant) -> bool {
+        let state = self.state();
+        state.run.as_ref().is_none_or(|run| run.error.is_none() && run.latest_began < began)
+            && !state.progress.has_slow_writes
+            && state.unanswered_request.is_none_or(|at| at <= began)
+    }
+
+    pub(crate) fn snapshot(&self) -> WriteHealth {
+        let state = self.state();
+        let stuck_regions = state.progress.stuck.iter().map(|(region, _)| *region).collect();
+        let Some(run) = &state.run else { return WriteHealth { stuck_regions, ..WriteHealth::default() } };
+        let (passed_checks, failed_checks) =
+            if run.error.is_some() { (0, run.count) } else { (run.count, 0) };
+        let (duration, error) = (run.first_began.elapsed(), run.error.clone());
+        WriteHealth { passed_checks, failed_checks, duration, error, stuck_regions }
+    }
+
+    /// Returns the report for a heartbeat, or `None` if there is neither a storage check nor a stuck write.
+    pub(crate) fn report(&self, has_check: bool) -> Option<admin::WriteHealth> {
+        let state = self.state();
+        let stuck = &state.progress.stuck;
+        let checks = state.run.as_ref().map(|run| admin::StorageChecks {
+            failed: run.error.is_some(),
+            count: run.count,
+            for_ms: elapsed_ms(run.first_began),
+            latest_ms_ago: elapsed_ms(run.latest_began),
+            error: run.error.clone().unwrap_or_default(),
+        });
+        (has_check || !stuck.is_empty()).then(|| admin::WriteHealth {
+            storage_checks: has_check.then(|| checks.unwrap_or_default()),
+            stuck_region_ids: stuck.iter().take(MAX_LISTED_REGIONS).map(|(region, _)| region.0).collect(),
+            stuck_regions: u64::try_from(stuck.len()).unwrap_or(u64::MAX),
+            stuck_ms: stuck.iter().map(|(_, since)| *since).min().map_or(0, elapsed_ms),
+        })
+    }
+}
+
+fn is_within(at: Option<Instant>, time: Duration) -> bool {
+    at.is_some_and(|at| at.elapsed() < time)
+}
+
+fn elapsed_ms(since: Instant) -> u64 {
+    u64::try_from(since.elapsed().as_millis()).unwrap_or(u64::MAX)
+}
+
+fn truncate(mut error: String) -> String {
+    let end = (0..=MAX_ERROR_BYTES).rev().find(|end| error.is_char_boundary(*end));
+    error.truncate(end.unwrap_or(0));
+    error
+}
