@@ -78,6 +78,7 @@ async fn the_api_says_what_metactl_and_grpc_say() {
         ("/events?", "events"),
         ("/events?kind=region_created&node=2&", "events --kind region_created --node 2"),
         ("/procedures?", "procedure list"),
+        ("/balance", "balance show"),
         ("/keyspaces?", "keyspace list"),
         ("/keyspaces/orders?", "keyspace show orders"),
         ("/keyspaces/orders/advice?", "keyspace advise orders"),
@@ -286,6 +287,8 @@ async fn a_stream_resumes_and_loads_reach_the_api() {
     assert!(writes.abs_diff(2 * reads) <= 1 && node["approximate_bytes"] == 40_960, "{node}");
     assert_eq!(node["may_stop"], false, "no other datanode could take its regions");
 
+    // The fake datanode has no port. Wait for that event, so that it cannot follow the one for maintenance.
+    api.until("/events?kind=port_unreachable", |it| it["items"][0].is_object()).await;
     let [name, id, data] = api.stream().await.unwrap().next().await;
     assert!(name == "snapshot" && data.contains(&format!(r#""node_id":"{ID}""#)), "{name} {data}");
     done(&cluster, "maintenance on").await;

@@ -10,11 +10,13 @@ use metasrv_tests::console::{Http, LONG, link_of, metactl_console};
 use metasrv_tests::fleet::Fleet;
 use metasrv_tests::metactl::on;
 use metasrv_tests::node::{FakeNode, Identity};
+use metasrv_tests::ports::free_port;
 use metasrv_tests::process::Process;
-use metasrv_tests::wait::eventually;
+use metasrv_tests::wait::{eventually, now};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
+use crate::balance::{join, with_short_rounds};
 use crate::console_api::{done, start};
 
 const HEALTHY: &[&str] = &["All 12 regions can be written to"];
@@ -217,6 +219,44 @@ async fn an_operator_finds_answers_by_keyboard_and_drains_by_button() {
     browser.shows("#verdict.warn", &["announced restart", "min left"]).await;
     browser.shows("#datanodes", &["restarts, 4 min left"]).await;
     browser.check_layout("planned").await;
+}
+
+/// Method: balancing only advises. One datanode joins empty, and another with a port on which nothing listens.
+#[tokio::test(flavor = "multi_thread")]
+async fn the_page_shows_next_moves_pins_and_a_faulty_datanode() {
+    let browser = Browser::start().await;
+    let mut cluster = with_short_rounds(1).start().await;
+    cluster.connected(&[1]).await;
+    done(&cluster, "balance advise --reason audit").await;
+    done(&cluster, "region create --count 1 --on 1 --wait").await;
+    done(&cluster, "region create --count 7 --wait").await;
+    join(&mut cluster, &["--max-regions", "50"]).await;
+    let addr = format!("127.0.0.1:{}", free_port());
+    join(&mut cluster, &["--advertise-addr", &addr]).await;
+    let counting = "
+        const real = fetch;
+        window.plans = 0;
+        window.fetch = (url, options) => (window.plans += url.includes('v1/balance'), real(url, options));";
+    browser.before_each_page(counting).await;
+    browser.open(&url(&cluster, 0)).await;
+    browser.shows("#datanodes", &["degraded", &addr, "limit 50"]).await;
+    browser.shows("main", &["fleet_uneven", "metactl balance on", "port_unreachable"]).await;
+    browser.check_layout("degraded").await;
+    browser.go("/nodes/3").await;
+    browser.shows("main", &["degraded", "Fitness", "port of datanode 3 is unreachable"]).await;
+    browser.check_layout("degraded-node").await;
+    browser.go("/regions/1").await;
+    browser.shows("main", &["pinned", "metactl region unpin 1"]).await;
+    assert_eq!(browser.value("plans").await, 0, "only its own page requests the plan");
+
+    let opened = now();
+    browser.keys("gb").await;
+    browser.shows("#balance", &["advise", "audit", "would move", "datanode 1 → datanode 2"]).await;
+    done(&cluster, "region unpin 1").await;
+    browser.shows(".events", &["region 1 unpinned"]).await;
+    browser.check_layout("balance").await;
+    let plans = browser.value("plans").await.as_u64().unwrap();
+    assert!(plans <= 1 + now().since(opened).as_secs() / 10, "an event triggers no request: {plans}");
 }
 
 /// Method: markup and a character that reverses text, in a group, a reason, a zone and a host. Then the API claims to be of another version.

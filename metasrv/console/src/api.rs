@@ -50,7 +50,7 @@ const HEADERS: [(&str, &str); 6] = [
 ];
 
 /// The read-only routes below `/api/v1`, each with its query parameters.
-const READ_ROUTES: [(&str, &str); 15] = [
+const READ_ROUTES: [(&str, &str); 16] = [
     ("", ""),
     ("/overview", "snapshot"),
     ("/stream", ""),
@@ -65,6 +65,7 @@ const READ_ROUTES: [(&str, &str); 15] = [
     ("/keyspaces/{id}/advice", "limit after"),
     ("/events", "kind node region actor since until find grouped group limit after"),
     ("/procedures", "limit after"),
+    ("/balance", "cluster"),
     ("/series", "node cluster"),
 ];
 
@@ -184,6 +185,7 @@ async fn handle_read(
         "/keyspaces/{id}" => regions::ranges(view, id, query).await?,
         "/keyspaces/{id}/advice" => regions::advice(view, id, query).await?,
         "/procedures" => regions::procedures(view, query).await?,
+        "/balance" => regions::balance(view, query).await?,
         "/events" => events::list(&console.history, view, query).await?,
         _ => index(),
     };

@@ -17,6 +17,7 @@ macro_rules! files {
 const FILES: &[(&str, &str)] = files![
     "actions.js",
     "api.js",
+    "balance.js",
     "dom.js",
     "format.js",
     "history.js",

@@ -5,6 +5,7 @@ use std::cmp::Reverse;
 use std::sync::Arc;
 
 use metasrv_proto::admin::{FleetState, GetFailoverResponse, Node, NodeLoad, NodeState, ProcedureView};
+use metasrv_report::node::fault_name;
 
 /// Maximum number of datanodes for which the overview page shows a row for each.
 pub const MAX_DATANODE_ROWS: usize = 50;
@@ -172,7 +173,8 @@ impl<'a> Entry<'a> {
         let Entry { node, state, .. } = self;
         let is_away = state.state != "alive";
         let is_missed = (is_away && node.regions > 0) || !state.failure.is_empty();
-        Reverse((is_missed, is_away, node.duty != "open" || node.restarting_ms > 0))
+        let has_fault = fault_name(node).is_some();
+        Reverse((is_missed, has_fault, is_away, node.duty != "open" || node.restarting_ms > 0))
     }
 
     /// Returns the name of the node's machine, as used in the causes of a health verdict.

@@ -6,7 +6,7 @@ use metasrv_core::health_verdict::Verdict;
 use metasrv_proto::admin::{
     DrainNodeRequest, FollowerView, ListBusiestRegionsRequest, Node, NodeLoad, StoredRegionStat,
 };
-use metasrv_report::node::NodeRow;
+use metasrv_report::node::{NodeRow, fault_name};
 use metasrv_report::text::{Timestamp, unless_zero};
 use serde_json::{Value, json};
 
@@ -63,6 +63,7 @@ fn row(view: &View, Entry { node, state, load }: Entry<'_>) -> Value {
             "state": state.state,
             "silent_since": Timestamp(state.silent_since_ms),
             "failure": state.failure,
+            "fault": fault_name(node).filter(|_| old.is_none()),
             "revision": old.and_then(|old| unless_zero(old.revision)),
         }),
     )

@@ -1,11 +1,13 @@
-//! Handlers of `/regions`, `/keyspaces` and `/procedures`. The console caches no regions, and fetches them
-//! one page at a time.
+//! Handlers of `/regions`, `/keyspaces`, `/procedures` and `/balance`. The console caches no regions, and
+//! fetches them one page at a time.
 
 use metasrv_core::health_verdict::Writer;
 use metasrv_proto::admin::{
     AdviseRequest, ExplainRegionRequest, ExplainRegionResponse, FindRegionsRequest, FollowerView,
-    ListEventsRequest, ListKeyspacesRequest, ListProceduresRequest, ListRegionsRequest, Region,
+    GetBalanceRequest, ListEventsRequest, ListKeyspacesRequest, ListProceduresRequest, ListRegionsRequest,
+    Region,
 };
+use metasrv_report::balance::BalancePlan;
 use metasrv_report::keyspace::{AdviceRow, KeyspaceRow, RangeRow};
 use metasrv_report::procedure::ProcedureRow;
 use metasrv_report::region::{RegionExplanation, RegionRow};
@@ -160,4 +162,10 @@ pub async fn advice(view: &View, name: &str, query: &Query) -> Result<Value, Err
 pub async fn procedures(view: &View, query: &Query) -> Result<Value, Error> {
     let found = view.leader()?.operations().list_procedures(ListProceduresRequest {}).await?;
     query.page(found.into_inner().procedures, ProcedureRow::from)
+}
+
+/// Handles `GET /balance`, like `metactl balance show`. Each request makes the leader walk all regions.
+pub async fn balance(view: &View, query: &Query) -> Result<Value, Error> {
+    let request = GetBalanceRequest { cluster_id: query.number("cluster")?.unwrap_or(0) };
+    Ok(json!(BalancePlan::from(view.leader()?.operations().get_balance(request).await?.into_inner())))
 }

@@ -9,6 +9,7 @@ use axum::body::Body;
 use axum::response::{IntoResponse, Response};
 use futures_util::stream::unfold;
 use metasrv_base::http::Connection;
+use metasrv_report::node::fault_name;
 use metasrv_report::text::Timestamp;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
@@ -171,6 +172,9 @@ fn datanode(entry: Entry<'_>) -> Value {
         ("silent_since", json!(Timestamp(state.silent_since_ms))),
         ("restarting_ms", json!(Some(node.restarting_ms).filter(|ms| *ms > 0))),
         ("failure", json!(state.failure)),
+        ("fault", json!(fault_name(node))),
+        ("problem", json!(node.problem)),
+        ("max_regions", json!(Some(node.max_regions).filter(|limit| *limit > 0))),
         ("writers", writers.collect()),
     ];
     fields.into_iter().filter(|(_, value)| !value.is_null() && value != "" && *value != json!([])).collect()

@@ -141,6 +141,7 @@ impl View {
         let problems = self.survey.conditions().into_iter().filter(|(_, it)| it.severity != "warning");
         let more = json!({
             "problem_remedies": problems.map(|(_, it)| &it.remedy).collect::<BTreeSet<_>>(),
+            "independent_warnings": self.status.independent_warnings,
             "at": Timestamp(self.now_ms()),
             "prefix": self.survey.statuses().map(|status| &status.prefix).find(|prefix| !prefix.is_empty()),
             "led_ms": head.and_then(|head| unless_zero(head.led_ms)),

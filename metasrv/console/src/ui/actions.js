@@ -45,11 +45,12 @@ export function ofNode(node) {
   ];
 }
 
-export function ofRegion({ region_id, placement, procedure_id, node_health }) {
+export function ofRegion({ region_id, placement, procedure_id, node_health, pinned }) {
   const words = `region migrate ${region_id}`;
   const canMove = !procedure_id && node_health !== "lost" && placement.some((node) => node.outcome === "best");
-  const move = action("Move", words, "migrate_region", { region_id }, optional("to_node", "To datanode (empty: the best one)"));
-  return [canMove ? move : { words }, procedure_id && cancel(procedure_id), { words: `region drop ${region_id}` }];
+  const move = action("Move", words, "migrate_region", { region_id }, optional("to_node", "Pin to datanode (empty: move to the best one)"));
+  const unpin = pinned && { words: `region unpin ${region_id}` };
+  return [canMove ? move : { words }, procedure_id && cancel(procedure_id), unpin, { words: `region drop ${region_id}` }];
 }
 
 export const mayChange = () => live.session.may_change && isLive() && live.overview.leader?.confirmed;

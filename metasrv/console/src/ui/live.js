@@ -107,14 +107,18 @@ export async function follow() {
   }
 }
 
-/** Returns the cached `{ data, error }` of a request. While it is displayed, refetches after a cluster change and every `everyMs`. */
-export function ask(path, parameters, everyMs = 5000) {
+/**
+ * Returns the cached `{ data, error }` of a request. While it is displayed, refetches after a cluster change and every `everyMs`.
+ * A request that `isCostly` is refetched only every `everyMs`, and never in a hidden tab.
+ */
+export function ask(path, parameters, everyMs = 5000, { isCostly } = {}) {
   const url = address(path, parameters);
   const answer = answers.get(url) ?? { at: 0 };
   answers.set(url, answer);
   answer.isDrawn = true;
   const dueAfter = answer.changes === changes ? (answer.error ? POLL_MS : everyMs) : RETRY_MS;
-  if (!answer.isAsked && isLive() && Date.now() - answer.at >= dueAfter) {
+  const isDue = isCostly ? !document.hidden && Date.now() - answer.at >= everyMs : Date.now() - answer.at >= dueAfter;
+  if (!answer.isAsked && isLive() && isDue) {
     Object.assign(answer, { isAsked: true, at: Date.now(), changes });
     const settle = (data, error) => {
       Object.assign(answer, { data, error, isAsked: false });

@@ -2,6 +2,7 @@
 
 import { show } from "./actions.js";
 import { address, remember } from "./api.js";
+import * as balance from "./balance.js";
 import { h, patch, redraw, visible } from "./dom.js";
 import { clock, showsUtc, span, zone } from "./format.js";
 import * as events from "./history.js";
@@ -18,6 +19,7 @@ const PAGES = [
   { path: "nodes", title: "Nodes", key: "n", ...nodes },
   { path: "regions", title: "Regions", key: "r", ...regions },
   { path: "keyspaces", title: "Keyspaces", key: "k", ...keyspaces },
+  { path: "balance", title: "Balance", key: "b", ...balance },
   { path: "history", title: "History", key: "h", ...events },
 ];
 

@@ -16,7 +16,9 @@ const STATES = ["lost", "silent", "restarting", "awaited", "stopped", "unknown",
 const key = (node) => `${node.cluster_id}/${node.node_id}`;
 const byId = (one, other) => one.cluster_id - other.cluster_id || one.node_id - other.node_id;
 const regionsOf = (node) => ({ node: node.node_id, cluster: node.cluster_id });
-const nodeTone = (node) => node.failure ? "bad" : tone(node.state);
+// A datanode that sends heartbeats but cannot write is shown with its fault instead of "alive".
+const shownState = (node) => (node.state === "alive" && node.fault) || node.state;
+const nodeTone = (node) => node.failure ? "bad" : tone(shownState(node));
 const workAt = (node, end) => live.overview.procedures.filter((work) => work.cluster_id === node.cluster_id && work[end] === node.node_id);
 
 /** Returns the attributes of a card, marked as stale if its data does not come from a current leader. */
@@ -35,12 +37,13 @@ function state(node) {
   };
   const arriving = workAt(node, "to_node_id")[0];
   const notes = [
+    node.problem,
     node.duty !== "open" && node.duty,
     node.restarting_ms && node.state !== "restarting" && `restart announced, ${left}`,
     arriving && `region ${arriving.region_id} arrives, ${age(arriving.started_at)}`,
   ];
   const failure = node.failure && h("small", badge("lost", node.failure));
-  return [badge(node.state, texts[node.state] ?? node.state), failure, notes.map((note) => note && h("small", note))];
+  return [badge(shownState(node), texts[node.state] ?? spaced(shownState(node))), failure, notes.map((note) => note && h("small", note))];
 }
 
 /** Renders linked squares, hidden from screen readers and the keyboard. The adjacent link leads to the same data as a table. */
@@ -54,7 +57,8 @@ function holdings(node, most) {
   const writable = node.regions_writable ?? 0;
   const parts = [["good", writable], [nodeTone(node) === "bad" ? "bad" : "warn", node.regions - writable]];
   const picture = node.writers ? squares(node.writers.map(square)) : node.regions > 0 && bar(parts, most);
-  return h("div.beside", link("regions", regionsOf(node), counted(node.regions, "region")), picture);
+  const limit = node.max_regions && h("span.dim", `limit ${number(node.max_regions)}`);
+  return h("div.beside", link("regions", regionsOf(node), counted(node.regions, "region")), limit, picture);
 }
 
 function nodeTable(nodes, none) {
@@ -84,7 +88,8 @@ function zone({ zone: name, datanodes: counts }, nodes) {
   const states = STATES.filter((state) => counts[state]);
   const whole = states.reduce((sum, state) => sum + counts[state], 0);
   const cell = (node) => {
-    return [address(`#/nodes/${node.node_id}`, { cluster: clusterOf(node) }), nodeTone(node), `datanode ${node.node_id}: ${node.state}`];
+    const title = `datanode ${node.node_id}: ${spaced(shownState(node))}`;
+    return [address(`#/nodes/${node.node_id}`, { cluster: clusterOf(node) }), nodeTone(node), title];
   };
   const picture = nodes.length === live.overview.datanodes
     ? squares(nodes.filter((node) => (node.zone ?? "") === name).sort(byId).map(cell))
@@ -142,14 +147,20 @@ function busiest({ busiest, busiest_at }) {
 function details(node) {
   const series = ask("series", regionsOf(node)).data;
   const load = (name, figure) => [name, h("strong", rate(node[figure])), curve(name, series?.[figure])];
+  const checks = [
+    node.storage_check ? `storage check ${node.storage_check}` : "no storage check",
+    node.stuck_regions > 0 && `, stuck writes in ${counted(node.stuck_regions, "region")}`,
+  ];
   const about = facts([
     ["State", state(live.nodes[key(node)] ?? node)],
+    node.fitness && ["Fitness", node.fitness, h("small", checks)],
     ["Machine", node.host || node.hostname, node.zone && ` in ${node.zone}`, h("small", node.addr)],
     ["Size", bytes(node.approximate_bytes), node.version && h("small", `version ${node.version}`)],
     load("Write load", "wcus_per_second"),
     load("Read load", "rcus_per_second"),
   ]);
-  const aside = link("regions", regionsOf(node), counted(node.regions, "region"));
+  const limit = node.max_regions && `, limit ${number(node.max_regions)}`;
+  const aside = link("regions", regionsOf(node), counted(node.regions, "region"), limit);
   const regions = card({ title: "Regions", aside }, answered(ask("regions", { ...regionsOf(node), limit: 20 }), regionTable));
   const left = h("div.stack", card({ title: "Operate" }, actions.lines(actions.ofNode(node))), regions, busiest(node));
   const right = h("div.stack", moving(workAt(node, "from_node_id")), related("What happened", { node: node.node_id }));

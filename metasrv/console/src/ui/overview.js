@@ -53,9 +53,10 @@ function summary(overview) {
   return h("section.card", { id: "summary", "aria-label": "Leader, etcd and load" }, facts(pairs));
 }
 
-function warnings({ warnings, remedies, problem_remedies }) {
+/** Renders the warnings that the banner does not already show as causes, and the advice for all warnings. */
+function warnings({ warnings, independent_warnings, remedies, problem_remedies }) {
   const advice = remedies.filter((remedy) => !problem_remedies.includes(remedy)).map((remedy) => h("p.dim", remedy));
-  return warnings.length > 0 && card({ title: "Warnings" }, warnings.map((warning) => h("p", warning)), advice);
+  return warnings.length > 0 && card({ title: "Warnings" }, independent_warnings.map((warning) => h("p", warning)), advice);
 }
 
 export function page() {

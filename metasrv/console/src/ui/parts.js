@@ -6,8 +6,8 @@ import { capital, rate, spaced } from "./format.js";
 
 const TONES = {
   good: ["healthy", "alive", "confirmed", "up"],
-  warn: ["settling", "planned", "silent", "awaited", "restarting", "unconfirmed", "opening", "moving", "paused"],
-  bad: ["unhealthy", "lost", "in_doubt", "none", "killed", "ended"],
+  warn: ["settling", "planned", "silent", "awaited", "restarting", "unconfirmed", "opening", "moving", "paused", "probation", "degraded"],
+  bad: ["unhealthy", "lost", "in_doubt", "none", "killed", "ended", "impaired", "writes_stuck"],
 };
 
 /** Returns the CSS class that sets the shape and colour of a state. */

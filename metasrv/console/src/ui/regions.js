@@ -28,7 +28,7 @@ export function regionTable({ items }) {
   const columns = {
     Region: (region) => regionLink(region.region_id),
     Writer: (region) => [writer(region), region.failure && h("small", region.failure)],
-    Datanode: nodeLink,
+    Datanode: (region) => [nodeLink(region), region.pinned && h("small", "pinned")],
     Epoch: (region) => region.epoch,
     Group: group,
   };
@@ -42,7 +42,8 @@ export function list(query) {
 }
 
 function explanation(region) {
-  const about = [["Writer", writer(region)], ["On", nodeLink(region)], ["Epoch", region.epoch], ["Group", group(region) || "none"]];
+  const on = ["On", nodeLink(region), region.pinned && h("small", "pinned: no automatic move by count")];
+  const about = [["Writer", writer(region)], on, ["Epoch", region.epoch], ["Group", group(region) || "none"]];
   return dated(region, [facts(about), h("p.why", `${capital(region.verdict)}.`), causes(region.causes)]);
 }
 
