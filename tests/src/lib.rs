@@ -3,6 +3,7 @@
 // A harness reports by panicking: the test that uses it fails with that message.
 #![allow(clippy::panic)]
 
+pub mod advertised;
 pub mod binaries;
 pub mod browser;
 pub mod chaos;

@@ -55,8 +55,12 @@ impl LossyNode {
             ..MetaClientConfig::new(peers, Role::Datanode, id)
         };
         let client = MetaClient::try_new(config).expect("addresses of replicas");
-        let task = HeartbeatTask::try_new(HeartbeatTaskOptions::new(client, "127.0.0.1:1", regions.clone()))
-            .expect("valid options");
+        let task = HeartbeatTask::try_new(HeartbeatTaskOptions::new(
+            client,
+            crate::advertised::open_addr(),
+            regions.clone(),
+        ))
+        .expect("valid options");
         task.start();
         LossyNode { link, task, regions }
     }

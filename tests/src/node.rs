@@ -18,6 +18,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
 use tonic::{Status, Streaming};
 
+use crate::advertised::closed_addr;
 use crate::replica::channel;
 use crate::wait::now;
 
@@ -120,7 +121,7 @@ impl Identity {
             role: Role::Datanode,
             cluster_id: 0,
             node_id,
-            addr: format!("127.0.0.1:{}", 40_000 + node_id % 20_000),
+            addr: closed_addr(node_id),
             node_epoch: metasrv::clock::wall_clock_ms(),
             nonce: rand::random::<u64>().max(1),
             dialect: Dialect::Extended,

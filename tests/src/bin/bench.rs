@@ -3,6 +3,7 @@
 //! | part | what | where |
 //! | --- | --- | --- |
 //! | `steady` | a steady heartbeat beside a bare echo, a lease in etcd, a session in ZooKeeper; memory; load of etcd | `load/steady.rs` |
+//! | `balance` | steady heartbeats of an even fleet, with balancing on and off in turns | `load/balance.rs` |
 //! | `silence`, `lossy` | how soon a silent node is suspected; ten minutes of bad datagrams | `load/silence.rs` |
 //! | `storm` | a cold start with a million routes; a leader is killed under ten thousand nodes | `load/storm.rs` |
 //! | `router` | keys that a frontend's router finds a second; puts through it beside puts to a known address | `load/router.rs` |
@@ -28,7 +29,7 @@ use metasrv_proto::admin::CreateRegionsRequest;
 use metasrv_tests::cluster::Cluster;
 use metasrv_tests::figures::Figures;
 use metasrv_tests::fleet::Fleet;
-use metasrv_tests::load::{self, keyspace, limits, router, silence, steady, storm};
+use metasrv_tests::load::{self, balance, keyspace, limits, router, silence, steady, storm};
 use metasrv_tests::machine;
 use metasrv_tests::wait::{eventually, now, throughout};
 
@@ -47,10 +48,10 @@ struct Options {
     /// A few nodes for a few seconds: whether it works, not how well.
     #[arg(long)]
     quick: bool,
-    /// Only these parts: steady, silence, lossy, storm, router, keyspace, console, object, shard, streams, leaders
+    /// Only these parts: steady, balance, silence, lossy, storm, router, keyspace, console, object, shard, streams, leaders
     #[arg(long, value_delimiter = ',', value_name = "PART,…")]
     only: Vec<Part>,
-    /// So many nodes in the parts steady and storm, in the place of 10,000; the part console takes at most 1,000
+    /// So many nodes in the parts steady, balance and storm, in the place of 10,000; the part console takes at most 1,000
     #[arg(long)]
     nodes: Option<u64>,
     /// The figures go to figures/NAME.json in the target directory
@@ -61,6 +62,7 @@ struct Options {
 #[derive(Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 enum Part {
     Steady,
+    Balance,
     Silence,
     Lossy,
     Storm,
@@ -134,6 +136,9 @@ async fn run(options: Options) -> Result<(), String> {
     let mut figures = Figures::of_run(options.quick);
     if is_wanted(Part::Steady) {
         steady::run(size, &mut figures).await;
+    }
+    if is_wanted(Part::Balance) {
+        balance::run(size, &mut figures).await;
     }
     if is_wanted(Part::Silence) {
         silence::silence(&mut figures).await;

@@ -19,10 +19,13 @@ use datanode::{
 use metasrv_client::{MetaClient, MetaClientConfig};
 use metasrv_proto::meta::Role;
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
+use tokio::net::TcpListener;
 use tokio::runtime::{Builder, Runtime};
 
 use super::ledger::Ledger;
+use crate::advertised::answer_probes;
 use crate::place::Place;
+use crate::ports::free_port;
 use crate::wait::now;
 
 /// The nodes' share of a processor that others want as well is a tenth then.
@@ -69,13 +72,17 @@ impl Nodes {
         let threads = threads.map_err(|error| format!("no threads for the nodes: {error}"))?;
         let on_them = threads.handle().clone();
         let mut nodes = Nodes { nodes: Vec::new(), ledger, threads: Some(threads) };
+        // All nodes advertise one port. It is bound on their threads, which are in their namespace.
+        let addr = format!("{}:{}", place.host, free_port());
+        let listener =
+            on_them.spawn(TcpListener::bind(addr.clone())).await.map_err(|error| error.to_string())?;
+        on_them.spawn(answer_probes(listener.map_err(|error| format!("cannot listen at {addr}: {error}"))?));
         for (index, id) in (1..=count).enumerate() {
             let config = MetaClientConfig::new(peers, Role::Datanode, id);
             let client = MetaClient::try_new(config).map_err(|error| error.to_string())?;
             let ledger = Arc::clone(&nodes.ledger);
             let regions = Arc::new(Regions { open: Mutex::default(), ledger: Arc::clone(&ledger) });
-            let addr = format!("127.0.0.1:{}", 10_000 + index % 50_000);
-            let mut options = HeartbeatTaskOptions::new(client, addr, regions.clone());
+            let mut options = HeartbeatTaskOptions::new(client, addr.clone(), regions.clone());
             options.handlers = vec![Arc::new(Listener { index, ledger })];
             let task = HeartbeatTask::try_new(options).map_err(|error| error.to_string())?;
             {

@@ -4,6 +4,7 @@
 //! On two processors client and server share what there is. So rates are compared under the same clients, in turns, and beside
 //! them stands the processor time that the kernel counts for the server alone.
 
+pub mod balance;
 pub mod console;
 pub mod crowd;
 pub mod echo;

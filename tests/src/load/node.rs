@@ -13,7 +13,7 @@ use metasrv_core::id::{Epoch, RegionId};
 use metasrv_core::procedure::instruction::{HeldAs, OpenRegion};
 use metasrv_core::time::BootTime;
 use metasrv_core::timing::usable_lease;
-use metasrv_proto::admin::{Capability, RegionSet};
+use metasrv_proto::admin::{Capability, RegionSet, RegionStorage, StorageChecks, WriteHealth};
 use metasrv_proto::code;
 use metasrv_proto::meta::{
     HeartbeatRequest, HeartbeatResponse, NodeInfo, Peer, RegionStat, RequestHeader, Role,
@@ -24,6 +24,7 @@ use prost::Message as _;
 use super::crowd::Caller;
 use super::echo::METHOD;
 use super::wire::GrpcStream;
+use crate::advertised::open_addr;
 use crate::wait::now;
 
 /// The epoch of every region here: nothing ever moves.
@@ -74,6 +75,8 @@ pub struct Datanode {
     changing: Arc<AtomicU32>,
     turn: u64,
     request: Vec<u8>,
+    /// Whether the node names a storage, and reports passed checks of it.
+    has_storage: bool,
     /// The replica that is next to lead, as it was told.
     pub standby: Option<String>,
     /// Until when it may write to its regions.
@@ -105,12 +108,18 @@ impl Datanode {
             constant: Vec::new(),
             changing: Arc::clone(changing),
             request: Vec::new(),
+            has_storage: false,
             standby: None,
             leased_until: None,
             leased_by: 0,
             noted: 0,
             lane: None,
         }
+    }
+
+    /// Makes the node name a storage that all such nodes share, and report a passed check of it each second.
+    pub fn on_shared_storage(self) -> Datanode {
+        Datanode { has_storage: true, ..self }
     }
 
     /// Opens a stream on a connection, and sends the first heartbeat on it. Says whether it was leased by that: metasrv may have
@@ -194,10 +203,13 @@ impl Datanode {
             NodeInfo { version: "load".to_owned(), hostname: "bench".to_owned(), ..NodeInfo::default() };
         HeartbeatRequest {
             header: Some(header),
-            peer: Some(Peer { id: self.id, addr: format!("127.0.0.1:{}", 1_024 + self.id % 60_000) }),
+            peer: Some(Peer { id: self.id, addr: open_addr().to_owned() }),
             node_epoch: self.process.0,
             incarnation_nonce: self.process.1,
             info: is_handshake.then_some(Box::new(info)),
+            storage: (is_handshake && self.has_storage).then(|| {
+                RegionStorage { id: "bench".to_owned(), fences: true, ..RegionStorage::default() }.into()
+            }),
             capabilities: if is_handshake {
                 vec![Capability::RegionSets.into(), Capability::RenewalLane.into()]
             } else {
@@ -235,10 +247,16 @@ impl Datanode {
             approximate_bytes: 1 << 30,
             ..RegionSet::default()
         };
-        let since_created = sent_at.since(self.created).as_millis();
+        let since_created = u64::try_from(sent_at.since(self.created).as_millis()).unwrap_or(u64::MAX);
+        let write_health = self.has_storage.then(|| {
+            let count = u32::try_from(since_created / 1_000 + 1).unwrap_or(u32::MAX);
+            let checks = StorageChecks { count, for_ms: since_created, ..StorageChecks::default() };
+            WriteHealth { storage_checks: Some(checks), ..WriteHealth::default() }.into()
+        });
         let varying = HeartbeatRequest {
             region_stats,
-            duration_since_epoch: u64::try_from(since_created).unwrap_or(u64::MAX),
+            duration_since_epoch: since_created,
+            write_health,
             sequence: self.sequence,
             region_set: Some(set),
             ..HeartbeatRequest::default()

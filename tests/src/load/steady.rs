@@ -64,7 +64,7 @@ pub async fn run(size: Size, figures: &mut Figures) {
 }
 
 /// What a million routes take in etcd, with everything that is written behind in some minutes.
-fn quota() -> Vec<String> {
+pub(super) fn quota() -> Vec<String> {
     vec!["--quota-backend-bytes=8589934592".to_owned(), "--auto-compaction-retention=5m".to_owned()]
 }
 

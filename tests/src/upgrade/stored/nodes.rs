@@ -56,7 +56,7 @@ impl Nodes {
     pub fn begin(&mut self, id: u64) {
         let client = MetaClient::try_new(MetaClientConfig::new(self.peers.clone(), Role::Datanode, id));
         let regions = Regions { open: Mutex::default(), held: Arc::clone(&self.held) };
-        let addr = format!("127.0.0.1:{}", 40_000 + id);
+        let addr = crate::advertised::open_addr();
         let options =
             HeartbeatTaskOptions::new(client.expect("addresses of replicas"), addr, Arc::new(regions));
         let task = HeartbeatTask::try_new(options).expect("options that make sense");
