@@ -28,11 +28,13 @@ help:
 	@echo 'make lint-page  the same for the page of the web console; make fmt-page formats it'
 	@echo 'make bench    figures, side by side with a bare echo, etcd and ZooKeeper; ARGS="--only steady,storm" for parts of it,'
 	@echo '              ARGS="--only object" for regions on a bucket, ARGS="--only shard" for the shard layer on PostgreSQL,'
+	@echo '              ARGS="--only balance" for what the planner costs a leader of an even fleet,'
 	@echo '              ARGS="--nodes 1000" for fewer nodes, ARGS="--quick" for whether it works'
 	@echo 'make scale    100,000 regions on 100 datanodes, and what they cost; ARGS="--quick" for whether it works'
 	@echo 'make chaos    real faults and what they cost, three hours; FAULT=leader-kill or FAULT=etcd- for some, ROUNDS=3, ARGS="--quick"'
 	@echo '              FAULT=region- for those of regions: datanodes lost, regions moved, nodes drained'
 	@echo '              FAULT=keyspace- for regions that are split and merged under writers'
+	@echo '              FAULT=fleet- for balancing and hanging storages, on S3 and PostgreSQL, eight minutes; ARGS="--storage postgres" for one'
 	@echo '              FAULT=mixed for overlapping faults and a linearizability check, four minutes; ARGS="--seed 7" repeats a schedule,'
 	@echo '              ARGS="--storage s3" runs it on a bucket'
 	@echo 'make interruptions  stops a split, a merge and a migration before every storage operation, on both storages'
@@ -135,9 +137,10 @@ scale: etcd
 	$(CARGO) build --release -p metasrv -p metasrv-tests --bins
 	METASRV_BIN_DIR=$(TARGET)/release $(TARGET)/release/scale $(ARGS)
 
-# Network namespaces need root.
-chaos: etcd $(if $(findstring s3,$(ARGS)),s3)
-	$(CARGO) build --release -p metasrv -p datanode-reference -p metasrv-tests --bins
+# Network namespaces need root. The fleet faults use none, but need both storages and the example service. No FAULT includes them.
+FLEET_FAULTS := $(filter fleet-%,$(or $(FAULT),fleet-))
+chaos: etcd $(if $(findstring s3,$(ARGS)),s3) $(if $(FLEET_FAULTS),s3 postgres)
+	$(CARGO) build --release -p metasrv -p datanode-reference -p metasrv-tests $(if $(FLEET_FAULTS),-p accounts) --bins
 	METASRV_BIN_DIR=$(TARGET)/release $(TARGET)/release/chaos \
 		$(if $(FAULT),--fault $(FAULT)) $(if $(ROUNDS),--rounds $(ROUNDS)) $(ARGS)
 

@@ -5,8 +5,10 @@
 
 mod advertised;
 mod architecture;
+mod balance;
 mod bench;
 mod chaos;
+mod chaos_fleet;
 mod chaos_mixed;
 mod chaos_regions;
 mod compat_lists;

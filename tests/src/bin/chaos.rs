@@ -3,6 +3,7 @@
 //! Those of leaders and of etcd have one world, with a thousand datanodes (`tests/src/chaos/`), those whose names begin with
 //! `region-` another one, with regions that are written to (`tests/src/chaos/region/`), and `keyspace-` a third one, whose regions are split and merged
 //! (`tests/src/chaos/keyspace/`). `mixed` overlaps all kinds of faults, and checks each key for linearizability (`tests/src/chaos/mixed/`).
+//! `fleet-` measures balancing and gray failures on an S3 server and on PostgreSQL (`tests/src/chaos/fleet/`).
 //!
 //! Prints a line for each round, the figures, and a table for each world; writes `figures/chaos.json` in the target directory,
 //! and after all faults of a world its page: docs/fault-matrix.md, docs/fault-matrix-regions.md. The exit code says whether
@@ -10,14 +11,14 @@
 
 use std::process::ExitCode;
 
-use clap::Parser;
+use clap::{Parser, ValueEnum};
 use metasrv_tests::chaos::fault::Fault;
+use metasrv_tests::chaos::fleet::fault::FleetFault;
 use metasrv_tests::chaos::keyspace::fault::KeyspaceFault;
-use metasrv_tests::chaos::mixed::storage::StorageKind;
 use metasrv_tests::chaos::order::{Kind, Order};
 use metasrv_tests::chaos::region::fault::RegionFault;
 use metasrv_tests::chaos::world::Scale;
-use metasrv_tests::chaos::{keyspace, mixed, network, region, run};
+use metasrv_tests::chaos::{fleet, keyspace, mixed, network, region, run};
 use metasrv_tests::figures::Figures;
 use metasrv_tests::machine;
 use tokio::signal::unix::{SignalKind, signal};
@@ -41,7 +42,7 @@ const FILES_PER_NODE: u64 = 8;
 #[derive(Parser)]
 #[command(about = "Real faults, and what they cost")]
 struct Options {
-    /// A fault, or how several begin, such as `leader-`, `etcd-`, `region-` or `keyspace-`; or `mixed`. All where nothing is named
+    /// A fault, or how several begin, such as `leader-`, `etcd-`, `region-`, `keyspace-` or `fleet-`; or `mixed`. All where nothing is named
     #[arg(long, default_value = "")]
     fault: String,
     /// Rounds of each fault
@@ -56,10 +57,10 @@ struct Options {
     /// For `mixed`: the seed of the first round's schedule [default: random]
     #[arg(long)]
     seed: Option<u64>,
-    /// For `mixed`: the storage that the datanodes share [default: directory]
+    /// For `mixed`: directory (the default) or s3. For `fleet-`: s3 or postgres, instead of both
     #[arg(long)]
-    storage: Option<StorageKind>,
-    /// For `mixed`: keep the histories and logs of passing rounds too
+    storage: Option<String>,
+    /// For `mixed` and `fleet-`: keep the histories and logs of passing rounds too
     #[arg(long)]
     keep: bool,
 }
@@ -70,7 +71,9 @@ async fn main() -> ExitCode {
     let _ = rustix::thread::disable_transparent_huge_pages(true);
     let options = Options::parse();
     let asked = options.asked().and_then(|asked| {
-        network::check_tools()?;
+        if asked.needs_namespaces() {
+            network::check_tools()?;
+        }
         asked.servers.as_ref().map_or(Ok(()), |order| check_limits(order.scale()))?;
         Ok(asked)
     });
@@ -81,7 +84,9 @@ async fn main() -> ExitCode {
             return ExitCode::from(USAGE);
         }
     };
-    network::remove_leftovers();
+    if asked.needs_namespaces() {
+        network::remove_leftovers();
+    }
     let _awake = machine::stay_awake();
     // Whatever ends this first, what was started ends with it: the world is dropped here.
     tokio::select! {
@@ -100,29 +105,52 @@ struct Asked {
     regions: Option<Order<RegionFault>>,
     keyspaces: Option<Order<KeyspaceFault>>,
     mixed: Option<mixed::run::Options>,
+    fleet: Option<fleet::run::Options>,
+}
+
+impl Asked {
+    /// Returns whether a selected fault uses network namespaces, which need root.
+    fn needs_namespaces(&self) -> bool {
+        self.servers.is_some() || self.regions.is_some() || self.keyspaces.is_some() || self.mixed.is_some()
+    }
 }
 
 impl Options {
     fn asked(&self) -> Result<Asked, String> {
-        let Options { rounds, quick, write, seed, storage, keep, ref fault } = *self;
+        let Options { rounds, quick, write, seed, ref storage, keep, ref fault } = *self;
         let of_regions = fault.is_empty() || fault.starts_with(region::fault::PREFIX);
         let of_keyspaces = fault.is_empty() || fault.starts_with(keyspace::fault::PREFIX);
         let of_mixed = fault.is_empty() || fault == mixed::run::NAME;
-        let of_servers = fault.is_empty() || !(of_regions || of_keyspaces || of_mixed);
-        if !of_mixed && (seed.is_some() || storage.is_some() || keep) {
-            return Err("--seed, --storage and --keep apply only to --fault mixed".to_owned());
+        let of_fleet = fault.is_empty() || fault.starts_with(fleet::fault::PREFIX);
+        let of_servers = fault.is_empty() || !(of_regions || of_keyspaces || of_mixed || of_fleet);
+        if !of_mixed && seed.is_some() {
+            return Err("--seed applies only to --fault mixed".to_owned());
         }
-        if of_mixed && rounds == Some(0) {
+        if !(of_mixed || of_fleet) && (storage.is_some() || keep) {
+            return Err("--storage and --keep apply only to --fault mixed and --fault fleet-".to_owned());
+        }
+        // In a run of all faults, --storage is that of `mixed`.
+        let (mixed_storage, fleet_storage) = match of_mixed {
+            true => (parse_storage(storage.as_deref())?, None),
+            false => (None, parse_storage(storage.as_deref())?),
+        };
+        if (of_mixed || of_fleet) && rounds == Some(0) {
             return Err("--rounds must be at least 1".to_owned());
         }
         let servers = of_servers.then(|| Fault::select(fault)).transpose()?;
         let regions = of_regions.then(|| RegionFault::select(fault)).transpose()?;
         let keyspaces = of_keyspaces.then(|| KeyspaceFault::select(fault)).transpose()?;
+        let fleet = of_fleet.then(|| FleetFault::select(fault)).transpose()?;
         Ok(Asked {
+            fleet: fleet.map(|faults| fleet::run::Options {
+                order: Order { faults, rounds, quick, write },
+                storages: fleet_storage.map_or_else(|| ValueEnum::value_variants().to_vec(), |one| vec![one]),
+                keep,
+            }),
             mixed: of_mixed.then(|| mixed::run::Options {
                 rounds: rounds.unwrap_or(if quick { 1 } else { mixed::run::ROUNDS }),
                 seed: seed.unwrap_or_else(|| rand::random::<u32>().into()),
-                storage: storage.unwrap_or_default(),
+                storage: mixed_storage.unwrap_or_default(),
                 quick,
                 keep,
             }),
@@ -131,6 +159,15 @@ impl Options {
             regions: regions.map(|faults| Order { faults, rounds, quick, write }),
         })
     }
+}
+
+/// Parses `--storage`, whose values depend on the fault.
+fn parse_storage<T: ValueEnum + ToString>(name: Option<&str>) -> Result<Option<T>, String> {
+    let Some(name) = name else { return Ok(None) };
+    T::from_str(name, false).map(Some).map_err(|_| {
+        let names: Vec<String> = T::value_variants().iter().map(T::to_string).collect();
+        format!("this fault has no storage {name:?}; use --storage {}", names.join(" or "))
+    })
 }
 
 async fn run_asked(asked: &Asked) -> ExitCode {
@@ -152,6 +189,11 @@ async fn run_asked(asked: &Asked) -> ExitCode {
     }
     if let Some(options) = &asked.mixed {
         let (measured, passed) = mixed::run::run(options).await;
+        figures.extend(measured);
+        held &= passed;
+    }
+    if let Some(options) = &asked.fleet {
+        let (measured, passed) = fleet::run::run(options).await;
         figures.extend(measured);
         held &= passed;
     }

@@ -1,6 +1,7 @@
 //! What `make chaos` is made of: real processes, real etcd, real faults, measured from outside.
 
 pub mod fault;
+pub mod fleet;
 pub mod frame;
 pub mod gateway;
 pub mod keyspace;

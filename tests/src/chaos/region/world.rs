@@ -9,7 +9,7 @@ use metasrv_core::time::BootTime;
 use metasrv_proto::admin::operations_client::OperationsClient;
 use metasrv_proto::admin::{
     CheckStoreRequest, CreateRegionsRequest, FencingRequest, GetFailoverRequest, GetFailoverResponse,
-    ListNodesRequest, ListProceduresRequest, Node, ProcedureView,
+    ListNodesRequest, ListProceduresRequest, Node, ProcedureView, SetBalanceRequest,
 };
 use tempfile::TempDir;
 use tonic::transport::Channel;
@@ -108,6 +108,7 @@ impl RegionWorld {
             node.start(directory);
             datanodes.push(node);
         }
+        switch_balancing_off(&servers).await?;
         let regions = create_regions(&servers, scale).await?;
         let addrs = datanodes.iter().map(|node| (node.id, node.addr())).collect();
         let book = Book::open(&servers.addrs())?;
@@ -291,6 +292,17 @@ async fn nodes(servers: &Servers) -> Result<Vec<Node>, String> {
         Ok(listed) => listed.map_err(|status| status.to_string()),
         Err(_) => Err("to list them takes too long".to_owned()),
     }
+}
+
+/// Keeps regions where a round leaves them. A failover or a drain unpins a region, and the planner's moves would then count as the
+/// gaps and moves of a later round. The fleet faults measure balancing.
+async fn switch_balancing_off(servers: &Servers) -> Result<(), String> {
+    reach("balancing is off", async || {
+        let request = SetBalanceRequest { mode: "off".to_owned(), reason: "for make chaos".to_owned() };
+        let mut operations = servers.replicas[servers.leader().await?.replica].operations();
+        operations.set_balance(timed(request)).await.map(drop).map_err(|status| status.to_string())
+    })
+    .await
 }
 
 async fn create_regions(servers: &Servers, scale: Scale) -> Result<Vec<u64>, String> {
