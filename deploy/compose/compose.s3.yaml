@@ -155,6 +155,28 @@ services:
     volumes: ["s3-datanode-3:/var/lib/datanode"]
     ports: ["127.0.0.1:${DATANODE_PORT_3}:4001"]
 
+  # These start only when named: `up -d datanode-4`. For more, copy one with a new number, and add its volume and port.
+  datanode-4:
+    <<: *datanode
+    profiles: [scale-out]
+    environment:
+      <<: *datanode-environment
+      DATANODE_NODE_ID: 4
+      DATANODE_HOST: datanode-4
+      DATANODE_ADVERTISE_ADDR: datanode-4:4001
+    volumes: ["s3-datanode-4:/var/lib/datanode"]
+    ports: ["127.0.0.1:${DATANODE_PORT_4}:4001"]
+  datanode-5:
+    <<: *datanode
+    profiles: [scale-out]
+    environment:
+      <<: *datanode-environment
+      DATANODE_NODE_ID: 5
+      DATANODE_HOST: datanode-5
+      DATANODE_ADVERTISE_ADDR: datanode-5:4001
+    volumes: ["s3-datanode-5:/var/lib/datanode"]
+    ports: ["127.0.0.1:${DATANODE_PORT_5}:4001"]
+
 networks:
   metasrv: {}
 
@@ -165,3 +187,5 @@ volumes:
   s3-datanode-1: {}
   s3-datanode-2: {}
   s3-datanode-3: {}
+  s3-datanode-4: {}
+  s3-datanode-5: {}

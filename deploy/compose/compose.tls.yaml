@@ -37,8 +37,8 @@ services:
       - dev
       # A directory of the image that belongs to its user, so that the volume does as well.
       - --directory=/var/lib/datanode
-      - --hosts=localhost,127.0.0.1,metasrv-1,metasrv-2,metasrv-3,datanode-1,datanode-2,datanode-3
-      - --nodes=1,2,3
+      - --hosts=localhost,127.0.0.1,metasrv-1,metasrv-2,metasrv-3,datanode-1,datanode-2,datanode-3,datanode-4,datanode-5
+      - --nodes=1,2,3,4,5
     volumes: ["certificates:/var/lib/datanode"]
 
   metasrv-1:
@@ -68,6 +68,20 @@ services:
       DATANODE_TLS_CA: /etc/datanode/tls/ca.pem
       DATANODE_TLS_CERTIFICATE: /etc/datanode/tls/datanode-3.pem
       DATANODE_TLS_KEY: /etc/datanode/tls/datanode-3.key
+    volumes: ["certificates:/etc/datanode/tls:ro"]
+  datanode-4:
+    depends_on: *after-certificates
+    environment:
+      DATANODE_TLS_CA: /etc/datanode/tls/ca.pem
+      DATANODE_TLS_CERTIFICATE: /etc/datanode/tls/datanode-4.pem
+      DATANODE_TLS_KEY: /etc/datanode/tls/datanode-4.key
+    volumes: ["certificates:/etc/datanode/tls:ro"]
+  datanode-5:
+    depends_on: *after-certificates
+    environment:
+      DATANODE_TLS_CA: /etc/datanode/tls/ca.pem
+      DATANODE_TLS_CERTIFICATE: /etc/datanode/tls/datanode-5.pem
+      DATANODE_TLS_KEY: /etc/datanode/tls/datanode-5.key
     volumes: ["certificates:/etc/datanode/tls:ro"]
 
 volumes:

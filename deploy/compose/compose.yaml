@@ -3,6 +3,7 @@
 #   docker compose up -d                       docker compose --profile observe up -d     with Prometheus and Grafana
 #   metactl --metasrv 127.0.0.1:3002,127.0.0.1:3012,127.0.0.1:3022 status
 #   docker compose exec metasrv-1 metactl status
+#   docker compose up -d datanode-4            adds a datanode, which metasrv fills
 #
 # docker-compose 1.29 and Compose v2 read it alike. Versions and ports are in .env; settings of the replicas are in
 # ../metasrv.toml. What to do with it: docs/deploy.md. One machine is one failure domain: this is for trying out.
@@ -179,6 +180,28 @@ services:
     volumes: ["datanode-3:/var/lib/datanode", "regions:/var/lib/regions"]
     ports: ["127.0.0.1:${DATANODE_PORT_3}:4001"]
 
+  # These start only when named: `up -d datanode-4`. For more, copy one with a new number, and add its volume and port.
+  datanode-4:
+    <<: *datanode
+    profiles: [scale-out]
+    environment:
+      <<: *datanode-environment
+      DATANODE_NODE_ID: 4
+      DATANODE_HOST: datanode-4
+      DATANODE_ADVERTISE_ADDR: datanode-4:4001
+    volumes: ["datanode-4:/var/lib/datanode", "regions:/var/lib/regions"]
+    ports: ["127.0.0.1:${DATANODE_PORT_4}:4001"]
+  datanode-5:
+    <<: *datanode
+    profiles: [scale-out]
+    environment:
+      <<: *datanode-environment
+      DATANODE_NODE_ID: 5
+      DATANODE_HOST: datanode-5
+      DATANODE_ADVERTISE_ADDR: datanode-5:4001
+    volumes: ["datanode-5:/var/lib/datanode", "regions:/var/lib/regions"]
+    ports: ["127.0.0.1:${DATANODE_PORT_5}:4001"]
+
   prometheus:
     image: ${PROMETHEUS_IMAGE}
     profiles: [observe]
@@ -218,6 +241,8 @@ volumes:
   datanode-1: {}
   datanode-2: {}
   datanode-3: {}
+  datanode-4: {}
+  datanode-5: {}
   regions: {}
   prometheus: {}
   grafana: {}

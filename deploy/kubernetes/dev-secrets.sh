@@ -3,9 +3,12 @@
 # signs. To try out with, and for nothing else. Needs metactl and kubectl on the PATH; nothing is applied.
 #
 #   deploy/kubernetes/dev-secrets.sh | kubectl apply -f -
+#
+# A datanode's certificate names its id. DATANODES is the highest id that gets one, and so the most that the StatefulSet can be scaled to.
 set -eu
 
 namespace=${NAMESPACE:-metasrv}
+datanodes=$(seq "${DATANODES:-9}")
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 
@@ -15,10 +18,10 @@ for number in 0 1 2; do
     hosts=$hosts,metasrv-$number.metasrv-peers,metasrv-$number.metasrv-peers.$namespace.svc
     hosts=$hosts,etcd-$number,etcd-$number.etcd-peers,etcd-$number.etcd-peers.$namespace.svc
 done
-for number in 1 2 3; do
+for number in $datanodes; do
     hosts=$hosts,datanode-$number.datanode-peers,datanode-$number.datanode-peers.$namespace.svc
 done
-metactl cert dev --directory "$work" --hosts "$hosts" --nodes 1,2,3 >&2
+metactl cert dev --directory "$work" --hosts "$hosts" --nodes "$(echo "$datanodes" | paste -s -d , -)" >&2
 
 secret() {
     name=$1
@@ -36,7 +39,8 @@ holder metasrv-tls replica
 holder metasrv-admin-tls admin
 holder metasrv-scrape-tls frontend
 holder etcd-tls etcd
-secret datanode-tls --from-file=ca.crt="$work/ca.pem" \
-    --from-file=1.crt="$work/datanode-1.pem" --from-file=1.key="$work/datanode-1.key" \
-    --from-file=2.crt="$work/datanode-2.pem" --from-file=2.key="$work/datanode-2.key" \
-    --from-file=3.crt="$work/datanode-3.pem" --from-file=3.key="$work/datanode-3.key"
+set -- --from-file=ca.crt="$work/ca.pem"
+for number in $datanodes; do
+    set -- "$@" --from-file="$number.crt=$work/datanode-$number.pem" --from-file="$number.key=$work/datanode-$number.key"
+done
+secret datanode-tls "$@"

@@ -4,7 +4,18 @@ import os
 import subprocess
 from pathlib import Path
 
-from kubectl import METACTL, Writer, eventually, field, manual, nodes_with_regions, power_off, rebalance, settle, sh
+from kubectl import (
+    METACTL,
+    Writer,
+    eventually,
+    field,
+    manual,
+    nodes_with_regions,
+    power_off,
+    settle,
+    sh,
+    wait_until_even,
+)
 
 # The address of the control plane in cluster.sh. It exists only in the network namespace of the test.
 S3_ADDR = "10.200.0.254:9000"
@@ -58,7 +69,7 @@ def bucket(run: Path) -> dict:
     # The test needs the machines of `metactl` and of the writer.
     needed = {field("metasrv-0", ".spec.nodeName"), field("writer", ".spec.nodeName", "default")}
     machine = min(machines.keys() - needed)
-    assert machines[machine] in rebalance()
+    wait_until_even({1, 2, 3})
     power_off(run, machine)
     eventually("the regions fail over", lambda: machines[machine] not in nodes_with_regions())
     writer.after("machine lost")

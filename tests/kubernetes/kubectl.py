@@ -5,11 +5,15 @@ import signal
 import socket
 import subprocess
 import time
+from collections import Counter
 from pathlib import Path
 from typing import Any, Callable
 
 METACTL = "kubectl -n metasrv exec metasrv-0 -- metactl"
 CLIENT = {"metasrv/client": "true"}
+
+# A new leader moves nothing for 120 s, a new datanode waits for 60 s, and the planner runs every 30 s.
+BALANCE_SECONDS = 300
 
 
 def sh(lines: str, stdin: str = "") -> str:
@@ -26,9 +30,9 @@ def manual(phrase: str, pages: tuple[str, ...] = ("deploy", "kubernetes")) -> st
     return block
 
 
-def eventually(what: str, look: Callable[[], Any]) -> Any:
-    """Looks until it gets something, for two minutes."""
-    until, last = time.monotonic() + 120, None
+def eventually(what: str, look: Callable[[], Any], seconds: int = 120) -> Any:
+    """Calls `look` until it returns a true value, and returns that. Fails after `seconds`."""
+    until, last = time.monotonic() + seconds, None
     while time.monotonic() < until:
         try:
             if last := look():
@@ -73,10 +77,16 @@ def nodes_with_regions() -> set[int]:
     return {region["node_id"] for region in metactl("region list")}
 
 
-def rebalance() -> set[int]:
-    """Rebalances, waits for the moves, and returns the datanodes that have regions."""
-    sh(f"{METACTL} rebalance; {METACTL} wait --for idle")
-    return nodes_with_regions()
+def wait_until_even(nodes: set[int]) -> None:
+    """Waits until exactly these datanodes have regions, their counts differ by at most one, and no move runs."""
+
+    def is_even() -> bool:
+        counts = Counter(region["node_id"] for region in metactl("region list"))
+        assert counts.keys() == nodes and max(counts.values()) - min(counts.values()) <= 1, counts
+        return True
+
+    eventually(f"the datanodes {sorted(nodes)} are even", is_even, BALANCE_SECONDS)
+    sh(f"{METACTL} wait --for idle")
 
 
 def power_off(run: Path, machine: str) -> None:

@@ -14,7 +14,7 @@ import urllib.request
 from pathlib import Path
 
 from bucket import bucket
-from kubectl import CLIENT, METACTL, Writer, create, eventually, field, job, manual, metactl, pod, power_off, rebalance, settle, sh
+from kubectl import CLIENT, METACTL, Writer, create, eventually, field, job, manual, metactl, pod, power_off, settle, sh, wait_until_even
 
 RUN = Path(sys.argv[1]).resolve() / "kubernetes/run"
 ETCDCTL = "kubectl -n metasrv exec etcd-0 -- etcdctl"
@@ -55,16 +55,18 @@ def replace_pods(writer: Writer) -> None:
 
 
 def scale(writer: Writer) -> None:
-    def balanced() -> bool:
-        return rebalance() == {1, 2, 3}
-
-    eventually("each datanode has regions", balanced)
+    """Scales down to two datanodes and out to four. No command moves a region."""
+    wait_until_even({1, 2, 3})
+    writer.after("refill after the rollout")
     sh(manual("decommission"))
     writer.after("scale down")
     assert [node["node_id"] for node in metactl("node list") if node["role"] == "datanode"] == [1, 2]
-    sh("kubectl -n metasrv scale statefulset/datanode --replicas 3")
+    sh(manual("--replicas 4"))
     settle("datanode")
-    eventually("the datanode is back", lambda: sh(f"{METACTL} node uncordon 3") and balanced())
+    # The decommissioned id returns cordoned. The new id needs no command.
+    wait_until_even({1, 2, 4})
+    sh(f"{METACTL} node uncordon 3")
+    wait_until_even({1, 2, 3, 4})
     writer.after("scale up")
 
 

@@ -13,7 +13,7 @@ separateMachines: false
 resources:
   requests: {cpu: 10m, memory: 256Mi}
   limits: {memory: 1Gi}
-# Settings of docs/configuration.md, such as {region-lease: 10s}.
+# Settings of docs/configuration.md, such as {region-lease: 10s, balance-delay: 5m}.
 settings: {}
 
 # Of all volumes. Empty: the cluster's default.
@@ -33,7 +33,10 @@ etcd:
 # Reference datanodes, to try metasrv out with.
 datanodes:
   enabled: true
+  # Raise this to scale out. metasrv moves regions to the new datanodes: docs/balancing.md.
   replicas: 3
+  # The most regions that metasrv places on one datanode. 0: no limit.
+  maxRegions: 0
   resources:
     requests: {cpu: 10m, memory: 128Mi}
     limits: {memory: 512Mi}

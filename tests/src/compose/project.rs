@@ -32,6 +32,18 @@ const DOWN: Duration = Duration::from_secs(90);
 /// How many there are of each: etcd, metasrv, datanode.
 pub const MEMBERS: u16 = 3;
 
+/// The id of the first datanode that starts only when it is named.
+pub const ADDED_DATANODE: u16 = MEMBERS + 1;
+
+/// The profile of the datanodes that start only when they are named.
+const SCALE_OUT: &str = "scale-out";
+
+/// The replicas' command in compose.yaml.
+const SERVE: &str = r#"["serve"]"#;
+
+/// The same with a short round of the planner. The balance delay follows it, at two rounds.
+const SERVE_WITH_SHORT_ROUNDS: &str = r#"["serve", "--sharding-round", "1s"]"#;
+
 /// See the module.
 pub struct Project {
     tool: Vec<String>,
@@ -41,7 +53,7 @@ pub struct Project {
     environment: Vec<(String, String)>,
     /// gRPC ports of the replicas on 127.0.0.1, in their order.
     pub replica_ports: Vec<u16>,
-    /// The same of the datanodes.
+    /// The same of the datanodes, including [`ADDED_DATANODE`].
     pub datanode_ports: Vec<u16>,
 }
 
@@ -62,15 +74,15 @@ impl Project {
             ("ETCD_IMAGE".to_owned(), "metasrv-etcd:offline".to_owned()),
             ("S3_IMAGE".to_owned(), "metasrv-s3:offline".to_owned()),
         ];
-        let mut ports = |variable: &str| -> Vec<u16> {
-            let named = (1..=MEMBERS).map(|number| (format!("{variable}_{number}"), free_port()));
+        let mut ports = |variable: &str, count: u16| -> Vec<u16> {
+            let named = (1..=count).map(|number| (format!("{variable}_{number}"), free_port()));
             let named: Vec<_> = named.collect();
             environment.extend(named.iter().map(|(name, port)| (name.clone(), port.to_string())));
             named.into_iter().map(|(_, port)| port).collect()
         };
-        let replica_ports = ports("METASRV_PORT");
-        ports("METASRV_HTTP_PORT");
-        let datanode_ports = ports("DATANODE_PORT");
+        let replica_ports = ports("METASRV_PORT", MEMBERS);
+        ports("METASRV_HTTP_PORT", MEMBERS);
+        let datanode_ports = ports("DATANODE_PORT", ADDED_DATANODE);
         let tool = tool.split_whitespace().map(str::to_owned).collect();
         let files = vec![FILE];
         let project = Project { tool, directory, files, environment, replica_ports, datanode_ports };
@@ -89,6 +101,25 @@ impl Project {
     pub fn with_bucket(mut self) -> Project {
         self.files = vec![ON_A_BUCKET];
         self
+    }
+
+    /// Shortens the planner's round and the balance delay. Call it before [`Project::up`].
+    ///
+    /// # Errors
+    /// The copy of compose.yaml cannot be changed.
+    pub fn with_fast_balancing(self) -> Result<Project, String> {
+        let path = self.directory.path().join(FILE);
+        let text = std::fs::read_to_string(&path).map(|text| text.replace(SERVE, SERVE_WITH_SHORT_ROUNDS));
+        let changed = text.and_then(|text| std::fs::write(&path, text));
+        changed.map(|()| self).map_err(|error| format!("{}: {error}", path.display()))
+    }
+
+    /// Starts [`ADDED_DATANODE`] with the command of docs/deploy.md.
+    ///
+    /// # Errors
+    /// The tool fails.
+    pub async fn add_datanode(&self) -> Result<(), String> {
+        self.compose(["up", "-d", &format!("datanode-{ADDED_DATANODE}")], UP).await.map(drop)
     }
 
     /// Runs the tool with these words in the copy of deploy/compose.
@@ -194,7 +225,7 @@ impl Project {
     /// # Errors
     /// Something is.
     pub async fn down(self) -> Result<(), String> {
-        self.compose(["down", "--volumes", "--remove-orphans"], DOWN).await?;
+        self.compose(["--profile", SCALE_OUT, "down", "--volumes", "--remove-orphans"], DOWN).await?;
         for kind in KINDS {
             let left = labelled(&[kind, "ls"], NAME).await?;
             if !left.is_empty() {

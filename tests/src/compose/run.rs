@@ -7,7 +7,7 @@ use std::time::{Duration, SystemTime};
 use tokio::process::Command;
 
 use super::engine::{docker, ended_at, output};
-use super::project::{MEMBERS, Project, top};
+use super::project::{ADDED_DATANODE, MEMBERS, Project, top};
 use super::world::World;
 use crate::binaries::binary;
 use crate::chaos::region::world::RegionWorld;
@@ -38,7 +38,7 @@ const QUIET: Duration = Duration::from_millis(700);
 /// # Errors
 /// What did not work. The project may still be there then.
 pub async fn run(tool: Option<&str>, figures: &mut Figures) -> Result<(), String> {
-    let project = Project::prepare(tool).await?;
+    let project = Project::prepare(tool).await?.with_fast_balancing()?;
     let began = now();
     project.up().await?;
     let world = World::begin(&project).await?;
@@ -47,6 +47,7 @@ pub async fn run(tool: Option<&str>, figures: &mut Figures) -> Result<(), String
     kill_the_leader(&project, &world, figures).await?;
     disconnect_a_datanode(&project, &world, figures).await?;
     restart_with_a_new_configuration(&project, &world, figures).await?;
+    add_a_datanode(&project, &world, figures).await?;
     let lost = world.writers.check(&world.writers.regions()).await?;
     figures.add("compose_lost_puts", count(lost.len()), "puts");
     let findings = world.findings().await?;
@@ -188,7 +189,19 @@ async fn disconnect_a_datanode(
     world.writers.relax();
     docker(["network", "connect", "--alias", &service, &network, &id]).await?;
     world.settle().await?;
+    // The planner refills the datanode. These moves must not count as gaps of the next step.
+    world.wait_until_even(MEMBERS).await?;
     project.healthy(&service).await
+}
+
+/// Scales out with one command, after which the new datanode must get its share of the regions.
+async fn add_a_datanode(project: &Project, world: &World, figures: &mut Figures) -> Result<(), String> {
+    world.unpin_regions().await?;
+    let began = now();
+    project.add_datanode().await?;
+    world.wait_until_even(ADDED_DATANODE).await?;
+    figures.add("compose_scale_out_s", now().since(began).as_secs_f64(), "s");
+    Ok(())
 }
 
 /// One replica after the other, as docs/deploy.md tells it.

@@ -7,7 +7,7 @@ use metasrv_proto::admin::admin_client::AdminClient;
 use metasrv_proto::admin::operations_client::OperationsClient;
 use metasrv_proto::admin::{
     CheckStoreRequest, CreateRegionsRequest, GetFailoverRequest, GetStatusRequest, ListNodesRequest,
-    ListRegionsRequest, Node,
+    ListRegionsRequest, Node, UnpinRegionsRequest,
 };
 use tonic::transport::Channel;
 
@@ -45,10 +45,10 @@ impl World {
         let mut world = World { replicas, writers: none };
         world.nodes_are_well().await?;
         let mut regions = Vec::new();
-        for node in nodes.keys() {
+        for node in 1..=MEMBERS {
             let request = CreateRegionsRequest {
                 count: REGIONS,
-                node_id: Some(*node),
+                node_id: Some(node.into()),
                 ..CreateRegionsRequest::default()
             };
             let mut admin = AdminClient::new(world.leading().await?);
@@ -120,6 +120,36 @@ impl World {
         let all = self.writers.regions().into_iter().map(|region| (region, 0)).collect();
         self.writers.written(&all).await?;
         self.leader().await
+    }
+
+    /// Waits until so many datanodes have equally many regions, and every region is written to.
+    ///
+    /// # Errors
+    /// The datanodes stay uneven, or a region has no writer.
+    pub async fn wait_until_even(&self, datanodes: u16) -> Result<(), String> {
+        reach(&format!("{datanodes} datanodes have equally many regions"), async || {
+            let routes = self.routes().await?;
+            let regions_of = |id: u16| routes.values().filter(|(node, _)| *node == u64::from(id)).count();
+            let counts: Vec<usize> = (1..=datanodes).map(regions_of).collect();
+            let is_even = counts.iter().all(|count| *count == routes.len() / counts.len());
+            if is_even { Ok(()) } else { Err(format!("they have {counts:?}")) }
+        })
+        .await?;
+        self.writers.written(&self.writers.regions().into_iter().map(|region| (region, 0)).collect()).await
+    }
+
+    /// Lets the planner move the regions, which were created on named datanodes.
+    ///
+    /// # Errors
+    /// The leader keeps refusing.
+    pub async fn unpin_regions(&self) -> Result<(), String> {
+        reach("the regions are unpinned", async || {
+            let request =
+                UnpinRegionsRequest { region_ids: self.writers.regions(), reason: "for a test".to_owned() };
+            let mut operations = OperationsClient::new(self.leading().await?);
+            operations.unpin_regions(timed(request)).await.map(drop).map_err(|status| status.to_string())
+        })
+        .await
     }
 
     /// Where each region is.

@@ -31,5 +31,9 @@
     {{- include "metasrv.patch" (list $ $set "tls-datanode/datanode.yaml") }}
     {{- if .Values.tls.byAddress }}{{ include "metasrv.patch" (list $ $set "tls-by-address/datanode.yaml") }}{{ end }}
   {{- end }}
+  {{- with .Values.datanodes.maxRegions }}
+    {{- $container := first $set.spec.template.spec.containers }}
+    {{- $_ := dict "name" "DATANODE_MAX_REGIONS" "value" (int64 . | toString) | append $container.env | set $container "env" }}
+  {{- end }}
   {{- include "metasrv.print" (list $ $objects) }}
 {{- end }}

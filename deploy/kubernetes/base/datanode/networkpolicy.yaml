@@ -15,7 +15,7 @@ spec:
           podSelector:
             matchLabels:
               metasrv/client: "true"
-        # With fencing on, the leader asks this port whether the process lives.
+        # The leader probes this port.
         - podSelector:
             matchLabels:
               app.kubernetes.io/name: metasrv

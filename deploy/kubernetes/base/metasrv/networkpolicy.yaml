@@ -37,7 +37,7 @@ spec:
               app.kubernetes.io/name: metasrv
       ports:
         - {protocol: TCP, port: 3002}
-    # With fencing on, the leader asks the ports of datanodes whether their processes live.
+    # The leader probes each datanode's advertised port.
     - to:
         - namespaceSelector: {}
           podSelector:
