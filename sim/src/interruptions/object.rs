@@ -32,6 +32,7 @@ impl Object {
 impl Storage for Object {
     async fn start(&self, node: u64, _: MetaClient, gate: Gate) -> Result<Datanode> {
         let mut options = Options::default();
+        options.node_id = Some(node);
         options.runtime = Some(tokio::runtime::Handle::current());
         options.start_time =
             Some(SystemTime::UNIX_EPOCH + Duration::from_secs(1_800_000_000) + crate::host::true_time());
@@ -46,6 +47,10 @@ impl Storage for Object {
         store.set_hook(move |request| {
             let gate = gate.clone();
             async move {
+                // A storage check is no step of a change, and its timing would shift the numbers of the others.
+                if request.path.starts_with(datanode_object::CHECK_FOLDER) {
+                    return Verdict::Pass;
+                }
                 let passed = gate.before(format!("{} {}", request.method, request.path)).await;
                 if passed.is_ok() { Verdict::Pass } else { Verdict::Fail }
             }

@@ -12,7 +12,7 @@ use metasrv_base::event_kind::EventKind;
 use metasrv_base::format::format_count;
 use metasrv_core::health_verdict::Contact;
 use metasrv_core::id::{ClusterId, NodeId, NodeKey, Role};
-use metasrv_core::impairment::{Fitness, Guards, Member, Outage, Vitals};
+use metasrv_core::impairment::{Fitness, Guards, Hold, Member, Outage, Vitals};
 use metasrv_core::time::BootTime;
 use metasrv_proto::admin::StoredEvent;
 use metasrv_store::schema::event::{new_event, node_event};
@@ -245,14 +245,24 @@ fn snapshot_nodes(cx: &Context, now: BootTime) -> BTreeMap<ClusterId, Vec<NodeSn
     clusters
 }
 
-/// Requests current checks from all datanodes of a storage while one that has regions fails its checks. An idle
-/// datanode checks a bucket rarely, and its old result would not show whether the fault is shared.
+/// Requests current checks from a datanode while another one of its storage has regions and fails its checks. An
+/// idle datanode checks a bucket rarely, and its old result would not show whether the fault is shared.
+///
+/// The shard layer keeps its regions while it gets this request. A datanode whose regions the third guard holds
+/// therefore gets it too.
 fn request_checks(cx: &Context, cluster: ClusterId, nodes: &[NodeSnapshot]) {
-    let failing = nodes.iter().filter(|node| node.has_regions && node.has_failed_check());
-    let storages: BTreeSet<&str> = failing.map(|node| &*node.storage).collect();
-    for node in nodes.iter().filter(|node| node.checks_wanted != storages.contains(&*node.storage)) {
-        if let Some(mut entry) = cx.leader.nodes().get_mut(&NodeKey::datanode(cluster, node.id)) {
-            entry.write_health.checks_wanted = !node.checks_wanted;
+    let fails = |node: &NodeSnapshot| node.has_regions && node.has_failed_check();
+    let mut failing: BTreeMap<&str, usize> = BTreeMap::new();
+    nodes.iter().filter(|node| fails(node)).for_each(|node| *failing.entry(&node.storage).or_default() += 1);
+    for node in nodes {
+        let key = NodeKey::datanode(cluster, node.id);
+        let hold = cx.impairment.decisions.get(&key).and_then(|decision| decision.hold);
+        let is_wanted = failing.get(&*node.storage).is_some_and(|count| *count > usize::from(fails(node)))
+            || matches!(hold, Some(Hold::Suspected { .. }));
+        if is_wanted != node.checks_wanted
+            && let Some(mut entry) = cx.leader.nodes().get_mut(&key)
+        {
+            entry.write_health.checks_wanted = is_wanted;
         }
     }
 }

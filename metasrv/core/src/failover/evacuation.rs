@@ -24,8 +24,6 @@ pub struct EvacuationPlan {
     pub withheld: Vec<RegionId>,
     /// Regions that no guard holds, but that no datanode can take.
     pub stranded: Vec<RegionId>,
-    /// When the first of the withheld leases expires.
-    pub next_release: Option<BootTime>,
 }
 
 /// Plans the evacuation of `source`, which is impaired. `situation.gone` is not used. The failover brake and an
@@ -63,12 +61,8 @@ pub fn plan_evacuation(
                 let epoch = held.epoch.next();
                 plan.takeovers.push(Reassignment { region: held.region, from: source.node, to, epoch, by });
             }
-            Err(BlockReason::MayBeWritten { until, .. }) => {
-                plan.withheld.push(held.region);
-                plan.next_release = Some(plan.next_release.map_or(until, |next| next.min(until)));
-            }
-            // The limit of concurrent failovers delays the region, and its lease must not be renewed meanwhile.
-            Err(BlockReason::AtMost) => plan.withheld.push(held.region),
+            // If the limit of concurrent failovers delays the region, its lease must not be renewed meanwhile.
+            Err(BlockReason::MayBeWritten { .. } | BlockReason::AtMost) => plan.withheld.push(held.region),
             Err(_) => {}
         }
     }

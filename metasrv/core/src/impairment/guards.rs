@@ -166,7 +166,10 @@ impl Guards {
         if self.received_at.len() < known {
             self.evacuees.retain(|_, evacuee| now.since(evacuee.at) < SUSPICION_PERIOD);
         }
-        self.outages.extract_if(.., |_, outage| now >= outage.until).collect()
+        let outages = std::mem::take(&mut self.outages).into_iter();
+        let (ended, lasting): (BTreeMap<_, _>, _) = outages.partition(|(_, outage)| now >= outage.until);
+        self.outages = lasting;
+        ended.into_iter().collect()
     }
 
     /// Returns the outage that holds the regions of this storage, if there is one.

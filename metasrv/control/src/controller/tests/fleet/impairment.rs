@@ -160,6 +160,9 @@ async fn without_a_majority_regions_leave_only_on_an_operators_word() {
     world.cut_off(1, true);
     sleep(60).await;
     assert_eq!((world.counts(), world.status().await), (vec![16, 16], unhealthy(&[("storage_down", 0)])));
+    let checks_wanted =
+        [1, 2].map(|id| world.leader().nodes().get(&key(id)).unwrap().write_health.checks_wanted);
+    assert_eq!(checks_wanted, [false, true], "only the peer is told that another datanode fails");
     order(&world, Order::ResumeMs(600_000)).await;
     world.wait_until(2, |world| world.counts() == [0, 32]).await;
 }
