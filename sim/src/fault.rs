@@ -158,6 +158,21 @@ impl Draft {
         self.about.push(host.to_owned());
     }
 
+    /// Delays the messages between the datanode and every replica, in one direction.
+    fn delay(&mut self, node: &str, replicas: &[String], random: &mut StdRng) {
+        let by = Duration::from_millis(random.random_range(50..2_000));
+        let hears_late = random.random_bool(0.5);
+        for replica in replicas {
+            let mut way = (node.to_owned(), replica.clone());
+            if hears_late {
+                way = (way.1, way.0);
+            }
+            self.begin(Action::Slow(way.0.clone(), way.1.clone(), by));
+            self.end(Action::Mend(way.0, way.1));
+        }
+        self.about.push(node.to_owned());
+    }
+
     fn stop(&mut self, host: &str) {
         self.begin(Action::Stop(host.to_owned()));
         self.end(Action::GoOn(host.to_owned()));
@@ -257,19 +272,7 @@ pub fn draw(fault: Fault, cast: &Cast<'_>, random: &mut StdRng) -> Plan {
             draft.begin(Action::Reset(node.clone(), leader));
             draft.about.push(node);
         }
-        Fault::NodeSlow => {
-            let by = Duration::from_millis(random.random_range(50..2_000));
-            let hears_late = random.random_bool(0.5);
-            for replica in cast.replicas {
-                let mut way = (node.clone(), replica.clone());
-                if hears_late {
-                    way = (way.1, way.0);
-                }
-                draft.begin(Action::Slow(way.0.clone(), way.1.clone(), by));
-                draft.end(Action::Mend(way.0, way.1));
-            }
-            draft.about.push(node);
-        }
+        Fault::NodeSlow => draft.delay(&node, cast.replicas, random),
         Fault::NodePortClosed => {
             draft.begin(Action::ClosePorts(node.clone(), true));
             draft.end(Action::ClosePorts(node.clone(), false));

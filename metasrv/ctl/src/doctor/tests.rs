@@ -239,7 +239,8 @@ fn with_faults(causes: &[(&str, u64)], conditions: &[(Kind, u64)]) -> Evidence {
 #[test]
 fn a_datanode_that_cannot_write_is_reported_once() {
     use Kind::{NodeImpaired, PortUnreachable, StorageDown, WritesStuck};
-    let cases: [(&str, &[(Kind, u64)], usize); 7] = [
+    type Conditions = &'static [(Kind, u64)];
+    let cases: [(&str, Conditions, usize); 7] = [
         ("writes_stuck", &[(WritesStuck, 1)], 0),
         ("node_impaired", &[(NodeImpaired, 1), (WritesStuck, 1)], 0),
         ("port_unreachable", &[(PortUnreachable, 1), (NodeImpaired, 1)], 0),
