@@ -10,7 +10,8 @@ use futures_util::future::join_all;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use metasrv_client::MetaClient;
 use metasrv_proto::admin::{
-    CreateKeyspaceRequest, FencingRequest, MergeRequest, MigrateRegionRequest, SplitRequest,
+    CreateKeyspaceRequest, FencingRequest, MergeRequest, MigrateRegionRequest, SetBalanceRequest,
+    SplitRequest,
 };
 use rand::RngCore as _;
 use slatedb::Db;
@@ -129,6 +130,12 @@ impl Setup {
         let request = CreateKeyspaceRequest { name: name.to_owned(), bounds, ..Default::default() };
         self.client.keyspaces().create(request).await.map_err(|error| error.to_string())?;
         Keyspace::connect(&self.cluster.addrs(), name, BTreeMap::new()).await
+    }
+
+    /// Switches balancing off, so that the only moves are the measured ones.
+    async fn disable_balancing(&self) -> Result<(), String> {
+        let request = SetBalanceRequest { mode: "off".to_owned(), reason: "bench".to_owned() };
+        self.client.operations().set_balance(request).await.map(drop).map_err(|error| error.to_string())
     }
 
     /// Switches fencing on.
@@ -351,6 +358,7 @@ async fn orderly_stop_figures(server: &S3Server, size: Size, figures: &mut Figur
 async fn large_region(server: &S3Server, size: Size, figures: &mut Figures) -> Result<(), String> {
     let gc_delay = humantime::format_duration(size.gc_delay).to_string();
     let mut setup = Setup::start(server, "large", &[("--gc-delay", &gc_delay)]).await;
+    setup.disable_balancing().await?;
     let large = setup.keyspace("large", []).await?;
     println!(
         "One region of {} MiB that is overwritten three times, with --gc-delay {gc_delay}:",
