@@ -127,6 +127,7 @@ fn every_key_is_documented() {
         keys.region_sequence(),
         keys.node_settings(&node),
         keys.failover_settings(),
+        keys.balance_settings(),
         keys.fencing(),
         keys.procedure(ProcedureId(0)),
         keys.timeline_entry(0),
