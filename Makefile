@@ -34,7 +34,7 @@ help:
 	@echo 'make chaos    real faults and what they cost, three hours; FAULT=leader-kill or FAULT=etcd- for some, ROUNDS=3, ARGS="--quick"'
 	@echo '              FAULT=region- for those of regions: datanodes lost, regions moved, nodes drained'
 	@echo '              FAULT=keyspace- for regions that are split and merged under writers'
-	@echo '              FAULT=fleet- for balancing and hanging storages, on S3 and PostgreSQL, eight minutes; ARGS="--storage postgres" for one'
+	@echo '              FAULT=fleet- for balancing and hanging storages, on S3 and PostgreSQL, about ten minutes; ARGS="--storage postgres" for one'
 	@echo '              FAULT=mixed for overlapping faults and a linearizability check, four minutes; ARGS="--seed 7" repeats a schedule,'
 	@echo '              ARGS="--storage s3" runs it on a bucket'
 	@echo 'make interruptions  stops a split, a merge and a migration before every storage operation, on both storages'

@@ -92,8 +92,11 @@ impl World {
         let mut members = Vec::new();
         for id in 1..=scale.nodes {
             members.push(Member::start(id, &storage, &cluster).await);
+            // The first datanode initializes the storage alone. When six did so at once, one timed out on MinIO and exited.
+            if id == 1 || id == scale.nodes {
+                cluster.connected(&Vec::from_iter(1..=id)).await;
+            }
         }
-        cluster.connected(&Vec::from_iter(1..=scale.nodes)).await;
         let connected_at = now();
 
         let meta = MetaClient::frontend(cluster.addrs()).map_err(|error| error.to_string())?;
