@@ -25,6 +25,7 @@ use metasrv_tests::process::set_environment;
 use metasrv_tests::wait::{eventually, now};
 use rustix::process::Signal;
 use tempfile::TempDir;
+use tokio::io::AsyncReadExt as _;
 use tokio::process::Command;
 
 const LIMIT: Duration = Duration::from_secs(40);
@@ -210,6 +211,31 @@ async fn people_put_get_delete_and_scan() {
             assert_eq!(run("scan --start z --end a").await.data, "");
         }
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_scan_returns_every_key_when_regions_merge_between_its_pages() {
+    let cluster = Cluster::builder().etcd(0).datanodes(1).start().await;
+    cluster.connected(&[1]).await;
+    operate(&cluster, "keyspace create ranged --range --at k1100").await;
+    let keyspace = Keyspace::connect(&cluster.addrs(), "ranged", Default::default()).await.unwrap();
+    let keys: Vec<String> = (0..1_200).map(|number| format!("k{number:04}")).collect();
+    let puts = stream::iter(&keys).map(|key| keyspace.put(key, &[b'v'; 200]));
+    puts.buffer_unordered(200).try_collect::<()>().await.unwrap();
+
+    // The first page exceeds the pipe's capacity, so the scan blocks until its output is read.
+    let metasrv = with(Vec::new(), "DATANODE_METASRV", &cluster.addrs().join(","));
+    let line = "scan --keyspace ranged --timeout 30s";
+    let mut scan = command(&metasrv, line).stdout(Stdio::piped()).spawn().unwrap();
+    let mut stdout = scan.stdout.take().unwrap();
+    let mut output = vec![stdout.read_u8().await.unwrap()];
+    operate(&cluster, "keyspace merge ranged --at k1100").await;
+    stdout.read_to_end(&mut output).await.unwrap();
+
+    assert!(scan.wait().await.unwrap().success());
+    let output = String::from_utf8(output).unwrap();
+    assert_eq!(output.lines().count(), keys.len());
+    assert!(output.lines().zip(&keys).all(|(line, key)| line.starts_with(key)));
 }
 
 #[tokio::test(flavor = "multi_thread")]

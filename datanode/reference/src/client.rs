@@ -283,6 +283,8 @@ pub(crate) async fn scan(options: ScanOptions) -> Result<(), CommandFailure> {
         let Some(page) = read_page(&keyspace, &range, &cursor, limit).await? else { continue };
         let region_end = page.range.map(|served| served.end).unwrap_or_default();
         if !region_end.is_empty() && range.has(&region_end) {
+            // After a merge, a lower cursor would return a page of earlier keys, which ends this range.
+            let cursor = if range.hashed { cursor } else { cursor.max(region_end.clone()) };
             pending.push((KeyRange { start: region_end.clone(), ..range.clone() }, cursor));
             range.end = region_end;
         }
