@@ -71,6 +71,13 @@ async fn the_loss_of_a_leader_is_measured() {
     figures_of("storm", names).await;
 }
 
+/// Goal: the planner writes nothing to etcd while the fleet is even.
+#[tokio::test(flavor = "multi_thread")]
+async fn the_cost_of_balancing_is_measured() {
+    let figures = figures_of("balance", ["balance_cpu_vs_off"]).await;
+    assert_eq!(figures["balance_extra_etcd_writes"], 0);
+}
+
 /// Goal: a router finds each key, and each put through it arrives.
 #[tokio::test(flavor = "multi_thread")]
 async fn keyspaces_are_measured() {

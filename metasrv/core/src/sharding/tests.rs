@@ -396,7 +396,7 @@ fn a_keyspace_on_advice_spends_nothing_and_comes_second() {
         let advice = leader.round();
         assert_eq!(
             advice.steps.iter().map(|it| it.step).collect::<Vec<_>>(),
-            [move_to(4, 1), move_to(3, 1), move_to(2, 1), move_to(1, 1)]
+            [move_to(4, 1), move_to(3, 1), move_to(2, 1), move_to(0, 1)]
         );
         assert_eq!(advice.advised, []);
     }
