@@ -81,6 +81,8 @@ pub async fn cut(
                 "with failovers paused, status has the causes {causes:?}, and no node_impaired"
             ));
         }
+        // The measured window has ended. A shard node has given up its regions by now, and they need a failover.
+        control.metactl("failover resume").await?;
         end_cut(control).await?;
         Ok(Some(control.writers.ledger().downtime(began, began + lengths.cut)))
     };
