@@ -139,8 +139,7 @@ impl ImpairmentMonitor {
         outage: Outage,
         nodes: &[NodeSnapshot],
     ) {
-        let onset = u64::try_from(OUTAGE_ONSET.as_nanos()).unwrap_or(u64::MAX);
-        let onset = BootTime::from_nanos(outage.since.as_nanos().saturating_sub(onset));
+        let onset = outage.since.before(OUTAGE_ONSET);
         for node in
             nodes.iter().filter(|node| *node.storage == storage && node.fitness() == Fitness::Probation)
         {
