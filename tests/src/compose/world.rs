@@ -122,7 +122,7 @@ impl World {
         self.leader().await
     }
 
-    /// Waits until so many datanodes have equally many regions, and every region is written to.
+    /// Waits until the regions are spread evenly over the given number of datanodes, and every region accepts writes.
     ///
     /// # Errors
     /// The datanodes stay uneven, or a region has no writer.

@@ -10,8 +10,8 @@ use metasrv_store::store::fenced::Write;
 use super::record::put_record;
 use super::{ChangeOrigin, NewSetting, OperatorSettings, SettingChange};
 
-/// What the leader does with the planner's moves by zones, capacity and count. Keyspaces with `--auto on` are
-/// moved by load in every mode.
+/// The mode of automatic balancing: whether the leader runs, only reports, or skips the planner's moves by zone,
+/// capacity and region count. Keyspaces with `--auto on` are moved by load in every mode.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum BalanceMode {
     /// The moves are executed, and placement agrees with the planner.
