@@ -36,6 +36,8 @@ pub struct Abilities<'a> {
     pub remote_storage: Option<&'a dyn RemoteStorage>,
     /// Tests whether the storage takes writes.
     pub storage_check: Option<&'a dyn StorageCheck>,
+    /// Keeps read-only copies of regions current.
+    pub following: Option<&'a dyn Following>,
 }
 
 impl<'a> Abilities<'a> {
@@ -68,6 +70,13 @@ impl<'a> Abilities<'a> {
     #[must_use]
     pub fn with_storage_check(self, check: &'a dyn StorageCheck) -> Self {
         Abilities { storage_check: Some(check), ..self }
+    }
+
+    /// Adds [`Following`], so that metasrv can place followers on this datanode. Offer it from the start: the
+    /// heartbeat task looks for it once, when it is created.
+    #[must_use]
+    pub fn with_following(self, following: &'a dyn Following) -> Self {
+        Abilities { following: Some(following), ..self }
     }
 
     /// Returns [`RemoteStorage::open_time`], within the limit that the SDK accepts. Zero for a local storage.
@@ -224,4 +233,63 @@ pub trait StorageCheck: Send + Sync {
     fn last_write_age(&self) -> Option<Duration> {
         None
     }
+}
+
+/// Keeps a read-only copy of a region current, so that a failover to this datanode need not load the region.
+///
+/// A follower is a migration candidate that stays. It must survive its leader's compactions.
+///
+/// ```text
+/// open(5, candidate)  follow(5) ... follow(5)  upgrade(6)  ...writes...  open(7, candidate)  follow(7) ... close
+/// ```
+///
+/// The SDK never runs two of these calls for one region at once. It also calls `open` as a candidate for a
+/// region that is already open. Keep the data then, and if this process led the region, drop every write that
+/// the storage has not confirmed.
+#[async_trait]
+pub trait Following: Send + Sync {
+    /// Reads a region that is open as a candidate to its end. Take these steps in order:
+    ///
+    /// 1. Read all writes that the copy lacks, and make none of them visible yet.
+    /// 2. Ask the storage for the region's newest epoch. If it is not `epoch`, change nothing visible and return
+    ///    [`FollowOutcome::OtherEpoch`].
+    /// 3. Make the writes visible, and return [`FollowOutcome::Current`].
+    ///
+    /// One read of a consistent snapshot can replace steps 1 and 2. `epoch` and `range` change after a failover,
+    /// split or merge; the copy must then hold all keys of the new range. The SDK may drop the future at any
+    /// await point, to promote or close the region.
+    ///
+    /// # Errors
+    /// After an error or a panic, the SDK closes the copy and opens it again. Return
+    /// [`FollowOutcome::Unavailable`] instead if the copy is intact.
+    async fn follow(
+        &self,
+        region: RegionId,
+        epoch: Epoch,
+        range: Option<&KeyRange>,
+    ) -> Result<FollowOutcome, RegionError>;
+
+    /// Returns the interval between two calls of [`follow`](Self::follow) for one region, from 10 ms to 10
+    /// minutes. A copy is warm while its lag is below three intervals. Called once. The default is one second.
+    fn follow_interval(&self) -> Duration {
+        Duration::from_secs(1)
+    }
+
+    /// Returns whether followers may serve reads. Return `false` if `follow` only warms a cache. On a storage
+    /// that does not [fence](crate::Storage::fences), followers never serve reads. Called once.
+    fn serves_reads(&self) -> bool {
+        true
+    }
+}
+
+/// The result of [`Following::follow`].
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub enum FollowOutcome {
+    /// The copy has every write that was acknowledged before the call began.
+    Current,
+    /// The storage's newest epoch is this one, not the requested one. The copy is unchanged, and has not failed.
+    OtherEpoch(Epoch),
+    /// The storage could not be read, for this reason. The copy is intact and stays open, and its lag grows.
+    Unavailable(String),
 }

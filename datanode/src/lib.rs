@@ -119,8 +119,8 @@ pub mod testing;
 mod tests;
 
 pub use abilities::{
-    Abilities, Recovery, RegionSizes, RemoteStorage, StorageCheck, StoredRegion, TakeOverCheck,
-    TakeOverProposal,
+    Abilities, FollowOutcome, Following, Recovery, RegionSizes, RemoteStorage, StorageCheck, StoredRegion,
+    TakeOverCheck, TakeOverProposal,
 };
 pub use clock::SystemClock;
 pub use directory::{DataDirectory, is_local};

@@ -10,10 +10,11 @@ use prost::Message as _;
 use prost_types::field_descriptor_proto::{Label, Type};
 use prost_types::{DescriptorProto, FieldDescriptorProto, FileDescriptorSet};
 
-const FILES: [&str; 15] = [
+const FILES: [&str; 16] = [
     "greptime/v1/meta/common.proto",
     "greptime/v1/meta/heartbeat.proto",
     "metasrv/v1/evidence.proto",
+    "metasrv/v1/follower.proto",
     "metasrv/v1/instruction.proto",
     "metasrv/v1/record.proto",
     "metasrv/v1/region_set.proto",
@@ -30,12 +31,13 @@ const FILES: [&str; 15] = [
 
 /// Fields that are boxed because many or all steady-state heartbeats omit them. Inline, they would make every request
 /// 800 bytes to move, of which about 100 are used.
-const BOXED_FIELDS: [&str; 6] = [
+const BOXED_FIELDS: [&str; 7] = [
     ".greptime.v1.meta.HeartbeatRequest.mailbox_message",
     ".greptime.v1.meta.HeartbeatRequest.info",
     ".greptime.v1.meta.HeartbeatRequest.directory_lock",
     ".greptime.v1.meta.HeartbeatRequest.storage",
     ".greptime.v1.meta.HeartbeatRequest.write_health",
+    ".greptime.v1.meta.HeartbeatRequest.follower_set",
     ".greptime.v1.meta.HeartbeatResponse.mailbox_message",
 ];
 
@@ -44,7 +46,7 @@ const BOXED_FIELDS: [&str; 6] = [
 ///
 /// The generator's own option for defaults does not fit: it applies to all methods, and removes the
 /// associated stream types that those servers name.
-const METHODS_WITH_DEFAULTS: [(&str, &str); 10] = [
+const METHODS_WITH_DEFAULTS: [(&str, &str); 11] = [
     ("Inspection", "read_log"),
     ("KeyValue", "delete"),
     ("KeyValue", "status"),
@@ -53,6 +55,7 @@ const METHODS_WITH_DEFAULTS: [(&str, &str); 10] = [
     ("Operations", "fencing"),
     ("Operations", "get_balance"),
     ("Operations", "set_balance"),
+    ("Operations", "set_followers"),
     ("Operations", "unpin_regions"),
     ("Supervisor", "leave"),
 ];

@@ -188,6 +188,7 @@ impl KeyValue for KeyValueService {
             regions_past_lease: count(past.len()),
             region_ids_past_lease: past.into_iter().take(MAX_LISTED_REGIONS).map(|region| region.0).collect(),
             storage_outage: self.regions.outage().or_else(|| failed_checks(&self.keeper)).unwrap_or_default(),
+            ..Default::default()
         }))
     }
 }

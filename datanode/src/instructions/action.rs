@@ -108,6 +108,7 @@ pub(crate) fn decode_instruction(instruction: &Instruction) -> Option<(Action, V
         // Queries are answered directly, without queueing work for a region.
         instruction::Action::FindBound(_)
         | instruction::Action::CheckTakeOver(_)
+        | instruction::Action::FollowRegions(_)
         | instruction::Action::ListStoredRegions(_) => return None,
     };
     Some((action, dedup_targets(targets).into_values().collect()))

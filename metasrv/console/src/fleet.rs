@@ -54,6 +54,7 @@ impl Fleet {
                 rcus_per_second: node.rcus_per_second.take(),
                 wcus_per_second: node.wcus_per_second.take(),
                 approximate_bytes: node.approximate_bytes.take(),
+                ..Default::default()
             };
             let (state, silent_since_ms) = match node.health.as_str() {
                 "alive" if node.connected => ("alive", 0),
@@ -74,7 +75,13 @@ impl Fleet {
             std::array::from_fn(|at| sum[at].into_iter().chain(load[at]).reduce(u64::saturating_add))
         };
         let [rcus_per_second, wcus_per_second, approximate_bytes] = loads.fold([None; 3], add);
-        let sum = NodeLoad { last_activity_ms: 0, rcus_per_second, wcus_per_second, approximate_bytes };
+        let sum = NodeLoad {
+            last_activity_ms: 0,
+            rcus_per_second,
+            wcus_per_second,
+            approximate_bytes,
+            ..Default::default()
+        };
         Fleet { head: FleetState { summed: true, ..head }, nodes: Arc::default(), loads: Arc::new(vec![sum]) }
     }
 

@@ -74,7 +74,7 @@ fn hash_region(region: RegionId, held: OpenRegion) -> u64 {
 ///
 /// From Steele, Lea and Flood, "Fast splittable pseudorandom number generators", 2014, with Stafford's
 /// constants.
-fn mix64(mut bits: u64) -> u64 {
+pub(crate) fn mix64(mut bits: u64) -> u64 {
     bits = (bits ^ (bits >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     bits = (bits ^ (bits >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
     bits ^ (bits >> 31)

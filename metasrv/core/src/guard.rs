@@ -72,6 +72,10 @@ rules! {
         LaneStatesKnownSet = "a datagram renews only the set that the stream has reported",
         LaneOnlyWhenSteady = "a datagram renews nothing while any region is an exception",
         LaneGrantIsAccounted = "what a datagram renews is waited for like any grant",
+        FollowersToldAfterReport = "followers are told an epoch only after the region's writer has reported it",
+        NewEpochResetsLag = "a new epoch resets a follower's lag, and voids a running follow",
+        LagCountsFromStart = "a follower's lag counts from the beginning of a follow",
+        FollowerReadChecksEpoch = "a follower checks its epoch again after a read",
     }
     /// Rules whose removal the simulator detects.
     SIMULATION {

@@ -13,6 +13,7 @@ pub mod digest;
 pub mod election;
 pub mod failover;
 pub mod failover_brake;
+pub mod follower;
 pub mod grant;
 pub mod guard;
 pub mod handover;

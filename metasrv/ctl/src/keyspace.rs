@@ -151,7 +151,15 @@ async fn set(session: &Session, args: SetKeyspace) -> Result<(), Failure> {
     let confirmed = confirm_zones(session, zones.as_ref().map_or(&[], |zones| &zones.names), yes).await?;
     let session = confirmed.as_ref().unwrap_or(session);
     let auto = auto.map(|auto| auto_to_proto(auto).into());
-    let request = ConfigureKeyspaceRequest { name, auto, weight, max_bytes, zones, reason: why.reason };
+    let request = ConfigureKeyspaceRequest {
+        name,
+        auto,
+        weight,
+        max_bytes,
+        zones,
+        reason: why.reason,
+        ..Default::default()
+    };
     let advice = "`metactl keyspace list -o wide` shows its settings; it does no harm to repeat it.";
     let changed = session.run_change(session.keyspaces().configure_with_warnings(request), advice).await?;
     warn(&changed.warnings);
@@ -228,6 +236,7 @@ async fn create(session: &Session, args: CreateKeyspace) -> Result<(), Failure> 
             weight: settings.weight.unwrap_or_default(),
             max_bytes: settings.max_bytes.unwrap_or_default(),
             zones,
+            ..Default::default()
         }),
     };
     let advice = "`metactl keyspace list` shows whether it is there; look before you repeat it.";

@@ -264,6 +264,7 @@ impl Leader {
             weight: change.weight.unwrap_or(before.weight),
             max_bytes: change.max_bytes.unwrap_or(before.max_bytes),
             zones: change.zones.as_ref().map_or(&before.zones, |zones| &zones.names).clone(),
+            followers: change.followers.unwrap_or(before.followers),
         }));
         if after != before {
             record.settings = Some(after.clone());

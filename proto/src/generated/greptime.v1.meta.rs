@@ -193,6 +193,11 @@ pub struct HeartbeatRequest {
     pub write_health: ::core::option::Option<
         ::prost::alloc::boxed::Box<super::super::super::metasrv::v1::WriteHealth>,
     >,
+    /// The followers on this datanode. A request with a reply never carries them.
+    #[prost(message, optional, boxed, tag = "110")]
+    pub follower_set: ::core::option::Option<
+        ::prost::alloc::boxed::Box<super::super::super::metasrv::v1::FollowerSet>,
+    >,
     #[prost(oneof = "heartbeat_request::NodeWorkloads", tags = "10, 11, 12")]
     pub node_workloads: ::core::option::Option<heartbeat_request::NodeWorkloads>,
 }
@@ -325,6 +330,14 @@ pub struct HeartbeatResponse {
     /// checks once a second for the next five seconds, even if it is idle and checks cost money.
     #[prost(bool, tag = "105")]
     pub storage_checks_wanted: bool,
+    /// The request's `follower_set` does not match the node's earlier reports. The node must send a complete set
+    /// now.
+    #[prost(bool, tag = "106")]
+    pub list_followers: bool,
+    /// In response to `FollowerSet.warming_up`: every follower that was assigned to the datanode when this
+    /// process connected is warm, has failed, or is no longer assigned.
+    #[prost(bool, tag = "107")]
+    pub followers_ready: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct HeartbeatConfig {

@@ -530,6 +530,98 @@ pub mod supervisor_server {
         const NAME: &'static str = SERVICE_NAME;
     }
 }
+/// A summary of all followers on a datanode. Sent only if both sides have `CAPABILITY_FOLLOWERS`.
+///
+/// A request carries the set if a follower has changed, or if `complete` or `warming_up` is set. While the
+/// datanode has followers, every third scheduled heartbeat also carries it. A request without the set changes
+/// nothing, except for a handshake, in which an absent set is an empty one.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct FollowerSet {
+    /// Sum modulo 2^64 of one hash per follower, which covers its region, epoch and state (see `follower.rs` in
+    /// metasrv-core).
+    #[prost(fixed64, tag = "1")]
+    pub digest: u64,
+    /// Whether `followers` lists all followers. Otherwise it lists those that were added or changed since the
+    /// previous set on this stream. The set in a handshake is complete.
+    #[prost(bool, tag = "2")]
+    pub complete: bool,
+    #[prost(message, repeated, tag = "3")]
+    pub followers: ::prost::alloc::vec::Vec<FollowerStat>,
+    /// Followers that were closed or promoted since the previous set.
+    #[prost(uint64, repeated, tag = "4")]
+    pub closed_region_ids: ::prost::alloc::vec::Vec<u64>,
+    /// The highest lag of any follower that has followed at least once under its epoch.
+    #[prost(uint64, tag = "5")]
+    pub max_lag_ms: u64,
+    /// Whether this process still waits for `HeartbeatResponse.followers_ready`.
+    #[prost(bool, tag = "6")]
+    pub warming_up: bool,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FollowerStat {
+    #[prost(uint64, tag = "1")]
+    pub region_id: u64,
+    /// The epoch of the latest `FollowRegions` instruction that the datanode accepted for this region.
+    #[prost(uint64, tag = "2")]
+    pub epoch: u64,
+    #[prost(enumeration = "FollowerState", tag = "3")]
+    pub state: i32,
+    /// In the state `FAILED`: the last error, of at most 256 bytes.
+    #[prost(string, tag = "4")]
+    pub error: ::prost::alloc::string::String,
+}
+/// One follower of a region, as the leader knows it.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct RegionFollower {
+    #[prost(uint64, tag = "1")]
+    pub node_id: u64,
+    /// `warm`, `loading` or `failed` as reported by the datanode; `pending` if the datanode has not reported the
+    /// copy yet; `absent` if the datanode is silent or disconnected. A standby reports `unknown`.
+    #[prost(string, tag = "2")]
+    pub state: ::prost::alloc::string::String,
+    /// An upper bound of the follower's lag: the highest lag that its datanode has reported. Absent unless the
+    /// copy is warm.
+    #[prost(uint64, optional, tag = "3")]
+    pub lag_ms: ::core::option::Option<u64>,
+    /// In the state `failed`: the last error.
+    #[prost(string, tag = "4")]
+    pub error: ::prost::alloc::string::String,
+}
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
+#[repr(i32)]
+pub enum FollowerState {
+    Unspecified = 0,
+    /// The copy is waiting to load, is loading, or lags by three follow intervals or more.
+    Loading = 1,
+    /// The copy lags by less than three follow intervals.
+    Warm = 2,
+    /// Three attempts in a row to open or follow the copy have failed. The datanode keeps retrying.
+    Failed = 3,
+}
+impl FollowerState {
+    /// String value of the enum field names used in the ProtoBuf definition.
+    ///
+    /// The values are not transformed in any way and thus are considered stable
+    /// (if the ProtoBuf definition does not change) and safe for programmatic use.
+    pub fn as_str_name(&self) -> &'static str {
+        match self {
+            Self::Unspecified => "FOLLOWER_STATE_UNSPECIFIED",
+            Self::Loading => "FOLLOWER_STATE_LOADING",
+            Self::Warm => "FOLLOWER_STATE_WARM",
+            Self::Failed => "FOLLOWER_STATE_FAILED",
+        }
+    }
+    /// Creates an enum from field names used in the ProtoBuf definition.
+    pub fn from_str_name(value: &str) -> ::core::option::Option<Self> {
+        match value {
+            "FOLLOWER_STATE_UNSPECIFIED" => Some(Self::Unspecified),
+            "FOLLOWER_STATE_LOADING" => Some(Self::Loading),
+            "FOLLOWER_STATE_WARM" => Some(Self::Warm),
+            "FOLLOWER_STATE_FAILED" => Some(Self::Failed),
+            _ => None,
+        }
+    }
+}
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct WatchRoutesRequest {
     #[prost(uint64, tag = "1")]
@@ -582,13 +674,16 @@ pub struct Route {
     pub revision: u64,
     #[prost(enumeration = "RouteState", tag = "7")]
     pub state: i32,
-    /// Datanodes that have opened or are opening the region without the right to write. This is the target of a
-    /// running migration.
+    /// Datanodes that have opened or are opening the region without the right to write: first the target of a
+    /// running migration, then the region's followers.
     #[prost(message, repeated, tag = "8")]
     pub followers: ::prost::alloc::vec::Vec<RouteFollower>,
     /// The region's key range. Absent if the region belongs to no keyspace.
     #[prost(message, optional, tag = "9")]
     pub range: ::core::option::Option<KeyRange>,
+    /// Zone of the owning datanode. Set only if the region has followers.
+    #[prost(string, tag = "10")]
+    pub zone: ::prost::alloc::string::String,
 }
 /// The range of keys that a region owns, compared bytewise. In a hash keyspace, the bounds apply to key
 /// hashes.
@@ -626,6 +721,13 @@ pub struct RouteFollower {
     /// Address of the follower's datanode. Empty if not known yet.
     #[prost(string, tag = "2")]
     pub node_addr: ::prost::alloc::string::String,
+    /// Zone of the follower's datanode. Empty if it reports none, and unless `tails` is set.
+    #[prost(string, tag = "3")]
+    pub zone: ::prost::alloc::string::String,
+    /// Whether the datanode is assigned to tail the region, so that it may serve reads. False for a datanode that
+    /// is only the target of a migration.
+    #[prost(bool, tag = "4")]
+    pub tails: bool,
 }
 /// The state of a region when its route was sent. Like the whole route, this is only a hint: only the datanode
 /// knows whether it may write.
@@ -985,7 +1087,7 @@ pub struct Instruction {
     pub incarnation_nonce: u64,
     #[prost(
         oneof = "instruction::Action",
-        tags = "10, 11, 12, 13, 14, 15, 16, 17, 18, 19"
+        tags = "10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20"
     )]
     pub action: ::core::option::Option<instruction::Action>,
 }
@@ -1013,6 +1115,8 @@ pub mod instruction {
         CheckTakeOver(super::CheckTakeOver),
         #[prost(message, tag = "19")]
         ListStoredRegions(super::ListStoredRegions),
+        #[prost(message, tag = "20")]
+        FollowRegions(super::FollowRegions),
     }
 }
 /// Opens regions, or raises their epoch if they are already open. Only a lease grants the right to write.
@@ -1062,6 +1166,18 @@ pub struct CatchUpRegions {
 /// to write.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct UpgradeRegions {
+    #[prost(message, repeated, tag = "1")]
+    pub regions: ::prost::alloc::vec::Vec<RegionTarget>,
+}
+/// Keeps regions open as followers of the writer that has the given epoch and range, until `CloseRegions` or a
+/// promotion. The leader names an epoch only after the region's writer has reported it.
+///
+/// The node replies at once, loads in the background, and reports its progress in the `FollowerSet`. A node that
+/// leads the region under a lower epoch ends its writes and keeps its data, and so does a candidate. Neither
+/// remains in the `RegionSet`. A node that leads the region under this epoch or a higher one rejects the
+/// instruction, and so does a node that follows a higher one.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct FollowRegions {
     #[prost(message, repeated, tag = "1")]
     pub regions: ::prost::alloc::vec::Vec<RegionTarget>,
 }
@@ -1131,6 +1247,9 @@ pub struct RegionTarget {
     /// for its first lease.
     #[prost(bool, tag = "8")]
     pub until_refused: bool,
+    /// For `CloseRegions`: closes only a follower. A region that is open as a writer or a candidate stays open.
+    #[prost(bool, tag = "9")]
+    pub follower: bool,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct InstructionReply {
@@ -1256,6 +1375,8 @@ pub enum Capability {
     ChecksTakeOvers = 4,
     /// The datanode supports the `ListStoredRegions` instruction.
     ListsStoredRegions = 5,
+    /// The datanode supports the `FollowRegions` instruction, and reports a `FollowerSet`.
+    Followers = 6,
 }
 impl Capability {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -1270,6 +1391,7 @@ impl Capability {
             Self::RenewalLane => "CAPABILITY_RENEWAL_LANE",
             Self::ChecksTakeOvers => "CAPABILITY_CHECKS_TAKE_OVERS",
             Self::ListsStoredRegions => "CAPABILITY_LISTS_STORED_REGIONS",
+            Self::Followers => "CAPABILITY_FOLLOWERS",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -1281,6 +1403,7 @@ impl Capability {
             "CAPABILITY_RENEWAL_LANE" => Some(Self::RenewalLane),
             "CAPABILITY_CHECKS_TAKE_OVERS" => Some(Self::ChecksTakeOvers),
             "CAPABILITY_LISTS_STORED_REGIONS" => Some(Self::ListsStoredRegions),
+            "CAPABILITY_FOLLOWERS" => Some(Self::Followers),
             _ => None,
         }
     }
@@ -1322,6 +1445,9 @@ pub struct KeyspaceSettings {
     /// Zones of the datanodes that may hold the keyspace's regions. Empty allows any zone.
     #[prost(string, repeated, tag = "4")]
     pub zones: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// Wanted number of followers of each region, from 0 to 4.
+    #[prost(uint32, tag = "5")]
+    pub followers: u32,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CreateKeyspaceRequest {
@@ -1427,6 +1553,8 @@ pub struct ConfigureKeyspaceRequest {
     pub reason: ::prost::alloc::string::String,
     #[prost(message, optional, tag = "6")]
     pub zones: ::core::option::Option<Zones>,
+    #[prost(uint32, optional, tag = "7")]
+    pub followers: ::core::option::Option<u32>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Zones {
@@ -2419,6 +2547,9 @@ pub struct CandidateRecord {
     /// Whether this replica's version honors `BalanceOrderRecord` when it leads.
     #[prost(bool, tag = "13")]
     pub knows_balance: bool,
+    /// Whether this replica's version honors `PlacementRecord` when it leads.
+    #[prost(bool, tag = "14")]
+    pub knows_followers: bool,
 }
 /// The permanent record of one term. Written in the term's first fenced transaction, or in the transaction
 /// that ended the previous term.
@@ -2660,6 +2791,20 @@ pub struct RouteRecord {
     /// Whether an operator named the region's datanode. No automatic move by count takes a pinned region.
     #[prost(bool, tag = "14")]
     pub pinned: bool,
+}
+/// The datanodes that keep a copy of a region open. Only a region with followers has this record.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct PlacementRecord {
+    /// Ids of the datanodes, normally including the one in the region's route. All others are the followers, so a
+    /// promotion changes only the route.
+    #[prost(uint64, repeated, tag = "1")]
+    pub node_ids: ::prost::alloc::vec::Vec<u64>,
+    /// The wanted number of followers of a region outside any keyspace. 0 for a region of a keyspace, to which
+    /// `KeyspaceSettings.followers` applies.
+    #[prost(uint32, tag = "2")]
+    pub followers: u32,
+    #[prost(uint64, tag = "3")]
+    pub term: u64,
 }
 /// A keyspace: a named mapping from keys to regions. The key ranges are stored in the regions' routes.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -3014,6 +3159,9 @@ pub struct CreateRegionsRequest {
     /// for no group.
     #[prost(string, tag = "5")]
     pub group: ::prost::alloc::string::String,
+    /// Wanted number of followers of each region, from 0 to 4.
+    #[prost(uint32, tag = "6")]
+    pub followers: u32,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct CreateRegionsResponse {
@@ -3051,7 +3199,7 @@ pub struct FollowerView {
     #[prost(uint64, tag = "2")]
     pub as_of_ms_ago: u64,
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Region {
     #[prost(uint64, tag = "1")]
     pub region_id: u64,
@@ -3104,6 +3252,11 @@ pub struct Region {
     /// Whether the region was placed by name, so that no automatic move by count takes it.
     #[prost(bool, tag = "16")]
     pub pinned: bool,
+    /// Wanted number of followers, from the region's own setting or its keyspace's.
+    #[prost(uint32, tag = "17")]
+    pub wanted_followers: u32,
+    #[prost(message, repeated, tag = "18")]
+    pub followers: ::prost::alloc::vec::Vec<RegionFollower>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListNodesRequest {
@@ -3214,6 +3367,17 @@ pub struct Node {
     /// Human-readable description of failed storage checks, stuck writes or a dead port. Empty if there is none.
     #[prost(string, tag = "31")]
     pub problem: ::prost::alloc::string::String,
+    /// Number of followers that are assigned to this datanode. `followers_warm` counts those reported as warm.
+    #[prost(uint64, tag = "32")]
+    pub followers: u64,
+    #[prost(uint64, tag = "33")]
+    pub followers_warm: u64,
+    /// The highest lag of the datanode's followers. Absent if it has reported none.
+    #[prost(uint64, optional, tag = "34")]
+    pub follower_lag_ms: ::core::option::Option<u64>,
+    /// Whether the datanode's current process supports followers. False from a standby.
+    #[prost(bool, tag = "35")]
+    pub takes_followers: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListMembersRequest {}
@@ -3238,6 +3402,9 @@ pub struct Member {
     pub version: ::prost::alloc::string::String,
     #[prost(uint64, tag = "6")]
     pub started_at_ms: u64,
+    /// Whether the replica's version keeps followers when it leads. Absent if the responding replica is older.
+    #[prost(bool, optional, tag = "7")]
+    pub knows_followers: ::core::option::Option<bool>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct TransferLeadershipRequest {
@@ -3317,6 +3484,12 @@ pub struct GetStatusResponse {
     /// Number of datanodes that renew their leases over UDP. Absent from a standby, and if UDP renewal is off.
     #[prost(uint64, optional, tag = "21")]
     pub nodes_on_lane: ::core::option::Option<u64>,
+    /// Wanted number of followers, summed over all regions. `followers_warm` counts those that are warm, up to
+    /// each region's wanted number. Both are 0 from a standby.
+    #[prost(uint64, tag = "22")]
+    pub followers_wanted: u64,
+    #[prost(uint64, tag = "23")]
+    pub followers_warm: u64,
 }
 /// A problem that a replica has detected.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -4614,6 +4787,17 @@ pub struct DatanodeStatusResponse {
     /// directory.
     #[prost(string, tag = "6")]
     pub storage_outage: ::prost::alloc::string::String,
+    /// Number of followers on this datanode. `followers_warm` counts the warm ones.
+    #[prost(uint64, tag = "7")]
+    pub followers: u64,
+    #[prost(uint64, tag = "8")]
+    pub followers_warm: u64,
+    /// Whether the followers that this process was given at its start are still loading.
+    #[prost(bool, tag = "9")]
+    pub warming_up: bool,
+    /// Number of times that this process has loaded a region from the beginning, as its writer, candidate or follower.
+    #[prost(uint64, tag = "10")]
+    pub region_loads: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PutRequest {
@@ -4848,7 +5032,8 @@ pub mod key_value_client {
             self.inner.unary(req, path, codec).await
         }
         /// Reads a key. The result reflects every earlier acknowledged write, unless `max_age_ms` allows a stale
-        /// read. Fails with `FAILED_PRECONDITION` if another node owns the region.
+        /// read. Fails with `FAILED_PRECONDITION` if another node owns the region, unless this node follows the region
+        /// and the request has `max_age_ms`.
         pub async fn get(
             &mut self,
             request: impl tonic::IntoRequest<super::GetRequest>,
@@ -4940,7 +5125,8 @@ pub mod key_value_server {
             Err(tonic::Status::unimplemented("KeyValue::delete is not implemented"))
         }
         /// Reads a key. The result reflects every earlier acknowledged write, unless `max_age_ms` allows a stale
-        /// read. Fails with `FAILED_PRECONDITION` if another node owns the region.
+        /// read. Fails with `FAILED_PRECONDITION` if another node owns the region, unless this node follows the region
+        /// and the request has `max_age_ms`.
         async fn get(
             &self,
             request: tonic::Request<super::GetRequest>,
@@ -6122,6 +6308,10 @@ pub struct ExplainRegionResponse {
     /// Whether the region was placed by name, so that no automatic move by count takes it.
     #[prost(bool, tag = "13")]
     pub pinned: bool,
+    #[prost(uint32, tag = "14")]
+    pub wanted_followers: u32,
+    #[prost(message, repeated, tag = "15")]
+    pub followers: ::prost::alloc::vec::Vec<RegionFollower>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PlacementOpinion {
@@ -6371,6 +6561,33 @@ pub struct UnpinRegionsResponse {
     /// Ids of the regions that were pinned before the call.
     #[prost(uint64, repeated, tag = "1")]
     pub region_ids: ::prost::alloc::vec::Vec<u64>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SetFollowersRequest {
+    /// Ids of the regions, at most 1,000. If one does not exist or belongs to a keyspace, none is changed.
+    #[prost(uint64, repeated, tag = "1")]
+    pub region_ids: ::prost::alloc::vec::Vec<u64>,
+    /// Selects all regions that are now in this placement group of `cluster_id`, instead of `region_ids`.
+    #[prost(string, tag = "2")]
+    pub group: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "3")]
+    pub cluster_id: u64,
+    /// From 0 to 4.
+    #[prost(uint32, tag = "4")]
+    pub followers: u32,
+    #[prost(string, tag = "5")]
+    pub reason: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SetFollowersResponse {
+    /// Number of selected regions. `changed` counts those that had another setting.
+    #[prost(uint64, tag = "1")]
+    pub regions: u64,
+    #[prost(uint64, tag = "2")]
+    pub changed: u64,
+    /// Human-readable problems that did not prevent the change, such as too few datanodes.
+    #[prost(string, repeated, tag = "3")]
+    pub warnings: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListProceduresRequest {}
@@ -7014,6 +7231,32 @@ pub mod operations_client {
                 .insert(GrpcMethod::new("metasrv.v1.Operations", "UnpinRegions"));
             self.inner.unary(req, path, codec).await
         }
+        /// Sets the wanted number of followers of regions outside any keyspace. Returns once the setting is stored,
+        /// before the followers have loaded. Idempotent.
+        pub async fn set_followers(
+            &mut self,
+            request: impl tonic::IntoRequest<super::SetFollowersRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::SetFollowersResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::QuietCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/metasrv.v1.Operations/SetFollowers",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("metasrv.v1.Operations", "SetFollowers"));
+            self.inner.unary(req, path, codec).await
+        }
         pub async fn list_procedures(
             &mut self,
             request: impl tonic::IntoRequest<super::ListProceduresRequest>,
@@ -7308,6 +7551,17 @@ pub mod operations_server {
             tonic::Status,
         > {
             Err(tonic::Status::unimplemented("Operations::unpin_regions is not implemented"))
+        }
+        /// Sets the wanted number of followers of regions outside any keyspace. Returns once the setting is stored,
+        /// before the followers have loaded. Idempotent.
+        async fn set_followers(
+            &self,
+            request: tonic::Request<super::SetFollowersRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::SetFollowersResponse>,
+            tonic::Status,
+        > {
+            Err(tonic::Status::unimplemented("Operations::set_followers is not implemented"))
         }
         async fn list_procedures(
             &self,
@@ -8111,6 +8365,51 @@ pub mod operations_server {
                     };
                     Box::pin(fut)
                 }
+                "/metasrv.v1.Operations/SetFollowers" => {
+                    #[allow(non_camel_case_types)]
+                    struct SetFollowersSvc<T: Operations>(pub Arc<T>);
+                    impl<
+                        T: Operations,
+                    > tonic::server::UnaryService<super::SetFollowersRequest>
+                    for SetFollowersSvc<T> {
+                        type Response = super::SetFollowersResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::SetFollowersRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Operations>::set_followers(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = SetFollowersSvc(inner);
+                        let codec = crate::codec::QuietCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
                 "/metasrv.v1.Operations/ListProcedures" => {
                     #[allow(non_camel_case_types)]
                     struct ListProceduresSvc<T: Operations>(pub Arc<T>);
@@ -8525,6 +8824,8 @@ pub struct NodeLoad {
     pub wcus_per_second: ::core::option::Option<u64>,
     #[prost(uint64, optional, tag = "4")]
     pub approximate_bytes: ::core::option::Option<u64>,
+    #[prost(uint64, optional, tag = "5")]
+    pub follower_lag_ms: ::core::option::Option<u64>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct FindRegionsRequest {

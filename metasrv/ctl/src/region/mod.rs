@@ -26,6 +26,7 @@ pub async fn create(session: &Session, create: CreateRegionsArgs) -> Result<(), 
         cluster_id: 0,
         reason: create.why.reason,
         group: create.group,
+        ..Default::default()
     };
     let admin = session.admin();
     let advice = "`metactl region list` shows what was created; look before you repeat it.";

@@ -148,6 +148,7 @@ impl AdminService {
                     addr: member.addr,
                     version: member.version,
                     started_at_ms: member.started_at_ms,
+                    knows_followers: Some(member.knows_followers),
                 }
             })
             .collect()

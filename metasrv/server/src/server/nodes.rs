@@ -126,6 +126,7 @@ pub async fn list_nodes(
                 storage_check: storage_check_name(&entry).to_owned(),
                 stuck_regions: as_u64(entry.stuck_regions()),
                 problem: entry.describe_problems(),
+                ..Default::default()
             };
             (key, node)
         })
@@ -221,6 +222,7 @@ pub fn describe_region(
         bytes: load.map(|load| load.bytes),
         writer: writer.name().to_owned(),
         pinned: region.attributes.pinned,
+        ..Default::default()
     }
 }
 

@@ -114,6 +114,7 @@ impl ReplicaParts {
             knows_fencing: true,
             knows_ranges: true,
             knows_balance: true,
+            knows_followers: true,
         };
         let installations = InstallationTracker::new(&keys, Arc::clone(&clock), Arc::clone(&metrics), asked);
         let advertised =

@@ -297,7 +297,11 @@ impl RouteTableState {
         };
         let follower = target.and_then(|target| {
             let node_addr = self.addresses.addr(target).to_owned();
-            Some(RouteFollower { node_id: self.addresses.node(target)?.id.0, node_addr })
+            Some(RouteFollower {
+                node_id: self.addresses.node(target)?.id.0,
+                node_addr,
+                ..Default::default()
+            })
         });
         Some(Route {
             region_id: region,
@@ -309,6 +313,7 @@ impl RouteTableState {
             state: state.into(),
             followers: follower.into_iter().collect(),
             range: self.by_key.range(region).map(PackedRange::unpack),
+            ..Default::default()
         })
     }
 

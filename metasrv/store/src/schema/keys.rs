@@ -153,6 +153,16 @@ impl Keys {
         format!("{}{:020}", self.regions(), region.0)
     }
 
+    /// Returns the prefix of all placement records. It lies inside both watched ranges.
+    pub fn placements(&self) -> String {
+        format!("{}/placement/", self.root)
+    }
+
+    /// Returns the key of the record that lists the datanodes with a copy of a region.
+    pub fn placement(&self, region: RegionId) -> String {
+        format!("{}{:020}", self.placements(), region.0)
+    }
+
     /// Returns the prefix of all keyspace records.
     pub fn keyspaces(&self) -> String {
         format!("{}/keyspace/", self.root)
@@ -238,6 +248,7 @@ impl Keys {
         let of_term = || self.parse_term_record(key).is_some() || self.parse_term_spare(key).is_some();
         let numbered = || self.parse_procedure(key).is_some() || self.parse_timeline_entry(key).is_some();
         self.parse_region(key).is_some()
+            || self.parse_placement(key).is_some()
             || self.parse_keyspace(key).is_some()
             || of_node()
             || of_datanode()
@@ -292,6 +303,11 @@ impl Keys {
     /// Parses the keyspace name from a key built by [`Keys::keyspace`].
     pub fn parse_keyspace<'a>(&self, key: &'a str) -> Option<&'a str> {
         key.strip_prefix(&self.keyspaces()).filter(|name| check_name(name).is_ok())
+    }
+
+    /// Parses the region id from a key built by [`Keys::placement`].
+    pub fn parse_placement(&self, key: &str) -> Option<RegionId> {
+        Some(RegionId(parse_number(key.strip_prefix(&self.placements())?)?))
     }
 
     /// Parses the region id from a key built by [`Keys::region`].

@@ -80,6 +80,7 @@ pub fn region(
         writer: writer.name().to_owned(),
         pinned: cx.leader.find_route(region).is_some_and(|(_, route)| route.attributes.pinned),
         causes: causes::for_regions(cx, writer.is_missing().then_some((node, region)), now),
+        ..Default::default()
     })
 }
 

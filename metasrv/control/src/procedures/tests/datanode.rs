@@ -98,6 +98,7 @@ impl Datanode {
             Action::CatchUpRegions(catch_up) => ("catch_up", &catch_up.regions),
             Action::UpgradeRegions(upgrade) => ("upgrade", &upgrade.regions),
             Action::PauseRegions(pause) => ("pause", &pause.regions),
+            Action::FollowRegions(follow) => ("follow", &follow.regions),
             Action::FindBound(_) | Action::CheckTakeOver(_) | Action::ListStoredRegions(_) => return None,
         };
         self.received.extend(targets.iter().map(|target| (now, name, RegionId(target.region_id))));
