@@ -12,7 +12,8 @@ use metasrv_proto::admin::{
     FencingRequest, FencingResponse, GetBalanceRequest, GetBalanceResponse, GetFailoverRequest,
     GetFailoverResponse, ListEventsRequest, ListProceduresRequest, ListProceduresResponse,
     MigrateRegionRequest, MigrateRegionResponse, RebalanceRequest, RebalanceResponse, SetBalanceRequest,
-    SetFailoverRequest, SetMaintenanceRequest, UnpinRegionsRequest, UnpinRegionsResponse,
+    SetFailoverRequest, SetFollowersRequest, SetFollowersResponse, SetMaintenanceRequest,
+    UnpinRegionsRequest, UnpinRegionsResponse,
 };
 use tonic::transport::Channel;
 use tonic::{Response, Status};
@@ -29,7 +30,7 @@ use crate::trace::TracedChannel;
 /// | call | result | reason |
 /// | --- | --- | --- |
 /// | reads and dry runs | retried | no effect |
-/// | cordon, announce a restart, confirm a restore, set failover, fencing or maintenance | retried | idempotent |
+/// | cordon, announce a restart, confirm a restore, set failover, fencing, followers or maintenance | retried | idempotent |
 /// | migrate, drain, rebalance, accept a loss | [`ClientError::Unknown`] | a retry could run the operation twice |
 /// | drop, decommission, cancel | [`ClientError::Unknown`] | a retry would find nothing, and report a success as an error |
 #[derive(Clone)]
@@ -176,6 +177,16 @@ impl OperationsClient {
     ) -> Result<UnpinRegionsResponse, ClientError> {
         let call = async |mut stub: Stub<TracedChannel>| stub.unpin_regions(request.clone()).await;
         self.call_leader("unpin regions", Idempotency::Idempotent, call).await
+    }
+
+    /// Sets the wanted number of followers of regions outside any keyspace. Returns once the setting is
+    /// stored, before the followers have loaded.
+    pub async fn set_followers(
+        &self,
+        request: SetFollowersRequest,
+    ) -> Result<SetFollowersResponse, ClientError> {
+        let call = async |mut stub: Stub<TracedChannel>| stub.set_followers(request.clone()).await;
+        self.call_leader("set followers", Idempotency::Idempotent, call).await
     }
 
     /// Lists the running procedures, such as migrations and drains.
