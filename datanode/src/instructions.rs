@@ -4,6 +4,7 @@
 
 pub(crate) mod action;
 pub(crate) mod executor;
+pub(crate) mod follower_limits;
 pub(crate) mod mailbox;
 mod queries;
 pub(crate) mod queue;

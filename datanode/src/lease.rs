@@ -4,6 +4,7 @@
 
 pub(crate) mod alive_keeper;
 pub(crate) mod common_lease;
+pub(crate) mod followers;
 pub(crate) mod key_admission;
 mod key_samples;
 mod open_regions;

@@ -64,6 +64,7 @@
 //! | region | A shard: the unit that metasrv assigns to a datanode |
 //! | leader of a region | The one datanode that may write to the region |
 //! | candidate | A datanode that has opened a region read-only, as the target of a migration |
+//! | follower | A read-only copy of a region that a datanode keeps current, for fast failovers and for reads |
 //! | epoch | The fencing token of a region. It increases whenever the region's leader or key range changes |
 //! | lease | The time-limited right to write to a region under one epoch. Heartbeats renew it |
 //! | fencing | The storage rejects writes with an epoch below the newest one that has opened the region |
@@ -85,6 +86,7 @@
 //! | --- | --- |
 //! | keep regions on datanodes that can read their data | [`RegionServer::storage`], [`StorageId`] |
 //! | serve reads that are never stale | [`ReadGuard`] |
+//! | keep warm copies of regions, and read from them | [`Following`], [`FollowerGuard`], [`HeartbeatTask::warmed_up`] |
 //! | write by key while regions split and merge | [`RegionAliveKeeper::admit`] |
 //! | receive the epoch, range and take-over in one call | [`RegionServer::open_for_writing`] |
 //! | release a region after a disk failure | [`RegionAliveKeeper::give_up`] |
@@ -128,6 +130,8 @@ pub use halves::Halves;
 pub use heartbeat::shutdown::NotMoved;
 pub use heartbeat::task::{HeartbeatTask, HeartbeatTaskOptions, InvalidOptions, TaskEnd, new_incarnation};
 pub use lease::alive_keeper::RegionAliveKeeper;
+pub use lease::followers::follower::FollowerStatus;
+pub use lease::followers::guard::{FollowerGuard, NotFollowing};
 pub use lease::key_admission::NotAdmitted;
 pub use lease::read_guard::{NotConfirmed, ReadGuard};
 pub use lease::region_lease::RegionLeaseHandle;
@@ -137,6 +141,7 @@ pub use metasrv_client::{
     self as client, CallError, ClientError, ClientTls, MetaClient, MetaClientConfig, NodeInfo, Role, Route,
     RouteCache, Router, proto, tls,
 };
+pub use metasrv_core::follower::FollowerState;
 pub use metasrv_core::id::{Epoch, Incarnation, RegionId};
 pub use metasrv_core::time::{BootTime, Clock};
 pub use metasrv_proto::admin::{DirectoryLock, KeyRange};

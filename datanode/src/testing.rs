@@ -35,9 +35,10 @@
 //! ```
 //!
 //! The test metasrv has one fixed leader and one cluster id. It has no UDP renewal, failover brake, automatic
-//! sharding or operator calls. It does not check or undo take-overs, and ignores directory locks. Unsupported
+//! sharding, automatic placement of followers or operator calls. It does not check or undo take-overs, and ignores directory locks. Unsupported
 //! calls fail with `UNIMPLEMENTED`.
 
+mod followers;
 mod heartbeat;
 mod leader;
 mod migration;
@@ -51,6 +52,7 @@ use std::time::Duration;
 
 use metasrv_client::tls::Dialer;
 use metasrv_client::{ConfigError, MetaClient, MetaClientConfig, Role};
+use metasrv_core::follower::FollowerState;
 use metasrv_core::id::{Epoch, NodeId, RegionId};
 use metasrv_core::procedure::migrate::End;
 use metasrv_proto::admin::CreateKeyspaceRequest;
@@ -178,6 +180,44 @@ impl TestMetasrv {
         match self.wait_until("the migration", |leader| leader.migrated.remove(&region)).await? {
             End::Done => self.writable(&[region]).await,
             End::Undone(why) => Err(self.failure(format!("region {region} did not move: {why}"))),
+        }
+    }
+
+    /// Makes datanode `node` a follower of a region, and waits until its copy is warm.
+    ///
+    /// A failover prefers a follower. After a failover or migration to a follower, the former leader follows
+    /// instead. A split gives the new region the same followers, and a restarted datanode gets its copies back.
+    ///
+    /// # Errors
+    /// The datanode leads the region or does not offer [`Following`](crate::Following), or the copy fails.
+    pub async fn add_follower(&self, region: RegionId, node: u64) -> Result<(), TestError> {
+        self.shared.with(|leader| leader.add_follower(region, NodeId(node))).map_err(TestError)?;
+        self.warm(region, node).await
+    }
+
+    /// Ends a follower, and waits until datanode `node` no longer reports it.
+    ///
+    /// # Errors
+    /// The datanode is disconnected, or does not close the follower.
+    pub async fn remove_follower(&self, region: RegionId, node: u64) -> Result<(), TestError> {
+        self.shared.with(|leader| leader.remove_follower(region, NodeId(node)));
+        let is_gone =
+            |leader: &mut Leader| !leader.nodes.get(&NodeId(node)).is_some_and(|it| it.followers.has(region));
+        self.wait_until("the follower to close", |leader| is_gone(leader).then_some(())).await
+    }
+
+    /// Waits until datanode `node` reports a warm follower under the region's current epoch.
+    ///
+    /// # Errors
+    /// The copy fails, or is not warm within three minutes of virtual time.
+    pub async fn warm(&self, region: RegionId, node: u64) -> Result<(), TestError> {
+        let what = format!("the follower of region {region} on datanode {node}");
+        let settled = |leader: &mut Leader| {
+            leader.follower_state(region, NodeId(node)).filter(|state| *state != FollowerState::Loading)
+        };
+        match self.wait_until(&what, settled).await? {
+            FollowerState::Warm => Ok(()),
+            _ => Err(self.failure(format!("{what} has failed"))),
         }
     }
 

@@ -7,24 +7,31 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use futures_util::future::OptionFuture;
 use metasrv_client::{
     BadInterval, ClientError, HeartbeatStream, SessionNode, take_dictated_interval, wall_clock_ms,
 };
-use metasrv_proto::admin::Capability;
+use metasrv_proto::admin::{Capability, FollowerSet};
 use metasrv_proto::meta::{HeartbeatRequest, HeartbeatResponse, Peer};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep_until};
 
 use crate::heartbeat::shared::HeartbeatState;
 use crate::heartbeat::udp_renewal::UdpRenewer;
 use crate::instructions::mailbox::OutgoingMessage;
+use crate::lease::followers::FollowerTable;
+use crate::lease::followers::report::ReportKind;
 use crate::lease::region_report::ReportBody;
 use crate::response_handler::{HandleControl, HandlerError, HeartbeatResponseHandler, ResponseContext};
 
 /// Time for which region changes are batched before they are reported. An instruction that opens 1,000
 /// regions then causes a few heartbeats instead of 1,000.
 const CHANGE_BATCH_DELAY: Duration = Duration::from_millis(20);
+
+/// Minimum time between two unscheduled heartbeats for changed followers. Copies finish loading one by one, and
+/// no write waits for their reports.
+const FOLLOWER_REPORT_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Applies the heartbeat interval that metasrv sets in a response.
 pub(crate) struct HeartbeatConfigHandler {
@@ -55,6 +62,12 @@ pub(crate) struct DatanodeSession {
     had_stream: bool,
     /// Whether the connected leader supports digests of region sets.
     supports_digests: bool,
+    /// Whether this datanode and the connected leader both support followers.
+    reports_followers: bool,
+    /// Time at which the batched changes of followers are reported. `None` if there are none.
+    follower_deadline: Option<Instant>,
+    /// Time at which a request last listed a change of followers.
+    followers_reported_at: Option<Instant>,
     /// The kind of connection error that was last logged as a warning.
     last_logged_error: Option<Discriminant<ClientError>>,
     /// The UDP renewal task, which is aborted when the stream ends.
@@ -72,6 +85,9 @@ impl DatanodeSession {
             batch_deadline: None,
             had_stream: false,
             supports_digests: false,
+            reports_followers: false,
+            follower_deadline: None,
+            followers_reported_at: None,
             last_logged_error: None,
             udp_task: JoinSet::new(),
         }
@@ -79,16 +95,28 @@ impl DatanodeSession {
 
     /// Builds a handshake or scheduled heartbeat. It lists either all open regions, or their digest and the
     /// changes.
-    fn report(&self, handshake: bool) -> HeartbeatRequest {
-        self.request(handshake, self.shared.keeper.report(handshake, self.supports_digests))
+    fn report(&mut self, kind: ReportKind) -> HeartbeatRequest {
+        self.request(kind, self.shared.keeper.report(kind == ReportKind::Handshake, self.supports_digests))
     }
 
     /// Builds a heartbeat that is sent between two scheduled ones.
-    fn unscheduled_report(&self) -> HeartbeatRequest {
-        self.request(false, self.shared.keeper.unscheduled_report(self.supports_digests))
+    fn unscheduled_report(&mut self) -> HeartbeatRequest {
+        self.request(ReportKind::Unscheduled, self.shared.keeper.unscheduled_report(self.supports_digests))
     }
 
-    fn request(&self, handshake: bool, report: (u64, ReportBody)) -> HeartbeatRequest {
+    /// Returns the follower set for a request, if it needs one.
+    fn follower_set(&mut self, kind: ReportKind) -> Option<FollowerSet> {
+        self.follower_deadline = None;
+        let is_wanted = self.reports_followers || kind == ReportKind::Handshake;
+        let set = self.shared.keeper.followers.as_ref().filter(|_| is_wanted)?.report(kind)?;
+        if !set.followers.is_empty() || !set.closed_region_ids.is_empty() {
+            self.followers_reported_at = Some(Instant::now());
+        }
+        Some(set)
+    }
+
+    fn request(&mut self, kind: ReportKind, report: (u64, ReportBody)) -> HeartbeatRequest {
+        let handshake = kind == ReportKind::Handshake;
         let (duration_since_epoch, (region_stats, region_set)) = report;
         HeartbeatRequest {
             duration_since_epoch,
@@ -100,6 +128,7 @@ impl DatanodeSession {
             given_up_regions: self.shared.keeper.given_up(),
             write_health: self.shared.keeper.health.report(self.shared.has_storage_check).map(Box::new),
             storage: self.shared.storage.clone().filter(|_| handshake).map(Box::new),
+            follower_set: self.follower_set(kind).map(Box::new),
             ..self.base_request()
         }
     }
@@ -126,25 +155,21 @@ impl SessionNode for DatanodeSession {
     type End = String;
 
     fn handshake(&mut self) -> HeartbeatRequest {
-        let mut handshake = self.report(true);
+        let mut handshake = self.report(ReportKind::Handshake);
         let wants_lane = self.shared.udp_enabled.load(Ordering::Relaxed);
         handshake.capabilities.extend(wants_lane.then_some(i32::from(Capability::RenewalLane)));
         handshake
     }
 
     fn heartbeat(&mut self) -> HeartbeatRequest {
-        self.report(false)
+        self.report(ReportKind::Scheduled)
     }
 
     async fn unscheduled(&mut self) -> HeartbeatRequest {
         loop {
             let gathered = self.batch_deadline;
-            let gathering = async {
-                match gathered {
-                    Some(at) => tokio::time::sleep_until(at).await,
-                    None => std::future::pending().await,
-                }
-            };
+            let followers = self.shared.keeper.followers.as_ref();
+            let followers = followers.filter(|_| self.reports_followers && self.follower_deadline.is_none());
             tokio::select! {
                 biased;
                 Some(reply) = self.replies.recv() => return self.reply(reply),
@@ -157,8 +182,15 @@ impl SessionNode for DatanodeSession {
                 () = self.shared.keeper.changed(), if gathered.is_none() => {
                     self.batch_deadline = Some(Instant::now() + CHANGE_BATCH_DELAY);
                 }
-                () = gathering => {
+                Some(()) = OptionFuture::from(gathered.map(sleep_until)) => {
                     self.batch_deadline = None;
+                    return self.unscheduled_report();
+                }
+                Some(()) = OptionFuture::from(followers.map(FollowerTable::changed)) => {
+                    let earliest = self.followers_reported_at.map(|at| at + FOLLOWER_REPORT_INTERVAL);
+                    self.follower_deadline = earliest.max(Some(Instant::now() + CHANGE_BATCH_DELAY));
+                }
+                Some(()) = OptionFuture::from(self.follower_deadline.map(sleep_until)) => {
                     return self.unscheduled_report();
                 }
             }
@@ -169,6 +201,10 @@ impl SessionNode for DatanodeSession {
         self.had_stream = true;
         self.supports_digests = stream.understands(Capability::RegionSets);
         self.batch_deadline = None;
+        if let Some(followers) = &self.shared.keeper.followers {
+            self.reports_followers = stream.understands(Capability::Followers);
+            followers.set_supported(self.reports_followers);
+        }
         self.last_logged_error = None;
         self.shared.streams.fetch_add(1, Ordering::Relaxed);
         let leader = stream.leader();
@@ -182,6 +218,14 @@ impl SessionNode for DatanodeSession {
             tracing::trace!(sequence = response.sequence, "response");
             if response.storage_checks_wanted {
                 shared.keeper.health.note_checks_wanted();
+            }
+            if let Some(followers) = &shared.keeper.followers {
+                if response.list_followers {
+                    followers.request_full_list();
+                }
+                if response.followers_ready {
+                    followers.set_warmed_up();
+                }
             }
             if response.heartbeat_wanted {
                 return shared.keeper.report_now();

@@ -6,6 +6,7 @@
 //! | 1 | The datanode announces that it is leaving, and metasrv migrates its regions | They pause for about 40 ms, as in any migration |
 //! | 2 | When time is almost up or no region can move, the datanode permanently stops all writes | The remaining regions have no writer |
 //! | 3 | The datanode reports the stop, and metasrv reassigns the remaining regions without waiting for leases | They resume after about 100 ms, if another datanode has the data |
+//! | 4 | The datanode closes its followers, which have served reads until now | None |
 //!
 //! If metasrv is unreachable or too old to support this, the leases expire instead.
 
@@ -34,6 +35,9 @@ const LEAVE_REQUEST_INTERVAL: Duration = Duration::from_millis(500);
 /// Interval between local checks whether all regions have moved away.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
+/// Maximum time that a shutdown waits for followers to close. A follower that is loading may take minutes.
+const CLOSE_FOLLOWERS_TIMEOUT: Duration = Duration::from_secs(1);
+
 /// The error of [`HeartbeatTask::shutdown`]: some regions had not moved to another datanode when this one
 /// stopped writing.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
@@ -60,9 +64,20 @@ impl HeartbeatTask {
         let until = Instant::now() + limit;
         let result =
             if limit.is_zero() || self.has_ended() { Ok(()) } else { self.leave_cluster(until, limit).await };
+        self.close_followers(until.min(Instant::now() + CLOSE_FOLLOWERS_TIMEOUT)).await;
         self.stop();
         self.ended().await;
         result
+    }
+
+    async fn close_followers(&self, until: Instant) {
+        let Some(followers) = self.keeper().followers.as_ref().filter(|_| Instant::now() < until) else {
+            return;
+        };
+        followers.begin_closing();
+        while !followers.regions().is_empty() && Instant::now() < until {
+            tokio::time::sleep_until(until.min(Instant::now() + POLL_INTERVAL)).await;
+        }
     }
 
     async fn leave_cluster(&self, until: Instant, limit: Duration) -> Result<(), NotMoved> {

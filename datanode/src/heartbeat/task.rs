@@ -29,10 +29,12 @@ use crate::heartbeat::shared::HeartbeatState;
 use crate::heartbeat::storage_checks;
 use crate::instructions::action::ActionLimiters;
 use crate::instructions::executor::InstructionExecutor;
+use crate::instructions::follower_limits::FollowerLimits;
 use crate::instructions::mailbox::{HeartbeatMailbox, OutgoingMessage};
 use crate::instructions::queue::{CloseRegionsHandler, ExecutorReceiver, InstructionHandler, command_queues};
 use crate::instructions::region_work::RegionWorkQueues;
 use crate::lease::alive_keeper::RegionAliveKeeper;
+use crate::lease::followers::FollowerTable;
 use crate::region_server::{RegionEventReceiver, RegionEventSender, RegionServer, Storage, region_events};
 use crate::response_handler::{HandlerGroupExecutor, HeartbeatResponseHandler};
 
@@ -237,6 +239,8 @@ impl HeartbeatTask {
             nonce: incarnation.nonce,
             work_queues: RegionWorkQueues::default(),
             limiters: lanes,
+            follower_limits: FollowerLimits::default(),
+            follower_tasks: Mutex::default(),
         };
         let shared = Arc::new(HeartbeatState {
             client,
@@ -327,6 +331,27 @@ impl HeartbeatTask {
         ended.ok().and_then(|ended| ended.clone()).unwrap_or(TaskEnd::Stopped)
     }
 
+    /// Waits until the followers that this process was given at its start are warm or have failed, but at most
+    /// `limit` from this call. Returns `false` if the limit expired.
+    ///
+    /// Report readiness only afterwards, so that a rolling restart does not stop the next datanode too early.
+    /// The future does not borrow the task. See [`RegionAliveKeeper::is_warmed_up`] for datanodes without
+    /// followers.
+    pub fn warmed_up(&self, limit: Duration) -> impl Future<Output = bool> + Send + use<> {
+        let keeper = Arc::clone(&self.shared.keeper);
+        let deadline = tokio::time::Instant::now().checked_add(limit);
+        async move {
+            let Some(mut warmed_up) = keeper.followers.as_ref().map(FollowerTable::warmed_up) else {
+                return true;
+            };
+            let warm = async { warmed_up.wait_for(|is_warm| *is_warm).await.is_ok() };
+            match deadline {
+                Some(deadline) => tokio::time::timeout_at(deadline, warm).await.unwrap_or(false),
+                None => warm.await,
+            }
+        }
+    }
+
     /// Starts the task like [`HeartbeatTask::start`], and returns a sender for regions that the application
     /// opens or closes on its own.
     ///
@@ -386,6 +411,7 @@ fn capabilities(server: &dyn RegionServer) -> Vec<i32> {
         server.takes_ranges().then_some(Capability::KeyRanges),
         abilities.take_over_check.map(|_| Capability::ChecksTakeOvers),
         abilities.recovery.map(|_| Capability::ListsStoredRegions),
+        abilities.following.map(|_| Capability::Followers),
     ];
     offered.into_iter().flatten().map(i32::from).collect()
 }

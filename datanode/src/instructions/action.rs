@@ -23,10 +23,12 @@ const URGENT_CONCURRENCY: (usize, usize) = (64, 256);
 /// Maximum number of regions taken from one instruction. metasrv sends at most 1,000.
 const MAX_TARGETS: usize = 10_000;
 
-/// Separate concurrency limiters for normal and urgent actions.
+/// Separate concurrency limiters for normal actions, urgent actions and followers.
 pub(crate) struct ActionLimiters {
     normal: WorkLimiter,
     urgent: WorkLimiter,
+    /// For starting and closing followers, which must neither wait for opens nor delay them.
+    followers: WorkLimiter,
 }
 
 impl ActionLimiters {
@@ -35,12 +37,20 @@ impl ActionLimiters {
         let places = |(quick, long)| WorkLimiter::new(quick, long);
         let usual = concurrent_opens
             .map_or(NORMAL_CONCURRENCY, |opens| (opens.clamp(1, MAX_TARGETS), NORMAL_CONCURRENCY.1));
-        ActionLimiters { normal: places(usual), urgent: places(URGENT_CONCURRENCY) }
+        ActionLimiters {
+            normal: places(usual),
+            urgent: places(URGENT_CONCURRENCY),
+            followers: places(URGENT_CONCURRENCY),
+        }
     }
 
     /// Returns the limiter that applies to `action`.
     pub(crate) fn for_action(&self, action: Action) -> &WorkLimiter {
-        if action.is_urgent() { &self.urgent } else { &self.normal }
+        match action {
+            Action::Follow | Action::CloseFollower => &self.followers,
+            _ if action.is_urgent() => &self.urgent,
+            _ => &self.normal,
+        }
     }
 }
 
@@ -54,6 +64,8 @@ pub(crate) enum WorkKey {
     CloseUnrouted,
     /// Closing the source of a take-over. Holds the id and epoch of the region that took over.
     CloseSource(RegionId, Epoch),
+    /// Closing a follower because the datanode may keep none.
+    DismissFollower,
 }
 
 /// The operation that an instruction performs on each of its regions.
@@ -66,9 +78,21 @@ pub(crate) enum Action {
     Pause,
     CatchUp,
     Upgrade,
+    Follow,
+    CloseFollower,
 }
 
 impl Action {
+    /// Returns the action for one target of the instruction.
+    pub(crate) fn for_target(self, target: &RegionTarget) -> Action {
+        if self == Action::Close && target.follower { Action::CloseFollower } else { self }
+    }
+
+    /// Returns whether the action makes this datanode the leader of `target`.
+    pub(crate) fn opens_writer(self, target: &RegionTarget) -> bool {
+        self == Action::Upgrade || (self == Action::Open && !target.candidate)
+    }
+
     /// Returns whether a region has no writer until this action finishes.
     pub(crate) fn is_urgent(self) -> bool {
         matches!(self, Action::Downgrade | Action::Pause | Action::CatchUp | Action::Upgrade)
@@ -84,7 +108,8 @@ impl Action {
     pub(crate) fn overdue_message(self, age: Duration) -> String {
         let doing = match self {
             Action::Open => "opening",
-            Action::Close => "closing",
+            Action::Close | Action::CloseFollower => "closing",
+            Action::Follow => "becoming a follower",
             Action::Flush => "flushing",
             Action::Downgrade | Action::Pause => "ending its writes",
             Action::CatchUp => "catching up",
@@ -105,10 +130,10 @@ pub(crate) fn decode_instruction(instruction: &Instruction) -> Option<(Action, V
         instruction::Action::PauseRegions(pause) => (Action::Pause, &pause.regions),
         instruction::Action::CatchUpRegions(catch_up) => (Action::CatchUp, &catch_up.regions),
         instruction::Action::UpgradeRegions(up) => (Action::Upgrade, &up.regions),
+        instruction::Action::FollowRegions(follow) => (Action::Follow, &follow.regions),
         // Queries are answered directly, without queueing work for a region.
         instruction::Action::FindBound(_)
         | instruction::Action::CheckTakeOver(_)
-        | instruction::Action::FollowRegions(_)
         | instruction::Action::ListStoredRegions(_) => return None,
     };
     Some((action, dedup_targets(targets).into_values().collect()))

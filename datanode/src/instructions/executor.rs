@@ -10,15 +10,18 @@
 //! | catch up | the region server has read up to the position | none |
 //! | upgrade | the region server has raised the storage's epoch and read to the end | registers the region under the epoch, without a lease |
 //! | close | the region server has closed the region | forgets the region, but keeps its stopped epoch |
+//! | follow | the follower is registered, before it has loaded | forgets the region, and tracks the follower instead |
 //!
 //! A heartbeat follows the reply immediately and reports the change. In a migration, the response to that
 //! heartbeat grants the new leader's lease. If the storage fences and the instruction allows it, the region
 //! is writable before that response.
 
+mod follower_task;
+mod following;
 mod opening;
 
 use std::pin::Pin;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
@@ -34,6 +37,7 @@ use tracing::Instrument as _;
 use tracing::field::Empty;
 
 use crate::instructions::action::{self, Action, ActionLimiters, WorkKey};
+use crate::instructions::follower_limits::FollowerLimits;
 use crate::instructions::mailbox::{HeartbeatMailbox, IncomingMessage};
 use crate::instructions::queries;
 use crate::instructions::queue::{ExecutorCommand, ExecutorReceiver};
@@ -77,6 +81,8 @@ pub(crate) struct InstructionExecutor {
     pub(crate) nonce: u64,
     pub(crate) work_queues: RegionWorkQueues<WorkKey>,
     pub(crate) limiters: ActionLimiters,
+    pub(crate) follower_limits: FollowerLimits,
+    pub(crate) follower_tasks: Mutex<JoinSet<()>>,
 }
 
 /// Aborts all region tasks when the executor ends or is cancelled.
@@ -85,6 +91,10 @@ struct AbortWorkOnDrop<'a>(&'a InstructionExecutor);
 impl Drop for AbortWorkOnDrop<'_> {
     fn drop(&mut self) {
         self.0.work_queues.abort();
+        if let Some(followers) = &self.0.keeper.followers {
+            followers.abandon();
+        }
+        self.0.follower_tasks.lock().unwrap_or_else(PoisonError::into_inner).abort_all();
     }
 }
 
@@ -94,7 +104,12 @@ impl InstructionExecutor {
         let ExecutorReceiver { normal: usual, urgent: in_gap } = orders;
         let this = Arc::new(self);
         let _ending = AbortWorkOnDrop(&this);
-        tokio::join!(this.process_queue(usual), this.process_queue(in_gap));
+        let commands = async { tokio::join!(this.process_queue(usual), this.process_queue(in_gap)) };
+        tokio::select! {
+            biased;
+            _ = commands => {}
+            () = this.dismiss_followers() => {}
+        }
     }
 
     async fn process_queue(self: &Arc<Self>, mut orders: mpsc::Receiver<ExecutorCommand>) {
@@ -158,7 +173,9 @@ impl InstructionExecutor {
         let handle: Vec<_> = targets
             .into_iter()
             .map(|target| {
-                let handle = validated.clone().and_then(|()| self.submit_action(action, term, &target));
+                let handle = validated
+                    .clone()
+                    .and_then(|()| self.submit_action(action.for_target(&target), term, &target));
                 (target, handle)
             })
             .collect();
@@ -224,18 +241,25 @@ impl InstructionExecutor {
         target: &RegionTarget,
     ) -> Result<WorkHandle, RegionError> {
         let (region, epoch) = (RegionId(target.region_id), Epoch(target.epoch));
-        self.check_epoch(region, epoch)?;
-        if let Action::Downgrade = action {
-            // Stop writes before queueing, because the downgrade would have to wait for any write that began
-            // meanwhile.
-            self.keeper.stop(region, epoch);
+        let held = self.check_target(action, target)?;
+        // Stop writes before queueing, because the work would have to wait for any write that began meanwhile.
+        match action {
+            Action::Downgrade => self.keeper.stop(region, epoch),
+            Action::Follow => self.stop_leading(held, target)?,
+            _ => {}
         }
         let (this, wanted) = (Arc::clone(self), target.clone());
-        let work = || async move { this.run_action(action, term, wanted).await };
+        let work = || {
+            let priority = action.opens_writer(target).then(|| self.follower_limits.prioritize_writer());
+            async move {
+                let _priority = priority;
+                this.run_action(action, term, wanted).await
+            }
+        };
         self.work_queues.submit(
             region,
             WorkKey::Instruction(term, action, target.clone()),
-            self.limiters.for_action(action),
+            self.limiter_for(action, target),
             work,
         )
     }
@@ -245,11 +269,18 @@ impl InstructionExecutor {
         let (region, epoch) = (RegionId(target.region_id), Epoch(target.epoch));
         // Check the term and epoch again, because either may have risen while the work was queued.
         self.check_term_and_nonce(term, 0)?;
-        let held = self.check_epoch(region, epoch)?;
+        let held = self.check_target(action, &target)?;
         match action {
             Action::Open if target.candidate => self.open_candidate(held, &target).await.map(|()| 0),
             Action::Open => self.open_for_writing(held, &target, false).await.map(|()| 0),
             Action::Close => self.close(region).await.map(|()| 0),
+            Action::Follow => self.follow(held, &target).await.map(|()| 0),
+            Action::CloseFollower => {
+                self.close_follower(region).await;
+                Ok(0)
+            }
+            // A follower has no writes, and its task may be calling the region server.
+            Action::Flush if self.keeper.is_follower(region) => Ok(0),
             Action::Flush => self.server.flush(region).await.map(|()| 0),
             Action::Downgrade => self.downgrade(region, epoch).await,
             Action::Pause => self.pause(region).await.map(|()| 0),
@@ -262,6 +293,20 @@ impl InstructionExecutor {
             // If the region was closed meanwhile, an ordinary open has the same effect.
             Action::Upgrade => self.open_for_writing(held, &target, held.is_some()).await.map(|()| 0),
         }
+    }
+
+    /// Returns the options with which the target is open, if it is. Fails if the instruction is outdated.
+    fn check_target(
+        &self,
+        action: Action,
+        target: &RegionTarget,
+    ) -> Result<Option<OpenOptions>, RegionError> {
+        // Closing a follower is safe under any epoch. After a restore, metasrv may know only a lower one.
+        if action == Action::CloseFollower {
+            return Ok(None);
+        }
+        self.check_follower_epoch(action, target)?;
+        self.check_epoch(RegionId(target.region_id), Epoch(target.epoch))
     }
 
     /// Returns the options with which the region is open, if it is. Fails if it is open under an epoch above
@@ -313,6 +358,16 @@ impl InstructionExecutor {
     }
 
     async fn catch_up(&self, region: RegionId, position: u64) -> Result<u64, RegionError> {
+        let follower = self.keeper.follower(region);
+        let mut _turn = None;
+        if let Some(follower) = &follower {
+            _turn = Some(follower.interrupt().await);
+            if self.keeper.region(region).is_none() {
+                return Err(RegionError::new("its copy has failed, and is being loaded again"));
+            }
+            // Unlike `follow`, `read_up_to` makes writes visible without checking the storage's epoch.
+            follower.suspend_reads();
+        }
         let reached = self.server.read_up_to(region, Position::new(position)).await?.map_or(0, Position::get);
         if reached < position {
             return Err(RegionError::new(format!("it was read up to {reached}, and not to {position}")));
@@ -328,6 +383,10 @@ impl InstructionExecutor {
                 else {
                     return Ok(0);
                 };
+                if this.keeper.is_follower(region) {
+                    this.keeper.apply_event(RegionServerEvent::Deregistered(region));
+                    return Ok(0);
+                }
                 tracing::info!(%region, epoch = %open.epoch(), "no route gives this region to this node: closing it");
                 let closed = this.close(region).await;
                 if let Err(error) = &closed {
@@ -346,6 +405,11 @@ impl InstructionExecutor {
     }
 
     async fn close(&self, region: RegionId) -> Result<(), RegionError> {
+        if self.end_follower(region).await.is_some() && self.keeper.region(region).is_none() {
+            // The follower is no longer reported, so metasrv would not repeat a failed close.
+            self.close_unreported(region).await;
+            return Ok(());
+        }
         self.server.close(region).await?;
         self.keeper.apply_event(RegionServerEvent::Deregistered(region));
         Ok(())

@@ -66,7 +66,8 @@ impl WorkLimiter {
         WorkLimiter { quick: Arc::new(Semaphore::new(quick)), long: Arc::new(Semaphore::new(long)) }
     }
 
-    async fn run_limited<T>(&self, work: impl Future<Output = T>) -> T {
+    /// Runs `work` once a permit is free.
+    pub(crate) async fn run_limited<T>(&self, work: impl Future<Output = T>) -> T {
         // Acquiring cannot fail, because neither semaphore is ever closed.
         let place = self.quick.acquire().await;
         let mut work = pin!(work);

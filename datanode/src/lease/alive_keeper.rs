@@ -22,6 +22,7 @@ use metasrv_proto::meta;
 use tokio::sync::Notify;
 
 use crate::lease::common_lease::{CommonGrants, CommonLease, RegionSetRenewal, SentRegionSet};
+use crate::lease::followers::FollowerTable;
 use crate::lease::open_regions::{OpenRegions, record_units};
 use crate::lease::read_guard::ReadGuard;
 use crate::lease::region_lease::{EVERY_EPOCH, GrantEffect, LeaseInit, RegionLeaseHandle};
@@ -35,6 +36,7 @@ use crate::response_handler::{HandleControl, HandlerError, HeartbeatResponseHand
 /// Minimum time after a full region list before another is sent in an unscheduled heartbeat, in milliseconds.
 const MIN_FULL_LIST_INTERVAL_MS: u64 = 500;
 
+mod following;
 mod given_up;
 mod watch;
 
@@ -57,6 +59,8 @@ pub struct RegionAliveKeeper {
     /// cannot confirm a read.
     storage_fences: bool,
     regions: RwLock<OpenRegions>,
+    /// `None` if the region server cannot follow.
+    pub(crate) followers: Option<FollowerTable>,
     /// The deadline shared by all regions.
     common_lease: Arc<CommonLease>,
     /// Applies renewals to the common lease. Lock order: acquire this after `regions`.
@@ -106,6 +110,7 @@ impl RegionAliveKeeper {
     ) -> RegionAliveKeeper {
         let storage_fences = server.storage().is_some_and(|storage| storage.fences);
         RegionAliveKeeper {
+            followers: FollowerTable::new(&*server, storage_fences, Arc::clone(&clock)),
             common_lease: Arc::default(),
             common_grants: Mutex::default(),
             reporter: Mutex::new(RegionReporter::new(full_report_interval)),
@@ -202,7 +207,7 @@ impl RegionAliveKeeper {
         self.open_regions().get(region).cloned()
     }
 
-    /// Returns the number of open regions, including candidates.
+    /// Returns the number of open regions, including candidates but not followers.
     pub fn len(&self) -> usize {
         self.open_regions().len()
     }

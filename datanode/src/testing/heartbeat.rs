@@ -22,6 +22,7 @@ use metasrv_proto::{PROTOCOL_VERSION, code};
 use tokio::sync::mpsc;
 use tonic::Status;
 
+use super::followers::NodeFollowers;
 use super::leader::Leader;
 
 pub(super) const TERM: u64 = 1;
@@ -57,6 +58,7 @@ pub(super) struct Node {
     pub reported_at: Option<BootTime>,
     pub openings: Openings,
     pub given_up: Vec<Tenure>,
+    pub followers: NodeFollowers,
 }
 
 pub(super) struct Lease {
@@ -108,6 +110,7 @@ impl Leader {
                 }
                 (_, Some(reply)) => self.handle_reply(id, reply),
                 (_, None) => {
+                    self.record_followers(id, request, &mut response);
                     response.region_lease = self.renew(id, process, request, &mut response);
                     if should_drop(&mut self.link(id).answers_to_lose) {
                         return None;
@@ -180,10 +183,15 @@ impl Leader {
             .map(|it| Tenure { incarnation: process, region: RegionId(it.region_id), epoch: Epoch(it.epoch) })
             .collect();
         let kept_open = self.migrations.iter().filter(|(_, moving)| moving.stored().keeps_open(id));
-        let decision = node.regions.grant_set(&kept_open.map(|(region, _)| *region).collect(), self.now)?;
+        let mut decision =
+            node.regions.grant_set(&kept_open.map(|(region, _)| *region).collect(), self.now)?;
         if decision.renewed > 0 {
             node.holder.granted(self.now);
         }
+        // `FollowRegions` takes these regions out of the node's set, and keeps their data.
+        decision
+            .close
+            .retain(|it| !self.regions.get(it).is_some_and(|region| region.followers.contains(&id)));
         let mut open = node.openings.next(decision.open, self.timing.heartbeat_interval * 3, self.now);
         // Do not open a region whose data is in another storage, because it would start empty on this node.
         let has_data = |storage: &str| storage.is_empty() || storage == node.storage.id;
@@ -272,6 +280,19 @@ impl Leader {
             takes_over: region.and_then(|region| region.takes_over.clone()),
             ..RegionTarget::default()
         }
+    }
+
+    /// Sends a message to a node without a request. An injected fault or a full queue drops it.
+    pub fn push(&mut self, to: NodeId, message: Box<MailboxMessage>) -> Option<()> {
+        if self.link(to).is_cut {
+            return None;
+        }
+        let pushed = HeartbeatResponse {
+            header: Some(header()),
+            mailbox_message: Some(message),
+            ..Default::default()
+        };
+        self.nodes.get(&to)?.stream.as_ref()?.responses.try_send(Ok(pushed)).ok()
     }
 
     pub fn message(&mut self, to: Incarnation, action: Action) -> Box<MailboxMessage> {

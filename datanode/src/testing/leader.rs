@@ -1,7 +1,7 @@
 //! State and route changes of the test metasrv's leader. The state is in memory, so every commit succeeds at
 //! once.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use metasrv_core::detector::SilenceClock;
@@ -32,6 +32,8 @@ pub(super) struct Region {
     pub storage: String,
     /// Name of the region's keyspace, or empty if it has none.
     pub keyspace: String,
+    /// The datanodes that are assigned to follow the region.
+    pub followers: BTreeSet<NodeId>,
 }
 
 pub(super) struct Leader {
@@ -95,6 +97,7 @@ impl Leader {
         for id in regions {
             self.reassign_region(id);
         }
+        self.instruct_followers();
     }
 
     fn reassign_region(&mut self, id: RegionId) -> Option<()> {
@@ -112,13 +115,14 @@ impl Leader {
         Some(())
     }
 
-    /// Returns the node that `region` would move to, if any node can take it.
+    /// Returns the node that `region` would move to, if any node can take it. Followers go first.
     pub fn successor(&self, region: &Region) -> Option<NodeId> {
-        Placer::new(&self.candidates()).place_in_group(
-            &mut Group::new(),
-            Some(region.led.node),
-            region.needs(),
-        )
+        let place = |candidates: &[Candidate]| {
+            Placer::new(candidates).place_in_group(&mut Group::new(), Some(region.led.node), region.needs())
+        };
+        let mut followers = self.candidates();
+        followers.retain(|it| region.followers.contains(&it.node) && it.reach != Reach::Lost);
+        place(&followers).or_else(|| place(&self.candidates()))
     }
 
     /// Returns the earliest time at which the region can safely be assigned to another node.
@@ -218,7 +222,14 @@ impl Leader {
             let node = placer.place_in_group(&mut Group::new(), None, needs)?;
             let storage = self.nodes.get(&node)?.storage.id.clone();
             let (led, keyspace) = (RegionLeader { node, epoch: Epoch(1) }, keyspace.to_owned());
-            Some(self.add(Region { led, range, takes_over: None, storage, keyspace }))
+            Some(self.add(Region {
+                led,
+                range,
+                takes_over: None,
+                storage,
+                keyspace,
+                followers: BTreeSet::new(),
+            }))
         };
         let created: Option<_> = ranges.into_iter().map(create).collect();
         created.ok_or(
@@ -282,7 +293,11 @@ impl Leader {
     }
 
     pub fn reroute(&mut self, id: RegionId, led: RegionLeader) {
-        self.commit(id, self.regions.get(&id).cloned().map(|region| Region { led, ..region }));
+        let Some(mut region) = self.regions.get(&id).cloned() else { return };
+        if region.followers.remove(&led.node) {
+            region.followers.insert(region.led.node);
+        }
+        self.commit(id, Some(Region { led, ..region }));
     }
 
     fn commit(&mut self, id: RegionId, region: Option<Region>) {
@@ -308,6 +323,7 @@ impl Leader {
             state: RouteState::Serving.into(),
             range: region.range.clone(),
             group: region.keyspace.clone(),
+            followers: self.route_followers(region),
             ..Route::default()
         })
     }

@@ -12,9 +12,7 @@ use metasrv_core::procedure::migrate::{Migrating, Migration, MigrationTimeouts, 
 use metasrv_core::procedure::{Procedure as _, ProcedureId};
 use metasrv_proto::admin::instruction::Action;
 use metasrv_proto::admin::{self as wire, RegionOutcome, RegionTarget};
-use metasrv_proto::meta::HeartbeatResponse;
 
-use super::heartbeat::header;
 use super::leader::Leader;
 
 /// A running migration, with the instructions sent and the replies received.
@@ -140,15 +138,13 @@ impl Leader {
         let message = self.message(tell.process, self.action(tell.instruction));
         moving.migrating.record_sent(Some(stream.id), self.now);
         moving.sent.insert(message.id, tell);
-        if self.link(tell.node).is_cut {
+        // The node gets `FollowRegions` instead, which also takes the region out of its set.
+        if let Instruction::Close { region, .. } = tell.instruction
+            && self.regions.get(&region).is_some_and(|region| region.followers.contains(&tell.node))
+        {
             return None;
         }
-        let pushed = HeartbeatResponse {
-            header: Some(header()),
-            mailbox_message: Some(message),
-            ..Default::default()
-        };
-        stream.responses.try_send(Ok(pushed)).ok()
+        self.push(tell.node, message)
     }
 
     fn action(&self, instruction: Instruction) -> Action {

@@ -46,6 +46,8 @@ impl Bench {
             client: MetaClient::try_new(MetaClientConfig::new(["a:1"], Role::Datanode, 7)).unwrap(),
             nonce: 1,
             work_queues: RegionWorkQueues::default(),
+            follower_limits: Default::default(),
+            follower_tasks: Default::default(),
             limiters: ActionLimiters::new(None),
         };
         let running = tokio::spawn(executor.run(receiver));

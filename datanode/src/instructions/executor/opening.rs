@@ -34,6 +34,9 @@ impl InstructionExecutor {
         if is_open_as(held, options)? {
             return Ok(());
         }
+        if let Some(follower) = self.keeper.follower(region) {
+            return self.open_follower_as_candidate(&follower, target).await;
+        }
         if let Err(error) = catch_panic(async { self.server.open(region, options).await }).await {
             self.close_after_failed_open(region).await;
             return Err(error);
@@ -72,7 +75,8 @@ impl InstructionExecutor {
         if request.loss_accepted {
             tracing::warn!(%region, %epoch, "an operator has accepted that data of this region is lost");
         }
-        let opened = catch_panic(async { self.server.open_for_writing(&request).await }).await;
+        self.promote_follower(&mut request).await;
+        let opened = self.open_beside_followers(&request).await;
         if let Some(part) = &request.take_over {
             self.close_source(part.from, WorkKey::CloseSource(region, epoch));
         }
@@ -102,12 +106,12 @@ impl InstructionExecutor {
     }
 
     /// Closes the source of a take-over, which the region server may have opened to fence it, unless this
-    /// datanode hosts that region. The close is queued behind the source's other work, so it cannot hit a
+    /// datanode hosts or follows that region. The close is queued behind the source's other work, so it cannot hit a
     /// region that is being opened.
     fn close_source(self: &Arc<Self>, source: RegionId, what: WorkKey) {
         let this = Arc::clone(self);
         let work = || async move {
-            if this.keeper.region(source).is_none() {
+            if this.keeper.region(source).is_none() && !this.keeper.is_follower(source) {
                 this.close_unreported(source).await;
             }
             Ok(0)
@@ -119,7 +123,7 @@ impl InstructionExecutor {
         }
     }
 
-    async fn close_unreported(&self, region: RegionId) {
+    pub(super) async fn close_unreported(&self, region: RegionId) {
         for attempt in 1..=CLOSE_ATTEMPTS {
             match catch_panic(async { self.server.close(region).await }).await {
                 Ok(()) => return,
