@@ -79,6 +79,7 @@ impl Router {
         attempts: RetryState,
         call: impl Fn(Route, Vec<K>) -> A,
     ) -> Vec<Part<K, T>> {
+        let _write = self.writes.begin_write();
         let places: Vec<KeyPosition<'_>> = keys.iter().map(|key| KeyPosition::Key(key.as_ref())).collect();
         let all = KeyGroup { keys: (0..keys.len()).collect(), route: None, attempts };
         let mut asked = FuturesUnordered::new();

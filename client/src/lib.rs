@@ -7,6 +7,7 @@
 //! | --- | --- |
 //! | send a request to the datanode that owns a key | [`MetaClient::keyspace`], then [`Router::call`] |
 //! | send requests for many keys, or scan a range | [`Router::call_many`], [`Router::scan`] |
+//! | read from a follower, with a bound on staleness | [`Router::read`], [`Router::tracking_writes`] |
 //! | send a request to a region by its id | [`MetaClient::route_cache`], then [`RouteCache::ask`] |
 //! | register a frontend with metasrv | [`FrontendTask`] |
 //! | open a raw heartbeat stream | [`MetaClient::heartbeat`] |
@@ -53,6 +54,7 @@ mod call_many;
 mod channels;
 mod client;
 mod config;
+mod copies;
 mod error;
 mod find_leader;
 mod heartbeat;
@@ -61,6 +63,7 @@ mod inspection;
 mod keyspaces;
 mod operations;
 mod process_end;
+mod read;
 mod registration;
 mod retry;
 mod route_cache;
@@ -72,6 +75,7 @@ mod scan;
 mod session;
 mod silent_leader;
 mod trace;
+mod write_tracker;
 
 #[cfg(test)]
 mod tests;

@@ -55,7 +55,7 @@ pub(crate) enum CallTarget<'a> {
 }
 
 impl CallTarget<'_> {
-    fn routes(&self) -> &RouteCache {
+    pub(crate) fn routes(&self) -> &RouteCache {
         match self {
             CallTarget::Keys(router, _) => &router.routes,
             CallTarget::Region(routes, _) => routes,
@@ -138,24 +138,29 @@ impl RetryState {
             match tokio::time::timeout(left, answer).await {
                 Ok(Ok(done)) => return Ok(Some(done)),
                 Ok(Err(status)) if self.policy.allows_retry(status.code()) => {
-                    self.record_failure(target, route, status)
+                    self.record_failure(target, Some(route), status)
                 }
                 Ok(Err(status)) => return Err(CallError::Failed(status)),
-                Err(_) => {
-                    let (region, limit) = (route.region_id, self.limit);
-                    let why = format!("the datanode of region {region} did not answer within {limit:?}");
-                    return Err(CallError::Failed(Status::deadline_exceeded(why)));
-                }
+                Err(_) => return Err(self.no_response_error(route.region_id)),
             }
         }
+        self.back_off(target, route).await.map(|()| None)
+    }
+
+    /// Waits until the request may be retried, after it failed on `route` or had no route.
+    pub(crate) async fn back_off(
+        &mut self,
+        target: CallTarget<'_>,
+        route: Option<&Route>,
+    ) -> Result<(), CallError> {
         let is_other = || target.route_changed(route);
         if is_other() {
-            return if Instant::now() < self.deadline { Ok(None) } else { Err(self.timeout_error(target)) };
+            return if Instant::now() < self.deadline { Ok(()) } else { Err(self.timeout_error(target)) };
         }
         if let (CallTarget::Keys(router, _), None) = (target, route)
             && router.keyspace().is_none()
         {
-            return self.await_keyspace(router).await.map(|()| None);
+            return self.await_keyspace(router).await;
         }
         if let Some(&Route { region_id, .. }) = route
             && self.slot.as_ref().is_none_or(|place| place.region_id != region_id)
@@ -172,7 +177,18 @@ impl RetryState {
         let pause = self.next_delay.mul_f64(rand::rng().random_range(0.5..1.0));
         target.routes().wait_until(pause, is_other).await;
         self.next_delay = RETRY_BACKOFF.after(self.next_delay);
-        Ok(None)
+        Ok(())
+    }
+
+    /// Returns the time at which the request's limit expires.
+    pub(crate) fn deadline(&self) -> Instant {
+        self.deadline
+    }
+
+    /// Returns the error for a deadline that passed during an attempt.
+    pub(crate) fn no_response_error(&self, region: u64) -> CallError {
+        let why = format!("the datanode of region {region} did not answer within {:?}", self.limit);
+        CallError::Failed(Status::deadline_exceeded(why))
     }
 
     /// Waits briefly for the router's keyspace to appear, and fails if it does not.
@@ -189,9 +205,10 @@ impl RetryState {
         Err(self.final_error(CallError::TimedOut { limit, why }))
     }
 
-    fn record_failure(&mut self, target: CallTarget<'_>, route: &Route, status: Status) {
+    /// Records a failed attempt. A route hint in the response is used only if the attempt's `route` is given.
+    pub(crate) fn record_failure(&mut self, target: CallTarget<'_>, route: Option<&Route>, status: Status) {
         if status.code() == Code::FailedPrecondition {
-            if let CallTarget::Keys(router, _) = target {
+            if let (CallTarget::Keys(router, _), Some(route)) = (target, route) {
                 router.record_hint(route, &status);
             }
             self.last_rejection = Some(status.message().to_owned());
@@ -200,7 +217,8 @@ impl RetryState {
         }
     }
 
-    fn timeout_error(&mut self, target: CallTarget<'_>) -> CallError {
+    /// Returns the error for a deadline that passed between attempts.
+    pub(crate) fn timeout_error(&mut self, target: CallTarget<'_>) -> CallError {
         let why = self.last_rejection.take().unwrap_or_else(|| target.no_route_message());
         self.final_error(CallError::TimedOut { limit: self.limit, why })
     }

@@ -1,6 +1,6 @@
 //! [`RouteCache`], a local copy of the routes of all regions that a background task keeps current.
 
-use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
 use std::time::Duration;
 
 use metasrv_proto::admin::WatchRoutesResponse;
@@ -9,6 +9,7 @@ use tokio::task::AbortHandle;
 use tokio::time::Instant;
 
 use crate::client::MetaClient;
+use crate::copies::CopyHealth;
 use crate::error::ClientError;
 use crate::retry::WaitingCalls;
 use crate::route_table::{Route, RouteChange, RouteTable, RouteUpdateError};
@@ -32,6 +33,8 @@ const CHANGE_QUEUE_CAPACITY: usize = 4_096;
 pub struct RouteCache {
     shared: Arc<SharedRoutes>,
     pub(crate) waiting: WaitingCalls,
+    /// The caller's zone, in which reads prefer a copy.
+    zone: Option<Arc<str>>,
     _task: Arc<WatcherHandle>,
 }
 
@@ -78,6 +81,7 @@ pub(crate) struct SharedRoutes {
     pub(crate) changes: broadcast::Sender<RouteChange>,
     /// Wakes waiters after `state` has changed.
     pub(crate) updated: watch::Sender<()>,
+    copy_health: Mutex<CopyHealth>,
 }
 
 impl SharedRoutes {
@@ -86,6 +90,7 @@ impl SharedRoutes {
             state: RwLock::default(),
             changes: broadcast::channel(CHANGE_QUEUE_CAPACITY).0,
             updated: watch::channel(()).0,
+            copy_health: Mutex::default(),
         })
     }
 
@@ -143,7 +148,12 @@ impl MetaClient {
         let shared = SharedRoutes::new();
         let follower = RouteCacheWatcher::new(self.clone(), cluster_id, Arc::clone(&shared));
         let task = tokio::spawn(follower.run()).abort_handle();
-        RouteCache { shared, waiting: WaitingCalls::default(), _task: Arc::new(WatcherHandle(task)) }
+        RouteCache {
+            shared,
+            waiting: WaitingCalls::default(),
+            zone: None,
+            _task: Arc::new(WatcherHandle(task)),
+        }
     }
 }
 
@@ -153,12 +163,38 @@ impl RouteCache {
     pub(crate) fn for_test() -> (RouteCache, Arc<SharedRoutes>) {
         let shared = SharedRoutes::new();
         let task = Arc::new(WatcherHandle(tokio::spawn(async {}).abort_handle()));
-        (RouteCache { shared: Arc::clone(&shared), waiting: WaitingCalls::default(), _task: task }, shared)
+        (
+            RouteCache {
+                shared: Arc::clone(&shared),
+                waiting: WaitingCalls::default(),
+                zone: None,
+                _task: task,
+            },
+            shared,
+        )
     }
 
     /// Returns the cached route of a region, or `None` if the region does not exist or is not known yet.
     pub fn get(&self, region_id: u64) -> Option<Route> {
         self.read_state().table.get(region_id).cloned()
+    }
+
+    /// Returns a handle to this cache whose [reads](RouteCache::read) prefer the copies in `zone`, the
+    /// caller's own zone. An empty name removes the preference. A router that is created on the handle has the
+    /// same zone.
+    #[must_use]
+    pub fn in_zone(&self, zone: &str) -> RouteCache {
+        RouteCache { zone: Some(Arc::from(zone)), ..self.clone() }
+    }
+
+    /// Returns the caller's zone, or an empty string if none is set.
+    pub(crate) fn zone(&self) -> &str {
+        self.zone.as_deref().unwrap_or_default()
+    }
+
+    /// Locks the record of how copies have responded to reads.
+    pub(crate) fn copy_health(&self) -> MutexGuard<'_, CopyHealth> {
+        self.shared.copy_health.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Runs a closure on the route table while holding the read lock.

@@ -16,6 +16,8 @@ use metasrv_core::id::{Epoch, RegionId};
 use metasrv_proto::admin::{self, WatchRoutesResponse};
 use metasrv_proto::key::{KeyIndex, PackedRange};
 
+use crate::copies::Followers;
+
 /// Maximum number of changes in a snapshot that are reported individually. More are reported as
 /// [`RouteChange::Replaced`].
 const MAX_INDIVIDUAL_CHANGES: usize = 1_024;
@@ -41,8 +43,8 @@ pub struct Route {
     pub revision: u64,
     /// State of the region, as recorded in metasrv's store.
     pub state: RouteState,
-    /// Datanodes that have the region open, or are opening it, without the right to write. The target of a
-    /// migration is such a follower.
+    /// Datanodes that have the region open, or are opening it, without the right to write: first the target
+    /// of a running migration, then the region's followers. Use `state` to detect a migration.
     pub followers: Vec<RouteFollower>,
 }
 
@@ -113,6 +115,7 @@ pub(crate) enum RouteUpdateError {
 #[derive(Default)]
 pub(crate) struct RouteTable {
     routes: HashMap<u64, Route>,
+    followers: FollowersByRegion,
     revision: u64,
     /// The parts of a snapshot that is still being received.
     staged: Option<PartialSnapshot>,
@@ -136,6 +139,13 @@ impl RouteTable {
     /// Returns the route of the region that contains the position `place` of a keyspace.
     pub(crate) fn find(&self, keyspace: u64, place: &[u8]) -> Option<&Route> {
         self.get(self.by_key.find(keyspace, place)?)
+    }
+
+    /// Returns the followers that may serve reads for `route`. Returns `None` if there are none, or if the
+    /// table has another epoch, as for a route from a hint.
+    pub(crate) fn followers(&self, route: &Route) -> Option<&Arc<Followers>> {
+        let is_current = || self.get(route.region_id).is_some_and(|known| known.epoch == route.epoch);
+        self.followers.0.get(&route.region_id).filter(|_| is_current())
     }
 
     /// Returns whether the table has any region of the keyspace with this id.
@@ -196,11 +206,13 @@ impl RouteTable {
         for route in changed {
             staged.by_key.set_range(route.region_id, route.range.as_ref());
             staged.names.insert(&route);
+            staged.followers.set(route.region_id, self.convert_followers(&route));
             let route = self.convert_route(route);
             staged.routes.insert(route.region_id, route);
         }
         for region_id in dropped_region_ids {
             staged.by_key.set_range(region_id, None);
+            staged.followers.set(region_id, None);
             staged.routes.remove(&region_id);
         }
         if complete {
@@ -237,12 +249,15 @@ impl RouteTable {
         for route in changed {
             self.by_key.set_range(route.region_id, route.range.as_ref());
             self.names.insert(&route);
+            let followers = self.convert_followers(&route);
+            self.followers.set(route.region_id, followers);
             let route = self.convert_route(route);
             self.routes.insert(route.region_id, route.clone());
             told.push(RouteChange::Changed(route));
         }
         for region_id in dropped {
             self.by_key.set_range(region_id, None);
+            self.followers.set(region_id, None);
             if let Some(route) = self.routes.remove(&region_id) {
                 if self.keyspace(&route.group).is_none() {
                     self.names.0.remove(&*route.group);
@@ -258,7 +273,7 @@ impl RouteTable {
     fn apply_snapshot(
         &mut self,
         revision: u64,
-        PartialSnapshot { routes: staged, by_key, names }: PartialSnapshot,
+        PartialSnapshot { routes: staged, followers, by_key, names }: PartialSnapshot,
     ) -> Result<Vec<RouteChange>, RouteUpdateError> {
         if revision < self.revision && !self.replica_knows_revision {
             return Err(RouteUpdateError::LowerSnapshot { ours: self.revision, theirs: revision });
@@ -275,7 +290,7 @@ impl RouteTable {
         if told.len() > MAX_INDIVIDUAL_CHANGES {
             told = vec![RouteChange::Replaced];
         }
-        (self.routes, self.by_key, self.names) = (staged, by_key, names);
+        (self.routes, self.followers, self.by_key, self.names) = (staged, followers, by_key, names);
         self.revision = revision;
         self.replica_knows_revision = true;
         self.snapshots = self.snapshots.saturating_add(1);
@@ -306,7 +321,19 @@ impl RouteTable {
         }
     }
 
-    /// Returns a shared copy of an address or group name, so that each distinct string is stored once.
+    /// Returns the followers of a route that tail the region and have an address, or `None` if none does.
+    fn convert_followers(&mut self, route: &admin::Route) -> Option<Followers> {
+        let readable =
+            route.followers.iter().filter(|follower| follower.tails && !follower.node_addr.is_empty());
+        let followers = readable.map(|follower| {
+            let node_addr = self.intern(&follower.node_addr);
+            (RouteFollower { node_id: follower.node_id, node_addr }, self.intern(&follower.zone))
+        });
+        let followers: Box<[_]> = followers.collect();
+        (!followers.is_empty()).then(|| Followers::new(self.intern(&route.zone), followers))
+    }
+
+    /// Returns a shared copy of an address, zone or group name, so that each distinct string is stored once.
     fn intern(&mut self, text: &str) -> Arc<str> {
         if let Some(known) = self.interned.get(text) {
             return Arc::clone(known);
@@ -325,8 +352,23 @@ impl RouteTable {
 #[derive(Default)]
 struct PartialSnapshot {
     routes: HashMap<u64, Route>,
+    followers: FollowersByRegion,
     by_key: KeyIndex,
     names: KeyspacesByName,
+}
+
+/// The followers that may serve reads. They are kept apart from the routes, so that a region without followers
+/// takes no memory for them.
+#[derive(Default)]
+struct FollowersByRegion(HashMap<u64, Arc<Followers>>);
+
+impl FollowersByRegion {
+    fn set(&mut self, region_id: u64, followers: Option<Followers>) {
+        match followers {
+            Some(followers) => self.0.insert(region_id, Arc::new(followers)),
+            None => self.0.remove(&region_id),
+        };
+    }
 }
 
 /// The id and key order of a keyspace. A keyspace that is dropped and created again has a new identity.

@@ -15,6 +15,7 @@ use crate::retry::{CallTarget, MAX_WAITING_CALLS, RetryPolicy, RetryState};
 use crate::route_cache::RouteCache;
 use crate::route_hints::RouteHints;
 use crate::route_table::{KeyspaceIdentity, Route, RouteTable};
+use crate::write_tracker::WriteTracker;
 
 /// Routes requests to the datanodes that own the keys of one keyspace. Create one with
 /// [`MetaClient::keyspace`].
@@ -53,6 +54,7 @@ pub struct Router {
     pub(crate) initial_keyspace: KeyspaceIdentity,
     pub(crate) routes: RouteCache,
     hints: Arc<RouteHints>,
+    pub(crate) writes: WriteTracker,
 }
 
 /// The value by which a request is routed.
@@ -217,7 +219,30 @@ impl Router {
             initial_keyspace: first,
             routes: routes.clone(),
             hints: Arc::default(),
+            writes: WriteTracker::default(),
         }
+    }
+
+    /// Returns a router whose [reads](Router::read) prefer the copies in `zone`, the caller's own zone. An
+    /// empty name removes the preference. Both routers share their routes.
+    #[must_use]
+    pub fn in_zone(&self, zone: &str) -> Router {
+        Router { routes: self.routes.in_zone(zone), ..self.clone() }
+    }
+
+    /// Returns a router whose [reads](Router::read) include its own writes, even at a follower. Create one
+    /// for each session that needs this. Clones share the time of the last write, whereas each call of this
+    /// method starts without any.
+    ///
+    /// Each [`call`](Router::call) and [`call_many`](Router::call_many), and their idempotent forms, counts as
+    /// a write at the moment it ends. A later read of any key uses at most 98 % of the time since then as its
+    /// `max_age`. This holds across failovers, splits and merges.
+    ///
+    /// A call that fails or is cancelled counts too, so reads include it if it was complete by then. The
+    /// datanode may still complete it later. Reads then include it only after `max_age`.
+    #[must_use]
+    pub fn tracking_writes(&self) -> Router {
+        Router { writes: WriteTracker::enabled(), ..self.clone() }
     }
 
     /// Returns the name of the router's keyspace.
@@ -273,6 +298,7 @@ impl Router {
         mut attempts: RetryState,
         mut call: impl FnMut(Route) -> A,
     ) -> Result<T, CallError> {
+        let _write = self.writes.begin_write();
         let at = [KeyPosition::Key(key)];
         loop {
             let route = self.locate(key);

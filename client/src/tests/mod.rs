@@ -7,6 +7,7 @@ mod find_leader;
 mod heartbeat;
 mod operations;
 mod process_end;
+mod read;
 mod recreated_keyspace;
 mod registration;
 mod route_cache;

@@ -8,7 +8,7 @@ use metasrv_proto::admin::operations_client::OperationsClient as OperationsStub;
 use metasrv_proto::admin::{
     AnnounceRestartRequest, CancelProcedureRequest, CordonNodeRequest, DecommissionNodeRequest,
     DrainNodeRequest, DropRegionRequest, Event, ListEventsRequest, ListEventsResponse, MigrateRegionRequest,
-    MigrateRegionResponse, RebalanceRequest, SetFailoverRequest, SetMaintenanceRequest,
+    MigrateRegionResponse, RebalanceRequest, SetFailoverRequest, SetFollowersRequest, SetMaintenanceRequest,
 };
 use metasrv_proto::meta::Role;
 use tonic::Code;
@@ -47,6 +47,7 @@ async fn call(client: &OperationsClient, name: &str) -> Result<(), ClientError> 
         "get_failover" => client.failover(0).await.map(drop),
         "set_failover" => client.set_failover(SetFailoverRequest::default()).await.map(drop),
         "set_maintenance" => client.set_maintenance(SetMaintenanceRequest::default()).await.map(drop),
+        "set_followers" => client.set_followers(SetFollowersRequest::default()).await.map(drop),
         "rebalance" => client.rebalance(RebalanceRequest::default()).await.map(drop),
         "list_procedures" => client.procedures().await.map(drop),
         "cancel_procedure" => client.cancel_procedure(CancelProcedureRequest::default()).await,
@@ -56,13 +57,14 @@ async fn call(client: &OperationsClient, name: &str) -> Result<(), ClientError> 
     }
 }
 
-const TWICE_IS_ONCE: [&str; 7] = [
+const TWICE_IS_ONCE: [&str; 8] = [
     "explain_region",
     "cordon_node",
     "announce_restart",
     "get_failover",
     "set_failover",
     "set_maintenance",
+    "set_followers",
     "list_procedures",
 ];
 const NEVER_TWICE: [&str; 6] =
