@@ -1,5 +1,5 @@
-//! The route table's index of datanodes: their addresses, their regions, and whether their processes have
-//! exited.
+//! The route table's index of datanodes: their addresses and zones, their regions, and whether their
+//! processes have exited.
 //!
 //! Datanodes are numbered, so that a route needs only four bytes to name one. Each datanode's regions are
 //! kept in a compressed bitmap, because a change to the datanode changes all their routes. Without it, a
@@ -7,7 +7,8 @@
 //!
 //! Two records carry a datanode's address, and the more recently written one wins. The node record is written
 //! before the process gets its first lease. The lease record is written in the background. It also covers a
-//! node that moved without a restart, and a public peer that has no process record.
+//! node that moved without a restart, and a public peer that has no process record. Only the lease record
+//! carries the zone.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -25,6 +26,8 @@ struct DatanodeEntry {
     addr: Arc<str>,
     /// Mod revision of the record that supplied the address.
     at: i64,
+    /// The datanode's zone, or an empty string if it reports none.
+    zone: Box<str>,
     /// Whether the datanode's current process has exited.
     ended: bool,
     /// Ids of the regions routed to the datanode.
@@ -45,9 +48,21 @@ impl DatanodeIndex {
         let number = *self.numbers.entry(node).or_insert(next);
         if number == next {
             let regions = RoaringTreemap::new();
-            self.entries.push(DatanodeEntry { node, addr: Arc::from(""), at: 0, ended: false, regions });
+            self.entries.push(DatanodeEntry {
+                node,
+                addr: Arc::from(""),
+                at: 0,
+                zone: Box::default(),
+                ended: false,
+                regions,
+            });
         }
         NodeNumber(number)
+    }
+
+    /// Returns the number of a datanode, or `None` if it has none yet.
+    pub fn find(&self, node: NodeKey) -> Option<NodeNumber> {
+        self.numbers.get(&node).copied().map(NodeNumber)
     }
 
     /// Records a datanode's address from a record of revision `at`, unless a newer one is known. Returns the
@@ -71,6 +86,14 @@ impl DatanodeIndex {
         let number = self.number(node);
         let known = self.entries.get_mut(index(number))?;
         (std::mem::replace(&mut known.ended, ended) != ended).then_some(number)
+    }
+
+    /// Records a datanode's zone. Returns the datanode's number if the zone changed.
+    pub fn set_zone(&mut self, node: NodeKey, zone: &str) -> Option<NodeNumber> {
+        let number = self.number(node);
+        let known = self.entries.get_mut(index(number)).filter(|known| *known.zone != *zone)?;
+        known.zone = Box::from(zone);
+        Some(number)
     }
 
     /// Adds a region to a datanode.
@@ -107,6 +130,11 @@ impl DatanodeIndex {
     /// Returns the datanode's address, or an empty string if it is not known.
     pub fn addr(&self, number: NodeNumber) -> &str {
         self.entries.get(index(number)).map_or("", |known| &known.addr)
+    }
+
+    /// Returns the datanode's zone, or an empty string if it is not known.
+    pub fn zone(&self, number: NodeNumber) -> &str {
+        self.entries.get(index(number)).map_or("", |known| &known.zone)
     }
 }
 

@@ -23,7 +23,7 @@ use super::entries::Entry;
 use super::ring::RouteDelta;
 use super::table::{RouteTableState, unsigned};
 
-/// Maximum number of routes in one watch message, about 60 KB.
+/// Maximum number of routes in one watch message, about 60 KB, plus 40 KB for each follower per region.
 pub const MAX_ROUTES_PER_MESSAGE: usize = 1_000;
 
 /// How a client's route watch starts.

@@ -19,6 +19,7 @@ pub mod cursor;
 pub mod embedded;
 pub mod entries;
 pub mod labels;
+mod placements;
 pub mod ring;
 pub mod table;
 

@@ -5,7 +5,9 @@
 //! | --- | --- |
 //! | a route is written | a change, unless datanode, epoch and label are the same |
 //! | a route is deleted | a change that drops the region |
-//! | a datanode's address changes, or its process exits | a change for each of its regions |
+//! | a datanode's process exits | a change for each region that it leads |
+//! | a datanode's address or zone changes | a change for each region whose route shows it |
+//! | a placement record is written or deleted | a change for its region, unless the datanodes are the same |
 //! | a migration starts or ends | a change for its region |
 //! | a keyspace is written or deleted | visible to lookups, but not streamed |
 //! | the store is listed again | the difference becomes changes. A client that then connects with an older revision gets a snapshot |
@@ -17,15 +19,15 @@
 //! report that number.
 //!
 //! A route takes 17 bytes, plus 2 to 8 in its datanode's index. A route in a keyspace takes 80 more for its
-//! key range.
+//! key range, and one with followers about 80 more for its placement.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use metasrv_core::id::{ClusterId, NodeId, NodeKey, RegionId, Role};
 use metasrv_proto::admin::procedure_record::Kind;
 use metasrv_proto::admin::{
-    InstallationRecord, KeyspaceRecord, NodeLeaseRecord, NodeRecord, ProcedureRecord, Route, RouteFollower,
-    RouteRecord, RouteState,
+    InstallationRecord, KeyspaceRecord, NodeLeaseRecord, NodeRecord, PlacementRecord, ProcedureRecord, Route,
+    RouteFollower, RouteRecord, RouteState,
 };
 use metasrv_proto::key::{KeyIndex, PackedRange};
 use prost::Message;
@@ -33,6 +35,7 @@ use prost::Message;
 use super::addresses::{DatanodeIndex, NodeNumber};
 use super::entries::{Entry, PackedRoutes};
 use super::labels::Labels;
+use super::placements::Placements;
 use super::ring::{ChangeRing, RING_CAPACITY, RouteDelta};
 use crate::schema::keys::Keys;
 use crate::schema::record::{self, RecordError};
@@ -54,6 +57,7 @@ pub struct RouteTableState {
     addresses: DatanodeIndex,
     labels: Labels,
     moves: ActiveMigrations,
+    placements: Placements,
     pub(super) keyspaces: BTreeMap<String, KeyspaceRecord>,
     pub(super) by_key: KeyIndex,
 }
@@ -78,6 +82,7 @@ impl RouteTableState {
             addresses: DatanodeIndex::default(),
             labels: Labels::default(),
             moves: ActiveMigrations::default(),
+            placements: Placements::default(),
             keyspaces: BTreeMap::new(),
             by_key: KeyIndex::default(),
         }
@@ -103,6 +108,8 @@ impl RouteTableState {
                     } else if let Some(procedure) = keys.parse_procedure(key) {
                         let region = self.moves.end(procedure.0);
                         self.touch(region, revision);
+                    } else if let Some(region) = keys.parse_placement(key) {
+                        self.put_placement(region.0, &[], revision);
                     } else if let Some(name) = keys.parse_keyspace(key) {
                         self.keyspaces.remove(name);
                     }
@@ -150,6 +157,13 @@ impl RouteTableState {
             if let Some(ended) = heard.ended {
                 self.addresses.set_ended(heard.node, ended);
             }
+            if let Some(zone) = &heard.zone {
+                self.addresses.set_zone(heard.node, zone);
+            }
+        }
+        self.placements = Placements::default();
+        for (region, nodes) in &listed.placements {
+            self.placements.set(*region, nodes);
         }
         self.moves = self.listed_moves(listed);
         self.by_key = KeyIndex::default();
@@ -178,6 +192,14 @@ impl RouteTableState {
         }
         for (region, (route, _)) in &listed.routes {
             self.put_route(*region, route, at);
+        }
+        let unplaced: Vec<u64> =
+            self.placements.regions().filter(|region| !listed.placements.contains_key(region)).collect();
+        for region in unplaced {
+            self.put_placement(region, &[], at);
+        }
+        for (region, nodes) in &listed.placements {
+            self.put_placement(*region, nodes, at);
         }
         let moves = self.listed_moves(listed);
         let otherwise = self.moves.difference(&moves);
@@ -209,6 +231,8 @@ impl RouteTableState {
             }
         } else if let Some(heard) = decode_node_update(keys, record) {
             self.update_node(&heard, at);
+        } else if let Some(region) = keys.parse_placement(&record.key) {
+            self.put_placement(region.0, &read_placement(record), at);
         } else if let Some(procedure) = keys.parse_procedure(&record.key) {
             let region = match read::<ProcedureRecord>(record).as_ref().and_then(migration_target) {
                 Some((region, to)) => {
@@ -228,9 +252,36 @@ impl RouteTableState {
     fn update_node(&mut self, heard: &NodeUpdate, at: i64) {
         let moved = self.addresses.update_address(heard.node, &heard.addr, heard.at);
         let ended = heard.ended.and_then(|ended| self.addresses.set_ended(heard.node, ended));
-        let Some(number) = moved.or(ended) else { return };
-        for region in self.addresses.regions(number) {
-            self.touch(Some(region.0), at);
+        let rezoned = heard.zone.as_ref().and_then(|zone| self.addresses.set_zone(heard.node, zone));
+        let Some(number) = moved.or(ended).or(rezoned) else { return };
+        let mut regions: Vec<u64> = self.addresses.regions(number).iter().map(|region| region.0).collect();
+        if moved.or(ended).is_none() {
+            // Only a route with followers shows the zone of its datanode.
+            regions.retain(|region| !self.placements.nodes(*region).is_empty());
+        }
+        if moved.or(rezoned).is_some() {
+            let is_in_cluster = |region: &u64| {
+                let leader =
+                    self.routes.get(RegionId(*region)).and_then(|entry| self.addresses.node(entry.node));
+                leader.is_some_and(|leader| leader.cluster == heard.node.cluster)
+            };
+            regions.extend(self.placements.regions_on(heard.node.id).filter(is_in_cluster));
+        }
+        if moved.is_some() {
+            regions.extend(self.moves.regions_moving_to(number));
+        }
+        regions.sort_unstable();
+        regions.dedup();
+        for region in regions {
+            self.touch(Some(region), at);
+        }
+    }
+
+    /// Sets the datanodes that keep a region open. The list is kept even without a route, because a
+    /// transaction may write the route after it.
+    fn put_placement(&mut self, region: u64, node_ids: &[u64], at: i64) {
+        if self.placements.set(region, node_ids) {
+            self.touch(Some(region), at);
         }
     }
 
@@ -295,14 +346,8 @@ impl RouteTableState {
             Some(_) => RouteState::Moving,
             None => RouteState::Serving,
         };
-        let follower = target.and_then(|target| {
-            let node_addr = self.addresses.addr(target).to_owned();
-            Some(RouteFollower {
-                node_id: self.addresses.node(target)?.id.0,
-                node_addr,
-                ..Default::default()
-            })
-        });
+        let followers = self.followers(region, node, target);
+        let has_followers = followers.iter().any(|follower| follower.tails);
         Some(Route {
             region_id: region,
             node_id: node.id.0,
@@ -311,10 +356,29 @@ impl RouteTableState {
             group: self.labels.text(entry.label).to_owned(),
             revision: unsigned(entry.revision),
             state: state.into(),
-            followers: follower.into_iter().collect(),
+            followers,
             range: self.by_key.range(region).map(PackedRange::unpack),
-            ..Default::default()
+            zone: if has_followers { self.addresses.zone(entry.node) } else { "" }.to_owned(),
         })
+    }
+
+    /// Returns the target of a region's migration, then the other datanodes of its placement record except
+    /// `leader`.
+    fn followers(&self, region: u64, leader: NodeKey, target: Option<NodeNumber>) -> Vec<RouteFollower> {
+        let target = target.and_then(|target| self.addresses.node(target)).map(|target| target.id);
+        let placed = self.placements.nodes(region);
+        let others = placed.iter().copied().filter(|node| *node != leader.id && Some(*node) != target);
+        let to_proto = |node: NodeId| {
+            let (number, tails) =
+                (self.addresses.find(NodeKey::datanode(leader.cluster, node)), placed.contains(&node));
+            RouteFollower {
+                node_id: node.0,
+                node_addr: number.map_or("", |number| self.addresses.addr(number)).to_owned(),
+                zone: number.filter(|_| tails).map_or("", |number| self.addresses.zone(number)).to_owned(),
+                tails,
+            }
+        };
+        target.into_iter().chain(others).map(to_proto).collect()
     }
 
     /// Returns whether a change concerns a region of `cluster`.
@@ -333,17 +397,21 @@ struct ListedRecords {
     /// Ids of regions whose route records exist but cannot be decoded.
     unreadable: BTreeSet<u64>,
     addresses: Vec<NodeUpdate>,
+    /// The node ids of each placement record, by region id.
+    placements: BTreeMap<u64, Vec<u64>>,
     procedures: Vec<(u64, ProcedureRecord)>,
     keyspaces: BTreeMap<String, KeyspaceRecord>,
 }
 
-/// A datanode's address and process state, taken from its node record or lease record.
+/// A datanode's address, zone and process state, taken from its node record or lease record.
 struct NodeUpdate {
     node: NodeKey,
     addr: String,
     at: i64,
     /// Whether the process has exited. `None` for a lease record, which does not carry that.
     ended: Option<bool>,
+    /// The datanode's zone. `None` for a node record, which does not carry it.
+    zone: Option<String>,
 }
 
 impl ListedRecords {
@@ -358,6 +426,8 @@ impl ListedRecords {
                 }
             } else if let Some(heard) = decode_node_update(keys, record) {
                 listed.addresses.push(heard);
+            } else if let Some(region) = keys.parse_placement(&record.key) {
+                listed.placements.insert(region.0, read_placement(record));
             } else if let Some(procedure) = keys.parse_procedure(&record.key) {
                 listed.procedures.extend(read::<ProcedureRecord>(record).map(|record| (procedure.0, record)));
             } else if let Some(name) = keys.parse_keyspace(&record.key) {
@@ -391,11 +461,12 @@ fn decode_node_update(keys: &Keys, record: &Record) -> Option<NodeUpdate> {
             addr: lease.addr,
             at,
             ended: None,
+            zone: Some(lease.zone),
         });
     }
     let node = keys.parse_node(&record.key).filter(is_datanode)?;
     let process = read::<NodeRecord>(record)?;
-    Some(NodeUpdate { node, addr: process.addr, at, ended: Some(!process.ended.is_empty()) })
+    Some(NodeUpdate { node, addr: process.addr, at, ended: Some(!process.ended.is_empty()), zone: None })
 }
 
 /// Returns the region and the target datanode of a migration, or `None` for any other procedure.
@@ -417,6 +488,11 @@ fn read<M: Message + Default>(record: &Record) -> Option<M> {
 
 fn read_route(record: &Record) -> Option<RouteRecord> {
     log_if_undecodable(record::decode_route(record))
+}
+
+/// Returns the node ids of a placement record. An undecodable record counts as absent.
+fn read_placement(record: &Record) -> Vec<u64> {
+    read::<PlacementRecord>(record).map(|placement| placement.node_ids).unwrap_or_default()
 }
 
 fn log_if_undecodable<M>(decoded: Result<M, RecordError>) -> Option<M> {
@@ -452,6 +528,11 @@ impl ActiveMigrations {
     /// Returns the datanode to which a region is being migrated.
     pub fn target(&self, region: u64) -> Option<NodeNumber> {
         self.targets.get(&region).copied()
+    }
+
+    /// Returns the regions that are being migrated to a datanode.
+    pub fn regions_moving_to(&self, node: NodeNumber) -> impl Iterator<Item = u64> {
+        self.targets.iter().filter(move |(_, target)| **target == node).map(|(region, _)| *region)
     }
 
     /// Returns the regions whose migration targets differ between `self` and `other`.

@@ -1,6 +1,7 @@
 //! Checks that a client of the route table converges to the store's routes and never sees an epoch decrease.
 //! Uses a simulated store and a short ring of changes.
 
+mod followers;
 mod handle;
 mod properties;
 mod reader;
@@ -58,8 +59,9 @@ fn a_reader_is_told_that_a_region_is_moved_and_that_its_node_has_ended() {
     let mut stands = |events: &SimulatedStore| {
         events.deliver_to(&mut board);
         reader.drain(&board, &mut cursor);
-        let (node, _, epoch, _, state, follower) = reader.routes[&5].clone();
-        (node, epoch, state, follower)
+        let (node, _, epoch, _, state, followers, _) = reader.routes[&5].clone();
+        assert!(followers.len() <= 1, "{followers:?}");
+        (node, epoch, state, followers.first().map(|follower| follower.node_id))
     };
     assert_eq!(stands(&events), (1, 1, RouteState::Serving, None));
     events.migrate(5, 2);

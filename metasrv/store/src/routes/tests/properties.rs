@@ -31,6 +31,14 @@ enum Step {
     End {
         node: u64,
     },
+    Place {
+        region: u64,
+        nodes: Vec<u64>,
+    },
+    Zone {
+        node: u64,
+        zone: &'static str,
+    },
     /// A route table receives all pending watch events.
     Deliver {
         board: usize,
@@ -61,6 +69,8 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
         3 => (1..6_u64, 1..4_u64).prop_map(|(region, node)| Step::Migrate { region, node }),
         2 => (1..6_u64).prop_map(|region| Step::Migrated { region }),
         1 => (1..4_u64).prop_map(|node| Step::End { node }),
+        4 => (1..6_u64, proptest::collection::vec(1..5_u64, 0..4)).prop_map(|(region, nodes)| Step::Place { region, nodes }),
+        2 => (1..4_u64, prop_oneof![Just(""), Just("x"), Just("y")]).prop_map(|(node, zone)| Step::Zone { node, zone }),
         6 => (0..2_usize).prop_map(|board| Step::Deliver { board }),
         1 => (0..2_usize).prop_map(|board| Step::List { board }),
         4 => (1..4_usize).prop_map(|messages| Step::Read { messages }),
@@ -91,6 +101,8 @@ proptest! {
                 Step::Migrate { region, node } => events.migrate(region, node),
                 Step::Migrated { region } => events.migrated(region),
                 Step::End { node } => events.end(node),
+                Step::Place { region, nodes } => events.place(region, &nodes),
+                Step::Zone { node, zone } => events.zone(node, zone),
                 Step::Deliver { board } => events.deliver_to(&mut boards[board]),
                 Step::List { board } => drop(boards[board].install(&keys(), &events.page())),
                 Step::Read { messages } => {

@@ -7,8 +7,8 @@ use metasrv_core::id::{ClusterId, NodeId, NodeKey, RegionId};
 use metasrv_core::procedure::ProcedureId;
 use metasrv_proto::admin::procedure_record::Kind;
 use metasrv_proto::admin::{
-    InstallationRecord, MigrationRecord, NodeRecord, ProcedureRecord, RouteRecord, RouteState,
-    WatchRoutesResponse,
+    InstallationRecord, MigrationRecord, NodeLeaseRecord, NodeRecord, PlacementRecord, ProcedureRecord,
+    RouteFollower, RouteRecord, RouteState, WatchRoutesResponse,
 };
 use prost::Message;
 
@@ -26,8 +26,8 @@ pub fn keys() -> Keys {
     Keys::new("/m")
 }
 
-/// A client's view of a route: node id, address, epoch, group label, state and migration target.
-pub type RouteView = (u64, String, u64, String, RouteState, Option<u64>);
+/// A client's view of a route: node id, address, epoch, group label, state, followers and zone.
+pub type RouteView = (u64, String, u64, String, RouteState, Vec<RouteFollower>, String);
 
 /// A simulated store that logs each change as a watch event.
 #[derive(Clone, Default)]
@@ -48,8 +48,12 @@ impl SimulatedStore {
     }
 
     pub fn put<M: Message>(&mut self, key: String, value: &M) {
+        self.put_bytes(key, encode(value));
+    }
+
+    pub fn put_bytes(&mut self, key: String, value: Vec<u8>) {
         self.revision += 1;
-        let record = Record { key, value: encode(value), create_revision: 1, mod_revision: self.revision };
+        let record = Record { key, value, create_revision: 1, mod_revision: self.revision };
         self.records.insert(record.key.clone(), record.clone());
         self.log.push(Event::Put(record));
     }
@@ -86,6 +90,29 @@ impl SimulatedStore {
     pub fn address(&mut self, node: u64, addr: &str) {
         let node = NodeKey::datanode(ClusterId(0), NodeId(node));
         self.put(keys().node(&node), &NodeRecord { addr: addr.to_owned(), ..NodeRecord::default() });
+    }
+
+    /// Writes a node's lease record with this zone and no address.
+    pub fn zone(&mut self, node: u64, zone: &str) {
+        let node = NodeKey::datanode(ClusterId(0), NodeId(node));
+        self.put(keys().lease(&node), &NodeLeaseRecord { zone: zone.to_owned(), ..Default::default() });
+    }
+
+    /// Writes a region's placement record, or deletes it if `nodes` is empty.
+    pub fn place(&mut self, region: u64, nodes: &[u64]) {
+        let key = keys().placement(RegionId(region));
+        match nodes {
+            [] => self.delete(key),
+            _ => self.put(key, &PlacementRecord { node_ids: nodes.to_vec(), ..Default::default() }),
+        }
+    }
+
+    /// Decodes the record under `key`. Returns the default if it is missing or undecodable.
+    fn get<M: Message + Default>(&self, key: &str) -> M {
+        self.records
+            .get(key)
+            .and_then(|record| crate::schema::record::decode(record).ok())
+            .unwrap_or_default()
     }
 
     /// Marks a node's process as exited.
@@ -139,7 +166,20 @@ impl SimulatedStore {
                 Some(_) => RouteState::Moving,
                 None => RouteState::Serving,
             };
-            Some((region.0, (route.node_id, node.addr, route.epoch, route.group, state, target)))
+            let key = |id| NodeKey::datanode(ClusterId(0), NodeId(id));
+            let zone = |id| self.get::<NodeLeaseRecord>(&keys().lease(&key(id))).zone;
+            let placed = self.get::<PlacementRecord>(&keys().placement(region)).node_ids;
+            let mut followers: Vec<RouteFollower> = Vec::new();
+            for node_id in target.into_iter().chain(placed.clone()).filter(|id| *id != route.node_id) {
+                if followers.iter().all(|follower| follower.node_id != node_id) {
+                    let node_addr = nodes.get(&node_id).cloned().unwrap_or_default().addr;
+                    let tails = placed.contains(&node_id);
+                    let zone = if tails { zone(node_id) } else { String::new() };
+                    followers.push(RouteFollower { node_id, node_addr, zone, tails });
+                }
+            }
+            let zone = if followers.iter().any(|it| it.tails) { zone(route.node_id) } else { String::new() };
+            Some((region.0, (route.node_id, node.addr, route.epoch, route.group, state, followers, zone)))
         });
         routes.collect()
     }
@@ -173,9 +213,9 @@ impl Reader {
         assert!(message.snapshot || self.staged.is_none(), "a snapshot goes on to its end");
         let routes = self.staged.as_mut().unwrap_or(&mut self.routes);
         for route in &message.changed {
-            let follower = route.followers.first().map(|follower| follower.node_id);
+            let (followers, zone) = (route.followers.clone(), route.zone.clone());
             let (addr, group) = (route.node_addr.clone(), route.group.clone());
-            let known = (route.node_id, addr, route.epoch, group, route.state(), follower);
+            let known = (route.node_id, addr, route.epoch, group, route.state(), followers, zone);
             let before = routes.insert(route.region_id, known);
             assert!(before.is_none_or(|before| before.2 <= route.epoch), "an epoch went back: {route:?}");
             self.received.push((route.region_id, route.epoch));
