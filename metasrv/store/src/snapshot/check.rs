@@ -10,6 +10,7 @@ mod tests;
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
+use metasrv_core::follower::MAX_FOLLOWERS;
 use metasrv_core::id::{ClusterId, Epoch, NodeId, NodeKey};
 use metasrv_core::keyspace::find_gap_or_overlap;
 use metasrv_core::procedure::ProcedureId;
@@ -17,8 +18,8 @@ use metasrv_core::procedure::migrate::{Migration, State};
 use metasrv_proto::admin::{
     BalanceOrderRecord, CandidateRecord, CheckStoreResponse, CounterRecord, EventsRecord,
     FailoverOrderRecord, FencingRecord, Finding, InstallationRecord, KeyRange, KeyspaceRecord, KeyspaceState,
-    NodeLeaseRecord, NodeOrderRecord, NodeRecord, ProcedureRecord, RecoveryRecord, SpareRecord, StatsRecord,
-    TermRecord,
+    NodeLeaseRecord, NodeOrderRecord, NodeRecord, PlacementRecord, ProcedureRecord, RecoveryRecord,
+    SpareRecord, StatsRecord, TermRecord,
 };
 use prost::Message;
 use tonic::Status;
@@ -149,6 +150,7 @@ struct Route {
 /// | `election/…`, `node/…`, `lease/…`, `stats/…`, `order/failover` | none |
 /// | `term/record/T` | the record is for term T |
 /// | `region/R` | the id was allocated, the epoch is at least 1, and the node is known |
+/// | `placement/R` | no datanode is listed twice, and at most four followers are wanted. The route and the datanodes may be gone, because the leader updates the record afterwards |
 /// | `order/node/…` | the node is known |
 /// | `procedure/P` | the record is valid and has id P, and the term in P was led |
 /// | `timeline/E` | the term in E was led |
@@ -214,6 +216,8 @@ impl<'a> RecordChecker<'a> {
             self.check_term(key, term.unwrap_or_default());
         } else if let Some(region) = keys.parse_region(key) {
             self.check_route(stored, region.0);
+        } else if keys.parse_placement(key).is_some() {
+            self.check_placement(stored);
         } else if let Some(node) = keys.parse_node_settings(key) {
             let order = self.read::<NodeOrderRecord>(stored).unwrap_or_default();
             self.check_term(key, order.term);
@@ -233,6 +237,10 @@ impl<'a> RecordChecker<'a> {
         } else if let Some(name) = keys.parse_keyspace(key) {
             if let Some(keyspace) = self.read::<KeyspaceRecord>(stored) {
                 self.check_term(key, keyspace.term);
+                self.check_followers(
+                    key,
+                    keyspace.settings.as_ref().map_or(0, |settings| settings.followers),
+                );
                 self.keyspaces.insert(name.to_owned(), keyspace);
             }
         } else if let Some(id) = keys.parse_procedure(key) {
@@ -289,6 +297,26 @@ impl<'a> RecordChecker<'a> {
         }
         self.check_node(&stored.key, &node, "it is led by");
         self.routes.insert(region, Route { node, epoch: route.epoch });
+    }
+
+    fn check_placement(&mut self, stored: &Record) {
+        let Some(placement) = self.read::<PlacementRecord>(stored) else { return };
+        self.check_term(&stored.key, placement.term);
+        self.check_followers(&stored.key, placement.followers);
+        let mut listed = HashSet::new();
+        if let Some(node) = placement.node_ids.iter().find(|node| !listed.insert(**node)) {
+            self.findings
+                .add(&stored.key, format!("datanode {node} is listed twice, but can keep only one copy"));
+        }
+    }
+
+    fn check_followers(&mut self, key: &str, followers: u32) {
+        if followers > MAX_FOLLOWERS {
+            let what = format!(
+                "{followers} followers are wanted, but the maximum is {MAX_FOLLOWERS}: set `--followers` again"
+            );
+            self.findings.add(key, what);
+        }
     }
 
     fn check_procedure(&mut self, stored: &Record, id: ProcedureId) {

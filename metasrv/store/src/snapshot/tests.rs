@@ -2,7 +2,7 @@
 
 use metasrv_core::election::LeaseId;
 use metasrv_core::id::RegionId;
-use metasrv_proto::admin::{CandidateRecord, CounterRecord, RouteRecord};
+use metasrv_proto::admin::{CandidateRecord, CounterRecord, PlacementRecord, RouteRecord};
 
 use super::*;
 use crate::store::memory::MemoryStore;
@@ -33,4 +33,34 @@ async fn a_snapshot_has_everything_under_its_prefix_but_candidates() {
 
     store.put(keys.restore_mark(), Vec::new()).await;
     assert_eq!(Snapshot::take(&store, "/m", "memory").await, Err(TakeError::Restoring));
+}
+
+/// Restores a snapshot over a store whose placements have changed since.
+#[tokio::test(start_paused = true)]
+async fn a_restore_brings_back_the_saved_placements_and_deletes_newer_ones() {
+    let (store, keys) = (MemoryStore::default(), Keys::new("/m"));
+    let placement = |node_ids| record::encode(&PlacementRecord { node_ids, followers: 1, term: 0 });
+    store.put(keys.placement(RegionId(4)), placement(vec![1, 2])).await;
+    let snapshot = Snapshot::take(&store, "/m", "memory").await.unwrap();
+    assert_eq!((snapshot.header.count("placement"), snapshot.check().findings), (1, Vec::new()));
+    for region in [4, 5] {
+        store.put(keys.placement(RegionId(region)), placement(vec![1, 3])).await;
+    }
+    let restore = restore::Restore {
+        store: &store,
+        keys: &keys,
+        guard: restore::Guard::Lock,
+        snapshot: &snapshot,
+        digest: Default::default(),
+        replace: true,
+        given_up: None,
+        least_wait: std::time::Duration::ZERO,
+        reason: "",
+        clock: &metasrv_base::clock::VirtualClock(tokio::time::Instant::now()),
+        progress: &|_| {},
+    };
+    restore.run().await.unwrap();
+    let restored = store.list(&keys.placements()).await.unwrap().records;
+    let restored: Vec<_> = restored.into_iter().map(|record| (record.key, record.value)).collect();
+    assert_eq!(restored, [(keys.placement(RegionId(4)), placement(vec![1, 2]))]);
 }

@@ -6,7 +6,7 @@ use metasrv_core::procedure::drain::Drain;
 use metasrv_core::procedure::migrate::{Migration, RollbackReason, State};
 use metasrv_proto::admin::{
     CandidateRecord, CounterRecord, EventsRecord, FailoverOrderRecord, InstallationRecord, NodeLeaseRecord,
-    NodeOrderRecord, NodeRecord, RouteRecord, SpareRecord, StatsRecord, TermRecord,
+    NodeOrderRecord, NodeRecord, PlacementRecord, RouteRecord, SpareRecord, StatsRecord, TermRecord,
 };
 use prost::Message;
 
@@ -140,6 +140,31 @@ async fn a_sound_store_has_no_findings() {
 async fn an_empty_store_has_no_findings() {
     let stock = StoreFixture { store: MemoryStore::default(), keys: Keys::new("/m") };
     assert_eq!(stock.findings().await, Vec::<String>::new());
+}
+
+#[tokio::test]
+async fn a_placement_may_outlive_its_route_and_its_datanodes() {
+    let stock = StoreFixture::consistent().await;
+    for (region, node_ids) in [(1, vec![1, 2]), (2, vec![3, 99]), (3, vec![]), (99, vec![1, 2])] {
+        let placement = PlacementRecord { node_ids, followers: 4, term: TERM };
+        stock.put(stock.keys.placement(RegionId(region)), &placement).await;
+    }
+    assert_eq!(stock.findings().await, Vec::<String>::new());
+}
+
+#[tokio::test]
+async fn a_damaged_placement_is_found() {
+    let sound = PlacementRecord { node_ids: vec![1, 2], followers: 1, term: TERM };
+    for (value, words) in [
+        (encode(&PlacementRecord { node_ids: vec![2, 1, 2], ..sound.clone() }), "datanode 2 is listed twice"),
+        (encode(&PlacementRecord { followers: 5, ..sound.clone() }), "the maximum is 4"),
+        (encode(&PlacementRecord { term: TERM + 1, ..sound.clone() }), "the highest term"),
+        (vec![99], "format"),
+    ] {
+        let stock = StoreFixture::consistent().await;
+        stock.put_bytes(stock.keys.placement(RegionId(1)), value).await;
+        stock.assert_one_finding("placement/", words).await;
+    }
 }
 
 #[tokio::test]
