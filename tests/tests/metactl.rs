@@ -57,7 +57,7 @@ async fn lists_have_the_names_that_are_documented() {
     let created = on(&cluster, "region create --count 5 --wait --reason growth -o json").await.rows();
     assert_eq!(created.len(), 5);
     let names = sorted(
-        "region_id cluster_id node_id node_addr epoch writable state created_at reason group storage failure revision as_of_ms_ago writer pinned",
+        "region_id cluster_id node_id node_addr epoch writable state created_at reason group storage failure revision as_of_ms_ago writer pinned wanted_followers followers",
     );
     for region in &created {
         assert_eq!(fields(region), names);
@@ -88,7 +88,7 @@ async fn lists_have_the_names_that_are_documented() {
 
     let nodes = on(&cluster, "node list -o json").await.rows();
     let names = sorted(
-        "node_id cluster_id role addr node_epoch incarnation_nonce connected last_activity regions regions_writable persisted_stats persisted_term version hostname zone host weight health duty restarting_ms storage revision as_of_ms_ago rcus_per_second wcus_per_second approximate_bytes max_regions fitness storage_check stuck_regions problem",
+        "node_id cluster_id role addr node_epoch incarnation_nonce connected last_activity regions regions_writable persisted_stats persisted_term version hostname zone host weight health duty restarting_ms storage revision as_of_ms_ago rcus_per_second wcus_per_second approximate_bytes max_regions fitness storage_check stuck_regions problem followers followers_warm follower_lag_ms takes_followers",
     );
     assert_eq!(nodes.len(), 2, "metactl asks, and does not register: {nodes:?}");
     for node in &nodes {

@@ -45,6 +45,18 @@ async fn each_change_makes_its_request_and_prints_what_holds() {
         ),
         ("region drop 7 --yes", "drop_region", "region_id: 7", "region_id epoch dropped"),
         (
+            "region set 8 7 8 --followers 2",
+            "set_followers",
+            "region_ids: [7, 8], group: \"\", cluster_id: 0, followers: 2",
+            "regions changed wanted_followers",
+        ),
+        (
+            "region set --group logs --cluster 2 --followers 0",
+            "set_followers",
+            "region_ids: [], group: \"logs\", cluster_id: 2, followers: 0",
+            "regions changed wanted_followers",
+        ),
+        (
             "node cordon 3 --cluster 2",
             "cordon_node",
             "node_id: 3, cluster_id: 2, cordoned: true",
@@ -105,6 +117,28 @@ async fn each_change_makes_its_request_and_prints_what_holds() {
     assert!(moves.said.contains("would move; nothing was begun"), "{moves:?}");
     let announced = leader.run("node restarting 3 --for 60s -o json").await.json();
     assert_time(&announced["restarting_until"]);
+}
+
+/// Goal: `region set` prints the leader's warnings, explains an older leader, and sends no oversized request.
+/// Method: a leader that warns, then one without the method; then 1,001 ids.
+#[tokio::test(flavor = "multi_thread")]
+async fn setting_followers_reports_warnings_and_an_older_leader() {
+    let leader = Leader::start(|_| {
+        let warnings = vec!["only 2 datanodes".to_owned()];
+        ScriptedReply::answer(SetFollowersResponse { regions: 3, changed: 2, warnings })
+    })
+    .await;
+    let set = leader.run("region set --group logs --followers 4 -o json").await;
+    assert_eq!(set.json(), serde_json::json!({ "regions": 3, "changed": 2, "wanted_followers": 4 }));
+    assert!(set.said.contains("warning: only 2 datanodes"), "{set:?}");
+
+    leader.operations.set_plan(|_| ScriptedReply::Error(Code::Unimplemented, String::new()));
+    leader.run("region set 7 --followers 1").await.fails(5, &["without followers", "nothing was changed"]);
+
+    let calls = leader.operations.calls().len();
+    let ids: Vec<String> = (1..=1_001).map(|id| id.to_string()).collect();
+    leader.run(&format!("region set {} --followers 1", ids.join(" "))).await.fails(2, &["1001", "--group"]);
+    assert_eq!(leader.operations.calls().len(), calls);
 }
 
 /// Goal: what destroys is not done unless somebody says so. Method: no terminal; the leader is asked nothing.

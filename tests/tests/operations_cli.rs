@@ -58,7 +58,7 @@ async fn a_region_that_was_moved_is_shown_explained_and_in_the_history() {
     assert!(shown["procedure_id"].is_null(), "{shown}");
 
     let why = on(&cluster, &format!("why region {region} -o json")).await.json();
-    let names = "region_id cluster_id node_id epoch group node_health verdict procedure_id placement events writer causes pinned";
+    let names = "region_id cluster_id node_id epoch group node_health verdict procedure_id placement events writer causes pinned wanted_followers followers";
     assert_eq!(fields(&why), sorted(names));
     assert_ne!(why["verdict"], "", "{why}");
     let mut nodes: Vec<u64> =

@@ -6,8 +6,8 @@ use std::time::Duration;
 use metasrv_base::format::unknown_zones_warning;
 use metasrv_client::ClientError;
 use metasrv_proto::admin::{
-    AutoSharding, ConfigureKeyspaceRequest, CreateKeyspaceRequest, KeyspaceSettings, MergeRequest, Region,
-    Route, SplitRequest, Zones,
+    AutoSharding, ConfigureKeyspaceRequest, CreateKeyspaceRequest, Keyspace, KeyspaceSettings, MergeRequest,
+    Region, Route, SplitRequest, Zones,
 };
 use metasrv_report::keyspace::{AdviceRow, KeyspaceRow, RangeRow, format_key};
 use metasrv_report::text::{cell, yes_or_no};
@@ -18,9 +18,9 @@ use crate::cli::{
     SetKeyspace, SplitRegion,
 };
 use crate::exit::{Exit, Failure};
-use crate::output::{Column, Row, Visibility, print_list, print_one, print_stderr, render_list};
+use crate::output::{Column, Row, Visibility, print_list, print_one, print_warnings, render_list};
 use crate::session::{PollResult, Session, WaitOutcome};
-use crate::{confirm, watch};
+use crate::{confirm, followers, watch};
 
 /// Time limit for fetching region loads from the leader.
 const LOAD_QUERY_TIMEOUT: Duration = Duration::from_secs(1);
@@ -145,25 +145,29 @@ async fn advise(session: &Session, name: &str) -> Result<String, Failure> {
 }
 
 async fn set(session: &Session, args: SetKeyspace) -> Result<(), Failure> {
-    let SetKeyspace { name, settings: KeyspaceSettingsArgs { auto, weight, max_bytes, zones }, why, yes } =
-        args;
+    let SetKeyspace { name, settings, why, yes } = args;
+    let KeyspaceSettingsArgs { auto, weight, max_bytes, zones, followers } = settings;
     let zones = zones.map(parse_zones);
     let confirmed = confirm_zones(session, zones.as_ref().map_or(&[], |zones| &zones.names), yes).await?;
     let session = confirmed.as_ref().unwrap_or(session);
+    if let Some(followers) = followers {
+        followers::check_replicas(session, followers).await?;
+    }
     let auto = auto.map(|auto| auto_to_proto(auto).into());
-    let request = ConfigureKeyspaceRequest {
-        name,
-        auto,
-        weight,
-        max_bytes,
-        zones,
-        reason: why.reason,
-        ..Default::default()
-    };
+    let request =
+        ConfigureKeyspaceRequest { name, auto, weight, max_bytes, zones, reason: why.reason, followers };
     let advice = "`metactl keyspace list -o wide` shows its settings; it does no harm to repeat it.";
     let changed = session.run_change(session.keyspaces().configure_with_warnings(request), advice).await?;
-    warn(&changed.warnings);
-    print_one(&KeyspaceRow::from(changed.keyspace.unwrap_or_default()), session.format)
+    print_warnings(&changed.warnings);
+    print_changed(session, changed.keyspace.unwrap_or_default(), followers)
+}
+
+/// Prints a created or changed keyspace. Then fails if it lacks the `requested` number of followers.
+fn print_changed(session: &Session, keyspace: Keyspace, requested: Option<u32>) -> Result<(), Failure> {
+    let applied = keyspace.settings.as_ref().map_or(0, |settings| settings.followers);
+    let repair = format!("metactl keyspace set {}", cell(&keyspace.name));
+    print_one(&KeyspaceRow::from(keyspace), session.format)?;
+    requested.map_or(Ok(()), |requested| followers::check_applied(requested, applied, &repair))
 }
 
 /// At a terminal, prompts before using a zone that has no datanode. Scripts get no prompt, because the zone
@@ -177,12 +181,6 @@ async fn confirm_zones(session: &Session, zones: &[String], yes: bool) -> Result
     let Some(warning) = unknown_zones_warning(zones, existing) else { return Ok(None) };
     confirm::prompt(&format!("warning: {}. Continue?", cell(&warning)))?;
     Ok(Some(session.with_new_deadline()))
-}
-
-fn warn(warnings: &[String]) {
-    for warning in warnings {
-        print_stderr(&format!("warning: {}", cell(warning)));
-    }
 }
 
 fn parse_zones(zones: Vec<String>) -> Zones {
@@ -224,6 +222,9 @@ async fn create(session: &Session, args: CreateKeyspace) -> Result<(), Failure> 
     let zones = settings.zones.map(parse_zones).unwrap_or_default().names;
     let confirmed = confirm_zones(session, &zones, yes).await?;
     let session = confirmed.as_ref().unwrap_or(session);
+    if let Some(followers @ 1..) = settings.followers {
+        followers::check_replicas(session, followers).await?;
+    }
     let request = CreateKeyspaceRequest {
         name: name.clone(),
         hashed: hash,
@@ -236,16 +237,16 @@ async fn create(session: &Session, args: CreateKeyspace) -> Result<(), Failure> 
             weight: settings.weight.unwrap_or_default(),
             max_bytes: settings.max_bytes.unwrap_or_default(),
             zones,
-            ..Default::default()
+            followers: settings.followers.unwrap_or_default(),
         }),
     };
     let advice = "`metactl keyspace list` shows whether it is there; look before you repeat it.";
     let created = session.run_change(session.keyspaces().create_with_warnings(request), advice).await?;
-    warn(&created.warnings);
+    print_warnings(&created.warnings);
     let created = created.keyspace.unwrap_or_default();
     let regions = created.regions;
     // Print before waiting: the keyspace exists even if the wait fails.
-    print_one(&KeyspaceRow::from(created), session.format)?;
+    print_changed(session, created, settings.followers)?;
     if wait { wait_for(session, &name, AwaitedChange::Regions(regions)).await } else { Ok(()) }
 }
 
@@ -359,11 +360,29 @@ async fn drop_keyspace(session: &Session, args: DropKeyspace) -> Result<(), Fail
 
 #[cfg(test)]
 mod tests {
-    use metasrv_proto::admin::{KeyRange, Keyspace};
+    use metasrv_proto::admin::{KeyRange, RegionFollower};
 
     use super::*;
     use crate::cli::Format;
-    use crate::output::render_json;
+    use crate::output::{render_json, render_table};
+
+    #[test]
+    fn followers_have_a_column_only_in_a_keyspace_that_has_some() {
+        let list = |followers| {
+            let settings = Some(KeyspaceSettings { followers, ..KeyspaceSettings::default() });
+            render_table(&[KeyspaceRow::from(Keyspace { settings, ..Keyspace::default() })], Format::Wide, 0)
+        };
+        assert!(list(2).contains("FOLLOWERS") && !list(0).contains("FOLLOWERS"), "{}", list(0));
+        let warm =
+            RegionFollower { node_id: 3, state: "warm".to_owned(), lag_ms: Some(900), error: String::new() };
+        let regions =
+            [Region { region_id: 7, wanted_followers: 1, followers: vec![warm], ..Region::default() }];
+        let show = |region_id| {
+            let row = RangeRow::with_load(Route { region_id, ..Route::default() }, &regions);
+            render_table(&[row], Format::Wide, 0)
+        };
+        assert!(show(7).ends_with("3 (warm, lag 0.9s)\n") && !show(8).contains("FOLLOWERS"), "{}", show(7));
+    }
 
     #[test]
     fn the_names_of_their_fields_stay() {
@@ -372,13 +391,13 @@ mod tests {
             Keyspace { name: "orders".to_owned(), hashed: true, regions: 48, ..Keyspace::default() };
         assert_eq!(
             of(render_json(&KeyspaceRow::from(keyspace), Format::Jsonl)),
-            "{\"name\":\"orders\",\"kind\":\"hash\",\"regions\":48,\"complete\":true,\"created_at\":null,\"reason\":\"\",\"auto\":null,\"weight\":null,\"max_bytes\":null,\"zones\":[]}\n"
+            "{\"name\":\"orders\",\"kind\":\"hash\",\"regions\":48,\"complete\":true,\"created_at\":null,\"reason\":\"\",\"auto\":null,\"weight\":null,\"max_bytes\":null,\"zones\":[],\"wanted_followers\":null}\n"
         );
         let range = KeyRange { keyspace_id: 1, start: Vec::new(), end: vec![0, 255], hashed: true };
         let route = Route { region_id: 7, node_id: 2, epoch: 3, range: Some(range), ..Route::default() };
         assert_eq!(
             of(render_json(&RangeRow::from(route), Format::Jsonl)),
-            "{\"start\":null,\"end\":\"0x00ff\",\"region_id\":7,\"node_id\":2,\"node_addr\":\"\",\"epoch\":3,\"load\":null,\"bytes\":null}\n"
+            "{\"start\":null,\"end\":\"0x00ff\",\"region_id\":7,\"node_id\":2,\"node_addr\":\"\",\"epoch\":3,\"load\":null,\"bytes\":null,\"wanted_followers\":null,\"followers\":[]}\n"
         );
         let row = LocatedRow {
             key: format_key(b"user-17"),

@@ -22,6 +22,7 @@ mod exit;
 mod exposition;
 mod failover;
 mod fencing;
+mod followers;
 mod fsck;
 mod history;
 mod keyspace;
@@ -214,6 +215,7 @@ async fn run_region_command(session: &Session, command: RegionCommand) -> Result
             watch::show(session, watch, async |session| region::show::show(session, region).await).await
         }
         RegionCommand::Migrate(migrate) => region::change::migrate(session, migrate).await,
+        RegionCommand::Set(set) => followers::set(session, set).await,
         RegionCommand::Unpin(unpin) => region::pin::unpin(session, unpin).await,
         RegionCommand::Drop(drop) => region::change::drop(session, drop).await,
         RegionCommand::AcceptLoss(accept) => region::loss::accept(session, accept).await,

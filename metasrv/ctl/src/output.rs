@@ -7,6 +7,7 @@ use metasrv_report::table::Format;
 pub use metasrv_report::table::{
     Column, Row, Visibility, render_aligned, render_pairs, render_table, row_details,
 };
+use metasrv_report::text::cell;
 use serde::Serialize;
 
 use crate::exit::{Exit, Failure};
@@ -77,6 +78,13 @@ pub fn print_or_closed(text: &str) -> Result<bool, Failure> {
 /// Prints a line on stderr. Unlike `eprintln!`, does not panic if stderr is closed.
 pub fn print_stderr(text: &str) {
     let _ = writeln!(std::io::stderr(), "{text}");
+}
+
+/// Prints each warning of a leader's response on stderr.
+pub fn print_warnings(warnings: &[String]) {
+    for warning in warnings {
+        print_stderr(&format!("warning: {}", cell(warning)));
+    }
 }
 
 fn render_rows<R: Row>(rows: &[R], format: Format, now_ms: u64) -> Result<String, Failure> {

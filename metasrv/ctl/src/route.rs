@@ -8,6 +8,8 @@ use std::time::Duration;
 use metasrv_base::clock::wall_clock_ms;
 use metasrv_base::format::format_duration;
 use metasrv_client::{ClientError, Route, RouteCache, RouteChange, RouteState};
+use metasrv_proto::admin::Region;
+use metasrv_report::follower::{UNKNOWN_STATE, describe_follower};
 use metasrv_report::text::{Timestamp, cell};
 use serde::Serialize;
 
@@ -25,6 +27,9 @@ const SEARCH_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Interval between checks of the route cache's age while searching for an up-to-date replica.
 const SEARCH_INTERVAL: Duration = Duration::from_millis(20);
+
+/// Time limit for fetching the followers' states from the leader.
+const STATE_QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// One row of `metactl route list`. JSON fields appear in this order.
 #[derive(Serialize)]
@@ -48,6 +53,11 @@ struct RouteRow {
 struct Follower {
     node_id: u64,
     node_addr: String,
+    /// Whether a running migration moves the region to this datanode.
+    is_target: bool,
+    /// The follower's state, as in `metactl region list`. Null if the datanode is only a migration's target.
+    state: Option<String>,
+    lag_ms: Option<u64>,
 }
 
 impl Row for RouteRow {
@@ -69,6 +79,11 @@ impl Row for RouteRow {
             title: "FOLLOWERS",
             visibility: Visibility::Wide,
             cell: |route, _| format_followers(&route.followers),
+        },
+        Column {
+            title: "FOLLOWER STATES",
+            visibility: Visibility::IfSet,
+            cell: |route, _| route.describe_states(),
         },
         Column { title: "GROUP", visibility: Visibility::Wide, cell: |route, _| cell(&route.group) },
         Column {
@@ -97,13 +112,39 @@ impl From<Route> for RouteRow {
             followers: route
                 .followers
                 .iter()
-                .map(|follower| Follower {
-                    node_id: follower.node_id,
-                    node_addr: follower.node_addr.to_string(),
+                .enumerate()
+                .map(|(position, follower)| {
+                    // The target of a migration comes first. The others are followers.
+                    let is_target = position == 0 && route.state == RouteState::Moving;
+                    Follower {
+                        node_id: follower.node_id,
+                        node_addr: follower.node_addr.to_string(),
+                        is_target,
+                        state: (!is_target).then(|| UNKNOWN_STATE.to_owned()),
+                        lag_ms: None,
+                    }
                 })
                 .collect(),
             age_ms: None,
         }
+    }
+}
+
+impl RouteRow {
+    /// Takes the followers' states from the leader's list, which must be sorted by region id.
+    fn add_states(&mut self, regions: &[Region]) {
+        let at = regions.binary_search_by_key(&self.region_id, |region| region.region_id).ok();
+        let Some(region) = at.and_then(|at| regions.get(at)) else { return };
+        for follower in &mut self.followers {
+            let reported = region.followers.iter().find(|reported| reported.node_id == follower.node_id);
+            follower.state = reported.map(|reported| reported.state.clone());
+            follower.lag_ms = reported.and_then(|reported| reported.lag_ms);
+        }
+    }
+
+    fn describe_states(&self) -> String {
+        let describe = |it: &Follower| Some(describe_follower(it.node_id, it.state.as_ref()?, it.lag_ms));
+        self.followers.iter().filter_map(describe).collect::<Vec<_>>().join(", ")
     }
 }
 
@@ -170,7 +211,7 @@ impl RouteUpdate {
 pub async fn list(session: &Session, region: Option<u64>) -> Result<(), Failure> {
     let cache = open_route_cache(session).await?;
     let age_ms = note_age(stale_age_ms(&cache));
-    let rows: Vec<RouteRow> = cache
+    let mut rows: Vec<RouteRow> = cache
         .all()
         .into_iter()
         .filter(|route| is_wanted(region, route.region_id))
@@ -179,6 +220,15 @@ pub async fn list(session: &Session, region: Option<u64>) -> Result<(), Failure>
     if let Some(region) = region.filter(|_| rows.is_empty()) {
         return Err(Failure::new(Exit::NotFound, format!("there is no region {region}"))
             .with_advice("`metactl route list` shows all that there are."));
+    }
+    // States are optional: routes are also shown without a leader, or without permission to list regions.
+    if rows.iter().flat_map(|row| &row.followers).any(|follower| !follower.is_target) {
+        let node = region.and(rows.first()).map(|row| row.node_id);
+        if let Ok(Ok(list)) =
+            tokio::time::timeout(STATE_QUERY_TIMEOUT, session.admin().list_regions(node)).await
+        {
+            rows.iter_mut().for_each(|row| row.add_states(&list.regions));
+        }
     }
     print_list(&rows, session.format)
 }
@@ -264,8 +314,10 @@ pub fn note_age(age_ms: u64) -> Option<u64> {
 #[cfg(test)]
 mod tests {
     use metasrv_client::RouteFollower;
+    use metasrv_proto::admin::RegionFollower;
 
     use super::*;
+    use crate::output::render_table;
 
     fn route() -> Route {
         Route {
@@ -285,7 +337,7 @@ mod tests {
         let json = render_json(&RouteRow::from(route()), Format::Jsonl);
         let expected = concat!(
             r#"{"region_id":7,"node_id":2,"node_addr":"n2:1","epoch":3,"group":"t","revision":90,"#,
-            r#""state":"moving","followers":[{"node_id":3,"node_addr":"n3:1"}]}"#,
+            r#""state":"moving","followers":[{"node_id":3,"node_addr":"n3:1","is_target":true,"state":null,"lag_ms":null}]}"#,
             "\n"
         );
         assert_eq!(json.as_deref(), Ok(expected));
@@ -293,12 +345,28 @@ mod tests {
         let expected = concat!(
             r#"{"at":null,"change":"changed","region_id":7,"#,
             r#""node_id":2,"node_addr":"n2:1","epoch":3,"group":"t","revision":90,"#,
-            r#""state":"moving","followers":[{"node_id":3,"node_addr":"n3:1"}]}"#,
+            r#""state":"moving","followers":[{"node_id":3,"node_addr":"n3:1","is_target":true,"state":null,"lag_ms":null}]}"#,
             "\n"
         );
         assert_eq!(told.as_deref(), Ok(expected));
         let dropped = RouteUpdate::dropped(0, 7).line(Format::Json);
         assert_eq!(dropped.as_deref(), Ok("{\"at\":null,\"change\":\"dropped\",\"region_id\":7}\n"));
+    }
+
+    #[test]
+    fn a_follower_has_a_state_and_the_target_of_a_migration_has_none() {
+        assert!(!render_table(&[RouteRow::from(route())], Format::Wide, 0).contains("FOLLOWER STATES"));
+        let serving = RouteRow::from(Route { state: RouteState::Serving, ..route() });
+        assert!(!serving.followers[0].is_target);
+        let mut followed = route();
+        followed.followers.push(RouteFollower { node_id: 4, node_addr: "n4:1".into() });
+        let mut row = RouteRow::from(followed);
+        assert_eq!(row.describe_states(), "4 (unknown)");
+        let warm =
+            RegionFollower { node_id: 4, state: "warm".to_owned(), lag_ms: Some(500), error: String::new() };
+        row.add_states(&[Region { region_id: 7, followers: vec![warm], ..Region::default() }]);
+        let table = render_table(&[row], Format::Table, 0);
+        assert!(table.ends_with("moving  4 (warm, lag 0.5s)\n"), "{table}");
     }
 
     #[test]

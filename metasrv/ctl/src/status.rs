@@ -102,6 +102,18 @@ mod tests {
         assert_eq!(fail_if_unhealthy(&overview), Ok(()));
     }
 
+    #[test]
+    fn wanted_followers_have_a_line_and_missing_ones_are_not_unhealthy() {
+        let mut leader = leading(12, 12);
+        if let Ok(status) = &mut leader.status {
+            (status.followers_wanted, status.followers_warm) = (12, 9);
+        }
+        let followed = overview(vec![leader]);
+        assert!(followed.render(Format::Table).contains("FOLLOWERS     9 of 12 warm\n"));
+        assert_eq!(fail_if_unhealthy(&followed), Ok(()));
+        assert!(!overview(vec![leading(12, 12)]).render(Format::Table).contains("FOLLOWERS"));
+    }
+
     fn with(conditions: &[(&str, &str)], replica: Replica) -> Replica {
         let condition = |(name, severity): &(&str, &str)| metasrv_proto::admin::Condition {
             name: (*name).to_owned(),

@@ -143,6 +143,17 @@ pub mod tests {
         Replica { status, addr, members: Vec::new(), ahead_ms: None }
     }
 
+    /// Returns a survey of the leader `m1` and the standby `m2`. The arguments are whether each knows followers.
+    pub fn survey_of_versions(leader_knows: bool, standby_knows: bool) -> Survey {
+        let all = [("m1", "leader", leader_knows), ("m2", "follower", standby_knows)];
+        let replicas = all.map(|(name, role, is_new)| {
+            let listed =
+                |(name, _, knows)| Member { knows_followers: is_new.then_some(knows), ..member(name, 0) };
+            Replica { members: all.map(listed).into(), ..reachable_replica(name, role, 3, "m1") }
+        });
+        Survey { replicas: replicas.into() }
+    }
+
     fn member(name: &str, term: u64) -> Member {
         Member { name: name.to_owned(), addr: format!("{name}:3002"), term, ..Member::default() }
     }

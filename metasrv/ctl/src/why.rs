@@ -18,7 +18,7 @@ pub async fn region(session: &Session, region: u64) -> Result<(), Failure> {
 
 #[cfg(test)]
 mod tests {
-    use metasrv_proto::admin::{Event, ExplainRegionResponse, PlacementOpinion};
+    use metasrv_proto::admin::{Event, ExplainRegionResponse, PlacementOpinion, RegionFollower};
 
     use super::*;
     use crate::cli::Format;
@@ -38,6 +38,8 @@ mod tests {
             node_health: "alive".to_owned(),
             verdict: "datanode 3 holds its lease".to_owned(),
             pinned: true,
+            wanted_followers: 1,
+            followers: vec![RegionFollower { node_id: 1, state: "loading".to_owned(), ..Default::default() }],
             placement: vec![opinion(1, "best", "fewest regions"), opinion(2, "excluded", "it is cordoned")],
             events: vec![Event { kind: "region_created".to_owned(), region_id: 7, ..Event::default() }],
             ..ExplainRegionResponse::default()
@@ -61,6 +63,7 @@ mod tests {
         let page = explanation().render(Format::Table, 0);
         for part in [
             "3, alive",
+            "FOLLOWERS  1 (loading)",
             "yes, until `metactl region unpin 7`",
             "datanode 3 holds its lease",
             "2     5        excluded",

@@ -4,6 +4,7 @@ use metasrv_base::format::{format_hex, sharding_mode_name};
 use metasrv_proto::admin::{Advice, Keyspace, Region, Route};
 use serde::Serialize;
 
+use super::follower::Followers;
 use super::table::{Column, Row, Visibility};
 use super::text::{Timestamp, cell, format_count, unless_zero, yes_or_no};
 
@@ -26,6 +27,8 @@ pub struct KeyspaceRow {
     max_bytes: Option<u64>,
     /// Zones in which the keyspace's regions may be placed. Empty means any zone.
     zones: Vec<String>,
+    /// Wanted number of followers of each region. Null whenever `auto` is.
+    wanted_followers: Option<u32>,
 }
 
 impl Row for KeyspaceRow {
@@ -55,6 +58,11 @@ impl Row for KeyspaceRow {
             cell: |row, _| format_count(row.max_bytes),
         },
         Column { title: "ZONES", visibility: Visibility::Wide, cell: |row, _| cell(&row.zones.join(",")) },
+        Column {
+            title: "FOLLOWERS",
+            visibility: Visibility::IfSet,
+            cell: |row, _| row.wanted_followers.filter(|n| *n > 0).map(|n| n.to_string()).unwrap_or_default(),
+        },
         Column { title: "CREATED", visibility: Visibility::Always, cell: |row, now| row.created_at.age(now) },
         Column { title: "REASON", visibility: Visibility::Wide, cell: |row, _| cell(&row.reason) },
     ];
@@ -72,6 +80,7 @@ impl From<Keyspace> for KeyspaceRow {
             auto: keyspace.settings.as_ref().map(|settings| sharding_mode_name(settings.auto())),
             weight: keyspace.settings.as_ref().map(|settings| settings.weight),
             max_bytes: keyspace.settings.as_ref().map(|settings| settings.max_bytes),
+            wanted_followers: keyspace.settings.as_ref().map(|settings| settings.followers),
             zones: keyspace.settings.unwrap_or_default().zones,
         }
     }
@@ -91,6 +100,8 @@ pub struct RangeRow {
     /// Reads and writes per second. Null, like `bytes`, if no leader reported a value.
     load: Option<u64>,
     bytes: Option<u64>,
+    #[serde(flatten)]
+    followers: Followers,
 }
 
 impl Row for RangeRow {
@@ -111,21 +122,24 @@ impl Row for RangeRow {
         Column { title: "EPOCH", visibility: Visibility::Always, cell: |row, _| row.epoch.to_string() },
         Column { title: "LOAD", visibility: Visibility::Always, cell: |row, _| format_count(row.load) },
         Column { title: "BYTES", visibility: Visibility::Always, cell: |row, _| format_count(row.bytes) },
+        Column { title: "FOLLOWERS", visibility: Visibility::IfSet, cell: |row, _| row.followers.describe() },
     ];
 }
 
 impl RangeRow {
-    /// Builds a row from a route, with load and size taken from `regions`. `regions` must be sorted by id.
+    /// Builds a row from a route, with load, size and the followers' states taken from `regions`. `regions`
+    /// must be sorted by id.
     pub fn with_load(route: Route, regions: &[Region]) -> RangeRow {
         let at = regions.binary_search_by_key(&route.region_id, |region| region.region_id).ok();
-        let (load, bytes) =
-            at.and_then(|at| regions.get(at)).map(|region| (region.load, region.bytes)).unwrap_or_default();
-        RangeRow { load, bytes, ..RangeRow::from(route) }
+        let Some(region) = at.and_then(|at| regions.get(at)) else { return RangeRow::from(route) };
+        let followers = Followers::new(region.wanted_followers, region.followers.clone());
+        RangeRow { load: region.load, bytes: region.bytes, followers, ..RangeRow::from(route) }
     }
 }
 
 impl From<Route> for RangeRow {
     fn from(route: Route) -> RangeRow {
+        let followers = Followers::from_route(&route);
         let range = route.range.unwrap_or_default();
         // Always show hash bounds in hexadecimal, even if their bytes happen to be printable.
         let write = if range.hashed { format_hex } else { format_key };
@@ -139,6 +153,7 @@ impl From<Route> for RangeRow {
             epoch: route.epoch,
             load: None,
             bytes: None,
+            followers,
         }
     }
 }

@@ -7,6 +7,7 @@ pub mod balance;
 pub mod dry_run;
 pub mod event;
 pub mod failover;
+pub mod follower;
 pub mod groups;
 pub mod keyspace;
 pub mod leader;

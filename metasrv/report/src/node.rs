@@ -3,6 +3,7 @@
 use metasrv_proto::admin::{FollowerView, Node};
 use serde::Serialize;
 
+use super::follower::format_lag;
 use super::table::{Column, Row, Visibility};
 use super::text::{HexId, Timestamp, cell, format_count, format_span, non_empty, unless_zero, yes_or_no};
 
@@ -52,6 +53,14 @@ pub struct NodeRow {
     approximate_bytes: Option<u64>,
     #[serde(flatten)]
     fitness: NodeFitness,
+    /// Number of followers that are assigned to the datanode.
+    followers: u64,
+    /// Number of those followers that are warm. Null if a standby served the list.
+    followers_warm: Option<u64>,
+    /// The highest lag of the datanode's followers. Null if it has reported none.
+    follower_lag_ms: Option<u64>,
+    /// Whether the datanode's process supports followers. Null if a standby served the list.
+    takes_followers: Option<bool>,
 }
 
 /// A datanode's capacity, and the evidence of whether it can write. `metactl node list` and `metactl top`
@@ -121,6 +130,16 @@ impl Row for NodeRow {
             title: "WRITABLE",
             visibility: Visibility::Always,
             cell: |node, _| format_count(node.regions_writable),
+        },
+        Column {
+            title: "FOLLOWERS",
+            visibility: Visibility::IfSet,
+            cell: |node, _| node.describe_followers(),
+        },
+        Column {
+            title: "FOLLOWER LAG",
+            visibility: Visibility::IfSet,
+            cell: |node, _| node.follower_lag_ms.map(format_lag).unwrap_or_default(),
         },
         Column {
             title: "MAX REGIONS",
@@ -213,6 +232,19 @@ impl NodeRow {
             rcus_per_second: node.rcus_per_second,
             wcus_per_second: node.wcus_per_second,
             approximate_bytes: node.approximate_bytes,
+            followers: node.followers,
+            followers_warm: leads.then_some(node.followers_warm),
+            follower_lag_ms: node.follower_lag_ms.filter(|_| leads && node.followers > 0),
+            takes_followers: leads.then_some(node.takes_followers),
+        }
+    }
+
+    /// Returns a cell such as `3 of 4 warm`, or an empty string if the datanode has no followers.
+    fn describe_followers(&self) -> String {
+        match (self.followers, self.followers_warm) {
+            (0, _) => String::new(),
+            (assigned, Some(warm)) => format!("{warm} of {assigned} warm"),
+            (assigned, None) => assigned.to_string(),
         }
     }
 }

@@ -4,6 +4,7 @@ use metasrv_proto::admin::{ExplainRegionResponse, FollowerView, PlacementOpinion
 use serde::Serialize;
 
 use super::event::EventRow;
+use super::follower::Followers;
 use super::table::{Column, Format, Row, Visibility, render_pairs, render_table};
 use super::text::{Timestamp, cell, format_count, unless_zero, yes_or_no};
 use super::verdict::{self, CauseRow};
@@ -34,6 +35,8 @@ pub struct RegionRow {
     writer: Option<String>,
     /// Whether the region was placed by name, so that no automatic move by count takes it.
     pinned: bool,
+    #[serde(flatten)]
+    followers: Followers,
 }
 
 impl Row for RegionRow {
@@ -71,6 +74,11 @@ impl Row for RegionRow {
             cell: |region, _| cell(region.writer.as_deref().unwrap_or_default()),
         },
         Column { title: "STATE", visibility: Visibility::Always, cell: |region, _| cell(&region.state) },
+        Column {
+            title: "FOLLOWERS",
+            visibility: Visibility::IfSet,
+            cell: |region, _| region.followers.describe(),
+        },
         Column { title: "GROUP", visibility: Visibility::Always, cell: |region, _| cell(&region.group) },
         Column {
             title: "PINNED",
@@ -85,6 +93,11 @@ impl Row for RegionRow {
         Column { title: "REASON", visibility: Visibility::Wide, cell: |region, _| cell(&region.reason) },
         Column { title: "STORAGE", visibility: Visibility::Wide, cell: |region, _| cell(&region.storage) },
         Column { title: "FAILURE", visibility: Visibility::Wide, cell: |region, _| cell(&region.failure) },
+        Column {
+            title: "FOLLOWER ERRORS",
+            visibility: Visibility::WideIfSet,
+            cell: |region, _| region.followers.describe_errors(),
+        },
     ];
 }
 
@@ -105,6 +118,7 @@ impl RegionRow {
             storage: region.storage,
             failure: region.failure,
             pinned: region.pinned,
+            followers: Followers::new(region.wanted_followers, region.followers),
             writer: Some(region.writer).filter(|writer| !writer.is_empty()),
             revision: follower.map(|view| view.revision),
             as_of_ms_ago: follower.map(|view| view.as_of_ms_ago),
@@ -135,6 +149,8 @@ pub struct RegionExplanation {
     causes: Vec<CauseRow>,
     /// Whether the region is pinned, as in `metactl region list`.
     pinned: bool,
+    #[serde(flatten)]
+    followers: Followers,
 }
 
 /// The placement algorithm's rating of one datanode for a region.
@@ -187,6 +203,7 @@ impl From<ExplainRegionResponse> for RegionExplanation {
             writer: answer.writer,
             causes: verdict::cause_rows(answer.causes),
             pinned: answer.pinned,
+            followers: Followers::new(answer.wanted_followers, answer.followers),
         }
     }
 }
@@ -209,6 +226,9 @@ impl RegionExplanation {
             ("WRITER", cell(&self.writer)),
             ("WHY HERE", cell(&self.verdict)),
         ]);
+        let followers =
+            [("FOLLOWERS", self.followers.describe()), ("FOLLOWER ERRORS", self.followers.describe_errors())];
+        lines.extend(followers.into_iter().filter(|(_, text)| !text.is_empty()));
         let mut page = render_pairs(&lines);
         if !self.placement.is_empty() {
             page.push('\n');

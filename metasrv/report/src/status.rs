@@ -69,6 +69,9 @@ struct ClusterCounts {
     heartbeat_interval_ms: Option<u64>,
     configured_interval_ms: Option<u64>,
     nodes_on_lane: Option<u64>,
+    /// Wanted number of followers, summed over all regions. `followers_warm` counts those that are warm.
+    followers_wanted: Option<u64>,
+    followers_warm: Option<u64>,
 }
 
 impl From<&GetStatusResponse> for ClusterCounts {
@@ -86,6 +89,8 @@ impl From<&GetStatusResponse> for ClusterCounts {
             heartbeats: Some(leader.heartbeats),
             heartbeat_interval_ms: Some(leader.heartbeat_interval_ms).filter(|ms| *ms != 0),
             nodes_on_lane: leader.nodes_on_lane,
+            followers_wanted: Some(leader.followers_wanted),
+            followers_warm: Some(leader.followers_warm),
             configured_interval_ms: Some(leader.configured_interval_ms).filter(|ms| *ms != 0),
         }
     }
@@ -185,6 +190,9 @@ impl Overview {
             let doubt = doubt.map_or_else(String::new, |doubt| format!(", {doubt} in doubt"));
             let writable = writable.saturating_sub(self.regions_in_doubt);
             lines.push(("REGIONS", format!("{regions}, {writable} writable{doubt}")));
+        }
+        if let Some((wanted @ 1.., warm)) = pair(counts.followers_wanted, counts.followers_warm) {
+            lines.push(("FOLLOWERS", format!("{warm} of {wanted} warm")));
         }
         if let (Some(age), Some(revision)) = (self.as_of_ms_ago, self.revision) {
             lines.push(("NODES", format!("{} known", format_count(counts.nodes))));

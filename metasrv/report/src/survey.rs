@@ -1,5 +1,6 @@
 //! The status responses of all replicas, kept side by side. Each is shown as its replica reported it.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use metasrv_proto::admin::{Condition, FollowerView, GetStatusResponse, Member};
@@ -41,7 +42,7 @@ impl Survey {
     /// Keeps only the first entry of each replica. Two addresses can reach the same replica, for example
     /// through a load balancer.
     pub fn dedup_replicas(&mut self) {
-        let mut known = std::collections::BTreeSet::new();
+        let mut known = BTreeSet::new();
         self.replicas.retain(|replica| match &replica.status {
             Ok(status) => known.insert((status.name.clone(), status.advertise_addr.clone())),
             Err(_) => true,
@@ -80,6 +81,25 @@ impl Survey {
             (term, replica.members.len())
         });
         furthest.map(|replica| replica.members.as_slice()).unwrap_or_default()
+    }
+
+    /// Returns the names of the replicas whose version does not support followers.
+    ///
+    /// An older replica omits `knows_followers` from its whole member list, which identifies it. The lists of
+    /// the newer replicas identify older ones that did not respond.
+    pub fn replicas_without_followers(&self) -> BTreeSet<&str> {
+        let mut older = BTreeSet::new();
+        for replica in &self.replicas {
+            let Ok(status) = &replica.status else { continue };
+            if replica.members.iter().any(|member| member.knows_followers.is_none()) {
+                older.insert(status.name.as_str());
+            }
+            let listed = replica.members.iter().filter(|member| member.knows_followers == Some(false));
+            // A replica that responded is judged by its own list, because another's list can be out of date.
+            let silent = listed.filter(|member| self.statuses().all(|status| status.name != member.name));
+            older.extend(silent.map(|member| member.name.as_str()));
+        }
+        older
     }
 
     /// Returns each distinct problem that replicas report, with the name of one reporting replica.

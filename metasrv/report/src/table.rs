@@ -40,6 +40,33 @@ pub enum Visibility {
     Always,
     /// The column appears only in `wide` output.
     Wide,
+    /// Like `Always`, but the column is omitted if its cell is an empty string in every row.
+    IfSet,
+    /// Like `Wide`, but the column is omitted if its cell is an empty string in every row.
+    WideIfSet,
+}
+
+impl Visibility {
+    fn is_wide(self) -> bool {
+        matches!(self, Visibility::Wide | Visibility::WideIfSet)
+    }
+
+    fn is_optional(self) -> bool {
+        matches!(self, Visibility::IfSet | Visibility::WideIfSet)
+    }
+}
+
+impl<R> Column<R> {
+    /// Returns false for an optional column that no row sets.
+    fn is_used_by(&self, rows: &[R], now_ms: u64) -> bool {
+        !self.visibility.is_optional() || rows.iter().any(|row| !(self.cell)(row, now_ms).is_empty())
+    }
+
+    /// Renders a row's cell. An unset cell of an optional column becomes `-`.
+    fn render(&self, row: &R, now_ms: u64) -> String {
+        let text = (self.cell)(row, now_ms);
+        if text.is_empty() && self.visibility.is_optional() { "-".to_owned() } else { text }
+    }
 }
 
 /// A list item that can be printed as a table row or as JSON. Its JSON field names are a stable interface.
@@ -53,17 +80,20 @@ pub trait Row: Serialize + Sized + 'static {
 
 /// Returns the title and value of every column of `row`, including those shown only in `wide` output.
 pub fn row_details<R: Row>(row: &R, now_ms: u64) -> Vec<(&'static str, String)> {
-    R::COLUMNS.iter().map(|column| (column.title, (column.cell)(row, now_ms))).collect()
+    let used = R::COLUMNS.iter().filter(|column| column.is_used_by(std::slice::from_ref(row), now_ms));
+    used.map(|column| (column.title, column.render(row, now_ms))).collect()
 }
 
 /// Renders `rows` as a table. On a terminal, drops the columns that do not fit and names them in a footer.
 pub fn render_table<R: Row>(rows: &[R], format: Format, now_ms: u64) -> String {
-    let shown = |column: &&Column<R>| column.visibility == Visibility::Always || format == Format::Wide;
+    let shown = |column: &&Column<R>| {
+        (!column.visibility.is_wide() || format == Format::Wide) && column.is_used_by(rows, now_ms)
+    };
     let mut columns: Vec<&Column<R>> = R::COLUMNS.iter().filter(shown).collect();
     let left_out =
         terminal::width().map(|width| fit_columns(&mut columns, rows, now_ms, width)).unwrap_or_default();
     let titles = columns.iter().map(|column| column.title.to_owned()).collect();
-    let cells = rows.iter().map(|row| columns.iter().map(|column| (column.cell)(row, now_ms)).collect());
+    let cells = rows.iter().map(|row| columns.iter().map(|column| column.render(row, now_ms)).collect());
     let table = render_aligned(std::iter::once(titles).chain(cells));
     if left_out.is_empty() {
         return table;
@@ -90,10 +120,7 @@ fn fit_columns<R: Row>(
     };
     let (mut widths, mut left_out) = (columns.iter().map(needs).collect::<Vec<_>>(), Vec::new());
     while columns.len() > 1 && widths.iter().sum::<usize>() > width + 2 {
-        let at = columns
-            .iter()
-            .rposition(|column| column.visibility == Visibility::Wide)
-            .unwrap_or(columns.len() - 1);
+        let at = columns.iter().rposition(|column| column.visibility.is_wide()).unwrap_or(columns.len() - 1);
         widths.remove(at);
         left_out.insert(0, columns.remove(at).title);
     }

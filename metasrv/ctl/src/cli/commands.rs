@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use clap::{Args, Subcommand, ValueEnum};
+use metasrv_core::follower::MAX_FOLLOWERS;
 
 use super::value;
 
@@ -13,6 +14,11 @@ const MAX_REGIONS: i64 = 10_000;
 /// Returns a parser for region and procedure ids, which start at 1.
 pub(super) fn id_parser() -> clap::builder::RangedU64ValueParser<u64> {
     clap::value_parser!(u64).range(1..)
+}
+
+/// Returns a parser for the value of `--followers`.
+pub(super) fn followers_parser() -> clap::builder::RangedI64ValueParser<u32> {
+    clap::value_parser!(u32).range(0..=i64::from(MAX_FOLLOWERS))
 }
 
 /// The `--reason` flag of commands that change the cluster.
@@ -184,6 +190,8 @@ pub enum RegionCommand {
         #[command(flatten)]
         watch: WatchArg,
     },
+    /// Set the number of followers of regions that belong to no keyspace
+    Set(SetRegionsArgs),
     /// Move a live region to another datanode
     Migrate(MigrateArgs),
     /// Let automatic balancing move regions that were placed by name
@@ -241,12 +249,45 @@ pub struct CreateRegionsArgs {
     /// Group of the new regions, a table for example: a group's regions are spread over zones and hosts
     #[arg(long, value_name = "LABEL", default_value = "", hide_default_value = true)]
     pub group: String,
+    /// Number of warm read-only copies of each region, on other datanodes: 0 to 4
+    #[arg(long, value_name = "N", value_parser = followers_parser(), default_value_t = 0)]
+    pub followers: u32,
     /// The reason to record in the event log.
     #[command(flatten)]
     pub why: ReasonArg,
     /// Wait until every new region is writable
     #[arg(long)]
     pub wait: bool,
+}
+
+/// The examples in the help of `metactl region set`.
+const SET_REGIONS_EXAMPLES: &str = "\
+Examples:
+  metactl region set 7 8 --followers 1
+  metactl region set --group logs --followers 0
+  metactl keyspace set orders --followers 1    # for the regions of a keyspace";
+
+/// The arguments of `metactl region set`.
+#[derive(Args)]
+#[command(group = clap::ArgGroup::new("which").required(true), after_help = SET_REGIONS_EXAMPLES)]
+pub struct SetRegionsArgs {
+    /// The regions' ids, up to 1000
+    #[arg(value_name = "REGION", value_parser = id_parser(), group = "which")]
+    pub regions: Vec<u64>,
+    /// All regions that are now in this group
+    #[arg(long, value_name = "LABEL", group = "which")]
+    #[arg(value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    pub group: Option<String>,
+    /// With --group: id of the cluster (namespace) that the group belongs to
+    #[arg(long, value_name = "CLUSTER", default_value_t = 0, hide_default_value = true)]
+    #[arg(conflicts_with = "regions")]
+    pub cluster: u64,
+    /// Number of warm read-only copies of each region, on other datanodes: 0 to 4
+    #[arg(long, value_name = "N", value_parser = followers_parser())]
+    pub followers: u32,
+    /// The reason to record in the event log.
+    #[command(flatten)]
+    pub why: ReasonArg,
 }
 
 /// The arguments of `metactl region migrate`.

@@ -2,7 +2,7 @@
 
 use clap::{ArgGroup, Args, Subcommand, ValueEnum};
 
-use super::commands::{ReasonArg, WatchArg};
+use super::commands::{ReasonArg, WatchArg, followers_parser};
 use super::value;
 
 /// Maximum number of regions in a new keyspace. This is the leader's limit, checked before the request is
@@ -53,7 +53,7 @@ pub enum KeyspaceCommand {
     Split(SplitRegion),
     /// Merge two neighbouring regions into one
     Merge(MergeRegions),
-    /// Change a keyspace's zones, and how its regions are split, moved and merged by load
+    /// Change a keyspace's zones and followers, and how its regions are split, moved and merged by load
     Set(SetKeyspace),
     /// Show the next load-based splits, moves and merges, and what blocks further ones
     Advise {
@@ -129,11 +129,14 @@ pub struct KeyspaceSettingsArgs {
     /// Place the keyspace's regions only in these zones; any: in all zones
     #[arg(long, value_name = "ZONE,…", value_delimiter = ',')]
     pub zones: Option<Vec<String>>,
+    /// Number of warm read-only copies of each region, on other datanodes: 0 to 4
+    #[arg(long, value_name = "N", value_parser = followers_parser())]
+    pub followers: Option<u32>,
 }
 
 /// The arguments of `metactl keyspace set`.
 #[derive(Args)]
-#[command(group = ArgGroup::new("what").required(true).multiple(true).args(["auto", "weight", "max_bytes", "zones"]))]
+#[command(group = ArgGroup::new("what").required(true).multiple(true).args(["auto", "weight", "max_bytes", "zones", "followers"]))]
 pub struct SetKeyspace {
     /// The keyspace's name
     #[arg(value_name = "NAME")]

@@ -22,7 +22,7 @@ pub use commands::{
     AcceptLossArgs, BalanceCommand, CreateRegionsArgs, DecommissionArgs, DrainArgs, DropRegionArgs,
     FailoverCommand, FencingCommand, LeaderCommand, MemberCommand, MigrateArgs, NodeArg, NodeCommand,
     PlanCommand, ProcedureCommand, ReasonArg, RebalanceArgs, RegionCommand, RegionFilter, RestartArgs,
-    RouteCommand, Switch, UnpinArgs, WaitCondition, WatchArg,
+    RouteCommand, SetRegionsArgs, Switch, UnpinArgs, WaitCondition, WatchArg,
 };
 pub use global::{GlobalArgs, TlsFlags};
 pub use incident::{DebugCommand, EventsArgs, HistoryCommand, LogLevelArgs, LogsArgs, TopArgs, WhyCommand};
@@ -83,7 +83,7 @@ pub enum Command {
         #[command(subcommand)]
         command: NodeCommand,
     },
-    /// Inspect, create, move, unpin or drop regions
+    /// Inspect, create, configure, move, unpin or drop regions
     Region {
         /// The `region` subcommand to run.
         #[command(subcommand)]

@@ -1,7 +1,7 @@
 //! Collects the input of the `doctor` checks: each replica's own state, the leader's view of the datanodes,
 //! and a consistency check of the store.
 
-use futures_util::future::{join, join_all};
+use futures_util::future::{join, join_all, join3};
 use metasrv_client::{ClientError, NodeList};
 use metasrv_proto::admin::{
     CheckStoreResponse, GetFailoverResponse, InspectReplicaResponse, ListProceduresResponse,
@@ -24,6 +24,9 @@ pub struct Evidence {
     pub procedures: Result<ListProceduresResponse, String>,
     /// The result of the store's consistency check.
     pub store: Result<CheckStoreResponse, String>,
+    /// The wanted number of followers of all regions, from a standby. `None` unless the leader's version has no
+    /// followers and a standby's has.
+    pub followers_on_standby: Option<Result<u64, String>>,
 }
 
 impl Evidence {
@@ -62,14 +65,26 @@ impl Evidence {
                 None => session.operations_with_half_time().check_store().await.map_err(error_text),
             }
         };
-        let (inspected, store) = join(inspected, store).await;
-        Ok(Evidence { inspected, nodes, failover, procedures, store, survey })
+        let (inspected, store, followers_on_standby) =
+            join3(inspected, store, count_followers_on_standby(session, &survey)).await;
+        Ok(Evidence { inspected, nodes, failover, procedures, store, followers_on_standby, survey })
     }
 
     /// Returns the name and inspection result of each replica that responded.
     pub fn inspected(&self) -> impl Iterator<Item = (&str, &InspectReplicaResponse)> {
         self.inspected.iter().flatten().map(|replica| (replica.name.as_str(), replica))
     }
+}
+
+/// Sums the wanted followers in a newer standby's list of regions, if the leader is too old to report them.
+async fn count_followers_on_standby(session: &Session, survey: &Survey) -> Option<Result<u64, String>> {
+    let older = survey.replicas_without_followers();
+    survey.leader().filter(|leader| older.contains(leader.name.as_str()))?;
+    let standby = survey.replicas.iter().find(|replica| {
+        replica.status.as_ref().is_ok_and(|it| it.follower.is_some() && !older.contains(it.name.as_str()))
+    })?;
+    let list = session.admin_with_half_time().regions_seen_by(&standby.addr, None).await.map_err(error_text);
+    Some(list.map(|list| list.regions.iter().map(|region| u64::from(region.wanted_followers)).sum()))
 }
 
 fn error_text(error: ClientError) -> String {

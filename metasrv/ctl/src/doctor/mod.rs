@@ -5,6 +5,7 @@
 mod causes;
 pub mod evidence;
 mod fleet;
+mod followers;
 mod replicas;
 
 use std::collections::BTreeSet;
@@ -142,6 +143,7 @@ pub async fn run(session: &Session) -> Result<(), Failure> {
 pub fn run_checks(evidence: &Evidence, now_ms: u64) -> Vec<CheckOutcome> {
     let mut judgements = replicas::check_replicas(evidence, now_ms);
     judgements.extend(fleet::check_fleet(evidence, now_ms));
+    judgements.extend(followers::check_followers(evidence));
     causes::link_causes(&mut judgements, &evidence.survey);
     // Within one severity, root causes come first. The sort is stable, so ties keep the order of the checks.
     judgements.sort_by_key(|it| {

@@ -13,7 +13,7 @@ use super::*;
 use crate::cli::Format;
 use crate::output::render_json;
 use crate::survey::Survey;
-use crate::survey::tests::{reachable_replica, unreachable_replica};
+use crate::survey::tests::{reachable_replica, survey_of_versions, unreachable_replica};
 
 const NOW_MS: u64 = 1_700_000_000_000;
 
@@ -59,6 +59,7 @@ fn healthy() -> Evidence {
         failover: Ok(GetFailoverResponse { verdict: "proceed".to_owned(), ..Default::default() }),
         procedures: Ok(ListProceduresResponse::default()),
         store: Ok(CheckStoreResponse { revision: 9, records: 20, findings: Vec::new() }),
+        followers_on_standby: None,
     }
 }
 
@@ -273,6 +274,55 @@ fn an_uneven_fleet_is_a_warning_with_the_command_that_balances() {
     let evidence = with_faults(&[], &[(Kind::FleetUneven, 0)]);
     assert_eq!(find_check(&evidence, "conditions").command.as_deref(), Some("metactl balance on"));
     assert_eq!(fail_on_faults(&run_checks(&evidence, NOW_MS)), Ok(()));
+}
+
+/// Returns a cluster in which these replicas know followers, and whose leader reports these counts of them.
+fn with_followers((leader_knows, standby_knows): (bool, bool), warm: u64, wanted: u64) -> Evidence {
+    let mut evidence = Evidence { survey: survey_of_versions(leader_knows, standby_knows), ..healthy() };
+    let status = evidence.survey.replicas[0].status.as_mut().expect("it answers");
+    (status.followers_warm, status.followers_wanted) = (warm, wanted);
+    evidence
+}
+
+/// Returns the texts of all warnings, and checks that `doctor` exits with 0.
+fn warnings(evidence: &Evidence) -> Vec<String> {
+    let judgements = run_checks(evidence, NOW_MS);
+    assert_eq!(fail_on_faults(&judgements), Ok(()));
+    independent_findings(&judgements, CheckSeverity::Warning).map(|it| it.what.clone()).collect()
+}
+
+#[test]
+fn missing_followers_are_one_warning() {
+    assert!(run_checks(&healthy(), NOW_MS).iter().all(|it| it.check != "followers"));
+    assert_eq!(find_check(&with_followers((true, true), 4, 4), "followers").verdict, CheckSeverity::Ok);
+    let mut evidence = with_followers((true, true), 3, 4);
+    assert_eq!(warnings(&evidence), ["3 of 4 are warm"]);
+    let condition = Condition {
+        name: "followers_missing".to_owned(),
+        severity: "warning".to_owned(),
+        what: "one is missing".to_owned(),
+        ..Condition::default()
+    };
+    evidence.survey.replicas[0].status.as_mut().expect("it answers").conditions.push(condition);
+    assert_eq!(warnings(&evidence), ["followers_missing: one is missing (says m1)"]);
+}
+
+#[test]
+fn an_older_replica_is_a_warning_only_while_followers_are_wanted() {
+    assert_eq!(warnings(&with_followers((true, false), 0, 0)), [""; 0]);
+    let found = warnings(&with_followers((true, false), 4, 4));
+    assert!(matches!(&found[..], [one] if one.starts_with("the version of m2 has no")), "{found:?}");
+    let under_older_leader = |wanted| {
+        warnings(&Evidence { followers_on_standby: Some(wanted), ..with_followers((false, true), 0, 0) })
+    };
+    assert_eq!(under_older_leader(Ok(0)), [""; 0]);
+    for (wanted, part) in [(Ok(4), "none of the 4"), (Err("timed out".to_owned()), "unknown: timed out")] {
+        let found = under_older_leader(wanted);
+        assert!(
+            matches!(&found[..], [one] if one.starts_with("m1 leads") && one.contains(part)),
+            "{found:?}"
+        );
+    }
 }
 
 #[test]

@@ -64,7 +64,8 @@ mod tests {
                 r#""version":"","hostname":"","zone":"","host":"","weight":null,"health":null,"duty":null,"#,
                 r#""restarting_ms":null,"storage":null,"revision":null,"as_of_ms_ago":null,"#,
                 r#""rcus_per_second":null,"wcus_per_second":null,"approximate_bytes":null,"#,
-                r#""max_regions":null,"fitness":null,"storage_check":null,"stuck_regions":null,"problem":null}"#,
+                r#""max_regions":null,"fitness":null,"storage_check":null,"stuck_regions":null,"problem":null,"#,
+                r#""followers":0,"followers_warm":0,"follower_lag_ms":null,"takes_followers":false}"#,
                 "\n"
             ))
         );
@@ -122,6 +123,21 @@ mod tests {
             assert!(json["health"] == health && json["fitness"] == node.fitness, "{json}");
             assert_eq!(json["stuck_regions"], stuck_regions);
         }
+    }
+
+    #[test]
+    fn only_a_datanode_with_followers_shows_them_and_a_standby_knows_only_their_number() {
+        let node = Node { followers: 4, followers_warm: 3, follower_lag_ms: Some(1_200), ..Node::default() };
+        let lines = |node: &Node, standby| {
+            let details = row_details(&NodeRow::from_node(node.clone(), standby), 0).into_iter();
+            details
+                .filter(|(title, _)| title.starts_with("FOLLOWER"))
+                .map(|(_, text)| text)
+                .collect::<Vec<_>>()
+        };
+        assert_eq!(lines(&node, None), ["3 of 4 warm", "1.2s"]);
+        assert_eq!(lines(&node, Some(FollowerView::default())), ["4"]);
+        assert_eq!(lines(&Node { followers: 0, ..node }, None), [""; 0]);
     }
 
     #[test]

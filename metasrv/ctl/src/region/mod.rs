@@ -16,17 +16,20 @@ use crate::cli::{CreateRegionsArgs, RegionFilter};
 use crate::exit::{Exit, Failure};
 use crate::output::{print_list, render_list};
 use crate::session::{PollResult, Session, WaitOutcome};
-use crate::standby_fallback;
+use crate::{followers, standby_fallback};
 
 /// Creates regions and prints them. With `--wait`, first waits until they are writable.
 pub async fn create(session: &Session, create: CreateRegionsArgs) -> Result<(), Failure> {
+    if create.followers > 0 {
+        followers::check_replicas(session, create.followers).await?;
+    }
     let request = CreateRegionsRequest {
         count: create.count,
         node_id: create.on,
         cluster_id: 0,
         reason: create.why.reason,
         group: create.group,
-        ..Default::default()
+        followers: create.followers,
     };
     let admin = session.admin();
     let advice = "`metactl region list` shows what was created; look before you repeat it.";
@@ -34,9 +37,11 @@ pub async fn create(session: &Session, create: CreateRegionsArgs) -> Result<(), 
     if let Some(pinned) = regions.iter().find(|region| region.pinned) {
         pin::print_pin_note(session, "--on", pinned.node_id);
     }
+    let applied = regions.first().map_or(create.followers, |region| region.wanted_followers);
+    let applied = followers::check_applied(create.followers, applied, "metactl region set REGION…");
     let mut created = CreatedRegions::new(regions);
-    if !create.wait {
-        return created.print(session);
+    if !create.wait || applied.is_err() {
+        return created.print(session).and(applied);
     }
     let waited = session.wait(async || created.poll(session).await).await;
     // Print even if the wait failed: the regions exist, and the user needs their ids.
@@ -124,11 +129,11 @@ impl CreatedRegions {
 
 #[cfg(test)]
 mod tests {
-    use metasrv_proto::admin::FollowerView;
+    use metasrv_proto::admin::{FollowerView, RegionFollower};
 
     use super::*;
     use crate::cli::Format;
-    use crate::output::render_json;
+    use crate::output::{render_json, render_table};
 
     fn region(region_id: u64, writable: bool) -> Region {
         Region { region_id, writable, ..Region::default() }
@@ -141,7 +146,7 @@ mod tests {
             json.as_deref(),
             Ok(concat!(
                 r#"{"region_id":7,"cluster_id":0,"node_id":0,"node_addr":"","epoch":0,"writable":true,"#,
-                r#""state":"","created_at":null,"reason":"","group":"","storage":"","failure":"","revision":null,"as_of_ms_ago":null,"writer":null,"pinned":false}"#,
+                r#""state":"","created_at":null,"reason":"","group":"","storage":"","failure":"","revision":null,"as_of_ms_ago":null,"writer":null,"pinned":false,"wanted_followers":0,"followers":[]}"#,
                 "\n"
             ))
         );
@@ -151,6 +156,27 @@ mod tests {
             json.contains(r#""writable":null"#) && json.contains(r#""revision":7,"as_of_ms_ago":9"#),
             "{json}"
         );
+    }
+
+    #[test]
+    fn followers_have_a_column_only_if_a_listed_region_wants_some() {
+        let failed = RegionFollower {
+            node_id: 3,
+            state: "failed".to_owned(),
+            lag_ms: None,
+            error: "no space".to_owned(),
+        };
+        let followed = Region { wanted_followers: 2, followers: vec![failed], ..region(8, true) };
+        let rows = [region(7, true), followed].map(|region| RegionRow::from_region(region, None));
+        assert!(!render_table(&rows[..1], Format::Wide, 0).contains("FOLLOWER"));
+        let table = render_table(&rows, Format::Table, 0);
+        assert!(table.contains("3 (failed), 1 unplaced") && !table.contains("no space"), "{table}");
+        let cells = |line: usize| table.lines().nth(line).unwrap().split_whitespace().count();
+        assert_eq!(cells(0), cells(1), "a region without followers has a dash:\n{table}");
+        assert!(render_table(&rows, Format::Wide, 0).ends_with("datanode 3: no space\n"));
+        let json = render_json(&rows[1], Format::Jsonl).unwrap();
+        let expected = r#""wanted_followers":2,"followers":[{"node_id":3,"state":"failed","lag_ms":null,"error":"no space"}]}"#;
+        assert!(json.trim_end().ends_with(expected), "{json}");
     }
 
     #[test]

@@ -109,7 +109,7 @@ mod tests {
     #[test]
     fn its_fields_are_those_of_the_list_and_three_more() {
         let json = render_json(&RegionPage::new(row(), Some(explained())), Format::Jsonl).unwrap();
-        let more = r#""as_of_ms_ago":null,"writer":null,"pinned":false,"node_health":"alive","verdict":"datanode 3 holds its lease","procedure_id":null}"#;
+        let more = r#""as_of_ms_ago":null,"writer":null,"pinned":false,"wanted_followers":0,"followers":[],"node_health":"alive","verdict":"datanode 3 holds its lease","procedure_id":null}"#;
         assert!(json.starts_with(r#"{"region_id":7,"#) && json.trim_end().ends_with(more), "{json}");
         let json = render_json(&RegionPage::new(row(), None), Format::Jsonl).unwrap();
         assert!(json.contains(r#""node_health":null,"verdict":null"#), "{json}");
