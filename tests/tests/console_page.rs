@@ -12,6 +12,7 @@ use metasrv_tests::metactl::on;
 use metasrv_tests::node::{FakeNode, Identity};
 use metasrv_tests::ports::free_port;
 use metasrv_tests::process::Process;
+use metasrv_tests::upgrade::newer::beside_older;
 use metasrv_tests::wait::{eventually, now};
 use rustix::process::Signal;
 use serde_json::{Value, json};
@@ -346,6 +347,49 @@ async fn more_readers_than_streams_stay_current_and_disturb_nobody() {
     tokio::select! {
         () = beat => panic!("the stream of the slow datanode has ended"),
         () = look => {}
+    }
+}
+
+/// Goal: `metactl` and each page of the console show followers with their state and lag, and only if there are
+/// any. Method: a keyspace of 12 regions on three datanodes gets one follower for each region.
+#[tokio::test(flavor = "multi_thread")]
+async fn followers_are_shown_with_their_state_and_lag() {
+    if beside_older("the tools show followers") {
+        return;
+    }
+    let browser = Browser::start().await;
+    let (cluster, standby) = start(2).await;
+    browser.open(&url(&cluster, standby)).await;
+    assert!(!browser.shows("main", &[HEALTHY[0], "datanode 3"]).await.contains("Followers"));
+
+    done(&cluster, "keyspace set orders --followers 1").await;
+    browser.shows("#summary", &["12 of 12 warm", "lag up to"]).await;
+    browser.check_layout("followers").await;
+    for (page, mark) in [
+        ("/nodes", "the worst first"),
+        ("/nodes/1", "Machine"),
+        ("/regions", "Filter"),
+        ("/regions/7", "Who held it"),
+        ("/keyspaces/orders", "Keyspace orders"),
+    ] {
+        browser.go(page).await;
+        browser.shows("main", &[mark, "warm", "lag up to"]).await;
+        browser.check_layout(&format!("followers{}", page.replace('/', "-"))).await;
+    }
+    for (line, part) in [
+        ("status", "12 of 12 warm"),
+        ("node list", "FOLLOWER LAG"),
+        ("keyspace list", "FOLLOWERS"),
+        ("keyspace show orders", "(warm, lag "),
+        ("region list", "(warm, lag "),
+        ("why region 7", "(warm, lag "),
+        ("route list", "(warm, lag "),
+    ] {
+        eventually(LONG, line, async || {
+            let shown = on(&cluster, line).await.data;
+            if shown.contains(part) { Ok(()) } else { Err(shown) }
+        })
+        .await;
     }
 }
 

@@ -19,6 +19,7 @@ const FILES: &[(&str, &str)] = files![
     "api.js",
     "balance.js",
     "dom.js",
+    "followers.js",
     "format.js",
     "history.js",
     "icon.svg",

@@ -41,7 +41,7 @@ pub struct Entry<'a> {
     pub node: &'a Node,
     /// The node's liveness and the state of its regions' writers.
     pub state: &'a NodeState,
-    /// The node's read rate, write rate and data size.
+    /// The node's read rate, write rate, data size and highest follower lag.
     pub load: &'a NodeLoad,
 }
 
@@ -54,7 +54,7 @@ impl Fleet {
                 rcus_per_second: node.rcus_per_second.take(),
                 wcus_per_second: node.wcus_per_second.take(),
                 approximate_bytes: node.approximate_bytes.take(),
-                ..Default::default()
+                follower_lag_ms: node.follower_lag_ms.take(),
             };
             let (state, silent_since_ms) = match node.health.as_str() {
                 "alive" if node.connected => ("alive", 0),
@@ -224,6 +224,7 @@ mod tests {
                 regions,
                 heartbeats,
                 wcus_per_second: Some(heartbeats),
+                follower_lag_ms: Some(heartbeats),
                 ..Node::default()
             };
             let fleet = Fleet::from_nodes(nodes.iter().map(node).collect());
@@ -231,6 +232,7 @@ mod tests {
             assert_eq!(message.nodes.len(), told, "{nodes:?}");
             reader.apply(message);
             assert_eq!(reader, fleet);
+            assert!(reader.entries().all(|entry| entry.load.follower_lag_ms == Some(heartbeats)));
             sent = Some(fleet);
         }
     }

@@ -49,11 +49,18 @@ fn row(view: &View, Entry { node, state, load }: Entry<'_>) -> Value {
             revision: known.follower.map_or(0, |follower| follower.revision),
             as_of_ms_ago: view.now_ms().saturating_sub(known.at_ms),
         });
-    let NodeLoad { rcus_per_second, wcus_per_second, approximate_bytes, .. } =
+    let NodeLoad { rcus_per_second, wcus_per_second, approximate_bytes, follower_lag_ms, .. } =
         if old.is_none() { *load } else { NodeLoad::default() };
     let last_activity_ms = load.last_activity_ms;
     let mut row = NodeRow::from_node(
-        Node { last_activity_ms, rcus_per_second, wcus_per_second, approximate_bytes, ..node.clone() },
+        Node {
+            last_activity_ms,
+            rcus_per_second,
+            wcus_per_second,
+            approximate_bytes,
+            follower_lag_ms,
+            ..node.clone()
+        },
         old,
     );
     row.persisted_stats = None;

@@ -20,6 +20,7 @@ use super::error::Error;
 use super::events;
 use super::fleet::{Entry, Fleet, MAX_DATANODE_ROWS, MAX_TRACKED_NODES};
 use super::history::HistorySnapshot;
+use super::json::merge_json;
 use super::query::IdFormat;
 use super::rows::Rows;
 use super::state::Console;
@@ -129,7 +130,11 @@ impl Page {
         let series = console.series.lock();
         let load = |Entry { node, load, .. }: &Entry<'_>| {
             let curves = series.node_json(node.cluster_id, node.node_id);
-            json!({ "wcus_per_second": load.wcus_per_second, "curve": curves["wcus_per_second"] })
+            let row = json!({ "wcus_per_second": load.wcus_per_second, "curve": curves["wcus_per_second"] });
+            match load.follower_lag_ms {
+                Some(lag_ms) => merge_json(row, json!({ "follower_lag_ms": lag_ms })),
+                None => row,
+            }
         };
         set("loads", sent.iter().take(with_row).map(|entry| (key(entry), load(entry))).collect());
         set("order", json!({ "worst": sent.iter().take(with_row).map(key).collect::<Value>() }));
@@ -175,6 +180,8 @@ fn datanode(entry: Entry<'_>) -> Value {
         ("fault", json!(fault_name(node))),
         ("problem", json!(node.problem)),
         ("max_regions", json!(Some(node.max_regions).filter(|limit| *limit > 0))),
+        ("followers", json!((node.followers > 0).then_some(node.followers))),
+        ("followers_warm", json!((node.followers > 0).then_some(node.followers_warm))),
         ("writers", writers.collect()),
     ];
     fields.into_iter().filter(|(_, value)| !value.is_null() && value != "" && *value != json!([])).collect()

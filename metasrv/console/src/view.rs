@@ -118,6 +118,12 @@ impl View {
         self.current_fleet()?.loads.iter().filter_map(figure).reduce(u64::saturating_add)
     }
 
+    /// Returns the highest lag that a datanode with followers currently reports.
+    fn highest_follower_lag_ms(&self) -> Option<u64> {
+        let followed = self.current_fleet()?.datanodes().filter(|entry| entry.node.followers > 0);
+        followed.filter_map(|entry| entry.load.follower_lag_ms).max()
+    }
+
     /// Returns the state of etcd as reported by the leader, or else by another replica that can reach etcd.
     pub fn etcd(&self) -> Option<EtcdState> {
         let all = self.leader_report().into_iter().chain(&self.reports);
@@ -153,6 +159,7 @@ impl View {
             "rcus_per_second": self.total(|load| load.rcus_per_second),
             "wcus_per_second": self.total(|load| load.wcus_per_second),
             "approximate_bytes": self.total(|load| load.approximate_bytes),
+            "follower_lag_ms": self.highest_follower_lag_ms(),
             "maintenance": failovers.map(|it| it.maintenance),
             "failovers_causes": failovers.map(|it| verdict::cause_rows(it.causes.clone())),
             "procedures": head.iter().flat_map(|head| &head.procedures).map(procedure).collect::<Value>(),

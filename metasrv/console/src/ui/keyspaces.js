@@ -1,6 +1,7 @@
 // The keyspace pages: ranges with their load, and the planned and past steps of automatic sharding.
 
 import { h } from "./dom.js";
+import { followerColumn } from "./followers.js";
 import { bytes, counted, rate, spaced } from "./format.js";
 import { related } from "./history.js";
 import { ask } from "./live.js";
@@ -17,7 +18,10 @@ export function list(query) {
     Sharding: (keyspace) => keyspace.auto,
     Zones: (keyspace) => keyspace.zones.join(", ") || "any",
   };
-  const draw = ({ items, next }) => [table(items, (keyspace) => keyspace.name, columns, "No keyspaces."), pager("keyspaces", query, next)];
+  const draw = ({ items, next }) => {
+    const followers = items.some((keyspace) => keyspace.wanted_followers) && { Followers: (it) => it.wanted_followers || "none" };
+    return [table(items, (keyspace) => keyspace.name, { ...columns, ...followers }, "No keyspaces."), pager("keyspaces", query, next)];
+  };
   const create = command("metactl keyspace create NAME --hash");
   return h("div.columns", card({ title: "Keyspaces" }, answered(ask("keyspaces", query), draw), create), steps());
 }
@@ -29,6 +33,7 @@ function ranges(items) {
     Keys: (range) => [bound(range.start) ?? "from the first key", h("small", "to ", bound(range.end) ?? "the last key")],
     Region: (range) => regionLink(range.region_id),
     Datanode: nodeLink,
+    ...followerColumn(items),
     Load: (range) => h("div.beside", bar([["accent", range.load]], most), rate(range.load)),
     Size: (range) => bytes(range.bytes),
   };
@@ -52,7 +57,8 @@ function advice({ items }) {
 export function one(name, query) {
   const path = `keyspaces/${name}`;
   return answered(ask(path, query), ({ items, next, keyspace }) => {
-    const aside = h("span.dim", `${keyspace.kind} · ${counted(keyspace.regions, "region")} · sharding: ${keyspace.auto}`);
+    const followers = keyspace.wanted_followers ? ` with ${counted(keyspace.wanted_followers, "follower")} each` : "";
+    const aside = h("span.dim", `${keyspace.kind} · ${counted(keyspace.regions, "region")}${followers} · sharding: ${keyspace.auto}`);
     const toggle = command(`metactl keyspace set ${keyspace.name} --auto ${keyspace.auto === "on" ? "advise" : "on"}`);
     const plan = card({ title: "What sharding does next" }, answered(ask(`${path}/advice`), advice), toggle);
     const lag = h("small", "Datanodes report a large change of load at once, and a small one only now and then.");

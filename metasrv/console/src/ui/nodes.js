@@ -3,6 +3,7 @@
 import * as actions from "./actions.js";
 import { address } from "./api.js";
 import { h } from "./dom.js";
+import { followerCounts } from "./followers.js";
 import { age, bytes, capital, clock, counted, number, rate, spaced, span } from "./format.js";
 import { related } from "./history.js";
 import { ask, live, now } from "./live.js";
@@ -61,12 +62,18 @@ function holdings(node, most) {
   return h("div.beside", link("regions", regionsOf(node), counted(node.regions, "region")), limit, picture);
 }
 
+function followers(node) {
+  const { follower_lag_ms } = live.loads[key(node)] ?? node;
+  return followerCounts(node.followers, node.followers_warm, follower_lag_ms);
+}
+
 function nodeTable(nodes, none) {
   const most = Math.max(...nodes.map((node) => node.regions));
   const load = (node) => {
     const { wcus_per_second, curve: samples } = live.loads[key(node)] ?? node;
     return h("div.beside", h("span", { "data-title": "writes" }, rate(wcus_per_second)), curve("write load", samples));
   };
+  const copies = (node) => node.followers > 0 && h("div", { "data-title": "Followers" }, followers(node));
   const menu = (node) => {
     const title = `Datanode ${node.node_id}`;
     const onclick = () => actions.show(title, actions.lines(actions.ofNode(node)));
@@ -77,6 +84,7 @@ function nodeTable(nodes, none) {
     Datanode: (node) => [nodeLink(node), h("small", [node.zone, node.host || node.hostname].filter(Boolean).join(" · "))],
     State: state,
     Regions: (node) => holdings(node, most),
+    ...(nodes.some((node) => node.followers) && { Followers: copies }),
     "Write load": load,
     "": (node) => h("div.beside.end", why(node), actions.mayChange() && menu(node)),
   };
@@ -154,6 +162,7 @@ function details(node) {
   const about = facts([
     ["State", state(live.nodes[key(node)] ?? node)],
     node.fitness && ["Fitness", node.fitness, h("small", checks)],
+    node.followers > 0 && ["Followers", followers(node)],
     ["Machine", node.host || node.hostname, node.zone && ` in ${node.zone}`, h("small", node.addr)],
     ["Size", bytes(node.approximate_bytes), node.version && h("small", `version ${node.version}`)],
     load("Write load", "wcus_per_second"),

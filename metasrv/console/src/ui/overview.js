@@ -2,6 +2,7 @@
 
 import * as actions from "./actions.js";
 import { h } from "./dom.js";
+import { followerCounts } from "./followers.js";
 import { bytes, clock, rate, span } from "./format.js";
 import { groups } from "./history.js";
 import { live } from "./live.js";
@@ -23,7 +24,7 @@ function leadership({ leader, led_ms, leaderless_ms, etcd }) {
   return badge(why ? "lost" : "awaited", ["No leader", leaderless_ms > 0 && ` for ${span(leaderless_ms)}`, why]);
 }
 
-function followers({ replicas, leader, etcd }) {
+function standbys({ replicas, leader, etcd }) {
   const others = replicas.filter((replica) => replica.role !== "leader");
   const isReady = ({ role, name }) => role === "follower" && leader?.confirmed && !etcd?.silent.some(({ member }) => member === name);
   const ready = others.filter(isReady).map((replica) => replica.name).sort();
@@ -42,13 +43,15 @@ function store({ etcd, causes }) {
 }
 
 function summary(overview) {
+  const { followers_wanted, followers_warm, follower_lag_ms } = overview;
   const load = (name, figure) => [name, h("strong", rate(overview[figure])), curve(name, live.series[figure])];
   const pairs = [
     ["Leader", h("div", { id: "leader" }, leadership(overview))],
-    ["Ready to lead", followers(overview)],
+    ["Ready to lead", standbys(overview)],
     ["etcd", store(overview)],
     load("Write load", "wcus_per_second"),
     load("Read load", "rcus_per_second"),
+    followers_wanted > 0 && ["Followers", followerCounts(followers_wanted, followers_warm, follower_lag_ms)],
   ];
   return h("section.card", { id: "summary", "aria-label": "Leader, etcd and load" }, facts(pairs));
 }

@@ -5,9 +5,24 @@ import { h } from "./dom.js";
 import { capital, rate, spaced } from "./format.js";
 
 const TONES = {
-  good: ["healthy", "alive", "confirmed", "up"],
-  warn: ["settling", "planned", "silent", "awaited", "restarting", "unconfirmed", "opening", "moving", "paused", "probation", "degraded"],
-  bad: ["unhealthy", "lost", "in_doubt", "none", "killed", "ended", "impaired", "writes_stuck"],
+  good: ["healthy", "alive", "confirmed", "up", "warm"],
+  warn: [
+    "settling",
+    "planned",
+    "silent",
+    "awaited",
+    "restarting",
+    "unconfirmed",
+    "opening",
+    "moving",
+    "paused",
+    "probation",
+    "degraded",
+    "loading",
+    "pending",
+    "absent",
+  ],
+  bad: ["unhealthy", "lost", "in_doubt", "none", "killed", "ended", "impaired", "writes_stuck", "failed"],
 };
 
 /** Returns the CSS class that sets the shape and colour of a state. */

@@ -2,6 +2,7 @@
 
 import * as actions from "./actions.js";
 import { h } from "./dom.js";
+import { followerColumn, followerList, isFollowed } from "./followers.js";
 import { capital, clock, spaced, span, typedTime } from "./format.js";
 import { related } from "./history.js";
 import { ask, live } from "./live.js";
@@ -29,6 +30,7 @@ export function regionTable({ items }) {
     Region: (region) => regionLink(region.region_id),
     Writer: (region) => [writer(region), region.failure && h("small", region.failure)],
     Datanode: (region) => [nodeLink(region), region.pinned && h("small", "pinned")],
+    ...followerColumn(items),
     Epoch: (region) => region.epoch,
     Group: group,
   };
@@ -43,7 +45,8 @@ export function list(query) {
 
 function explanation(region) {
   const on = ["On", nodeLink(region), region.pinned && h("small", "pinned: no automatic move by count")];
-  const about = [["Writer", writer(region)], on, ["Epoch", region.epoch], ["Group", group(region) || "none"]];
+  const followers = isFollowed(region) && ["Followers", followerList(region)];
+  const about = [["Writer", writer(region)], on, followers, ["Epoch", region.epoch], ["Group", group(region) || "none"]];
   return dated(region, [facts(about), h("p.why", `${capital(region.verdict)}.`), causes(region.causes)]);
 }
 
@@ -72,7 +75,9 @@ function placement(region) {
 }
 
 export function one(id, query) {
-  const answer = ask(`regions/${id}`, {}, live.overview.verdict === "healthy" ? SELDOM_MS : undefined);
+  // A follower changes its state without an event, so a cluster with followers is never quiet.
+  const isQuiet = live.overview.verdict === "healthy" && !live.overview.followers_wanted;
+  const answer = ask(`regions/${id}`, {}, isQuiet ? SELDOM_MS : undefined);
   const region = answer.data;
   const more = region && [card({ title: "Operate" }, actions.lines(actions.ofRegion(region))), placement(region)];
   const columns = h("div.columns", h("div.stack", holders(id, query, region), more), related("What happened", { region: id }));
