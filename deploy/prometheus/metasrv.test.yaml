@@ -33,6 +33,8 @@ tests:
       - {series: 'metasrv_conditions{job="metasrv",instance="a:3003",condition="balance_blocked"}', values: '1x600'}
       - {series: 'metasrv_conditions{job="metasrv",instance="a:3003",condition="port_unreachable"}', values: '0x300 1x8 0x300'}
       - {series: 'metasrv_conditions{job="metasrv",instance="a:3003",condition="writes_stuck"}', values: '0x300 2 2 0x300'}
+      - {series: 'metasrv_followers{job="metasrv",instance="a:3003",state="wanted"}', values: '12x600'}
+      - {series: 'metasrv_followers{job="metasrv",instance="a:3003",state="warm"}', values: '12x290 8x40 12x270'}
       - {series: 'metasrv_fleet_spare_nodes{job="metasrv",instance="a:3003"}', values: '0x600'}
       - {series: 'metasrv_balance_moves_total{job="metasrv",instance="a:3003",rule="count",outcome="done"}', values: '0+1x600'}
       - {series: 'metasrv_balance_moves_total{job="metasrv",instance="a:3003",rule="count",outcome="failed"}', values: '0x280 4x320'}
@@ -522,6 +524,26 @@ tests:
         exp_samples: [{labels: '{alertname="MetasrvBalancingFails"}', value: 1}]
       - expr: 'count by (alertname) (ALERTS{alertstate="firing"})'
         eval_time: 26m
+        exp_samples: []
+  - name: followers are missing for a short time, and later for long
+    interval: 1m
+    input_series:
+      - {series: 'metasrv_leader{job="metasrv",instance="a:3003"}', values: '1x70'}
+      - {series: 'metasrv_followers{job="metasrv",instance="a:3003",state="wanted"}', values: '12x70'}
+      - {series: 'metasrv_followers{job="metasrv",instance="a:3003",state="warm"}', values: '8x14 12x4 11x39 12x10'}
+      - {series: 'metasrv_followers{job="metasrv",instance="b:3003",state="wanted"}', values: '0x70'}
+      - {series: 'metasrv_followers{job="metasrv",instance="b:3003",state="warm"}', values: '0x70'}
+      - {series: 'metasrv_conditions{job="metasrv",instance="a:3003",condition="followers_missing"}', values: '1x70'}
+      - {series: 'metasrv_conditions{job="metasrv",instance="a:3003",condition="followers_unsupported"}', values: '1x70'}
+    promql_expr_test:
+      - expr: 'count by (alertname) (ALERTS{alertstate="firing"})'
+        eval_time: 45m
+        exp_samples: []
+      - expr: 'count by (alertname) (ALERTS{alertstate="firing"})'
+        eval_time: 55m
+        exp_samples: [{labels: '{alertname="MetasrvFollowersMissing"}', value: 1}]
+      - expr: 'count by (alertname) (ALERTS{alertstate="firing"})'
+        eval_time: 62m
         exp_samples: []
   - name: a replica is cut off, and later the leader says unhealthy
     interval: 15s

@@ -38,6 +38,7 @@ pub const ROWS: &[Row] = &[
     Row { title: "Leases, nodes and regions", panels: REGIONS },
     Row { title: "Procedures", panels: PROCEDURES },
     Row { title: "Balancing and capacity", panels: BALANCING },
+    Row { title: "Followers", panels: FOLLOWERS },
     Row { title: "Store", panels: STORE },
     Row { title: "Calls", panels: CALLS },
 ];
@@ -261,6 +262,24 @@ const BALANCING: &[Panel] = &[
         ("Spare datanodes", Lines, "none", Always),
         "Number of the largest datanodes that could fail before the regions no longer fit. -1: they do not fit now.",
         &[("min(metasrv_fleet_spare_nodes{@} and metasrv_leader{@} == 1)", "spare")],
+    ),
+];
+
+const FOLLOWERS: &[Panel] = &[
+    panel(
+        ("Followers by state", Lines, "none", Rarely),
+        "The wanted number of followers, and the states of those that exist. Normally all are warm.",
+        &[("max by (state) (metasrv_followers{@})", "{{state}}")],
+    ),
+    panel(
+        ("Highest follower lag", Lines, "s", Rarely),
+        "The highest lag that any datanode reports. A follower is warm below three follow intervals, 3 s by default.",
+        &[("max(metasrv_follower_lag_max_seconds{@})", "lag")],
+    ),
+    panel(
+        ("Failovers of regions with followers", Lines, "none", Rarely),
+        "In the interval, by the target: a warm follower, a loading one, or a datanode without a copy (cold).",
+        &[("sum by (target) (increase(metasrv_follower_failovers_total{@}[~]))", "{{target}}")],
     ),
 ];
 

@@ -107,7 +107,7 @@ spec:
             description: 'Regions of a datanode that dies meanwhile stay without a writer.'
             runbook_url: docs/runbook.md#metasrvfailoverspaused
         - alert: MetasrvConditionBad
-          expr: 'max by (job, namespace, cluster, env, installation, condition) (metasrv_conditions{condition!~"duplicate_replica_name|replica_too_old|storage_not_named|etcd_version|storage_copied|keyspace_spans_storages|no_successor|outside_zones|port_unreachable|node_impaired|writes_stuck|storage_down|fleet_uneven|balance_blocked|lease_bound_datanodes|sharding_fails|restore_unconfirmed"}) > 0'
+          expr: 'max by (job, namespace, cluster, env, installation, condition) (metasrv_conditions{condition!~"duplicate_replica_name|replica_too_old|storage_not_named|etcd_version|storage_copied|keyspace_spans_storages|no_successor|outside_zones|port_unreachable|node_impaired|writes_stuck|storage_down|fleet_uneven|balance_blocked|lease_bound_datanodes|sharding_fails|restore_unconfirmed|followers_missing|followers_unsupported"}) > 0'
           for: 1m
           labels: {severity: critical}
           annotations:
@@ -278,3 +278,14 @@ spec:
             summary: 'Automatic balancing makes no progress.'
             description: '{{ $value | humanize }} moves failed within half an hour, and none succeeded.'
             runbook_url: docs/runbook.md#metasrvbalancingfails
+        - alert: MetasrvFollowersMissing
+          # The copies of an absent datanode are replaced after 5 minutes by default, and then have to load.
+          expr: |-
+            max by (job, namespace, cluster, env, installation) (metasrv_followers{state="wanted"})
+            - max by (job, namespace, cluster, env, installation) (metasrv_followers{state="warm"}) > 0
+          for: 30m
+          labels: {severity: warning}
+          annotations:
+            summary: '{{ $value }} followers are not warm.'
+            description: 'Followers have been missing for half an hour. A region without a warm follower fails over cold.'
+            runbook_url: docs/runbook.md#metasrvfollowersmissing
