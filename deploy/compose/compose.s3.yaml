@@ -52,7 +52,7 @@ x-datanode: &datanode
   # Fails during an outage of the bucket.
   healthcheck:
     <<: *health
-    test: ["CMD", "datanode", "health"]
+    test: ["CMD", "datanode", "health", "--ready"]
   stop_grace_period: 15s
 
 x-datanode-environment: &datanode-environment

@@ -80,8 +80,9 @@ x-datanode: &datanode
     metasrv-1: {condition: service_healthy}
     metasrv-2: {condition: service_healthy}
     metasrv-3: {condition: service_healthy}
+  # Healthy once its followers are warm. Wait for that before you restart the next datanode.
   healthcheck:
-    test: ["CMD", "datanode", "health"]
+    test: ["CMD", "datanode", "health", "--ready"]
     interval: 3s
     timeout: 3s
     retries: 5

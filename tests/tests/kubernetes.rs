@@ -197,6 +197,7 @@ fn a_mistake_in_a_manifest_is_found() {
             "out of space",
         ),
         ("PrometheusRule", "metasrv", "/metadata/labels/release".into(), json!(""), "usual chart"),
+        ("StatefulSet", "datanode", place("/readinessProbe/exec/command/2"), json!("-v"), "lacks --ready"),
         ("StatefulSet", "datanode", place("/env/5/value"), json!("0.0.0.0:4001"), "write [::]"),
         (
             "Service",

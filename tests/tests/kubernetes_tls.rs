@@ -105,6 +105,7 @@ fn certificates_reach_the_programs_that_use_them() {
         ),
         ("metasrv", env(right, "metasrv", "METASRV_ETCD_TLS_CA"), json!(""), "etcd-tls-ca"),
         ("datanode", place("/readinessProbe/exec/command/1"), json!("helth"), "helth"),
+        ("datanode", place("/livenessProbe/exec/command/2"), json!("--ready"), "livenessProbe has --ready"),
         (
             "datanode",
             format!("{pod}/volumes/1/secret/secretName"),

@@ -59,6 +59,7 @@ pub fn findings(objects: &[Value]) -> Vec<String> {
         secrets(pod, &mut wrong);
         grace(objects, workload, &mut wrong);
         node_id(workload, &mut wrong);
+        readiness_gate(objects, workload, &mut wrong);
     }
     found
 }
@@ -83,6 +84,26 @@ fn questions(container: &Value, wrong: &mut impl FnMut(&str)) {
         && (path("livenessProbe") == Some(ready) || path("startupProbe") == Some(ready))
     {
         wrong("it is restarted for the same reason for which it is not ready");
+    }
+}
+
+/// Checks that a rolling update waits for a datanode's followers, and that loading them restarts no pod.
+fn readiness_gate(objects: &[Value], workload: &Value, wrong: &mut impl FnMut(&str)) {
+    for container in containers(workload) {
+        if Container::of_pod(objects, workload, container).program() != "datanode" {
+            continue;
+        }
+        for (name, probe) in probes(container) {
+            match (name, list(probe, "/exec/command").contains(&Value::from("--ready"))) {
+                ("readinessProbe", false) => {
+                    wrong("readinessProbe lacks --ready: an update does not wait for followers")
+                }
+                ("readinessProbe", true) | (_, false) => {}
+                (_, true) => {
+                    wrong(&format!("{name} has --ready: a pod is restarted while its followers load"))
+                }
+            }
+        }
     }
 }
 

@@ -7,6 +7,7 @@ metadata:
     app.kubernetes.io/name: datanode
 spec:
   clusterIP: None
+  # A datanode gets regions and requests while it is still warming up.
   publishNotReadyAddresses: true
   selector:
     app.kubernetes.io/name: datanode

@@ -7,6 +7,7 @@ metadata:
 spec:
   replicas: 3
   serviceName: datanode-peers
+  # Pods are created together, so the first start waits for no readiness. An update still replaces one pod at a time.
   podManagementPolicy: Parallel
   # A node's id is its ordinal, and 0 is no id of a node: datanode-1, datanode-2, datanode-3.
   ordinals:
@@ -81,8 +82,10 @@ spec:
             periodSeconds: 10
             timeoutSeconds: 3
             failureThreshold: 6
+          # A new pod is ready once its followers are warm. A rolling update and the PodDisruptionBudget wait for that.
+          # --live ignores an outage of the storage, which would make all pods unready and block every eviction.
           readinessProbe:
-            grpc: {port: 4001}
+            exec: {command: [datanode, health, --ready, --live]}
             periodSeconds: 5
             timeoutSeconds: 3
           resources:

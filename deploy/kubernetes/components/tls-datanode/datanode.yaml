@@ -11,5 +11,3 @@
 - {op: add, path: /spec/template/spec/containers/0/startupProbe/exec, value: {command: [datanode, health, --live]}}
 - {op: remove, path: /spec/template/spec/containers/0/livenessProbe/grpc}
 - {op: add, path: /spec/template/spec/containers/0/livenessProbe/exec, value: {command: [datanode, health, --live]}}
-- {op: remove, path: /spec/template/spec/containers/0/readinessProbe/grpc}
-- {op: add, path: /spec/template/spec/containers/0/readinessProbe/exec, value: {command: [datanode, health]}}
