@@ -35,8 +35,9 @@ help:
 	@echo '              FAULT=region- for those of regions: datanodes lost, regions moved, nodes drained'
 	@echo '              FAULT=keyspace- for regions that are split and merged under writers'
 	@echo '              FAULT=fleet- for balancing and hanging storages, on S3 and PostgreSQL, about ten minutes; ARGS="--storage postgres" for one'
+	@echo '              FAULT=follower- for warm failovers and follower reads, on a directory and PostgreSQL; ARGS="--storage directory" for one'
 	@echo '              FAULT=mixed for overlapping faults and a linearizability check, four minutes; ARGS="--seed 7" repeats a schedule,'
-	@echo '              ARGS="--storage s3" runs it on a bucket'
+	@echo '              ARGS="--storage s3" runs it on a bucket, ARGS="--no-followers" without followers'
 	@echo 'make interruptions  stops a split, a merge and a migration before every storage operation, on both storages'
 	@echo 'make sim      whole clusters in virtual time, a seed each; SEEDS=2000 for more, SEED=7 for one, ARGS="--trace" for its lines'
 	@echo 'make model    searches every state of leases and moves within bounds, then removes each rule; ARGS="--steps" for the traces'
@@ -137,10 +138,11 @@ scale: etcd
 	$(CARGO) build --release -p metasrv -p metasrv-tests --bins
 	METASRV_BIN_DIR=$(TARGET)/release $(TARGET)/release/scale $(ARGS)
 
-# Network namespaces need root. The fleet faults use none, but need both storages and the example service. No FAULT includes them.
+# Network namespaces need root. The fleet and follower faults use none, but need storages and the example service. No FAULT includes them.
 FLEET_FAULTS := $(filter fleet-%,$(or $(FAULT),fleet-))
-chaos: etcd $(if $(findstring s3,$(ARGS)),s3) $(if $(FLEET_FAULTS),s3 postgres)
-	$(CARGO) build --release -p metasrv -p datanode-reference -p metasrv-tests $(if $(FLEET_FAULTS),-p accounts) --bins
+ACCOUNTS_FAULTS := $(FLEET_FAULTS) $(filter follower-%,$(FAULT))
+chaos: etcd $(if $(findstring s3,$(ARGS))$(FLEET_FAULTS),s3) $(if $(strip $(ACCOUNTS_FAULTS)),postgres)
+	$(CARGO) build --release -p metasrv -p datanode-reference -p metasrv-tests $(if $(strip $(ACCOUNTS_FAULTS)),-p accounts) --bins
 	METASRV_BIN_DIR=$(TARGET)/release $(TARGET)/release/chaos \
 		$(if $(FAULT),--fault $(FAULT)) $(if $(ROUNDS),--rounds $(ROUNDS)) $(ARGS)
 

@@ -5,11 +5,12 @@ use std::path::Path;
 use std::time::Duration;
 
 use metasrv_tests::chaos::mixed::checker::{Verdict, check};
-use metasrv_tests::chaos::mixed::history::Action::{Get, Put, Scan};
+use metasrv_tests::chaos::mixed::history::Action::{BoundedGet, Get, Put, Scan};
 use metasrv_tests::chaos::mixed::history::Outcome::{Acknowledged, Refused, Unknown};
 use metasrv_tests::chaos::mixed::history::{Action, Destination, Operation};
 use metasrv_tests::chaos::mixed::run::{FaultCount, Options, Totals};
 use metasrv_tests::chaos::mixed::schedule::{FULL_LENGTH, KINDS, Schedule, Step};
+use metasrv_tests::chaos::mixed::staleness::find_stale_reads;
 use metasrv_tests::chaos::mixed::storage::StorageKind;
 use metasrv_tests::chaos::network;
 use metasrv_tests::process::Process;
@@ -114,6 +115,36 @@ fn a_search_that_reaches_its_limit_is_undecided() {
     assert_eq!(check(&history(&operations), Duration::from_millis(100)), Verdict::Undecided);
 }
 
+/// Goal: a bounded get may be as old as its bound, and no older. Method: gets at both sides of the bound, after each kind of put.
+#[test]
+fn a_bounded_get_is_checked_against_its_bound() {
+    let get = |at, value| (at, at + 1, BoundedGet(value, Duration::from_secs(5)));
+    let stale = |operations: &[Timed]| find_stale_reads(&history(operations));
+    let (first, second) = ((1, 2, Put(1, Acknowledged)), (10, 11, Put(2, Acknowledged)));
+    let unknown = (1, 2, Put(1, Unknown));
+    for accepted in [
+        &[first, get(7, None)][..],
+        &[first, second, get(12, Some(2)), get(16, Some(1))],
+        &[first, (10, 11, Put(2, Unknown)), get(30, Some(1))],
+        &[(1, 10, Put(1, Acknowledged)), second, get(30, Some(1))],
+        &[unknown, second, get(30, Some(1))],
+    ] {
+        assert_eq!(stale(accepted), Vec::<String>::new());
+        assert_accepted(accepted);
+    }
+    for (rejected, why) in [
+        (&[first, get(8, None)][..], "older value"),
+        (&[first, second, get(17, Some(1))], "older value"),
+        (&[unknown, (3, 4, Get(Some(1))), second, get(30, Some(1))], "older value"),
+        (&[(1, 2, Put(1, Refused)), get(3, Some(1))], "refused put"),
+        (&[second, get(3, Some(2))], "later put"),
+        (&[get(3, Some(9))], "never put"),
+    ] {
+        let found = stale(rejected);
+        assert!(matches!(&found[..], [only] if only.contains(why)), "{rejected:?}: {found:?}");
+    }
+}
+
 /// The definition of linearizability, by trying every order.
 fn has_valid_order(value: Option<u64>, rest: &[Timed]) -> bool {
     let is_required = |(_, _, action): &Timed| !matches!(action, Put(_, Refused | Unknown));
@@ -126,6 +157,7 @@ fn has_valid_order(value: Option<u64>, rest: &[Timed]) -> bool {
                     Put(_, Refused) => false,
                     Put(next, _) => has_valid_order(Some(next), &others),
                     Get(read) | Scan(read) => read == value && has_valid_order(value, &others),
+                    BoundedGet(..) => has_valid_order(value, &others),
                 }
         })
 }
@@ -176,9 +208,16 @@ fn every_schedule_overlaps_all_kinds_of_faults() {
 /// Goal: each target alone fails a run. Method: totals that just pass, changed in one field at a time.
 #[test]
 fn a_run_fails_on_any_miss() {
-    let options = Options { rounds: 5, seed: 0, storage: StorageKind::Directory, quick: false, keep: false };
+    let options = Options {
+        rounds: 5,
+        seed: 0,
+        storage: StorageKind::Directory,
+        followers: true,
+        quick: false,
+        keep: false,
+    };
     let each_kind = |overlapped| KINDS.map(|kind| (kind, FaultCount { took_effect: 1, overlapped })).into();
-    let passing = Totals { operations: 50_000, faults: each_kind(1), ..Totals::default() };
+    let passing = Totals { operations: 50_000, follower_gets: 1, faults: each_kind(1), ..Totals::default() };
     assert_eq!(passing.misses(&options), Vec::<String>::new());
     let mut without_drain = passing.clone();
     without_drain.faults.remove("drain");
@@ -186,6 +225,8 @@ fn a_run_fails_on_any_miss() {
     for (totals, miss) in [
         (Totals { operations: 49_999, ..passing.clone() }, "50000 are needed"),
         (Totals { not_linearizable: line(), ..passing.clone() }, "a line"),
+        (Totals { too_stale: line(), ..passing.clone() }, "a line"),
+        (Totals { follower_gets: 0, ..passing.clone() }, "no follower served a get"),
         (Totals { without_writer: line(), ..passing.clone() }, "a line"),
         (Totals { problems: line(), ..passing.clone() }, "a line"),
         (Totals { faults: each_kind(0), ..passing.clone() }, "no two faults overlapped"),
@@ -228,6 +269,7 @@ async fn run_short_round(storage: &str) {
         "--seed 1 ",
         "figure mixed_operations ",
         "figure mixed_keys_not_linearizable 0 ",
+        "figure mixed_reads_too_stale 0 ",
         "figure mixed_keys_without_writer 0 ",
         "mixed passed",
     ] {

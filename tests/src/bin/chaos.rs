@@ -4,6 +4,7 @@
 //! `region-` another one, with regions that are written to (`tests/src/chaos/region/`), and `keyspace-` a third one, whose regions are split and merged
 //! (`tests/src/chaos/keyspace/`). `mixed` overlaps all kinds of faults, and checks each key for linearizability (`tests/src/chaos/mixed/`).
 //! `fleet-` measures balancing and gray failures on an S3 server and on PostgreSQL (`tests/src/chaos/fleet/`).
+//! `follower-` measures warm failovers and follower reads on a directory and on PostgreSQL (`tests/src/chaos/follower/`).
 //!
 //! Prints a line for each round, the figures, and a table for each world; writes `figures/chaos.json` in the target directory,
 //! and after all faults of a world its page: docs/fault-matrix.md, docs/fault-matrix-regions.md. The exit code says whether
@@ -11,14 +12,15 @@
 
 use std::process::ExitCode;
 
-use clap::{Parser, ValueEnum};
+use clap::{Parser, ValueEnum as _};
 use metasrv_tests::chaos::fault::Fault;
 use metasrv_tests::chaos::fleet::fault::FleetFault;
+use metasrv_tests::chaos::follower::fault::FollowerFault;
 use metasrv_tests::chaos::keyspace::fault::KeyspaceFault;
 use metasrv_tests::chaos::order::{Kind, Order};
 use metasrv_tests::chaos::region::fault::RegionFault;
 use metasrv_tests::chaos::world::Scale;
-use metasrv_tests::chaos::{fleet, keyspace, mixed, network, region, run};
+use metasrv_tests::chaos::{fleet, follower, keyspace, mixed, network, region, run};
 use metasrv_tests::figures::Figures;
 use metasrv_tests::machine;
 use tokio::signal::unix::{SignalKind, signal};
@@ -42,7 +44,7 @@ const FILES_PER_NODE: u64 = 8;
 #[derive(Parser)]
 #[command(about = "Real faults, and what they cost")]
 struct Options {
-    /// A fault, or how several begin, such as `leader-`, `etcd-`, `region-`, `keyspace-` or `fleet-`; or `mixed`. All where nothing is named
+    /// A fault, or how several begin, such as `leader-`, `etcd-`, `region-`, `keyspace-`, `fleet-` or `follower-`; or `mixed`. All where nothing is named
     #[arg(long, default_value = "")]
     fault: String,
     /// Rounds of each fault
@@ -57,12 +59,15 @@ struct Options {
     /// For `mixed`: the seed of the first round's schedule [default: random]
     #[arg(long)]
     seed: Option<u64>,
-    /// For `mixed`: directory (the default) or s3. For `fleet-`: s3 or postgres, instead of both
+    /// For `mixed`: directory (the default) or s3. For `fleet-`: s3 or postgres, instead of both. For `follower-`: directory or postgres
     #[arg(long)]
     storage: Option<String>,
-    /// For `mixed` and `fleet-`: keep the histories and logs of passing rounds too
+    /// For `mixed`, `fleet-` and `follower-`: keep the histories and logs of passing rounds too
     #[arg(long)]
     keep: bool,
+    /// For `mixed`: run without followers and follower reads
+    #[arg(long)]
+    no_followers: bool,
 }
 
 #[tokio::main]
@@ -106,6 +111,7 @@ struct Asked {
     keyspaces: Option<Order<KeyspaceFault>>,
     mixed: Option<mixed::run::Options>,
     fleet: Option<fleet::run::Options>,
+    follower: Option<follower::run::Options>,
 }
 
 impl Asked {
@@ -117,40 +123,54 @@ impl Asked {
 
 impl Options {
     fn asked(&self) -> Result<Asked, String> {
-        let Options { rounds, quick, write, seed, ref storage, keep, ref fault } = *self;
+        let Options { rounds, quick, write, seed, ref storage, keep, no_followers, ref fault } = *self;
         let of_regions = fault.is_empty() || fault.starts_with(region::fault::PREFIX);
         let of_keyspaces = fault.is_empty() || fault.starts_with(keyspace::fault::PREFIX);
         let of_mixed = fault.is_empty() || fault == mixed::run::NAME;
         let of_fleet = fault.is_empty() || fault.starts_with(fleet::fault::PREFIX);
-        let of_servers = fault.is_empty() || !(of_regions || of_keyspaces || of_mixed || of_fleet);
+        let of_followers = fault.is_empty() || fault.starts_with(follower::fault::PREFIX);
+        let has_storages = of_mixed || of_fleet || of_followers;
+        let of_servers = fault.is_empty() || !(of_regions || of_keyspaces || has_storages);
         if !of_mixed && seed.is_some() {
             return Err("--seed applies only to --fault mixed".to_owned());
         }
-        if !(of_mixed || of_fleet) && (storage.is_some() || keep) {
-            return Err("--storage and --keep apply only to --fault mixed and --fault fleet-".to_owned());
+        if !of_mixed && no_followers {
+            return Err("--no-followers applies only to --fault mixed".to_owned());
+        }
+        if !has_storages && (storage.is_some() || keep) {
+            return Err("--storage and --keep apply only to --fault mixed, fleet- and follower-".to_owned());
         }
         // In a run of all faults, --storage is that of `mixed`.
-        let (mixed_storage, fleet_storage) = match of_mixed {
-            true => (parse_storage(storage.as_deref())?, None),
-            false => (None, parse_storage(storage.as_deref())?),
-        };
-        if (of_mixed || of_fleet) && rounds == Some(0) {
+        let storage_if = |applies: bool| storage.as_deref().filter(|_| applies);
+        let mixed_storage =
+            select_storages(storage_if(of_mixed), mixed::storage::StorageKind::value_variants())?[0];
+        let fleet_storages = select_storages(storage_if(of_fleet && !of_mixed), &fleet::run::STORAGES)?;
+        let follower_storages =
+            select_storages(storage_if(of_followers && !of_mixed), &follower::run::STORAGES)?;
+        if has_storages && rounds == Some(0) {
             return Err("--rounds must be at least 1".to_owned());
         }
         let servers = of_servers.then(|| Fault::select(fault)).transpose()?;
         let regions = of_regions.then(|| RegionFault::select(fault)).transpose()?;
         let keyspaces = of_keyspaces.then(|| KeyspaceFault::select(fault)).transpose()?;
         let fleet = of_fleet.then(|| FleetFault::select(fault)).transpose()?;
+        let follower = of_followers.then(|| FollowerFault::select(fault)).transpose()?;
         Ok(Asked {
+            follower: follower.map(|faults| follower::run::Options {
+                order: Order { faults, rounds, quick, write },
+                storages: follower_storages,
+                keep,
+            }),
             fleet: fleet.map(|faults| fleet::run::Options {
                 order: Order { faults, rounds, quick, write },
-                storages: fleet_storage.map_or_else(|| ValueEnum::value_variants().to_vec(), |one| vec![one]),
+                storages: fleet_storages,
                 keep,
             }),
             mixed: of_mixed.then(|| mixed::run::Options {
                 rounds: rounds.unwrap_or(if quick { 1 } else { mixed::run::ROUNDS }),
                 seed: seed.unwrap_or_else(|| rand::random::<u32>().into()),
-                storage: mixed_storage.unwrap_or_default(),
+                storage: mixed_storage,
+                followers: !no_followers,
                 quick,
                 keep,
             }),
@@ -161,13 +181,15 @@ impl Options {
     }
 }
 
-/// Parses `--storage`, whose values depend on the fault.
-fn parse_storage<T: ValueEnum + ToString>(name: Option<&str>) -> Result<Option<T>, String> {
-    let Some(name) = name else { return Ok(None) };
-    T::from_str(name, false).map(Some).map_err(|_| {
-        let names: Vec<String> = T::value_variants().iter().map(T::to_string).collect();
-        format!("this fault has no storage {name:?}; use --storage {}", names.join(" or "))
-    })
+/// Returns the storage that `--storage` names, or else all that the fault supports.
+fn select_storages<T: Copy + ToString>(name: Option<&str>, supported: &[T]) -> Result<Vec<T>, String> {
+    let Some(name) = name else { return Ok(supported.to_vec()) };
+    supported.iter().find(|storage| storage.to_string() == name).map(|storage| vec![*storage]).ok_or_else(
+        || {
+            let names: Vec<String> = supported.iter().map(T::to_string).collect();
+            format!("this fault has no storage {name:?}; use --storage {}", names.join(" or "))
+        },
+    )
 }
 
 async fn run_asked(asked: &Asked) -> ExitCode {
@@ -194,6 +216,11 @@ async fn run_asked(asked: &Asked) -> ExitCode {
     }
     if let Some(options) = &asked.fleet {
         let (measured, passed) = fleet::run::run(options).await;
+        figures.extend(measured);
+        held &= passed;
+    }
+    if let Some(options) = &asked.follower {
+        let (measured, passed) = follower::run::run(options).await;
         figures.extend(measured);
         held &= passed;
     }

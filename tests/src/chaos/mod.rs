@@ -2,6 +2,7 @@
 
 pub mod fault;
 pub mod fleet;
+pub mod follower;
 pub mod frame;
 pub mod gateway;
 pub mod keyspace;

@@ -13,14 +13,15 @@ const LONG: Duration = Duration::from_secs(60);
 
 const CREATE: &str = "keyspace create orders --hash --regions 6 --yes --wait -o json";
 
-async fn ask(programs: &Programs, cluster: &Cluster, line: &str) -> Run {
+/// Runs the `metactl` of one version against the cluster.
+pub(super) async fn ask(programs: &Programs, cluster: &Cluster, line: &str) -> Run {
     let mut command = Command::new(programs.path("metactl"));
     command.args(["--metasrv", &cluster.addrs().join(",")]).args(line.split(' '));
     metactl::run(command).await
 }
 
 /// Waits until so many replicas stand for election.
-async fn queue(programs: &Programs, cluster: &Cluster, length: usize) {
+pub(super) async fn queue(programs: &Programs, cluster: &Cluster, length: usize) {
     eventually(LONG, "the replicas stand in the queue", async || {
         let listed = ask(programs, cluster, "member list -o json").await;
         if listed.code == 0 && listed.rows().len() == length { Ok(()) } else { Err(format!("{listed:?}")) }

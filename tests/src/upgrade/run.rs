@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::calls::Calls;
 use super::load::{Load, Met, PROCESSES};
-use super::{keyspaces, mixed, ranges, rolling};
+use super::{followers, keyspaces, mixed, ranges, rolling};
 use crate::binaries::Programs;
 use crate::cluster::Cluster;
 use crate::figures::Figures;
@@ -20,6 +20,8 @@ pub async fn run(old: &Programs, new: &Programs, figures: &mut Figures) {
         figures.add("keyspace_leader_beside_older_ms", (took.as_secs_f64() * 1e3).round(), "ms");
     } else {
         ranges::run(old, new).await;
+        println!("region followers beside the old version");
+        followers::run(old, new).await;
     }
     println!("a leader of the old version, followers of the new one");
     tally.calls(&mixed::run(old, new).await);

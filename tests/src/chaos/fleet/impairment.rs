@@ -73,7 +73,7 @@ pub async fn cut(
         control.metactl(PAUSE_FAILOVERS).await?;
         tokio::time::sleep(WARM_UP).await;
         let began = now();
-        control.members[0].gate.close();
+        control.gates[0].close();
         tokio::time::sleep(lengths.cut).await;
         let causes = unhealthy_causes(control).await?;
         if !causes.contains(&("node_impaired".to_owned(), Some(control.members[0].id))) {
@@ -103,7 +103,7 @@ async fn cut_and_fail_over(world: &mut World, length: Duration) -> Result<(Vec<F
     let (id, regions) = (world.members[0].id, world.region_counts().await?[0]);
     let mark = world.mark().await?;
     let end = mark.at + length;
-    world.members[0].gate.close();
+    world.gates[0].close();
     let reported_at = wait_until_reported(world, id, end).await?;
     tokio::time::sleep(end.since(now())).await;
     let (moves, left) = (world.moves_since(&mark).await?, world.region_counts().await?[0]);
@@ -155,7 +155,7 @@ async fn wait_until_reported(world: &World, id: u64, deadline: BootTime) -> Resu
 
 /// Opens the first datanode's gate, and waits until its held writes have reached the storage and all regions are writable.
 async fn end_cut(world: &World) -> Result<(), String> {
-    world.members[0].gate.open();
+    world.gates[0].open();
     world.wait_for_passed_checks().await?;
     world.writers.progress().await
 }
@@ -204,14 +204,14 @@ struct OutageOutcome {
 async fn hang_and_return(world: &mut World, lengths: Lengths) -> Result<OutageOutcome, String> {
     tokio::time::sleep(WARM_UP).await;
     let mark = world.mark().await?;
-    world.members.iter().for_each(|member| member.gate.close());
+    world.gates.iter().for_each(|gate| gate.close());
     tokio::time::sleep(lengths.outage).await;
     let causes = unhealthy_causes(world).await?;
     let step = lengths.recovery.div_f64(count(world.members.len() - 1));
     let mut due = mark.at + lengths.outage;
-    for member in &world.members {
+    for gate in &world.gates {
         tokio::time::sleep(due.since(now())).await;
-        member.gate.open();
+        gate.open();
         due = due + step;
     }
     tokio::time::sleep(lengths.aftermath).await;

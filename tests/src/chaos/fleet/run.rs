@@ -15,6 +15,9 @@ use crate::chaos::summary::count;
 use crate::figures::Figures;
 use crate::wait::now;
 
+/// The storages that the faults run on.
+pub const STORAGES: [StorageKind; 2] = [StorageKind::S3, StorageKind::Postgres];
+
 /// The faults and storages that the command line selects.
 pub struct Options {
     /// The faults and their rounds. A quick run has small fleets, short faults and no controls.

@@ -1,7 +1,8 @@
-//! The two storages of a fleet, each with the program that serves regions on it and the requests that this program takes.
+//! The storages of a fleet, each with the program that serves regions on it and the requests that this program takes.
 
 use std::collections::BTreeSet;
 use std::fmt;
+use std::path::Path;
 use std::time::Duration;
 
 use datanode_postgres::testing::TestServer;
@@ -22,7 +23,7 @@ use crate::process::Process;
 use crate::shard::database::{Database, url_at};
 use crate::shard::service::request;
 
-/// The keyspace on both storages. `examples/accounts` requires this name.
+/// The keyspace on every storage. `examples/accounts` requires this name.
 pub const KEYSPACE: &str = "accounts";
 
 /// Seven nodes use up to 16 connections each. An opening gate also delivers the connections that its node has abandoned.
@@ -34,6 +35,8 @@ const CONCURRENT_READS: usize = 16;
 /// The values of `--storage`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, clap::ValueEnum)]
 pub enum StorageKind {
+    /// The reference datanode on a shared directory
+    Directory,
     /// The reference datanode on MinIO
     S3,
     /// `examples/accounts` on PostgreSQL
@@ -47,8 +50,10 @@ impl fmt::Display for StorageKind {
     }
 }
 
-/// An empty storage server. It stops on drop.
+/// An empty storage. Its server stops on drop.
 pub enum Storage {
+    /// A directory in memory.
+    Directory(TempDir),
     /// MinIO, and the directory of its files.
     S3(S3Server, TempDir),
     /// PostgreSQL.
@@ -62,6 +67,7 @@ impl Storage {
     /// The server is not installed, or does not start.
     pub async fn start(kind: StorageKind) -> Result<Storage, String> {
         match kind {
+            StorageKind::Directory => machine::disks().map(Storage::Directory),
             StorageKind::S3 if s3::is_missing() => Err("no S3 server is installed: make s3".to_owned()),
             StorageKind::S3 => {
                 let directory = machine::disks()?;
@@ -80,28 +86,42 @@ impl Storage {
         }
     }
 
-    /// Returns the server's `host:port`.
-    pub fn addr(&self) -> String {
+    /// Returns the server's `host:port`. A directory has no server.
+    pub fn addr(&self) -> Option<String> {
         match self {
-            Storage::S3(server, _) => server.addr(),
-            Storage::Postgres(database) => format!("127.0.0.1:{}", database.port),
+            Storage::Directory(_) => None,
+            Storage::S3(server, _) => Some(server.addr()),
+            Storage::Postgres(database) => Some(format!("127.0.0.1:{}", database.port)),
         }
     }
 
-    /// Starts a datanode that listens at `port`, and reaches the storage at `gate_port`.
-    pub fn start_datanode(&self, cluster: &Cluster, id: u64, port: u16, gate_port: u16) -> Process {
+    /// Starts a datanode that listens at `port` and logs to `logs`. It reaches the storage at `gate_port`, or else directly.
+    pub fn start_datanode(
+        &self,
+        metasrv: &[String],
+        logs: &Path,
+        id: u64,
+        port: u16,
+        gate_port: Option<u16>,
+    ) -> Process {
+        let start_reference = |bucket, arguments: &[String]| {
+            let programs = Programs::default();
+            let mut datanode = Datanode { id, port, process: None, programs, is_apart: true, bucket };
+            datanode.start(metasrv, arguments, logs);
+            datanode.process.expect("the datanode was started")
+        };
         match self {
-            Storage::S3(..) => {
-                let bucket = s3::datanode_environment(&format!("http://127.0.0.1:{gate_port}"), "fleet");
-                let programs = Programs::default();
-                let mut datanode = Datanode { id, port, process: None, programs, is_apart: false, bucket };
-                datanode.start(&cluster.addrs(), &[], cluster.directory());
-                datanode.process.expect("the datanode was started")
+            Storage::Directory(directory) => {
+                start_reference(Vec::new(), &["--shared".to_owned(), directory.path().display().to_string()])
             }
-            Storage::Postgres(_) => {
-                let (addr, metasrv) = (format!("127.0.0.1:{port}"), cluster.addrs().join(","));
-                let arguments = [id.to_string(), addr, metasrv, url_at(gate_port)];
-                Process::start(&format!("datanode-{id}"), &binary("accounts"), arguments, cluster.directory())
+            Storage::S3(server, _) => {
+                let addr = gate_port.map_or_else(|| server.addr(), |port| format!("127.0.0.1:{port}"));
+                start_reference(s3::datanode_environment(&format!("http://{addr}"), "fleet"), &[])
+            }
+            Storage::Postgres(database) => {
+                let url = url_at(gate_port.unwrap_or(database.port));
+                let arguments = [id.to_string(), format!("127.0.0.1:{port}"), metasrv.join(","), url];
+                Process::start(&format!("datanode-{id}"), &binary("accounts"), arguments, logs)
             }
         }
     }
@@ -112,7 +132,7 @@ impl Storage {
     /// The keyspace does not exist, or no replica responds.
     pub async fn client(&self, cluster: &Cluster) -> Result<Client, String> {
         match self {
-            Storage::S3(..) => {
+            Storage::Directory(_) | Storage::S3(..) => {
                 Keyspace::connect(&cluster.addrs(), KEYSPACE, [].into()).await.map(Client::KeyValue)
             }
             Storage::Postgres(_) => {
@@ -155,7 +175,7 @@ impl Storage {
                 let reads = stream::iter(1..=acknowledged).map(is_lost).buffer_unordered(CONCURRENT_READS);
                 reads.try_fold(0, async |lost, is_lost| Ok(lost + usize::from(is_lost))).await
             }
-            (Storage::S3(..), Client::Accounts(_)) => Err("the client is of another storage".to_owned()),
+            (_, Client::Accounts(_)) => Err("the client is of another storage".to_owned()),
         }
     }
 }
@@ -186,7 +206,8 @@ impl Client {
     }
 }
 
-fn key_of(name: &str, number: usize) -> String {
+/// Returns the key of a put to the reference datanode. The value equals the key.
+pub fn key_of(name: &str, number: usize) -> String {
     format!("{name}-{number}")
 }
 
@@ -197,14 +218,21 @@ async fn read_balance(router: &Router, name: &str) -> Result<usize, String> {
     body.parse().map_err(|_| format!("{name} has the balance {body:?}"))
 }
 
-/// Sends a request to the route's datanode, and maps the response to the codes by which the router retries.
 async fn send_http(
     route: Route,
     method: &'static str,
     path: String,
     body: &'static str,
 ) -> Result<String, Status> {
-    match request(&route.node_addr, method, &path, body).await {
+    to_status(request(&route.node_addr, method, &path, body).await)
+}
+
+/// Maps a response of `examples/accounts` to the codes by which the router retries.
+///
+/// # Errors
+/// The request failed, or its status is not 200.
+pub fn to_status(response: Result<(u16, String), String>) -> Result<String, Status> {
+    match response {
         Ok((200, body)) => Ok(body),
         Ok((503, why)) => Err(Status::failed_precondition(why)),
         Ok((504, why)) | Err(why) => Err(Status::unavailable(why)),

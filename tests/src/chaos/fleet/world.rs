@@ -35,14 +35,28 @@ const PUT_INTERVAL: Duration = Duration::from_secs(4);
 /// Pause between two polls of a slowly changing condition, which leaves the processors to the fleets.
 const POLL_PAUSE: Duration = Duration::from_millis(200);
 
-/// A datanode, and its path to the storage.
+/// The parts of a fleet that differ between kinds of faults.
+pub struct Setup {
+    /// The running replica and etcd.
+    pub cluster: Cluster,
+    /// The addresses at which datanodes reach metasrv.
+    pub metasrv: Vec<String>,
+    /// Whether each datanode reaches the storage through a gate.
+    pub has_gates: bool,
+    /// Interval between the puts to a region of the first datanode.
+    pub watched_put_interval: Duration,
+    /// Interval between the puts to any other region.
+    pub put_interval: Duration,
+}
+
+/// A datanode.
 pub struct Member {
     /// The datanode's id.
     pub id: u64,
-    /// The proxy through which the datanode reaches the storage.
-    pub gate: Gate,
-    port: u16,
-    process: Option<Process>,
+    /// The port at which the datanode listens on 127.0.0.1.
+    pub port: u16,
+    /// The datanode's process, while it runs.
+    pub process: Option<Process>,
 }
 
 /// The state of a fleet at one instant, from which later moves are counted.
@@ -68,11 +82,17 @@ pub struct World {
     pub writers: Writers,
     /// The datanodes, in the order of their ids.
     pub members: Vec<Member>,
+    /// The proxy through which each member reaches the storage. Empty if they connect directly.
+    pub gates: Vec<Gate>,
     /// The replica, etcd, and the directory of the logs.
     pub cluster: Cluster,
-    storage: Storage,
-    client: Client,
-    meta: MetaClient,
+    /// The storage that all datanodes share.
+    pub storage: Storage,
+    /// The client that the writers use.
+    pub client: Client,
+    /// A client of metasrv.
+    pub meta: MetaClient,
+    metasrv: Vec<String>,
     events: Vec<Event>,
     /// When the first datanodes had all connected.
     connected_at: BootTime,
@@ -84,14 +104,35 @@ impl World {
     /// # Errors
     /// A process does not start, or a step of the setup fails.
     pub async fn start(kind: StorageKind, scale: Scale) -> Result<World, String> {
-        let storage = Storage::start(kind).await?;
         let [round, delay] = [ROUND, BALANCE_DELAY].map(|it| humantime::format_duration(it).to_string());
         let builder =
             Cluster::builder().argument("--sharding-round", &round).argument("--balance-delay", &delay);
         let cluster = builder.start().await;
-        let mut members = Vec::new();
+        let setup = Setup {
+            metasrv: cluster.addrs(),
+            cluster,
+            has_gates: true,
+            watched_put_interval: WATCHED_PUT_INTERVAL,
+            put_interval: PUT_INTERVAL,
+        };
+        World::start_with(kind, scale, setup).await
+    }
+
+    /// Like [`World::start`], on the cluster and with the settings of `setup`.
+    ///
+    /// # Errors
+    /// A process does not start, or a step of the setup fails.
+    pub async fn start_with(kind: StorageKind, scale: Scale, setup: Setup) -> Result<World, String> {
+        let Setup { cluster, metasrv, has_gates, watched_put_interval, put_interval } = setup;
+        let storage = Storage::start(kind).await?;
+        let (mut members, mut gates) = (Vec::new(), Vec::new());
         for id in 1..=scale.nodes {
-            members.push(Member::start(id, &storage, &cluster).await);
+            if let Some(server) = storage.addr().filter(|_| has_gates) {
+                gates.push(Gate::start(server).await);
+            }
+            let (port, gate_port) = (free_port(), gates.last().map(Gate::port));
+            let process = storage.start_datanode(&metasrv, cluster.directory(), id, port, gate_port);
+            members.push(Member { id, port, process: Some(process) });
             // The first datanode initializes the storage alone. When six did so at once, one timed out on MinIO and exited.
             if id == 1 || id == scale.nodes {
                 cluster.connected(&Vec::from_iter(1..=id)).await;
@@ -108,9 +149,10 @@ impl World {
             .await
             .map_err(|error| format!("cannot create the keyspace: {error}"))?;
         let client = storage.client(&cluster).await?;
-        let writers = Writers::start(&client, &put_intervals(&meta, regions).await?);
+        let intervals = put_intervals(&meta, regions, watched_put_interval, put_interval).await?;
+        let (writers, events) = (Writers::start(&client, &intervals), Vec::new());
         let mut world =
-            World { writers, members, cluster, storage, client, meta, events: Vec::new(), connected_at };
+            World { writers, members, gates, cluster, storage, client, meta, metasrv, events, connected_at };
         let setup = async {
             world.writers.progress().await?;
             world.metactl("fencing on").await?;
@@ -140,8 +182,33 @@ impl World {
 
     /// Starts one more datanode.
     pub async fn add_datanode(&mut self) {
-        let id = self.members.len() as u64 + 1;
-        self.members.push(Member::start(id, &self.storage, &self.cluster).await);
+        if let Some(server) = self.storage.addr().filter(|_| !self.gates.is_empty()) {
+            self.gates.push(Gate::start(server).await);
+        }
+        let index = self.members.len();
+        self.members.push(Member { id: index as u64 + 1, port: free_port(), process: None });
+        self.start_datanode(index);
+    }
+
+    /// Starts the process of a member that does not run.
+    pub fn start_datanode(&mut self, index: usize) {
+        let (member, gate_port) = (&mut self.members[index], self.gates.get(index).map(Gate::port));
+        let logs = self.cluster.directory();
+        member.process =
+            Some(self.storage.start_datanode(&self.metasrv, logs, member.id, member.port, gate_port));
+    }
+
+    /// Sends SIGTERM to a datanode, and waits for its exit.
+    ///
+    /// # Errors
+    /// The datanode does not run, or exits with an error.
+    pub async fn stop_datanode(&mut self, index: usize) -> Result<(), String> {
+        let Member { id, process, .. } = &mut self.members[index];
+        let process = process.take().ok_or_else(|| format!("datanode {id} does not run"))?;
+        match process.terminate(PATIENCE).await {
+            status if status.success() => Ok(()),
+            status => Err(format!("datanode {id} ended with {status} after SIGTERM")),
+        }
     }
 
     /// Sends SIGTERM to a datanode, starts it again after its exit, and waits until the leader lists the new process.
@@ -152,14 +219,8 @@ impl World {
         let id = self.members[index].id;
         let old_epoch =
             self.datanodes().await?.iter().find(|node| node.node_id == id).map(|node| node.node_epoch);
-        let member = &mut self.members[index];
-        let process = member.process.take().ok_or_else(|| format!("datanode {id} does not run"))?;
-        let status = process.terminate(PATIENCE).await;
-        if !status.success() {
-            return Err(format!("datanode {id} ended with {status} after SIGTERM"));
-        }
-        member.process =
-            Some(self.storage.start_datanode(&self.cluster, id, member.port, member.gate.port()));
+        self.stop_datanode(index).await?;
+        self.start_datanode(index);
         reach(&format!("datanode {id} is back"), async || {
             let is_back =
                 |node: &Node| node.node_id == id && node.connected && Some(node.node_epoch) != old_epoch;
@@ -242,6 +303,15 @@ impl World {
         }
     }
 
+    /// Returns the number of regions that have failed over since `mark`.
+    ///
+    /// # Errors
+    /// As for [`World::moves_since`].
+    pub async fn failovers_since(&mut self, mark: &Mark) -> Result<usize, String> {
+        self.moves_since(mark).await?;
+        Ok(self.events[mark.events..].iter().filter(|event| event.kind == "region_failed_over").count())
+    }
+
     /// Waits until each region is writable, stops the writers, and reads every acknowledged put back.
     ///
     /// # Errors
@@ -282,7 +352,11 @@ impl World {
         self.cluster.keep_directory().display().to_string()
     }
 
-    async fn datanodes(&self) -> Result<Vec<Node>, String> {
+    /// Returns the datanodes, as the leader lists them.
+    ///
+    /// # Errors
+    /// The leader does not respond.
+    pub async fn datanodes(&self) -> Result<Vec<Node>, String> {
         let nodes = self.cluster.nodes(0).await.map_err(|status| status.to_string())?;
         Ok(nodes.into_iter().filter(|node| node.role == "datanode").collect())
     }
@@ -294,20 +368,17 @@ impl World {
     }
 }
 
-impl Member {
-    async fn start(id: u64, storage: &Storage, cluster: &Cluster) -> Member {
-        let (gate, port) = (Gate::start(storage.addr()).await, free_port());
-        let process = Some(storage.start_datanode(cluster, id, port, gate.port()));
-        Member { id, gate, port, process }
-    }
-}
-
 /// Returns the interval of each region's writer.
-async fn put_intervals(meta: &MetaClient, regions: usize) -> Result<Vec<Duration>, String> {
+async fn put_intervals(
+    meta: &MetaClient,
+    regions: usize,
+    watched: Duration,
+    other: Duration,
+) -> Result<Vec<Duration>, String> {
     let router = meta.keyspace(KEYSPACE, PATIENCE).await.map_err(|error| error.to_string())?;
     let interval = |index| match router.locate(writer_name(index).as_bytes()) {
-        Some(route) if route.node_id == 1 => Ok(WATCHED_PUT_INTERVAL),
-        Some(_) => Ok(PUT_INTERVAL),
+        Some(route) if route.node_id == 1 => Ok(watched),
+        Some(_) => Ok(other),
         None => Err(format!("{} has none", writer_name(index))),
     };
     reach("each region has a route", async || (0..regions).map(interval).collect()).await

@@ -61,6 +61,17 @@ impl Ledger {
     }
 }
 
+/// A view of the ledger of running writers.
+#[derive(Clone)]
+pub struct LiveLedger(Arc<Mutex<Ledger>>);
+
+impl LiveLedger {
+    /// Returns the number of a writer's puts that were acknowledged before `time`.
+    pub fn acknowledged_before(&self, writer: usize, time: BootTime) -> usize {
+        lock(&self.0).0[writer].puts.partition_point(|put| put.acknowledged < time)
+    }
+}
+
 /// Returns the name of a writer, which is also the first key of its region.
 pub fn writer_name(index: usize) -> String {
     format!("k{index:03}")
@@ -100,6 +111,11 @@ impl Writers {
     /// Returns a copy of the ledger.
     pub fn ledger(&self) -> Ledger {
         lock(&self.ledger).clone()
+    }
+
+    /// Returns a view of the ledger for other tasks.
+    pub fn live_ledger(&self) -> LiveLedger {
+        LiveLedger(Arc::clone(&self.ledger))
     }
 
     /// Waits until each writer has had a put acknowledged that began after this call.

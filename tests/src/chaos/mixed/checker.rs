@@ -90,6 +90,8 @@ fn reduce(history: &[Operation]) -> Result<Vec<Step>, String> {
     for operation in history {
         let (op, end) = match operation.action {
             Action::Get(value) | Action::Scan(value) => (Access::Read(value), operation.end),
+            // `staleness` checks these.
+            Action::BoundedGet(..) => continue,
             Action::Put(value, outcome) => {
                 let reads = reads.remove(&Some(value)).unwrap_or_default();
                 let end = match (outcome, reads.iter().min_by_key(|read| read.end)) {

@@ -43,6 +43,21 @@ const SCAN_PERCENT: u32 = 10;
 /// Most keys that one scan covers.
 const SCAN_KEYS: usize = 12;
 
+/// The `max_age` of a get in a round with followers, drawn uniformly. `None` reads at the leader, and zero is a strict read at any copy.
+const MAX_AGES: [Option<Duration>; 8] = [
+    None,
+    None,
+    None,
+    Some(Duration::ZERO),
+    Some(Duration::ZERO),
+    Some(Duration::from_millis(50)),
+    Some(Duration::from_millis(400)),
+    Some(Duration::from_secs(2)),
+];
+
+/// Share of the scans that try a follower first, in a round with followers.
+const FOLLOWER_SCAN_SHARE: f64 = 0.3;
+
 /// The requests of one or more clients.
 #[derive(Default)]
 pub struct Recording {
@@ -54,6 +69,8 @@ pub struct Recording {
     pub gets: u64,
     /// Scans that reached their end.
     pub scans: u64,
+    /// Gets that a follower served.
+    pub follower_gets: u64,
     /// Keys that scans returned although no client put them into that keyspace.
     pub foreign_keys: BTreeSet<String>,
 }
@@ -65,6 +82,7 @@ impl Recording {
         self.puts += other.puts;
         self.gets += other.gets;
         self.scans += other.scans;
+        self.follower_gets += other.follower_gets;
         self.foreign_keys.extend(other.foreign_keys);
     }
 }
@@ -89,8 +107,15 @@ pub struct Workload {
 }
 
 impl Workload {
-    /// Starts `clients` clients, spread over the frontends. Recorded times count from `origin`.
-    pub fn start(frontends: &[Arc<Frontend>], clients: usize, seed: u64, origin: BootTime) -> Workload {
+    /// Starts `clients` clients, spread over the frontends. Recorded times count from `origin`. With `followers`, some
+    /// reads may go to any copy.
+    pub fn start(
+        frontends: &[Arc<Frontend>],
+        clients: usize,
+        seed: u64,
+        origin: BootTime,
+        followers: bool,
+    ) -> Workload {
         let shared =
             Arc::new(Shared { origin, next_value: AtomicU64::new(1), stopping: AtomicBool::new(false) });
         let mut workload = Workload { shared, tasks: JoinSet::new() };
@@ -98,7 +123,7 @@ impl Workload {
         for (number, frontend) in frontends.iter().cycle().take(clients).enumerate() {
             let timeout = if number % 8 == 0 { LONG_TIMEOUT } else { TIMEOUT };
             let client = Client { timeout, lags: number % 4 == 3, ..workload.client(frontend) };
-            workload.tasks.spawn(client.run(StdRng::from_rng(&mut seeds)));
+            workload.tasks.spawn(client.run(StdRng::from_rng(&mut seeds), followers));
         }
         workload
     }
@@ -133,7 +158,7 @@ pub struct Client {
 }
 
 impl Client {
-    async fn run(mut self, mut rng: StdRng) -> Recording {
+    async fn run(mut self, mut rng: StdRng, followers: bool) -> Recording {
         let mut due = Duration::ZERO;
         loop {
             let key = &KEYS[rng.random_range(0..KEYS.len())];
@@ -145,9 +170,16 @@ impl Client {
                     return self.recording;
                 }
                 let result = match rng.random_range(0..100) {
-                    roll if roll < SCAN_PERCENT => self.scan(key, rng.random_range(1..=SCAN_KEYS)).await,
+                    roll if roll < SCAN_PERCENT => {
+                        let follower = (followers && rng.random_bool(FOLLOWER_SCAN_SHARE))
+                            .then(|| rng.random::<u8>().into());
+                        self.scan(key, rng.random_range(1..=SCAN_KEYS), follower).await
+                    }
                     roll if roll < SCAN_PERCENT + PUT_PERCENT[key.index % 4] => self.put(key).await,
-                    _ => self.get(key).await,
+                    _ => {
+                        self.get(key, MAX_AGES[rng.random_range(0..MAX_AGES.len())].filter(|_| followers))
+                            .await
+                    }
                 };
                 if result.is_err() {
                     break;
@@ -189,33 +221,54 @@ impl Client {
     }
 
     /// Gets the key. Records only the attempt that succeeded, whose interval is narrower than that of the whole call.
-    pub async fn get(&mut self, key: &Key) -> Result<(), CallError> {
+    /// With `max_age`, any copy may serve the get.
+    pub async fn get(&mut self, key: &Key, max_age: Option<Duration>) -> Result<(), CallError> {
         let (shared, frontend) = (&*self.shared, &*self.frontend);
-        let mut send = |route: Route| async move {
+        let send = |route: Route, sent_age: Option<Duration>| async move {
             let (start, destination) = (shared.elapsed(), destination(&route));
-            let action = Action::Get(frontend.get(route, key).await?);
+            let value = frontend.get(route, key, sent_age).await?;
+            let action = match max_age {
+                None | Some(Duration::ZERO) => Action::Get(value),
+                Some(max_age) => Action::BoundedGet(value, max_age),
+            };
             Ok(Operation { start, end: shared.elapsed(), action, destination })
         };
-        let operation = match self.try_former_route(key, &mut send).await {
-            Some(result) => result?,
-            None => frontend.router(key).call_idempotent(key.name.as_bytes(), self.timeout, send).await?,
+        let (router, name) = (frontend.router(key), key.name.as_bytes());
+        let operation = match (self.try_former_route(key, &mut |route| send(route, max_age)).await, max_age) {
+            (Some(result), _) => result?,
+            (None, None) => router.call_idempotent(name, self.timeout, |route| send(route, None)).await?,
+            (None, Some(max_age)) => {
+                router.read(name, max_age, self.timeout, |route, age| send(route, Some(age))).await?
+            }
         };
+        let Destination { node, region, epoch } = operation.destination;
+        let is_follower =
+            |route: Route| (route.region_id, route.epoch) == (region, epoch) && route.node_id != node;
+        self.recording.follower_gets += u64::from(frontend.locate(key).is_some_and(is_follower));
         self.recording.operations.push((key.index, operation));
         self.recording.gets += 1;
         Ok(())
     }
 
     /// Scans `count` keys from `first` on, or up to the end of the keyspace. Each page counts as a read of every key that the scan
-    /// advanced over, so a key that the page omits is recorded as absent.
-    async fn scan(&mut self, first: &Key, count: usize) -> Result<(), CallError> {
+    /// advanced over, so a key that the page omits is recorded as absent. `follower` picks the follower that is tried first.
+    async fn scan(&mut self, first: &Key, count: usize, follower: Option<usize>) -> Result<(), CallError> {
         let (shared, frontend) = (&*self.shared, &*self.frontend);
         let keys = keys_of(first.keyspace);
         let after = first.after(count);
         let end = if after.index > first.index { after.place.as_slice() } else { &[] };
         let send = |route: Route, rest: KeyRange| async move {
-            let (start, destination) = (shared.elapsed(), destination(&route));
-            let Served { found, end } = frontend.scan_page(route, rest).await?;
-            Ok(Served { found: (found, start, shared.elapsed(), destination), end })
+            let read_page = |route: Route, rest, allow_follower| async move {
+                let (start, destination) = (shared.elapsed(), destination(&route));
+                let Served { found, end } = frontend.scan_page(route, rest, allow_follower).await?;
+                Ok::<_, Status>(Served { found: (found, start, shared.elapsed(), destination), end })
+            };
+            if let Some(copy) = follower.and_then(|pick| route_to_follower(&route, pick))
+                && let Ok(page) = read_page(copy, rest.clone(), true).await
+            {
+                return Ok(page);
+            }
+            read_page(route, rest, false).await
         };
         let mut scan = frontend.router(first).scan(&first.place, end);
         while let Some(before) = scan.rest().cloned() {
@@ -247,6 +300,12 @@ impl Client {
             response => Some(response.map_err(CallError::Failed)),
         }
     }
+}
+
+/// Returns the route with one of its followers in the place of its leader.
+fn route_to_follower(route: &Route, pick: usize) -> Option<Route> {
+    let follower = &route.followers[pick.checked_rem(route.followers.len())?];
+    Some(Route { node_id: follower.node_id, node_addr: Arc::clone(&follower.node_addr), ..route.clone() })
 }
 
 fn destination(route: &Route) -> Destination {

@@ -1,6 +1,4 @@
 //! A frontend of a mixed round: a router for each keyspace, and single requests to datanodes.
-//!
-//! All reads are strict (no `max_age_ms`), which is the mode that promises linearizability.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -76,22 +74,30 @@ impl Frontend {
         self.datanode(&route)?.put(PutRequest { region_id: route.region_id, key, value }).await.map(drop)
     }
 
-    /// Sends one strict get.
-    pub async fn get(&self, route: Route, key: &Key) -> Result<Option<u64>, Status> {
-        let request =
-            GetRequest { region_id: route.region_id, key: key.name.clone().into(), max_age_ms: None };
+    /// Sends one get. Only the leader serves it without `max_age`.
+    pub async fn get(
+        &self,
+        route: Route,
+        key: &Key,
+        max_age: Option<Duration>,
+    ) -> Result<Option<u64>, Status> {
+        let max_age_ms = max_age.map(|age| u64::try_from(age.as_millis()).unwrap_or(u64::MAX));
+        let request = GetRequest { region_id: route.region_id, key: key.name.clone().into(), max_age_ms };
         Ok(self.datanode(&route)?.get(request).await?.into_inner().value.as_deref().map(decode))
     }
 
-    /// Reads one page of a strict scan, from the start of `rest`. Returns the values by key.
+    /// Reads one page of a strict scan, from the start of `rest`. Returns the values by key. Only the leader serves it
+    /// unless `allow_follower` is set.
     pub async fn scan_page(
         &self,
         route: Route,
         rest: KeyRange,
+        allow_follower: bool,
     ) -> Result<Served<HashMap<Vec<u8>, u64>>, Status> {
         // The order within a hashed region depends on the storage, so a page is the whole region.
         let (start, limit) = if rest.hashed { (Vec::new(), 0) } else { (rest.start.clone(), PAGE_PAIRS) };
-        let request = ScanRequest { region_id: route.region_id, start, limit, max_age_ms: None };
+        let request =
+            ScanRequest { region_id: route.region_id, start, limit, max_age_ms: allow_follower.then_some(0) };
         let page = self.datanode(&route)?.scan(request).await?.into_inner();
         let Some(range) = page.range.filter(|range| range.has(&rest.start)) else {
             return Err(Status::failed_precondition("the region no longer has the scan's first key"));

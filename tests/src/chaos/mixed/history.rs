@@ -23,6 +23,8 @@ pub enum Action {
     Get(Option<u64>),
     /// A page of a strict scan that covered the key, and returned this value or no value for it.
     Scan(Option<u64>),
+    /// A get with this `max_age`, above zero, that returned this value or no value.
+    BoundedGet(Option<u64>, Duration),
 }
 
 /// The destination of a request. It helps to find the request in the logs; the checker ignores it.
@@ -50,11 +52,11 @@ pub struct Operation {
 }
 
 impl Operation {
-    /// Returns the result of a get or scan, and `None` for a put.
+    /// Returns the result of a strict get or scan, and `None` for any other operation.
     pub fn read(&self) -> Option<Option<u64>> {
         match self.action {
             Action::Get(value) | Action::Scan(value) => Some(value),
-            Action::Put(..) => None,
+            Action::Put(..) | Action::BoundedGet(..) => None,
         }
     }
 }
@@ -70,6 +72,8 @@ impl fmt::Display for Operation {
             Action::Get(None) => write!(f, "get absent"),
             Action::Scan(Some(value)) => write!(f, "scan {value}"),
             Action::Scan(None) => write!(f, "scan absent"),
+            Action::BoundedGet(Some(value), max_age) => write!(f, "get {value} within {max_age:?}"),
+            Action::BoundedGet(None, max_age) => write!(f, "get absent within {max_age:?}"),
         }?;
         let Destination { node, region, epoch } = self.destination;
         write!(f, " (datanode {node}, region {region}, epoch {epoch})")

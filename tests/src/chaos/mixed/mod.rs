@@ -10,5 +10,6 @@ mod keys;
 mod round;
 pub mod run;
 pub mod schedule;
+pub mod staleness;
 pub mod storage;
 pub(crate) mod world;

@@ -15,6 +15,7 @@ use super::injector::{Effect, Injected, inject};
 use super::keys::{KEYS, Key};
 use super::run::{Options, Totals};
 use super::schedule::{FULL_LENGTH, Schedule};
+use super::staleness::find_stale_reads;
 use super::world::{World, read_events};
 use crate::chaos::servers::reach;
 use crate::wait::now;
@@ -39,7 +40,7 @@ pub async fn run(options: &Options, seed: u64) -> Result<Totals, String> {
     let mut world = World::start(options.storage).await?;
     let schedule = Schedule::draw(seed, if options.quick { QUICK_LENGTH } else { FULL_LENGTH });
     let clients = if options.quick { QUICK_CLIENTS } else { CLIENTS };
-    let observed = match observe(&mut world, &schedule, clients, seed).await {
+    let observed = match observe(&mut world, &schedule, clients, seed, options.followers).await {
         Ok(observed) => observed,
         Err(why) => return Err(format!("{why}; logs are in {}", world.servers.keep_logs())),
     };
@@ -54,6 +55,9 @@ pub async fn run(options: &Options, seed: u64) -> Result<Totals, String> {
     histories.iter_mut().for_each(|history| history.sort_by_key(|operation| operation.start));
     let mut totals = observed.totals();
     for (key, history) in KEYS.iter().zip(&histories) {
+        totals
+            .too_stale
+            .extend(find_stale_reads(history).iter().map(|why| format!("key {}: {why}", key.name)));
         let why = match tokio::task::block_in_place(|| check(history, CHECK_TIMEOUT)) {
             Verdict::Linearizable => continue,
             Verdict::NotLinearizable(why) => format!("is not linearizable: {why}"),
@@ -93,15 +97,16 @@ async fn observe(
     schedule: &Schedule,
     clients: usize,
     seed: u64,
+    followers: bool,
 ) -> Result<Observed, String> {
-    world.create_keyspaces().await?;
+    world.create_keyspaces(followers.into()).await?;
     let mut frontends = Vec::new();
     for _ in 0..FRONTENDS {
         frontends.push(Arc::new(Frontend::connect(&world.servers.addrs()).await?));
     }
     let operator = Frontend::connect(&world.servers.addrs()).await?;
     let (origin, started_at) = (now(), SystemTime::now());
-    let mut workload = Workload::start(&frontends, clients, seed, origin);
+    let mut workload = Workload::start(&frontends, clients, seed, origin, followers);
     let injected = inject(world, &operator, schedule, origin).await;
 
     let mut problems: Vec<String> =
@@ -140,7 +145,7 @@ async fn probe(client: &mut Client, key: &Key) -> Result<(), String> {
     for is_put in [false, true, false] {
         let goal = format!("key {} is {}", key.name, if is_put { "writable" } else { "readable" });
         reach(&goal, async || {
-            let result = if is_put { client.put(key).await } else { client.get(key).await };
+            let result = if is_put { client.put(key).await } else { client.get(key, None).await };
             result.map_err(|error| error.to_string())
         })
         .await?;
@@ -153,6 +158,7 @@ impl Observed {
         let Recording { puts, gets, scans, .. } = self.recording;
         let mut totals = Totals {
             operations: puts + gets + scans,
+            follower_gets: self.recording.follower_gets,
             without_writer: self.without_writer.clone(),
             problems: self.problems.clone(),
             ..Totals::default()
@@ -170,14 +176,14 @@ impl Observed {
     }
 
     fn summary(&self) -> String {
-        let Recording { puts, gets, scans, operations, .. } = &self.recording;
+        let Recording { puts, gets, scans, follower_gets, operations, .. } = &self.recording;
         let attempts = |wanted| {
             let has_outcome = |action| matches!(action, Action::Put(_, outcome) if outcome == wanted);
             operations.iter().filter(|(_, operation)| has_outcome(operation.action)).count()
         };
         let events = |kind| self.events.iter().filter(|event| event.kind == kind).count();
         format!(
-            "  {puts} puts, {gets} gets, {scans} scans; {} put attempts refused, {} unknown\n  \
+            "  {puts} puts, {gets} gets ({follower_gets} at followers), {scans} scans; {} put attempts refused, {} unknown\n  \
              {} faults; {} leader changes, {} regions failed over, {} migrated",
             attempts(Outcome::Refused),
             attempts(Outcome::Unknown),

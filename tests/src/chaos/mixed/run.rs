@@ -29,6 +29,8 @@ pub struct Options {
     pub seed: u64,
     /// The storage under test.
     pub storage: StorageKind,
+    /// Gives each region a follower, and sends some reads to any copy.
+    pub followers: bool,
     /// Runs short rounds with few clients.
     pub quick: bool,
     /// Keeps the histories and logs of passing rounds too.
@@ -49,10 +51,14 @@ pub struct FaultCount {
 pub struct Totals {
     /// Acknowledged puts, successful gets and complete scans.
     pub operations: u64,
+    /// Gets that a follower served.
+    pub follower_gets: u64,
     /// The faults by kind.
     pub faults: BTreeMap<&'static str, FaultCount>,
     /// One line for each key whose history is not linearizable, or undecided.
     pub not_linearizable: Vec<String>,
+    /// One line for each get that returned a value older than its `max_age`.
+    pub too_stale: Vec<String>,
     /// One line for each key that could not be read and written after healing.
     pub without_writer: Vec<String>,
     /// Other failures: a crashed process, a cluster that did not start or recover, a finding in the store.
@@ -68,6 +74,10 @@ impl Totals {
         if self.operations < needed {
             misses.push(format!("{} operations had a definite result; {needed} are needed", self.operations));
         }
+        // Followers on a bucket need not serve reads.
+        if options.followers && options.storage == StorageKind::Directory && self.follower_gets == 0 {
+            misses.push("no follower served a get".to_owned());
+        }
         misses.extend(self.missing_kinds().iter().map(|kind| format!("no {kind} took effect")));
         if self.faults.values().all(|count| count.overlapped == 0) {
             misses.push("no two faults overlapped".to_owned());
@@ -76,7 +86,7 @@ impl Totals {
     }
 
     pub(super) fn violations(&self) -> impl Iterator<Item = &String> {
-        self.not_linearizable.iter().chain(&self.without_writer).chain(&self.problems)
+        self.not_linearizable.iter().chain(&self.too_stale).chain(&self.without_writer).chain(&self.problems)
     }
 
     pub(super) fn missing_kinds(&self) -> Vec<&'static str> {
@@ -90,12 +100,14 @@ impl Totals {
     fn add(&mut self, round: Totals, seed: u64) {
         let labelled = |lines: Vec<String>| lines.into_iter().map(move |line| format!("seed {seed}: {line}"));
         self.operations += round.operations;
+        self.follower_gets += round.follower_gets;
         for (kind, count) in round.faults {
             let total = self.faults.entry(kind).or_default();
             total.took_effect += count.took_effect;
             total.overlapped += count.overlapped;
         }
         self.not_linearizable.extend(labelled(round.not_linearizable));
+        self.too_stale.extend(labelled(round.too_stale));
         self.without_writer.extend(labelled(round.without_writer));
         self.problems.extend(labelled(round.problems));
     }
@@ -105,10 +117,11 @@ impl Totals {
 pub async fn run(options: &Options) -> (Figures, bool) {
     let mut totals = Totals::default();
     let quick = if options.quick { " --quick" } else { "" };
+    let no_followers = if options.followers { "" } else { " --no-followers" };
     for index in 0..options.rounds {
         let seed = options.seed.wrapping_add(index as u64);
         println!(
-            "{NAME}, round {} of {}; to repeat: make chaos FAULT={NAME} ROUNDS=1 ARGS=\"--seed {seed} --storage {}{quick}\"",
+            "{NAME}, round {} of {}; to repeat: make chaos FAULT={NAME} ROUNDS=1 ARGS=\"--seed {seed} --storage {}{quick}{no_followers}\"",
             index + 1,
             options.rounds,
             options.storage,
@@ -127,8 +140,10 @@ pub async fn run(options: &Options) -> (Figures, bool) {
     let mut figures = Figures::default();
     let faults: u64 = totals.faults.values().map(|count| count.took_effect).sum();
     figures.add("mixed_operations", count(totals.operations), "operations");
+    figures.add("mixed_follower_gets", count(totals.follower_gets), "gets");
     figures.add("mixed_faults", count(faults), "faults");
     figures.add("mixed_keys_not_linearizable", count(totals.not_linearizable.len()), "keys");
+    figures.add("mixed_reads_too_stale", count(totals.too_stale.len()), "gets");
     figures.add("mixed_keys_without_writer", count(totals.without_writer.len()), "keys");
     figures.add("mixed_other_failures", count(totals.problems.len()), "failures");
     let misses = totals.misses(options);

@@ -2,7 +2,8 @@
 
 use metasrv_client::MetaClient;
 use metasrv_proto::admin::{
-    CancelProcedureRequest, CordonNodeRequest, CreateKeyspaceRequest, Event, ListEventsRequest,
+    CancelProcedureRequest, CordonNodeRequest, CreateKeyspaceRequest, Event, KeyspaceSettings,
+    ListEventsRequest,
 };
 use rustix::process::Signal;
 
@@ -72,12 +73,13 @@ impl World {
         Ok(World { datanodes, storage, servers })
     }
 
-    /// Waits for a leader and all datanodes, then creates the keyspaces.
-    pub async fn create_keyspaces(&self) -> Result<(), String> {
+    /// Waits for a leader and all datanodes, then creates the keyspaces, with this number of followers for each region.
+    pub async fn create_keyspaces(&self, followers: u32) -> Result<(), String> {
         let client = MetaClient::frontend(self.servers.addrs()).map_err(|error| error.to_string())?;
         self.recovered(&client).await?;
         for (keyspace, (name, hashed)) in KEYSPACES.into_iter().enumerate() {
             let mut request = CreateKeyspaceRequest { name: name.to_owned(), hashed, ..Default::default() };
+            request.settings = Some(KeyspaceSettings { followers, ..Default::default() });
             if hashed {
                 request.regions = REGIONS.into();
             } else {
