@@ -8,7 +8,8 @@
 //!
 //! # Guarantees
 //!
-//! - The state changes only after a commit, and is loaded again whenever the region's owner or range changes.
+//! - The state changes only after a commit. A new owner loads it, or completes a follower's copy from the change
+//!   log; see [`Shard::CODEC`]. A new range is always loaded.
 //! - After a commit with an unknown outcome, the state is loaded again before the next write or read.
 //! - A region runs one write at a time. Reads do not wait for it, and see every write that was acknowledged
 //!   before they began.
@@ -41,7 +42,11 @@
 //!
 #![doc = crate::shard::example!("compile_fail,E0599", "", "", "let guard = node.keeper().write_guard(RegionId(1));")]
 
+mod change_log;
+mod codec;
+mod copy;
 mod error;
+mod following;
 mod forward;
 #[cfg(feature = "http")]
 pub mod http;
@@ -57,6 +62,8 @@ mod tests;
 mod virtual_time;
 mod write;
 
+pub use change_log::{ChangeLog, LogEntry, LogHead, LogPage, LogPosition};
+pub use codec::Codec;
 pub use error::{Error, Result};
 pub use metasrv_proto::admin::KeyRange;
 #[cfg(feature = "testing")]
@@ -81,16 +88,20 @@ pub trait Shard: Sized + Send + Sync + 'static {
     /// Describes the effect of a committed write on the state.
     type Change: Send + 'static;
 
-    /// Reads the rows whose [`Turn::place`] lies in `keys`. The region serves no request meanwhile. The
-    /// transaction is rolled back.
+    /// The encoding of changes. Set it to `Codec::SERDE` to enable followers, and to let a migration load the
+    /// region while its owner still writes. The store must have a [`ChangeLog`].
+    const CODEC: Codec<Self::Change> = Codec::NONE;
+
+    /// Reads the rows whose [`Turn::place`] lies in `keys`. The state serves no request meanwhile. The
+    /// transaction is rolled back. For a follower or a migration's target, it is a read-only snapshot.
     ///
     /// # Errors
     /// An error or a panic leaves the region without a state. metasrv then opens it again, on this node or
     /// another.
     fn load(tx: &<Self::Store as Store>::Tx, keys: &KeyRange) -> impl Future<Output = Result<Self>> + Send;
 
-    /// Updates the state after a commit. After a panic here, the write still succeeds and the state is loaded
-    /// again.
+    /// Updates the state after a commit, on the owner and on each follower. After a panic here, the write still
+    /// succeeds and the state is loaded again.
     fn apply(&mut self, change: Self::Change);
 
     /// Returns the size of the state, for `metactl` and for splits by size. It is called after each change,

@@ -1,5 +1,6 @@
 //! The shard layer and `datanode-postgres` on a real PostgreSQL server.
 
+mod change_log;
 mod example;
 mod faults;
 mod grpc;

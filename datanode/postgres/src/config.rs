@@ -32,6 +32,10 @@ pub struct Options {
     pub trust_storage: bool,
     /// Accepts unlogged tables in the search path. The service must not keep its state in them. Default: `false`.
     pub allow_unlogged_tables: bool,
+    /// Largest number of changes in a region's log. The log must hold the writes that arrive while a follower loads. Default: 100,000.
+    pub max_log_entries: u64,
+    /// Largest total size of the encoded changes in a region's log. Default: 32 MiB.
+    pub max_log_bytes: u64,
 }
 
 impl Default for Options {
@@ -41,6 +45,8 @@ impl Default for Options {
             cache_statements: true,
             trust_storage: false,
             allow_unlogged_tables: false,
+            max_log_entries: 100_000,
+            max_log_bytes: 32 << 20,
         }
     }
 }

@@ -32,6 +32,8 @@ pub(crate) struct StatementCache {
     pub statements: HashMap<String, Statement>,
     /// Whether the statements that begin and commit a transaction have been prepared.
     pub is_fence_prepared: bool,
+    /// Whether the statements of a transaction with a change log have been prepared.
+    pub is_log_prepared: bool,
     pub is_epoch_query_prepared: bool,
     /// The server process that ran the last transaction.
     pub backend_pid: Option<i32>,

@@ -7,7 +7,7 @@ use crate::pool::Pool;
 use crate::sql::column;
 
 /// The script that leads to each version, starting with version 1. Each sets `metasrv.storage.version`.
-const MIGRATIONS: [&str; 1] = [include_str!("schema/1.sql")];
+const MIGRATIONS: [&str; 2] = [include_str!("schema/1.sql"), include_str!("schema/2.sql")];
 
 /// Serializes schema changes between nodes that start together. The number is "metasrv" in ASCII.
 const LOCK: &str = "SET LOCAL lock_timeout = '20s'; SET LOCAL client_min_messages = warning; \

@@ -1,5 +1,6 @@
 //! The store's own frequent statements, and the decision whether to prepare them.
 
+use std::borrow::Cow;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use crate::Options;
@@ -12,7 +13,10 @@ const BEGIN: &str = "BEGIN ISOLATION LEVEL READ COMMITTED";
 /// Unlike a statement prepared through the protocol, these can share one message with `BEGIN` or `COMMIT`. They survive a rollback.
 /// A session that has the fence also has the check, because the check is prepared first.
 const PREPARE_TRANSACTION: &str = "PREPARE metasrv_check_settings (boolean) AS SELECT metasrv.check_settings($1); \
-                                   PREPARE metasrv_fence (bigint, bigint, bigint) AS SELECT metasrv.fence($1, $2, $3)";
+                                   PREPARE metasrv_fence (bigint, bigint, bigint) AS SELECT metasrv.fence($1, $2, $3); ";
+
+const PREPARE_LOG: &str = "PREPARE metasrv_append (bigint, bytea, bigint, bigint) AS SELECT metasrv.append($1, $2, $3, $4); \
+                           PREPARE metasrv_fence_logged (bigint, bigint, bigint) AS SELECT metasrv.fence_logged($1, $2, $3); ";
 
 /// A standby may not have seen the latest raise, so it returns no rows.
 const SELECT_EPOCHS: &str =
@@ -70,19 +74,30 @@ impl Statements {
         }
     }
 
-    /// Returns the SQL that begins a transaction and calls `metasrv.fence` with `arguments`. The caller must send it on `connection`.
-    pub fn begin(&self, connection: &Connection, arguments: &str) -> String {
+    /// Returns the SQL that begins a transaction and calls `metasrv.fence` or `metasrv.fence_logged` with `arguments`. The caller must
+    /// send it on `connection`.
+    pub fn begin(&self, connection: &Connection, is_logged: bool, arguments: &str) -> String {
+        let fence = if is_logged { "fence_logged" } else { "fence" };
         if !self.is_caching() {
-            format!("{BEGIN}; SELECT metasrv.fence({arguments})")
-        } else if std::mem::replace(&mut connection.cache().is_fence_prepared, true) {
-            format!("{BEGIN}; EXECUTE metasrv_fence({arguments})")
-        } else {
-            format!("{BEGIN}; {PREPARE_TRANSACTION}; EXECUTE metasrv_fence({arguments})")
+            return format!("{BEGIN}; SELECT metasrv.{fence}({arguments})");
         }
+        let mut cache = connection.cache();
+        let is_fence_prepared = std::mem::replace(&mut cache.is_fence_prepared, true);
+        let is_log_prepared = !is_logged || std::mem::replace(&mut cache.is_log_prepared, true);
+        let prepare = if is_fence_prepared { "" } else { PREPARE_TRANSACTION };
+        let prepare_log = if is_log_prepared { "" } else { PREPARE_LOG };
+        format!("{BEGIN}; {prepare}{prepare_log}EXECUTE metasrv_{fence}({arguments})")
     }
 
-    /// Returns the SQL that checks the server's settings and commits.
-    pub fn commit(&self) -> &str {
-        if self.is_caching() { &self.prepared_commit } else { &self.commit }
+    /// Returns the SQL that checks the server's settings and commits. With `append`, it first calls `metasrv.append` with those arguments.
+    pub fn commit(&self, append: Option<&str>) -> Cow<'_, str> {
+        match (self.is_caching(), append) {
+            (true, None) => Cow::from(&self.prepared_commit),
+            (false, None) => Cow::from(&self.commit),
+            (true, Some(arguments)) => {
+                format!("EXECUTE metasrv_append({arguments}); {}", self.prepared_commit).into()
+            }
+            (false, Some(arguments)) => format!("SELECT metasrv.append({arguments}); {}", self.commit).into(),
+        }
     }
 }

@@ -1,18 +1,22 @@
 //! [`Postgres`]: fencing, and the record of ranges for recovery.
 
+mod change_log;
+
 use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use datanode::shard::{Claim, Error, KeyRange, Result, Store};
+use datanode::shard::{ChangeLog, Claim, Error, KeyRange, Result, Store};
 use datanode::{Epoch, Recovery, RegionError, RegionId, StorageCheck, StoredRegion};
 use tokio::time::{sleep, timeout};
+use tokio_postgres::SimpleQueryRow;
 
+use self::change_log::LogLimits;
 use crate::config::{self, Options, RESERVED_CONNECTIONS};
 use crate::epochs::EpochReader;
 use crate::error::statement_error;
 use crate::pool::{Connector, Pool};
-use crate::sql::{bytea, column, text};
+use crate::sql::{bytea, column, from_hex, text};
 use crate::statements::Statements;
 use crate::{Tx, schema};
 
@@ -43,6 +47,7 @@ struct Inner {
     monitor: Pool,
     epochs: EpochReader,
     statements: Arc<Statements>,
+    log: LogLimits,
     /// The random key of the advisory lock that this store's checks hold.
     check_lock: i64,
 }
@@ -74,6 +79,7 @@ impl Postgres {
         if !(RESERVED_CONNECTIONS + 1..=10_000).contains(&size) {
             return Err(Error::Failed(format!("max_connections must be between 3 and 10,000, not {size}")));
         }
+        let log = LogLimits::new(&options, size - RESERVED_CONNECTIONS)?;
         let (config, tls) = config::parse(database)?;
         let connector = Connector { config, tls: tls.connector()? };
         let monitor = Pool::new(&connector, 1)?;
@@ -90,6 +96,7 @@ impl Postgres {
             epochs: EpochReader::spawn(monitor.clone(), Arc::clone(&statements)),
             monitor,
             statements,
+            log,
             check_lock: datanode::new_incarnation().nonce.cast_signed(),
         })))
     }
@@ -99,22 +106,37 @@ impl Postgres {
         format!("{}, '{}', {}", text(&self.0.id), installation.cast_signed(), self.0.trust_storage)
     }
 
-    /// Begins a transaction and locks the claim's region. The inner error is the failure of that statement.
-    async fn try_begin(&self, claim: Claim) -> Result<Result<Tx, tokio_postgres::Error>> {
+    /// Begins a transaction and locks the claim's region. If `is_logged`, also returns whether the region's log is tailed.
+    async fn begin_fenced(&self, claim: Claim, is_logged: bool) -> Result<(Tx, bool)> {
+        let mut result = self.try_begin(claim, is_logged).await?;
+        if self.0.statements.stop_caching_if_stale(&result) {
+            result = Box::pin(self.try_begin(claim, is_logged)).await?;
+        }
+        result.map_err(|error| statement_error(&error))
+    }
+
+    /// Makes one attempt of [`Postgres::begin_fenced`]. The inner error is the failure of its statement.
+    async fn try_begin(
+        &self,
+        claim: Claim,
+        is_logged: bool,
+    ) -> Result<Result<(Tx, bool), tokio_postgres::Error>> {
         let lease = self.0.transactions.get().await?;
-        let sql = self.0.statements.begin(&lease, &claim_arguments(claim));
+        let sql = self.0.statements.begin(&lease, is_logged, &claim_arguments(claim));
         let row = match self.evicting(|| claimable(claim), BEGIN_LOCK_WAIT, lease.batch(&sql)).await? {
             Ok(mut rows) => rows.pop().ok_or_else(|| Error::failed("metasrv.fence returned no row"))?,
             Err(error) => return Ok(Err(error)),
         };
-        Ok(Ok(Tx::new(lease, column(&row, 0)?, Arc::clone(&self.0.statements))))
+        let signed_pid: i32 = column(&row, 0)?;
+        let tx = Tx::new(lease, claim.region, signed_pid.saturating_abs(), Arc::clone(&self.0.statements));
+        Ok(Ok((tx, signed_pid < 0)))
     }
 
     /// Runs a statement that takes regions from the owners that match `victims`.
-    async fn take_regions(&self, sql: &str, victims: &str) -> Result<()> {
+    async fn take_regions(&self, sql: &str, victims: &str) -> Result<Vec<SimpleQueryRow>> {
         let pool =
             if self.0.transactions.has_free_connection() { &self.0.transactions } else { &self.0.reserve };
-        self.evicting(|| victims.to_owned(), RAISE_LOCK_WAIT, pool.run(sql)).await?.map(drop)
+        self.evicting(|| victims.to_owned(), RAISE_LOCK_WAIT, pool.run(sql)).await?
     }
 
     /// Awaits `request`. Meanwhile it terminates connections that have held the lock of a row that matches `victims` for `max_hold`.
@@ -189,15 +211,11 @@ impl Store for Postgres {
     async fn raise(&self, claim: Claim) -> Result<()> {
         let storage = self.storage_arguments(claim.installation);
         let sql = format!("SELECT metasrv.raise_epoch({storage}, {})", claim_arguments(claim));
-        self.take_regions(&sql, &claimable(claim)).await
+        self.take_regions(&sql, &claimable(claim)).await.map(drop)
     }
 
     async fn begin(&self, claim: Claim) -> Result<Tx> {
-        let mut result = self.try_begin(claim).await?;
-        if self.0.statements.stop_caching_if_stale(&result) {
-            result = Box::pin(self.try_begin(claim)).await?;
-        }
-        result.map_err(|error| statement_error(&error))
+        Ok(self.begin_fenced(claim, false).await?.0)
     }
 
     async fn commit(&self, tx: Tx) -> Result<()> {
@@ -223,7 +241,7 @@ impl Store for Postgres {
         let replaced = format!(
             "regions.id IN (SELECT region FROM metasrv.ranges WHERE keyspace = {name} AND keyspace_id <> {id})"
         );
-        self.take_regions(&sql, &format!("({} OR {replaced})", claimable(claim))).await
+        self.take_regions(&sql, &format!("({} OR {replaced})", claimable(claim))).await.map(drop)
     }
 
     fn recovery(&self) -> Option<&dyn Recovery> {
@@ -231,6 +249,10 @@ impl Store for Postgres {
     }
 
     fn storage_check(&self) -> Option<&dyn StorageCheck> {
+        Some(self)
+    }
+
+    fn change_log(&self) -> Option<&dyn ChangeLog<Tx>> {
         Some(self)
     }
 }
@@ -286,8 +308,4 @@ impl Recovery for Postgres {
         }
         Ok(regions)
     }
-}
-
-fn from_hex(text: &str) -> Vec<u8> {
-    (0..text.len()).step_by(2).filter_map(|at| u8::from_str_radix(text.get(at..at + 2)?, 16).ok()).collect()
 }

@@ -3,8 +3,10 @@
 use std::pin::pin;
 use std::sync::Arc;
 
+use datanode::RegionId;
 use datanode::shard::{Error, Result, wait_for_io};
 use futures_util::TryStreamExt as _;
+use tokio::sync::OwnedSemaphorePermit;
 use tokio_postgres::types::ToSql;
 use tokio_postgres::{Row, RowStream};
 
@@ -18,7 +20,8 @@ const MAX_CACHED_STATEMENTS: usize = 256;
 
 type Params<'a> = &'a [&'a (dyn ToSql + Sync)];
 
-/// A `READ COMMITTED` transaction that holds the lock of its region. The runtime commits it or rolls it back.
+/// A `READ COMMITTED` transaction that holds the lock of its region. The runtime commits it or rolls it back. When a follower or a
+/// migration's target loads, the transaction is a read-only snapshot without that lock.
 ///
 /// Each method takes one statement with parameters `$1`, `$2` and so on. Its errors are:
 ///
@@ -31,15 +34,29 @@ type Params<'a> = &'a [&'a (dyn ToSql + Sync)];
 /// After an error the transaction cannot commit, unless you roll back to a savepoint.
 pub struct Tx {
     lease: Lease,
+    region: RegionId,
     statements: Arc<Statements>,
+    /// The arguments of the `metasrv.append` that is sent with the commit.
+    append: Option<String>,
+    /// Counts a snapshot against the followers' share of the pool.
+    _permit: Option<OwnedSemaphorePermit>,
 }
 
 impl Tx {
-    pub(crate) fn new(lease: Lease, backend_pid: i32, statements: Arc<Statements>) -> Tx {
+    pub(crate) fn new(lease: Lease, region: RegionId, backend_pid: i32, statements: Arc<Statements>) -> Tx {
         if lease.cache().backend_pid.replace(backend_pid).is_some_and(|previous| previous != backend_pid) {
             statements.stop_caching();
         }
-        Tx { lease, statements }
+        Tx { lease, region, statements, append: None, _permit: None }
+    }
+
+    pub(crate) fn with_permit(self, permit: OwnedSemaphorePermit) -> Tx {
+        Tx { _permit: Some(permit), ..self }
+    }
+
+    /// Makes the commit call `metasrv.append` with the region and these further arguments.
+    pub(crate) fn append_on_commit(&mut self, arguments: &str) {
+        self.append = Some(format!("{}, {arguments}", self.region.0.cast_signed()));
     }
 
     /// Runs a statement, and returns the number of rows that it affected.
@@ -136,7 +153,8 @@ impl Tx {
     }
 
     pub(crate) async fn commit(self) -> Result<()> {
-        self.lease.batch(self.statements.commit()).await.map_err(|error| commit_error(&error))?;
+        let sql = self.statements.commit(self.append.as_deref());
+        self.lease.batch(&sql).await.map_err(|error| commit_error(&error))?;
         self.lease.release();
         Ok(())
     }

@@ -1,6 +1,8 @@
 //! Runs the contract test against a [`Store`] of the shard layer, through the layer's own code for opening
 //! regions.
 
+mod change_log;
+
 use std::collections::HashMap;
 use std::marker::PhantomData;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -44,6 +46,9 @@ pub trait TestedStore: Store {
 /// connections to one scratch store. The test holds requests between the store's calls, so the store needs no
 /// [`Pauses`].
 ///
+/// If the store has a [`ChangeLog`](crate::shard::ChangeLog), the test checks it through two of those
+/// connections, and reports a violation under [`Case::NextOpen`](super::Case::NextOpen).
+///
 /// # Errors
 /// The first [`Violation`].
 pub async fn test_store<St: TestedStore, F: Future<Output = St>>(
@@ -60,13 +65,19 @@ pub async fn test_store_with<St: TestedStore, F: Future<Output = St>>(
     options: TestOptions,
     connect: impl Fn() -> F,
 ) -> Result<Report, Violation> {
-    let connect = &connect;
-    test_with(options, async |process| {
+    let (connect, connected) = (&connect, &Mutex::new(Vec::new()));
+    let report = test_with(options, async |process| {
         let store = PausingStore { store: connect().await, pauses: process.pauses };
         let server = Arc::new(Server::new(store, NodeOptions::default()));
+        connected.lock().unwrap_or_else(PoisonError::into_inner).push(Arc::clone(&server.store));
         ServerConnection::new(Adapter::<St> { server, opened: Mutex::default() })
     })
-    .await
+    .await?;
+    let stores = std::mem::take(&mut *connected.lock().unwrap_or_else(PoisonError::into_inner));
+    if let [first, second, ..] = stores.as_slice() {
+        change_log::test(&first.store, &second.store, options).await?;
+    }
+    Ok(report)
 }
 
 /// Wraps a store with pause points before and after each raise of an epoch.
@@ -169,7 +180,7 @@ impl<St: TestedStore> TestedServer for Adapter<St> {
         let server = Arc::clone(&self.server);
         // Commit in a separate task, so that a held commit can still complete after its caller is cancelled.
         let write = tokio::spawn(async move {
-            let PausingStore { store, pauses } = &server.store;
+            let PausingStore { store, pauses } = &*server.store;
             pauses.reach(Point::BeforeSend).await;
             let tx = store.begin(server.claim(INSTALLATION, region, epoch)).await?;
             for (key, value) in &pairs {

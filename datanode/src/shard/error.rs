@@ -3,9 +3,11 @@
 use std::any::Any;
 use std::fmt::Display;
 use std::panic::AssertUnwindSafe;
+use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use metasrv_core::id::Epoch;
+use tokio::time::timeout;
 use tonic::Status;
 use tonic::metadata::MetadataValue;
 
@@ -114,4 +116,14 @@ pub(super) async fn catch_panic<T>(function: &str, call: impl Future<Output = Re
         .catch_unwind()
         .await
         .unwrap_or_else(|panic| Err(Error::from_panic(function, &*panic)))
+}
+
+/// Like [`catch_panic`], and returns [`Error::Retry`] if the call exceeds `limit`.
+pub(super) async fn within<T>(
+    limit: Duration,
+    name: &str,
+    call: impl Future<Output = Result<T>>,
+) -> Result<T> {
+    let ended = timeout(limit, catch_panic(name, call)).await;
+    ended.map_err(|_| Error::Retry(format!("{name} did not finish within {limit:?}")))?
 }

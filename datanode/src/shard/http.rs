@@ -17,10 +17,10 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use axum::body::{Body, Bytes, to_bytes};
-use axum::extract::{FromRequest as _, FromRequestParts as _, OriginalUri, RawPathParams, Request};
+use axum::extract::{FromRequest as _, FromRequestParts, OriginalUri, RawPathParams, Request, State};
 use axum::http::header::{CONNECTION, RETRY_AFTER};
 use axum::http::request::Parts;
-use axum::http::{HeaderMap, HeaderValue, StatusCode, Version};
+use axum::http::{HeaderMap, HeaderValue, StatusCode, Uri, Version};
 use axum::middleware::{Next, from_fn};
 use axum::response::{IntoResponse, Response};
 use hyper_util::client::legacy::Client;
@@ -47,6 +47,44 @@ const MAX_IDLE_CONNECTIONS_PER_NODE: usize = 256;
 /// Maximum size of an error message that is read from another node.
 const MAX_MESSAGE_BYTES: usize = 64 << 10;
 
+/// The query parameter that allows a follower to serve a request.
+const MAX_AGE_PARAMETER: &str = "max_age_ms";
+
+/// Extracts the query parameter `max_age_ms`, for [`Node::read_within`]. An invalid value is rejected with
+/// status 400.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct MaxAge {
+    /// The accepted staleness, or `None` if the request has no such parameter.
+    pub age: Option<Duration>,
+}
+
+impl MaxAge {
+    fn from_uri(uri: &Uri) -> Result<MaxAge, std::num::ParseIntError> {
+        let mut pairs =
+            uri.query().unwrap_or_default().split('&').map(|it| it.split_once('=').unwrap_or((it, "")));
+        let value = pairs.find(|(name, _)| *name == MAX_AGE_PARAMETER);
+        Ok(MaxAge { age: value.map(|(_, ms)| ms.parse().map(Duration::from_millis)).transpose()? })
+    }
+}
+
+impl<AppState: Sync> FromRequestParts<AppState> for MaxAge {
+    type Rejection = (StatusCode, &'static str);
+
+    async fn from_request_parts(parts: &mut Parts, _: &AppState) -> Result<MaxAge, Self::Rejection> {
+        let invalid = (StatusCode::BAD_REQUEST, "max_age_ms must be a whole number of milliseconds\n");
+        MaxAge::from_uri(&parts.uri).map_err(|_| invalid)
+    }
+}
+
+/// A handler for a readiness probe. Returns status 200 once [`Node::is_warmed_up`], and 503 until then.
+pub async fn ready<S: Shard>(State(node): State<Node<S>>) -> (StatusCode, &'static str) {
+    match node.is_warmed_up() {
+        true => (StatusCode::OK, "ready\n"),
+        false => (StatusCode::SERVICE_UNAVAILABLE, "followers are loading\n"),
+    }
+}
+
 /// Runs each route of `routes` on the node that owns the key in the path parameter `key_parameter`. Routes
 /// without that parameter run locally. Handlers must pass the same key to `read` and `write`, and return
 /// [`Error`] for their failures.
@@ -55,13 +93,16 @@ const MAX_MESSAGE_BYTES: usize = 64 << 10;
 /// defines as idempotent are repeated, such as GET, PUT and DELETE. Nodes talk plain HTTP/1.1. The body is
 /// buffered, up to the `DefaultBodyLimit` of an outer layer, or 2 MiB.
 ///
+/// A GET or HEAD request with [`MaxAge`] runs locally if this node follows the key's region. If its handler then
+/// returns [`Error::Retry`], the request goes to the owner.
+///
 /// # Panics
 /// If `routes` has no route yet.
-pub fn forward<S: Shard, State: Clone + Send + Sync + 'static>(
-    routes: axum::Router<State>,
+pub fn forward<S: Shard, AppState: Clone + Send + Sync + 'static>(
+    routes: axum::Router<AppState>,
     node: &Node<S>,
     key_parameter: &'static str,
-) -> axum::Router<State> {
+) -> axum::Router<AppState> {
     let mut connector = HttpConnector::new();
     connector.set_nodelay(true);
     connector.set_connect_timeout(Some(CONNECT_TIMEOUT));
@@ -112,6 +153,13 @@ impl<S: Shard> Proxy<S> {
                     .into_response();
             }
         };
+        let has_max_age = MaxAge::from_uri(&parts.uri).is_ok_and(|max_age| max_age.age.is_some());
+        if has_max_age && parts.method.is_safe() && self.node.follows(key) {
+            let request = Request::from_parts(parts.clone(), Body::from(body.clone()));
+            if let Ok(response) = self.run_locally(request, next.clone()).await {
+                return response;
+            }
+        }
         let is_idempotent = parts.method.is_idempotent();
         let send = |route: Route| {
             let (parts, body, next) = (parts.clone(), Body::from(body.clone()), next.clone());

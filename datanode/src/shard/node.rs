@@ -15,14 +15,15 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::error::not_admitted;
+use super::following::sweep_logs;
 use super::forward::Forwarder;
 use super::region::Region;
 use super::server::Server;
 use super::{Error, NodeOptions, Result, Shard};
 use crate::lease::write_health::DECISIVE_CHECKS;
 use crate::{
-    HeartbeatTask, HeartbeatTaskOptions, NotAdmitted, RegionAliveKeeper, SystemClock, TaskEnd, WriteGuard,
-    WriteHealth,
+    FollowerStatus, HeartbeatTask, HeartbeatTaskOptions, NotAdmitted, RegionAliveKeeper, SystemClock,
+    TaskEnd, WriteGuard, WriteHealth,
 };
 
 /// Number of failed probes in a row after which a node gives up its regions.
@@ -138,6 +139,7 @@ impl<S: Shard> Node<S> {
         let forwarder = Arc::new(Forwarder::new(client, S::KEYSPACE, options.forward_timeout));
         let mut background = JoinSet::new();
         background.spawn(Arc::clone(&forwarder).prefetch_routes());
+        background.spawn(sweep_logs(Arc::downgrade(&shared.server)));
         if let Some(interval) = options.probe_interval {
             background.spawn(probe_store(Arc::downgrade(&shared), interval));
         }
@@ -152,6 +154,22 @@ impl<S: Shard> Node<S> {
     /// Returns the results of the latest checks of the store, for a status page or metrics.
     pub fn write_health(&self) -> WriteHealth {
         self.shared.keeper.write_health()
+    }
+
+    /// Returns whether the followers that this process was given at its start are warm or have failed. Use it
+    /// for a readiness probe, so that a rolling restart waits for them. Once `true`, the result never changes.
+    pub fn is_warmed_up(&self) -> bool {
+        self.shared.keeper.is_warmed_up()
+    }
+
+    /// Waits until [`Node::is_warmed_up`]. Returns `false` if `limit` expires first.
+    pub async fn warmed_up(&self, limit: Duration) -> bool {
+        self.running.heartbeats.warmed_up(limit).await
+    }
+
+    /// Returns the state and lag of this node's followers, for a status page or metrics.
+    pub fn followers(&self) -> Vec<FollowerStatus> {
+        self.shared.keeper.followers()
     }
 
     /// Runs your `server` until SIGTERM or SIGINT, then shuts down gracefully: the server keeps running while

@@ -32,6 +32,8 @@ pub struct NodeOptions {
     /// pass. A node that cannot use the store loses its regions. `None` switches probes and checks off.
     /// Default: 1 s.
     pub probe_interval: Option<Duration>,
+    /// Interval at which a follower reads the change log, from 10 ms to 10 minutes. Default: 1 s.
+    pub follow_interval: Duration,
     /// The node's version, and its zone, host, weight and limit of regions for placement.
     pub info: NodeInfo,
 }
@@ -47,6 +49,7 @@ impl Default for NodeOptions {
             stop_timeout: Duration::from_secs(25),
             max_queued_writes: 1_024,
             probe_interval: Some(Duration::from_secs(1)),
+            follow_interval: Duration::from_secs(1),
             info: NodeInfo::default(),
         }
     }
@@ -73,6 +76,9 @@ impl NodeOptions {
         ];
         if let Some((name, value)) = durations.iter().find(|(_, it)| it.is_zero() || *it > MAX_TIMEOUT) {
             return Err(Error::Failed(format!("{name} must be above zero and at most a day, not {value:?}")));
+        }
+        if !(Duration::from_millis(10)..=Duration::from_secs(600)).contains(&self.follow_interval) {
+            return Err(Error::failed("follow_interval must be between 10 ms and 10 minutes"));
         }
         if !(1..=1 << 24).contains(&self.max_queued_writes) {
             return Err(Error::failed("max_queued_writes must be between 1 and 16,777,216"));

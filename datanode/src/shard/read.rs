@@ -1,4 +1,5 @@
 //! The read path: read the in-memory state, then confirm with the store that this node still owns the region.
+//! A read with an age may use a follower's copy instead.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -6,10 +7,11 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep, timeout};
 
+use super::copy::RegionCopy;
 use super::node::{ADMIT_WAIT, Node, REOPEN_POLL, Shared};
 use super::region::Region;
 use super::{Error, Result, Shard};
-use crate::{NotConfirmed, ReadGuard};
+use crate::{NotConfirmed, ReadGuard, RegionId};
 
 impl<S: Shard> Node<S> {
     /// Calls `view` on the state of the key's region, and returns its result. The state includes every write
@@ -27,19 +29,56 @@ impl<S: Shard> Node<S> {
     /// Like [`Node::read`], but may miss writes that another node acknowledged within the last `age`. It
     /// queries the store at most once per `age` and region.
     ///
+    /// A node that follows the key's region serves the read from its copy. If the copy lags by more than `age`,
+    /// the read waits up to a second for it to catch up.
+    ///
     /// # Errors
-    /// As for [`Node::read`].
+    /// As for [`Node::read`]. A follower that cannot meet `age` returns [`Error::Retry`]; forward the request
+    /// to the owner then.
     pub async fn read_within<T>(
         &self,
         key: impl AsRef<[u8]>,
         age: Duration,
         view: impl FnOnce(&S) -> T,
     ) -> Result<T> {
-        self.shared.read(key.as_ref(), Some(age), view).await
+        let (shared, key) = (&self.shared, key.as_ref());
+        match shared.follower_of(key) {
+            Some((region, copy)) => Box::pin(shared.read_copy(region, &copy, key, age, view)).await,
+            None => shared.read(key, Some(age), view).await,
+        }
+    }
+
+    /// Returns whether this node has a loaded follower of the key's region, which may serve
+    /// [`Node::read_within`].
+    pub fn follows(&self, key: impl AsRef<[u8]>) -> bool {
+        self.shared.follower_of(key.as_ref()).is_some()
     }
 }
 
 impl<S: Shard> Shared<S> {
+    /// Returns the follower that has `key`. A follower that has missed a split or merge may still have a key
+    /// that this node owns, so an owned region takes precedence.
+    fn follower_of(&self, key: &[u8]) -> Option<(RegionId, Arc<RegionCopy<S>>)> {
+        self.server.log()?;
+        let follower = self.server.copies.find(key).filter(|(_, copy)| copy.has_state())?;
+        (!matches!(self.locate(key), Ok((_, Some(_))))).then_some(follower)
+    }
+
+    async fn read_copy<T>(
+        &self,
+        region: RegionId,
+        copy: &RegionCopy<S>,
+        key: &[u8],
+        age: Duration,
+        view: impl FnOnce(&S) -> T,
+    ) -> Result<T> {
+        let refused = |refusal: crate::NotFollowing| Error::Retry(refusal.to_string());
+        let guard = self.keeper.follower_guard(region, Some(key), age).await.map_err(refused)?;
+        let output = copy.view(guard.epoch(), key, view);
+        guard.check().map_err(refused)?;
+        output.ok_or_else(|| Error::Retry(format!("the follower of region {region} is being loaded")))
+    }
+
     async fn read<T>(
         self: &Arc<Self>,
         key: &[u8],

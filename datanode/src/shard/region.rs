@@ -9,8 +9,8 @@ use tokio::sync::{Mutex, Semaphore, watch};
 use super::{Claim, Error, KeyRange, Shard};
 use crate::RegionStat;
 
-/// A region that this node has opened for writing. Each epoch gets a new instance, so no state carries over
-/// between epochs.
+/// A region that this node has opened for writing. Each epoch gets a new instance, so a state carries over
+/// only through the change log.
 pub(super) struct Region<S> {
     pub claim: Claim,
     pub range: KeyRange,
@@ -65,6 +65,12 @@ impl<S: Shard> Region<S> {
         // Freeing a large state takes time, so it happens after the lock is released.
         let _previous =
             std::mem::replace(&mut *self.state.write().unwrap_or_else(PoisonError::into_inner), state);
+    }
+
+    /// Removes the state and returns it. The caller must hold `write_lock`.
+    pub fn take_state(&self) -> Option<S> {
+        let state = self.state.write().unwrap_or_else(PoisonError::into_inner).take();
+        state.and_then(Arc::into_inner)
     }
 
     /// Applies a committed change. A panic may leave half a change, so it discards the state.

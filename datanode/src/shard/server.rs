@@ -7,14 +7,15 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use metasrv_core::id::{Epoch, RegionId};
-use tokio::time::timeout;
+use tokio::time::Instant;
 
-use super::error::catch_panic;
+use super::error::within;
+use super::following::Copies;
 use super::region::Region;
 use super::{Claim, Error, KeyRange, NodeOptions, Result, Shard, Store};
 use crate::{
-    Abilities, OpenAs, OpenOptions, OpenRequest, RegionError, RegionRole, RegionServer, RegionStat, Storage,
-    StorageCheck,
+    Abilities, Following, OpenAs, OpenOptions, OpenRequest, Position, RegionError, RegionRole, RegionServer,
+    RegionStat, Storage, StorageCheck,
 };
 
 /// Time limit for raising a region's epoch and recording its range.
@@ -24,9 +25,10 @@ const CLAIM_TIMEOUT: Duration = Duration::from_secs(10);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(crate) struct Server<S: Shard> {
-    pub(crate) store: S::Store,
+    pub(crate) store: Arc<S::Store>,
     pub(super) options: NodeOptions,
     pub(super) installation: AtomicU64,
+    pub(super) copies: Copies<S>,
     process: u64,
     regions: RwLock<HashMap<RegionId, Arc<Region<S>>>>,
 }
@@ -34,7 +36,14 @@ pub(crate) struct Server<S: Shard> {
 impl<S: Shard> Server<S> {
     pub(crate) fn new(store: S::Store, options: NodeOptions) -> Server<S> {
         let process = rand::random_range(1..1 << 63);
-        Server { store, options, installation: AtomicU64::new(0), process, regions: RwLock::default() }
+        Server {
+            store: Arc::new(store),
+            options,
+            installation: AtomicU64::new(0),
+            copies: Copies::new(),
+            process,
+            regions: RwLock::default(),
+        }
     }
 
     pub(crate) fn claim(&self, installation: u64, region: RegionId, epoch: Epoch) -> Claim {
@@ -54,7 +63,7 @@ impl<S: Shard> Server<S> {
     pub(crate) async fn load(&self, claim: Claim, range: &KeyRange) -> Result<S> {
         let load = async {
             let tx = self.store.begin(claim).await?;
-            S::load(&tx, range).await
+            load_state(&tx, claim.region, claim.epoch, range, "owner").await
         };
         within(self.options.load_timeout, "Shard::load", Box::pin(load)).await
     }
@@ -71,7 +80,11 @@ impl<S: Shard> Server<S> {
 
     /// Fences the region and the source of its take-over. Rows do not name their region, so none has to move.
     async fn acquire(&self, claim: Claim, request: &OpenRequest) -> Result<()> {
-        self.store.raise(claim).await?;
+        let log = self.log().zip(request.range.as_ref());
+        let has_log = match log {
+            Some((log, range)) if request.take_over.is_none() => log.raise_and_inherit(claim, range).await?,
+            _ => self.store.raise(claim).await.map(|()| false)?,
+        };
         if let Some((part, epoch)) = request.take_over.as_ref().zip(request.source_epoch()) {
             match self.store.raise(Claim { region: part.from, epoch, ..claim }).await {
                 // The source of a split has an owner of its own, which has fenced the old writer.
@@ -79,23 +92,34 @@ impl<S: Shard> Server<S> {
                 raised => raised?,
             }
         }
-        match &request.range {
-            Some(range) => self.store.record_range(claim, S::KEYSPACE, range).await,
-            None => Ok(()),
+        if let Some(range) = &request.range {
+            self.store.record_range(claim, S::KEYSPACE, range).await?;
+        }
+        // A new log starts last, because the steps above fence other regions that could write to its range.
+        match log {
+            Some((log, range)) if !has_log => log.start_log(claim, range).await,
+            _ => Ok(()),
         }
     }
 
-    fn remove(&self, id: RegionId) {
+    pub(super) fn remove(&self, id: RegionId) -> Option<Arc<Region<S>>> {
         let removed = self.regions.write().unwrap_or_else(PoisonError::into_inner).remove(&id);
-        if let Some(region) = removed {
-            region.close();
-        }
+        removed.inspect(|region| region.close())
     }
 }
 
-async fn within<T>(limit: Duration, name: &str, call: impl Future<Output = Result<T>>) -> Result<T> {
-    let ended = timeout(limit, catch_panic(name, call)).await;
-    ended.map_err(|_| Error::Retry(format!("{name} did not finish within {limit:?}")))?
+/// Calls [`Shard::load`], and logs how long it took.
+pub(super) async fn load_state<S: Shard>(
+    tx: &<S::Store as Store>::Tx,
+    region: RegionId,
+    epoch: Epoch,
+    range: &KeyRange,
+    role: &'static str,
+) -> Result<S> {
+    let began = Instant::now();
+    let state = S::load(tx, range).await?;
+    tracing::info!(%region, %epoch, role, elapsed = ?began.elapsed(), "loaded region");
+    Ok(state)
 }
 
 #[async_trait]
@@ -104,28 +128,53 @@ impl<S: Shard> RegionServer for Server<S> {
         if options.kind == OpenAs::Leader {
             return self.open_for_writing(&OpenRequest::new(region, options.epoch)).await;
         }
+        self.demote(region).await;
         // Probe the store when opening a candidate, so that a migration to a node without store access fails
         // while the current owner still writes.
-        self.remove(region);
-        Ok(self.probe().await?)
+        self.probe().await?;
+        if self.log().is_some() {
+            self.open_copy(region, options.epoch).await?;
+        }
+        Ok(())
     }
 
     async fn open_for_writing(&self, request: &OpenRequest) -> Result<(), RegionError> {
+        if request.is_upgrade {
+            self.demote(request.region).await;
+        }
         self.remove(request.region);
+        let copy = self.copies.remove(request.region);
         let claim = self.claim(request.installation, request.region, request.epoch);
         within(CLAIM_TIMEOUT, "raising the epoch in the store", Box::pin(self.acquire(claim, request)))
             .await?;
         // An open without a range only fences a region that was dropped or merged.
         let Some(range) = &request.range else { return Ok(()) };
         let region = Region::new(claim, range.clone(), self.options.max_queued_writes);
-        region.set_state(Some(self.load(claim, range).await?));
+        let promoted = match copy {
+            Some(copy) => Box::pin(self.promote(&copy, claim, range)).await,
+            None => None,
+        };
+        region.set_state(Some(match promoted {
+            Some(state) => state,
+            None => self.load(claim, range).await?,
+        }));
         self.regions.write().unwrap_or_else(PoisonError::into_inner).insert(request.region, Arc::new(region));
         Ok(())
     }
 
     async fn close(&self, region: RegionId) -> Result<(), RegionError> {
         self.remove(region);
+        self.copies.remove(region);
         Ok(())
+    }
+
+    async fn read_up_to(
+        &self,
+        region: RegionId,
+        position: Option<Position>,
+    ) -> Result<Option<Position>, RegionError> {
+        self.catch_up(region).await;
+        Ok(position)
     }
 
     async fn set_role(&self, _: RegionId, _: Epoch, _: RegionRole) {}
@@ -144,7 +193,8 @@ impl<S: Shard> RegionServer for Server<S> {
 
     fn abilities(&self) -> Abilities<'_> {
         let storage_check = self.has_check().then_some(self as &dyn StorageCheck);
-        Abilities { recovery: self.store.recovery(), storage_check, ..Abilities::default() }
+        let following = self.log().map(|_| self as &dyn Following);
+        Abilities { recovery: self.store.recovery(), storage_check, following, ..Abilities::default() }
     }
 
     fn takes_ranges(&self) -> bool {

@@ -3,6 +3,7 @@
 use metasrv_core::id::{Epoch, RegionId};
 use metasrv_proto::admin::KeyRange;
 
+use super::ChangeLog;
 use super::error::Result;
 use crate::{Recovery, StorageCheck};
 
@@ -102,6 +103,11 @@ pub trait Store: Send + Sync + 'static {
     /// transactions of regions. With a check, the regions stay on their nodes while the store is down for all
     /// nodes. Without one, each node gives up its regions after three failed probes.
     fn storage_check(&self) -> Option<&dyn StorageCheck> {
+        None
+    }
+
+    /// Returns the store's change log, if it has one. Without it, the service has no followers.
+    fn change_log(&self) -> Option<&dyn ChangeLog<Self::Tx>> {
         None
     }
 }

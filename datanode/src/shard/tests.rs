@@ -1,6 +1,7 @@
 //! Tests of the shard layer under `TestMetasrv`, in virtual time and on an in-memory store.
 //! `tests/tests/shard/` repeats the faults on PostgreSQL.
 
+mod followers;
 mod forwarding;
 mod guarantees;
 #[cfg(feature = "http")]

@@ -116,12 +116,30 @@ impl<S: Shard> Shared<S> {
     ) -> Result<(Tx<S>, Option<S::Change>, T)> {
         region.writes.fetch_add(1, Ordering::Relaxed);
         let state = region.state().ok_or_else(|| Error::Retry("the region is being loaded".to_owned()))?;
-        let tx = self.server.store.begin(region.claim).await;
-        let tx = tx.inspect_err(|error| self.give_up_if_fenced(region, error))?;
+        let log = self.server.log();
+        let begun = match log {
+            Some(log) => log.begin_logged(region.claim).await,
+            None => self.server.store.begin(region.claim).await.map(|tx| (tx, false)),
+        };
+        let (mut tx, is_tailed) = begun.inspect_err(|error| self.give_up_if_fenced(region, error))?;
         let place = region.range.place(key);
         let turn = Turn { state: &*state, tx: &tx, place: &place };
         let (change, output) = catch_panic("the write", async { work(turn).await }).await?;
-        Ok((tx, change, output))
+        if let Some((log, change)) = log.filter(|_| is_tailed).zip(change.as_ref()) {
+            let encoded = S::CODEC.encode(change).inspect_err(|error| {
+                tracing::warn!(region = %region.claim.region, %error, "a change is not logged, so followers load again");
+            });
+            log.append(&mut tx, encoded.ok());
+        }
+        Ok((tx, change.map(|change| self.round_trip(change)), output))
+    }
+
+    /// In tests, returns the change as a follower would decode it, so that [`Shared::verify`] checks the codec.
+    fn round_trip(&self, change: S::Change) -> S::Change {
+        if self.compare.is_none() || !S::CODEC.is_some() {
+            return change;
+        }
+        S::CODEC.encode(&change).and_then(|bytes| S::CODEC.decode(&bytes)).unwrap_or(change)
     }
 
     /// Resolves once the guard's region admits no more writes under its epoch.
@@ -178,7 +196,7 @@ impl<S: Shard> Shared<S> {
         if let Some(difference) = compare(&state, &loaded) {
             let _ = self.mismatch.set(format!(
                 "after a write, the state of region {} differs from the store. The Change must describe what the \
-                 transaction did, and `load` must read only its own range.\n{difference}",
+                 transaction did, also after Shard::CODEC has encoded and decoded it, and `load` must read only its own range.\n{difference}",
                 region.claim.region
             ));
         }

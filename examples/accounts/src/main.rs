@@ -3,18 +3,21 @@
 //! ```text
 //! curl -X PUT -d 100 127.0.0.1:7001/accounts/ada/deposits/first    a negative amount withdraws
 //! curl 127.0.0.1:7002/accounts/ada
+//! curl 127.0.0.1:7003/accounts/ada?max_age_ms=5000                 a follower may answer
+//! curl 127.0.0.1:7003/ready                                        200 once this process's followers are warm
 //! ```
 
 #[cfg(test)]
 mod tests;
 
 use std::collections::HashMap;
+use std::time::Duration;
 
 use anyhow::{Context, bail};
 use axum::extract::{Path, State};
 use axum::routing::{get, put};
 use datanode::MetaClient;
-use datanode::shard::{Error, KeyRange, Node, Result, Shard, Turn, http};
+use datanode::shard::{Codec, Error, KeyRange, Node, Result, Shard, Turn, http};
 use datanode_postgres::{Postgres, Tx, in_range};
 use tokio::net::TcpListener;
 
@@ -31,6 +34,7 @@ impl Shard for Accounts {
     const KEYSPACE: &'static str = "accounts";
     type Store = Postgres;
     type Change = (String, i64);
+    const CODEC: Codec<Self::Change> = Codec::SERDE;
 
     async fn load(tx: &Tx, keys: &KeyRange) -> Result<Self> {
         let sql = format!("SELECT name, balance FROM accounts WHERE {}", in_range("place", keys));
@@ -70,6 +74,11 @@ async fn balance(node: &Node<Accounts>, name: &str) -> Result<i64> {
     node.read(name, |state| state.0.get(name).copied().unwrap_or(0)).await
 }
 
+/// Returns a balance that may lack the deposits of the last `age`.
+async fn recent_balance(node: &Node<Accounts>, name: &str, age: Duration) -> Result<i64> {
+    node.read_within(name, age, |state| state.0.get(name).copied().unwrap_or(0)).await
+}
+
 async fn put_deposit(
     State(node): State<Node<Accounts>>,
     Path((name, id)): Path<(String, String)>,
@@ -79,8 +88,16 @@ async fn put_deposit(
     Ok(format!("{}\n", deposit(&node, &name, &id, amount).await?))
 }
 
-async fn get_balance(State(node): State<Node<Accounts>>, Path(name): Path<String>) -> Result<String> {
-    Ok(format!("{}\n", balance(&node, &name).await?))
+async fn get_balance(
+    State(node): State<Node<Accounts>>,
+    Path(name): Path<String>,
+    max: http::MaxAge,
+) -> Result<String> {
+    let balance = match max.age {
+        Some(age) => recent_balance(&node, &name, age).await?,
+        None => balance(&node, &name).await?,
+    };
+    Ok(format!("{balance}\n"))
 }
 
 #[tokio::main]
@@ -96,6 +113,7 @@ async fn main() -> anyhow::Result<()> {
     let node = Node::<Accounts>::start(client, addr, store).await?;
 
     let routes = axum::Router::new()
+        .route("/ready", get(http::ready))
         .route("/accounts/{name}", get(get_balance))
         .route("/accounts/{name}/deposits/{id}", put(put_deposit));
     // Each request runs on the process that owns its account.

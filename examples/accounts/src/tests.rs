@@ -1,7 +1,5 @@
 //! The service on a scratch PostgreSQL server, in virtual time.
 
-use std::time::Duration;
-
 use datanode::testing::TestMetasrv;
 use datanode_postgres::testing::TestServer;
 

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 
 use datanode::MetaClient;
-use datanode::shard::{KeyRange, Node, Result, Shard, Turn};
+use datanode::shard::{Codec, KeyRange, Node, Result, Shard, Turn};
 use datanode_postgres::{Postgres, Tx, in_range};
 
 use crate::cluster::Cluster;
@@ -38,6 +38,7 @@ impl Shard for Ledger {
     const KEYSPACE: &'static str = "accounts";
     type Store = Postgres;
     type Change = (String, i64);
+    const CODEC: Codec<Self::Change> = Codec::SERDE;
 
     async fn load(tx: &Tx, keys: &KeyRange) -> Result<Ledger> {
         let application: String = tx.query_one("SHOW application_name", &[]).await?.get(0);

@@ -210,8 +210,8 @@ async fn nodes_that_start_together_create_one_schema() {
     let mut ids: Vec<String> = stores.into_iter().map(|store| store.unwrap().id()).collect();
     ids.dedup();
     assert_eq!(ids.len(), 1);
-    database.execute("UPDATE metasrv.storage SET version = 2").await;
-    assert_says(Postgres::connect(&url, "").await, "version 2, and this program supports 1");
+    database.execute("UPDATE metasrv.storage SET version = 3").await;
+    assert_says(Postgres::connect(&url, "").await, "version 3, and this program supports 2");
 }
 
 /// The fixture is frozen. When a version is added, this test checks its migration.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use axum::body::{Body, to_bytes};
-use axum::extract::{Path, Request};
+use axum::extract::{Path, Request, State};
 use axum::http::StatusCode;
 use axum::response::IntoResponse as _;
 use axum::routing::{any, get};
@@ -14,7 +14,7 @@ use hyper_util::rt::TokioExecutor;
 use tokio::net::TcpListener;
 
 use super::*;
-use crate::shard::http::forward;
+use crate::shard::http::{MaxAge, forward, ready};
 
 /// Starts a node whose handler fails once in the way that the path names, and then echoes the request.
 /// Returns its address.
@@ -71,4 +71,49 @@ async fn only_marked_replies_are_repeated_and_never_an_unknown_post() {
         }
     }
     assert_eq!(send(&other, "GET", "/local").await, (200, "2".to_owned(), 0));
+}
+
+#[tokio::test]
+async fn a_read_with_an_age_runs_at_a_follower_and_falls_back_to_the_owner() {
+    let read = async |State(node): State<Node<Counters>>, Path(key): Path<String>, max: MaxAge| {
+        let count = match max.age {
+            Some(age) => node.read_within(&key, age, |state| state.get(&key)).await?,
+            None => count(&node, &key).await?,
+        };
+        Ok::<_, Error>(format!("{count} at node {}", node.id()))
+    };
+    let (metasrv, store) = (TestMetasrv::start(), Memory::with_log());
+    let start = async |id, store| {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let addr = listener.local_addr().unwrap().to_string();
+        let node: Node<Counters> = metasrv.node_with(id, &addr, store, NodeOptions::default()).await.unwrap();
+        let routes = axum::Router::new().route("/{key}", get(read)).route("/ready", get(ready));
+        tokio::spawn(
+            axum::serve(listener, forward(routes, &node, "key").with_state(node.clone())).into_future(),
+        );
+        (node, addr)
+    };
+    let (owner, _) = start(1, store.connect()).await;
+    let region = metasrv.create_keyspace("counters", &[]).await.unwrap()[0];
+    let (follower, addr) = start(2, store.clone()).await;
+    metasrv.add_follower(region, 2).await.unwrap();
+    increment(&owner, "a").await.unwrap();
+    let client = Client::builder(TokioExecutor::new()).build_http::<Body>();
+    let send = async |path: &str| {
+        let response = client.get(format!("http://{addr}{path}").parse().unwrap()).await.unwrap();
+        let code = response.status().as_u16();
+        let body = to_bytes(Body::new(response.into_body()), 100).await.unwrap();
+        format!("{code} {}", String::from_utf8_lossy(&body).trim())
+    };
+    assert!(follower.warmed_up(30 * SECOND).await);
+    assert_eq!(send("/ready").await, "200 ready");
+    assert_eq!(send("/a").await, "200 1 at node 1");
+    for query in ["max_age_ms=0", "x&max_age_ms=18446744073709551615"] {
+        assert_eq!(send(&format!("/a?{query}")).await, "200 1 at node 2");
+    }
+    for query in ["max_age_ms", "max_age_ms=", "max_age_ms=-1", "max_age_ms=1s"] {
+        assert!(send(&format!("/a?{query}")).await.starts_with("400 max_age_ms must be"), "{query}");
+    }
+    store.link().is_down = true;
+    assert_eq!(send("/a?max_age_ms=0").await, "200 1 at node 1");
 }

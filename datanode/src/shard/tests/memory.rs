@@ -1,24 +1,31 @@
 //! A transactional store in memory with injectable faults, and a shard of counters on it.
 
+mod change_log;
+
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use tokio::time::sleep;
 
+use self::change_log::Log;
 use crate::fencing::{self, Case, TestedStore};
-use crate::shard::{Claim, Error, KeyRange, Result, Shard, Store};
+use crate::shard::{ChangeLog, Claim, Codec, Error, KeyRange, Result, Shard, Store};
 use crate::{Epoch, RegionError, RegionId, StorageCheck};
 
 /// `apply` panics when a counter with this key changes.
 pub const PANICS_IN_APPLY: &str = "apply panics";
 
-#[derive(Default)]
-struct Database {
+/// A change of the counter with this key is encoded as bytes that cannot be decoded.
+pub const UNDECODABLE: &str = "an undecodable key";
+
+#[derive(Clone, Default)]
+pub struct Database {
     installation: Option<u64>,
     /// The owner of each region, and the number of its commits.
     regions: HashMap<RegionId, (Claim, u64)>,
     rows: BTreeMap<Vec<u8>, u64>,
+    logs: HashMap<RegionId, Log>,
 }
 
 /// The faults and counters of one node's connection.
@@ -32,6 +39,8 @@ pub struct Link {
     pub panics_in_load: bool,
     /// An injected bug: the commit does not check the region's owner.
     pub skips_fence: bool,
+    /// An injected bug: a raise inherits the log of any earlier epoch.
+    pub inherits_any_log: bool,
     pub loads: u32,
     pub epoch_queries: u32,
 }
@@ -41,6 +50,7 @@ pub struct Memory {
     database: Arc<Mutex<Database>>,
     link: Arc<Mutex<Link>>,
     has_check: bool,
+    has_log: bool,
 }
 
 pub struct Tx {
@@ -48,11 +58,34 @@ pub struct Tx {
     claim: Claim,
     commits: u64,
     writes: Mutex<Vec<(Vec<u8>, u64)>>,
+    /// The rows that a snapshot sees.
+    snapshot: Option<BTreeMap<Vec<u8>, u64>>,
+    /// Whether the transaction found its log not tailed.
+    is_unlogged: bool,
+    /// The change to append, or `Some(None)` for a break.
+    append: Option<Option<Vec<u8>>>,
 }
 
 impl Memory {
     pub fn with_check() -> Memory {
         Memory { has_check: true, ..Memory::default() }
+    }
+
+    pub fn with_log() -> Memory {
+        Memory { has_log: true, ..Memory::default() }
+    }
+
+    /// Returns a connection that ignores the change log, as an older node would.
+    pub fn without_log(&self) -> Memory {
+        Memory { has_log: false, ..self.connect() }
+    }
+
+    pub fn backup(&self) -> Database {
+        self.database.lock().unwrap().clone()
+    }
+
+    pub fn restore(&self, backup: Database) {
+        *self.database.lock().unwrap() = backup;
     }
 
     /// Returns another connection to the same database.
@@ -101,7 +134,7 @@ impl Store for Memory {
         if owner != claim {
             return Err(Error::Fenced { newest: owner.epoch });
         }
-        Ok(Tx { store: self.clone(), claim, commits, writes: Mutex::default() })
+        Ok(Tx::new(self, claim, commits))
     }
 
     async fn commit(&self, tx: Tx) -> Result<()> {
@@ -116,6 +149,11 @@ impl Store for Memory {
             return Err(Error::Retry("another transaction committed first".to_owned()));
         }
         if link.lose_commit != Some(false) {
+            // This store has no locks, so a write that missed the start of the tailing breaks the log.
+            let append = tx.append.or(tx.is_unlogged.then_some(None));
+            if let Some((log, change)) = database.logs.get_mut(&tx.claim.region).zip(append) {
+                log.append(change);
+            }
             database.regions.insert(tx.claim.region, (owner, commits + 1));
             database.rows.extend(tx.writes.into_inner().unwrap());
         }
@@ -130,6 +168,10 @@ impl Store for Memory {
     fn storage_check(&self) -> Option<&dyn StorageCheck> {
         self.has_check.then_some(self)
     }
+
+    fn change_log(&self) -> Option<&dyn ChangeLog<Tx>> {
+        self.has_log.then_some(self)
+    }
 }
 
 #[async_trait::async_trait]
@@ -140,13 +182,19 @@ impl StorageCheck for Memory {
 }
 
 impl Tx {
+    fn new(store: &Memory, claim: Claim, commits: u64) -> Tx {
+        let (writes, snapshot, is_unlogged, append) = Default::default();
+        Tx { store: store.clone(), claim, commits, writes, snapshot, is_unlogged, append }
+    }
+
     pub fn set(&self, place: &[u8], value: u64) {
         self.writes.lock().unwrap().push((place.to_vec(), value));
     }
 
     fn rows(&self, keys: &KeyRange) -> Result<Vec<(String, u64)>> {
         let database = self.store.database()?;
-        let rows = database.rows.iter().filter(|(place, _)| keys.has(place));
+        let rows =
+            self.snapshot.as_ref().unwrap_or(&database.rows).iter().filter(|(place, _)| keys.has(place));
         Ok(rows.map(|(place, value)| (String::from_utf8(place.clone()).unwrap(), *value)).collect())
     }
 }
@@ -175,6 +223,13 @@ impl Shard for Counters {
     const KEYSPACE: &'static str = "counters";
     type Store = Memory;
     type Change = (String, u64);
+    const CODEC: Codec<(String, u64)> = Codec::new(
+        |(key, count)| Ok(format!("{count} {key}").into_bytes()),
+        |bytes| match str::from_utf8(bytes).unwrap().split_once(' ').unwrap() {
+            (_, UNDECODABLE) => Err(Error::failed("unknown variant")),
+            (count, key) => Ok((key.to_owned(), count.parse().unwrap())),
+        },
+    );
 
     async fn load(tx: &Tx, keys: &KeyRange) -> Result<Counters> {
         let link = tx.store.link().clone();
@@ -208,4 +263,16 @@ async fn one_call_tests_any_store_and_finds_a_missing_fence() {
     database.link().skips_fence = true;
     let violation = fencing::test_store(async || database.clone()).await.unwrap_err();
     assert_eq!(violation.case, Case::HeldWriter, "{violation}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_contract_test_checks_a_change_log_and_finds_an_unnoticed_owner() {
+    let options = fencing::TestOptions { opens: 5, ..Default::default() };
+    let database = Memory::with_log();
+    let report = fencing::test_store_with(options, async || database.connect()).await.unwrap();
+    assert_eq!(report.untried.len(), 2);
+
+    database.link().inherits_any_log = true;
+    let violation = fencing::test_store_with(options, async || database.clone()).await.unwrap_err();
+    assert!(violation.expected.contains("an owner that did not log"), "{violation}");
 }
