@@ -23,6 +23,7 @@ use std::time::Duration;
 pub use evacuation::{EvacuationPlan, plan_evacuation};
 pub use plan::{
     AssignedRegion, BlockReason, BlockedFailover, LostNode, Plan, Reassignment, Situation, Unserved, plan,
+    plan_with_followers,
 };
 
 use crate::guard::{Rule, carried, holds};

@@ -1,7 +1,13 @@
 //! Followers: read-only copies of a region, which a datanode keeps current from the storage.
 //!
 //! A follower has no lease, and changes no route or epoch. This file has the rules that the leader, the SDK and
-//! the model share: the states of a copy, their digest, and the age of a copy's data.
+//! the model share: the states of a copy, their digest, and the age of a copy's data. [`plan`] decides
+//! where the copies are, and [`Successors`] which of them is promoted.
+
+pub mod plan;
+mod successors;
+
+pub use successors::Successors;
 
 use std::time::Duration;
 

@@ -526,9 +526,9 @@ impl<'a> Placer<'a> {
         let suitable = suitable(self.candidates, except, needs.storage);
         let eligible = self.placed.iter().copied().enumerate().filter(|(index, placed)| {
             let candidate = &self.candidates[*index];
-            candidate.exclusion_for(except, suitable, needs).is_none()
+            is_wanted(candidate)
+                && candidate.exclusion_for(except, suitable, needs).is_none()
                 && candidate.has_room(*placed)
-                && is_wanted(candidate)
         });
         let (score, index) = scores(self.candidates, eligible, group).into_iter().min()?;
         self.add(index);

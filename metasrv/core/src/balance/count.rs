@@ -3,13 +3,17 @@
 //! A move goes from the datanode with the highest (count − ½) / weight to the one with the lowest
 //! (count + ½) / weight, while the first value is higher. Each move lowers the sum of count² / weight, so
 //! planning ends and never reverses a move.
+//!
+//! Moves to a region's follower come first, even between other datanodes than these two, because they load no
+//! data.
 
 use std::cmp::Reverse;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::fleet::{Measure, Region};
 use super::layout::{Layout, Tally, Targets};
 use super::moves::{MoveReason, Shortfall};
+use crate::id::RegionId;
 use crate::placement::Load;
 
 /// Maximum number of shortfalls per storage in a plan.
@@ -40,6 +44,7 @@ pub(super) fn plan(layout: &mut Layout<'_>, storage: &str, pool: &[usize]) {
         return;
     }
     let planned_before = layout.plan.moves.len();
+    plan_promotions(layout, &members);
     let (mut sources, mut targets) = (BTreeSet::new(), Targets::default());
     for &index in &members {
         let tally = &layout.nodes[index];
@@ -70,6 +75,41 @@ pub(super) fn plan(layout: &mut Layout<'_>, storage: &str, pool: &[usize]) {
     if !layout.is_stopped {
         let shortfalls = shortfalls(layout, &members, &shares);
         layout.plan.shortfalls.extend(shortfalls);
+    }
+}
+
+/// Plans the moves that even out the counts by promoting a follower.
+fn plan_promotions(layout: &mut Layout<'_>, members: &[usize]) {
+    let mut followers: BTreeMap<RegionId, Vec<usize>> = BTreeMap::new();
+    for &index in members {
+        for region in layout.nodes[index].node.followed_regions {
+            followers.entry(*region).or_default().push(index);
+        }
+    }
+    if followers.is_empty() {
+        return;
+    }
+    let entry = |layout: &Layout<'_>, index: usize| (loss_key(&layout.nodes[index]), Reverse(index));
+    let mut sources: BTreeSet<_> = members.iter().map(|index| entry(layout, *index)).collect();
+    while let Some((_, Reverse(from))) = sources.pop_last() {
+        let promotions = counted_regions(layout, from)
+            .flat_map(|region| followers.get(&region.id).into_iter().flatten().map(move |to| (region, *to)));
+        let useful = promotions.filter(|(region, to)| {
+            let target = &layout.nodes[*to];
+            target.receives()
+                && improves(&layout.nodes[from], target)
+                && layout.obstacle(region, *to).is_none()
+        });
+        let best = useful.min_by_key(|(region, to)| {
+            (gain_key(layout.nodes[*to].counted, layout.nodes[*to].node.weight), region.id)
+        });
+        let Some((region, to)) = best else { continue };
+        let (from_regions, to_regions) = (layout.nodes[from].counted, layout.nodes[to].counted);
+        sources.remove(&entry(layout, to));
+        if !layout.push(region, to, MoveReason::Count { from_regions, to_regions }) {
+            return;
+        }
+        sources.extend([entry(layout, from), entry(layout, to)]);
     }
 }
 

@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::plan::{AssignedRegion, BlockReason, KnownUnserved, LostNode, check_region, node_block_reason};
 use super::{Reassignment, Situation};
+use crate::follower::Successors;
 use crate::guard::{Rule, carried};
 use crate::id::{NodeId, RegionId};
 use crate::impairment::{Decision, Fitness, Guards};
@@ -31,6 +32,7 @@ pub struct EvacuationPlan {
 pub fn plan_evacuation(
     situation: &Situation<'_>,
     source: &LostNode<'_>,
+    successors: &Successors,
     guards: &Guards,
     decision: &Decision,
     now: BootTime,
@@ -45,7 +47,7 @@ pub fn plan_evacuation(
         _ => candidate.clone(),
     };
     let candidates: Vec<Candidate> = situation.candidates.iter().map(lifted).collect();
-    let mut chooser = Chooser::new(situation, &candidates, source.node, decision);
+    let mut chooser = Chooser::new(situation, successors, &candidates, source.node, decision);
     for held in source.regions {
         let to = match (guards.way_back(held.region, source.node, now), decision.hold) {
             (_, None) => chooser.choose(held),
@@ -72,6 +74,7 @@ pub fn plan_evacuation(
 /// Chooses targets for the regions of one impaired datanode.
 struct Chooser<'a> {
     situation: &'a Situation<'a>,
+    successors: &'a Successors,
     placer: Placer<'a>,
     from: NodeId,
     zone: &'a str,
@@ -86,6 +89,7 @@ struct Chooser<'a> {
 impl<'a> Chooser<'a> {
     fn new(
         situation: &'a Situation<'a>,
+        successors: &'a Successors,
         lifted: &'a [Candidate],
         from: NodeId,
         decision: &'a Decision,
@@ -93,6 +97,7 @@ impl<'a> Chooser<'a> {
         let all = || situation.candidates.iter();
         Chooser {
             situation,
+            successors,
             placer: Placer::new(lifted),
             from,
             zone: all().find(|it| it.node == from).map_or("", |it| &it.zone),
@@ -133,6 +138,8 @@ impl<'a> Chooser<'a> {
         group.remove(&self.from);
         let needs = Needs::new(held.storage, held.group.unwrap_or_default(), held.range, held.zones);
         let is_target = |it: &Candidate| self.passing.contains(&it.node) && is_wanted(it);
-        self.placer.place_among(group, Some(self.from), needs, is_target)
+        let follower =
+            self.successors.place(&mut self.placer, group, (held.region, self.from), needs, is_target);
+        follower.or_else(|| self.placer.place_among(group, Some(self.from), needs, is_target))
     }
 }

@@ -23,6 +23,7 @@ use std::time::Duration;
 use super::{Evidence, ExitProof, Proof, Release, ReleaseReason, Tenure, Wait, proof_of_end, release};
 use crate::detector::Health;
 use crate::failover_brake::{BrakeDecision, PauseReason};
+use crate::follower::Successors;
 use crate::guard::{Rule, carried};
 use crate::id::{Epoch, Incarnation, NodeId, RegionId};
 use crate::placement::{Candidate, Group, Needs, Placer, Reach};
@@ -177,6 +178,16 @@ pub enum BlockReason<'a> {
 /// Returns a reassignment for each region that can be failed over at `now`, and the blocking reason for every
 /// other region.
 pub fn plan<'a>(situation: &Situation<'a>, now: BootTime) -> Plan<'a> {
+    plan_with_followers(situation, &Successors::default(), now)
+}
+
+/// Like [`plan`], but gives each region to one of its followers if one is eligible. Followers change only the
+/// target of a failover, never its time.
+pub fn plan_with_followers<'a>(
+    situation: &Situation<'a>,
+    successors: &Successors,
+    now: BootTime,
+) -> Plan<'a> {
     let mut plan = Plan::default();
     let mut placer = Placer::new(situation.candidates);
     let mut groups: BTreeMap<&str, Group> = BTreeMap::new();
@@ -191,14 +202,11 @@ pub fn plan<'a>(situation: &Situation<'a>, now: BootTime) -> Plan<'a> {
                 None => check_region(situation, gone, held, begun, now),
             };
             let placed = decision.and_then(|by| {
-                let to = match held.group {
-                    None => placer.place(Some(gone.node), held.storage),
-                    Some(label) => {
-                        let known = || situation.groups.get(label).cloned().unwrap_or_default();
-                        let group = groups.entry(label).or_insert_with(known);
-                        place_in_group(&mut placer, group, gone.node, held)
-                    }
-                };
+                let group = held.group.map(|label| {
+                    let known = || situation.groups.get(label).cloned().unwrap_or_default();
+                    groups.entry(label).or_insert_with(known)
+                });
+                let to = choose_target(&mut placer, successors, group, gone.node, held);
                 to.map(|to| (to, by)).ok_or_else(|| no_target_reason(situation, gone.node, held.storage))
             });
             let region = held.region;
@@ -289,18 +297,24 @@ pub(super) fn check_region<'a>(
     if held.epoch.next() > held.epoch { Ok(by) } else { Err(BlockReason::EpochsSpent) }
 }
 
-/// Chooses a node for a region in a placement group, after removing the region from its old node's count.
-fn place_in_group(
+/// Chooses a node for a region, and moves the region there in the counts of its group.
+fn choose_target(
     placer: &mut Placer<'_>,
-    group: &mut Group,
+    successors: &Successors,
+    group: Option<&mut Group>,
     from: NodeId,
     held: &AssignedRegion<'_>,
 ) -> Option<NodeId> {
+    let needs = Needs::new(held.storage, held.group.unwrap_or_default(), held.range, held.zones);
+    let Some(group) = group else {
+        let follower = successors.place(placer, &mut Group::new(), (held.region, from), needs, |_| true);
+        return follower.or_else(|| placer.place(Some(from), held.storage));
+    };
     if let Some(held) = group.get_mut(&from) {
         *held = held.saturating_sub(1);
     }
-    let needs = Needs::new(held.storage, held.group.unwrap_or_default(), held.range, held.zones);
-    placer.place_in_group(group, Some(from), needs)
+    let follower = successors.place(placer, group, (held.region, from), needs, |_| true);
+    follower.or_else(|| placer.place_in_group(group, Some(from), needs))
 }
 
 #[cfg(test)]
