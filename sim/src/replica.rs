@@ -47,6 +47,7 @@ pub fn config(host: &str, timing: Timing) -> Config {
         timing,
         sharding_round: ROUND,
         balance_delay: None,
+        follower_replace_after: None,
         renewal_lane: true,
         console: Default::default(),
         log: LogConfig { level: "info".to_owned(), format: LogFormat::Text },

@@ -148,6 +148,12 @@ kinds! {
     /// Datanodes stay uneven, because each possible move would take a group out of a zone or host.
     BalanceBlocked = "balance_blocked" Warning
         "Add datanodes to the zones or hosts that have the fullest ones. `metactl balance show` names them.";
+    /// Regions have fewer warm followers than their settings ask for.
+    FollowersMissing = "followers_missing" Warning
+        "Start the absent datanodes, or add one with the same storage. `metactl why region REGION` shows a region's followers and their errors.";
+    /// Followers are wanted, but a replica of an older version that ignores them could become leader.
+    FollowersUnsupported = "followers_unsupported" Warning
+        "Upgrade this replica. While it leads, datanodes close their followers.";
     /// Fencing is on, but some datanodes stop writing when their leases expire.
     LeaseBoundDatanodes = "lease_bound_datanodes" Warning
         "Return true from RegionServer::writes_until_refused in the embedder, once its storage passes fencing::test.";

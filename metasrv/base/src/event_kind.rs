@@ -101,6 +101,8 @@ event_kinds! {
     StorageRecovered = "storage_recovered";
     /// An operator set the mode of automatic balancing.
     BalanceChanged = "balance_changed";
+    /// An operator set the number of followers of regions outside any keyspace.
+    FollowersSet = "followers_set";
     /// An operator let automatic balancing move a region that was placed by name.
     RegionUnpinned = "region_unpinned";
     /// A datanode was not admitted.

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use metasrv_core::id::{Incarnation, NodeKey, Role, Term};
 use metasrv_proto::PROTOCOL_VERSION;
-use metasrv_proto::admin::RegionSet;
+use metasrv_proto::admin::{FollowerSet, RegionSet};
 use metasrv_proto::meta::{HeartbeatRequest, RequestHeader};
 use tonic::Status;
 
@@ -195,6 +195,9 @@ pub fn check_body(request: &HeartbeatRequest, node: &NodeKey) -> Result<(), Stat
     if let Some(set) = &request.region_set {
         check_region_set(request, set, node)?;
     }
+    if let Some(set) = &request.follower_set {
+        check_follower_set(set, node)?;
+    }
     if request.capabilities.len() > MAX_MAP_ENTRIES {
         return Err(exceeded("capabilities", MAX_MAP_ENTRIES, request.capabilities.len()));
     }
@@ -206,6 +209,17 @@ pub fn check_body(request: &HeartbeatRequest, node: &NodeKey) -> Result<(), Stat
         if let Some(metasrv_proto::meta::mailbox_message::Payload::Json(json)) = &message.payload {
             check_length("mailbox_message.json", json, MAX_PAYLOAD_BYTES)?;
         }
+    }
+    Ok(())
+}
+
+fn check_follower_set(set: &FollowerSet, node: &NodeKey) -> Result<(), Status> {
+    if node.role != Role::Datanode {
+        return Err(invalid("follower_set", format!("a {} has none", node.role)));
+    }
+    let entries = set.followers.len().max(set.closed_region_ids.len());
+    if entries > MAX_REGION_STATS {
+        return Err(exceeded("follower_set", MAX_REGION_STATS, entries));
     }
     Ok(())
 }

@@ -215,6 +215,12 @@ metrics! {
         "Automatic moves by the rule that wanted them (zones, capacity, count, load), and by outcome: done or failed.";
     balance_pending_moves: IntGauge [] "metasrv_balance_pending_moves"
         "Moves by zones, capacity and count that the planner wants and has not started, at most 100 per cluster.";
+    followers: IntGaugeVec ["state"] "metasrv_followers"
+        "Followers that the settings ask for (wanted), and those of them that are warm, loading or failed.";
+    follower_lag: Gauge [] "metasrv_follower_lag_max_seconds"
+        "The highest lag that a connected datanode has reported for its followers.";
+    follower_failovers: IntCounterVec ["target"] "metasrv_follower_failovers_total"
+        "Failovers of regions with followers, by the state of the target's copy: warm, loading or cold.";
     nodes_unfit: IntGaugeVec ["state"] "metasrv_nodes_unfit"
         "Live datanodes that get no regions because of failed storage checks or port probes: impaired, or on probation.";
     regions_stuck: IntGauge [] "metasrv_regions_stuck"

@@ -154,6 +154,7 @@ impl Controller {
         failover.tick(cx, now);
         let procedures_due = procedures.tick(cx, now);
         monitors.placement_audit.tick(cx, now);
+        monitors.followers.tick(cx, now);
         schedulers.tick(cx, now);
         monitors.history.tick(cx, now);
         procedures_due.min(udp_due)

@@ -17,9 +17,10 @@ use metasrv_base::format::{format_count, format_list};
 use metasrv_core::detector::Health;
 use metasrv_core::failover::{
     AssignedRegion, BlockReason, BlockedFailover, ExitProof, LostNode, Plan, Reassignment, ReleaseReason,
-    Situation, plan,
+    Situation, plan_with_followers,
 };
 use metasrv_core::failover_brake::BrakeDecision;
+use metasrv_core::follower::FollowerState;
 use metasrv_core::grant::Reported;
 use metasrv_core::guard::{Rule, carried};
 use metasrv_core::id::{ClusterId, Incarnation, NodeId, NodeKey, RegionId};
@@ -110,6 +111,8 @@ struct BatchResult {
     /// Whether the regions leave an impaired datanode.
     is_evacuation: bool,
     outcome: Result<i64, RelocateError>,
+    /// For each region with followers, the state of its target's copy when the transaction was sent.
+    warmth: Vec<&'static str>,
 }
 
 /// The regions of each group by datanode, including the failovers that began since they were counted.
@@ -288,6 +291,7 @@ impl Failover {
         let mut counted = has_groups.then(|| CountedGroups::take(&mut self.groups, cx, cluster, now));
         let no_groups = BTreeMap::new();
         let restarting = cx.settings.restarting_nodes(cluster, now);
+        let successors = cx.leader.successors(cluster, held.iter().flatten().map(|held| held.region));
         let situation = Situation {
             gone: &gone,
             grant_wait: cx.leader.timing().grant_wait(),
@@ -298,7 +302,7 @@ impl Failover {
             candidates: &candidates,
             groups: counted.as_ref().map_or(&no_groups, |counted| &counted.groups),
         };
-        let Plan { mut takeovers, stays } = plan(&situation, now);
+        let Plan { mut takeovers, stays } = plan_with_followers(&situation, &successors, now);
         for stay in &stays {
             if let BlockReason::MayBeWritten { until, .. } = &stay.why {
                 self.plan_at = self.plan_at.min(*until);
@@ -437,6 +441,7 @@ impl Failover {
         };
         let events = batch.iter().map(to_event).collect();
         let batch: Vec<RouteChange> = batch.iter().map(|(change, _)| *change).collect();
+        let warmth = batch.iter().filter_map(|change| target_warmth(&cx.leader, change)).collect();
         let (leader, mailbox) = (Arc::clone(&cx.leader), Arc::clone(&cx.mailbox));
         self.tasks.spawn(&cx.leader, async move {
             let too_early = carried(Rule::ToldAfterCommit, false, || true);
@@ -450,9 +455,18 @@ impl Failover {
             if outcome.is_ok() {
                 wait_for_targets(&leader, &batch).await;
             }
-            BatchResult { batch, claims, is_evacuation, outcome }
+            BatchResult { batch, claims, is_evacuation, outcome, warmth }
         });
     }
+}
+
+/// Returns the metric label for the copy on a failover's target, or `None` for a region without followers.
+fn target_warmth(leader: &Leader, change: &RouteChange) -> Option<&'static str> {
+    let state = leader
+        .placements()
+        .contains(change.region)
+        .then(|| leader.follower_state(change.region, &change.to))?;
+    Some(state.filter(|state| *state != FollowerState::Failed).map_or("cold", FollowerState::name))
 }
 
 /// Waits until the targets of a batch keep up. The batch stays in flight meanwhile, which holds back the next
@@ -485,7 +499,7 @@ impl Failover {
     fn finish_batch(
         &mut self,
         cx: &mut Context,
-        BatchResult { batch, claims, is_evacuation, outcome }: BatchResult,
+        BatchResult { batch, claims, is_evacuation, outcome, warmth }: BatchResult,
         now: BootTime,
     ) {
         claims.into_iter().for_each(|owner| cx.claims.release(owner));
@@ -497,6 +511,9 @@ impl Failover {
                     self.isolated.remove(&change.region);
                 }
                 cx.leader.count_failovers(batch.len());
+                for target in warmth {
+                    cx.leader.metrics().follower_failovers.with_label_values(&[target]).inc();
+                }
                 for RouteChange { region, from, to, .. } in batch.iter().filter(|_| is_evacuation) {
                     cx.leader.metrics().evacuations.inc();
                     cx.impairment

@@ -5,6 +5,8 @@
 
 use std::time::Duration;
 
+use metasrv_core::follower::plan::Census;
+
 use super::leader::Leader;
 
 /// Metric label values for the reasons why automatic failover is on hold.
@@ -79,6 +81,14 @@ impl Leader {
         self.metrics.fleet_spare_nodes.set(spare_nodes.map_or(-1, gauge));
     }
 
+    /// Sets the gauges of followers by state.
+    pub fn set_follower_gauges(&self, census: &Census) {
+        let Census { wanted, warm, loading, failed, .. } = *census;
+        for (state, count) in [("wanted", wanted), ("warm", warm), ("loading", loading), ("failed", failed)] {
+            self.metrics.followers.with_label_values(&[state]).set(gauge(count));
+        }
+    }
+
     /// Records how long a migrating region had no writer, as observed by the leader.
     pub fn observe_write_pause(&self, duration: Duration) {
         self.metrics.migration_stopped.observe(duration.as_secs_f64());
@@ -115,6 +125,8 @@ impl Leader {
         self.set_pending_moves_gauge(0);
         self.set_write_health_gauges(0, 0, 0);
         self.set_capacity_gauges(0, 0.0, Some(0));
+        self.set_follower_gauges(&Census::default());
+        self.metrics.follower_lag.set(0.0);
         self.metrics.regions.set(0);
     }
 }

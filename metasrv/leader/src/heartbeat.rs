@@ -58,6 +58,8 @@ pub struct Handshake<'a> {
     pub checks_take_overs: bool,
     /// Whether the process can list the regions in its storage.
     pub lists_stored_regions: bool,
+    /// Whether the process supports followers.
+    pub takes_followers: bool,
 }
 
 impl Handshake<'_> {
@@ -72,6 +74,7 @@ impl Handshake<'_> {
         node.supports_ranges = self.supports_ranges;
         node.checks_take_overs = self.checks_take_overs;
         node.lists_stored_regions = self.lists_stored_regions;
+        node.takes_followers = Some(self.takes_followers);
     }
 }
 
@@ -205,7 +208,7 @@ impl Leader {
         }
         if let Some(info) = info {
             entry.version = info.version.as_str().into();
-            entry.hostname.clone_from(&info.hostname);
+            entry.hostname = info.hostname.as_str().into();
             entry.zone.clone_from(&info.zone);
             entry.host.clone_from(&info.host);
             (entry.weight, entry.max_regions) = (info.weight, info.max_regions);

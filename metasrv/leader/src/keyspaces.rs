@@ -139,6 +139,7 @@ impl Leader {
             reason: &reason,
             ranges: &ranges,
             zones: &zones,
+            followers: settings.as_ref().map_or(0, |settings| settings.followers),
         };
         // Check placement first, so that nothing is written if no datanode can take the regions.
         self.wait_for_known_nodes(pushers, &wanted).await;
@@ -178,16 +179,19 @@ impl Leader {
         }
     }
 
-    /// Returns warnings about the placement of a keyspace: zones that no datanode has, and datanodes with different storages that all
-    /// may get its regions.
+    /// Returns warnings about the placement of a keyspace: zones that no datanode has, datanodes with different storages that all
+    /// may get its regions, and too few datanodes for its followers.
     pub fn keyspace_warnings(&self, name: &str) -> Vec<String> {
         let keyspaces = self.ready_keyspaces();
         let Some((id, keyspace)) = keyspaces.iter().find(|(_, keyspace)| keyspace.name == name) else {
             return Vec::new();
         };
-        let Some((NodeKey { cluster, .. }, ..)) = self.keyspace_regions(*id).first().copied() else {
+        let regions = self.keyspace_regions(*id);
+        let Some((NodeKey { cluster, .. }, ..)) = regions.first().copied() else {
             return Vec::new();
         };
+        let followers =
+            self.follower_warning(regions.iter().map(|(node, ..)| *node), keyspace.settings.followers);
         let zones = &keyspace.settings.zones;
         let mut storages: BTreeMap<Arc<str>, BTreeSet<u64>> = BTreeMap::new();
         for entry in self.nodes.iter().filter(|entry| entry.key().cluster == cluster && !entry.is_dead()) {
@@ -207,7 +211,7 @@ impl Leader {
                 format_list(each)
             )
         });
-        self.zone_warning(cluster, zones).into_iter().chain(spans).collect()
+        self.zone_warning(cluster, zones).into_iter().chain(spans).chain(followers).collect()
     }
 
     fn zone_warning(&self, cluster: ClusterId, zones: &[String]) -> Option<String> {

@@ -18,6 +18,7 @@ use super::keyspace_table::Keyspaces;
 use super::leadership::Leadership;
 use super::loop_channel::LoopHandle;
 use super::node_table::NodeTable;
+use super::placement_table::PlacementTable;
 use super::recovery_status::Recovery;
 use super::skipped_record::UnreadableRecord;
 use super::term_writer::TermWriter;
@@ -36,6 +37,7 @@ pub struct Leader {
     /// Stored records that could not be decoded at takeover and are ignored in this term.
     pub(crate) unreadable_records: Vec<UnreadableRecord>,
     pub(crate) keyspaces: Keyspaces,
+    pub(crate) placements: PlacementTable,
     pub(crate) recovery: Recovery,
     pub(crate) control: LoopHandle,
 }

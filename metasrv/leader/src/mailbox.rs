@@ -16,6 +16,9 @@ use tokio::sync::oneshot;
 /// failures in it.
 pub const OPEN_REGIONS: &str = "open regions";
 
+/// Subject of the instruction to follow regions.
+pub const FOLLOW_REGIONS: &str = "follow_regions";
+
 /// The reason why an instruction got no reply.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum MailboxError {

@@ -20,6 +20,7 @@ use metasrv_store::schema::region::Region;
 
 use super::balance_history::BalanceHistory;
 use super::fencing::PastLeaseTracker;
+use super::follower_reports::FollowerReports;
 use super::loads::NodeLoads;
 use super::sparse::Sparse;
 use super::throughput::Throughput;
@@ -64,7 +65,7 @@ pub struct Node {
     /// Software version reported by the node.
     pub version: Box<str>,
     /// Host name reported by the node.
-    pub hostname: String,
+    pub hostname: Box<str>,
     /// Zone label of the node. Empty if not reported.
     pub zone: String,
     /// Machine label of the node. Empty if not reported.
@@ -128,6 +129,8 @@ pub struct Node {
     pub checks_take_overs: bool,
     /// Whether the node's process can list the regions in its storage.
     pub lists_stored_regions: bool,
+    /// Whether the node's process supports followers. `None` until it has connected in this term.
+    pub takes_followers: Option<bool>,
     /// Tracks whether `writes_past_lease` is up to date, and whether the process supports writing past its
     /// leases.
     pub past_lease: PastLeaseTracker,
@@ -137,6 +140,8 @@ pub struct Node {
     pub write_health: Sparse<NodeHealth>,
     /// The node's starts and losses, and the regions that left it.
     pub balance_history: Sparse<BalanceHistory>,
+    /// The followers that the node's newest process has reported.
+    pub followers: Sparse<FollowerReports>,
 }
 
 // A larger `Node` would fall into the allocator's next size class, which is 25% larger.
@@ -170,7 +175,7 @@ impl Node {
             node_epoch: self.process.map_or(0, |process| process.epoch),
             term: term.0,
             version: self.version.to_string(),
-            hostname: self.hostname.clone(),
+            hostname: self.hostname.to_string(),
             zone: self.zone.clone(),
             host: self.host.clone(),
             weight: self.weight,

@@ -30,6 +30,8 @@ use metasrv_store::store::Change;
 use metasrv_store::store::fenced::{CommitError, Write};
 
 use super::leader::Leader;
+use super::placement_table::Placement;
+use super::placements::PlacementChange;
 use super::region_ids::RegionIdCounter;
 use super::regions::RelocateError;
 
@@ -126,6 +128,10 @@ impl Leader {
             },
             expected_mod_revision: 0,
         });
+        let placement = self.placements.get(*region).filter(|placement| !placement.nodes.is_empty());
+        let placement =
+            placement.map(|it| PlacementChange { region: child, placement: Placement { revision: 0, ..it } });
+        writes.extend(placement.iter().map(|change| self.placement_write(change)));
         let change = event::region_split(node, (*region, child), next, at, reason);
         let began = event::region_created(node, child, next, &format!("split off region {region}"));
         writes.extend(self.writer.timeline_entry(vec![change, began]));
@@ -151,6 +157,7 @@ impl Leader {
         if let Some(mut entry) = self.nodes.get_mut(node) {
             entry.regions.insert(child, created.with_epoch(next, revision));
         }
+        placement.into_iter().for_each(|change| self.apply_placement(change, revision));
         self.metrics.regions.inc();
         tracing::info!(term = %self.leadership.term, %region, %child, %node, epoch = %next, reason, "region split");
         Ok((child, next))

@@ -109,11 +109,16 @@ impl Leader {
             }
             let committed = committed.map_err(|error| CreateError::Store { created: done, count, error })?;
             done = done.saturating_add(committed.len());
+            self.metrics.regions.add(i64::try_from(committed.len()).unwrap_or(0));
+            if wanted.followers > 0 && wanted.ranges.is_empty() {
+                let regions: Vec<_> = committed.iter().map(|(node, region)| (*region, *node)).collect();
+                let stored = self.commit_followers(&regions, wanted.followers, wanted.reason).await;
+                stored.map_err(|error| CreateError::Store { created: done, count, error })?;
+            }
             for (node, region) in committed {
                 created.entry(node).or_default().push(Reported { region, epoch: FIRST_EPOCH });
             }
         }
-        self.metrics.regions.add(i64::try_from(done).unwrap_or(0));
         Ok(created)
     }
 
@@ -250,6 +255,8 @@ pub struct NewRegions<'a> {
     pub ranges: &'a [KeyRange],
     /// The zones that the regions' keyspace allows. Empty means any zone.
     pub zones: &'a [String],
+    /// Wanted number of followers of each region.
+    pub followers: u32,
 }
 
 impl NewRegions<'_> {
@@ -343,7 +350,20 @@ impl Leader {
             }
         }
         admit_last_resorts(&mut candidates);
-        let chosen = self.choose_nodes(&candidates, wanted);
+        let mut chosen = Vec::new();
+        if wanted.followers > 0 {
+            // A datanode without support for followers leads such a region only if no other can.
+            let supports = |it: &&Candidate| {
+                self.nodes
+                    .get(&NodeKey::datanode(cluster, it.node))
+                    .is_some_and(|it| it.takes_followers == Some(true))
+            };
+            chosen =
+                self.choose_nodes(&candidates.iter().filter(supports).cloned().collect::<Vec<_>>(), wanted);
+        }
+        if chosen.len() < wanted.count {
+            chosen = self.choose_nodes(&candidates, wanted);
+        }
         match chosen.len() {
             fitting if fitting == wanted.count => {
                 Ok(chosen.into_iter().map(|id| NodeKey::datanode(cluster, id)).collect())

@@ -47,6 +47,7 @@ use super::leadership::{Leadership, OldLeasesExpiredAt};
 use super::loop_channel::{LeaderRequest, LoopHandle, MAX_TICK_GAP};
 use super::node_state::{Node, ProbeState};
 use super::node_table::NodeTable;
+use super::placement_table::{Placement, PlacementTable};
 use super::recovery_status::Recovery;
 use super::region_ids::RegionIdCounter;
 use super::skipped_record::UnreadableRecord;
@@ -58,6 +59,9 @@ use crate::mailbox::HeartbeatMailbox;
 /// Capacity of the registrar's request queue. If the queue is full, a datanode's next heartbeat repeats the
 /// request.
 const REGISTRAR_QUEUE_CAPACITY: usize = 4096;
+
+/// Default time after which the followers on an absent datanode are replaced. A restart or a reboot fits into it.
+const DEFAULT_FOLLOWER_REPLACE_AFTER: Duration = Duration::from_secs(300);
 
 /// The configuration and dependencies that a replica needs to become the leader.
 #[derive(Clone)]
@@ -94,13 +98,22 @@ pub struct BalanceTiming {
     pub round: Duration,
     /// Time after a datanode's start before it takes part in balancing.
     pub delay: Duration,
+    /// Time after which the followers on an absent datanode are replaced.
+    pub follower_replace_after: Duration,
 }
 
 impl BalanceTiming {
     /// Creates the timing. Without a `delay`, a datanode waits for two rounds.
     pub fn new(round: Duration, delay: Option<Duration>) -> BalanceTiming {
         let round = round.max(Duration::from_millis(1));
-        BalanceTiming { round, delay: delay.unwrap_or(round.saturating_mul(2)) }
+        let delay = delay.unwrap_or(round.saturating_mul(2));
+        BalanceTiming { round, delay, follower_replace_after: DEFAULT_FOLLOWER_REPLACE_AFTER }
+    }
+
+    /// Sets the time after which the followers on an absent datanode are replaced. `None` keeps the default.
+    #[must_use]
+    pub fn with_follower_replace_after(self, after: Option<Duration>) -> BalanceTiming {
+        BalanceTiming { follower_replace_after: after.unwrap_or(self.follower_replace_after), ..self }
     }
 }
 
@@ -296,6 +309,7 @@ impl PreparedTerm {
             attribute_interner: Mutex::default(),
             unreadable_records: std::mem::take(&mut agenda.unreadable_records),
             keyspaces: Keyspaces::inherited(std::mem::take(&mut agenda.keyspaces)),
+            placements: std::mem::take(&mut agenda.placements),
             recovery: Recovery::default(),
             control,
         });
@@ -398,6 +412,8 @@ pub struct PendingWork {
     pub fencing: Option<Versioned<FencingRecord>>,
     /// The keyspace records, by name.
     pub keyspaces: BTreeMap<String, Versioned<KeyspaceRecord>>,
+    /// The lists of copies of the regions with followers.
+    pub placements: PlacementTable,
     /// Stored records that could not be decoded.
     pub unreadable_records: Vec<UnreadableRecord>,
 }
@@ -458,17 +474,19 @@ async fn list_state(candidate: &Candidate) -> Result<MirroredState, TakeoverErro
     let (node_prefix, lease_prefix, region_prefix) = (keys.nodes(), keys.leases(), keys.regions());
     let (order_prefix, procedure_prefix, keyspace_prefix) =
         (keys.operator_settings(), keys.procedures(), keys.keyspaces());
-    let (nodes, leases, regions, orders, procedures, keyspaces, sequence) = tokio::try_join!(
+    let placement_prefix = keys.placements();
+    let (nodes, leases, regions, orders, procedures, keyspaces, placements, sequence) = tokio::try_join!(
         store.list(&node_prefix),
         store.list(&lease_prefix),
         store.list(&region_prefix),
         store.list(&order_prefix),
         store.list(&procedure_prefix),
         store.list(&keyspace_prefix),
+        store.list(&placement_prefix),
         async { store.get(&keys.region_sequence()).await },
     )?;
     // The lists may have different revisions. That is safe, because this leader writes nothing in between.
-    let pages = [&nodes, &leases, &regions, &orders, &procedures, &keyspaces]
+    let pages = [&nodes, &leases, &regions, &orders, &procedures, &keyspaces, &placements]
         .into_iter()
         .flat_map(|page| &page.records);
     Ok(MirroredState::from_records(keys, nodes.revision, pages.chain(&sequence)))
@@ -482,6 +500,7 @@ async fn list_state(candidate: &Candidate) -> Result<MirroredState, TakeoverErro
 pub fn build_state(keys: &Keys, state: MirroredState) -> Result<LoadedState, TakeoverError> {
     let left_out = UnreadableRecord::from_state(keys, &state)?;
     let sequence = unreadable_records::recover_region_counter(keys, &state, &left_out);
+    let placements = load_placements(keys, &state);
     let known: DashMap<NodeKey, Box<Node>> = DashMap::with_capacity(state.leases.len());
     for (key, held) in state.processes {
         let process = Incarnation { epoch: held.value.node_epoch, nonce: held.value.incarnation_nonce };
@@ -510,7 +529,7 @@ pub fn build_state(keys: &Keys, state: MirroredState) -> Result<LoadedState, Tak
         let mut node = known.entry(key).or_default();
         node.addr = held.value.addr;
         node.version = held.value.version.into();
-        node.hostname = held.value.hostname;
+        node.hostname = held.value.hostname.into();
         node.zone = held.value.zone;
         node.host = held.value.host;
         (node.weight, node.max_regions) = (held.value.weight, held.value.max_regions);
@@ -548,9 +567,28 @@ pub fn build_state(keys: &Keys, state: MirroredState) -> Result<LoadedState, Tak
         balances_by_default: false,
         fencing: state.fencing.or(corrupt),
         keyspaces: state.keyspaces,
+        placements,
         unreadable_records: left_out,
     };
     Ok(LoadedState { sequence, nodes: known, lease_revisions, pending_work: agenda })
+}
+
+/// Builds the table of placements. A corrupt record counts as an empty list, which the planner overwrites or deletes.
+fn load_placements(keys: &Keys, state: &MirroredState) -> PlacementTable {
+    let table = PlacementTable::default();
+    let cluster_of = |region| state.node_of(region).map(|node| node.cluster).unwrap_or_default();
+    for (region, held) in &state.placements {
+        table.set(*region, Some(Placement::from_record(cluster_of(*region), &held.value, held.revision)));
+    }
+    for (key, (revision, _)) in &state.unreadable {
+        let Some(region) = keys.parse_placement(key) else { continue };
+        tracing::error!(key, "a placement record is corrupt; the region loses its followers");
+        table.set(
+            region,
+            Some(Placement { cluster: cluster_of(region), revision: *revision, ..Placement::default() }),
+        );
+    }
+    table
 }
 
 /// Returns whether a procedure record is valid, and logs an error if not.

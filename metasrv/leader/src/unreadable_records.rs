@@ -5,6 +5,7 @@
 //! | a route | the region has no writer: its datanode closes it, and the data is kept |
 //! | a node's process | the node is recorded again once all leases of earlier processes have expired |
 //! | an operator setting or a procedure | it is ignored |
+//! | a placement | a region of a keyspace gets new followers, and any other region loses its followers |
 //! | the region id counter | a million ids are skipped, so that none is allocated twice |
 //!
 //! A record written by a newer version does not count as corrupt. A replica that cannot decode such a record
@@ -40,6 +41,8 @@ impl UnreadableRecord {
                 Unreadable::Record(error) if error.is_newer => {
                     return Err(TakeoverError::Record(error.clone()));
                 }
+                // The takeover replaces a corrupt placement.
+                Unreadable::Record(_) if keys.parse_placement(key).is_some() => continue,
                 Unreadable::Record(error) => error.why.clone(),
                 Unreadable::Key => "its key follows no scheme of metasrv".to_owned(),
             };

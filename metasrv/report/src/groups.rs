@@ -101,7 +101,10 @@ pub fn group_events<E: Borrow<Event>>(events: &[E]) -> Vec<Vec<&E>> {
             | EventKind::RegionRecovered
             | EventKind::NodeRefused
             | EventKind::NodeForgotten => vec![sort],
-            EventKind::RegionCreated | EventKind::RegionDropped | EventKind::RegionUnpinned => {
+            EventKind::RegionCreated
+            | EventKind::RegionDropped
+            | EventKind::RegionUnpinned
+            | EventKind::FollowersSet => {
                 vec![GroupKey::Id(event.id), sort]
             }
             EventKind::RegionSplit
@@ -240,6 +243,7 @@ fn headline<'a>(head: &'a Event, group: &[&Event]) -> (String, &'a str) {
         | EventKind::RegionEpochRaised
         | EventKind::RegionLossAccepted
         | EventKind::RegionUnpinned
+        | EventKind::FollowersSet
         | EventKind::KeyspaceCreated
         | EventKind::KeyspaceChanged
         | EventKind::KeyspaceDropped

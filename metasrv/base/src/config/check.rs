@@ -59,6 +59,7 @@ pub fn check(settings: &mut Settings, problems: Vec<Problem>, purpose: ConfigPur
     let renewal_lane = checker.text("renewal-lane").map_or(Ok(true), |text| value::auto_or_off(&text));
     let renewal_lane = renewal_lane.map_err(|rule| checker.add_error("renewal-lane", &rule)).unwrap_or(true);
     let balance_delay = checker.duration("balance-delay");
+    let follower_replace_after = checker.duration("follower-replace-after");
     let console = checker.console(replicas_tls.as_ref());
     let config = match (name, grpc_addr, http_addr, advertise_addr, store, prefix, timing, log) {
         (
@@ -80,6 +81,7 @@ pub fn check(settings: &mut Settings, problems: Vec<Problem>, purpose: ConfigPur
             timing,
             sharding_round: ROUND,
             balance_delay,
+            follower_replace_after,
             renewal_lane,
             console,
             tls: replicas_tls,

@@ -47,6 +47,8 @@ pub struct Config {
     pub sharding_round: Duration,
     /// Time after a datanode's start before it takes part in balancing. `None` means two rounds.
     pub balance_delay: Option<Duration>,
+    /// Time after which the followers on an absent datanode are replaced. `None` means five minutes.
+    pub follower_replace_after: Option<Duration>,
     /// Whether leases are also renewed by UDP.
     pub renewal_lane: bool,
     /// Settings of the web console.

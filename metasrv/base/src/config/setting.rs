@@ -57,6 +57,12 @@ pub const SETTINGS: &[Setting] = &[
         "Time after a datanode's start before it takes part in balancing; 60s if not set",
     ),
     setting(
+        "follower-replace-after",
+        "DURATION",
+        None,
+        "Time after which the followers on an absent datanode are replaced; 5m if not set",
+    ),
+    setting(
         "renewal-lane",
         "auto|off",
         Some("auto"),

@@ -8,6 +8,7 @@ mod background;
 mod balance;
 pub(crate) mod diagnosis;
 mod failover;
+mod followers;
 mod keyspace;
 mod loss;
 mod node;

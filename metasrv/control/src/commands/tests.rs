@@ -304,6 +304,7 @@ fn new_regions(count: usize) -> NewRegions<'static> {
         reason: "a test",
         ranges: &[],
         zones: &[],
+        followers: 0,
     }
 }
 

@@ -1,6 +1,7 @@
 //! The state that all parts of the control loop share.
 
 pub mod claims;
+pub mod followers;
 pub mod impairment;
 pub mod settings;
 pub mod storage_calls;
@@ -20,6 +21,7 @@ use metasrv_core::sharding::SplitKeyResult;
 use metasrv_core::time::BootTime;
 
 use claims::Claims;
+use followers::FollowerWork;
 use impairment::Impairment;
 use metasrv_leader::mailbox::HeartbeatMailbox;
 use metasrv_leader::{BalanceTiming, Leader};
@@ -50,6 +52,7 @@ pub struct Context {
     pub split_hints: Vec<SplitHint>,
     pub migration_durations: RecentDurations,
     pub impairment: Impairment,
+    pub followers: FollowerWork,
     pub balance_timing: BalanceTiming,
     /// When the term's control loop was created.
     pub started_at: BootTime,
@@ -86,6 +89,7 @@ impl Context {
             split_hints: Vec::new(),
             migration_durations: RecentDurations::default(),
             impairment: Impairment::default(),
+            followers: FollowerWork::default(),
             balance_timing,
         }
     }

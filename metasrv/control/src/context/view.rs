@@ -157,6 +157,11 @@ pub fn scheduling(cx: &Context, node: &NodeKey, now: BootTime) -> NodeScheduling
     }
 }
 
+/// Returns whether an operator is draining the datanode. Unlike an orderly stop, such a drain cordons it.
+pub fn is_drained_by_operator(cx: &Context, node: &NodeKey) -> bool {
+    cx.claims.is_draining(node) && cx.settings.is_cordoned(node)
+}
+
 /// Returns [`scheduling`] for every datanode.
 pub fn scheduling_of_all(cx: &Context, now: BootTime) -> BTreeMap<NodeKey, NodeScheduling> {
     let datanodes = cx.leader.nodes().iter().filter(|entry| entry.key().role == Role::Datanode);

@@ -39,6 +39,7 @@ async fn an_id_is_given_once_also_where_the_counter_was_meddled_with() {
         reason: "for a test",
         ranges: &[],
         zones: &[],
+        followers: 0,
     };
     let create = async || leader.create_regions(&pushers, &wanted).await;
     let ids = |created: std::collections::BTreeMap<NodeKey, Vec<Reported>>| {

@@ -145,5 +145,13 @@ fn plan(
     };
     let LostNodeSnapshot { health, holder, exit_proof: certificate, .. } = *source;
     let source = LostNode { node: node.id, health, holder, certificate, regions: &regions };
-    Some(plan_evacuation(&situation, &source, cx.impairment.guards.get(&cluster)?, decision, now))
+    let successors = cx.leader.successors(cluster, regions.iter().map(|held| held.region));
+    Some(plan_evacuation(
+        &situation,
+        &source,
+        &successors,
+        cx.impairment.guards.get(&cluster)?,
+        decision,
+        now,
+    ))
 }

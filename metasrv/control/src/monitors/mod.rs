@@ -4,6 +4,7 @@ pub mod capacity;
 pub mod dropped_regions;
 pub mod fencing;
 pub mod fleet_health;
+pub mod followers;
 pub mod history;
 pub mod impairment;
 pub mod placement_audit;
@@ -28,6 +29,7 @@ pub struct Monitors {
     pub reachability: ports::ReachabilityProber,
     pub impairment: impairment::ImpairmentMonitor,
     pub capacity: capacity::CapacityMonitor,
+    pub followers: followers::FollowerMonitor,
     pub recovery: recovery::RecoveryMonitor,
     pub take_overs: take_overs::TakeOverMonitor,
     pub placement_audit: placement_audit::PlacementAudit,
@@ -47,6 +49,7 @@ impl Monitors {
             reachability: Default::default(),
             impairment: Default::default(),
             capacity: Default::default(),
+            followers: Default::default(),
             recovery: Default::default(),
             take_overs: Default::default(),
             placement_audit: Default::default(),

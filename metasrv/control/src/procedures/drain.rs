@@ -3,6 +3,9 @@
 //! A drain plans when a claim is released or a limit is raised, and once a second otherwise. It starts
 //! nothing while its datanode is lost: failover moves the remaining regions, and the drain ends when they are
 //! gone.
+//!
+//! An operator's drain also waits until the datanode's followers have warm replacements, or can get none. A
+//! datanode that is only shutting down keeps its followers.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -90,6 +93,8 @@ pub struct DrainRun {
     failed_targets: BTreeSet<NodeId>,
     /// The datanode is lost and still has regions.
     is_node_lost: bool,
+    /// The datanode leads no region, and its followers are being replaced.
+    is_replacing_followers: bool,
 }
 
 impl Procedure for DrainRun {
@@ -118,6 +123,12 @@ impl Procedure for DrainRun {
             return self.delete(End::Left, "").into();
         }
         let moves = match self.plan(cx, now) {
+            Some(Next::Finish(_)) if self.followers_left(cx) > 0 => {
+                self.progress = Progress { done: self.stored.drain.total, ..Progress::default() };
+                (self.is_replacing_followers, self.is_node_lost) = (true, false);
+                self.blocked.clear();
+                Vec::new()
+            }
             Some(Next::Finish(end)) => return self.delete(end, "").into(),
             Some(Next::Continue { begin, progress, blocked, full: _ }) => {
                 (self.progress, self.blocked, self.is_node_lost) = (progress, blocked, false);
@@ -182,7 +193,12 @@ impl Procedure for DrainRun {
             kind: "drain".to_owned(),
             cluster_id: self.stored.cluster.0,
             from_node: drain.node.0,
-            state: if self.is_node_lost { "node_lost" } else { "draining" }.to_owned(),
+            state: match (self.is_node_lost, self.is_replacing_followers) {
+                (true, _) => "node_lost",
+                (false, true) => "replacing_followers",
+                (false, false) => "draining",
+            }
+            .to_owned(),
             started_at_ms: drain.started_ms,
             reason: drain.reason.clone(),
             done: number(progress.done),
@@ -217,6 +233,7 @@ impl DrainRun {
             last_error: String::new(),
             failed_targets: BTreeSet::new(),
             is_node_lost: false,
+            is_replacing_followers: false,
         }
     }
 
@@ -238,6 +255,15 @@ impl DrainRun {
     fn delete(&mut self, end: End, reason: &str) -> Transaction {
         self.ending = Some(end);
         Transaction { events: vec![events::drain_ended(&self.stored, end, reason)], ..Transaction::default() }
+    }
+
+    /// Returns the number of the datanode's followers that the drain still waits for.
+    fn followers_left(&self, cx: &Context) -> usize {
+        if self.stored.leaving_nonce != 0 || !view::is_drained_by_operator(cx, &self.node()) {
+            return 0;
+        }
+        let stranded = cx.followers.stranded.get(&self.node()).copied().unwrap_or(0);
+        cx.leader.placements().regions_on(&self.node()).len().saturating_sub(stranded)
     }
 
     /// Returns whether the drain is for a process that was shutting down, and that process has ended.

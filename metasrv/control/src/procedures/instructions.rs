@@ -10,6 +10,8 @@
 //! | upgrade | the repeat interval | nothing until a heartbeat confirms it | the attempt failed |
 //! | close | the repeat interval | nothing until a heartbeat confirms it | nothing |
 //!
+//! A datanode that the region's placement lists is told to follow in place of closing, so that it keeps the data.
+//!
 //! All instructions of a procedure form one trace, even across leaders. The trace id derives from the ids of
 //! the installation and the procedure.
 //!
@@ -24,8 +26,8 @@ use metasrv_core::procedure::ProcedureId;
 use metasrv_core::procedure::instruction::{AddressedInstruction, Answer, Instruction, Reply};
 use metasrv_core::procedure::migrate::{Attempt, MigrationTimeouts};
 use metasrv_proto::admin::{
-    self, CatchUpRegions, CloseRegions, DowngradeRegions, FlushRegions, InstructionReply, OpenRegions,
-    PauseRegions, RegionTarget, UpgradeRegions, instruction,
+    self, CatchUpRegions, CloseRegions, DowngradeRegions, FlushRegions, FollowRegions, InstructionReply,
+    OpenRegions, PauseRegions, RegionTarget, UpgradeRegions, instruction,
 };
 use metasrv_proto::meta::MailboxHeader;
 use metasrv_proto::meta::mailbox_message::Payload;
@@ -34,7 +36,7 @@ use tracing::Instrument as _;
 use tracing::field::Empty;
 
 use metasrv_leader::Leader;
-use metasrv_leader::mailbox::{HeartbeatMailbox, MailboxError};
+use metasrv_leader::mailbox::{FOLLOW_REGIONS, HeartbeatMailbox, MailboxError};
 
 /// Timeout of an instruction to open a candidate. A datanode replies within 5 s, also while the open is still
 /// running.
@@ -129,8 +131,30 @@ async fn deliver(
     timeouts: &MigrationTimeouts,
     trace: Option<Context>,
 ) -> Delivery {
-    let subject = instruction_name(&tell.instruction);
-    let instruction = encode_instruction(leader.term().0, tell, route_attributes(leader, &tell.instruction));
+    let mut subject = instruction_name(&tell.instruction);
+    let mut instruction =
+        encode_instruction(leader.term().0, tell, route_attributes(leader, &tell.instruction));
+    if let Instruction::Close { region, .. } = tell.instruction
+        && leader.follower_state(region, node).is_some()
+    {
+        let routed = leader.nodes().route_of(region).and_then(|(routed, _)| leader.nodes().get(&routed));
+        match routed.and_then(|routed| routed.follow_target(region)) {
+            Some(target) => {
+                subject = FOLLOW_REGIONS;
+                instruction.action =
+                    Some(instruction::Action::FollowRegions(FollowRegions { regions: vec![target] }));
+            }
+            // Closing would end the follower too. A heartbeat response ends only its role as a candidate.
+            None if leader
+                .nodes()
+                .get(node)
+                .is_some_and(|it| it.follower_reports().state(region).is_some()) =>
+            {
+                return Delivery::default();
+            }
+            None => {}
+        }
+    }
     let mut message = mailbox.new_message(node, subject, Payload::Instruction(instruction));
     message.header = trace.map(|trace| MailboxHeader { tracing_context: trace.to_map() });
     let header = wire::response_header(node, leader.term(), leader.installation());

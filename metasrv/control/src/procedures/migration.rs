@@ -8,7 +8,7 @@
 //! | --- | --- | --- |
 //! | grants to the source | the transaction that stops it is *sent*; after the commit would be too late, because no successor waits for such a grant | the transaction has certainly failed, or the route has changed |
 //! | closing the target's copy as a stray | the first record is sent | the migration is rolled back, or the route names the target |
-//! | closing the source's copy | the route is sent | the target leads |
+//! | closing the source's copy | the route is sent | the target leads; for a source that becomes a follower, the migration ends |
 //! | instructing the target to lead | the route is sent while the source still writes | the source has paused |
 
 mod spec;
@@ -459,7 +459,8 @@ impl MigrationRun {
         let both = || std::iter::once(self.stored()).chain(then);
         let withheld = route.is_some() && both().any(|migration| migration.withholds() == route);
         let (from, to, region) = (self.from(), self.to(), self.region());
-        let kept_open = [from, to].map(|node| both().any(|migration| migration.keeps_open(node.id)));
+        let mut kept_open = [from, to].map(|node| both().any(|migration| migration.keeps_open(node.id)));
+        kept_open[0] |= self.stored().state == State::Closing && leader.placements().lists(region, &from);
         let deferred = both().any(|migration| migration.state == State::Pausing);
         if withheld != self.withheld {
             leader.nodes().withhold(&from, region, withheld);

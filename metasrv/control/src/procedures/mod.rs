@@ -9,6 +9,7 @@ mod events;
 mod instructions;
 pub mod merge;
 pub mod migration;
+pub mod preload;
 pub mod ranges;
 pub mod resume;
 pub mod runner;

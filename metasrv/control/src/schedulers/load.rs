@@ -21,7 +21,7 @@ use super::balance::{Members, MoveTracker};
 use super::scheduler::{ClusterView, Plan, Proposal, ProposalOutcome, ProposalResult};
 use crate::procedures::Action;
 use crate::procedures::merge::MergeSpec;
-use crate::procedures::migration::MigrationSpec;
+use crate::procedures::preload::PlannedMove;
 use crate::procedures::split::{SplitPoint, SplitSpec};
 use failures::FailedSteps;
 use metasrv_leader::{KnownKeyspace, Leader, SplitOrigin};
@@ -87,10 +87,7 @@ impl LoadSharding {
             }
             Step::Move { region, to } => {
                 moves.track(token, region, NodeKey::datanode(cluster, to), "load");
-                (
-                    vec![region],
-                    Box::new(MigrationSpec { region, to: Some(to), reason, drain: None, pins: false }),
-                )
+                (vec![region], Box::new(PlannedMove { region, to, reason }))
             }
         };
         let planned =

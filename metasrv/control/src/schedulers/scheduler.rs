@@ -10,6 +10,7 @@ use metasrv_core::sharding::{ROUND, SchedulingPause, WARM_UP_PERIOD};
 use metasrv_core::time::BootTime;
 use metasrv_proto::admin::Advice;
 
+use crate::context::followers::Preload;
 use crate::context::settings::BalanceMode;
 use crate::context::{Context, SplitHint, view};
 use crate::procedures::Action;
@@ -70,6 +71,23 @@ pub struct ClusterState {
     pub running_migrations: usize,
 }
 
+impl ClusterState {
+    /// Counts a move whose target is still loading as a running migration.
+    fn add_preload(&mut self, region: RegionId, preload: &Preload) {
+        if self.transfers.contains_key(&region) {
+            return;
+        }
+        self.transfers.insert(region, preload.to);
+        self.running_migrations += 1;
+        for node in [preload.from.id, preload.to] {
+            *self.migrations.entry(node).or_default() += 1;
+            let Ok(index) = self.candidates.binary_search_by_key(&node, |it| it.node) else { continue };
+            let candidate = &mut self.candidates[index];
+            *(if node == preload.to { &mut candidate.incoming } else { &mut candidate.outgoing }) += 1;
+        }
+    }
+}
+
 impl ClusterView {
     /// Copies the state that a plan needs.
     pub(crate) fn capture(cx: &Context, split_hints: Vec<SplitHint>, now: BootTime) -> ClusterView {
@@ -77,20 +95,23 @@ impl ClusterView {
         let state = |id| {
             let (candidates, running) = (view::candidates(cx, id, now), cx.claims.running(id));
             let migrations = candidates.iter().filter_map(|it| Some((it.node, running?.load(it.node))));
-            let state = ClusterState {
+            let mut state = ClusterState {
                 pause: view::scheduling_pause(cx, id, now),
                 transfers: cx.claims.transfers(id).map(|transfer| (transfer.region, transfer.to)).collect(),
                 migrations: migrations.filter(|(_, count)| *count > 0).collect(),
                 running_migrations: running.map_or(0, |running| running.count(Kind::Migration)),
                 candidates,
             };
+            for (region, preload) in cx.followers.preloads.iter().filter(|(_, it)| it.from.cluster == id) {
+                state.add_preload(*region, preload);
+            }
             (id, state)
         };
         ClusterView {
             leader: Arc::clone(&cx.leader),
             keyspaces: cx.leader.ready_keyspaces(),
             clusters: ids.into_iter().map(state).collect(),
-            claimed: cx.claims.regions(),
+            claimed: cx.claims.regions().into_iter().chain(cx.followers.preloads.keys().copied()).collect(),
             split_hints,
             balance_mode: cx.settings.balance_mode(),
             timing: cx.balance_timing,

@@ -17,6 +17,7 @@ fn one_region(on: Option<u64>) -> NewRegions<'static> {
         reason: "a test",
         ranges: &[],
         zones: &[],
+        followers: 0,
     }
 }
 

@@ -1,6 +1,6 @@
-//! Raises a condition for election candidates that are too old to support fencing.
+//! Raises a condition for election candidates that are too old to support fencing or followers.
 //!
-//! Such a replica would lead by leases alone. It would admit datanodes whose storage accepts stale writers,
+//! A replica without fencing would lead by leases alone. It would admit datanodes whose storage accepts stale writers,
 //! and would delay failovers until leases expire. `metactl fencing on` is rejected while such a replica
 //! exists, but one can join later.
 
@@ -19,7 +19,7 @@ use super::observer::ElectionView;
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Raises `ReplicaTooOld` for each candidate without fencing support, while this replica leads and fencing is
-/// on. Never returns.
+/// on, and likewise `FollowersUnsupported` while followers are wanted. Never returns.
 pub async fn watch(
     clock: Arc<dyn Clock>,
     metrics: Arc<Metrics>,
@@ -36,6 +36,15 @@ pub async fn watch(
                 older.version
             );
             metrics.found.raise(Kind::ReplicaTooOld, &older.name, &what, clock.now());
+        }
+        let wants_followers = leader.borrow().as_ref().is_some_and(|leader| leader.wants_followers());
+        let members = if wants_followers { view.borrow().members.clone() } else { Vec::new() };
+        for older in members.iter().filter(|member| !member.knows_followers) {
+            let what = format!(
+                "version {} does not support followers: under its lead, failovers are cold",
+                older.version
+            );
+            metrics.found.raise(Kind::FollowersUnsupported, &older.name, &what, clock.now());
         }
         tokio::time::sleep(CHECK_INTERVAL).await;
     }

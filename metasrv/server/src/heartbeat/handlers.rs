@@ -8,7 +8,7 @@
 //! | 3 | [`MailboxHandler`] | delivers instruction replies, and reports failures to open regions to the leader |
 //! | 4 | [`KeepLeaseHandler`] | records the node's last activity and address |
 //! | 5 | [`CollectStatsHandler`] | collects the stats of the node and its regions |
-//! | 6 | [`RegionLeaseHandler`] | records whether the node can write, and renews its region leases |
+//! | 6 | [`RegionLeaseHandler`] | records the node's followers and whether it can write, and renews its region leases |
 //! | 7 | [`PersistStatsHandler`] | queues stats for the store, in batches |
 //!
 //! An instruction reply arrives as a heartbeat request without stats. The mailbox handler runs early, and the
@@ -25,6 +25,7 @@ use metasrv_control::ActiveLeader;
 use metasrv_core::id::{ClusterId, Incarnation, NodeId, NodeKey, Role, Term};
 use metasrv_core::stats::NodeStat;
 use metasrv_core::time::{BootTime, Clock};
+use metasrv_leader::FollowerReply;
 use metasrv_leader::mailbox::{HeartbeatMailbox, OPEN_REGIONS, Pushers};
 use metasrv_proto::code;
 use metasrv_proto::meta::mailbox_message::Payload;
@@ -87,6 +88,8 @@ pub struct HeartbeatAccumulator {
     pub list_regions: bool,
     /// Whether the response requests current storage checks.
     pub storage_checks_wanted: bool,
+    /// The response to the node's report of its followers.
+    pub followers: FollowerReply,
 }
 
 impl HeartbeatAccumulator {
@@ -99,6 +102,8 @@ impl HeartbeatAccumulator {
             sequence,
             list_regions: self.list_regions,
             storage_checks_wanted: self.storage_checks_wanted,
+            list_followers: self.followers.needs_list,
+            followers_ready: self.followers.is_ready,
             ..HeartbeatResponse::default()
         }
     }

@@ -59,6 +59,8 @@ impl HeartbeatHandler for RegionLeaseHandler {
         }
         accumulator.storage_checks_wanted =
             leader.record_write_health(&context.node, process, request.write_health.as_deref(), context.now);
+        let (followers, is_handshake) = (request.follower_set.as_deref(), !request.capabilities.is_empty());
+        accumulator.followers = leader.record_followers(&context.node, process, followers, is_handshake);
         if !request.given_up_regions.is_empty() {
             leader.record_given_up(&context.node, process, &request.given_up_regions);
         }

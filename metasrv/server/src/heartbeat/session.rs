@@ -53,6 +53,8 @@ pub struct StreamSession {
     pub checks_take_overs: bool,
     /// Whether the node can list the regions in its storage.
     pub lists_stored_regions: bool,
+    /// Whether the node supports followers.
+    pub takes_followers: bool,
     /// The stream's pusher id, and a receiver that fires when another stream replaces this one.
     pub pusher: Option<(PusherId, ReplacementReceiver)>,
     /// Resolves when the leader's term ends. Must not be polled after that.
@@ -88,6 +90,7 @@ impl StreamSession {
             takes_ranges: false,
             checks_take_overs: false,
             lists_stored_regions: false,
+            takes_followers: false,
             pusher: None,
             answered,
         }
@@ -140,6 +143,9 @@ pub fn assign_node_key(
 
 /// Returns the capabilities in `named` that this server confirms in its handshake response.
 pub fn supported_capabilities(named: &[i32]) -> Vec<i32> {
-    let sets = i32::from(Capability::RegionSets);
-    if named.contains(&sets) { vec![sets] } else { Vec::new() }
+    [Capability::RegionSets, Capability::Followers]
+        .map(i32::from)
+        .into_iter()
+        .filter(|it| named.contains(it))
+        .collect()
 }

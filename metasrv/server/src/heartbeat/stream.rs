@@ -306,6 +306,7 @@ impl NodeStream {
             session.takes_ranges |= has(Capability::KeyRanges);
             session.checks_take_overs |= has(Capability::ChecksTakeOvers);
             session.lists_stored_regions |= has(Capability::ListsStoredRegions);
+            session.takes_followers |= has(Capability::Followers);
             if let Some(storage) = &request.storage {
                 session.storage = storage.id.as_str().into();
                 session.instance = storage.instance.as_str().into();
@@ -327,6 +328,7 @@ impl NodeStream {
                 supports_ranges: session.takes_ranges,
                 checks_take_overs: session.checks_take_overs,
                 lists_stored_regions: session.lists_stored_regions,
+                takes_followers: session.takes_followers,
             };
             match session.leader.identify(&node, process, &peer.addr, said, RECORD_TIMEOUT).await {
                 ProcessStatus::Current => session.was_current = true,

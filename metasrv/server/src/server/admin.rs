@@ -38,7 +38,7 @@ use crate::heartbeat::service::ReplicaState;
 /// Maximum number of regions that one call may create.
 const MAX_CREATED_REGIONS: u32 = 10_000;
 /// Maximum length of a region group label, in bytes.
-const MAX_GROUP_BYTES: usize = 256;
+pub const MAX_GROUP_BYTES: usize = 256;
 
 /// Implements the `Admin` gRPC service.
 pub struct AdminService {
@@ -118,6 +118,7 @@ impl AdminService {
                 "group (bytes): at most {MAX_GROUP_BYTES} are accepted"
             )));
         }
+        grpc_status::check_followers(&self.shared, request.followers)?;
         let leader = self.leader()?;
         if let Some(dispute) = self.shared.installations.dispute() {
             return Err(Status::failed_precondition(format!(
@@ -207,6 +208,8 @@ impl AdminService {
             status.configured_interval_ms = millis(leader.timing().heartbeat_interval);
             status.nodes_on_lane =
                 self.shared.udp_secret.map(|_| self.shared.metrics.lane_nodes.get().unsigned_abs());
+            [status.followers_wanted, status.followers_warm] = ["wanted", "warm"]
+                .map(|state| self.shared.metrics.followers.with_label_values(&[state]).get().unsigned_abs());
             status.nodes_connected = nodes::as_u64(self.shared.group.pushers().len());
             for entry in leader.nodes().iter() {
                 status.nodes = status.nodes.saturating_add(1);
@@ -235,6 +238,7 @@ async fn create_and_announce(
         reason: &request.reason,
         ranges: &[],
         zones: &[],
+        followers: request.followers,
     };
     let created =
         leader.create_regions(shared.group.pushers(), &wanted).await.map_err(create_error_status)?;

@@ -15,6 +15,7 @@ use std::sync::Arc;
 use metasrv_base::limits::MAX_REASON_BYTES;
 use metasrv_base::wire::not_leader_status;
 use metasrv_control::ActiveLeader;
+use metasrv_core::follower::MAX_FOLLOWERS;
 use metasrv_leader::ControlError;
 use metasrv_proto::admin::CandidateRecord;
 use tonic::metadata::MetadataValue;
@@ -59,6 +60,22 @@ pub fn require_support(
         let why = format!("replica {name} of version {version} {without}: upgrade all replicas first");
         Err(Status::failed_precondition(why))
     })
+}
+
+/// Validates a number of followers. Any number but 0 needs the support of every replica.
+///
+/// # Errors
+/// Returns `INVALID_ARGUMENT` if the number is too high, and `FAILED_PRECONDITION` if a replica is too old.
+pub fn check_followers(shared: &ReplicaState, followers: u32) -> Result<(), Status> {
+    match followers {
+        0 => Ok(()),
+        1..=MAX_FOLLOWERS => {
+            require_support(shared, |member| member.knows_followers, "does not support followers")
+        }
+        _ => Err(Status::invalid_argument(format!(
+            "followers: 0 to {MAX_FOLLOWERS} are accepted, not {followers}"
+        ))),
+    }
 }
 
 /// Validates the length of the reason that an operator gave for a command.

@@ -57,6 +57,7 @@ impl KeyspacesService {
 
     async fn handle_create(&self, request: CreateKeyspaceRequest) -> Result<CreateKeyspaceResponse, Status> {
         let new = validate_create(request)?;
+        grpc_status::check_followers(&self.shared, new.settings.as_ref().map_or(0, |it| it.followers))?;
         let leader = grpc_status::require_leader(&self.shared)?;
         grpc_status::require_support(&self.shared, |member| member.knows_ranges, "cannot read keyspaces")?;
         // Spawn a task, so that the creation runs to its last transaction even if the caller disconnects.
@@ -83,12 +84,14 @@ impl KeyspacesService {
         check_name(&request.name).map_err(|unfit| invalid(&unfit))?;
         check_settings(request.auto.unwrap_or_default(), request.weight.unwrap_or_default())?;
         check_zones(request.zones.as_ref().map_or(&[], |zones| &zones.names))?;
+        grpc_status::check_followers(&self.shared, request.followers.unwrap_or_default())?;
         grpc_status::check_reason(&request.reason)?;
         let leader = grpc_status::require_leader(&self.shared)?;
         let changing = async move {
             let keyspace = leader.configure_keyspace(&request).await.map_err(keyspace_error_status)?;
+            let affects_placement = request.zones.is_some() || request.followers.is_some();
             let warnings =
-                request.zones.map(|_| leader.keyspace_warnings(&keyspace.name)).unwrap_or_default();
+                if affects_placement { leader.keyspace_warnings(&keyspace.name) } else { Vec::new() };
             Ok(ConfigureKeyspaceResponse { keyspace: Some(keyspace), warnings })
         };
         let changed = tokio::spawn(actor::inherit(changing).in_current_span()).await;

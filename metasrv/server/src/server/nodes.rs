@@ -4,9 +4,10 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use metasrv_control::{ActiveLeader, health_name};
+use metasrv_core::follower::FollowerState;
 use metasrv_core::grant::Reported;
 use metasrv_core::health_verdict::Contact;
-use metasrv_core::id::{NodeKey, RegionId, Role};
+use metasrv_core::id::{ClusterId, NodeId, NodeKey, RegionId, Role};
 use metasrv_core::time::BootTime;
 use metasrv_leader::mailbox::Pushers;
 use metasrv_leader::{Node, NodeScheduling};
@@ -85,6 +86,10 @@ pub async fn list_nodes(
             let is_heard = leader.contact(&entry, now) == Contact::Heard;
             let [rcus_per_second, wcus_per_second, approximate_bytes] =
                 if is_heard { entry.throughput.rates_and_size() } else { [None; 3] };
+            let (mut assigned, reports) = (leader.placements().regions_on(&key), entry.follower_reports());
+            assigned.retain(|region| !entry.regions.contains_key(region));
+            let warm =
+                assigned.iter().filter(|it| is_heard && reports.state(**it) == Some(FollowerState::Warm));
             let node = admin::Node {
                 node_id: key.id.0,
                 cluster_id: key.cluster.0,
@@ -99,7 +104,7 @@ pub async fn list_nodes(
                 persisted_stats: as_u64(stats.get(&key).copied().unwrap_or(0)),
                 version: entry.version.to_string(),
                 persisted_term: leases.get(&key).copied().unwrap_or(0),
-                hostname: entry.hostname.clone(),
+                hostname: entry.hostname.to_string(),
                 zone: entry.zone.clone(),
                 host: entry.host.clone(),
                 weight: entry.capacity(),
@@ -126,7 +131,10 @@ pub async fn list_nodes(
                 storage_check: storage_check_name(&entry).to_owned(),
                 stuck_regions: as_u64(entry.stuck_regions()),
                 problem: entry.describe_problems(),
-                ..Default::default()
+                followers: as_u64(assigned.len()),
+                followers_warm: as_u64(warm.count()),
+                follower_lag_ms: (is_heard && !reports.copies.is_empty()).then_some(reports.max_lag_ms),
+                takes_followers: entry.takes_followers == Some(true),
             };
             (key, node)
         })
@@ -185,7 +193,7 @@ pub fn as_u64(count: usize) -> u64 {
     u64::try_from(count).unwrap_or(u64::MAX)
 }
 
-/// Builds the list entry for a region from the leader's state.
+/// Builds the list entry for a region from the leader's state. [`add_followers`] completes it.
 pub fn describe_region(
     leader: &ActiveLeader,
     key: &NodeKey,
@@ -222,7 +230,17 @@ pub fn describe_region(
         bytes: load.map(|load| load.bytes),
         writer: writer.name().to_owned(),
         pinned: region.attributes.pinned,
-        ..Default::default()
+        wanted_followers: leader.wanted_followers(RegionId(id), region),
+        followers: Vec::new(),
+    }
+}
+
+/// Adds the followers to list entries. This locks their datanodes, so the caller must hold no node's lock.
+pub fn add_followers(leader: &ActiveLeader, regions: &mut [admin::Region]) {
+    let now = leader.clock().now();
+    for region in regions.iter_mut().filter(|region| region.wanted_followers > 0) {
+        let routed = NodeKey::datanode(ClusterId(region.cluster_id), NodeId(region.node_id));
+        region.followers = leader.describe_followers(RegionId(region.region_id), &routed, now);
     }
 }
 

@@ -22,7 +22,8 @@ use metasrv_proto::admin::{
     FencingResponse, GetBalanceRequest, GetBalanceResponse, GetFailoverRequest, GetFailoverResponse,
     ListEventsRequest, ListEventsResponse, ListProceduresRequest, ListProceduresResponse,
     MigrateRegionRequest, MigrateRegionResponse, RebalanceRequest, RebalanceResponse, SetBalanceRequest,
-    SetFailoverRequest, SetMaintenanceRequest, StatsRecord, UnpinRegionsRequest, UnpinRegionsResponse,
+    SetFailoverRequest, SetFollowersRequest, SetFollowersResponse, SetMaintenanceRequest, StatsRecord,
+    UnpinRegionsRequest, UnpinRegionsResponse,
 };
 use metasrv_store::schema::keys::Keys;
 use metasrv_store::schema::record;
@@ -30,6 +31,7 @@ use metasrv_store::snapshot::check;
 use metasrv_store::store::Store;
 use tonic::{Request, Response, Status};
 
+use super::admin::MAX_GROUP_BYTES;
 use super::{grpc_status, history};
 use crate::heartbeat::service::ReplicaState;
 
@@ -38,6 +40,9 @@ const EXPLAIN_EVENT_LIMIT: u32 = 10;
 
 /// Maximum number of regions in one request to unpin. Their routes and events fit into one transaction.
 const MAX_UNPINNED_REGIONS: usize = 100;
+
+/// Maximum number of region ids in one request to set followers.
+const MAX_SELECTED_REGIONS: usize = 1_000;
 
 /// Implements the `Operations` gRPC service.
 pub struct OperationsService {
@@ -227,6 +232,16 @@ impl Operations for OperationsService {
             .await
     }
 
+    async fn set_followers(
+        &self,
+        request: Request<SetFollowersRequest>,
+    ) -> Result<Response<SetFollowersResponse>, Status> {
+        if let Err(refusal) = grpc_status::check_followers(&self.shared, request.get_ref().followers) {
+            return grpc_status::count_and_respond(&self.shared, "set_followers", Err(refusal));
+        }
+        self.handle_command("set_followers", request, check_set_followers).await
+    }
+
     async fn unpin_regions(
         &self,
         request: Request<UnpinRegionsRequest>,
@@ -386,6 +401,23 @@ fn check_unpin_regions(request: &UnpinRegionsRequest) -> Result<(), Status> {
     let count = request.region_ids.len();
     if !(1..=MAX_UNPINNED_REGIONS).contains(&count) {
         return Err(invalid("region_ids", format!("1 to {MAX_UNPINNED_REGIONS} are accepted, not {count}")));
+    }
+    grpc_status::check_reason(&request.reason)
+}
+
+fn check_set_followers(request: &SetFollowersRequest) -> Result<(), Status> {
+    let count = request.region_ids.len();
+    if (count == 0) == request.group.is_empty() {
+        return Err(invalid("region_ids", "give either region ids or a group".to_owned()));
+    }
+    if count > MAX_SELECTED_REGIONS {
+        return Err(invalid(
+            "region_ids",
+            format!("at most {MAX_SELECTED_REGIONS} are accepted, not {count}"),
+        ));
+    }
+    if request.group.len() > MAX_GROUP_BYTES {
+        return Err(invalid("group", format!("at most {MAX_GROUP_BYTES} bytes are accepted")));
     }
     grpc_status::check_reason(&request.reason)
 }

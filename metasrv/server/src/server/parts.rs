@@ -156,7 +156,8 @@ impl ReplicaParts {
             balance_timing: metasrv_leader::BalanceTiming::new(
                 self.config.sharding_round,
                 self.config.balance_delay,
-            ),
+            )
+            .with_follower_replace_after(self.config.follower_replace_after),
             mirror: self.mirror.clone(),
             mailbox: Arc::clone(&self.mailbox),
             peers: self.peers.clone(),

@@ -15,7 +15,7 @@ use metasrv_core::id::{NodeKey, RegionId};
 use metasrv_proto::admin::{self, FindRegionsRequest, ListRegionsResponse};
 use tonic::Status;
 
-use super::nodes::{CHUNK_SIZE, describe_region};
+use super::nodes::{CHUNK_SIZE, add_followers, describe_region};
 use super::standby_view::StandbyReader;
 
 /// Streams the leader's regions. If `on` is set, includes only the regions on nodes with that id.
@@ -86,7 +86,9 @@ pub fn find(leader: &ActiveLeader, wanted: &FindRegionsRequest, limit: usize) ->
             }
         }
     }
-    found.into_values().collect()
+    let mut found: Vec<admin::Region> = found.into_values().collect();
+    add_followers(leader, &mut found);
+    found
 }
 
 /// Streams pages from `part` until one is not full. An empty list yields one empty message.
@@ -131,6 +133,7 @@ fn leader_page(leader: &ActiveLeader, on: Option<u64>, after: Option<RegionId>) 
         };
         regions.extend(describe(&node).or_else(elsewhere));
     }
+    add_followers(leader, &mut regions);
     regions
 }
 

@@ -95,6 +95,19 @@ fn region_page(state: &MirroredState, on: Option<u64>, after: Option<RegionId>) 
     };
     let described = merge_regions(nodes, next, after, CHUNK_SIZE).into_iter().filter_map(|(id, key)| {
         let region = state.routes.get(&key)?.get(&id)?;
+        let placement = state.placements.get(&id).map(|held| &held.value);
+        let wanted_followers = match region.range().and(region.group()) {
+            Some(name) => {
+                state.keyspaces.get(&**name).and_then(|it| Some(it.value.settings.as_ref()?.followers))
+            }
+            None => placement.map(|placement| placement.followers),
+        };
+        let followers = placement.iter().flat_map(|it| &it.node_ids).filter(|node| **node != key.id.0);
+        let unknown = |node: &u64| admin::RegionFollower {
+            node_id: *node,
+            state: UNKNOWN.to_owned(),
+            ..Default::default()
+        };
         Some(admin::Region {
             region_id: id.0,
             cluster_id: key.cluster.0,
@@ -108,6 +121,8 @@ fn region_page(state: &MirroredState, on: Option<u64>, after: Option<RegionId>) 
             pinned: region.attributes.pinned,
             group: region.group().map(|group| (**group).to_owned()).unwrap_or_default(),
             storage: region.attributes.storage.as_deref().unwrap_or(state.storage(&key)).to_owned(),
+            wanted_followers: wanted_followers.unwrap_or(0),
+            followers: followers.map(unknown).collect(),
             ..admin::Region::default()
         })
     });
@@ -147,7 +162,7 @@ impl StoredNodes {
                 persisted_stats: 0,
                 version: node.version.to_string(),
                 persisted_term: node.lease_record_term.0,
-                hostname: node.hostname.clone(),
+                hostname: node.hostname.to_string(),
                 zone: node.zone.clone(),
                 host: node.host.clone(),
                 weight: node.capacity(),

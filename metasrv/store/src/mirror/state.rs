@@ -9,6 +9,7 @@
 //! | settings | `order/…` | operator settings for nodes, failover and balancing |
 //! | fencing | `order/fencing` | whether datanodes may write past their leases |
 //! | keyspaces | `keyspace/…` | the keyspaces, and whether they are complete |
+//! | placements | `placement/…` | the datanodes that keep a copy of each region with followers |
 //! | procedures | `procedure/…` | running migrations and drains |
 //! | sequence | `sequence/region` | the last allocated region id |
 //! | fences | `election/…` | the revisions and the term of each election key |
@@ -23,7 +24,7 @@ use metasrv_core::procedure::ProcedureId;
 use metasrv_core::region_map::RegionMap;
 use metasrv_proto::admin::{
     BalanceOrderRecord, CandidateRecord, CounterRecord, FailoverOrderRecord, FencingRecord, KeyspaceRecord,
-    NodeLeaseRecord, NodeOrderRecord, NodeRecord, ProcedureRecord, RouteRecord,
+    NodeLeaseRecord, NodeOrderRecord, NodeRecord, PlacementRecord, ProcedureRecord, RouteRecord,
 };
 use prost::Message;
 
@@ -97,6 +98,8 @@ pub struct MirroredState {
     pub fencing: Option<Versioned<FencingRecord>>,
     /// The keyspace records, by name.
     pub keyspaces: BTreeMap<String, Versioned<KeyspaceRecord>>,
+    /// The datanodes that keep a copy of each region with followers.
+    pub placements: HashMap<RegionId, Versioned<PlacementRecord>>,
     /// The running migrations and drains, by id.
     pub procedures: BTreeMap<ProcedureId, Versioned<ProcedureRecord>>,
     /// The candidates in the leader election, by election key.
@@ -157,6 +160,7 @@ impl MirroredState {
             KeyKind::Process(node) => decode_into_map(&mut self.processes, node, record),
             KeyKind::Lease(node) => decode_into_map(&mut self.leases, node, record),
             KeyKind::Route(region) => self.insert_route(region, record),
+            KeyKind::Placement(region) => decode_into_map(&mut self.placements, region, record),
             KeyKind::Sequence => decode_into_slot(&mut self.sequence, record),
             KeyKind::NodeSettings(node) => decode_into_map(&mut self.node_settings, node, record),
             KeyKind::FailoverSettings => decode_into_slot(&mut self.failover_settings, record),
@@ -189,6 +193,7 @@ impl MirroredState {
             KeyKind::Process(node) => drop(self.processes.remove(&node)),
             KeyKind::Lease(node) => drop(self.leases.remove(&node)),
             KeyKind::Route(region) => self.remove_route(region),
+            KeyKind::Placement(region) => drop(self.placements.remove(&region)),
             KeyKind::Sequence => self.sequence = None,
             KeyKind::NodeSettings(node) => drop(self.node_settings.remove(&node)),
             KeyKind::FailoverSettings => self.failover_settings = None,
@@ -219,7 +224,7 @@ impl MirroredState {
     }
 
     /// Returns a cheap copy without the routes, which make up most of the state. Nodes that have routes keep
-    /// an empty entry. Keyspaces, election keys and the region id counter are also omitted.
+    /// an empty entry. Keyspaces, placements, election keys and the region id counter are also omitted.
     pub fn without_routes(&self) -> MirroredState {
         MirroredState {
             revision: self.revision,
@@ -246,6 +251,11 @@ impl MirroredState {
     /// none.
     pub fn storage(&self, node: &NodeKey) -> &str {
         self.processes.get(node).map_or("", |held| held.value.storage.as_str())
+    }
+
+    /// Returns the node that a region is routed to.
+    pub fn node_of(&self, region: RegionId) -> Option<NodeKey> {
+        self.region_index.regions.get(&region).and_then(|number| self.region_index.node(*number))
     }
 
     /// Returns the number of regions that have a route.
@@ -301,7 +311,8 @@ impl MirroredState {
         let fencing = self.fencing.iter().map(|held| (KeyKind::Fencing, held.revision));
         let balance = self.balance_settings.iter().map(|held| (KeyKind::BalanceSettings, held.revision));
         let wanted = orders.chain(failover).chain(balance).chain(fencing).chain(procedures);
-        processes.chain(leases).chain(routes).chain(sequence).chain(wanted).collect()
+        let placements = self.placements.iter().map(|(id, held)| (KeyKind::Placement(*id), held.revision));
+        processes.chain(leases).chain(routes).chain(placements).chain(sequence).chain(wanted).collect()
     }
 }
 
@@ -311,6 +322,7 @@ enum KeyKind {
     Process(NodeKey),
     Lease(NodeKey),
     Route(RegionId),
+    Placement(RegionId),
     Sequence,
     NodeSettings(NodeKey),
     FailoverSettings,
@@ -336,6 +348,8 @@ impl KeyKind {
             keys.parse_node(key).map_or(KeyKind::Unknown, KeyKind::Process)
         } else if key.starts_with(&keys.all_node_settings()) {
             keys.parse_node_settings(key).map_or(KeyKind::Unknown, KeyKind::NodeSettings)
+        } else if key.starts_with(&keys.placements()) {
+            keys.parse_placement(key).map_or(KeyKind::Unknown, KeyKind::Placement)
         } else if key.starts_with(&keys.procedures()) {
             keys.parse_procedure(key).map_or(KeyKind::Unknown, KeyKind::Procedure)
         } else if key.starts_with(&keys.keyspaces()) {

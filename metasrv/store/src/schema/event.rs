@@ -157,11 +157,21 @@ pub fn keyspace_changed(name: &str, settings: &KeyspaceSettings, why: &str) -> S
     let KeyspaceSettings { weight, max_bytes, .. } = settings;
     let auto = sharding_mode_name(settings.auto());
     let zones = if settings.zones.is_empty() { "any".to_owned() } else { settings.zones.join(",") };
+    let followers = match settings.followers {
+        0 => String::new(),
+        followers => format!(", followers {followers}"),
+    };
     let settings = format!(
-        "{name}: auto {auto}, weight {weight}, max-bytes {max_bytes}, zones {zones}{}",
+        "{name}: auto {auto}, weight {weight}, max-bytes {max_bytes}, zones {zones}{followers}{}",
         reason_suffix(why)
     );
     new_event(EventKind::KeyspaceChanged, &settings)
+}
+
+/// Returns the event for a new number of followers of a region outside any keyspace.
+pub fn followers_set(cluster: ClusterId, region: RegionId, followers: u32, why: &str) -> StoredEvent {
+    let why = format!("followers {followers}{}", reason_suffix(why));
+    StoredEvent { cluster_id: cluster.0, region_id: region.0, ..new_event(EventKind::FollowersSet, &why) }
 }
 
 /// Returns the event for a keyspace that is dropped with all its regions.

@@ -42,6 +42,7 @@ fn little_is_enough() {
             timing: Timing::default(),
             sharding_round: ROUND,
             balance_delay: None,
+            follower_replace_after: None,
             renewal_lane: true,
             console: Default::default(),
             tls: None,

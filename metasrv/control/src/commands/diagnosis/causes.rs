@@ -244,7 +244,7 @@ fn restore_cause(cx: &Context, region: RegionId) -> Cause {
 
 /// Names a datanode with its host and address, as in `datanode 3 (host-a, 127.0.0.1:4001)`.
 pub(super) fn describe_node(key: &NodeKey, node: &Node) -> String {
-    let host = [&node.host, &node.hostname].into_iter().find(|host| !host.is_empty());
+    let host = [&*node.host, &*node.hostname].into_iter().find(|host| !host.is_empty());
     let host = host.map_or_else(String::new, |host| format!("{host}, "));
     format!("datanode {} ({host}{})", key.id, node.addr)
 }

@@ -14,7 +14,7 @@
 use std::collections::BTreeMap;
 
 use metasrv_core::detector::Health;
-use metasrv_core::failover::{BlockReason, LostNode, Situation, plan};
+use metasrv_core::failover::{BlockReason, LostNode, Situation, plan_with_followers};
 use metasrv_core::failover_brake::PauseReason;
 use metasrv_core::id::{NodeKey, RegionId};
 use metasrv_core::placement::{self, Candidate, Explanation, Group, Needs, Outcome};
@@ -80,7 +80,11 @@ pub fn region(
         writer: writer.name().to_owned(),
         pinned: cx.leader.find_route(region).is_some_and(|(_, route)| route.attributes.pinned),
         causes: causes::for_regions(cx, writer.is_missing().then_some((node, region)), now),
-        ..Default::default()
+        wanted_followers: cx
+            .leader
+            .find_route(region)
+            .map_or(0, |(_, it)| cx.leader.wanted_followers(region, &it)),
+        followers: cx.leader.describe_followers(region, &node, now),
     })
 }
 
@@ -156,6 +160,7 @@ fn describe_failover(
             "{node} is lost, and maintenance is on, so that nothing moves by itself: {reason}"
         ));
     }
+    let successors = cx.leader.successors(node.cluster, [region]);
     let entry = cx.leader.nodes().get(node)?;
     let snapshot = RegionSnapshot::from_route(&cx.leader, &entry, region, entry.regions.get(&region)?);
     let held = [snapshot.as_plan_input()];
@@ -178,7 +183,7 @@ fn describe_failover(
         candidates,
         groups,
     };
-    let plan = plan(&situation, now);
+    let plan = plan_with_followers(&situation, &successors, now);
     let mut verdict = match (plan.takeovers.first(), plan.stays.first()) {
         (Some(takeover), _) => format!("it is about to be given to node {}: {}", takeover.to, takeover.by),
         (None, stay) => match &stay?.why {

@@ -4,6 +4,7 @@
 //! heartbeats, execute migrations, and report storage checks as the SDK does.
 
 mod balance;
+mod followers;
 mod impairment;
 mod machine;
 mod world;

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use metasrv_core::follower::Successors;
 use metasrv_core::id::{NodeId, NodeKey, RegionId};
 use metasrv_core::placement::{Candidate, Group, Placer};
 
@@ -19,16 +20,19 @@ pub struct TargetChooser<'a> {
     placer: Placer<'a>,
     /// Region counts by datanode for each group that has been needed so far.
     groups: BTreeMap<String, Group>,
+    /// The followers of the regions that were asked for so far.
+    successors: Successors,
 }
 
 impl<'a> TargetChooser<'a> {
     /// Creates a chooser for the regions of `from`. `candidates` comes from [`view::candidates`] for its
     /// cluster.
     pub fn new(cx: &'a Context, from: NodeKey, candidates: &'a [Candidate]) -> TargetChooser<'a> {
-        TargetChooser { cx, from, candidates, placer: Placer::new(candidates), groups: BTreeMap::new() }
+        let (placer, successors) = (Placer::new(candidates), Successors::default());
+        TargetChooser { cx, from, candidates, placer, groups: BTreeMap::new(), successors }
     }
 
-    /// Returns the target datanode for one region.
+    /// Returns the target datanode for one region: one of its followers, if one is eligible.
     ///
     /// # Errors
     /// A message for operators that explains why no datanode can take the region.
@@ -36,14 +40,19 @@ impl<'a> TargetChooser<'a> {
         let from = self.from;
         let snapshot = RegionSnapshot::lookup(&self.cx.leader, &from, region);
         let needs = snapshot.needs();
+        self.cx.leader.add_successors(&mut self.successors, from.cluster, [region]);
+        let (placer, successors) = (&mut self.placer, &self.successors);
         let chosen = match region_group(self.cx, &from, region) {
-            None => self.placer.place(Some(from.id), needs.storage),
+            None => successors
+                .place(placer, &mut Group::new(), (region, from.id), needs, |_| true)
+                .or_else(|| placer.place(Some(from.id), needs.storage)),
             Some(label) => {
                 let cx = self.cx;
                 let group =
                     self.groups.entry(label).or_insert_with_key(|label| count_group(cx, &from, label));
                 view::remove_from_group(group, from.id);
-                self.placer.place_in_group(group, Some(from.id), needs)
+                let follower = successors.place(placer, group, (region, from.id), needs, |_| true);
+                follower.or_else(|| placer.place_in_group(group, Some(from.id), needs))
             }
         };
         chosen.ok_or_else(|| no_candidate_reason(self.candidates, from.cluster, Some(from.id), needs))

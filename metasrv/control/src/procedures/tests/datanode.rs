@@ -2,11 +2,15 @@
 //! epoch accepts no more grants for that epoch, and an instruction with an outdated epoch is refused.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
+use metasrv_core::follower::{FollowerState, hash_follower};
 use metasrv_core::id::{Epoch, Incarnation, RegionId};
 use metasrv_core::time::BootTime;
 use metasrv_proto::admin::instruction::Action;
-use metasrv_proto::admin::{Instruction, InstructionReply, RegionOutcome, RegionTarget};
+use metasrv_proto::admin::{
+    FollowerSet, FollowerStat, Instruction, InstructionReply, RegionOutcome, RegionTarget,
+};
 use metasrv_proto::meta::{RegionRole, RegionStat};
 
 use super::INITIAL_EPOCH;
@@ -35,6 +39,14 @@ pub(crate) struct Datanode {
     pub(crate) is_silent: bool,
     /// The time, name and region of each received instruction.
     pub(crate) received: Vec<(BootTime, &'static str, RegionId)>,
+    /// The epoch of each follower, and the time from which it is warm.
+    pub(crate) followers: BTreeMap<RegionId, (Epoch, BootTime)>,
+    /// The time that a follower needs to load.
+    pub(crate) load_time: Duration,
+    /// Whether all followers fail.
+    pub(crate) followers_fail: bool,
+    /// Number of times that a region was loaded from the beginning.
+    pub(crate) loads: usize,
 }
 
 impl Datanode {
@@ -58,6 +70,29 @@ impl Datanode {
         self.regions.iter().map(one).collect()
     }
 
+    /// Returns the complete set of followers for a heartbeat.
+    pub(crate) fn follower_set(&self, now: BootTime) -> FollowerSet {
+        let mut set = FollowerSet { complete: true, ..FollowerSet::default() };
+        for (region, (epoch, warm_at)) in &self.followers {
+            let state = match (self.followers_fail, now >= *warm_at) {
+                (true, _) => FollowerState::Failed,
+                (false, true) => FollowerState::Warm,
+                (false, false) => FollowerState::Loading,
+            };
+            set.digest = set.digest.wrapping_add(hash_follower(*region, *epoch, state));
+            let (region_id, state) = (region.0, state.to_wire());
+            set.followers.push(FollowerStat { region_id, epoch: epoch.0, state, error: String::new() });
+        }
+        set
+    }
+
+    /// Counts a load, unless the datanode has the region's data in some role.
+    fn load(&mut self, region: RegionId) -> bool {
+        let is_cold = !self.regions.contains_key(&region) && !self.followers.contains_key(&region);
+        self.loads += usize::from(is_cold);
+        is_cold
+    }
+
     /// Returns whether the datanode may write to the region at `now`.
     pub(crate) fn writes(&self, region: RegionId, now: BootTime) -> bool {
         self.regions.get(&region).is_some_and(|copy| now < copy.writable_until)
@@ -79,6 +114,8 @@ impl Datanode {
     pub(crate) fn open(&mut self, region: RegionId, epoch: Epoch) {
         let held = self.regions.get(&region).map_or(Epoch(0), |copy| copy.epoch);
         if epoch > held {
+            self.load(region);
+            self.followers.remove(&region);
             let copy = RegionCopy { epoch, is_candidate: false, writable_until: BootTime::ZERO };
             self.regions.insert(region, copy);
         }
@@ -108,7 +145,7 @@ impl Datanode {
         let is_meant = [0, self.process.nonce].contains(&instruction.incarnation_nonce);
         let carry_out = |target: &RegionTarget| {
             let done = match is_meant && !self.refuses.contains(name) {
-                true => self.on_region(name, target),
+                true => self.on_region(name, target, now),
                 false => Err("refused".to_owned()),
             };
             let (position, error) = match done {
@@ -120,19 +157,30 @@ impl Datanode {
         Some(InstructionReply { outcomes: targets.iter().map(carry_out).collect() })
     }
 
-    fn on_region(&mut self, name: &str, target: &RegionTarget) -> Result<u64, String> {
+    fn on_region(&mut self, name: &str, target: &RegionTarget, now: BootTime) -> Result<u64, String> {
         let (region, epoch) = (RegionId(target.region_id), Epoch(target.epoch));
         if self.regions.get(&region).is_some_and(|copy| copy.epoch > epoch) {
             return Err("it is held under a higher epoch".to_owned());
         }
         match name {
             "open_candidate" => {
+                self.load(region);
                 let copy = RegionCopy { epoch, is_candidate: true, writable_until: BootTime::ZERO };
                 self.regions.insert(region, copy);
             }
             "open" | "upgrade" => self.open(region, epoch),
             "close" => {
+                self.followers.remove(&region);
+                self.regions.retain(|other, _| *other != region || target.follower);
+            }
+            "follow" if self.regions.get(&region).is_some_and(|it| it.epoch == epoch && !it.is_candidate) => {
+                return Err("it is led under this epoch".to_owned());
+            }
+            "follow" => {
+                let warm_at = if self.load(region) { now + self.load_time } else { now };
                 self.regions.remove(&region);
+                let follower = self.followers.entry(region).or_insert((epoch, warm_at));
+                follower.0 = epoch.max(follower.0);
             }
             "downgrade" => {
                 self.stopped.insert(region, epoch);

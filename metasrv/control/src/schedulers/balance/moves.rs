@@ -9,6 +9,7 @@ use metasrv_core::procedure::drain::BackOff;
 use metasrv_core::time::BootTime;
 
 use crate::procedures::migration::MigrationSpec;
+use crate::procedures::preload::PlannedMove;
 use crate::schedulers::scheduler::{ClusterView, Proposal, ProposalOutcome, ProposalResult};
 use metasrv_leader::Leader;
 
@@ -50,7 +51,9 @@ impl MoveTracker {
     /// Returns the proposal for a planned move, and follows it. Returns `None` if the region has left its datanode.
     pub fn propose(&mut self, view: &ClusterView, cluster: ClusterId, planned: &Move) -> Option<Proposal> {
         let (rule, token) = (planned.reason.rule(), self.new_token());
-        let proposal = proposal(view, cluster, planned, token, format!("by {rule}: {planned}"))?;
+        let reason = format!("by {rule}: {planned}");
+        let mut proposal = proposal(view, cluster, planned, token, reason.clone())?;
+        proposal.action = Box::new(PlannedMove { region: planned.region, to: planned.to, reason });
         self.track(token, planned.region, NodeKey::datanode(cluster, planned.to), rule);
         Some(proposal)
     }

@@ -19,8 +19,8 @@ use crate::context::view::REGIONS_PER_LOCK;
 use crate::schedulers::scheduler::ClusterView;
 use metasrv_leader::Node;
 
-/// The group and the keyspace that the regions of one class share.
-type ClassKey = (Option<Arc<str>>, Option<u64>);
+/// The group and the keyspace that the regions of one class share, and whether their targets must support followers.
+type ClassKey = (Option<Arc<str>>, Option<u64>, bool);
 
 /// The regions of one cluster.
 pub struct Survey<'a> {
@@ -35,6 +35,8 @@ pub struct Survey<'a> {
     regions: Vec<balance::Region>,
     /// The load of each datanode's regions without a keyspace, in units per second.
     other_load: Vec<u64>,
+    /// For each datanode that supports followers, the regions that it follows.
+    followed: Vec<Option<Vec<RegionId>>>,
 }
 
 impl<'a> Survey<'a> {
@@ -51,6 +53,7 @@ impl<'a> Survey<'a> {
             group_numbers: BTreeMap::new(),
             regions: Vec::with_capacity(candidates.iter().map(|candidate| candidate.regions).sum()),
             other_load: vec![0; candidates.len()],
+            followed: vec![None; candidates.len()],
         };
         let Some(cluster) = cluster else { return survey };
         let mut seen_moving = BTreeSet::new();
@@ -58,6 +61,11 @@ impl<'a> Survey<'a> {
             let mut after = None;
             while let Some(node) = view.leader.nodes().get(&NodeKey::datanode(id, candidate.node)) {
                 survey.other_load[index] = node.loads.others();
+                if after.is_none() && node.takes_followers == Some(true) {
+                    let mut listed = view.leader.placements().regions_on(node.key());
+                    listed.retain(|region| !node.regions.contains_key(region));
+                    survey.followed[index] = Some(listed);
+                }
                 let mut walked = 0;
                 for (region, route) in node.regions.iter_after(after).take(REGIONS_PER_LOCK) {
                     (after, walked) = (Some(*region), walked + 1);
@@ -84,9 +92,12 @@ impl<'a> Survey<'a> {
     /// Runs the planner. The limits on each datanode's migrations apply only if `is_limited` is set.
     pub fn plan(&self, members: &Members, is_limited: bool, options: &Options) -> Plan {
         let mut kinds = BTreeMap::new();
-        let nodes = self.candidates.iter().zip(&self.other_load).map(|(candidate, other_load)| {
+        let nodes = self.candidates.iter().zip(&self.other_load).zip(&self.followed);
+        let nodes = nodes.map(|((candidate, other_load), followed)| {
             let (mut node, next_kind) = (balance::Node::from_candidate(candidate), kinds.len());
-            node.kind = *kinds.entry((&candidate.keyspaces, candidate.takes_ranges)).or_insert(next_kind);
+            let kind = (&candidate.keyspaces, candidate.takes_ranges, followed.is_some());
+            node.kind = *kinds.entry(kind).or_insert(next_kind);
+            node.followed_regions = followed.as_deref().unwrap_or_default();
             node.other_load = other_load.saturating_mul(LOAD_SCALE);
             match members.by_node.get(&candidate.node).filter(|member| member.takes_part) {
                 None => node.participation = Participation::None,
@@ -101,13 +112,15 @@ impl<'a> Survey<'a> {
             node
         });
         let nodes: Vec<balance::Node<'_>> = nodes.collect();
-        let accepts = |node: usize, class: usize| self.exclusion(node, class).is_none();
+        let accepts = |node: usize, class: usize| {
+            self.exclusion(node, class).is_none() && (!self.keys[class].2 || self.followed[node].is_some())
+        };
         balance::plan(&Fleet::new(&nodes, &self.classes, &self.regions, &accepts), options)
     }
 
     /// Returns the placement rule that keeps a class of regions off a datanode, if there is one.
     pub fn exclusion(&self, node: usize, class: usize) -> Option<Exclusion> {
-        let (group, keyspace) = &self.keys[class];
+        let (group, keyspace, _) = &self.keys[class];
         let needs = Needs::new(
             "",
             group.as_deref().unwrap_or_default(),
@@ -130,13 +143,15 @@ impl<'a> Survey<'a> {
     /// Returns the names of the keyspaces that have regions in the cluster, and are balanced by load.
     pub fn weighed_keyspaces(&self) -> Vec<&str> {
         let weighed = self.classes.iter().zip(&self.keys).filter(|(class, _)| class.measure == Measure::Load);
-        weighed.filter_map(|(_, (group, _))| group.as_deref()).collect()
+        weighed.filter_map(|(_, (group, ..))| group.as_deref()).collect()
     }
 
     fn add(&mut self, node: &Node, index: usize, id: RegionId, route: &Region, must_stay: bool) {
         let keyspace_id = route.range().map(|range| range.keyspace_id());
         let keyspace = keyspace_id.and_then(|id| self.view.keyspaces.get(&id));
-        let mut region = balance::Region::new(id, index, self.class_of(route.group(), keyspace_id));
+        let has_followers = node.takes_followers == Some(true) && self.view.leader.placements().contains(id);
+        let mut region =
+            balance::Region::new(id, index, self.class_of(route.group(), keyspace_id, has_followers));
         if let Some(keyspace) = keyspace {
             let sample = node.loads.get(id);
             (region.load, region.bytes) =
@@ -157,15 +172,14 @@ impl<'a> Survey<'a> {
         self.regions.push(region);
     }
 
-    fn class_of(&mut self, group: Option<&Arc<str>>, keyspace_id: Option<u64>) -> usize {
+    fn class_of(&mut self, group: Option<&Arc<str>>, keyspace_id: Option<u64>, has_followers: bool) -> usize {
         // Consecutive regions are usually of one class.
         let last = self.regions.last().map(|region| region.class);
-        if let Some(last) =
-            last.filter(|last| (self.keys[*last].0.as_ref(), self.keys[*last].1) == (group, keyspace_id))
-        {
+        let is_same = |key: &ClassKey| (key.0.as_ref(), key.1, key.2) == (group, keyspace_id, has_followers);
+        if let Some(last) = last.filter(|last| is_same(&self.keys[*last])) {
             return last;
         }
-        let key = (group.cloned(), keyspace_id);
+        let key = (group.cloned(), keyspace_id, has_followers);
         if let Some(known) = self.class_indexes.get(&key) {
             return *known;
         }

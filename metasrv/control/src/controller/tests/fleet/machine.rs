@@ -10,7 +10,7 @@ use metasrv_core::id::{ClusterId, Epoch, NodeId, NodeKey, RegionId};
 use metasrv_core::time::{BootTime, Clock};
 use metasrv_leader::Handshake;
 use metasrv_leader::mailbox::{HeartbeatMailbox, PushedResponse};
-use metasrv_proto::admin::{StorageChecks, WriteHealth};
+use metasrv_proto::admin::{FollowerSet, StorageChecks, WriteHealth};
 use metasrv_proto::meta::mailbox_message::Payload;
 use metasrv_proto::meta::{MailboxMessage, NodeInfo};
 use metasrv_tls::dial::{Connection, Network};
@@ -31,6 +31,8 @@ pub(super) struct Spec {
     pub fences: bool,
     pub checks_storage: bool,
     pub listens: bool,
+    /// The time that a follower needs to load. `None` if the datanode does not support followers.
+    pub follower_load_time: Option<Duration>,
 }
 
 impl Default for Spec {
@@ -41,6 +43,7 @@ impl Default for Spec {
             fences: true,
             checks_storage: true,
             listens: true,
+            follower_load_time: None,
         }
     }
 }
@@ -55,6 +58,8 @@ pub(super) struct Machine {
     pub storage_state: (bool, BootTime),
     /// Regions whose writes are stuck although the storage checks pass.
     pub stuck: Vec<u64>,
+    /// Whether the leader has replied that the process's followers are ready.
+    pub is_ready: bool,
 }
 
 impl Machine {
@@ -151,6 +156,7 @@ impl Machines {
             storage: spec.storage,
             fences: spec.fences,
             supports_ranges: true,
+            takes_followers: spec.follower_load_time.is_some(),
             ..Default::default()
         };
         leader.identify(&node, process, &addr, handshake, Duration::from_secs(1)).await;
@@ -164,6 +170,8 @@ impl Machines {
         let mut stats = machine.datanode.stats();
         leader.on_heartbeat(&node, Some(process), &addr, Some(&spec.info), now, 1);
         leader.record_write_health(&node, process, Some(&machine.write_health(now)), now);
+        let followers = FollowerSet { warming_up: !machine.is_ready, ..machine.datanode.follower_set(now) };
+        machine.is_ready |= leader.record_followers(&node, process, Some(&followers), false).is_ready;
         leader.record_watched_reports(&node, process, &stats, now);
         if is_scheduled {
             stats.iter_mut().for_each(|stat| stat.wcus = (self.load_of.lock())(RegionId(stat.region_id)));

@@ -138,13 +138,15 @@ impl World {
     pub fn start(&mut self, id: u64, spec: Spec) {
         self.started += 1;
         let process = Incarnation { epoch: self.started, nonce: self.started };
-        let datanode = Datanode::leading(std::iter::empty(), process);
+        let mut datanode = Datanode::leading(std::iter::empty(), process);
+        datanode.load_time = spec.follower_load_time.unwrap_or_default();
         let machine = Machine {
             spec,
             datanode,
             is_cut_off: false,
             storage_state: (false, self.now()),
             stuck: Vec::new(),
+            is_ready: false,
         };
         self.machines.running.lock().insert(id, machine);
         let (sender, responses) = flume::bounded(64);
@@ -202,7 +204,8 @@ impl World {
 
     pub async fn create(&self, count: usize, group: &str, on: Option<u64>) -> Result<(), CreateError> {
         let (cluster, on) = (ClusterId(0), on.map(NodeId));
-        let wanted = NewRegions { cluster, on, count, group, reason: "", ranges: &[], zones: &[] };
+        let wanted =
+            NewRegions { cluster, on, count, group, reason: "", ranges: &[], zones: &[], followers: 0 };
         self.leader().create_regions(&self.pushers, &wanted).await.map(drop)
     }
 

@@ -1,0 +1,194 @@
+//! Records what datanodes report about their followers, and answers queries that combine those reports with
+//! the placements.
+//!
+//! A query that reads several datanodes takes their locks one at a time. Its caller must hold none.
+
+use metasrv_core::follower::{FollowerState, MAX_FOLLOWERS, Successors, may_announce};
+use metasrv_core::health_verdict::Contact;
+use metasrv_core::id::{ClusterId, Incarnation, NodeKey, RegionId, Role};
+use metasrv_core::procedure::instruction::HeldAs;
+use metasrv_core::time::BootTime;
+use metasrv_proto::admin::{FollowerSet, RegionFollower, RegionTarget};
+use metasrv_store::schema::region::Region;
+
+use super::follower_reports::FollowerReports;
+use super::leader::Leader;
+use super::node_state::Node;
+use super::sparse::Empty as _;
+
+/// The parts of a heartbeat response that concern followers.
+#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+pub struct FollowerReply {
+    /// The datanode must send its complete list.
+    pub needs_list: bool,
+    /// The copies that the process was given at its start are ready.
+    pub is_ready: bool,
+}
+
+impl Node {
+    /// Returns the followers that the node's recorded process has reported.
+    pub fn follower_reports(&self) -> &FollowerReports {
+        if self.followers.process == self.holder.current() { &self.followers } else { FollowerReports::EMPTY }
+    }
+
+    /// Returns the epoch and range of a region that this node leads, if its followers may be told them.
+    pub fn follow_target(&self, id: RegionId) -> Option<RegionTarget> {
+        let route = self.regions.get(&id)?;
+        let held = self.regions.holds(id).filter(|held| held.role != HeldAs::Candidate);
+        // A process without region sets reports only through the list for which it is granted leases.
+        let reported = self.regions.granted_at(&id).map(|_| route.epoch).or(held.map(|held| held.epoch));
+        may_announce(route.epoch, reported).then(|| RegionTarget {
+            region_id: id.0,
+            epoch: route.epoch.0,
+            range: route.range().map(|range| range.unpack()),
+            ..RegionTarget::default()
+        })
+    }
+}
+
+impl Leader {
+    /// Records the follower set of a heartbeat. A handshake without a set reports that there are no followers.
+    pub fn record_followers(
+        &self,
+        node: &NodeKey,
+        process: Incarnation,
+        set: Option<&FollowerSet>,
+        is_handshake: bool,
+    ) -> FollowerReply {
+        let empty = FollowerSet { complete: true, ..FollowerSet::default() };
+        let Some(set) = set.or(is_handshake.then_some(&empty)) else { return FollowerReply::default() };
+        let entry = self.nodes.get_mut(node).filter(|entry| entry.holder.newest() == Some(process));
+        let Some(mut entry) = entry else { return FollowerReply::default() };
+        let Node { followers, regions, .. } = &mut **entry;
+        let is_first = followers.process != Some(process) || followers.awaited.is_none();
+        let assigned = (set.warming_up && is_first).then(|| self.placements.regions_on(node));
+        let is_unused =
+            set.digest == 0 && set.followers.is_empty() && assigned.as_ref().is_none_or(Vec::is_empty);
+        // Allocate nothing for a datanode that never had a follower.
+        if is_unused && followers.process.is_none() {
+            return FollowerReply { needs_list: false, is_ready: set.warming_up };
+        }
+        followers.apply(process, set);
+        let mut reply = FollowerReply { needs_list: followers.needs_list, is_ready: false };
+        if set.warming_up {
+            let mut awaited = assigned.or(followers.awaited.take()).unwrap_or_default();
+            awaited.retain(|region| {
+                matches!(followers.state(*region), None | Some(FollowerState::Loading))
+                    && self.placements.lists(*region, node)
+            });
+            let leaderless = self.placements.leaderless();
+            reply.is_ready = awaited.iter().all(|it| regions.contains_key(it) || leaderless.contains(it));
+            followers.awaited = Some(if reply.is_ready { Vec::new() } else { awaited });
+        }
+        reply
+    }
+
+    /// Returns whether any region has followers, or should have.
+    pub fn wants_followers(&self) -> bool {
+        !self.placements.is_empty() || self.ready_keyspaces().values().any(|it| it.settings.followers > 0)
+    }
+
+    /// Returns the number of followers that a region should have.
+    pub fn wanted_followers(&self, id: RegionId, route: &Region) -> u32 {
+        let wanted = match route.range() {
+            Some(range) => self.ready_keyspaces().get(&range.keyspace_id()).map(|it| it.settings.followers),
+            None => self.placements.get(id).map(|placement| placement.followers),
+        };
+        wanted.unwrap_or(0).min(MAX_FOLLOWERS)
+    }
+
+    /// Returns the followers of a region that is routed to `routed`, for operators.
+    pub fn describe_followers(
+        &self,
+        region: RegionId,
+        routed: &NodeKey,
+        now: BootTime,
+    ) -> Vec<RegionFollower> {
+        let Some(placement) = self.placements.get(region) else { return Vec::new() };
+        let describe = |key: NodeKey| {
+            let entry = self.nodes.get(&key).filter(|entry| self.contact(entry, now) == Contact::Heard);
+            let reports = entry.as_ref().map(|entry| entry.follower_reports());
+            let report = reports.and_then(|reports| reports.copies.get(&region));
+            let unreported = if reports.is_some() { "pending" } else { "absent" };
+            let is_warm = report.is_some_and(|report| report.state == FollowerState::Warm);
+            RegionFollower {
+                node_id: key.id.0,
+                state: report.map_or(unreported, |report| report.state.name()).to_owned(),
+                lag_ms: reports.filter(|_| is_warm).map(|reports| reports.max_lag_ms),
+                error: report.map(|report| report.error.to_string()).unwrap_or_default(),
+            }
+        };
+        placement.keys().filter(|key| key != routed).map(describe).collect()
+    }
+
+    /// Returns the state of a datanode's copy of a region, if the placement lists that datanode. An unreported copy
+    /// counts as loading, because a new leader may not have its report yet.
+    pub fn follower_state(&self, region: RegionId, node: &NodeKey) -> Option<FollowerState> {
+        let entry = self.placements.lists(region, node).then(|| self.nodes.get(node))??;
+        let state = entry.follower_reports().state(region).unwrap_or(FollowerState::Loading);
+        (entry.takes_followers != Some(false)).then_some(state)
+    }
+
+    /// Returns the followers of these regions, as candidates to lead them.
+    pub fn successors(&self, cluster: ClusterId, regions: impl IntoIterator<Item = RegionId>) -> Successors {
+        let mut successors = Successors::default();
+        self.add_successors(&mut successors, cluster, regions);
+        successors
+    }
+
+    /// Adds the followers of further regions to `successors`.
+    pub fn add_successors(
+        &self,
+        successors: &mut Successors,
+        cluster: ClusterId,
+        regions: impl IntoIterator<Item = RegionId>,
+    ) {
+        if self.placements.is_empty() {
+            return;
+        }
+        let was_empty = successors.followers.is_empty();
+        for region in regions {
+            let Some(placement) = self.placements.get(region) else { continue };
+            let states =
+                placement.keys().filter_map(|key| Some((key.id, self.follower_state(region, &key)?)));
+            successors.followers.insert(region, states.collect());
+        }
+        if was_empty && !successors.followers.is_empty() {
+            let unsupported = self.nodes.iter().filter(|entry| {
+                (entry.key().role, entry.key().cluster) == (Role::Datanode, cluster)
+                    && entry.takes_followers == Some(false)
+            });
+            successors.unsupported = unsupported.map(|entry| entry.key().id).collect();
+        }
+    }
+
+    /// Returns a warning if the storage of one of these datanodes has too few datanodes for `followers` followers.
+    pub fn follower_warning(
+        &self,
+        leaders: impl IntoIterator<Item = NodeKey>,
+        followers: u32,
+    ) -> Option<String> {
+        let leaders: std::collections::BTreeSet<NodeKey> =
+            leaders.into_iter().filter(|_| followers > 0).collect();
+        let storage_of = |key: &NodeKey| Some((key.cluster, self.nodes.get(key)?.storage.clone()));
+        let storages: std::collections::BTreeSet<_> = leaders.iter().filter_map(storage_of).collect();
+        storages.into_iter().find_map(|(cluster, storage)| {
+            if storage.is_empty() {
+                return Some("regions on an unnamed storage get no followers: implement RegionServer::storage".to_owned());
+            }
+            let able = self.nodes.iter().filter(|entry| {
+                entry.key().cluster == cluster
+                    && entry.storage == storage
+                    && entry.takes_followers != Some(false)
+                    && !entry.is_dead()
+            });
+            let (able, needed) = (able.count(), followers as usize + 1);
+            (able < needed).then(|| {
+                format!(
+                    "a leader and its followers need {needed} datanodes that support followers, and storage {storage} has \
+                     {able}: add or upgrade datanodes"
+                )
+            })
+        })
+    }
+}
