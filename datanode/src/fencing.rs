@@ -26,7 +26,7 @@
 //! `docs/fencing.md` explains how to implement these rules on shared file systems, object storage and
 //! databases. [`test()`] checks a [`Connection`] against each [`Case`]. The storage calls [`Pauses`] at the
 //! points where the test may hold a request. To test a [`RegionServer`](crate::RegionServer), use
-//! [`ServerConnection`]. To test a [`Store`](crate::shard::Store) of the shard layer, use [`test_store`].
+//! [`ServerConnection`], which also checks its followers. To test a [`Store`](crate::shard::Store) of the shard layer, use [`test_store`].
 
 use std::future::Future;
 use std::time::Duration;
@@ -35,6 +35,7 @@ use metasrv_core::id::RegionId;
 
 mod cases;
 mod connection;
+mod following;
 mod history;
 mod overlap;
 mod pauses;
@@ -210,6 +211,7 @@ pub async fn test_with<C: Connection, F: Future<Output = C>>(
     overlap::overtaken_open(&mut trial).await.map_err(under(Case::RepeatedOpen))?;
     take_over::take_over(&mut trial).await.map_err(under(Case::NextOpen))?;
     take_over::repeated_take_over(&mut trial).await.map_err(under(Case::RepeatedOpen))?;
+    following::follow(&mut trial).await.map_err(under(Case::NextOpen))?;
     overlap::open_under_writers(&mut trial).await.map_err(under(Case::History))?;
     history::history(&mut trial, options.opens, &mut report).await.map_err(under(Case::History))?;
     Ok(report)

@@ -26,7 +26,8 @@ pub struct OpenRequest {
     /// Id of the metasrv installation that the region belongs to, or 0 if unknown. Region ids repeat across
     /// installations, so a storage should reject a second installation.
     pub installation: u64,
-    /// Whether a migration hands over a region that is already open here, as a candidate or read-only.
+    /// Whether a migration or failover hands over a region that is already open here, as a candidate, as a
+    /// follower or read-only.
     pub is_upgrade: bool,
     /// Whether an operator has run `metactl region accept-loss`. The region may then open with its remaining
     /// data, and take over the remaining data of its source. If the region had already completed that

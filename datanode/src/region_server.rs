@@ -40,8 +40,8 @@ impl RegionRole {
 pub enum OpenAs {
     /// Open the region for writing. Writes begin once metasrv grants a lease for the epoch.
     Leader,
-    /// Open the region read-only, as the target of a migration. The current leader keeps writing, and a
-    /// candidate never gets a lease.
+    /// Open the region read-only, as the target of a migration or as a follower. The current leader keeps
+    /// writing, and a candidate never gets a lease.
     Candidate,
 }
 

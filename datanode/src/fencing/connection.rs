@@ -111,6 +111,48 @@ pub trait Connection: Send + Sync + 'static {
         Err(Failure::Unsupported("Connection::open_range is not implemented".to_owned()))
     }
 
+    /// Opens the region as a follower of the leader of `epoch`. This process may have led the region before.
+    ///
+    /// Implement this method and the next four if the storage offers [`Following`](crate::Following).
+    ///
+    /// # Errors
+    /// [`Failure::Unsupported`], the default, skips the checks of followers.
+    async fn open_follower(&self, _region: RegionId, _epoch: Epoch) -> Result<(), Failure> {
+        Err(Failure::Unsupported("Connection::open_follower is not implemented".to_owned()))
+    }
+
+    /// Reads a follower to the end, as [`Following::follow`](crate::Following::follow) does.
+    ///
+    /// # Errors
+    /// [`Failure::Refused`] if the storage's newest epoch is not `epoch`.
+    async fn follow(&self, _region: RegionId, _epoch: Epoch) -> Result<(), Failure> {
+        Err(Failure::Unsupported("Connection::follow is not implemented".to_owned()))
+    }
+
+    /// Returns the records that a follower shows now.
+    ///
+    /// # Errors
+    /// [`Failure::Unsupported`], the default, if followers serve no reads.
+    async fn read_follower(&self, _region: RegionId) -> Result<Vec<Record>, Failure> {
+        Err(Failure::Unsupported("Connection::read_follower is not implemented".to_owned()))
+    }
+
+    /// Closes a follower, so that the next open loads it again. The default does nothing.
+    ///
+    /// # Errors
+    /// [`Failure::Unknown`] if the copy cannot be closed.
+    async fn close_follower(&self, _region: RegionId) -> Result<(), Failure> {
+        Ok(())
+    }
+
+    /// Makes a follower the region's leader under `epoch`, and returns all its records. The default calls `open`.
+    ///
+    /// # Errors
+    /// As for [`Connection::open`].
+    async fn promote(&self, region: RegionId, epoch: Epoch) -> Result<Vec<Record>, Failure> {
+        self.open(region, epoch).await
+    }
+
     /// Restarts the storage as a power failure would, and returns when it is available again.
     ///
     /// # Errors

@@ -153,6 +153,41 @@ impl<C: Connection> ProcessHandle<C> {
         })
     }
 
+    pub fn begin_open_follower(&self, epoch: u64) -> Call<()> {
+        let region = self.region;
+        self.begin("opens a follower", epoch, async move |connection: Arc<C>| {
+            connection.open_follower(region, Epoch(epoch)).await
+        })
+    }
+
+    pub fn begin_follow(&self, epoch: u64) -> Call<()> {
+        let region = self.region;
+        self.begin("follows", epoch, async move |connection: Arc<C>| {
+            connection.follow(region, Epoch(epoch)).await
+        })
+    }
+
+    pub fn begin_read_follower(&self) -> Call<Vec<Record>> {
+        let region = self.region;
+        self.begin("reads its copy", 0, async move |connection: Arc<C>| {
+            connection.read_follower(region).await
+        })
+    }
+
+    pub fn begin_close_follower(&self) -> Call<()> {
+        let region = self.region;
+        self.begin("closes its copy", 0, async move |connection: Arc<C>| {
+            connection.close_follower(region).await
+        })
+    }
+
+    pub fn begin_promote(&self, epoch: u64) -> Call<Vec<Record>> {
+        let region = self.region;
+        self.begin("promotes its copy", epoch, async move |connection: Arc<C>| {
+            connection.promote(region, Epoch(epoch)).await
+        })
+    }
+
     /// Opens the region under `epoch`. The open must succeed.
     pub async fn open(&self, epoch: u64) -> Result<RecordSet, CaseFailure> {
         self.begin_open(epoch).succeeds().await.map(RecordSet::new)

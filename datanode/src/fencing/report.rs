@@ -6,7 +6,7 @@ use std::fmt;
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Case {
     /// An acknowledged write is found by the next open. If the storage takes ranges, that includes the open
-    /// of a split or merge.
+    /// of a split or merge. If it has followers, it includes tailing, promotion and demotion.
     NextOpen = 1,
     /// A writer is held while another process opens the region: before it sends, before its write is stored,
     /// and before it is confirmed.

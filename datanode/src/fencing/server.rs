@@ -12,7 +12,7 @@ use metasrv_core::id::{Epoch, RegionId};
 use metasrv_proto::admin::KeyRange;
 
 use super::connection::{Connection, Failure, Part, Record};
-use crate::{OpenRequest, RegionError, RegionPart, RegionServer};
+use crate::{FollowOutcome, Following, OpenOptions, OpenRequest, RegionError, RegionPart, RegionServer};
 
 /// Id of the metasrv installation that opens regions in the test.
 pub(super) const INSTALLATION: u64 = 1;
@@ -31,7 +31,7 @@ pub trait TestedServer: RegionServer {
     /// As for [`Connection::append`].
     async fn put(&self, region: RegionId, epoch: Epoch, pairs: Vec<(String, String)>) -> Result<(), Failure>;
 
-    /// Returns the pairs of an open region, as the service reads them. If a key appears twice, its last value
+    /// Returns the pairs of an open region or a follower, as the service reads them. If a key appears twice, its last value
     /// counts. The test drops keys outside the region's range, and confirms the read as a
     /// [`ReadGuard`](crate::ReadGuard) does.
     ///
@@ -64,7 +64,8 @@ pub trait TestedServer: RegionServer {
 
 /// A [`Connection`] that opens regions with [`RegionServer::open_for_writing`], and confirms reads with
 /// [`RegionServer::newest_epoch`]. Take-overs are checked if the server [takes
-/// ranges](RegionServer::takes_ranges). `examples/embed/src/tests.rs` shows its use.
+/// ranges](RegionServer::takes_ranges), and followers if it offers [`Following`].
+/// `examples/embed/src/tests.rs` shows its use.
 #[derive(Debug)]
 pub struct ServerConnection<S> {
     server: S,
@@ -86,6 +87,11 @@ impl<S: TestedServer> ServerConnection<S> {
         let mut request = OpenRequest::new(region, epoch);
         request.installation = INSTALLATION;
         if self.server.takes_ranges() { request.with_range(range(region, keys)) } else { request }
+    }
+
+    fn following(&self) -> Result<&dyn Following, Failure> {
+        let following = self.server.abilities().following;
+        following.ok_or_else(|| Failure::Unsupported("the server does not offer `Following`".to_owned()))
     }
 
     async fn open_with(&self, request: OpenRequest) -> Result<Vec<Record>, Failure> {
@@ -144,6 +150,37 @@ impl<S: TestedServer> Connection for ServerConnection<S> {
 
     async fn newest_epoch(&self, region: RegionId) -> Result<Epoch, Failure> {
         self.server.newest_epoch(region).await.map_err(failure)
+    }
+
+    async fn open_follower(&self, region: RegionId, epoch: Epoch) -> Result<(), Failure> {
+        self.following()?;
+        self.server.open(region, OpenOptions::candidate(epoch)).await.map_err(failure)
+    }
+
+    async fn follow(&self, region: RegionId, epoch: Epoch) -> Result<(), Failure> {
+        let range = self.request(region, epoch, &ALL_KEYS).range;
+        match self.following()?.follow(region, epoch, range.as_ref()).await {
+            Ok(FollowOutcome::Current) => Ok(()),
+            Ok(FollowOutcome::OtherEpoch(newest)) => Err(Failure::Refused { newest }),
+            Ok(FollowOutcome::Unavailable(why)) | Err(RegionError { message: why, .. }) => {
+                Err(Failure::Unknown(why))
+            }
+        }
+    }
+
+    async fn read_follower(&self, region: RegionId) -> Result<Vec<Record>, Failure> {
+        if !self.following()?.serves_reads() {
+            return Err(Failure::Unsupported("the server's followers serve no reads".to_owned()));
+        }
+        self.records(region, &range(region, &ALL_KEYS)).await
+    }
+
+    async fn close_follower(&self, region: RegionId) -> Result<(), Failure> {
+        self.server.close(region).await.map_err(failure)
+    }
+
+    async fn promote(&self, region: RegionId, epoch: Epoch) -> Result<Vec<Record>, Failure> {
+        self.open_with(OpenRequest { is_upgrade: true, ..self.request(region, epoch, &ALL_KEYS) }).await
     }
 
     async fn restart_storage(&self) -> Result<(), Failure> {

@@ -1,5 +1,6 @@
 //! Tests of the heartbeat task against scripted fake metasrv replicas, and their shared fixtures.
 
+mod followers;
 mod given_up;
 mod hanging;
 mod instruction;
