@@ -5,7 +5,7 @@ use std::io;
 use std::path::Path;
 
 use datanode::prelude::*;
-use datanode::{Abilities, OpenRequest, Recovery, StoredRegion};
+use datanode::{Abilities, FollowOutcome, Following, OpenRequest, Recovery, StoredRegion};
 use embed::log::{Error, Logs, State, numbers_in};
 
 /// The contents of one region. Its log has three kinds of lines:
@@ -110,7 +110,7 @@ impl RegionServer for Store {
         Ok(write.await?)
     }
 
-    /// Called for the candidate of a migration only, because `open_for_writing` is overridden. Reading ahead shortens the pause.
+    /// Called only for followers and the candidates of migrations, because `open_for_writing` is overridden. Reading ahead shortens the pause.
     async fn open(&self, region: RegionId, _: OpenOptions) -> Result<(), RegionError> {
         self.0.keep(region);
         self.newest_epoch(region).await.map(drop)
@@ -148,7 +148,28 @@ impl RegionServer for Store {
     }
 
     fn abilities(&self) -> Abilities<'_> {
-        Abilities::default().with_storage_instance(self.0.id.instance.as_deref()).with_recovery(self)
+        Abilities::default()
+            .with_storage_instance(self.0.id.instance.as_deref())
+            .with_recovery(self)
+            .with_following(self)
+    }
+}
+
+/// A follower keeps reading the log, so that a failover to this process has little left to read.
+#[async_trait]
+impl Following for Store {
+    async fn follow(
+        &self,
+        region: RegionId,
+        epoch: Epoch,
+        _: Option<&KeyRange>,
+    ) -> Result<FollowOutcome, RegionError> {
+        let newest = self.newest_epoch(region).await?;
+        Ok(if newest == epoch { FollowOutcome::Current } else { FollowOutcome::OtherEpoch(newest) })
+    }
+
+    fn serves_reads(&self) -> bool {
+        false // The log applies each entry before the newest epoch is known.
     }
 }
 

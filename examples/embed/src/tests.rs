@@ -71,6 +71,24 @@ async fn a_pair_survives_a_split_and_a_failover() -> Outcome {
     Ok(())
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_follower_takes_over_with_all_pairs() -> Outcome {
+    let (metasrv, directory) = (TestMetasrv::start(), tempfile::tempdir()?);
+    let (a, b) = (Arc::new(Store::new(directory.path())?), Arc::new(Store::new(directory.path())?));
+    let node_a = metasrv.datanode(1, a.clone()).await?;
+    let region = metasrv.create_keyspace("pairs", &[]).await?[0];
+    let node_b = metasrv.datanode(2, b.clone()).await?;
+    metasrv.add_follower(region, 2).await?;
+    let epoch = node_a.keeper().write_guard(region)?.epoch();
+    Store::put(&a, region, epoch, &[("tom", "1")]).await.map_err(failure)?;
+
+    metasrv.move_region(region, 2).await?;
+    metasrv.warm(region, 1).await?;
+    assert!(node_b.keeper().write_guard(region).is_ok() && node_a.keeper().is_follower(region));
+    assert_eq!(b.get(region, "tom").await.map_err(failure)?.as_deref(), Some("1"));
+    Ok(())
+}
+
 #[tokio::test]
 async fn missing_data_is_never_served_as_an_empty_region() -> Outcome {
     let directory = tempfile::tempdir()?;
