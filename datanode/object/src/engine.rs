@@ -92,8 +92,7 @@ pub(crate) fn parse_path(path: &str) -> Option<(RegionId, Epoch)> {
 impl Engines {
     pub fn new(bucket: Bucket, clock: Arc<dyn SystemClock>, options: &Options) -> Engines {
         let cache = MokaCache::new_with_opts(MokaCacheOptions {
-            // The cache counts only the bytes of a block, which the allocator rounds up by as much as a quarter.
-            max_capacity: options.cache_bytes / 5 * 4,
+            max_capacity: options.cache_capacity(),
             ..MokaCacheOptions::default()
         });
         let settings = Settings {

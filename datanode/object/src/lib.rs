@@ -40,6 +40,7 @@ mod diagnosis;
 mod engine;
 mod error;
 mod file_store;
+mod follower;
 mod health;
 mod identity;
 mod keys;

@@ -1,6 +1,7 @@
 //! The state that all regions of one process share.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::Duration;
 
@@ -11,6 +12,7 @@ use tokio::sync::Semaphore;
 use crate::bucket::Bucket;
 use crate::engine::Engines;
 use crate::error::Error;
+use crate::follower::Followers;
 use crate::identity;
 use crate::mutex::lock;
 use crate::options::Options;
@@ -29,6 +31,9 @@ pub(crate) struct Node {
     /// The installation that the storage is known to belong to.
     pub installation: tokio::sync::Mutex<Option<u64>>,
     pub regions: Mutex<BTreeMap<RegionId, Arc<Region>>>,
+    pub followers: Mutex<Followers>,
+    /// The number of opens of an existing database, and of followers that began to load one.
+    pub loads: AtomicU64,
 }
 
 impl Node {

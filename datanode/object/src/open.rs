@@ -12,10 +12,12 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
 
 use datanode::fencing::Point;
 use datanode::{Epoch, OpenRequest};
 use object_store::ObjectStore as _;
+use tokio::time::Instant;
 
 use crate::clone::clone_pieces;
 use crate::error::Error;
@@ -25,6 +27,10 @@ use crate::record::{Piece, RangeChange, Record, RecordedRange};
 use crate::records::{self, MAX_CONFLICTS, Swap, Versioned};
 use crate::region::{Claim, Region};
 use crate::{engine, identity, sizes, take_over};
+
+/// The time for which the results of [`prepare`] are used. They include the check for gaps in the log, which a follower that is
+/// promoted hours later must repeat.
+pub(crate) const MAX_PREPARED_AGE: Duration = Duration::from_secs(30);
 
 /// The result of one attempt.
 pub(crate) enum Attempt {
@@ -46,7 +52,8 @@ impl Attempt {
 pub(crate) async fn open(node: &Node, region: &Region, request: &OpenRequest) -> Result<(), Error> {
     let (claim, prepared) = {
         let mut state = region.state();
-        (state.claim.clone(), state.prepared.take())
+        let is_recent = state.prepared_at.take().is_some_and(|at| at.elapsed() <= MAX_PREPARED_AGE);
+        (state.claim.clone(), state.prepared.take().filter(|_| is_recent))
     };
     let mut own = claim;
     // A remembered record may be outdated. Then the first swap fails, and returns the current one.
@@ -190,6 +197,7 @@ pub(crate) async fn acquire(
     let Some(path) = &stored.record.database else {
         return Ok(Attempt::Done(Arc::new(Claim { stored, engine: None })));
     };
+    node.loads.fetch_add(1, Relaxed);
     match node.engines.open(region.id, path, expected).await {
         Ok(Some(engine)) => Ok(Attempt::Done(Arc::new(Claim { stored, engine: Some(engine) }))),
         Ok(None) => Ok(Attempt::Retry(Box::new(records::load(node.bucket(), region.id).await?))),
@@ -311,6 +319,7 @@ pub(crate) async fn prepare(node: &Node, region: &Region) -> Result<(), Error> {
         Some(path) => Some(node.engines.writer_epoch(region.id, path).await?),
         None => None,
     };
-    region.state().prepared = Some((stored, writer_epoch));
+    let mut state = region.state();
+    (state.prepared, state.prepared_at) = (Some((stored, writer_epoch)), Some(Instant::now()));
     Ok(())
 }

@@ -22,6 +22,9 @@ pub struct Options {
     pub gc_delay: Duration,
     /// The time limit of a read or write. Default: 5 s.
     pub request_timeout: Duration,
+    /// The time between two updates of a follower's part of the cache, from 10 ms to 10 minutes. Each costs at least two requests.
+    /// Default: 30 s.
+    pub follow_interval: Duration,
     /// The number of regions that the SDK opens at the same time. Default: 64.
     pub concurrent_opens: usize,
     /// The id of this datanode, which names the object that its storage checks write. By default each process picks one of 256 names
@@ -44,6 +47,7 @@ impl Default for Options {
             write_buffer_bytes: 256 << 20,
             gc_delay: Duration::from_secs(15 * 60),
             request_timeout: Duration::from_secs(5),
+            follow_interval: Duration::from_secs(30),
             concurrent_opens: 64,
             node_id: None,
             runtime: None,
@@ -64,6 +68,12 @@ impl Options {
     pub const GC_DELAYS: std::ops::RangeInclusive<Duration> =
         Duration::from_secs(3)..=Duration::from_secs(7 * 24 * 3_600);
 
+    /// Returns the limit for the entries of the cache. The cache counts only the bytes of a block, which the allocator rounds up by as
+    /// much as a quarter.
+    pub(crate) fn cache_capacity(&self) -> u64 {
+        self.cache_bytes / 5 * 4
+    }
+
     pub(crate) fn validate(&self) -> Result<(), Error> {
         let rules = [
             (self.commit_interval <= Self::MAX_COMMIT_INTERVAL, "commit_interval must be at most 500 ms"),
@@ -74,6 +84,10 @@ impl Options {
             (Self::GC_DELAYS.contains(&self.gc_delay), "gc_delay must be between 3 s and 7 days"),
             (self.request_timeout > self.commit_interval, "request_timeout must exceed commit_interval"),
             (self.request_timeout <= Duration::from_secs(3_600), "request_timeout must be at most an hour"),
+            (
+                (Duration::from_millis(10)..=Duration::from_secs(600)).contains(&self.follow_interval),
+                "follow_interval must be between 10 ms and 10 minutes",
+            ),
             (self.concurrent_opens > 0, "concurrent_opens must be at least 1"),
         ];
         match rules.iter().find(|(holds, _)| !holds) {

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use datanode::{Epoch, RegionId};
 use tokio::sync::Notify;
+use tokio::time::Instant;
 
 use crate::bucket::Bucket;
 use crate::engine::Engine;
@@ -47,6 +48,8 @@ pub(crate) struct State {
     pub claim: Option<Arc<Claim>>,
     /// The record and the engine's writer epoch, which a migration's target prefetches in that order.
     pub prepared: Option<(Versioned, Option<u64>)>,
+    /// When `prepared` was read. Set exactly while the region is open as a candidate or follower.
+    pub prepared_at: Option<Instant>,
 }
 
 /// A record with this process's claim, and the database that it names.

@@ -8,8 +8,8 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use chrono::{DateTime, Utc};
 use datanode::{
-    Abilities, Epoch, Halves, KeyRange, OpenAs, OpenOptions, OpenRequest, Position, Recovery,
-    RegionAliveKeeper, RegionError, RegionId, RegionRole, RegionServer, RegionSizes, RegionStat,
+    Abilities, Epoch, FollowOutcome, Following, Halves, KeyRange, OpenAs, OpenOptions, OpenRequest, Position,
+    Recovery, RegionAliveKeeper, RegionError, RegionId, RegionRole, RegionServer, RegionSizes, RegionStat,
     RemoteStorage, Storage, StoredRegion, TakeOverCheck, TakeOverProposal, WriteGuard,
 };
 use tokio::runtime::{Handle, Runtime};
@@ -30,10 +30,13 @@ use crate::read::{self, Page};
 use crate::records::Swap;
 use crate::region::Region;
 use crate::sweep::{self, LiveRegions, SweepReport};
-use crate::{check, commit, identity, open, records, sizes};
+use crate::{check, commit, follower, identity, open, records, sizes};
 
 /// The time limit of an open, including its take-over.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The time limit of one follow. The next one continues with the tables that are still missing.
+const FOLLOW_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The time limit of the optional flush in a close.
 const CLOSE_FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
@@ -121,6 +124,8 @@ async fn start(
         keeper: OnceLock::new(),
         installation: tokio::sync::Mutex::default(),
         regions: Default::default(),
+        followers: Default::default(),
+        loads: Default::default(),
     });
     tokio::spawn(maintenance::run(Arc::downgrade(&node)));
     tokio::spawn(maintenance::probe(Arc::downgrade(&node)));
@@ -173,6 +178,11 @@ impl ObjectRegions {
     /// Describes the current outage of the bucket, if there is one.
     pub fn outage(&self) -> Option<String> {
         self.node.bucket().health().outage()
+    }
+
+    /// Returns how often this process has opened an existing database for writing, or begun to load one as a follower.
+    pub fn loads(&self) -> u64 {
+        self.node.loads.load(Relaxed)
     }
 
     /// Sets a key in the guard's region. The value is durable when this returns.
@@ -327,6 +337,10 @@ impl RegionServer for ObjectRegions {
         let prepare = move |node: Arc<Node>| async move {
             let region = node.region_or_insert(id);
             let _turn = region.take_turn().await;
+            // A promotion can overtake this task if its caller has given up.
+            if region.state().epoch.is_some_and(|own| own > options.epoch) {
+                return Err(region.fenced());
+            }
             region.reset();
             open::prepare(&node, &region).await
         };
@@ -334,10 +348,15 @@ impl RegionServer for ObjectRegions {
     }
 
     async fn open_for_writing(&self, request: &OpenRequest) -> Result<(), RegionError> {
+        // The follower's entries stay in the cache, where the writer finds them.
+        lock(&self.node.followers).remove(request.region);
         Ok(self.run(OPEN_TIMEOUT, "the open", |node| open_for_writing(node, request.clone())).await?)
     }
 
     async fn close(&self, id: RegionId) -> Result<(), RegionError> {
+        if let Some(follower) = lock(&self.node.followers).remove(id) {
+            self.node.runtime.spawn(follower::evict(Arc::clone(&self.node), follower));
+        }
         let Some(region) = lock(&self.node.regions).remove(&id) else { return Ok(()) };
         Ok(self.run(OPEN_TIMEOUT, "the close", |node| close(node, region)).await?)
     }
@@ -359,6 +378,24 @@ impl RegionServer for ObjectRegions {
         Ok(None)
     }
 
+    async fn read_up_to(
+        &self,
+        id: RegionId,
+        position: Option<Position>,
+    ) -> Result<Option<Position>, RegionError> {
+        // A follower that becomes a migration's target is not opened again, so it prepares here.
+        let region = self.node.region(id)?;
+        if region.state().prepared_at.is_some_and(|at| at.elapsed() > open::MAX_PREPARED_AGE / 2) {
+            let prepare = move |node: Arc<Node>| async move {
+                let _turn = region.take_turn().await;
+                let is_candidate = region.state().prepared_at.is_some();
+                if is_candidate { open::prepare(&node, &region).await } else { Ok(()) }
+            };
+            self.run(OPEN_TIMEOUT, "preparing the open", prepare).await?;
+        }
+        Ok(position)
+    }
+
     fn stats(&self) -> Vec<RegionStat> {
         let stat = |region: Arc<Region>| {
             let unflushed = region.engine().map_or(0, |engine| engine.activity().unflushed_bytes);
@@ -371,7 +408,12 @@ impl RegionServer for ObjectRegions {
                 engine: "slatedb".to_owned(),
             }
         };
-        self.node.all_regions().into_iter().map(stat).collect()
+        self.node
+            .all_regions()
+            .into_iter()
+            .filter(|region| region.state().prepared_at.is_none())
+            .map(stat)
+            .collect()
     }
 
     fn abilities(&self) -> Abilities<'_> {
@@ -379,6 +421,7 @@ impl RegionServer for ObjectRegions {
             .with_recovery(self)
             .with_take_over_check(self)
             .with_sizes(self)
+            .with_following(self)
             .with_remote_storage(self)
             .with_storage_check(self)
     }
@@ -412,6 +455,40 @@ impl RemoteStorage for ObjectRegions {
 
     fn concurrent_opens(&self) -> usize {
         self.node.options.concurrent_opens
+    }
+}
+
+#[async_trait]
+impl Following for ObjectRegions {
+    async fn follow(
+        &self,
+        id: RegionId,
+        epoch: Epoch,
+        _: Option<&KeyRange>,
+    ) -> Result<FollowOutcome, RegionError> {
+        if self.node.region(id)?.state().prepared_at.is_none() {
+            return Err(RegionError::new(format!(
+                "region {id} is open for writing here, so it cannot follow"
+            )));
+        }
+        let copy = lock(&self.node.followers).get_or_insert(id);
+        // Dropping this future cancels the scope, so that the follow's requests do not compete with a promotion.
+        let scope = self.node.bucket().scoped();
+        let bucket = scope.0.clone();
+        let follow =
+            move |node: Arc<Node>| async move { follower::follow(&node, &bucket, (id, epoch), &copy).await };
+        match self.run(FOLLOW_TIMEOUT, "following the region", follow).await {
+            Err(Error::Unavailable(why)) => Ok(FollowOutcome::Unavailable(why)),
+            outcome => Ok(outcome?),
+        }
+    }
+
+    fn follow_interval(&self) -> Duration {
+        self.node.options.follow_interval
+    }
+
+    fn serves_reads(&self) -> bool {
+        false
     }
 }
 

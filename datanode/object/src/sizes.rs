@@ -30,7 +30,7 @@ pub(crate) fn extent(table: &SsTableView) -> Span {
 }
 
 /// Returns the keys of `span` that this view of a table shows.
-fn visible(table: &SsTableView, span: &Span) -> Option<Span> {
+pub(crate) fn visible(table: &SsTableView, span: &Span) -> Option<Span> {
     use std::ops::{Bound, RangeBounds as _};
     let mut span = extent(table).intersect(span)?;
     if let Some(range) = table.visible_range() {
@@ -52,20 +52,29 @@ pub(crate) fn estimate(manifest: &VersionedManifest, span: &Span) -> u64 {
     manifest.all_sst_views().filter_map(bytes).sum()
 }
 
+/// Returns the path of the ancestor that stores a table, or `None` if the database itself does.
+pub(crate) fn table_path<'a>(manifest: &'a VersionedManifest, table: &SsTableView) -> Option<&'a str> {
+    let owner = manifest.external_dbs().iter().find(|parent| parent.sst_ids.contains(&table.sst.id));
+    owner.map(|parent| parent.path.as_str())
+}
+
 fn open_table(
     engines: &Engines,
     engine: &Engine,
     manifest: &VersionedManifest,
     table: &SsTableView,
 ) -> Result<SstFile, slatedb::Error> {
-    let owner = manifest.external_dbs().iter().find(|parent| parent.sst_ids.contains(&table.sst.id));
-    let path = owner.map_or(&engine.path, |parent| &parent.path);
-    SstReader::new(path.as_str(), engine.bucket().as_store(), Some(Arc::clone(&engines.cache)), None)
+    let path = table_path(manifest, table).unwrap_or(&engine.path);
+    SstReader::new(path, engine.bucket().as_store(), Some(Arc::clone(&engines.cache)), None)
         .open_with_handle(table.sst.clone())
 }
 
 /// Returns the first key and the size of the table's blocks within `span`, in groups of at least `step` bytes.
-async fn blocks(file: SstFile, span: Span, step: u64) -> Result<Vec<(Vec<u8>, u64)>, slatedb::Error> {
+pub(crate) async fn blocks(
+    file: SstFile,
+    span: Span,
+    step: u64,
+) -> Result<Vec<(Vec<u8>, u64)>, slatedb::Error> {
     let index = file.index().await?;
     let info = file.info();
     let data_end =

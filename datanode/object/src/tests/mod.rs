@@ -3,6 +3,7 @@
 mod contract;
 mod counts;
 mod faults;
+mod following;
 mod histories;
 mod layout;
 mod races;
