@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use datanode::{KeyRange, RegionAliveKeeper, RegionId, RegionServer, WriteGuard};
+use datanode::{Epoch, KeyRange, RegionAliveKeeper, RegionId, RegionServer, WriteGuard};
 use tonic::Status;
 
 use super::content::ScannedPage;
@@ -35,8 +35,11 @@ pub trait Backend: RegionServer {
         range: Option<&KeyRange>,
     ) -> Result<ScannedPage, Status>;
 
-    /// Catches a candidate region up with its leader, unless that was done within `age`.
-    async fn follow(&self, region: RegionId, age: Duration) -> Result<(), Status>;
+    /// Catches a candidate of `epoch` up with its leader, unless that was done within `age`.
+    async fn refresh(&self, region: RegionId, epoch: Epoch, age: Duration) -> Result<(), Status>;
+
+    /// Returns how often this process has loaded a region from the beginning.
+    fn loads(&self) -> u64;
 
     /// Returns the time limit of a read, including the confirmation of its epoch.
     fn read_timeout(&self) -> Option<Duration> {
@@ -84,8 +87,12 @@ impl Backend for Regions {
         self.read(region, |store| store.scan(start, limit, range)).map_err(status)
     }
 
-    async fn follow(&self, region: RegionId, age: Duration) -> Result<(), Status> {
-        Regions::follow(self, region, age).await.map_err(status)
+    async fn refresh(&self, region: RegionId, epoch: Epoch, age: Duration) -> Result<(), Status> {
+        Regions::refresh(self, region, epoch, age).await.map_err(status)
+    }
+
+    fn loads(&self) -> u64 {
+        Regions::loads(self)
     }
 
     fn stale_guard(&self, region: RegionId) -> Option<WriteGuard> {

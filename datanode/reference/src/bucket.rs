@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use datanode::{KeyRange, RegionAliveKeeper, RegionId, RegionServer as _, WriteGuard};
+use datanode::{Epoch, KeyRange, RegionAliveKeeper, RegionId, RegionServer as _, WriteGuard};
 use datanode_object::{Error, Location, ObjectRegions, Options};
 use metasrv_settings::value;
 use tonic::Status;
@@ -75,9 +75,14 @@ impl BucketSettings {
     ///
     /// # Errors
     /// A message that explains why the bucket cannot be used, and how to fix it.
-    pub async fn connect(&self, node: u64) -> Result<Arc<dyn Backend>, String> {
+    pub async fn connect(
+        &self,
+        node: u64,
+        follow_interval: Option<Duration>,
+    ) -> Result<Arc<dyn Backend>, String> {
         let mut options = self.options.clone();
         options.node_id = Some(node);
+        options.follow_interval = follow_interval.unwrap_or(options.follow_interval);
         let regions = ObjectRegions::connect(&self.location, options)
             .await
             .map_err(|error| unusable_message(&self.location, &error))?;
@@ -152,10 +157,14 @@ impl Backend for ObjectRegions {
         })
     }
 
-    async fn follow(&self, _: RegionId, _: Duration) -> Result<(), Status> {
+    async fn refresh(&self, _: RegionId, _: Epoch, _: Duration) -> Result<(), Status> {
         Err(Status::failed_precondition(
             "another node leads the region, and on a bucket only the leader answers reads",
         ))
+    }
+
+    fn loads(&self) -> u64 {
+        ObjectRegions::loads(self)
     }
 
     fn read_timeout(&self) -> Option<Duration> {

@@ -76,6 +76,9 @@ pub struct GetOptions {
     /// Print the value without a newline after it
     #[arg(long)]
     raw: bool,
+    /// Let a follower answer; its value may lack the writes of at most this much time [default: a strict read]
+    #[arg(long, value_name = "DURATION", value_parser = value::duration)]
+    max_age: Option<Duration>,
     #[command(flatten)]
     target: KeyspaceFlags,
 }
@@ -246,11 +249,16 @@ pub(crate) async fn delete(options: DeleteOptions) -> Result<(), CommandFailure>
 /// Prints the value of a key.
 pub(crate) async fn get(options: GetOptions) -> Result<(), CommandFailure> {
     let (Key(key), keyspace) = (&options.key, Keyspace::open(&options.target).await?);
-    let send = async |route: Route| {
-        let request = GetRequest { region_id: route.region_id, key: key.clone(), max_age_ms: None };
+    let send = async |route: Route, max_age: Option<Duration>| {
+        let max_age_ms = max_age.map(|age| u64::try_from(age.as_millis()).unwrap_or(u64::MAX));
+        let request = GetRequest { region_id: route.region_id, key: key.clone(), max_age_ms };
         keyspace.datanode(&route).await?.get(request).await
     };
-    let answer = keyspace.router.call_idempotent(key, keyspace.timeout, send).await;
+    let Keyspace { router, timeout, .. } = &keyspace;
+    let answer = match options.max_age {
+        Some(max_age) => router.read(key, max_age, *timeout, |route, age| send(route, Some(age))).await,
+        None => router.call_idempotent(key, *timeout, |route| send(route, None)).await,
+    };
     let Some(mut value) = answer.map_err(|error| keyspace.failure(key, &error))?.into_inner().value else {
         return Err(CommandFailure {
             code: EXIT_NOT_FOUND,

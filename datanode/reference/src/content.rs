@@ -37,6 +37,11 @@ pub struct ScannedPage {
 }
 
 impl RegionContent {
+    /// Returns content with the same range and no pairs.
+    pub fn emptied(&self) -> RegionContent {
+        RegionContent { range: self.range.clone(), ..RegionContent::default() }
+    }
+
     /// Applies a put. The frames of a take-over must be applied all together, or not at all.
     pub fn apply(&mut self, put: Put<'_>) {
         if let Some(TakeOverHeader { from, hashed, .. }) = put.taking {
@@ -87,10 +92,18 @@ impl RegionContent {
             .any(|mark| mark.from == part.from && (is_same(mark) || !guard::enabled(Rule::MarkNamesEpoch)))
     }
 
-    /// Sets the key range that the region owns, and recomputes its size.
+    /// Sets the key range that the region owns. A changed range costs one pass over all pairs, to recompute
+    /// the size.
     pub fn set_range(&mut self, range: &KeyRange) {
-        self.range = Some(range.clone());
-        self.recount_bytes();
+        if !self.has_range(range) {
+            self.range = Some(range.clone());
+            self.recount_bytes();
+        }
+    }
+
+    /// Returns whether `range` is the range that was last set.
+    pub fn has_range(&self, range: &KeyRange) -> bool {
+        self.range.as_ref() == Some(range)
     }
 
     /// Returns copies of all pairs in `range`, including pairs outside the region's own range.

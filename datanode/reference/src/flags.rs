@@ -55,6 +55,18 @@ const SETTINGS: &[Setting] = &[
     setting("weight", "N", Some("1"), "Capacity relative to the other nodes"),
     setting("max-regions", "N", Some("0"), "Most regions that metasrv places on this node; 0 means no limit"),
     setting("keyspaces", "NAME,…", None, "Serve only the regions of these keyspaces [default: all regions]"),
+    setting(
+        "follow-interval",
+        "DURATION",
+        None,
+        "Time between two reads of a follower, from 10ms to 10m [default: 1s; with --storage 30s]",
+    ),
+    setting(
+        "warm-up-limit",
+        "DURATION",
+        Some("10m"),
+        "After this time `datanode health --ready` no longer waits for followers to load",
+    ),
     setting("write-intervals", "FILE", None, "Note every acknowledged write in this file, for tests"),
     setting(
         "shutdown-timeout",

@@ -5,7 +5,8 @@
 //! number of writable regions.
 //!
 //! The probe fails during an outage of the storage. A restart does not fix that either, so a liveness probe
-//! should pass `--live`.
+//! should pass `--live`. With `--ready` the probe also fails until the datanode's first followers are warm, so
+//! that a rolling restart waits for them.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Duration;
@@ -15,6 +16,7 @@ use metasrv_proto::admin::key_value_client::KeyValueClient;
 use metasrv_proto::admin::{DatanodeStatusRequest, DatanodeStatusResponse};
 use metasrv_settings::{address, value};
 use metasrv_tls::{DeferredClose, Dialer};
+use tonic::Code;
 use tonic::transport::Endpoint;
 use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_check_response::ServingStatus;
@@ -29,13 +31,17 @@ pub struct HealthOptions {
     /// How long to wait for the response
     #[arg(long, value_name = "DURATION", default_value = "2s", value_parser = value::duration)]
     timeout: Duration,
-    /// Also print how many regions are open, and which take writes without a lease because metasrv is
-    /// unreachable
+    /// Also print how many regions and followers are open, and which regions take writes without a lease
+    /// because metasrv is unreachable
     #[arg(long, short)]
     verbose: bool,
     /// Succeed even during an outage of the storage, for a probe that restarts the datanode
     #[arg(long)]
     live: bool,
+    /// Also fail while the followers that the datanode got at its start are loading, for a probe that paces a
+    /// rolling restart
+    #[arg(long)]
+    ready: bool,
     #[command(flatten)]
     flags: ProbeFlags,
 }
@@ -58,13 +64,15 @@ pub async fn probe(options: &HealthOptions) -> Result<String, String> {
         let request = HealthCheckRequest { service: String::new() };
         let answer = HealthClient::new(channel.clone()).check(request).await;
         let health = answer.map_err(|status| status.message().to_owned())?.into_inner().status();
-        if options.live && !options.verbose {
+        if options.live && !options.verbose && !options.ready {
             return Ok::<_, String>((health, DatanodeStatusResponse::default()));
         }
         match KeyValueClient::new(channel).status(DatanodeStatusRequest {}).await {
             Ok(status) => Ok((health, status.into_inner())),
             // Datanodes of the first release do not implement `Status`.
-            Err(_) if !options.verbose => Ok((health, DatanodeStatusResponse::default())),
+            Err(status) if !options.verbose && (!options.ready || status.code() == Code::Unimplemented) => {
+                Ok((health, DatanodeStatusResponse::default()))
+            }
             Err(status) => Err(format!("it does not say more: {}", status.message())),
         }
     };
@@ -72,6 +80,11 @@ pub async fn probe(options: &HealthOptions) -> Result<String, String> {
         Ok(Ok((_, status))) if !options.live && !status.storage_outage.is_empty() => {
             Err(format!("{addr} cannot read or write its regions: {}", status.storage_outage))
         }
+        Ok(Ok((_, status))) if options.ready && status.warming_up => Err(format!(
+            "{addr} is warming up: {} of its {} followers are warm. It is ready once metasrv has assigned its followers and they have \
+             loaded, or after --warm-up-limit",
+            status.followers_warm, status.followers
+        )),
         Ok(Ok((ServingStatus::Serving, status))) => {
             Ok(if options.verbose { describe(&status) } else { String::new() })
         }
@@ -93,6 +106,13 @@ fn describe(status: &DatanodeStatusResponse) -> String {
             "{} are written to without a lease, because metasrv does not answer and their storage refuses older writers: {}{more}\n",
             status.regions_past_lease,
             named.join(", ")
+        ));
+    }
+    let DatanodeStatusResponse { followers, followers_warm, region_loads, .. } = status;
+    if *followers > 0 || status.warming_up {
+        let warming = if status.warming_up { "; warming up" } else { "" };
+        text.push_str(&format!(
+            "{followers} followers, {followers_warm} of them warm; {region_loads} region loads since the start{warming}\n"
         ));
     }
     if !status.storage_outage.is_empty() {
@@ -141,6 +161,15 @@ fn root_cause(error: &dyn std::error::Error) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn followers_are_described_only_if_there_are_any() {
+        let mut status = DatanodeStatusResponse { node_id: 1, region_loads: 5, ..Default::default() };
+        assert_eq!(describe(&status).lines().count(), 1);
+        (status.followers, status.followers_warm, status.warming_up) = (3, 2, true);
+        let line = "3 followers, 2 of them warm; 5 region loads since the start; warming up";
+        assert_eq!(describe(&status).lines().nth(1), Some(line));
+    }
 
     #[test]
     fn every_address_is_asked_by_way_of_loopback() {

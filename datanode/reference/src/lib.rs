@@ -227,7 +227,12 @@ fn run_datanode(settings: Settings, incarnation: Option<Incarnation>) -> Result<
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         // DNS lookups of metasrv replicas also use this pool, and need a free thread while the disk hangs.
-        .max_blocking_threads(regions::MAX_IO_THREADS + regions::MAX_OPEN_THREADS + SPARE_BLOCKING_THREADS)
+        .max_blocking_threads(
+            regions::MAX_IO_THREADS
+                + regions::MAX_OPEN_THREADS
+                + regions::MAX_FOLLOW_THREADS
+                + SPARE_BLOCKING_THREADS,
+        )
         .thread_keep_alive(THREAD_KEEP_ALIVE)
         .build();
     let runtime = runtime.map_err(|error| error.to_string())?;
@@ -264,7 +269,7 @@ async fn run(settings: Settings, incarnation: Option<Incarnation>) -> Result<(),
             biased;
             _ = terminate.recv() => return Ok(()),
             _ = interrupt.recv() => return Ok(()),
-            regions = bucket.connect(node) => regions?,
+            regions = bucket.connect(node, settings.follow_interval) => regions?,
         },
         None => open_directory(&settings, &directory, &client)?,
     };
@@ -282,7 +287,7 @@ async fn run(settings: Settings, incarnation: Option<Incarnation>) -> Result<(),
     let (close, closed) = watch::channel(false);
     let (health, health_service) = tonic_health::server::health_reporter();
     health.set_service_status("", ServingStatus::Serving).await;
-    let key_value = Arc::new(KeyValueService::new(node, regions, Arc::clone(task.keeper())));
+    let key_value = start_service(node, regions, &task, settings.warm_up_limit);
     let streams = PutStreams::new(Arc::clone(&key_value), closed.clone());
     let router = port::builder()
         .add_service(
@@ -339,6 +344,25 @@ async fn run(settings: Settings, incarnation: Option<Incarnation>) -> Result<(),
     ended
 }
 
+/// Creates the `KeyValue` service, and logs a warning later if the followers do not load within `limit`.
+fn start_service(
+    node: u64,
+    regions: Arc<dyn Backend>,
+    task: &HeartbeatTask,
+    limit: Duration,
+) -> Arc<KeyValueService> {
+    let warmed_up = task.warmed_up(limit);
+    tokio::spawn(async move {
+        if !warmed_up.await && !limit.is_zero() {
+            tracing::warn!(
+                ?limit,
+                "--warm-up-limit has passed: reporting ready, although followers may still be loading"
+            );
+        }
+    });
+    Arc::new(KeyValueService::new(node, regions, Arc::clone(task.keeper())).with_warm_up_limit(limit))
+}
+
 fn open_directory(
     settings: &Settings,
     directory: &DataDirectory,
@@ -352,13 +376,9 @@ fn open_directory(
     });
     let (owner, client) = (Owner { node, directory: directory.identity() }, client.clone());
     let installation = Box::new(move || client.installation());
-    Ok(Arc::new(Regions::new(
-        storage,
-        owner,
-        installation,
-        intervals.transpose()?,
-        settings.write_without_right,
-    )))
+    let regions =
+        Regions::new(storage, owner, installation, intervals.transpose()?, settings.write_without_right);
+    Ok(Arc::new(regions.with_follow_interval(settings.follow_interval)))
 }
 
 fn open_storage(shared: Option<PathBuf>, directory: &DataDirectory) -> Result<StorageDirectory, String> {

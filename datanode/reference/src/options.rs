@@ -2,6 +2,7 @@
 
 use std::ffi::OsString;
 use std::net::SocketAddr;
+use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -23,6 +24,9 @@ const MAX_LABEL_BYTES: usize = 256;
 
 /// Default gRPC port of a datanode.
 const DATANODE_PORT: u16 = 4001;
+
+/// The follow intervals that the SDK accepts.
+const FOLLOW_INTERVALS: RangeInclusive<Duration> = Duration::from_millis(10)..=Duration::from_secs(600);
 
 /// The flags of `datanode run`.
 #[derive(Args, Debug)]
@@ -60,6 +64,10 @@ pub struct Settings {
     pub max_regions: u32,
     /// Keyspaces that this node serves. If empty, the node serves all regions.
     pub keyspaces: Vec<String>,
+    /// Interval between two reads of a follower. `None` selects the storage's default.
+    pub follow_interval: Option<Duration>,
+    /// Maximum time after the start for which loading followers keep the datanode from being ready.
+    pub warm_up_limit: Duration,
     /// File to which acknowledged writes are logged, for tests.
     pub write_intervals: Option<PathBuf>,
     /// Whether to write without a valid lease, for tests that must detect this.
@@ -113,6 +121,18 @@ fn keyspaces(text: &str) -> Result<Vec<String>, String> {
     if (1..=most).contains(&names.len()) { Ok(names) } else { Err(format!("must have 1 to {most} names")) }
 }
 
+fn follow_interval(text: &str) -> Result<Duration, String> {
+    Some(value::duration(text)?)
+        .filter(|interval| FOLLOW_INTERVALS.contains(interval))
+        .ok_or_else(|| "must be from 10ms to 10m".to_owned())
+}
+
+fn heartbeat_interval(text: &str) -> Result<Duration, String> {
+    Some(value::duration(text)?)
+        .filter(|interval| *interval >= Duration::from_millis(50))
+        .ok_or_else(|| "must be at least 50ms".to_owned())
+}
+
 fn path(text: &str) -> Result<PathBuf, String> {
     Ok(PathBuf::from(text))
 }
@@ -140,11 +160,9 @@ impl Options {
             weight => Ok(weight),
         });
         let max_regions = reader.get("max-regions", value::number);
-        let heartbeat_interval = reader.get("heartbeat-interval", |text| {
-            let interval = value::duration(text)?;
-            let is_short = interval < Duration::from_millis(50);
-            if is_short { Err("must be at least 50ms".to_owned()) } else { Ok(interval) }
-        });
+        let heartbeat_interval = reader.get("heartbeat-interval", heartbeat_interval);
+        let follow_interval = reader.get("follow-interval", follow_interval);
+        let warm_up_limit = reader.get("warm-up-limit", value::duration).unwrap_or_default();
         let shutdown_timeout = reader.get("shutdown-timeout", value::duration).unwrap_or_default();
         let advertise_addr = read_advertise_addr(&mut reader, grpc_addr);
         let (data, served) = (reader.require("data", path), reader.get("keyspaces", keyspaces));
@@ -201,6 +219,8 @@ impl Options {
             weight,
             max_regions: max_regions.unwrap_or_default(),
             keyspaces: served.unwrap_or_default(),
+            follow_interval,
+            warm_up_limit,
             write_intervals: reader.text("write-intervals").map(PathBuf::from),
             write_without_right: self.write_without_right,
             supervised,
@@ -342,6 +362,21 @@ mod tests {
         assert_eq!(limit(&["--max-regions", "40"], &[]), Ok(40));
         assert_eq!(limit(&[], &[("DATANODE_MAX_REGIONS", "8")]), Ok(8));
         assert!(limit(&["--max-regions", "many"], &[]).unwrap_err()[0].starts_with("--max-regions"));
+    }
+
+    #[test]
+    fn the_settings_of_followers_have_defaults_and_limits() {
+        let read = |flags: &[&str]| {
+            let settings = check(&[&["--node-id", "1", "--metasrv", "a:1"], flags].concat());
+            settings.map(|settings| (settings.follow_interval, settings.warm_up_limit))
+        };
+        assert_eq!(read(&[]), Ok((None, Duration::from_secs(600))));
+        let given = read(&["--follow-interval", "10ms", "--warm-up-limit", "0s"]);
+        assert_eq!(given, Ok((Some(Duration::from_millis(10)), Duration::ZERO)));
+        for wrong in ["9ms", "11m"] {
+            let problem = read(&["--follow-interval", wrong]).unwrap_err().remove(0);
+            assert!(problem.starts_with("--follow-interval") && problem.contains("10ms to 10m"), "{problem}");
+        }
     }
 
     #[test]

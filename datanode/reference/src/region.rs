@@ -26,7 +26,7 @@ use std::fs::File;
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
 use std::time::Duration;
 
 use datanode::fencing::{Pauses, Point};
@@ -41,11 +41,13 @@ use super::range_log::RangeLog;
 use super::record::{Header, Owner, Put, Record, Seal, TakeOverHeader};
 use super::segment::Segments;
 
+mod following;
 mod listing_cache;
 mod reading;
 mod take_over;
 
 use listing_cache::ListingCache;
+use reading::LoadedBatch;
 
 /// Time for which puts may fail on a full disk before the node gives up the region. If space is freed sooner,
 /// the region is writable again at once. Moving rarely helps, because other nodes usually share the disk.
@@ -64,6 +66,8 @@ pub struct RegionStore {
     content: RwLock<RegionContent>,
     /// Copy of the content's size, so that heartbeats need not wait for the content lock.
     bytes: AtomicU64,
+    /// Number of reads from the beginning of the segments. The stores of a process share this counter.
+    loads: Arc<AtomicU64>,
     /// Points at which the fencing contract test can hold a request.
     pauses: Pauses,
     /// Returns the free bytes of a file system. Tests replace it.
@@ -92,8 +96,8 @@ struct LogState {
     read: Vec<(Epoch, u64)>,
     /// Position of the last put that was read or written.
     position: u64,
-    /// Whether an unfinished take-over follows the last part that was read.
-    has_torn_copy: bool,
+    /// The puts that takeover step (b) has read. Step (c) makes them visible.
+    unsealed: Option<LoadedBatch>,
     writer: Option<Writer>,
     /// Epoch and cause of a write that left the segment in an unknown state. Nothing more is appended under
     /// that epoch.
@@ -109,6 +113,8 @@ struct Writer {
     segment: File,
     /// Offset at which the next put is appended.
     end: u64,
+    /// End offset and position of the last confirmed put.
+    confirmed: (u64, u64),
 }
 
 impl RegionStore {
@@ -125,9 +131,15 @@ impl RegionStore {
             log: Mutex::default(),
             content: RwLock::default(),
             bytes: AtomicU64::new(0),
+            loads: Arc::default(),
             pauses: Pauses::default(),
             free_space: take_over::free_space,
         }
+    }
+
+    /// Adds to `loads` whenever this store reads the region from the beginning.
+    pub fn with_load_counter(self, loads: Arc<AtomicU64>) -> RegionStore {
+        RegionStore { loads, ..self }
     }
 
     /// Becomes the region's writer: claims `epoch` and reads all data of lower epochs. Writers of lower
@@ -152,7 +164,8 @@ impl RegionStore {
     pub fn lead_accepting_loss(&self, epoch: Epoch) -> Result<(), KeyValueError> {
         self.lead_with(epoch, |log| {
             self.claim(epoch)?;
-            self.read_surviving(log, self.read_limit(epoch)?)
+            log.unsealed = Some(self.read_surviving(self.read_limit(epoch)?)?);
+            Ok(())
         })
     }
 
@@ -200,7 +213,8 @@ impl RegionStore {
     /// Takeover step (b): reads the segments below `epoch`. Also reads the segment of `epoch`, if an earlier
     /// process of this node has sealed it.
     fn read_before(&self, log: &mut LogState, epoch: Epoch) -> Result<(), KeyValueError> {
-        self.read_to_end(log, self.read_limit(epoch)?)
+        log.unsealed = Some(self.read_to_end(log, self.read_limit(epoch)?)?);
+        Ok(())
     }
 
     fn read_limit(&self, epoch: Epoch) -> Result<Epoch, KeyValueError> {
@@ -208,9 +222,12 @@ impl RegionStore {
         Ok(if is_sealed { epoch.next() } else { epoch })
     }
 
-    /// Takeover step (c): seals the segment of `epoch`, and opens it for writing.
+    /// Takeover step (c): seals the segment of `epoch`, and opens it for writing. The puts of step (b) become
+    /// visible only now, because a newer claimant might not have counted them.
     fn start_writer(&self, log: &mut LogState, epoch: Epoch) -> Result<(), KeyValueError> {
-        let (previous, counted) = log.read.last().copied().unwrap_or_default();
+        let mut batch =
+            log.unsealed.take().ok_or_else(|| storage_error("they were not read before the seal"))?;
+        let (previous, counted) = batch.read.last().copied().unwrap_or_default();
         let (segment, end) = if previous == epoch {
             // Reuse the segment. The process that wrote it has exited, because this process holds the data
             // directory's lock.
@@ -218,22 +235,23 @@ impl RegionStore {
         } else {
             // The sealed bytes must be durable, and their writer may have died before syncing them.
             self.segments.sync(previous).map_err(storage_error)?;
-            let seal = Seal { previous, counted, position: log.position };
+            let seal = Seal { previous, counted, position: batch.position };
             let (segment, end) = self.segments.seal(epoch, seal).map_err(storage_error)?;
-            log.read.push((epoch, end));
+            batch.read.push((epoch, end));
             (segment, end)
         };
         self.check_not_fenced(epoch)?;
         // Truncating the unfinished copy is safe only now: every later claimant finds this seal, and counts
         // the same bytes.
-        if std::mem::take(&mut log.has_torn_copy)
+        if batch.has_torn_copy
             && previous != epoch
             && let Err(error) = self.segments.open_writable(previous, counted)
         {
             tracing::warn!(region = %self.region, epoch = %previous, %error, "an unfinished copy stays on the disk");
         }
+        self.apply_batch(log, batch);
         self.marker.record_epoch(epoch).map_err(storage_error)?;
-        log.writer = Some(Writer { epoch, segment, end });
+        log.writer = Some(Writer { epoch, segment, end, confirmed: (end, log.position) });
         Ok(())
     }
 
@@ -408,7 +426,9 @@ impl RegionStore {
 
     /// Sets the key range that the region owns.
     pub fn set_range(&self, range: &KeyRange) {
-        self.update_content(|content| content.set_range(range));
+        if !self.content().has_range(range) {
+            self.update_content(|content| content.set_range(range));
+        }
     }
 
     /// Divides the pairs in `range` into two parts of equal size.
@@ -419,18 +439,28 @@ impl RegionStore {
     /// Put step (3): checks that `epoch` is still exactly the newest. A lower result means that this writer's
     /// segment was deleted, and the put with it.
     fn confirm(&self, log: &mut LogState, epoch: Epoch) -> Result<(), KeyValueError> {
+        let mut kept = LogState::default();
         let why = match self.segments.newest_epoch() {
-            Ok(newest) if newest == epoch => return Ok(()),
-            Ok(newest) if newest > epoch => format!("another leader has claimed epoch {newest}"),
+            Ok(newest) if newest == epoch => {
+                log.writer.iter_mut().for_each(|writer| writer.confirmed = (writer.end, log.position));
+                return Ok(());
+            }
+            Ok(newest) if newest > epoch => {
+                // The confirmed puts are in every later chain, so a follower can continue after them.
+                if let (Some(writer), Some((_, end))) = (&log.writer, log.read.last_mut()) {
+                    (*end, kept.position) = writer.confirmed;
+                    kept.read = std::mem::take(&mut log.read);
+                }
+                format!("another leader has claimed epoch {newest}")
+            }
             Ok(_) => {
                 format!("the segment of epoch {epoch} is gone from {}", self.segments.folder().display())
             }
             Err(error) => format!("whether another leader came cannot be read: {error}"),
         };
         tracing::warn!(region = %self.region, %epoch, why, "a put could not be confirmed");
-        // The next leader may not count the put, so discard the log state and refuse further writes under
-        // this epoch.
-        *log = LogState { failed: Some((epoch, why)), ..LogState::default() };
+        // The next leader may not count the put, so forget it and refuse further writes under this epoch.
+        *log = LogState { failed: Some((epoch, why)), ..kept };
         Err(KeyValueError::Unknown)
     }
 

@@ -1,15 +1,16 @@
 //! Implements the SDK's [`RegionServer`] for regions that are stored in a directory.
 
 use std::collections::{BTreeMap, HashMap};
-use std::sync::atomic::{AtomicI64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock, Weak};
 use std::time::Duration;
 
 use async_trait::async_trait;
 use datanode::{
-    Abilities, BootTime, Clock as _, Epoch, Halves, KeyRange, NotWritable, OpenAs, OpenOptions, OpenRequest,
-    Position, Recovery, RegionError, RegionId, RegionRole, RegionServer, RegionSizes, RegionStat, Storage,
-    StorageCheck, StoredRegion, SystemClock, TakeOverCheck, TakeOverProposal, WriteGuard,
+    Abilities, BootTime, Clock as _, Epoch, FollowOutcome, Following, Halves, KeyRange, NotWritable, OpenAs,
+    OpenOptions, OpenRequest, Position, Recovery, RegionError, RegionId, RegionRole, RegionServer,
+    RegionSizes, RegionStat, Storage, StorageCheck, StoredRegion, SystemClock, TakeOverCheck,
+    TakeOverProposal, WriteGuard,
 };
 use tokio::sync::{Mutex as AsyncMutex, Semaphore};
 
@@ -29,6 +30,13 @@ pub const MAX_IO_THREADS: usize = 16;
 /// threads from puts.
 pub const MAX_OPEN_THREADS: usize = 16;
 
+/// Maximum number of followers that read their files at once. The limit is separate, so that followers take no
+/// threads from puts or opens.
+pub const MAX_FOLLOW_THREADS: usize = 8;
+
+/// Default interval between two reads of a follower.
+const FOLLOW_INTERVAL: Duration = Duration::from_secs(1);
+
 /// Storage engine name that heartbeats report.
 const ENGINE: &str = "kv";
 
@@ -39,10 +47,13 @@ pub type InstallationSource = Box<dyn Fn() -> u64 + Send + Sync>;
 #[derive(Debug)]
 struct Region {
     store: Arc<RegionStore>,
-    /// Serializes the region's puts. The lock is async, so a waiting put occupies no thread.
+    /// Serializes the region's puts and follows. The lock is async, so a waiting call occupies no thread.
     write_lock: Arc<AsyncMutex<()>>,
-    /// On a candidate, the start time of the last refresh. All writes acknowledged before it are in memory.
-    followed_at: AsyncMutex<Option<BootTime>>,
+    /// On a candidate, the epoch and the start time of the last refresh. All writes acknowledged before it are
+    /// in memory. A candidate of another epoch may have more keys, so it must refresh again.
+    followed_at: AsyncMutex<Option<(Epoch, BootTime)>>,
+    /// Whether the last open was that of a candidate or follower.
+    is_copy: AtomicBool,
     reads: AtomicI64,
     writes: AtomicI64,
 }
@@ -53,6 +64,8 @@ pub struct Regions {
     open: RwLock<BTreeMap<RegionId, Arc<Region>>>,
     io_permits: Arc<Semaphore>,
     open_permits: Arc<Semaphore>,
+    follow_permits: Arc<Semaphore>,
+    follow_interval: Duration,
     /// The one permit of the storage check, so that a hung disk holds only one thread for checks.
     check_permit: Arc<Semaphore>,
     intervals: Option<Arc<WriteIntervals>>,
@@ -71,6 +84,7 @@ struct RegionStores {
     in_use: Mutex<HashMap<RegionId, Weak<RegionStore>>>,
     /// Regions whose data loss an operator has accepted, with the epoch that may open the surviving data.
     accepted: Mutex<HashMap<RegionId, Epoch>>,
+    loads: Arc<AtomicU64>,
 }
 
 impl Regions {
@@ -90,6 +104,7 @@ impl Regions {
             owner,
             in_use: Mutex::default(),
             accepted: Mutex::default(),
+            loads: Arc::default(),
         });
         let intervals = intervals.map(Arc::new);
         let kept_rights = faulty.then(StaleGuards::default);
@@ -100,10 +115,22 @@ impl Regions {
             open: RwLock::default(),
             io_permits: at_work,
             open_permits: opening,
+            follow_permits: places(MAX_FOLLOW_THREADS),
+            follow_interval: FOLLOW_INTERVAL,
             check_permit: places(1),
             intervals,
             stale_guards: kept_rights,
         }
+    }
+
+    /// Sets the interval between two reads of a follower. `None` keeps the default.
+    pub fn with_follow_interval(self, interval: Option<Duration>) -> Regions {
+        Regions { follow_interval: interval.unwrap_or(self.follow_interval), ..self }
+    }
+
+    /// Returns how often this process has read a region from the beginning of its files.
+    pub fn loads(&self) -> u64 {
+        self.files.loads.load(Ordering::Relaxed)
     }
 
     /// Writes one pair, or deletes the key if `value` is `None`. Calls `give_up` with the reason if the
@@ -170,20 +197,21 @@ impl Regions {
         Ok(read(&region.store))
     }
 
-    /// Reads the leader's new writes into a candidate region, unless the last refresh was within `age`.
+    /// Reads the leader's new writes into a candidate region, unless the last refresh under `epoch` was within
+    /// `age`.
     ///
     /// # Errors
     /// The region is not open, its files cannot be read, or its leader is changing.
-    pub async fn follow(&self, region: RegionId, age: Duration) -> Result<(), KeyValueError> {
+    pub async fn refresh(&self, region: RegionId, epoch: Epoch, age: Duration) -> Result<(), KeyValueError> {
         let region = self.region(region)?;
         let mut followed_at = region.followed_at.lock().await;
         let now = SystemClock.now();
-        if followed_at.is_none_or(|at| now.since(at) > age) {
+        if followed_at.is_none_or(|(under, at)| under != epoch || now.since(at) > age) {
             let (_, is_whole) = self.on_store(&region, RegionStore::refresh).await?;
             if !is_whole {
                 return Err(KeyValueError::BetweenLeaders);
             }
-            *followed_at = Some(now);
+            *followed_at = Some((epoch, now));
         }
         Ok(())
     }
@@ -220,18 +248,17 @@ impl Regions {
         let files = Arc::clone(&self.files);
         let store =
             run_blocking(threads, move || files.open(region, options)).await.map_err(to_region_error)?;
+        let is_copy = options.kind == OpenAs::Candidate;
+        let create = || Region {
+            store,
+            write_lock: Arc::default(),
+            followed_at: AsyncMutex::default(),
+            is_copy: AtomicBool::new(is_copy),
+            reads: AtomicI64::new(0),
+            writes: AtomicI64::new(0),
+        };
         let mut open = self.open.write().unwrap_or_else(PoisonError::into_inner);
-        open.entry(region).or_insert_with(|| {
-            let turn = Arc::default();
-            let followed_at = AsyncMutex::default();
-            Arc::new(Region {
-                store,
-                write_lock: turn,
-                followed_at,
-                reads: AtomicI64::new(0),
-                writes: AtomicI64::new(0),
-            })
-        });
+        open.entry(region).or_insert_with(|| Arc::new(create())).is_copy.store(is_copy, Ordering::Relaxed);
         Ok(())
     }
 }
@@ -265,10 +292,7 @@ impl RegionStores {
                 self.accepted().remove(&region);
             }
             OpenAs::Leader => store.lead(options.epoch)?,
-            OpenAs::Candidate => {
-                store.stop_writing();
-                store.follow()?;
-            }
+            OpenAs::Candidate => store.open_read_only(options.epoch)?,
         }
         Ok(store)
     }
@@ -298,7 +322,8 @@ impl RegionStores {
             return store;
         }
         in_use.retain(|_, store| store.strong_count() > 0);
-        let store = Arc::new(RegionStore::new(self.storage.path(), region, self.owner));
+        let store = RegionStore::new(self.storage.path(), region, self.owner);
+        let store = Arc::new(store.with_load_counter(Arc::clone(&self.loads)));
         in_use.insert(region, Arc::downgrade(&store));
         store
     }
@@ -331,7 +356,8 @@ impl RegionServer for Regions {
     async fn close(&self, region: RegionId) -> Result<(), RegionError> {
         let closed = self.open.write().unwrap_or_else(PoisonError::into_inner).remove(&region);
         if let Some(closed) = closed {
-            self.on_store(&closed, |store| Ok(store.stop_writing())).await.map_err(to_region_error)?;
+            // The closure owns the region, so that its pairs are freed on a blocking thread.
+            self.on_thread(move || Ok(closed.store.stop_writing())).await.map_err(to_region_error)?;
         }
         Ok(())
     }
@@ -399,6 +425,7 @@ impl RegionServer for Regions {
             .with_recovery(self)
             .with_take_over_check(self)
             .with_sizes(self)
+            .with_following(self)
             .with_storage_instance(self.files.storage.instance());
         // An interceptor counts the file operations of a change, and periodic checks are no part of one.
         if io_hooks::is_installed() { abilities } else { abilities.with_storage_check(self) }
@@ -407,12 +434,16 @@ impl RegionServer for Regions {
     fn stats(&self) -> Vec<RegionStat> {
         let open = self.open.read().unwrap_or_else(PoisonError::into_inner);
         open.iter()
-            .map(|(id, region)| RegionStat {
-                region: *id,
-                rcus: region.reads.swap(0, Ordering::Relaxed),
-                wcus: region.writes.swap(0, Ordering::Relaxed),
-                approximate_bytes: i64::try_from(region.store.bytes()).unwrap_or(i64::MAX),
-                engine: ENGINE.to_owned(),
+            .filter_map(|(id, region)| {
+                // A copy's reads are reset too, or they would count as a burst after its promotion.
+                let rcus = region.reads.swap(0, Ordering::Relaxed);
+                (!region.is_copy.load(Ordering::Relaxed)).then(|| RegionStat {
+                    region: *id,
+                    rcus,
+                    wcus: region.writes.swap(0, Ordering::Relaxed),
+                    approximate_bytes: i64::try_from(region.store.bytes()).unwrap_or(i64::MAX),
+                    engine: ENGINE.to_owned(),
+                })
             })
             .collect()
     }
@@ -428,6 +459,39 @@ impl RegionServer for Regions {
     async fn newest_epoch(&self, region: RegionId) -> Result<Epoch, RegionError> {
         let store = self.files.store(region);
         self.on_thread(move || store.newest_epoch()).await.map_err(to_region_error)
+    }
+}
+
+#[async_trait]
+impl Following for Regions {
+    async fn follow(
+        &self,
+        region: RegionId,
+        epoch: Epoch,
+        range: Option<&KeyRange>,
+    ) -> Result<FollowOutcome, RegionError> {
+        let region = self.region(region).map_err(to_region_error)?;
+        let (store, files, range) = (Arc::clone(&region.store), Arc::clone(&self.files), range.cloned());
+        // The closure owns the lock, so the abandoned follows of a hung region occupy only one thread.
+        let turn = Arc::clone(&region.write_lock).lock_owned().await;
+        let tail = move || {
+            let _turn = turn;
+            // Files that are missing from an unmounted storage are not lost, so the copy is worth keeping.
+            store.tail(epoch, range.as_ref()).or_else(|error| {
+                match (files.storage.verify_identity(), error) {
+                    (Err(unmounted), _) => Ok(FollowOutcome::Unavailable(unmounted.to_string())),
+                    (Ok(()), error @ KeyValueError::Storage(_)) => {
+                        Ok(FollowOutcome::Unavailable(error.to_string()))
+                    }
+                    (Ok(()), error) => Err(error),
+                }
+            })
+        };
+        run_blocking(&self.follow_permits, tail).await.map_err(to_region_error)
+    }
+
+    fn follow_interval(&self) -> Duration {
+        self.follow_interval
     }
 }
 
@@ -474,132 +538,4 @@ impl RegionSizes for Regions {
 }
 
 #[cfg(test)]
-mod tests {
-    use datanode::DataDirectory;
-
-    use super::*;
-
-    fn regions(place: &std::path::Path, node: u64) -> Regions {
-        let data = DataDirectory::open(place.join(format!("data-{node}"))).unwrap();
-        let storage = StorageDirectory::open(&place.join("shared"), &data).unwrap();
-        Regions::new(storage, Owner { node, directory: node }, Box::new(|| 0), None, false)
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn a_region_is_opened_closed_and_opened_again_also_while_its_file_is_in_use() {
-        let place = tempfile::tempdir().unwrap();
-        let regions = regions(place.path(), 1);
-        let region = RegionId(1);
-        regions.open(region, OpenOptions::leader(Epoch(1))).await.unwrap();
-        regions.open(region, OpenOptions::leader(Epoch(2))).await.expect("a higher epoch of an open region");
-        assert!(regions.open(region, OpenOptions::leader(Epoch(1))).await.is_err(), "a lower one");
-        let in_use = regions.region(region).unwrap();
-        regions.close(region).await.unwrap();
-        regions.close(region).await.expect("closing twice is a success");
-        assert!(regions.read(region, |_| ()).is_err());
-        regions.open(region, OpenOptions::leader(Epoch(3))).await.expect("a request still holds the file");
-        drop(in_use);
-        assert_eq!(regions.read(region, |store| store.get(b"k")).unwrap(), None);
-        assert_eq!(regions.stats().len(), 1);
-        assert_eq!(regions.stats()[0].engine, ENGINE);
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn the_storage_check_keeps_one_small_file_and_fails_on_a_full_or_replaced_disk() {
-        let place = tempfile::tempdir().unwrap();
-        let (regions, shared) = (regions(place.path(), 7), place.path().join("shared"));
-        let (check, file) = (regions.abilities().storage_check.unwrap(), shared.join("checks/7"));
-        for _ in 0..20 {
-            check.check_storage().await.unwrap();
-            assert!(file.metadata().unwrap().len() < 32 << 10);
-        }
-        assert_eq!(regions.stored_regions(RegionId(0), 10).await.unwrap(), []);
-        let mut printed = Vec::new();
-        crate::inspect::inspect(&crate::inspect::InspectOptions::new(&shared), &mut printed).unwrap();
-        assert!(printed.is_empty());
-
-        std::fs::remove_file(&file).unwrap();
-        std::os::unix::fs::symlink("/dev/full", &file).unwrap();
-        let full = check.check_storage().await.unwrap_err().message;
-        assert!(full.contains("checks/7") && full.contains("No space left"), "{full}");
-
-        std::fs::remove_dir_all(&shared).unwrap();
-        std::fs::create_dir(&shared).unwrap();
-        assert!(check.check_storage().await.unwrap_err().message.contains("Mount it again"));
-        assert_eq!(std::fs::read_dir(&shared).unwrap().count(), 0);
-    }
-
-    /// Opening a FIFO for writing blocks until it has a reader, as a hung disk would. The pool has two
-    /// threads, so a second blocked check would starve the open.
-    #[test]
-    fn abandoned_storage_checks_hold_one_thread() {
-        use rustix::fs::{CWD, FileType, Mode, OFlags, mknodat};
-        let place = tempfile::tempdir().unwrap();
-        let (regions, file) = (regions(place.path(), 1), place.path().join("shared/checks/1"));
-        std::fs::create_dir(file.parent().unwrap()).unwrap();
-        mknodat(CWD, &file, FileType::Fifo, Mode::RWXU, 0).unwrap();
-        let mut builder = tokio::runtime::Builder::new_current_thread();
-        let runtime = builder.enable_time().max_blocking_threads(2).build().unwrap();
-        let (opened, checked) = runtime.block_on(async {
-            let (short, long) = (Duration::from_millis(20), Duration::from_secs(20));
-            for _ in 0..5 {
-                assert!(tokio::time::timeout(short, regions.check_storage()).await.is_err());
-            }
-            let open = regions.open(RegionId(1), OpenOptions::leader(Epoch(1)));
-            let opened = tokio::time::timeout(long, open).await;
-            let _reader = rustix::fs::open(&file, OFlags::RDONLY | OFlags::NONBLOCK, Mode::empty()).unwrap();
-            std::fs::remove_file(&file).unwrap();
-            (opened, tokio::time::timeout(long, regions.check_storage()).await)
-        });
-        assert_eq!((opened, checked), (Ok(Ok(())), Ok(Ok(()))));
-    }
-
-    /// Checks a split through the SDK's traits, with the child on another node, and then the loss of the
-    /// child's folder.
-    #[tokio::test(flavor = "multi_thread")]
-    async fn a_split_is_checked_carried_out_and_listed() {
-        let place = tempfile::tempdir().unwrap();
-        let (first, second) = (regions(place.path(), 1), regions(place.path(), 2));
-        let (parent, child) = (RegionId(1), RegionId(2));
-        let keys = |start: &str| KeyRange { keyspace_id: 1, start: start.into(), ..KeyRange::default() };
-        first.open_for_writing(&OpenRequest::new(parent, Epoch(1)).with_range(keys(""))).await.unwrap();
-        first.read(parent, |store| store.put_without_lease(Epoch(1), b"z", b"1")).unwrap().unwrap();
-        let part = datanode::RegionPart { from: parent, epoch: Epoch(2), range: keys("m") };
-        let check = first.abilities().take_over_check.unwrap();
-        check.check_take_over(&TakeOverProposal::split(part.clone())).await.unwrap();
-
-        let mut request = OpenRequest::new(child, Epoch(2)).with_range(keys("m")).with_take_over(part);
-        second.open_for_writing(&request).await.unwrap();
-        assert_eq!(second.read(child, |store| store.get(b"z")).unwrap().unwrap(), b"1");
-        let listed = first.abilities().recovery.unwrap().stored_regions(parent, 10).await.unwrap();
-        assert_eq!(listed[0].ranges, [(Epoch(2), keys("m"))]);
-
-        std::fs::remove_dir_all(place.path().join("shared/2")).unwrap();
-        request.epoch = Epoch(3);
-        assert!(first.open_for_writing(&request).await.unwrap_err().message.contains("accept-loss 2"));
-        request.loss_accepted = true;
-        first.open_for_writing(&request).await.unwrap();
-        assert_eq!(first.read(child, |store| store.get(b"z")).unwrap(), None);
-    }
-
-    /// Runs the SDK's calls of a migration between two nodes that share a directory, and checks that the old
-    /// epoch is fenced.
-    #[tokio::test(flavor = "multi_thread")]
-    async fn a_region_moves_from_one_node_to_another() {
-        let place = tempfile::tempdir().unwrap();
-        let (from, to) = (regions(place.path(), 1), regions(place.path(), 2));
-        let region = RegionId(1);
-        from.open(region, OpenOptions::leader(Epoch(5))).await.unwrap();
-        to.open(region, OpenOptions::candidate(Epoch(5))).await.unwrap();
-        let position = from.end_writes(region, Epoch(5)).await.unwrap();
-        assert_eq!(to.read_up_to(region, position).await.unwrap(), position);
-        to.upgrade(region, Epoch(6)).await.unwrap();
-        let refused = from.open(region, OpenOptions::leader(Epoch(5))).await.unwrap_err();
-        assert_eq!(refused.storage_epoch, Some(Epoch(6)), "{refused}");
-        assert_eq!(from.newest_epoch(region).await.unwrap(), Epoch(6));
-        assert_eq!(from.newest_epoch(RegionId(2)).await.unwrap(), Epoch(0));
-        assert_eq!(from.storage(), to.storage());
-        from.close(region).await.unwrap();
-        assert_eq!((from.stats().len(), to.stats().len()), (0, 1));
-    }
-}
+mod tests;

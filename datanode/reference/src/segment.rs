@@ -327,8 +327,8 @@ impl Segments {
     /// must discard the puts that it received.
     ///
     /// # Errors
-    /// The segment cannot be read, is incomplete before the offset in the next seal, or has a put with the
-    /// wrong epoch or position.
+    /// The segment cannot be read, ends before `from`, is incomplete before the offset in the next seal, or
+    /// has a put with the wrong epoch or position.
     pub fn read_puts(
         &self,
         part: &SegmentPart,
@@ -339,6 +339,10 @@ impl Segments {
         let path = self.path(part.epoch);
         before("read the puts", &path)?;
         let mut file = open_readable(&path)?;
+        // A segment is shorter than at the last read if an older backup has replaced it.
+        if file.seek(SeekFrom::End(0))? < from {
+            return Err(damage_error(&path, &format!("it ends before byte {from}, which was read earlier")));
+        }
         file.seek(SeekFrom::Start(from))?;
         let mut bytes = Vec::new();
         file.take(part.end.map_or(u64::MAX, |end| end.saturating_sub(from))).read_to_end(&mut bytes)?;

@@ -3,15 +3,19 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use datanode::{Epoch, NotConfirmed, NotWritable, RegionAliveKeeper, RegionId};
+use datanode::{
+    Epoch, FollowerGuard, FollowerState, KeyRange, NotConfirmed, NotWritable, RegionAliveKeeper, RegionId,
+};
 use metasrv_proto::admin::key_value_server::KeyValue;
 use metasrv_proto::admin::{
     DatanodeStatusRequest, DatanodeStatusResponse, DeleteRequest, DeleteResponse, GetRequest, GetResponse,
     KeyValuePair, PutRequest, PutResponse, ScanRequest, ScanResponse,
 };
+use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
 use super::backend::Backend;
+use super::content::ScannedPage;
 
 /// Maximum size of a gRPC request: the largest pair, plus headroom.
 pub const MAX_MESSAGE_BYTES: usize = 2 << 20;
@@ -36,13 +40,21 @@ pub struct KeyValueService {
     node: u64,
     regions: Arc<dyn Backend>,
     keeper: Arc<RegionAliveKeeper>,
+    started: Instant,
+    /// Time after `started` from which the status no longer reports a warm-up.
+    warm_up_limit: Duration,
 }
 
 impl KeyValueService {
     /// Creates the service of node `node`. `keeper` decides which of the regions are writable.
     pub fn new(node: u64, regions: Arc<dyn Backend>, keeper: Arc<RegionAliveKeeper>) -> KeyValueService {
         regions.attach(&keeper);
-        KeyValueService { node, regions, keeper }
+        KeyValueService { node, regions, keeper, started: Instant::now(), warm_up_limit: Duration::MAX }
+    }
+
+    /// Limits the time for which the status reports that followers are warming up.
+    pub fn with_warm_up_limit(self, warm_up_limit: Duration) -> KeyValueService {
+        KeyValueService { warm_up_limit, ..self }
     }
 
     /// Writes one pair, and returns the epoch of the write.
@@ -64,6 +76,20 @@ impl KeyValueService {
         let epoch = guard.epoch();
         self.regions.write(&self.keeper, guard, key, value).await?;
         Ok(epoch)
+    }
+
+    /// Admits a read at a follower. Returns `None` unless the region is open here only as a follower: a
+    /// migration's target answers as a candidate, which also works on a storage that does not fence.
+    async fn follower_guard(
+        &self,
+        region: RegionId,
+        key: Option<&[u8]>,
+        max_age_ms: Option<u64>,
+    ) -> Result<Option<FollowerGuard>, Status> {
+        if !self.keeper.is_follower(region) || self.keeper.region(region).is_some() {
+            return Ok(None);
+        }
+        Ok(Some(self.keeper.follower_guard(region, key, required_age(max_age_ms)?).await?))
     }
 
     /// Runs a confirmed read within the storage's time limit.
@@ -103,17 +129,25 @@ impl KeyValueService {
                 })
             }
             Err(NotWritable::Candidate(_)) => {
-                let elsewhere = || {
-                    Status::failed_precondition(
-                        "another node leads the region: read there, or with max_age_ms",
-                    )
-                };
-                self.regions.follow(region, age.ok_or_else(elsewhere)?).await?;
+                let epoch = self.keeper.region(region).map(|open| open.epoch()).unwrap_or_default();
+                self.regions.refresh(region, epoch, required_age(max_age_ms)?).await?;
                 read.await
             }
             Err(error) => Err(error.refusal()),
         }
     }
+}
+
+/// Returns the maximum age of a read at a copy of the region. Only the writer serves a read that has none.
+fn required_age(max_age_ms: Option<u64>) -> Result<Duration, Status> {
+    let refusal =
+        || Status::failed_precondition("another node leads the region: read there, or with max_age_ms");
+    max_age_ms.map(Duration::from_millis).ok_or_else(refusal)
+}
+
+fn scan_response(page: ScannedPage, range: Option<KeyRange>) -> Response<ScanResponse> {
+    let pairs = page.pairs.into_iter().map(|(key, value)| KeyValuePair { key, value }).collect();
+    Response::new(ScanResponse { pairs, more: page.more, range })
 }
 
 fn region(region_id: u64) -> Result<RegionId, Status> {
@@ -151,6 +185,11 @@ impl KeyValue for KeyValueService {
         let GetRequest { region_id, key, max_age_ms } = request.into_inner();
         check_size("key", &key, MAX_KEY_BYTES)?;
         let region = region(region_id)?;
+        if let Some(guard) = self.follower_guard(region, Some(&key), max_age_ms).await? {
+            let value = self.regions.get(region, &key).await?;
+            guard.check()?;
+            return Ok(Response::new(GetResponse { value }));
+        }
         self.keeper.covers(region, &key)?;
         let value = self.read(region, max_age_ms, self.regions.get(region, &key)).await?;
         // Check again, because a split may have moved the key to another region during the read.
@@ -165,21 +204,25 @@ impl KeyValue for KeyValueService {
         check_size("start", start.strip_suffix(&[0]).unwrap_or(&start), MAX_KEY_BYTES)?;
         let limit = usize::try_from(limit).unwrap_or(usize::MAX);
         let region = region(region_id)?;
+        if let Some(guard) = self.follower_guard(region, None, max_age_ms).await? {
+            let page = self.regions.scan(region, &start, limit, guard.range()).await?;
+            guard.check()?;
+            return Ok(scan_response(page, guard.range().cloned()));
+        }
         let range = self.keeper.range(region);
         let scanned =
             self.read(region, max_age_ms, self.regions.scan(region, &start, limit, range.as_ref())).await?;
         if self.keeper.range(region) != range {
             return Err(Status::failed_precondition(format!("region {region} has got other keys meanwhile")));
         }
-        let pairs = scanned.pairs.into_iter().map(|(key, value)| KeyValuePair { key, value }).collect();
-        Ok(Response::new(ScanResponse { pairs, more: scanned.more, range }))
+        Ok(scan_response(scanned, range))
     }
 
     async fn status(
         &self,
         _: Request<DatanodeStatusRequest>,
     ) -> Result<Response<DatanodeStatusResponse>, Status> {
-        let past = self.keeper.past_their_leases();
+        let (past, followers) = (self.keeper.past_their_leases(), self.keeper.followers());
         let count = |number: usize| u64::try_from(number).unwrap_or(u64::MAX);
         Ok(Response::new(DatanodeStatusResponse {
             node_id: self.node,
@@ -188,7 +231,10 @@ impl KeyValue for KeyValueService {
             regions_past_lease: count(past.len()),
             region_ids_past_lease: past.into_iter().take(MAX_LISTED_REGIONS).map(|region| region.0).collect(),
             storage_outage: self.regions.outage().or_else(|| failed_checks(&self.keeper)).unwrap_or_default(),
-            ..Default::default()
+            followers: count(followers.len()),
+            followers_warm: count(followers.iter().filter(|copy| copy.state == FollowerState::Warm).count()),
+            warming_up: !self.keeper.is_warmed_up() && self.started.elapsed() < self.warm_up_limit,
+            region_loads: self.regions.loads(),
         }))
     }
 }

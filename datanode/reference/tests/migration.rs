@@ -1,4 +1,4 @@
-//! Tests of region migration between datanode processes that share a directory.
+//! Tests of region migration and of followers between datanode processes that share a directory.
 //!
 //! Each test runs the real binary. A fake metasrv in the test process sends the instructions and grants every
 //! lease. The segment files and the `--write-intervals` log show which node wrote when.
@@ -9,13 +9,14 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use metasrv_fakes::replica::{FakeMetasrv, FakeStream, header, renewal, within};
+use metasrv_fakes::replica::{FakeMetasrv, FakeStream, answer, header, renewal, within};
 use metasrv_proto::admin::instruction::Action;
 use metasrv_proto::admin::key_value_client::KeyValueClient;
 use metasrv_proto::admin::key_value_stream_client::KeyValueStreamClient;
 use metasrv_proto::admin::{
-    CatchUpRegions, DowngradeRegions, GetRequest, Instruction, OpenRegions, PutRequest, RegionOutcome,
-    RegionTarget, StreamedPut, UpgradeRegions,
+    Capability, CatchUpRegions, DatanodeStatusRequest, DatanodeStatusResponse, DowngradeRegions,
+    FollowRegions, GetRequest, Instruction, KeyRange, OpenRegions, PutRequest, RegionOutcome, RegionTarget,
+    ScanRequest, StreamedPut, UpgradeRegions,
 };
 use metasrv_proto::meta::{HeartbeatRequest, HeartbeatResponse, MailboxMessage, RegionRole, mailbox_message};
 use tonic::transport::{Channel, Endpoint};
@@ -29,11 +30,23 @@ struct Node {
     stream: FakeStream,
     kv: KeyValueClient<Channel>,
     channel: Channel,
+    addr: String,
     sent: u64,
 }
 
 impl Node {
     async fn start(fake: &mut FakeMetasrv, place: &Path, id: u64) -> Node {
+        Node::start_with(fake, place, id, &[], &[]).await
+    }
+
+    /// Starts a datanode with further `flags`, under a leader that supports `capabilities`.
+    async fn start_with(
+        fake: &mut FakeMetasrv,
+        place: &Path,
+        id: u64,
+        flags: &[&str],
+        capabilities: &[Capability],
+    ) -> Node {
         let addr = metasrv_fakes::replica::reserved_addr();
         let process = Command::new(env!("CARGO_BIN_EXE_datanode"))
             .args(["run", "--node-id", &id.to_string(), "--metasrv", &fake.addr, "--grpc-addr", &addr])
@@ -43,14 +56,17 @@ impl Node {
             .arg(place.join("shared"))
             .arg("--write-intervals")
             .arg(place.join("intervals"))
+            .args(flags)
             .stdin(Stdio::null())
             .stderr(std::fs::File::create(place.join(format!("log-{id}"))).unwrap())
             .spawn()
             .unwrap();
         let mut stream = fake.stream().await;
-        stream.welcome(1).await;
+        let welcome = answer(&stream.request().await, 1);
+        let capabilities = capabilities.iter().copied().map(i32::from).collect();
+        stream.respond(HeartbeatResponse { capabilities, ..welcome }).await;
         let channel = Endpoint::from_shared(format!("http://{addr}")).unwrap().connect_lazy();
-        Node { process, stream, kv: KeyValueClient::new(channel.clone()), channel, sent: 0 }
+        Node { process, stream, kv: KeyValueClient::new(channel.clone()), channel, addr, sent: 0 }
     }
 
     /// Sends an instruction, and asserts that it succeeds.
@@ -104,6 +120,24 @@ impl Node {
                 return;
             }
         }
+    }
+
+    /// Tells the datanode to follow, and waits until the copy is warm.
+    async fn follow(&mut self, target: RegionTarget) {
+        self.instruct_ok(Action::FollowRegions(FollowRegions { regions: vec![target] })).await;
+        within("the follower is warm", async { while self.status().await.followers_warm == 0 {} }).await;
+    }
+
+    async fn status(&self) -> DatanodeStatusResponse {
+        self.kv.clone().status(DatanodeStatusRequest {}).await.unwrap().into_inner()
+    }
+
+    /// Runs `datanode health`, and returns its error message or its output.
+    fn health(&self, flags: &[&str]) -> Result<String, String> {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_datanode"));
+        command.args(["health", "--timeout", "20s", "--grpc-addr", &self.addr]).args(flags);
+        let (output, text) = (command.output().unwrap(), |bytes| String::from_utf8(bytes).unwrap());
+        if output.status.success() { Ok(text(output.stdout)) } else { Err(text(output.stderr)) }
     }
 
     async fn put(&self, key: &str) -> Result<u64, Status> {
@@ -275,4 +309,71 @@ async fn a_region_whose_files_vanish_is_given_up_and_not_begun_anew() {
     node.leads(7).await;
     assert_eq!(node.get("first").await, None);
     node.put("anew").await.unwrap();
+}
+
+/// Reads at a follower, shrinks its range as a split does, and promotes it. The follower polls only every ten
+/// minutes, so each later follow is one that a read or an instruction has caused.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_follower_serves_bounded_reads_in_its_range_and_is_promoted_without_a_load() {
+    let (mut fake, place) = (FakeMetasrv::start().await, tempfile::tempdir().unwrap());
+    let (flags, capabilities) = (["--follow-interval", "10m"], [Capability::Followers]);
+    let mut leader = Node::start_with(&mut fake, place.path(), 1, &flags, &capabilities).await;
+    let mut follower = Node::start_with(&mut fake, place.path(), 2, &flags, &capabilities).await;
+    let below = |end: &str| Some(KeyRange { keyspace_id: 1, end: end.into(), ..KeyRange::default() });
+    let keys = |epoch, end| RegionTarget { range: below(end), ..target(epoch) };
+    let open = |target| Action::OpenRegions(OpenRegions { regions: vec![target] });
+    leader.instruct_ok(open(keys(5, ""))).await;
+    leader.leads(5).await;
+    leader.put("a").await.unwrap();
+    follower.follow(keys(5, "")).await;
+    leader.put("x").await.unwrap();
+    assert!(follower.get_as_of("a", Some(60_000)).await.is_some());
+    assert_eq!(follower.get_as_of("x", Some(60_000)).await, None);
+    assert!(follower.get_as_of("x", Some(0)).await.is_some());
+    let kv = follower.kv.clone();
+    let refusal = async |key: &str, max_age_ms| {
+        let request = GetRequest { region_id: REGION, key: key.into(), max_age_ms };
+        kv.clone().get(request).await.unwrap_err().code()
+    };
+    assert_eq!(refusal("a", None).await, Code::FailedPrecondition);
+    assert_eq!(follower.put("b").await.unwrap_err().code(), Code::FailedPrecondition);
+
+    leader.instruct_ok(open(keys(6, "m"))).await;
+    assert_eq!(refusal("a", Some(0)).await, Code::FailedPrecondition, "it has not been told the epoch");
+    follower.follow(keys(6, "m")).await;
+    assert_eq!(refusal("x", Some(60_000)).await, Code::FailedPrecondition);
+    let scan = ScanRequest { region_id: REGION, max_age_ms: Some(60_000), ..ScanRequest::default() };
+    let page = kv.clone().scan(scan).await.unwrap().into_inner();
+    assert_eq!((page.pairs.len(), page.range), (1, below("m")));
+
+    follower.instruct_ok(open(keys(7, "m"))).await;
+    follower.leads(7).await;
+    follower.put("b").await.unwrap();
+    leader.follow(keys(7, "m")).await;
+    assert!(leader.get_as_of("b", Some(0)).await.is_some());
+    let counts =
+        |status: DatanodeStatusResponse| (status.open_regions, status.followers, status.region_loads);
+    assert_eq!([counts(leader.status().await), counts(follower.status().await)], [(0, 1, 0), (1, 0, 1)]);
+}
+
+/// Checks that `--ready` fails until metasrv reports the warm-up as complete, or until the limit has passed.
+#[tokio::test(flavor = "multi_thread")]
+async fn only_the_readiness_probe_waits_for_followers() {
+    let (mut fake, place) = (FakeMetasrv::start().await, tempfile::tempdir().unwrap());
+    let capabilities = [Capability::Followers];
+    let node = Node::start_with(&mut fake, place.path(), 1, &[], &capabilities).await;
+    assert_eq!(node.health(&[]), Ok(String::new()));
+    assert!(node.health(&["-v"]).unwrap().contains("warming up"));
+    for flags in [&["--ready"][..], &["--ready", "--live"]] {
+        assert!(node.health(flags).unwrap_err().contains("is warming up"));
+    }
+    let ready = HeartbeatResponse { header: Some(header(1)), followers_ready: true, ..Default::default() };
+    node.stream.respond(ready).await;
+    within("the warm-up ends", async { while node.status().await.warming_up {} }).await;
+    assert_eq!(node.health(&["--ready"]), Ok(String::new()));
+
+    let limited =
+        Node::start_with(&mut fake, place.path(), 2, &["--warm-up-limit", "100ms"], &capabilities).await;
+    within("the limit passes", async { while limited.status().await.warming_up {} }).await;
+    assert_eq!(limited.health(&["--ready"]), Ok(String::new()));
 }

@@ -1,6 +1,7 @@
 //! Replaces `bucket.rs` in builds without the feature `object`. Such builds reject `--storage`.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use super::backend::Backend;
 use super::flags::Reader;
@@ -21,7 +22,11 @@ impl BucketSettings {
     }
 
     /// Unreachable, because `BucketSettings` has no values in this build.
-    pub async fn connect(&self, _node: u64) -> Result<Arc<dyn Backend>, String> {
+    pub async fn connect(
+        &self,
+        _node: u64,
+        _follow_interval: Option<Duration>,
+    ) -> Result<Arc<dyn Backend>, String> {
         match *self {}
     }
 }

@@ -1,6 +1,7 @@
 //! Loads a region from its segments, and detects missing or damaged segments.
 
 use std::io::{Error, ErrorKind};
+use std::sync::atomic::Ordering;
 
 use datanode::Epoch;
 
@@ -11,16 +12,19 @@ use super::super::segment::SegmentPart;
 use super::{LogState, RegionStore};
 
 /// Data that was read from the segments, but is not visible to readers yet.
-struct LoadedBatch {
+#[derive(Debug)]
+pub(super) struct LoadedBatch {
     /// Replacement for the whole content. Puts are applied while reading, so that overwritten values are
     /// never all in memory.
     whole: Option<RegionContent>,
     /// Puts to apply to the existing content, if `whole` is `None`.
     puts: Vec<Put<'static>>,
     /// Epoch and end offset of each segment that was read, oldest first.
-    read: Vec<(Epoch, u64)>,
-    position: u64,
-    has_torn_copy: bool,
+    pub read: Vec<(Epoch, u64)>,
+    /// Position of the last put that was read.
+    pub position: u64,
+    /// Whether an unfinished take-over follows the last put that was read.
+    pub has_torn_copy: bool,
 }
 
 impl RegionStore {
@@ -44,26 +48,27 @@ impl RegionStore {
     }
 
     /// Converts a read error, and reports lost or damaged files as [`KeyValueError::Missing`].
-    fn read_error(&self, error: &Error) -> KeyValueError {
+    pub(super) fn read_error(&self, error: &Error) -> KeyValueError {
         if is_data_loss(error) { self.missing_error(&error.to_string()) } else { storage_error(error) }
     }
 
     /// Reads the new puts in the segments below the epoch `below`. Reloads everything if the data read so far
     /// is not a prefix of their chain.
-    pub(super) fn read_to_end(&self, log: &mut LogState, below: Epoch) -> Result<(), KeyValueError> {
-        let read = self.segments.parts(below).and_then(|parts| self.read(log, &parts));
+    pub(super) fn read_to_end(&self, log: &LogState, below: Epoch) -> Result<LoadedBatch, KeyValueError> {
+        let read = self.segments.parts(below).and_then(|parts| self.read_batch(log, &parts));
         read.map_err(|error| self.read_error(&error))
     }
 
     /// Like [`RegionStore::read_to_end`], but falls back to the newest intact chain of segments, or to an
-    /// empty region.
-    pub(super) fn read_surviving(&self, log: &mut LogState, below: Epoch) -> Result<(), KeyValueError> {
+    /// empty region. Reads from the beginning, because data in memory may come from files that are damaged now.
+    pub(super) fn read_surviving(&self, below: Epoch) -> Result<LoadedBatch, KeyValueError> {
+        let log = &LogState::default();
         for newest in
             self.segments.epochs().map_err(storage_error)?.into_iter().filter(|epoch| *epoch < below)
         {
             let read = match self.segments.chain(newest) {
                 Ok(None) => continue,
-                Ok(Some(parts)) => self.read(log, &parts),
+                Ok(Some(parts)) => self.read_batch(log, &parts),
                 Err(error) => Err(error),
             };
             match read {
@@ -73,7 +78,7 @@ impl RegionStore {
                 read => return read.map_err(storage_error),
             }
         }
-        self.read(log, &[]).map_err(storage_error)
+        self.read_batch(log, &[]).map_err(storage_error)
     }
 
     /// Reads the new puts of all segments while another node leads the region. Applies them only if no newer
@@ -92,10 +97,21 @@ impl RegionStore {
         read().map_err(|error| self.read_error(&error))
     }
 
-    fn read(&self, log: &mut LogState, parts: &[SegmentPart]) -> std::io::Result<()> {
-        let found = self.read_batch(log, parts)?;
-        self.apply_batch(log, found);
-        Ok(())
+    /// Reads the new puts of the segment of `epoch` without walking the chain of seals. Returns `None` unless
+    /// that segment is the last one that the log has read.
+    pub(super) fn read_tail(&self, log: &LogState, epoch: Epoch) -> std::io::Result<Option<LoadedBatch>> {
+        let Some((&(_, begin), earlier)) = log.read.split_last().filter(|(last, _)| last.0 == epoch) else {
+            return Ok(None);
+        };
+        let (part, mut puts) = (SegmentPart { epoch, begin, end: None, position: log.position }, Vec::new());
+        let found = self.segments.read_puts(&part, begin, log.position, |put| puts.push(put.into_owned()))?;
+        Ok(Some(LoadedBatch {
+            whole: None,
+            puts,
+            read: [earlier, &[(epoch, found.end)]].concat(),
+            position: log.position + found.count,
+            has_torn_copy: found.has_torn_copy,
+        }))
     }
 
     /// Reads the puts in `parts` that the log has not read yet.
@@ -107,8 +123,11 @@ impl RegionStore {
             true => (Vec::new(), 0),
             false => (log.read.clone(), log.position),
         };
+        if is_reload && !parts.is_empty() {
+            self.loads.fetch_add(1, Ordering::Relaxed);
+        }
         let done = read.len().saturating_sub(1);
-        let (mut whole, mut added) = (is_reload.then(RegionContent::default), Vec::new());
+        let (mut whole, mut added) = (is_reload.then(|| self.content().emptied()), Vec::new());
         let mut has_torn_copy = false;
         for (index, part) in parts.iter().enumerate().skip(done) {
             let from = read.get(index).map_or(part.begin, |(_, end)| *end);
@@ -128,18 +147,17 @@ impl RegionStore {
         Ok(LoadedBatch { whole, puts: added, read, position, has_torn_copy })
     }
 
-    fn apply_batch(
-        &self,
-        log: &mut LogState,
-        LoadedBatch { whole, puts, read, position, has_torn_copy }: LoadedBatch,
-    ) {
-        self.update_content(|content| {
-            if let Some(whole) = whole {
-                *content = whole;
-            }
-            puts.into_iter().for_each(|put| content.apply(put));
-        });
-        (log.read, log.position, log.has_torn_copy) = (read, position, has_torn_copy);
+    /// Makes a batch visible. The log must not have changed since the batch was read.
+    pub(super) fn apply_batch(&self, log: &mut LogState, batch: LoadedBatch) {
+        let LoadedBatch { mut whole, puts, read, position, .. } = batch;
+        if whole.is_some() || !puts.is_empty() {
+            self.update_content(|content| {
+                // The swap lets the old content be freed after the lock is released.
+                whole.iter_mut().for_each(|whole| std::mem::swap(content, whole));
+                puts.into_iter().for_each(|put| content.apply(put));
+            });
+        }
+        (log.read, log.position) = (read, position);
     }
 }
 

@@ -142,8 +142,9 @@ impl RegionStore {
             // acknowledged put. They may also end with puts of unknown outcome that the claimant will not
             // count, so read into a copy that clients cannot see.
             Err(KeyValueError::Fenced { .. }) if guard::enabled(Rule::TakerFencesEndedRegion) => {
-                let copy = self.detached();
-                copy.read_to_end(&mut LogState::default(), Epoch(u64::MAX))?;
+                let (copy, mut log) = (self.detached(), LogState::default());
+                let batch = copy.read_to_end(&log, Epoch(u64::MAX))?;
+                copy.apply_batch(&mut log, batch);
                 return Ok(copy.content().part(&part.range));
             }
             Err(KeyValueError::Fenced { .. }) => return Err(KeyValueError::BetweenLeaders),
@@ -166,7 +167,7 @@ impl RegionStore {
             |error| if matches!(error, KeyValueError::Fenced { .. }) { Ok(()) } else { Err(error) },
         )?;
         let copy = self.detached();
-        copy.read_surviving(&mut LogState::default(), Epoch(u64::MAX))?;
+        copy.apply_batch(&mut LogState::default(), copy.read_surviving(Epoch(u64::MAX))?);
         Ok(copy.content().part(&part.range))
     }
 
