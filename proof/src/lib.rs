@@ -7,6 +7,7 @@
 pub mod clock;
 pub mod election;
 pub mod fencing;
+pub mod followers;
 pub mod migration;
 pub mod model;
 pub mod mutation;

@@ -7,6 +7,7 @@ use metasrv_core_proof::guard::Rule;
 
 use crate::election::{self, Elections};
 use crate::fencing::{self, Fencing, Reads};
+use crate::followers::{self, Followers};
 use crate::migration::{self, Migrations};
 use crate::ranges::{self, Ranges};
 use crate::region::{self, Happens, Region};
@@ -46,6 +47,8 @@ pub enum Within {
     Requests(requests::Bounds),
     /// Splits and merges.
     Ranges(ranges::Bounds),
+    /// Followers and their reads.
+    Followers(followers::Bounds),
 }
 
 const NOTHING: Happens = Happens { deaths: false, stops: false, resigns: false, late_requests: false };
@@ -175,11 +178,20 @@ pub const PARTED: Scope = of_ranges("parted", ranges::Bounds { fences: false, pr
 /// As `merges`, where the storage refuses nobody.
 pub const JOINED: Scope = of_ranges("joined", ranges::Bounds { fences: false, puts: [0, 2], ..MERGED });
 
+const fn of_followers(name: &'static str, changes: u8, puts: u8) -> Scope {
+    Scope { name, most: None, within: Within::Followers(followers::Bounds { changes, puts }) }
+}
+
+/// A follower serves reads through two splits, merges or failovers.
+pub const TAILED: Scope = of_followers("tailed", 2, 1);
+/// As `tailed`, with three changes and two puts.
+pub const CHURNED: Scope = of_followers("churned", 3, 2);
+
 /// The searches that `make model` exhausts.
-pub const SCOPES: [Scope; 26] = [
+pub const SCOPES: [Scope; 28] = [
     TERMS, MOVES, RESIGNS, RESTARTS, DEATHS, HEIRS, STOPS, LATE, DEPOSED, OVERTAKEN, LEAVES, UNPROVED,
     RIVALS, MIGRATES, HANDED, SETS, LANE, FENCING, FOLLOWED, LEASED, SETTLED, COMPARED, SPLITS, MERGES,
-    PARTED, JOINED,
+    PARTED, JOINED, TAILED, CHURNED,
 ];
 
 /// What is wrong in a search.
@@ -240,6 +252,10 @@ impl Mutation {
                 Rule::SplitRaisesEpoch => SPLITS,
                 Rule::MergeExceedsBothEpochs => MERGES,
                 Rule::LaneStatesKnownSet | Rule::LaneOnlyWhenSteady | Rule::LaneGrantIsAccounted => LANE,
+                Rule::FollowersToldAfterReport
+                | Rule::NewEpochResetsLag
+                | Rule::LagCountsFromStart
+                | Rule::FollowerReadChecksEpoch => TAILED,
                 // The others are not the model's.
                 _ => SETS,
             },
@@ -291,6 +307,21 @@ impl Mutation {
                 | Slip::WordOfChildCounts
                 | Slip::OwnWritesGoOn
                 | Slip::ReadsOnByLease => PARTED,
+                Slip::FollowIgnoresEpoch
+                | Slip::FollowChecksFirst
+                | Slip::FollowShowsEarly
+                | Slip::SourceIsNotFenced
+                | Slip::ReadOutlivesCopy
+                | Slip::RangeCheckedBeforeWait
+                | Slip::CatchUpKeepsReads
+                | Slip::RenewalCoversFollowers
+                | Slip::DemotedKeepsLease
+                | Slip::DemotedKeepsRefused
+                | Slip::DemotesDuringWrite
+                | Slip::LateFollowDemotes
+                | Slip::LateCloseEndsWriter
+                | Slip::FollowOutlivesPromotion
+                | Slip::PromotionSkipsTail => TAILED,
             },
         }
     }
@@ -330,5 +361,6 @@ fn search_in(scope: Scope, without: Option<Rule>, slip: Option<Slip>, effort: Ef
         Within::Fencing(bounds) => search(Fencing { bounds, slip }, without, effort),
         Within::Requests(bounds) => search(Requests { bounds, slip }, without, effort),
         Within::Ranges(bounds) => search(Ranges { bounds, slip }, without, effort),
+        Within::Followers(bounds) => search(Followers { bounds, slip }, without, effort),
     }
 }

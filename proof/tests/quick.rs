@@ -7,7 +7,7 @@
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use metasrv_core_proof::guard::Rule;
-use metasrv_proof::mutation::{COMPARED, HANDED, LEASED, Mutation, SETTLED, STOPS, exhaust};
+use metasrv_proof::mutation::{COMPARED, HANDED, LEASED, Mutation, SETTLED, STOPS, TAILED, exhaust};
 use metasrv_proof::ranges::{self, Ranges};
 use metasrv_proof::region::{Bounds, Happens, Region};
 use metasrv_proof::search::{Effort, search};
@@ -59,6 +59,36 @@ fn small_searches_find_no_key_with_two_writers() {
         assert_eq!(outcome.broken, None);
         assert_eq!(outcome.unseen, Vec::<&str>::new());
         assert!(outcome.states > 5_000, "{} states prove little", outcome.states);
+    }
+}
+
+/// Goal: no follower read is staler than its bound, and no instruction for followers disturbs a writer. Method: every state with two
+/// splits, merges or failovers.
+#[test]
+fn a_small_search_finds_no_stale_follower_read() {
+    let _alone = alone();
+    let outcome = exhaust(TAILED, 2);
+    assert_eq!(outcome.broken, None);
+    assert_eq!(outcome.unseen, Vec::<&str>::new());
+    assert!(outcome.states > 100_000, "{} states prove little", outcome.states);
+}
+
+/// Goal: follower reads need each of their eight rules. Method: one search without each rule, which must end in a stale read.
+#[test]
+fn each_rule_of_follower_reads_is_needed() {
+    let _alone = alone();
+    for mutation in [
+        Mutation::With(Slip::FollowIgnoresEpoch),
+        Mutation::With(Slip::FollowChecksFirst),
+        Mutation::With(Slip::FollowShowsEarly),
+        Mutation::Without(Rule::FollowersToldAfterReport),
+        Mutation::Without(Rule::NewEpochResetsLag),
+        Mutation::Without(Rule::LagCountsFromStart),
+        Mutation::Without(Rule::FollowerReadChecksEpoch),
+        Mutation::With(Slip::SourceIsNotFenced),
+    ] {
+        let invariant = mutation.search().broken.map(|broken| broken.invariant);
+        assert_eq!(invariant, Some("FollowerReadIsFresh"), "{}", mutation.name());
     }
 }
 
