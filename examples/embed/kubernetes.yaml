@@ -57,8 +57,8 @@ spec:
               valueFrom: {fieldRef: {fieldPath: "metadata.labels['apps.kubernetes.io/pod-index']"}}
             - name: POD_IP
               valueFrom: {fieldRef: {fieldPath: status.podIP}}
-          # The port opens when metasrv has answered the first heartbeat.
-          readinessProbe: {tcpSocket: {port: 7001}, periodSeconds: 2}
+          # Ready once metasrv has answered the first heartbeat, and the pod's followers have loaded.
+          readinessProbe: {exec: {command: [embed, ready, "7001"]}, periodSeconds: 2, timeoutSeconds: 2}
           resources: {requests: {cpu: 10m, memory: 32Mi}, limits: {memory: 256Mi}}
           securityContext: {allowPrivilegeEscalation: false, readOnlyRootFilesystem: true, capabilities: {drop: [ALL]}}
           volumeMounts: [{name: pairs, mountPath: /pairs}]

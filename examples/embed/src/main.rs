@@ -4,6 +4,7 @@
 //! embed 1 127.0.0.1:7001 127.0.0.1:3002 /tmp/pairs       id, own address, metasrv, a directory that all of them see
 //! metactl keyspace create pairs --hash --wait
 //! embed ask 127.0.0.1:7001 put user-17 hello             or send that line over TCP
+//! embed ready 7001                                       a readiness probe, at $POD_IP or 127.0.0.1
 //! ```
 //!
 //! This file has the server and the routing, `store.rs` implements `RegionServer`, and `log.rs` fences the files.
@@ -19,7 +20,7 @@ use std::{path::PathBuf, process::ExitCode, sync::Arc, time::Duration};
 use datanode::prelude::*;
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::signal::unix::{SignalKind, signal};
-use tokio::{net::TcpListener, net::TcpStream, sync::OnceCell};
+use tokio::{net::TcpListener, net::TcpStream, sync::OnceCell, task::JoinHandle};
 
 use store::Store;
 
@@ -31,11 +32,15 @@ const LIMIT: Duration = Duration::from_secs(10);
 /// Time limit of one attempt at another process. A paused process accepts connections and never answers.
 const ATTEMPT: Duration = Duration::from_secs(2);
 
+/// Time after which the process is ready even if its followers are still loading.
+const WARM_UP: Duration = Duration::from_secs(600);
+
 struct Service {
     store: Arc<Store>,
     keeper: Arc<RegionAliveKeeper>,
     client: MetaClient,
     router: OnceCell<Router>,
+    warming_up: JoinHandle<bool>,
 }
 
 impl Service {
@@ -71,6 +76,9 @@ impl Service {
                 guard.confirm().await?;
                 Ok(value.unwrap_or_default())
             }
+            // From the readiness probe: a rolling restart waits until the followers here have loaded.
+            ["ready"] if self.warming_up.is_finished() => Ok("ok".to_owned()),
+            ["ready"] => Err(Status::unavailable("followers are still loading")),
             _ => Err(Status::invalid_argument("put KEY VALUE, or get KEY; a key has 1 to 120 bytes")),
         }
     }
@@ -107,6 +115,11 @@ async fn run(arguments: Vec<String>) -> Result<String, Box<dyn std::error::Error
         [verb, addr, words @ ..] if verb == "ask" => {
             return ask(addr, &words.join(" ")).await.map_err(|status| status.message().into());
         }
+        [verb, port] if verb == "ready" => {
+            let ip = std::env::var("POD_IP").unwrap_or_else(|_| "127.0.0.1".to_owned());
+            let addr = std::net::SocketAddr::new(ip.parse()?, port.parse()?).to_string();
+            return ask(&addr, "ready").await.map_err(|status| status.message().into());
+        }
         [id, addr, metasrv, directory] => (id.parse()?, addr, metasrv, PathBuf::from(directory)),
         _ => return Err("type: embed ID ADDR METASRV DIRECTORY, or embed ask ADDR put KEY VALUE".into()),
     };
@@ -116,7 +129,8 @@ async fn run(arguments: Vec<String>) -> Result<String, Box<dyn std::error::Error
     let options = HeartbeatTaskOptions::new(client.clone(), addr, store.clone()).with_keyspaces([KEYSPACE]);
     let task = Arc::new(HeartbeatTask::try_new(options)?);
     task.start();
-    let service = Arc::new(Service { store, keeper: task.keeper().clone(), client, router: OnceCell::new() });
+    let (keeper, warming_up) = (task.keeper().clone(), tokio::spawn(task.warmed_up(WARM_UP)));
+    let service = Arc::new(Service { store, keeper, client, router: OnceCell::new(), warming_up });
     // Fetch the routes as soon as the keyspace exists: the first request may come while metasrv is down.
     let early = service.clone();
     tokio::spawn(async move {
@@ -126,7 +140,7 @@ async fn run(arguments: Vec<String>) -> Result<String, Box<dyn std::error::Error
     });
     let (heartbeats, port) = (task.clone(), addr.clone());
     let serving = tokio::spawn(async move {
-        // An open port means "ready for regions", to Kubernetes for example. So metasrv has to answer first.
+        // An open port means "ready for regions" to scripts. So metasrv has to answer first.
         while heartbeats.responses() == 0 {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
