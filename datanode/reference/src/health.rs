@@ -109,7 +109,7 @@ fn describe(status: &DatanodeStatusResponse) -> String {
         ));
     }
     let DatanodeStatusResponse { followers, followers_warm, region_loads, .. } = status;
-    if *followers > 0 || status.warming_up {
+    if *followers > 0 || *region_loads > 0 || status.warming_up {
         let warming = if status.warming_up { "; warming up" } else { "" };
         text.push_str(&format!(
             "{followers} followers, {followers_warm} of them warm; {region_loads} region loads since the start{warming}\n"
@@ -163,10 +163,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn followers_are_described_only_if_there_are_any() {
-        let mut status = DatanodeStatusResponse { node_id: 1, region_loads: 5, ..Default::default() };
+    fn followers_and_loads_are_described_only_if_there_are_any() {
+        let mut status = DatanodeStatusResponse { node_id: 1, ..Default::default() };
         assert_eq!(describe(&status).lines().count(), 1);
-        (status.followers, status.followers_warm, status.warming_up) = (3, 2, true);
+        (status.followers, status.followers_warm, status.region_loads, status.warming_up) = (3, 2, 5, true);
         let line = "3 followers, 2 of them warm; 5 region loads since the start; warming up";
         assert_eq!(describe(&status).lines().nth(1), Some(line));
     }

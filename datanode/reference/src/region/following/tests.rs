@@ -186,7 +186,7 @@ fn a_follow_and_a_promotion_read_only_new_bytes() {
 fn an_idle_follow_and_a_promotion_do_not_touch_the_pairs() {
     let (pair, keys) = (Pair::new(), range("", "m"));
     assert_eq!(pair.follower.tail(Epoch(1), Some(&keys)).unwrap(), FollowOutcome::Current);
-    let (done, is_done) = std::sync::mpsc::channel();
+    let (done, is_done) = std::sync::mpsc::sync_channel(1);
     std::thread::scope(|scope| {
         let _reading = pair.follower.content();
         scope.spawn(|| {
