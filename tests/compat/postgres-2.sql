@@ -184,7 +184,9 @@ BEGIN
 END $$;
 
 -- Like metasrv.fence, but negates the result if the log is tailed. Every write calls it, and a scalar is cheaper than a row.
-CREATE FUNCTION metasrv.fence_logged(region_id bigint, claim_epoch bigint, process bigint) RETURNS integer LANGUAGE plpgsql AS $$
+-- For small tables the planner would choose scans, which take longer than the index lookups.
+CREATE FUNCTION metasrv.fence_logged(region_id bigint, claim_epoch bigint, process bigint)
+RETURNS integer LANGUAGE plpgsql SET enable_seqscan = off AS $$
 BEGIN
     PERFORM FROM metasrv.regions WHERE id = region_id AND epoch = claim_epoch AND owner = process FOR UPDATE;
     IF NOT FOUND THEN
@@ -197,7 +199,7 @@ END $$;
 
 -- Appends a change, or breaks the log for NULL. The caller holds the region's lock.
 CREATE FUNCTION metasrv.append(region_id bigint, new_change bytea, max_entries bigint, max_bytes bigint)
-RETURNS void LANGUAGE plpgsql AS $$
+RETURNS void LANGUAGE plpgsql SET enable_seqscan = off AS $$
 DECLARE
     head metasrv.logs;
     next_stamp bigint := metasrv.new_stamp();

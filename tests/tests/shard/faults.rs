@@ -57,10 +57,8 @@ async fn a_pause_inside_a_transaction_does_not_hold_up_the_failover() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn a_pause_while_receiving_rows_does_not_hold_up_the_failover() {
-    let service = Service::start(true).await;
-    let mut depositors = Depositors::start(&service.addrs[..2]).await;
+/// Starts to move the region to node 3, and pauses that node in the middle of its load.
+async fn pause_during_load(service: &Service) {
     // More rows than the sockets between the server and the node can buffer.
     let fill =
         "INSERT INTO accounts SELECT 'z' || n || repeat('x', 2000), 'z', 1 FROM generate_series(1, 25000) n";
@@ -70,6 +68,29 @@ async fn a_pause_while_receiving_rows_does_not_hold_up_the_failover() {
     service.database.wait_for_session("wait_event = 'ClientWrite'").await;
     service.nodes[2].signal(Signal::STOP);
     service.proxy.stall_large_results(false);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_pause_while_loading_ahead_leaves_the_owner_writing() {
+    let service = Service::start(true).await;
+    let mut depositors = Depositors::start(&service.addrs[..2]).await;
+    let epoch = async || service.database.number("SELECT max(epoch) FROM metasrv.regions").await;
+    let before = epoch().await;
+    pause_during_load(&service).await;
+    depositors.progress().await;
+    assert_eq!(epoch().await, before);
+    assert!(service.database.number("SELECT count(*) FROM metasrv.changes").await > 0);
+    resume_and_read(&service, 2).await;
+    depositors.finish(&service.database).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_pause_while_receiving_rows_does_not_hold_up_the_failover() {
+    let service = Service::start(true).await;
+    let mut depositors = Depositors::start(&service.addrs[..2]).await;
+    // Without a log, the target loads after the hand-over, and holds the region's lock meanwhile.
+    service.database.execute("DELETE FROM metasrv.logs").await;
+    pause_during_load(&service).await;
     let pause = depositors.progress().await;
     assert!(pause < FAILOVER, "{pause:?}");
     assert!(service.nodes.iter().any(|node| node.log().contains("terminated a connection")));
