@@ -167,7 +167,9 @@ impl World {
     /// Moves each region back to its datanode, and waits until all followers are warm and the next failure is detected at once.
     pub async fn settle(&self) -> Result<(), String> {
         self.fleet.writers.progress().await?;
-        self.wait_for_datanodes().await?;
+        for index in 0..self.size() {
+            self.wait_until_ready(index).await?;
+        }
         reach("each region is back on its datanode", async || {
             self.wait_until_warm().await?;
             for (member, writer) in self.fleet.members.iter().zip(&self.writer_of) {
@@ -190,6 +192,7 @@ impl World {
             Ok(())
         })
         .await?;
+        self.wait_for_probes().await?;
         self.fleet.writers.progress().await
     }
 
@@ -240,10 +243,8 @@ impl World {
     }
 
     /// Waits until each datanode is alive, and the leader has reached its port. A refused connection proves a death only then.
-    async fn wait_for_datanodes(&self) -> Result<(), String> {
-        for index in 0..self.size() {
-            self.wait_until_ready(index).await?;
-        }
+    /// The leader probes only datanodes that lead a region.
+    async fn wait_for_probes(&self) -> Result<(), String> {
         let store = space::store(self.fleet.cluster.etcd.as_ref().ok_or("the cluster has no etcd")?);
         reach("every datanode is alive, and its port is known", async || {
             tokio::time::sleep(POLL_PAUSE).await;
@@ -253,7 +254,7 @@ impl World {
                 let stored = stored.ok_or_else(|| format!("{key} is missing"))?;
                 let lease: NodeLeaseRecord = decode(&stored).map_err(|error| error.to_string())?;
                 if !(node.connected && node.health == "alive" && lease.port_answers) {
-                    return Err(format!("{node:?}; {lease:?}"));
+                    return Err(format!("datanode {} is {}; {lease:?}", node.node_id, node.health));
                 }
             }
             Ok(())
