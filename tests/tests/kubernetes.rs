@@ -132,7 +132,7 @@ fn has_readyz(page: &str) -> bool {
 fn a_mistake_in_a_manifest_is_found() {
     let container = "/spec/template/spec/containers/0";
     let place = |rest: &str| format!("{container}{rest}");
-    let sets: [(&str, &str, String, Value, &str); 20] = [
+    let sets: [(&str, &str, String, Value, &str); 21] = [
         (
             "StatefulSet",
             "metasrv",
