@@ -115,6 +115,11 @@ pub fn describe_progress(view: &ProcedureView) -> String {
         };
     }
     let all = view.done.saturating_add(view.left);
+    if view.state == "replacing_followers" {
+        return format!(
+            "all {all} regions have left; waiting until the replacements of its followers are warm"
+        );
+    }
     let mut text = format!("{} of {all} regions have left, {} are on their way", view.done, view.in_flight);
     if let Some(eta) = view.eta_ms.filter(|_| view.left > 0) {
         text.push_str(&format!(", {} to go", format_estimate(eta)));

@@ -14,6 +14,7 @@ use metasrv_core::placement::SchedulingState;
 use metasrv_core::procedure::ProcedureId;
 use metasrv_core::sharding::SchedulingPause;
 use metasrv_core::time::BootTime;
+use metasrv_proto::admin::AutoSharding;
 
 use super::migration::MigrationSpec;
 use super::{Action, Event, Procedure, Receipt, Step};
@@ -34,11 +35,13 @@ pub struct PlannedMove {
     pub to: NodeId,
     /// The reason to record in the history.
     pub reason: String,
+    /// Whether the keyspace's `auto` setting allows the move, and not the balancing mode.
+    pub is_by_load: bool,
 }
 
 impl Action for PlannedMove {
     fn prepare(self: Box<Self>, cx: &Context, now: BootTime) -> Result<Box<dyn Procedure>, ControlError> {
-        let PlannedMove { region, to, reason } = *self;
+        let PlannedMove { region, to, reason, is_by_load } = *self;
         let spec = Box::new(MigrationSpec { region, to: Some(to), reason, drain: None, pins: false });
         let migration = spec.clone().prepare(cx, now)?;
         let route = cx.leader.placements().contains(region).then(|| cx.leader.nodes().route_of(region));
@@ -63,6 +66,7 @@ impl Action for PlannedMove {
             from,
             epoch,
             target,
+            is_by_load,
             started_at: now,
             spec: Some(spec),
             result: None,
@@ -77,6 +81,7 @@ struct PreloadRun {
     from: NodeKey,
     epoch: Epoch,
     target: NodeKey,
+    is_by_load: bool,
     started_at: BootTime,
     /// The migration, until it is started.
     spec: Option<Box<MigrationSpec>>,
@@ -84,6 +89,17 @@ struct PreloadRun {
 }
 
 impl PreloadRun {
+    /// Returns whether the setting that allowed the move is still on.
+    fn is_still_automatic(&self, cx: &Context) -> bool {
+        if !self.is_by_load {
+            return cx.leader.nodes().is_balanced();
+        }
+        let node = cx.leader.nodes().get(&self.from);
+        let keyspace = node.and_then(|node| Some(node.regions.get(&self.region)?.range()?.keyspace_id()));
+        let keyspaces = cx.leader.ready_keyspaces();
+        keyspace.and_then(|id| keyspaces.get(&id)).is_some_and(|it| it.settings.auto() == AutoSharding::On)
+    }
+
     /// Returns whether the migration can start, or the reason to give up.
     fn is_ready(&self, cx: &Context, now: BootTime) -> Result<bool, String> {
         let PreloadRun { region, from, target, .. } = self;
@@ -98,10 +114,8 @@ impl PreloadRun {
         if !is_heard || view::scheduling(cx, target, now).state != SchedulingState::Schedulable {
             return Err(format!("{target} takes no regions any more"));
         }
-        if !leader.nodes().is_balanced()
-            && leader.find_route(*region).is_some_and(|(_, it)| it.range().is_none())
-        {
-            return Err("balancing was switched off".to_owned());
+        if !self.is_still_automatic(cx) {
+            return Err("automatic moves were switched off".to_owned());
         }
         let pause = view::scheduling_pause(cx, from.cluster, now).filter(|it| *it != SchedulingPause::Drain);
         match leader.follower_state(*region, target) {

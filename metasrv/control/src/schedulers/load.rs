@@ -87,7 +87,7 @@ impl LoadSharding {
             }
             Step::Move { region, to } => {
                 moves.track(token, region, NodeKey::datanode(cluster, to), "load");
-                (vec![region], Box::new(PlannedMove { region, to, reason }))
+                (vec![region], Box::new(PlannedMove { region, to, reason, is_by_load: true }))
             }
         };
         let planned =

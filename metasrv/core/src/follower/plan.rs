@@ -380,7 +380,9 @@ impl<'a> Planner<'a> {
             let others = || followers.iter().filter(|it| it.node != worst.node);
             let is_replaced = others().any(Follower::is_warm)
                 && others().all(|it| it.is_warm() || it.standing != Standing::Staying);
-            let is_working = worst.is_warm() || worst.standing == Standing::Retiring;
+            // A loaded copy also reports `loading` for a moment after each change of epoch.
+            let is_working =
+                worst.is_warm() || matches!(worst.standing, Standing::Staying | Standing::Retiring);
             let is_surplus = followers.len() > region.wanted as usize && (is_replaced || !is_working);
             if worst.standing != Standing::Invalid && !is_surplus {
                 return;

@@ -16,6 +16,7 @@ use std::collections::BTreeMap;
 use metasrv_core::detector::Health;
 use metasrv_core::failover::{BlockReason, LostNode, Situation, plan_with_followers};
 use metasrv_core::failover_brake::PauseReason;
+use metasrv_core::follower::FollowerState;
 use metasrv_core::id::{NodeKey, RegionId};
 use metasrv_core::placement::{self, Candidate, Explanation, Group, Needs, Outcome};
 use metasrv_core::procedure::Kind as ProcedureKind;
@@ -26,6 +27,7 @@ use metasrv_store::schema::region::Region;
 use super::causes;
 use crate::context::Context;
 use crate::context::view::{self, RegionSnapshot};
+use crate::procedures::migration::TargetChooser;
 use crate::procedures::runner::ProcedureRunner;
 use metasrv_leader::{ControlError, Node};
 
@@ -61,6 +63,13 @@ pub fn region(
     let label = group.as_deref().unwrap_or_default();
     let candidates = view::candidates(cx, node.cluster, now);
     let groups = view::groups(cx, node.cluster, &group.as_deref().into_iter().collect());
+    let snapshot = RegionSnapshot::lookup(&cx.leader, &node, region);
+    let mut placement = placement_opinions(&candidates, groups.get(label), &node, snapshot.needs());
+    if cx.leader.placements().contains(region)
+        && let Ok(to) = TargetChooser::new(cx, node, &candidates).choose(region)
+    {
+        rank_first(&mut placement, to.0, cx.leader.follower_state(region, &NodeKey { id: to, ..node }));
+    }
     Ok(ExplainRegionResponse {
         region_id: region.0,
         cluster_id: node.cluster.0,
@@ -70,12 +79,7 @@ pub fn region(
         node_health: health_name(&health).to_owned(),
         verdict: verdict(cx, procedures, region, &node, &candidates, &groups, now),
         procedure_id: procedure.map_or(0, |id| id.0),
-        placement: placement_opinions(
-            &candidates,
-            groups.get(label),
-            &node,
-            RegionSnapshot::lookup(&cx.leader, &node, region).needs(),
-        ),
+        placement,
         events: Vec::new(),
         writer: writer.name().to_owned(),
         pinned: cx.leader.find_route(region).is_some_and(|(_, route)| route.attributes.pinned),
@@ -269,4 +273,20 @@ fn placement_opinions(
         }
     };
     explained.iter().map(opinion).collect()
+}
+
+/// Moves the target of a region with followers to the front. `copy` is the state of that datanode's follower.
+fn rank_first(opinions: &mut [PlacementOpinion], target: u64, copy: Option<FollowerState>) {
+    let Some(place) = opinions.iter().position(|opinion| opinion.node_id == target) else { return };
+    let advantage = match copy.filter(|state| *state != FollowerState::Failed) {
+        Some(state) => format!("has a {} follower", state.name()),
+        None if place == 0 => return,
+        None => "supports followers".to_owned(),
+    };
+    opinions[..=place].rotate_right(1);
+    for (index, opinion) in opinions.iter_mut().enumerate().take(place + 1) {
+        let (outcome, subject) =
+            if index == 0 { ("best", "it".to_owned()) } else { ("beaten", format!("datanode {target}")) };
+        (opinion.outcome, opinion.why) = (outcome.to_owned(), format!("{subject} {advantage}"));
+    }
 }

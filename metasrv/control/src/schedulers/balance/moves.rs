@@ -53,7 +53,8 @@ impl MoveTracker {
         let (rule, token) = (planned.reason.rule(), self.new_token());
         let reason = format!("by {rule}: {planned}");
         let mut proposal = proposal(view, cluster, planned, token, reason.clone())?;
-        proposal.action = Box::new(PlannedMove { region: planned.region, to: planned.to, reason });
+        proposal.action =
+            Box::new(PlannedMove { region: planned.region, to: planned.to, reason, is_by_load: false });
         self.track(token, planned.region, NodeKey::datanode(cluster, planned.to), rule);
         Some(proposal)
     }

@@ -7,9 +7,9 @@ use metasrv_base::conditions::Kind;
 use metasrv_core::id::{Epoch, RegionId};
 use metasrv_leader::ControlError;
 use metasrv_proto::admin::{
-    AutoSharding, ConfigureKeyspaceRequest, DrainNodeRequest, DropRegionRequest, ListProceduresRequest,
-    MergeRequest, MigrateRegionRequest, PlacementRecord, SetFollowersRequest, SetMaintenanceRequest,
-    SplitRequest,
+    AutoSharding, ConfigureKeyspaceRequest, DrainNodeRequest, DropRegionRequest, ExplainRegionRequest,
+    GetBalanceRequest, ListProceduresRequest, MergeRequest, MigrateRegionRequest, PlacementRecord,
+    SetBalanceRequest, SetFollowersRequest, SetMaintenanceRequest, SplitRequest,
 };
 use metasrv_proto::meta::NodeInfo;
 use metasrv_store::schema::record::decode;
@@ -185,6 +185,17 @@ async fn the_planner_loads_a_slow_target_as_a_follower_first() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn switching_balancing_off_ends_the_moves_that_are_loading() {
+    let mut world = World::followed(Installation::New, 3, 1, 4).await;
+    world.start(4, Spec { follower_load_time: Some(Duration::from_secs(400)), ..spec(0) });
+    sleep(WARM_UP + 2 * ROUND).await;
+    assert!(world.send(GetBalanceRequest::default()).await.unwrap().running > 0);
+    world.send(SetBalanceRequest { mode: "off".to_owned(), reason: String::new() }).await.unwrap();
+    sleep(400).await;
+    assert_eq!((world.regions_of(4).len(), world.followers().len(), world.gauge("warm")), (0, 12, 12));
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_thousand_quiet_followers_on_each_datanode_cause_no_work_even_for_a_new_leader() {
     let mut world = World::followed(Installation::Existing, 2, 1, 1_000).await;
     let received = |world: &World| [1, 2].map(|id| world.machine(id, |it| it.datanode.received.len()));
@@ -243,6 +254,8 @@ async fn a_migration_turns_its_source_into_a_follower_and_an_undone_one_keeps_it
     let source = world.leader().nodes().route_of(region).unwrap().0.id.0;
     let migrate = MigrateRegionRequest { region_id: region.0, ..Default::default() };
     let loads = world.loads();
+    let best = world.send(ExplainRegionRequest { region_id: region.0 }).await.unwrap().placement.remove(0);
+    assert_eq!((best.node_id, &*best.outcome, &*best.why), (follower, "best", "it has a warm follower"));
     world.machine(follower, |it| it.datanode.refuses.insert("catch_up"));
     assert_eq!(world.send(migrate.clone()).await.unwrap().to_node, follower);
     sleep(10).await;
