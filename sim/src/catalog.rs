@@ -72,6 +72,11 @@ impl Catalog {
         self.failed_opens.contains(&(region, epoch))
     }
 
+    /// Returns whether the faults have ended.
+    pub fn is_healed(&self) -> bool {
+        self.is_healed
+    }
+
     /// Lets every take-over succeed from now on.
     pub fn heal(&mut self) {
         self.is_healed = true;

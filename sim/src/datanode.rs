@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use datanode::{
-    Abilities, BootTime, Clock, Epoch, HandleControl, HandlerError, HeartbeatResponseHandler, HeartbeatTask,
-    HeartbeatTaskOptions, KeyRange, OpenAs, OpenOptions, OpenRequest, Recovery, RegionAliveKeeper,
-    RegionError, RegionId, RegionPart, RegionRole, RegionServer, RegionStat, ResponseContext, StorageCheck,
-    StoredRegion,
+    Abilities, BootTime, Clock, Epoch, FollowerStatus, HandleControl, HandlerError, HeartbeatResponseHandler,
+    HeartbeatTask, HeartbeatTaskOptions, KeyRange, OpenAs, OpenOptions, OpenRequest, Recovery,
+    RegionAliveKeeper, RegionError, RegionId, RegionPart, RegionRole, RegionServer, RegionStat,
+    ResponseContext, StorageCheck, StoredRegion,
 };
 use metasrv_client::{MetaClient, MetaClientConfig};
 use metasrv_proto::admin::RenewedSet;
@@ -22,7 +22,8 @@ use tokio::task::JoinSet;
 use tonic::transport::Server;
 
 use crate::catalog::FailingStep;
-use crate::host::HostClock;
+use crate::copies::Copies;
+use crate::host::{HostClock, true_time};
 use crate::key_value::KeyValueService;
 use crate::net::NetworkOf;
 use crate::pairs::{KEYS, Writer};
@@ -58,6 +59,8 @@ pub struct Common {
     pub storage: Storage,
     /// It is relied on to refuse older writers.
     pub fencing: bool,
+    /// Whether the storage offers `Following`.
+    pub follows: bool,
     /// A mistake that it makes.
     pub plant: Option<Plant>,
     /// Where grants are noted.
@@ -77,12 +80,30 @@ pub struct Process {
     /// Its machine's clock.
     pub clock: Arc<HostClock>,
     keeper: OnceLock<Arc<RegionAliveKeeper>>,
+    copies: OnceLock<Arc<Copies>>,
+    answers: Arc<Mutex<Option<Answers>>>,
+}
+
+/// An unbroken series of heartbeat responses, in true time.
+#[derive(Clone, Copy)]
+struct Answers {
+    since: Duration,
+    /// The series ends at this time, unless another response arrives.
+    until: Duration,
 }
 
 impl Process {
     /// A process that is about to be started.
     pub fn new(node: u64, serial: u64, host: &str, clock: Arc<HostClock>) -> Arc<Process> {
-        Arc::new(Process { node, serial, host: host.to_owned(), clock, keeper: OnceLock::new() })
+        Arc::new(Process {
+            node,
+            serial,
+            host: host.to_owned(),
+            clock,
+            keeper: OnceLock::new(),
+            copies: OnceLock::new(),
+            answers: Arc::default(),
+        })
     }
 
     /// Whether it may write to this region at this instant, and under which epoch.
@@ -97,6 +118,22 @@ impl Process {
         Some((epoch, self.keeper.get()?.range(RegionId(region))?))
     }
 
+    /// Returns its followers, as the SDK has them.
+    pub fn followers(&self) -> Vec<FollowerStatus> {
+        self.keeper.get().map(|keeper| keeper.followers()).unwrap_or_default()
+    }
+
+    /// Returns the regions that its storage has open as followers or candidates.
+    pub fn copies(&self) -> Vec<u64> {
+        self.copies.get().map(|copies| copies.regions()).unwrap_or_default()
+    }
+
+    /// Returns the true time since which its heartbeats have been answered without a gap, if they still are.
+    pub fn answered_since(&self, now: Duration) -> Option<Duration> {
+        let answers = *self.answers.lock().unwrap_or_else(PoisonError::into_inner);
+        answers.filter(|answers| now < answers.until).map(|answers| answers.since)
+    }
+
     /// Its main function: heartbeats and writes until the SDK gives up.
     pub async fn run(self: Arc<Process>, network: NetworkOf, common: Common) {
         if let Err(why) = self.live(network, &common).await {
@@ -109,6 +146,8 @@ impl Process {
         let mut config = MetaClientConfig::new(common.peers.clone(), Role::Datanode, self.node);
         config.dialer = Dialer::over(Arc::new(network));
         let client = MetaClient::try_new(config).map_err(|error| error.to_string())?;
+        let new_copies = || Arc::new(Copies::new(self.node, common.storage.clone(), common.plant));
+        let copies = common.follows.then(|| Arc::clone(self.copies.get_or_init(new_copies)));
         let regions = Arc::new(Regions {
             node: self.node,
             process: self.serial,
@@ -117,6 +156,7 @@ impl Process {
             plant: common.plant,
             open: Mutex::default(),
             late: Mutex::default(),
+            copies: copies.clone(),
         });
         let server: Arc<dyn RegionServer> = Arc::clone(&regions) as Arc<dyn RegionServer>;
         let mut options = HeartbeatTaskOptions::new(client, format!("{}:{PORT}", self.host), server);
@@ -125,6 +165,8 @@ impl Process {
             process: self.serial,
             began: self.clock.now(),
             grants: Arc::clone(&common.grants),
+            answers: Arc::clone(&self.answers),
+            longest_gap: common.interval * 3 / 2,
         })];
         let clock: Arc<dyn Clock> = Arc::clone(&self.clock) as Arc<dyn Clock>;
         let task = HeartbeatTask::with_clock(options, clock).map_err(|error| error.to_string())?;
@@ -133,7 +175,7 @@ impl Process {
         let _ = self.keeper.set(Arc::clone(&keeper));
         task.start();
         let service =
-            KeyValueService::new(self.node, self.serial, common.storage.clone(), Arc::clone(&keeper));
+            KeyValueService::new(self.node, self.serial, common.storage.clone(), Arc::clone(&keeper), copies);
         let server = Server::builder().add_service(KeyValueServer::new(service.clone()));
         tokio::select! {
             biased;
@@ -144,11 +186,13 @@ impl Process {
     }
 }
 
-/// Notes what leaders grant.
+/// Records when leaders answer, and what they grant.
 struct Witness {
     process: u64,
     began: BootTime,
     grants: Arc<Mutex<Vec<Grant>>>,
+    answers: Arc<Mutex<Option<Answers>>>,
+    longest_gap: Duration,
 }
 
 impl HeartbeatResponseHandler for Witness {
@@ -157,6 +201,9 @@ impl HeartbeatResponseHandler for Witness {
     }
 
     fn handle(&self, context: &mut ResponseContext<'_>) -> Result<HandleControl, HandlerError> {
+        let (now, mut answers) = (true_time(), self.answers.lock().unwrap_or_else(PoisonError::into_inner));
+        let since = answers.filter(|answers| now < answers.until).map_or(now, |answers| answers.since);
+        *answers = Some(Answers { since, until: now + self.longest_gap });
         let granted = context.response.region_lease.as_ref().filter(|lease| renews(lease));
         if let Some(lease) = granted {
             // As its request said: not what the keeper makes of it.
@@ -184,6 +231,8 @@ struct Regions {
     open: Mutex<BTreeSet<u64>>,
     /// Regions that were taken over too late.
     late: Mutex<BTreeSet<u64>>,
+    /// `None` if the storage does not offer `Following`.
+    copies: Option<Arc<Copies>>,
 }
 
 impl Regions {
@@ -272,11 +321,14 @@ impl RegionServer for Regions {
     }
 
     fn abilities(&self) -> Abilities<'_> {
-        match self.storage.catalog(|catalog| catalog.lists()) {
-            true => Abilities::default().with_recovery(self),
-            false => Abilities::default(),
+        let mut abilities = Abilities::default().with_storage_check(self);
+        if self.storage.catalog(|catalog| catalog.lists()) {
+            abilities = abilities.with_recovery(self);
         }
-        .with_storage_check(self)
+        if let Some(copies) = self.copies.as_deref() {
+            abilities = abilities.with_following(copies);
+        }
+        abilities
     }
 
     async fn open(&self, region: RegionId, options: OpenOptions) -> Result<(), RegionError> {
@@ -285,12 +337,20 @@ impl RegionServer for Regions {
             let claimed = self.storage.claim(region.0, options.epoch.0, self.process);
             claimed.map_err(|_| self.refusal(region))?;
         }
+        match &self.copies {
+            Some(copies) if options.kind == OpenAs::Leader => copies.promote(region.0),
+            Some(copies) => copies.open(region.0, self.open().contains(&region.0)).await,
+            None => {}
+        }
         self.open.lock().unwrap_or_else(PoisonError::into_inner).insert(region.0);
         Ok(())
     }
 
     async fn close(&self, region: RegionId) -> Result<(), RegionError> {
         self.open.lock().unwrap_or_else(PoisonError::into_inner).remove(&region.0);
+        if let Some(copies) = &self.copies {
+            copies.close(region.0);
+        }
         Ok(())
     }
 

@@ -15,7 +15,7 @@ use tonic::Status;
 use tonic::transport::{Channel, Endpoint};
 
 use crate::operator::Desk;
-use crate::pairs::KEYS;
+use crate::pairs::{KEYS, MAX_AGE};
 use crate::storage::Storage;
 
 /// A client waits so long for a datanode before it tries another one, and so long altogether.
@@ -24,6 +24,10 @@ const LIMIT: Duration = Duration::from_secs(5);
 
 /// The longest pause between two calls of a client, in milliseconds.
 const IDLE_MS: u64 = 300;
+
+/// The bounds of follower reads: strict, shorter than a long `follow`, about an interval, and several intervals.
+const MAX_AGES: [Duration; 4] =
+    [Duration::ZERO, Duration::from_millis(100), Duration::from_millis(600), MAX_AGE];
 
 /// Old routes that are remembered.
 const OLD: usize = 16;
@@ -38,6 +42,8 @@ pub struct Frontend {
     pub storage: Storage,
     /// Shared with the simulation.
     pub desk: Arc<Desk>,
+    /// Whether clients also read with a `max_age`.
+    pub reads_followers: bool,
     /// By address.
     pub channels: Mutex<BTreeMap<String, Channel>>,
     /// Routes that calls went by.
@@ -47,6 +53,7 @@ pub struct Frontend {
 impl Frontend {
     /// One client, which goes from key to key for ever.
     pub async fn run(self: Arc<Frontend>, first: usize) {
+        let session = self.router.tracking_writes();
         for turn in first.. {
             let (idle, reads) = {
                 let mut random = rand::rng();
@@ -57,32 +64,64 @@ impl Frontend {
             // What is refused, or not answered, is not acknowledged; and in the end every key has to be written to.
             if reads {
                 let _ = self.get(key).await;
-            } else if self.put(key).await.is_some() {
+                self.read_any_copy(&self.router, key).await;
+            } else if let Some(value) = self.put(&session, key).await {
                 let now = self.desk.now.load(Ordering::Relaxed);
                 self.desk.written_at.lock().unwrap_or_else(PoisonError::into_inner).insert(key, now);
+                self.read_own_write(&session, key, value).await;
             }
         }
     }
 
-    async fn put(&self, key: u8) -> Option<u64> {
-        let value = self.storage.pairs(|pairs| pairs.draw(key)).to_be_bytes().to_vec();
+    /// Reads a key through the router that has just written it, and records a result that misses that put.
+    async fn read_own_write(&self, session: &Router, key: u8, written: u64) {
+        if let Some(found) = self.read_any_copy(session, key).await.filter(|found| *found < written) {
+            let what =
+                format!("a client wrote put {written} of key {}, and then read put {found}", char::from(key));
+            self.storage.follower_log(|log| log.broken.push(what));
+        }
+    }
+
+    /// Reads a key at any copy, with a random bound that the datanode checks. Does nothing in a run without followers.
+    async fn read_any_copy(&self, router: &Router, key: u8) -> Option<u64> {
+        if !self.reads_followers {
+            return None;
+        }
+        let max_age = *MAX_AGES.choose(&mut rand::rng())?;
+        let get =
+            |route: Route, max_age: Duration| self.get_at(route, key, max_age.as_millis().try_into().ok());
+        let value = router.read(&[key], max_age, ANSWER, get).await.ok()??;
+        value.try_into().ok().map(u64::from_be_bytes)
+    }
+
+    /// Writes a key, and returns the put's number if it was acknowledged.
+    async fn put(&self, router: &Router, key: u8) -> Option<u64> {
+        let number = self.storage.pairs(|pairs| pairs.draw(key));
+        let value = number.to_be_bytes().to_vec();
         let put = async |route: Route| {
             let (route, channel) = self.way(route)?;
             let request = PutRequest { region_id: route.region_id, key: vec![key], value: value.clone() };
             let answer = tokio::time::timeout(ANSWER, KeyValueClient::new(channel).put(request)).await;
-            self.heard(&route, answer).map(|answer| answer.epoch)
+            self.heard(&route, answer).map(|_| number)
         };
-        self.router.call_idempotent(&[key], LIMIT, put).await.ok()
+        router.call_idempotent(&[key], LIMIT, put).await.ok()
     }
 
     async fn get(&self, key: u8) -> Option<Vec<u8>> {
-        let get = async |route: Route| {
-            let (route, channel) = self.way(route)?;
-            let request = GetRequest { region_id: route.region_id, key: vec![key], max_age_ms: None };
-            let answer = tokio::time::timeout(ANSWER, KeyValueClient::new(channel).get(request)).await;
-            self.heard(&route, answer).map(|answer| answer.value)
-        };
+        let get = |route: Route| self.get_at(route, key, None);
         self.router.call_idempotent(&[key], LIMIT, get).await.ok().flatten()
+    }
+
+    async fn get_at(
+        &self,
+        route: Route,
+        key: u8,
+        max_age_ms: Option<u64>,
+    ) -> Result<Option<Vec<u8>>, Status> {
+        let (route, channel) = self.way(route)?;
+        let request = GetRequest { region_id: route.region_id, key: vec![key], max_age_ms };
+        let answer = tokio::time::timeout(ANSWER, KeyValueClient::new(channel).get(request)).await;
+        self.heard(&route, answer).map(|answer| answer.value)
     }
 
     /// The connection to take, and the route: this one, or an old one.

@@ -12,8 +12,11 @@ use metasrv_proto::admin::{
 use rand::Rng as _;
 use tonic::{Request, Response, Status};
 
+use crate::copies::Copies;
+use crate::host::true_time;
 use crate::pairs::Writer;
 use crate::storage::Storage;
+use crate::world::TICK;
 
 /// A put waits so long while its region is split, merged, or given to this datanode.
 const GAP: Duration = Duration::from_millis(500);
@@ -25,6 +28,7 @@ pub struct KeyValueService {
     process: u64,
     storage: Storage,
     keeper: Arc<RegionAliveKeeper>,
+    copies: Option<Arc<Copies>>,
 }
 
 /// What goes to the storage, or comes from there, takes so long.
@@ -35,8 +39,14 @@ async fn way() {
 
 impl KeyValueService {
     /// Of this process.
-    pub fn new(node: u64, process: u64, storage: Storage, keeper: Arc<RegionAliveKeeper>) -> KeyValueService {
-        KeyValueService { node, process, storage, keeper }
+    pub fn new(
+        node: u64,
+        process: u64,
+        storage: Storage,
+        keeper: Arc<RegionAliveKeeper>,
+        copies: Option<Arc<Copies>>,
+    ) -> KeyValueService {
+        KeyValueService { node, process, storage, keeper, copies }
     }
 
     /// Writes a key, if it may; returns the epoch.
@@ -57,7 +67,7 @@ impl KeyValueService {
         }
         way().await;
         guard.check().map_err(|error| Status::unknown(error.to_string()))?;
-        self.storage.pairs(|pairs| pairs.acknowledge(key, value));
+        self.storage.pairs(|pairs| pairs.acknowledge(key, value, true_time()));
         Ok(epoch)
     }
 
@@ -73,6 +83,42 @@ impl KeyValueService {
         // It may have been another region's when it was read.
         self.keeper.covers(region, &[key])?;
         self.storage.pairs(|pairs| pairs.show(region.0, key, value, before));
+        Ok(value)
+    }
+
+    /// Reads a key at a follower, and records a result that is staler than `max_age` allows.
+    async fn read_copy(
+        &self,
+        copies: &Copies,
+        region: RegionId,
+        key: u8,
+        max_age: Duration,
+    ) -> Result<u64, Status> {
+        let required = self.storage.pairs(|pairs| match max_age.is_zero() {
+            true => pairs.acknowledged(key),
+            // The follower's clock may be 1 % slow, and true time is known only to a tick.
+            false => {
+                let bound = max_age * 100 / 99 + Duration::from_nanos(2 * TICK);
+                pairs.acknowledged_before(key, true_time().saturating_sub(bound))
+            }
+        });
+        let guard = self.keeper.follower_guard(region, Some(&[key]), max_age).await?;
+        way().await;
+        let value = copies.value(region.0, key);
+        way().await;
+        guard.check()?;
+        self.storage.follower_log(|log| {
+            log.reads += 1;
+            if value < required {
+                log.broken.push(format!(
+                    "the follower of region {region} on datanode {} shows put {value} of key {} under epoch {}, and put \
+                     {required} was acknowledged more than {max_age:?} before the read",
+                    self.node,
+                    char::from(key),
+                    guard.epoch()
+                ));
+            }
+        });
         Ok(value)
     }
 }
@@ -92,8 +138,14 @@ impl KeyValue for KeyValueService {
     }
 
     async fn get(&self, request: Request<GetRequest>) -> Result<Response<GetResponse>, Status> {
-        let GetRequest { region_id, key, .. } = request.into_inner();
-        let value = self.read(RegionId(region_id), one(&key)?).await?;
+        let GetRequest { region_id, key, max_age_ms } = request.into_inner();
+        let (region, key) = (RegionId(region_id), one(&key)?);
+        let value = match self.copies.as_deref().zip(max_age_ms) {
+            Some((copies, millis)) if self.keeper.is_follower(region) => {
+                self.read_copy(copies, region, key, Duration::from_millis(millis)).await?
+            }
+            _ => self.read(region, key).await?,
+        };
         Ok(Response::new(GetResponse { value: Some(value.to_be_bytes().to_vec()) }))
     }
 

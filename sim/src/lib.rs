@@ -7,6 +7,7 @@
 //! a bound. The same seed gives the same run, byte by byte.
 
 pub mod catalog;
+pub mod copies;
 pub mod datanode;
 pub mod entropy;
 pub mod etcd;

@@ -8,9 +8,10 @@ use std::time::Duration;
 
 use metasrv_client::{ClientError, MetaClient, MetaClientConfig, RouteCache, RouteChange};
 use metasrv_proto::admin::{
-    AnnounceRestartRequest, CancelProcedureRequest, CordonNodeRequest, CreateKeyspaceRequest,
-    CreateRegionsRequest, DrainNodeRequest, DropRegionRequest, FencingRequest, MergeRequest,
-    MigrateRegionRequest, RebalanceRequest, SplitRequest,
+    AnnounceRestartRequest, CancelProcedureRequest, ConfigureKeyspaceRequest, CordonNodeRequest,
+    CreateKeyspaceRequest, CreateRegionsRequest, DrainNodeRequest, DropRegionRequest, FencingRequest,
+    KeyspaceSettings, MergeRequest, MigrateRegionRequest, RebalanceRequest, SetFollowersRequest,
+    SplitRequest,
 };
 use metasrv_proto::key::place;
 use metasrv_proto::meta::Role;
@@ -29,7 +30,7 @@ use crate::trace::Trace;
 const LIMIT: Duration = Duration::from_secs(8);
 
 /// The keyspace that there is.
-const KEYSPACE: &str = "letters";
+pub const KEYSPACE: &str = "letters";
 
 /// Clients that write and read by key.
 const CLIENTS: usize = 2;
@@ -57,11 +58,13 @@ pub enum Operation {
     Split,
     /// Two of them merged.
     Merge,
+    /// Another number of followers for the keyspace or a plain region.
+    Followers,
 }
 
 impl Operation {
     /// All of them.
-    pub const ALL: [Operation; 10] = [
+    pub const ALL: [Operation; 11] = [
         Operation::Create,
         Operation::Drop,
         Operation::Migrate,
@@ -72,6 +75,7 @@ impl Operation {
         Operation::Announce,
         Operation::Split,
         Operation::Merge,
+        Operation::Followers,
     ];
 
     /// Its name.
@@ -87,6 +91,7 @@ impl Operation {
             Operation::Announce => "announce",
             Operation::Split => "split",
             Operation::Merge => "merge",
+            Operation::Followers => "followers",
         }
     }
 }
@@ -177,6 +182,8 @@ pub struct Operator {
     pub fencing: bool,
     /// The keyspace is one of hashes.
     pub hashed: bool,
+    /// The number of followers that regions begin with. With 0, the operator never sets any.
+    pub followers: u32,
     /// Where clients get their values from.
     pub storage: Storage,
     /// The longest pause between two operations, in milliseconds.
@@ -210,7 +217,8 @@ impl Operator {
         };
         let (storage, desk) = (operator.storage.clone(), Arc::clone(&operator.desk));
         let (channels, old) = (Mutex::default(), Mutex::default());
-        let frontend = Arc::new(Frontend { router, dialer, storage, desk, channels, old });
+        let reads_followers = operator.followers > 0;
+        let frontend = Arc::new(Frontend { router, dialer, storage, desk, reads_followers, channels, old });
         let mut clients = JoinSet::new();
         for client in 0..CLIENTS {
             clients.spawn_local(Arc::clone(&frontend).run(client * KEYS.len() / CLIENTS));
@@ -245,6 +253,7 @@ impl Operator {
         }
         let request = CreateRegionsRequest {
             count: self.regions,
+            followers: self.followers,
             reason: "op-0".to_owned(),
             ..CreateRegionsRequest::default()
         };
@@ -266,6 +275,8 @@ impl Operator {
             regions: 2,
             bounds: if self.hashed { Vec::new() } else { vec![vec![KEYS[KEYS.len() / 2]]] },
             reason: "op-0".to_owned(),
+            settings: (self.followers > 0)
+                .then(|| KeyspaceSettings { followers: self.followers, ..KeyspaceSettings::default() }),
             ..CreateKeyspaceRequest::default()
         };
         let is_there = async || client.keyspaces().show(KEYSPACE).await.is_ok();
@@ -294,7 +305,8 @@ impl Operator {
             let mut random = rand::rng();
             let known: Vec<u64> = self.desk.routes().into_keys().collect();
             let region = known.get(random.random_range(0..known.len().max(1))).copied().unwrap_or(1);
-            (random.random_range(0..130), region, random.random_range(1..=self.nodes))
+            let choices = if self.followers > 0 { 150 } else { 130 };
+            (random.random_range(0..choices), region, random.random_range(1..=self.nodes))
         };
         let operation = match drawn {
             0..10 => Operation::Create,
@@ -306,7 +318,8 @@ impl Operator {
             88..94 => Operation::Rebalance,
             94..100 => Operation::Announce,
             100..117 => Operation::Split,
-            _ => Operation::Merge,
+            117..130 => Operation::Merge,
+            _ => Operation::Followers,
         };
         self.trace.say("op", &format!("#{number} {} region {region} node {node}", operation.name()));
         locked(&self.desk.open).push(operation);
@@ -437,6 +450,7 @@ async fn perform(
             operations.rebalance(RebalanceRequest { reason, ..RebalanceRequest::default() }).await.map(drop)
         }
         Operation::Split | Operation::Merge => change_ranges(client, operation, reason).await,
+        Operation::Followers => set_followers(client, region, reason).await,
         Operation::Announce => {
             let request = AnnounceRestartRequest {
                 node_id: node,
@@ -447,6 +461,22 @@ async fn perform(
             operations.announce_restart(request).await.map(drop)
         }
     }
+}
+
+/// Sets up to three followers, which can be more than the fleet has room for. Changes the keyspace's number if the
+/// region belongs to it.
+async fn set_followers(client: &MetaClient, region: u64, reason: String) -> Result<(), ClientError> {
+    let followers = *[0, 0, 1, 1, 1, 2, 2, 3].choose(&mut rand::rng()).unwrap_or(&0);
+    let keyspaces = client.keyspaces().with_deadline(LIMIT);
+    if keyspaces.show(KEYSPACE).await?.routes.iter().any(|route| route.region_id == region) {
+        let (name, followers) = (KEYSPACE.to_owned(), Some(followers));
+        let request =
+            ConfigureKeyspaceRequest { name, followers, reason, ..ConfigureKeyspaceRequest::default() };
+        return keyspaces.configure(request).await.map(drop);
+    }
+    let request =
+        SetFollowersRequest { region_ids: vec![region], followers, reason, ..SetFollowersRequest::default() };
+    client.operations().with_deadline(LIMIT).set_followers(request).await.map(drop)
 }
 
 /// Splits a region of the keyspace, at a key or where its datanode says, or merges two.

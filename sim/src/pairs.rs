@@ -3,13 +3,17 @@
 //! A value is a number that rises with each put of its key, and of two the higher one counts: a put that comes late covers none that came after it.
 //! So what was acknowledged can be told from what is there. This is a witness as well: it notes what must not happen to a key.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
 
 use datanode::RegionPart;
 use metasrv_proto::admin::KeyRange;
 
 /// Keys that are written to, from `a` on.
 pub const KEYS: [u8; 12] = *b"abcdefghijkl";
+
+/// The highest `max_age` of any read. Acknowledgements are remembered for twice as long.
+pub const MAX_AGE: Duration = Duration::from_secs(2);
 
 /// Whoever writes to a key: under which epoch, to which region, and which process.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
@@ -47,6 +51,8 @@ struct Known {
     drawn: u64,
     acknowledged: u64,
     writer: Writer,
+    /// The recent values of `acknowledged`, each with the true time from which it held.
+    history: VecDeque<(Duration, u64)>,
 }
 
 impl Pairs {
@@ -66,10 +72,25 @@ impl Pairs {
         self.keys.get(&key).map_or(0, |known| known.acknowledged)
     }
 
-    /// A put is about to be acknowledged.
-    pub fn acknowledge(&mut self, key: u8, value: u64) {
+    /// Returns the last put of a key that was acknowledged before the true time `at`, which must be recent.
+    pub fn acknowledged_before(&self, key: u8, at: Duration) -> u64 {
+        let history = self.keys.get(&key).into_iter().flat_map(|known| &known.history);
+        history.take_while(|(since, _)| *since < at).last().map_or(0, |(_, value)| *value)
+    }
+
+    /// Records that a put is acknowledged at the true time `now`.
+    pub fn acknowledge(&mut self, key: u8, value: u64, now: Duration) {
         let known = self.known(key);
         known.acknowledged = known.acknowledged.max(value);
+        known.history.push_back((now, known.acknowledged));
+        while known.history.get(1).is_some_and(|(since, _)| *since + 2 * MAX_AGE < now) {
+            known.history.pop_front();
+        }
+    }
+
+    /// Returns all pairs of a region.
+    pub fn all(&self, region: u64) -> BTreeMap<u8, u64> {
+        self.regions.get(&region).map(|content| content.pairs.clone()).unwrap_or_default()
     }
 
     /// What a region has of a key.
@@ -106,8 +127,7 @@ impl Pairs {
 
     /// What a region has in a range.
     pub fn part(&self, region: u64, range: &KeyRange) -> BTreeMap<u8, u64> {
-        let pairs = self.regions.get(&region).map(|content| content.pairs.clone()).unwrap_or_default();
-        pairs.into_iter().filter(|(key, _)| range.has_key(&[*key])).collect()
+        self.all(region).into_iter().filter(|(key, _)| range.has_key(&[*key])).collect()
     }
 
     /// A region has these pairs in a range from now on, and no others there, unless it has completed this take-over or a later one.

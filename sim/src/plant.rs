@@ -27,11 +27,15 @@ pub enum Plant {
     TakesOverNothing,
     /// The store leaves out a new route where another one changes in the same transaction.
     SplitsInPieces,
+    /// One `follow` in ten succeeds without reading the storage.
+    FollowReadsNothing,
+    /// A new follower counts as warm before it has read anything.
+    WarmWhileLoading,
 }
 
 impl Plant {
     /// All of them.
-    pub const ALL: [Plant; 10] = [
+    pub const ALL: [Plant; 12] = [
         Plant::SlowNodes,
         Plant::SlowReplicas,
         Plant::SuspendUncounted,
@@ -42,11 +46,18 @@ impl Plant {
         Plant::TakesOverAgain,
         Plant::TakesOverNothing,
         Plant::SplitsInPieces,
+        Plant::FollowReadsNothing,
+        Plant::WarmWhileLoading,
     ];
 
     /// Whether it shows only where storages are relied on to refuse older writers.
     pub fn needs_fencing(self) -> bool {
-        self == Plant::OlderAccepted
+        matches!(self, Plant::OlderAccepted | Plant::FollowReadsNothing)
+    }
+
+    /// Returns whether the mistake shows only in a run with followers.
+    pub fn needs_followers(self) -> bool {
+        matches!(self, Plant::FollowReadsNothing | Plant::WarmWhileLoading)
     }
 
     /// Its name, as `--plant` takes it.

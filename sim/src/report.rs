@@ -31,7 +31,7 @@ pub fn line(outcome: &Outcome) -> String {
         "matrix": matrix,
         "counts": [counts.terms, counts.failovers, counts.migrations, counts.restarts, counts.expiries,
                    counts.writes, counts.grants, counts.commits, counts.splits, counts.merges, counts.undone,
-                   counts.balanced, counts.evacuated],
+                   counts.balanced, counts.evacuated, counts.follower_reads, counts.promotions, counts.removals],
     })
     .to_string()
 }
@@ -92,6 +92,9 @@ impl Report {
             undone,
             balanced,
             evacuated,
+            follower_reads,
+            promotions,
+            removals,
         ] = counts[..]
         {
             self.counts.add(&Counts {
@@ -108,6 +111,9 @@ impl Report {
                 writes,
                 grants,
                 commits,
+                follower_reads,
+                promotions,
+                removals,
             });
         }
         for (map, name) in [(&mut self.faults, "faults"), (&mut self.matrix, "matrix")] {
@@ -134,10 +140,14 @@ impl Report {
             writes,
             grants,
             commits,
+            follower_reads,
+            promotions,
+            removals,
         } = self.counts;
         format!(
             "terms {terms}, failovers {failovers}, migrations {migrations}, splits {splits}, merges {merges}, undone {undone}, \
-             balanced {balanced}, evacuated {evacuated}, restarts {restarts}, expired leases {expiries}, writes {writes}, grants {grants}, commits {commits}"
+             balanced {balanced}, evacuated {evacuated}, restarts {restarts}, expired leases {expiries}, writes {writes}, grants {grants}, commits {commits}, \
+             follower reads {follower_reads}, promotions {promotions}, warm followers removed {removals}"
         )
     }
 
@@ -153,6 +163,9 @@ impl Report {
             ("regions were merged", counts.merges),
             ("a split or merge was undone", counts.undone),
             ("a region was given back to a restarted process", counts.restarts),
+            ("a follower served a read", counts.follower_reads),
+            ("a follower was promoted", counts.promotions),
+            ("a warm follower was removed", counts.removals),
             ("a lease expired", counts.expiries),
             ("a second leader", counts.terms.saturating_sub(self.seeds)),
         ];

@@ -16,9 +16,10 @@ use crate::entropy;
 use crate::fault::{Action, Cast, Fault, draw};
 use crate::host;
 use crate::invariant::i14_progress::Counts;
-use crate::invariant::{self, Invariant, Moment, i13_converges, i20_even};
+use crate::invariant::{self, Invariant, Moment, i13_converges, i20_even, i22_copies_converge};
 use crate::operator::Operation;
 use crate::plant::Plant;
+use crate::settings::initial_followers;
 use crate::trace::{Lines, Trace};
 use crate::world::{ROUND, World, nanos};
 
@@ -35,6 +36,10 @@ const SLACK: Duration = Duration::from_secs(4);
 /// Time within which a healed fleet is even: the longest balance delay of a datanode, and a probation.
 const BALANCE_TIMEOUT: Duration = Duration::from_secs(32 * 60);
 
+/// Time within which the copies of a healed fleet match their records. An impaired datanode gets no copy during its
+/// probation, which can begin again once.
+const COPIES_TIMEOUT: Duration = Duration::from_secs(180);
+
 /// Lines of a transcript.
 const LINES: usize = 400;
 
@@ -49,13 +54,22 @@ pub struct Look {
     pub plant: Option<Plant>,
     /// Faults happen for a shorter time: for tests.
     pub short: bool,
+    /// Regions have followers, whatever the seed.
+    pub followers: bool,
     /// For so long nothing fails at first, except datagrams.
     pub steady: Duration,
 }
 
 impl Default for Look {
     fn default() -> Look {
-        Look { echo: false, level: Level::INFO, plant: None, short: false, steady: Duration::ZERO }
+        Look {
+            echo: false,
+            level: Level::INFO,
+            plant: None,
+            short: false,
+            followers: false,
+            steady: Duration::ZERO,
+        }
     }
 }
 
@@ -151,7 +165,8 @@ struct Run {
 
 impl Run {
     fn new(seed: u64, trace: Trace, look: Look) -> Run {
-        let world = World::new(seed, trace, look.plant, look.short);
+        let followers = initial_followers(seed, look.plant, look.followers);
+        let world = World::new(seed, trace, look.plant, look.short, followers);
         let mut random = StdRng::seed_from_u64(seed ^ 0xfa17);
         // Half of the seeds have few kinds of faults, and each of them often: where there are all, one ends what another began.
         let mut kinds = Fault::ALL.to_vec();
@@ -334,6 +349,7 @@ impl Run {
             missing = i13_converges::missing(&self.world);
         }
         self.healed_in = Duration::from_nanos(self.world.now - healed);
+        self.place_copies()?;
         self.balance()?;
         let (rest, migrations) = (self.world.now + 8 * LOOK, self.counts.migrations);
         while self.world.now < rest {
@@ -342,13 +358,34 @@ impl Run {
         if self.counts.migrations > migrations {
             return Err(broken("I20 even", "the fleet was even, and then a region moved".to_owned()));
         }
+        if let Some(what) = i22_copies_converge::missing(&self.world) {
+            return Err(broken(
+                i22_copies_converge::NAME,
+                format!("all copies were in place, and then {what}"),
+            ));
+        }
         match i13_converges::missing(&self.world) {
             None => Ok(()),
             Some(what) => Err(broken("I13 convergence", format!("all was well, and then {what}"))),
         }
     }
 
-    /// Waits until the fleet is even, and no migration has ended for two rounds.
+    /// Waits until every region has its wanted followers, all warm.
+    fn place_copies(&mut self) -> Result<(), Broken> {
+        let deadline = self.world.now + nanos(COPIES_TIMEOUT);
+        while let Some(what) = i22_copies_converge::missing(&self.world) {
+            if self.world.now > deadline {
+                return Err(broken(i22_copies_converge::NAME, what));
+            }
+            let next = self.world.now + LOOK;
+            while self.world.now < next {
+                self.tick()?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Waits until the fleet is even, no migration has ended for two rounds, and the followers are in place.
     fn balance(&mut self) -> Result<(), Broken> {
         let deadline = self.world.now + nanos(BALANCE_TIMEOUT);
         loop {
@@ -357,7 +394,9 @@ impl Run {
                 self.tick()?;
             }
             let moving = (self.counts.migrations > migrations).then(|| "regions keep moving".to_owned());
-            match i20_even::missing(&self.world).or(moving).or_else(|| i13_converges::missing(&self.world)) {
+            let missing =
+                i20_even::missing(&self.world).or(moving).or_else(|| i13_converges::missing(&self.world));
+            match missing.or_else(|| i22_copies_converge::missing(&self.world)) {
                 None => return Ok(()),
                 Some(what) if self.world.now > deadline => return Err(broken("I20 even", what)),
                 Some(_) => {}

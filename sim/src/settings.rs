@@ -52,6 +52,8 @@ pub struct Settings {
     pub lists: bool,
     /// The keyspace is one of hashes.
     pub hashed: bool,
+    /// The number of followers that regions begin with. With 0, the datanodes do not support followers.
+    pub followers: u32,
     /// A mistake that has to be found.
     pub plant: Option<Plant>,
 }
@@ -91,12 +93,26 @@ impl Settings {
             fencing,
             refuses: fencing || random.random_bool(0.5),
             lists: false,
+            followers: 0,
             hashed: random.random_bool(0.3),
             idle_ms: *[300, 1_500, 5_000].choose(random).unwrap_or(&1_500),
         };
         settings.weather.blocks_udp = random.random_bool(0.25);
         settings.lists = random.random_bool(0.5);
+        // If followers served reads, those would show this mistake before a removal could.
+        settings.refuses &= plant != Some(Plant::WarmWhileLoading);
         settings
+    }
+}
+
+/// Returns the number of followers that a seed's regions begin with: 1 or 2 in every third seed, and otherwise 0.
+/// `always` gives followers to every seed. Removed rules and most planted mistakes concern writers, and run without.
+pub fn initial_followers(seed: u64, plant: Option<Plant>, always: bool) -> u32 {
+    let by_seed = seed.is_multiple_of(3) && !cfg!(feature = "mutations");
+    match (always || plant.map_or(by_seed, Plant::needs_followers), seed % 4) {
+        (false, _) => 0,
+        (true, 0) => 2,
+        (true, _) => 1,
     }
 }
 

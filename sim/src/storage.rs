@@ -11,6 +11,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use datanode::{Epoch, KeyRange, RegionId, RegionPart, StoredRegion};
 
 use crate::catalog::Catalog;
+use crate::copies::FollowerLog;
 use crate::pairs::{Pairs, Writer};
 use crate::plant::Plant;
 
@@ -35,6 +36,7 @@ struct State {
     /// What regions of the keyspace have.
     pairs: Pairs,
     catalog: Catalog,
+    follower_log: FollowerLog,
     /// The number of faults that make each datanode's requests hang.
     hangs: BTreeMap<u64, u32>,
 }
@@ -170,6 +172,11 @@ impl Storage {
     /// Uses the recorded ranges and the failing take-overs.
     pub fn catalog<T>(&self, use_it: impl FnOnce(&mut Catalog) -> T) -> T {
         self.with(|state| use_it(&mut state.catalog))
+    }
+
+    /// Uses the record of what followers have done.
+    pub fn follower_log<T>(&self, use_it: impl FnOnce(&mut FollowerLog) -> T) -> T {
+        self.with(|state| use_it(&mut state.follower_log))
     }
 
     /// Records the range of a region, as the last step of an open. Returns whether the storage still accepts this writer.

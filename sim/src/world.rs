@@ -33,6 +33,9 @@ pub const TICK: u64 = 4_000_000;
 /// delay is two rounds, and a new leader waits for four.
 pub const ROUND: Duration = Duration::from_millis(500);
 
+/// Absence after which a datanode's followers are replaced. Some faults last longer, and most do not.
+const REPLACE_AFTER: Duration = Duration::from_secs(8);
+
 /// A process that has ended by itself is started again after so long.
 const RESTART: Duration = Duration::from_millis(700);
 
@@ -92,9 +95,9 @@ pub struct World {
 
 impl World {
     /// A cluster of this seed; nothing runs yet.
-    pub fn new(seed: u64, trace: Trace, plant: Option<Plant>, short: bool) -> World {
+    pub fn new(seed: u64, trace: Trace, plant: Option<Plant>, short: bool, followers: u32) -> World {
         let mut random = StdRng::seed_from_u64(seed);
-        let settings = Settings::draw(&mut random, plant, short);
+        let settings = Settings { followers, ..Settings::draw(&mut random, plant, short) };
         let net = Net::new(random.random(), settings.weather, trace.clone());
         let etcd = ModelEtcd::new(random.random());
         etcd.plant(plant);
@@ -365,7 +368,11 @@ impl World {
                 self.machines[at].shutdown = Some(shutdown);
                 self.machines[at].faults = faults.clone();
                 self.machines[at].held_until = 0;
-                let config = Config { sharding_round: ROUND, ..replica::config(name, self.settings.timing) };
+                let config = Config {
+                    sharding_round: ROUND,
+                    follower_replace_after: Some(REPLACE_AFTER),
+                    ..replica::config(name, self.settings.timing)
+                };
                 let main = replica::run(network, clock, config, faults, told, trace);
                 self.machines[at].host.start(now, main)
             }
@@ -378,6 +385,7 @@ impl World {
                     interval: self.settings.timing.heartbeat_interval,
                     storage: self.storage.clone(),
                     fencing: self.settings.fencing,
+                    follows: self.settings.followers > 0,
                     plant: self.settings.plant,
                     grants: Arc::clone(&self.grants),
                     trace,
@@ -391,6 +399,7 @@ impl World {
                     regions: self.settings.regions,
                     fencing: self.settings.fencing,
                     hashed: self.settings.hashed,
+                    followers: self.settings.followers,
                     storage: self.storage.clone(),
                     idle_ms: self.settings.idle_ms,
                     desk: Arc::clone(&self.desk),

@@ -47,6 +47,9 @@ struct Arguments {
     /// Faults happen for a shorter time: for tests.
     #[arg(long)]
     short: bool,
+    /// Gives regions followers in every seed, instead of every third.
+    #[arg(long)]
+    followers: bool,
     /// With --seed: begins with so many minutes in which only datagrams fail.
     #[arg(long, default_value_t = 0, value_name = "MINUTES")]
     steady: u32,
@@ -82,6 +85,7 @@ fn one(seed: u64, arguments: &Arguments) -> Result<bool, String> {
         level: arguments.level,
         plant,
         short: arguments.short,
+        followers: arguments.followers,
         steady: Duration::from_secs(60) * arguments.steady,
     };
     let outcome = run(seed, look);
@@ -104,6 +108,7 @@ impl Arguments {
         let mut arguments = Vec::new();
         arguments.extend(mutation.map(|mutation| format!("--without={}", mutation.name())));
         arguments.extend(self.short.then(|| "--short".to_owned()));
+        arguments.extend(self.followers.then(|| "--followers".to_owned()));
         Runs { jobs: self.jobs, arguments }
     }
 }

@@ -33,6 +33,12 @@ pub struct Counts {
     pub grants: u64,
     /// Transactions.
     pub commits: u64,
+    /// Reads that followers served.
+    pub follower_reads: u64,
+    /// Followers that became writers.
+    pub promotions: u64,
+    /// Removals of warm followers that I23 has judged.
+    pub removals: u64,
 }
 
 impl Counts {
@@ -67,6 +73,8 @@ impl Counts {
     pub fn end(&mut self, world: &World) -> Result<(), String> {
         self.expiries = world.etcd.expired();
         self.writes = world.storage.written();
+        (self.follower_reads, self.promotions, self.removals) =
+            world.storage.follower_log(|log| (log.reads, log.promotions, log.removals));
         let stored = world.etcd.stored(&format!("{PREFIX}/v1/region/")).len();
         if routes(world).len() != stored {
             return Err(format!("{stored} routes are stored, and not all of them can be read"));
@@ -99,5 +107,8 @@ impl Counts {
         self.writes += other.writes;
         self.grants += other.grants;
         self.commits += other.commits;
+        self.follower_reads += other.follower_reads;
+        self.promotions += other.promotions;
+        self.removals += other.removals;
     }
 }

@@ -20,13 +20,19 @@ mod i17_ranges_tile;
 mod i18_key_epochs;
 mod i19_kept;
 pub mod i20_even;
+mod i21_follower_reads;
+pub mod i22_copies_converge;
+mod i23_make_before_break;
 
 use std::collections::BTreeMap;
 
-use metasrv_proto::admin::{EventsRecord, KeyRange, RouteRecord, StoredEvent};
+use metasrv_proto::admin::{
+    EventsRecord, KeyRange, KeyspaceRecord, PlacementRecord, RouteRecord, StoredEvent,
+};
 
 use crate::datanode::Grant;
 use crate::etcd::{Change, Commit};
+use crate::operator::KEYSPACE;
 use crate::replica::PREFIX;
 use crate::world::World;
 
@@ -80,6 +86,8 @@ pub fn all() -> Vec<Box<dyn Invariant>> {
         Box::new(i17_ranges_tile::RangesTile::default()),
         Box::new(i18_key_epochs::KeyEpochs::default()),
         Box::new(i19_kept::Kept),
+        Box::new(i21_follower_reads::FollowerReads),
+        Box::new(i23_make_before_break::MakeBeforeBreak::default()),
     ]
 }
 
@@ -151,4 +159,23 @@ pub fn routes(world: &World) -> Vec<(u64, RouteRecord)> {
     let routes =
         stored.iter().filter_map(|(key, value)| Some((number(key, "region/")?, decoded(Some(value))?)));
     routes.collect()
+}
+
+/// Returns the stored placement records by region.
+fn placements(world: &World) -> BTreeMap<u64, PlacementRecord> {
+    let stored = world.etcd.stored(&format!("{PREFIX}/v1/placement/"));
+    stored
+        .iter()
+        .filter_map(|(key, value)| Some((number(key, "placement/")?, decoded(Some(value))?)))
+        .collect()
+}
+
+/// Returns the stored number of followers that a region should have.
+fn wanted_followers(world: &World, route: &RouteRecord, placement: Option<&PlacementRecord>) -> u32 {
+    if route.range.is_none() {
+        return placement.map_or(0, |placement| placement.followers);
+    }
+    let stored = world.etcd.stored(&format!("{PREFIX}/v1/keyspace/{KEYSPACE}"));
+    let keyspace: Option<KeyspaceRecord> = decoded(stored.first().map(|(_, value)| value));
+    keyspace.and_then(|keyspace| keyspace.settings).map_or(0, |settings| settings.followers)
 }
