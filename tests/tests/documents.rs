@@ -124,6 +124,7 @@ fn every_key_is_documented() {
         keys.lease(&node),
         keys.stats(&node),
         keys.region(RegionId(0)),
+        keys.placement(RegionId(0)),
         keys.region_sequence(),
         keys.node_settings(&node),
         keys.failover_settings(),

@@ -219,6 +219,11 @@ fn a_mistake_in_a_manifest_is_found() {
             "{kind} {wanted} {pointer} = {mistake}: {said:?} is not among\n{found}"
         );
     }
+}
+
+#[test]
+fn a_wrong_setting_in_the_mounted_file_and_a_wrong_probe_path_are_found() {
+    let right = [overlay("dev"), overlay("observe")].concat();
     // A key that is in no list of settings, in the file that is mounted.
     let mut objects = right.clone();
     let file = read("deploy/metasrv.toml").replace("region-lease", "region-leese");
@@ -227,7 +232,8 @@ fn a_mistake_in_a_manifest_is_found() {
     assert!(found.contains("region-leese"), "{found}");
     // A wrong path is asked for, and `every_path_that_is_asked_for_is_answered` asks a replica for it.
     let mut objects = right;
-    change(&mut objects, "StatefulSet", "metasrv", &place("/readinessProbe/httpGet/path"), json!("/ready"));
+    let path = "/spec/template/spec/containers/0/readinessProbe/httpGet/path";
+    change(&mut objects, "StatefulSet", "metasrv", path, json!("/ready"));
     assert!(
         programs::asked_paths(&objects)
             .iter()
