@@ -13,7 +13,7 @@ pub const MIN_COLD_RATIO: f64 = 20.0;
 /// The ratio that growth aims at. The margin keeps the median of later rounds above the minimum.
 const GROWTH_RATIO: f64 = 25.0;
 
-/// Number of pairs with which growth begins, and the size of a region in a quick run.
+/// Number of pairs with which growth begins, and the size of the victim's region in a quick run.
 pub const FIRST_PAIRS: u64 = 20_000;
 
 /// Limit on the pairs of a region. Four regions with three copies each then take about 8 GB of memory.

@@ -6,7 +6,7 @@ use super::failover::{FIRST_PAIRS, grow_until_slow, kill, restart_all};
 use super::fault::FollowerFault;
 use super::readers::{Read, ReadLog};
 use super::reads;
-use super::world::World;
+use super::world::{VICTIM, World};
 use crate::chaos::fleet::storage::StorageKind;
 use crate::chaos::fleet::summary::{Figure, Summary};
 use crate::chaos::fleet::world::ReadBack;
@@ -90,7 +90,7 @@ struct Trial<'a> {
 impl Trial<'_> {
     async fn run(&mut self) -> Result<(), String> {
         let (scale, quick) = (self.order.scale(), self.order.quick);
-        let mut pairs = FIRST_PAIRS;
+        let mut pairs = 0;
         // A full run needs this fleet for any fault, because the fleet determines the size of the regions.
         if !quick || self.order.faults != [FollowerFault::Reads] {
             let mut world = World::start(self.storage, scale, quick).await?;
@@ -151,14 +151,14 @@ impl Trial<'_> {
         Ok(pairs)
     }
 
-    /// Runs the same faults on small regions, without controls.
+    /// Runs the same faults without controls. Only the victim's region is filled, so the size of the others is returned: 0.
     async fn measure_quickly(&mut self, world: &mut World) -> Result<u64, String> {
-        world.grow_all(FIRST_PAIRS).await?;
+        world.grow(VICTIM, FIRST_PAIRS).await?;
         world.set_followers(1).await?;
         self.kill_warm(world).await?;
         self.restart_warm(world).await?;
         self.hang(world).await?;
-        Ok(FIRST_PAIRS)
+        Ok(0)
     }
 
     /// Returns the pause of a warm failover, if that fault is selected.
