@@ -130,8 +130,7 @@ fn has_readyz(page: &str) -> bool {
 /// Goal: the checks above find what they are there for. Method: one mistake at a time in manifests that are right.
 #[test]
 fn a_mistake_in_a_manifest_is_found() {
-    let container = "/spec/template/spec/containers/0";
-    let place = |rest: &str| format!("{container}{rest}");
+    let place = |rest: &str| format!("/spec/template/spec/containers/0{rest}");
     let sets: [(&str, &str, String, Value, &str); 21] = [
         (
             "StatefulSet",
