@@ -5,7 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use metasrv_tests::chaos::mixed::checker::{Verdict, check};
-use metasrv_tests::chaos::mixed::history::Action::{BoundedGet, Get, Put, Scan};
+use metasrv_tests::chaos::mixed::history::Action::{AnyCopyRead, BoundedGet, Get, Put, Scan};
 use metasrv_tests::chaos::mixed::history::Outcome::{Acknowledged, Refused, Unknown};
 use metasrv_tests::chaos::mixed::history::{Action, Destination, Operation};
 use metasrv_tests::chaos::mixed::run::{FaultCount, Options, Totals};
@@ -60,6 +60,23 @@ fn the_checker_rejects_a_stale_read() {
         assert_accepted(&[old, new, (3, 4, Get(Some(1))), (5, 6, Get(Some(2)))]);
         assert_rejected(&[old, new, (3, 4, Get(Some(2))), (5, 6, Get(Some(1)))], &["get 1"]);
     }
+}
+
+/// Goal: a follower may show a running put before the leader does, and never misses an acknowledged one. Method: a follower's read of
+/// the new value, then a read of the old one during the put and after it.
+#[test]
+fn the_checker_lets_a_follower_be_early_but_not_late() {
+    let (old, early) = ((0, 1, Put(1, Acknowledged)), (3, 4, AnyCopyRead(Some(2))));
+    for outcome in [Acknowledged, Unknown] {
+        assert_accepted(&[old, (2, 9, Put(2, outcome)), early, (5, 6, Get(Some(1)))]);
+        assert_rejected(
+            &[old, (2, 9, Put(2, outcome)), (3, 4, Get(Some(2))), (5, 6, AnyCopyRead(Some(1)))],
+            &["read 1"],
+        );
+        assert_rejected(&[old, (5, 9, Put(2, outcome)), early], &["later put"]);
+    }
+    assert_rejected(&[old, (2, 9, Put(2, Acknowledged)), early, (10, 11, AnyCopyRead(Some(1)))], &["read 1"]);
+    assert_rejected(&[old, (2, 9, Put(2, Refused)), early], &["refused put"]);
 }
 
 /// Goal: a refused put is never visible. Method: the same history with and without a read of its value.
@@ -158,6 +175,7 @@ fn has_valid_order(value: Option<u64>, rest: &[Timed]) -> bool {
                     Put(next, _) => has_valid_order(Some(next), &others),
                     Get(read) | Scan(read) => read == value && has_valid_order(value, &others),
                     BoundedGet(..) => has_valid_order(value, &others),
+                    AnyCopyRead(_) => unreachable!("the random histories have only reads at the leader"),
                 }
         })
 }

@@ -6,6 +6,9 @@
 //! - An unknown put that no read returned is left out. It can always be ordered last.
 //! - An unknown put that a read returned ends with the earliest such read. It must have taken effect by then.
 //! - A put is ordered only after all reads of the value that it replaces. That value never comes back.
+//!
+//! A follower shows a put once it is in the storage, which is before the leader does. So a follower's read of a running put may be
+//! ordered as late as that put's response.
 
 use std::collections::{HashMap, HashSet};
 use std::time::Duration;
@@ -28,7 +31,7 @@ pub enum Verdict {
 /// Checks a history, whose operations may be in any order. The search takes at most `limit`. Explaining a violation may take as
 /// long again.
 pub fn check(history: &[Operation], limit: Duration) -> Verdict {
-    let steps = match reduce(history) {
+    let steps = match reduce(&extend_early_reads(history)) {
         Ok(steps) => steps,
         Err(why) => return Verdict::NotLinearizable(why),
     };
@@ -74,6 +77,22 @@ impl Model for Register {
 
 type Step = porcupine_rs::Operation<Register>;
 
+/// Moves the end of each read at any copy to the end of the put whose value it returned, if that put was still running.
+fn extend_early_reads(history: &[Operation]) -> Vec<Operation> {
+    let running = |put: &Operation| match put.action {
+        Action::Put(value, Outcome::Acknowledged) => Some((value, put.start..=put.end)),
+        Action::Put(value, Outcome::Unknown) => Some((value, put.start..=Duration::MAX)),
+        _ => None,
+    };
+    let puts: HashMap<_, _> = history.iter().filter_map(running).collect();
+    let extend = |read: &Operation| {
+        let Action::AnyCopyRead(Some(value)) = read.action else { return *read };
+        let put = puts.get(&value).filter(|put| put.contains(&read.end));
+        Operation { end: put.map_or(read.end, |put| *put.end()), ..*read }
+    };
+    history.iter().map(extend).collect()
+}
+
 /// Translates a history into the input of the search. Fails on a violation that needs no search.
 fn reduce(history: &[Operation]) -> Result<Vec<Step>, String> {
     let mut reads: HashMap<Option<u64>, Vec<&Operation>> = HashMap::new();
@@ -89,7 +108,9 @@ fn reduce(history: &[Operation]) -> Result<Vec<Step>, String> {
     let nanos = |time: Duration| i64::try_from(time.as_nanos()).unwrap_or(i64::MAX);
     for operation in history {
         let (op, end) = match operation.action {
-            Action::Get(value) | Action::Scan(value) => (Access::Read(value), operation.end),
+            Action::Get(value) | Action::Scan(value) | Action::AnyCopyRead(value) => {
+                (Access::Read(value), operation.end)
+            }
             // `staleness` checks these.
             Action::BoundedGet(..) => continue,
             Action::Put(value, outcome) => {

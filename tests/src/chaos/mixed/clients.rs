@@ -228,7 +228,8 @@ impl Client {
             let (start, destination) = (shared.elapsed(), destination(&route));
             let value = frontend.get(route, key, sent_age).await?;
             let action = match max_age {
-                None | Some(Duration::ZERO) => Action::Get(value),
+                None => Action::Get(value),
+                Some(Duration::ZERO) => Action::AnyCopyRead(value),
                 Some(max_age) => Action::BoundedGet(value, max_age),
             };
             Ok(Operation { start, end: shared.elapsed(), action, destination })
@@ -261,7 +262,10 @@ impl Client {
             let read_page = |route: Route, rest, allow_follower| async move {
                 let (start, destination) = (shared.elapsed(), destination(&route));
                 let Served { found, end } = frontend.scan_page(route, rest, allow_follower).await?;
-                Ok::<_, Status>(Served { found: (found, start, shared.elapsed(), destination), end })
+                Ok::<_, Status>(Served {
+                    found: (found, start, shared.elapsed(), destination, allow_follower),
+                    end,
+                })
             };
             if let Some(copy) = follower.and_then(|pick| route_to_follower(&route, pick))
                 && let Ok(page) = read_page(copy, rest.clone(), true).await
@@ -272,10 +276,12 @@ impl Client {
         };
         let mut scan = frontend.router(first).scan(&first.place, end);
         while let Some(before) = scan.rest().cloned() {
-            let Some((values, start, end, destination)) = scan.next(self.timeout, send).await? else { break };
+            let Some(page) = scan.next(self.timeout, send).await? else { break };
+            let (values, start, end, destination, at_follower) = page;
             let is_left = |key: &Key| scan.rest().is_some_and(|rest| rest.has(&key.place));
             for key in keys.iter().filter(|key| before.has(&key.place) && !is_left(key)) {
-                let action = Action::Scan(values.get(key.name.as_bytes()).copied());
+                let value = values.get(key.name.as_bytes()).copied();
+                let action = if at_follower { Action::AnyCopyRead(value) } else { Action::Scan(value) };
                 self.recording.operations.push((key.index, Operation { start, end, action, destination }));
             }
             let foreign = values.keys().filter(|name| keys.iter().all(|key| key.name.as_bytes() != *name));

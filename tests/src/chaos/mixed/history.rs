@@ -23,6 +23,8 @@ pub enum Action {
     Get(Option<u64>),
     /// A page of a strict scan that covered the key, and returned this value or no value for it.
     Scan(Option<u64>),
+    /// A strict get or scan page that a follower may have served. It can show a put before the leader does.
+    AnyCopyRead(Option<u64>),
     /// A get with this `max_age`, above zero, that returned this value or no value.
     BoundedGet(Option<u64>, Duration),
 }
@@ -55,7 +57,7 @@ impl Operation {
     /// Returns the result of a strict get or scan, and `None` for any other operation.
     pub fn read(&self) -> Option<Option<u64>> {
         match self.action {
-            Action::Get(value) | Action::Scan(value) => Some(value),
+            Action::Get(value) | Action::Scan(value) | Action::AnyCopyRead(value) => Some(value),
             Action::Put(..) | Action::BoundedGet(..) => None,
         }
     }
@@ -72,6 +74,8 @@ impl fmt::Display for Operation {
             Action::Get(None) => write!(f, "get absent"),
             Action::Scan(Some(value)) => write!(f, "scan {value}"),
             Action::Scan(None) => write!(f, "scan absent"),
+            Action::AnyCopyRead(Some(value)) => write!(f, "read {value} at any copy"),
+            Action::AnyCopyRead(None) => write!(f, "read absent at any copy"),
             Action::BoundedGet(Some(value), max_age) => write!(f, "get {value} within {max_age:?}"),
             Action::BoundedGet(None, max_age) => write!(f, "get absent within {max_age:?}"),
         }?;

@@ -45,6 +45,8 @@ pub fn find_stale_reads(history: &[Operation]) -> Vec<String> {
 
 /// Returns the end of the earliest read of any kind that returned `value`.
 fn first_seen(history: &[Operation], value: Option<u64>) -> Option<Duration> {
-    let has_seen = |read: &&Operation| matches!(read.action, Action::Get(seen) | Action::Scan(seen) | Action::BoundedGet(seen, _) if seen == value);
+    let has_seen = |read: &&Operation| {
+        read.read() == Some(value) || matches!(read.action, Action::BoundedGet(seen, _) if seen == value)
+    };
     history.iter().filter(has_seen).map(|read| read.end).min()
 }
