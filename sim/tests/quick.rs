@@ -1,4 +1,4 @@
-//! A fixed set of seeds, 45 fresh ones, that a seed is one run and no other, and that planted mistakes are found.
+//! A fixed set of seeds, fifty fresh ones, that a seed is one run and no other, and that planted mistakes are found.
 //!
 //! Faults happen for a shorter time here than with `make sim`, and a debug build is slower: what takes a thousand seeds to show is
 //! for that one.
@@ -17,9 +17,9 @@ fn sim(arguments: &[&str]) -> (Output, String) {
     (output, said)
 }
 
-/// So many seeds: as the environment says, or 45.
+/// So many seeds: as the environment says, or fifty.
 fn seeds() -> String {
-    std::env::var("METASRV_SIM_SEEDS").unwrap_or_else(|_| "45".to_owned())
+    std::env::var("METASRV_SIM_SEEDS").unwrap_or_else(|_| "50".to_owned())
 }
 
 /// Goal: a failing seed fails again. Method: two runs of one seed, in processes of their own; the hash takes in every chunk
