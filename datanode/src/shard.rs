@@ -42,6 +42,7 @@
 //!
 #![doc = crate::shard::example!("compile_fail,E0599", "", "", "let guard = node.keeper().write_guard(RegionId(1));")]
 
+mod blocking;
 mod change_log;
 mod codec;
 mod copy;

@@ -13,6 +13,7 @@ use tokio::sync::Mutex;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
+use super::blocking::free_state;
 use super::error::within;
 use super::server::load_state;
 use super::{ChangeLog, Error, KeyRange, LogEntry, LogPosition, Result, Shard, Store};
@@ -66,11 +67,17 @@ struct Load<S> {
     has_begun: Arc<AtomicBool>,
 }
 
-pub(super) struct RegionCopy<S> {
+pub(super) struct RegionCopy<S: Shard> {
     region: RegionId,
     loaded: RwLock<Option<Loaded<S>>>,
     load: Mutex<Option<Load<S>>>,
     renewed_at: Mutex<Option<Instant>>,
+}
+
+impl<S: Shard> Drop for RegionCopy<S> {
+    fn drop(&mut self) {
+        free_state(self.take_state());
+    }
 }
 
 impl<S: Shard> RegionCopy<S> {
@@ -81,7 +88,9 @@ impl<S: Shard> RegionCopy<S> {
     /// Creates the copy of a former owner. `state` must have all writes of `epoch`, and no write may follow.
     pub fn from_owner(region: RegionId, epoch: Epoch, range: KeyRange, state: S) -> RegionCopy<S> {
         let loaded = Loaded { state, range, cursor: Cursor::EndOf(epoch), confirmed: None };
-        RegionCopy { loaded: RwLock::new(Some(loaded)), ..RegionCopy::empty(region) }
+        let copy = RegionCopy::empty(region);
+        *copy.write() = Some(loaded);
+        copy
     }
 
     fn read(&self) -> RwLockReadGuard<'_, Option<Loaded<S>>> {
@@ -222,7 +231,7 @@ impl<S: Shard> RegionCopy<S> {
     }
 
     fn discard(&self, progress: Progress) -> Progress {
-        drop(self.take_state());
+        free_state(self.take_state());
         progress
     }
 }

@@ -27,7 +27,7 @@ const CATCH_UP_WAIT: Duration = Duration::from_secs(1);
 const SWEEP_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The copies on a node.
-pub(super) struct Copies<S> {
+pub(super) struct Copies<S: Shard> {
     by_id: RwLock<HashMap<RegionId, Arc<RegionCopy<S>>>>,
     /// The followed ranges by their start. An outdated entry only makes a read go to the owner.
     by_start: RwLock<BTreeMap<Vec<u8>, (KeyRange, RegionId)>>,

@@ -6,12 +6,13 @@ use std::sync::{Arc, PoisonError, RwLock};
 
 use tokio::sync::{Mutex, Semaphore, watch};
 
+use super::blocking::free_state;
 use super::{Claim, Error, KeyRange, Shard};
 use crate::RegionStat;
 
 /// A region that this node has opened for writing. Each epoch gets a new instance, so a state carries over
 /// only through the change log.
-pub(super) struct Region<S> {
+pub(super) struct Region<S: Shard> {
     pub claim: Claim,
     pub range: KeyRange,
     /// Serializes writes and reloads. A write holds the lock until its change is applied.
@@ -26,6 +27,12 @@ pub(super) struct Region<S> {
     bytes: AtomicU64,
     is_given_up: AtomicBool,
     is_closed: watch::Sender<bool>,
+}
+
+impl<S: Shard> Drop for Region<S> {
+    fn drop(&mut self) {
+        free_state(self.take_state());
+    }
 }
 
 impl<S: Shard> Region<S> {
@@ -63,8 +70,9 @@ impl<S: Shard> Region<S> {
         }
         let state = state.map(Arc::new);
         // Freeing a large state takes time, so it happens after the lock is released.
-        let _previous =
+        let previous =
             std::mem::replace(&mut *self.state.write().unwrap_or_else(PoisonError::into_inner), state);
+        free_state(previous);
     }
 
     /// Removes the state and returns it. The caller must hold `write_lock`.

@@ -9,6 +9,7 @@ use async_trait::async_trait;
 use metasrv_core::id::{Epoch, RegionId};
 use tokio::time::Instant;
 
+use super::blocking::poll_blocking;
 use super::error::within;
 use super::following::Copies;
 use super::region::Region;
@@ -117,7 +118,7 @@ pub(super) async fn load_state<S: Shard>(
     role: &'static str,
 ) -> Result<S> {
     let began = Instant::now();
-    let state = S::load(tx, range).await?;
+    let state = poll_blocking(Box::pin(S::load(tx, range))).await?;
     tracing::info!(%region, %epoch, role, elapsed = ?began.elapsed(), "loaded region");
     Ok(state)
 }

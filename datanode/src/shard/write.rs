@@ -35,7 +35,7 @@ pub struct Turn<'a, S: Shard> {
 }
 
 /// The lock, write guard and queue slot that a write holds while it runs.
-struct Permit<S> {
+struct Permit<S: Shard> {
     region: Arc<Region<S>>,
     write_lock: OwnedMutexGuard<()>,
     guard: WriteGuard,
