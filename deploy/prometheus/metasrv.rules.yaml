@@ -1,4 +1,4 @@
-# When to call somebody. docs/runbook.md has a section for each alert: `runbook_url` is its path in this repository.
+# Alert rules. docs/runbook.md has a section for each alert: `runbook_url` is its path in this repository.
 # deploy/prometheus/metasrv.test.yaml fires each of them. The same groups stand in
 # deploy/kubernetes/overlays/observe/prometheusrule.yaml: after a change, UPDATE_GOLDEN=1 cargo test --workspace --test system observe::
 #
@@ -20,24 +20,24 @@ groups:
         for: 15s
         labels: {severity: critical}
         annotations:
-          summary: 'No replica of metasrv leads.'
-          description: 'Leases are not renewed, and regions are read-only once theirs are over.'
+          summary: 'metasrv has no leader.'
+          description: 'No failover can run. Without fencing mode, regions become read-only when their leases expire. Run `metactl status`.'
           runbook_url: docs/runbook.md#metasrvnoleader
       - alert: MetasrvLeaderChanges
         expr: 'max by (job, namespace, cluster, env, installation) (metasrv_term) - max by (job, namespace, cluster, env, installation) (metasrv_term offset 15m) > 4'
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: 'Leaders of metasrv change too often.'
-          description: '{{ $value }} new terms within 15 minutes. Each costs a moment without a leader.'
+          summary: 'The leader of metasrv changes too often.'
+          description: '{{ $value }} new terms within 15 minutes. Each change leaves the cluster without a leader for a moment.'
           runbook_url: docs/runbook.md#metasrvleaderchanges
       - alert: MetasrvRenewalsWithheld
         expr: 'increase(metasrv_renewals_withheld_total[5m]) > 5'
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: 'The leader {{ $labels.instance }} does not answer itself in time.'
-          description: 'It withholds renewals of its own lease, because its probe heartbeats do not come back. It is overloaded, or paused now and then.'
+          summary: 'The leader {{ $labels.instance }} does not answer its own probe in time.'
+          description: 'The leader skips renewals of its etcd lease while its probe heartbeats time out. The process is overloaded, throttled or paused.'
           runbook_url: docs/runbook.md#metasrvrenewalswithheld
       - alert: MetasrvReplicaDown
         # Under another job name, a target counts as a replica if it has exported metasrv_leader within a day.
@@ -45,8 +45,8 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: 'The replica {{ $labels.instance }} does not answer.'
-          description: 'One more, and nobody can replace a leader that hangs.'
+          summary: 'The replica {{ $labels.instance }} is down.'
+          description: 'With fewer than three replicas, a hung leader is replaced only when its etcd lease expires. Restart this replica.'
           runbook_url: docs/runbook.md#metasrvreplicadown
       - alert: MetasrvReplicaNotReady
         expr: 'metasrv_ready == 0'
@@ -54,23 +54,23 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: 'The replica {{ $labels.instance }} is not ready.'
-          description: 'It runs, and cannot take over: it does not reach etcd, has not read the state, or knows no leader.'
+          description: 'The replica is running, but cannot take over. It cannot reach etcd, has not loaded the metadata, or knows no leader. Run `metactl doctor`.'
           runbook_url: docs/runbook.md#metasrvreplicanotready
       - alert: MetasrvMirrorOld
         expr: 'metasrv_mirror_age_seconds > 10 and on (job, namespace, cluster, env, installation, instance) metasrv_leader == 0'
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: 'The standby {{ $labels.instance }} does not follow the state.'
-          description: 'What it knows is {{ $value }} s old. A takeover by it has to read the state first.'
+          summary: 'The standby {{ $labels.instance }} has stale metadata.'
+          description: 'Its copy of the metadata is {{ $value }} s old. This standby would have to reload the metadata before taking over.'
           runbook_url: docs/runbook.md#metasrvmirrorold
       - alert: MetasrvVersionsMixed
-        expr: 'count by (job, namespace, cluster, env, installation) (count by (job, namespace, cluster, env, installation, version) (metasrv_build_info)) > 1'
+        expr: 'count by (job, namespace, cluster, env, installation) (count by (job, namespace, cluster, env, installation, version, commit) (metasrv_build_info)) > 1'
         for: 1h
         labels: {severity: warning}
         annotations:
-          summary: 'Replicas of metasrv run different versions.'
-          description: 'An upgrade was begun and not ended.'
+          summary: 'Replicas of metasrv run different builds.'
+          description: 'A rolling upgrade is unfinished. `metactl member list` shows the version and commit of each replica.'
           runbook_url: docs/runbook.md#metasrvversionsmixed
       - alert: MetasrvNodesLost
         expr: 'max by (job, namespace, cluster, env, installation) (metasrv_nodes{health="lost"}) > 0'
@@ -78,7 +78,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: '{{ $value }} datanodes are lost.'
-          description: 'They are silent for longer than their lease, and still have regions.'
+          description: 'These datanodes have been silent for longer than their lease, and still hold regions. Run `metactl status`.'
           runbook_url: docs/runbook.md#metasrvnodeslost
       - alert: MetasrvRegionsWaiting
         expr: 'max by (job, namespace, cluster, env, installation) (metasrv_regions_waiting) > 0'
@@ -86,31 +86,31 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: '{{ $value }} regions have no writer.'
-          description: 'Their datanode is gone, and no other has taken them.'
+          description: 'The datanode of these regions is gone, and they have not failed over. Run `metactl status`.'
           runbook_url: docs/runbook.md#metasrvregionswaiting
       - alert: MetasrvFailoversHeld
         expr: 'max by (job, namespace, cluster, env, installation) (metasrv_failovers_held{why=~"too_many_silent|calming_down|stalled"}) == 1'
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: 'Failovers stand still by themselves.'
-          description: 'So many datanodes are silent at once that the network or the leader is the more likely cause.'
+          summary: 'The brake is holding failovers.'
+          description: 'Many datanodes went silent together, which suggests a network fault. If they are really down, run `metactl failover resume --for 10m`.'
           runbook_url: docs/runbook.md#metasrvfailoversheld
       - alert: MetasrvFailoversPaused
         expr: 'max by (job, namespace, cluster, env, installation, why) (metasrv_failovers_held{why=~"paused|maintenance"}) == 1'
         for: 1h
         labels: {severity: warning}
         annotations:
-          summary: 'An operator stopped failovers more than an hour ago: {{ $labels.why }}.'
-          description: 'Regions of a datanode that dies meanwhile stay without a writer.'
+          summary: 'An operator paused failovers more than an hour ago: {{ $labels.why }}.'
+          description: 'If a datanode dies now, its regions stay without a writer. Run `metactl failover show`.'
           runbook_url: docs/runbook.md#metasrvfailoverspaused
       - alert: MetasrvConditionBad
         expr: 'max by (job, namespace, cluster, env, installation, condition) (metasrv_conditions{condition!~"duplicate_replica_name|replica_too_old|storage_not_named|etcd_version|storage_copied|keyspace_spans_storages|no_successor|outside_zones|port_unreachable|node_impaired|writes_stuck|storage_down|fleet_uneven|balance_blocked|lease_bound_datanodes|sharding_fails|restore_unconfirmed|followers_missing|followers_unsupported"}) > 0'
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: 'A replica says that something does not work: {{ $labels.condition }}.'
-          description: 'metactl status names what it is about, and what to do.'
+          summary: 'A replica has detected a fault: {{ $labels.condition }}.'
+          description: 'Run `metactl status` for the details and the cure.'
           runbook_url: docs/runbook.md#metasrvconditionbad
       - alert: MetasrvHeartbeatsRefused
         expr: 'sum by (job, namespace, cluster, env, installation, reason) (rate(metasrv_heartbeat_refused_total[5m])) > 0.1'
@@ -118,15 +118,15 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: 'Heartbeats are refused: {{ $labels.reason }}.'
-          description: 'Nodes send what metasrv does not take, or do not read its answers.'
+          description: 'Nodes send invalid heartbeats, or do not read the responses. The log of the leader names these nodes.'
           runbook_url: docs/runbook.md#metasrvheartbeatsrefused
       - alert: MetasrvHeartbeatsSlow
         expr: 'histogram_quantile(0.99, sum by (job, namespace, cluster, env, installation, le) (rate(metasrv_heartbeat_duration_seconds_bucket[5m]))) > 0.05'
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: 'The leader takes long for heartbeats.'
-          description: 'One of a hundred takes {{ $value }} s and more. Nodes suspect a leader after 0.3 s.'
+          summary: 'The leader handles heartbeats slowly.'
+          description: 'The 99th percentile is {{ $value }} s. Nodes suspect a leader after 0.3 s.'
           runbook_url: docs/runbook.md#metasrvheartbeatsslow
       - alert: MetasrvStoreOutOfSpace
         expr: 'max by (job, namespace, cluster, env, installation) (metasrv_store_out_of_space) == 1'
@@ -134,7 +134,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: 'etcd refuses writes, because it is out of space.'
-          description: 'Leases go on, and regions are neither created nor moved.'
+          description: 'Leases are still renewed, but no region can be created, moved or failed over. Run `metactl status`.'
           runbook_url: docs/runbook.md#metasrvstoreoutofspace
       - alert: MetasrvEtcdSlow
         expr: 'histogram_quantile(0.99, sum by (job, namespace, cluster, env, installation, le, operation) (rate(metasrv_etcd_request_duration_seconds_bucket{operation=~"commit|keep_a_lease_alive"}[5m]))) > 0.5'
@@ -142,7 +142,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: 'etcd is slow: {{ $labels.operation }}.'
-          description: 'One of a hundred takes {{ $value }} s and more. Without an answer for most of a TTL, the leader steps down.'
+          description: 'The 99th percentile is {{ $value }} s. The leader steps down if etcd does not respond for most of etcd-lease-ttl.'
           runbook_url: docs/runbook.md#metasrvetcdslow
       - alert: MetasrvEtcdFails
         expr: |-
@@ -152,45 +152,45 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: 'Requests to etcd fail.'
-          description: '{{ $value | humanizePercentage }} of them. Without etcd nobody can lead for long.'
+          description: '{{ $value | humanizePercentage }} of the requests fail. The leader steps down if it cannot renew its etcd lease.'
           runbook_url: docs/runbook.md#metasrvetcdfails
       - alert: MetasrvWriteBehindLags
         expr: 'histogram_quantile(0.99, sum by (job, namespace, cluster, env, installation, le) (rate(metasrv_write_behind_lag_seconds_bucket[5m]))) > 2.5'
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: 'The write-behind is late.'
-          description: 'Leases and stats of nodes reach etcd seconds late. A new leader knows so much less.'
+          summary: 'Background writes to etcd are delayed.'
+          description: 'The leases and statistics of nodes reach etcd seconds late, so a new leader would start with older data.'
           runbook_url: docs/runbook.md#metasrvwritebehindlags
       - alert: MetasrvWriteBehindFull
         expr: 'increase(metasrv_write_behind_refused_total[5m]) > 0'
         labels: {severity: warning}
         annotations:
-          summary: 'The write-behind of {{ $labels.instance }} is full.'
-          description: 'Records were not taken. etcd takes less than comes in.'
+          summary: 'The queue of background writes on {{ $labels.instance }} is full.'
+          description: 'Records were dropped, because they arrive faster than etcd stores them.'
           runbook_url: docs/runbook.md#metasrvwritebehindfull
       - alert: MetasrvCertificateExpires
         expr: 'metasrv_tls_certificate_expiry_timestamp_seconds > 0 and metasrv_tls_certificate_expiry_timestamp_seconds - time() < 7 * 86400'
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: 'The certificate of {{ $labels.instance }} ends soon.'
-          description: 'Within a week. Then nobody can connect to it anew.'
+          summary: 'The certificate of {{ $labels.instance }} expires within a week.'
+          description: 'New connections to this replica will fail after that. Replace the certificate files.'
           runbook_url: docs/runbook.md#metasrvcertificateexpires
       - alert: MetasrvCallersRefused
         expr: 'sum by (job, namespace, cluster, env, installation, reason) (rate(metasrv_tls_refused_total[5m])) > 0.1'
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: 'Callers are refused by their certificates: {{ $labels.reason }}.'
-          description: 'Nodes, replicas or operators try again and again with a certificate that is not accepted.'
+          summary: 'Client certificates are being rejected: {{ $labels.reason }}.'
+          description: 'Nodes, replicas or operators keep retrying with a certificate that is not accepted.'
           runbook_url: docs/runbook.md#metasrvcallersrefused
       - alert: MetasrvMigrationsUndone
         expr: 'sum by (job, namespace, cluster, env, installation) (increase(metasrv_migrations_total{outcome="undone"}[30m])) > 5'
         labels: {severity: warning}
         annotations:
-          summary: 'Migrations do not succeed.'
-          description: '{{ $value | humanize }} were undone within half an hour. Their regions stay where they were.'
+          summary: 'Migrations keep failing.'
+          description: '{{ $value | humanize }} migrations were undone within half an hour. Their regions stay on their datanodes. Run `metactl events`.'
           runbook_url: docs/runbook.md#metasrvmigrationsundone
       - alert: MetasrvProceduresStuck
         expr: |-
@@ -200,8 +200,8 @@ groups:
         for: 30m
         labels: {severity: warning}
         annotations:
-          summary: 'Procedures do not come to an end: {{ $labels.kind }}.'
-          description: 'No migration ended for half an hour, and some are at work.'
+          summary: 'Procedures are stuck: {{ $labels.kind }}.'
+          description: 'Procedures are running, but no migration has finished for half an hour. Run `metactl procedure list`.'
           runbook_url: docs/runbook.md#metasrvproceduresstuck
       - alert: MetasrvUnhealthy
         # A replica that is cut off knows little: the leader's verdict counts, and without a leader the best one.
@@ -214,15 +214,15 @@ groups:
         for: 30s
         labels: {severity: critical}
         annotations:
-          summary: 'metasrv is unhealthy for longer than a failover takes.'
-          description: 'Regions have no writer, or the leader has found a fault. metactl status names the cause and what to type.'
+          summary: 'metasrv has been unhealthy for longer than a failover takes.'
+          description: 'Regions have no writer, or the leader has found a fault. Run `metactl status` for the cause and the cure.'
           runbook_url: docs/runbook.md#metasrvunhealthy
       - alert: MetasrvShardingRefused
         expr: 'sum by (job, namespace, cluster, env, installation, step) (increase(metasrv_sharding_steps_total{outcome="refused"}[1h])) > 4'
         labels: {severity: warning}
         annotations:
           summary: 'Load cannot be spread: {{ $labels.step }}.'
-          description: '{{ $value | humanize }} steps of sharding by load were refused within an hour. A datanode stays hotter than the others.'
+          description: '{{ $value | humanize }} steps of sharding by load were refused within an hour. A datanode stays busier than the others. Run `metactl top` to find the hottest key.'
           runbook_url: docs/runbook.md#metasrvshardingrefused
       - alert: MetasrvStorageDown
         expr: 'max by (job, namespace, cluster, env, installation) (metasrv_conditions{condition="storage_down"}) > 0'
@@ -230,7 +230,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: 'A storage fails for at least half of its datanodes.'
-          description: 'Writes to its regions fail or hang, and no region moves because of it.'
+          description: 'Writes to its regions fail or hang. Moving the regions would not help, so repair the storage.'
           runbook_url: docs/runbook.md#metasrvstoragedown
       - alert: MetasrvNodeImpaired
         # For each datanode, the leader raises only the first that applies of storage_down, node_impaired and writes_stuck.
@@ -239,15 +239,15 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: '{{ $value }} datanodes fail their storage checks.'
-          description: 'They get no regions. MetasrvUnhealthy also fires if they still have some.'
+          description: 'These datanodes get no new regions. MetasrvUnhealthy also fires if they still hold some.'
           runbook_url: docs/runbook.md#metasrvnodeimpaired
       - alert: MetasrvWritesStuck
         expr: 'max by (job, namespace, cluster, env, installation) (metasrv_conditions{condition="writes_stuck"}) > 0'
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: 'Writes do not end on {{ $value }} datanodes.'
-          description: 'They still send heartbeats, and stuck writes alone cause no failover.'
+          summary: 'Writes are stuck on {{ $value }} datanodes.'
+          description: 'These datanodes still send heartbeats, and stuck writes alone cause no failover. Run `metactl status`.'
           runbook_url: docs/runbook.md#metasrvwritesstuck
       - alert: MetasrvPortUnreachable
         expr: 'max by (job, namespace, cluster, env, installation) (metasrv_conditions{condition="port_unreachable"}) > 0'

@@ -186,6 +186,20 @@ tests:
       - expr: 'count by (alertname) (ALERTS{alertstate="firing"})'
         eval_time: 61m
         exp_samples: [{labels: '{alertname="MetasrvVersionsMixed"}', value: 1}]
+  - name: replicas run different commits of one version
+    interval: 15s
+    input_series:
+      - {series: 'metasrv_leader{job="metasrv",instance="a:3003"}', values: '1x600'}
+      - {series: 'metasrv_leader{job="metasrv",instance="b:3003"}', values: '0x600'}
+      - {series: 'metasrv_build_info{job="metasrv",instance="a:3003",version="0.1.1",commit="aaaaaaa"}', values: '1x300'}
+      - {series: 'metasrv_build_info{job="metasrv",instance="b:3003",version="0.1.1",commit="bbbbbbb"}', values: '1x300'}
+    promql_expr_test:
+      - expr: 'count by (alertname) (ALERTS{alertstate="firing"})'
+        eval_time: 59m
+        exp_samples: []
+      - expr: 'count by (alertname) (ALERTS{alertstate="firing"})'
+        eval_time: 61m
+        exp_samples: [{labels: '{alertname="MetasrvVersionsMixed"}', value: 1}]
   - name: nodes are lost
     interval: 15s
     input_series:

@@ -1,4 +1,4 @@
-//! The panels of the dashboard, row by row: from whether all is well, to what each part does.
+//! The panels of the dashboard, row by row: from overall health to each component.
 
 use super::dashboard::Seen::{Always, Rarely};
 use super::dashboard::Shape::{Lines, Number};
@@ -32,19 +32,30 @@ macro_rules! quantile {
 
 /// Every row, from above.
 pub const ROWS: &[Row] = &[
-    Row { title: "Is all well?", panels: WELL },
+    Row { title: "Health", panels: HEALTH },
     Row { title: "Leadership", panels: LEADERSHIP },
     Row { title: "Heartbeats", panels: HEARTBEATS },
+    Row { title: "Renewal lane", panels: RENEWAL_LANE },
     Row { title: "Leases, nodes and regions", panels: REGIONS },
     Row { title: "Procedures", panels: PROCEDURES },
     Row { title: "Balancing and capacity", panels: BALANCING },
+    Row { title: "Sharding", panels: SHARDING },
     Row { title: "Followers", panels: FOLLOWERS },
     Row { title: "Store", panels: STORE },
     Row { title: "Calls", panels: CALLS },
 ];
 
-const WELL: &[Panel] = &[
-    panel(("Leaders", Number, "none", Always), "One, but for moments.", &[("sum(metasrv_leader{@})", "")]),
+const HEALTH: &[Panel] = &[
+    panel(
+        ("Unhealthy", Number, "none", Always),
+        "1 while the verdict is unhealthy. `metactl status` names the cause and the cure.",
+        &[("max(metasrv_verdict{@,verdict=\"unhealthy\"})", "")],
+    ),
+    panel(
+        ("Leaders", Number, "none", Always),
+        "One, except during an election.",
+        &[("sum(metasrv_leader{@})", "")],
+    ),
     panel(
         ("Term", Number, "none", Always),
         "Rises by one with each new leader.",
@@ -52,44 +63,49 @@ const WELL: &[Panel] = &[
     ),
     panel(
         ("Ready replicas", Number, "none", Always),
-        "As many as there are. Two keep the service up, and nobody could replace a leader that hangs.",
+        "All replicas should be ready. With only two, replacing a hung leader takes longer.",
         &[("sum(metasrv_ready{@})", "")],
     ),
     panel(
         ("Conditions", Number, "none", Always),
-        "Things that a replica has found to be wrong; `metactl status` names them.",
+        "Faults and warnings that the replicas have detected. `metactl status` lists them.",
         &[("sum(metasrv_conditions{@})", "")],
     ),
     panel(
         ("Lost datanodes", Number, "none", Always),
-        "Silent for longer than their lease, and still with regions.",
+        "Datanodes that have been silent for longer than their lease, and still hold regions.",
         &[("max(metasrv_nodes{@,health=\"lost\"})", "")],
     ),
     panel(
-        ("Regions that wait", Number, "none", Always),
-        "Their node is gone, and no other has them yet: nobody writes to them.",
+        ("Waiting regions", Number, "none", Always),
+        "Regions without a writer, because their datanode is gone and they have not failed over yet.",
         &[("max(metasrv_regions_waiting{@})", "")],
     ),
     panel(
         ("Failovers held", Number, "none", Always),
-        "1 where the brake or an operator has stopped failovers.",
+        "1 while the brake holds failovers, or an operator has paused them.",
         &[("max(metasrv_failovers_held{@})", "")],
+    ),
+    panel(
+        ("Verdict", Lines, "none", Always),
+        "1 for the current verdict: healthy, settling, planned or unhealthy.",
+        &[("max by (verdict) (metasrv_verdict{@})", "{{verdict}}")],
     ),
 ];
 
 const LEADERSHIP: &[Panel] = &[
     panel(
-        ("Who leads", Lines, "none", Always),
-        "1 at the replica that leads.",
+        ("Leader", Lines, "none", Always),
+        "1 for the replica that leads.",
         &[("metasrv_leader{@}", "{{instance}}")],
     ),
     panel(
-        ("Campaigns that ended", Lines, "none", Always),
-        "In the interval, by how they ended.",
+        ("Elections", Lines, "none", Always),
+        "Finished campaigns in the interval, by outcome.",
         &[("sum by (outcome) (increase(metasrv_elections_total{@}[~]))", "{{outcome}}")],
     ),
     panel(
-        ("Leadership given up or taken", Lines, "none", Rarely),
+        ("Step-downs and depositions", Lines, "none", Rarely),
         "Step-downs by their reason, depositions by their evidence.",
         &[
             ("sum by (reason) (increase(metasrv_step_downs_total{@}[~]))", "step-down: {{reason}}"),
@@ -98,7 +114,7 @@ const LEADERSHIP: &[Panel] = &[
     ),
     panel(
         ("Takeovers", Lines, "s", Rarely),
-        "From the reading back of the win until the replica leads.",
+        "Time from a confirmed election win until the replica leads.",
         &[
             (quantile!("0.5", "metasrv_takeover_duration_seconds"), "median"),
             (quantile!("0.99", "metasrv_takeover_duration_seconds"), "99 %"),
@@ -111,35 +127,35 @@ const LEADERSHIP: &[Panel] = &[
     ),
     panel(
         ("Age of mirrors", Lines, "s", Always),
-        "What a standby knows is this old. Up to a second is usual.",
+        "Age of each standby's copy of the metadata. Up to a second is normal.",
         &[("metasrv_mirror_age_seconds{@}", "{{instance}}")],
     ),
     panel(
-        ("Mirrors read anew", Lines, "none", Rarely),
+        ("Mirror reloads", Lines, "none", Rarely),
         "By the reason: docs/metrics.md explains each.",
         &[("sum by (reason) (increase(metasrv_mirror_restarts_total{@}[~]))", "{{reason}}")],
     ),
     panel(
-        ("Takeovers by where the state came from", Lines, "none", Rarely),
-        "A mirror, or a list of the store, which takes longer.",
+        ("Takeovers by source of the state", Lines, "none", Rarely),
+        "The mirror, or a full read of the store (list), which takes longer.",
         &[("sum by (state) (increase(metasrv_takeovers_total{@}[~]))", "{{state}}")],
     ),
     panel(
         ("Versions", Lines, "none", Always),
         "More than one during a rolling upgrade only.",
-        &[("count by (version) (metasrv_build_info{@})", "{{version}}")],
+        &[("count by (version, commit) (metasrv_build_info{@})", "{{version}} {{commit}}")],
     ),
 ];
 
 const HEARTBEATS: &[Panel] = &[
     panel(
         ("Heartbeats", Lines, "ops", Always),
-        "Answered, by the node's role and how it went.",
+        "Answered heartbeats, by the node's role and the result.",
         &[("sum by (role, result) (rate(metasrv_heartbeats_total{@}[~]))", "{{role}}: {{result}}")],
     ),
     panel(
         ("Time for one heartbeat", Lines, "s", Always),
-        "What the line of handlers takes.",
+        "Time that the leader spends handling a heartbeat.",
         &[
             (quantile!("0.5", "metasrv_heartbeat_duration_seconds"), "median"),
             (quantile!("0.99", "metasrv_heartbeat_duration_seconds"), "99 %"),
@@ -147,22 +163,22 @@ const HEARTBEATS: &[Panel] = &[
     ),
     panel(
         ("Heartbeats refused", Lines, "ops", Rarely),
-        "Streams ended because of what the node sent.",
+        "Streams closed because of an invalid request.",
         &[("sum by (reason) (rate(metasrv_heartbeat_refused_total{@}[~]))", "{{reason}}")],
     ),
     panel(
         ("Streams", Lines, "none", Always),
-        "Open heartbeat streams. They follow the leader.",
+        "Open heartbeat streams. Nodes connect to the leader.",
         &[("metasrv_streams{@}", "{{instance}}")],
     ),
     panel(
-        ("Nodes that can be told something", Lines, "none", Always),
+        ("Nodes that can receive instructions", Lines, "none", Always),
         "By their role.",
         &[("sum by (role) (metasrv_pushers{@})", "{{role}}")],
     ),
     panel(
         ("Instructions", Lines, "ops", Rarely),
-        "To datanodes, by what they ask for and what became of them; and replies that nobody waited for any more.",
+        "Instructions to datanodes by action and outcome, and replies by whether they were still awaited.",
         &[
             ("sum by (action, outcome) (rate(metasrv_instructions_total{@}[~]))", "{{action}}: {{outcome}}"),
             ("sum by (outcome) (rate(metasrv_mailbox_messages_total{@}[~]))", "replies: {{outcome}}"),
@@ -170,15 +186,36 @@ const HEARTBEATS: &[Panel] = &[
     ),
 ];
 
+const RENEWAL_LANE: &[Panel] = &[
+    panel(
+        ("Datanodes on the lane", Lines, "none", Always),
+        "Datanodes that renew their leases over UDP, beside all live ones. A gap suggests that UDP is blocked.",
+        &[("max(metasrv_lane_nodes{@})", "on the lane"), ("max(metasrv_nodes{@,health=\"alive\"})", "alive")],
+    ),
+    panel(
+        ("Renewal datagrams", Lines, "ops", Rarely),
+        "Received datagrams, by outcome.",
+        &[("sum by (outcome) (rate(metasrv_lane_datagrams_total{@}[~]))", "{{outcome}}")],
+    ),
+    panel(
+        ("Interrupted renewals", Lines, "none", Always),
+        "Heartbeats requested because a datanode's datagrams had stopped, and requests that timed out.",
+        &[
+            ("sum(increase(metasrv_lane_questions_total{@}[~]))", "requested"),
+            ("sum(increase(metasrv_lane_suspicions_total{@}[~]))", "timed out"),
+        ],
+    ),
+];
+
 const REGIONS: &[Panel] = &[
     panel(
         ("Leases of regions", Lines, "ops", Always),
-        "Granted or renewed. Falls to zero while nobody leads.",
+        "Leases granted or renewed. Falls to zero while there is no leader.",
         &[("sum(rate(metasrv_region_grants_total{@}[~]))", "granted")],
     ),
     panel(
         ("Regions", Lines, "none", Always),
-        "With a route; and those that wait for another node.",
+        "All regions, and those waiting for a failover.",
         &[("max(metasrv_regions{@})", "regions"), ("max(metasrv_regions_waiting{@})", "waiting")],
     ),
     panel(
@@ -188,17 +225,17 @@ const REGIONS: &[Panel] = &[
     ),
     panel(
         ("Failovers", Lines, "none", Always),
-        "Regions of lost nodes that were given to another one, in the interval.",
+        "Regions that failed over in the interval.",
         &[("sum(increase(metasrv_region_failovers_total{@}[~]))", "regions")],
     ),
     panel(
-        ("Why failovers stand still", Lines, "none", Always),
-        "1 at the reason that holds.",
+        ("Why failovers are held", Lines, "none", Always),
+        "1 for the current reason.",
         &[("max by (why) (metasrv_failovers_held{@})", "{{why}}")],
     ),
     panel(
         ("Regions to be closed", Lines, "ops", Always),
-        "Reported by nodes that no route gives them to.",
+        "Regions reported by a datanode to which they are not routed.",
         &[("sum(rate(metasrv_regions_closeable_total{@}[~]))", "reported")],
     ),
     panel(
@@ -208,7 +245,7 @@ const REGIONS: &[Panel] = &[
     ),
     panel(
         ("Stuck and evacuated regions", Lines, "none", Always),
-        "Regions whose writes do not end, and regions that left an impaired datanode in the interval.",
+        "Regions whose writes are stuck, and regions that left an impaired datanode in the interval.",
         &[
             ("max(metasrv_regions_stuck{@})", "stuck"),
             ("sum(increase(metasrv_evacuations_total{@}[~]))", "evacuated"),
@@ -218,18 +255,18 @@ const REGIONS: &[Panel] = &[
 
 const PROCEDURES: &[Panel] = &[
     panel(
-        ("At work", Lines, "none", Always),
+        ("Running procedures", Lines, "none", Always),
         "Migrations and drains.",
         &[("max by (kind) (metasrv_procedures{@})", "{{kind}}")],
     ),
     panel(
-        ("Migrations that ended", Lines, "none", Rarely),
+        ("Finished migrations", Lines, "none", Rarely),
         "In the interval, by their outcome.",
         &[("sum by (outcome) (increase(metasrv_migrations_total{@}[~]))", "{{outcome}}")],
     ),
     panel(
         ("Without a writer during a migration", Lines, "s", Rarely),
-        "From the decision that the old node stops to the new route.",
+        "Time from stopping the old writer to committing the new route.",
         &[
             (quantile!("0.5", "metasrv_migration_stopped_seconds"), "median"),
             (quantile!("0.99", "metasrv_migration_stopped_seconds"), "99 %"),
@@ -265,6 +302,19 @@ const BALANCING: &[Panel] = &[
     ),
 ];
 
+const SHARDING: &[Panel] = &[
+    panel(
+        ("Sharding steps", Lines, "none", Rarely),
+        "Splits, merges and moves by load in the interval, by outcome. `metactl keyspace advise` gives the reasons.",
+        &[("sum by (step, outcome) (increase(metasrv_sharding_steps_total{@}[~]))", "{{step}}: {{outcome}}")],
+    ),
+    panel(
+        ("Refused sharding steps", Lines, "none", Rarely),
+        "A refused split often means that one key has most of the load. `metactl top` names the key.",
+        &[("sum by (step) (increase(metasrv_sharding_steps_total{@,outcome=\"refused\"}[~]))", "{{step}}")],
+    ),
+];
+
 const FOLLOWERS: &[Panel] = &[
     panel(
         ("Followers by state", Lines, "none", Rarely),
@@ -291,7 +341,7 @@ const STORE: &[Panel] = &[
     ),
     panel(
         ("Time for a request to etcd, 99 %", Lines, "s", Always),
-        "By operation. Above half a second, leases of the leader are in danger.",
+        "By operation. Above half a second, the leader may lose its etcd lease.",
         &[(quantile!("0.99", "metasrv_etcd_request_duration_seconds", "operation"), "{{operation}}")],
     ),
     panel(
@@ -304,7 +354,7 @@ const STORE: &[Panel] = &[
     ),
     panel(
         ("Fenced writes", Lines, "ops", Rarely),
-        "What only a leader may write, by outcome.",
+        "Transactions that only the leader may commit, by outcome.",
         &[("sum by (outcome) (rate(metasrv_fenced_writes_total{@}[~]))", "{{outcome}}")],
     ),
     panel(
@@ -317,7 +367,7 @@ const STORE: &[Panel] = &[
     ),
     panel(
         ("Queue of the write-behind", Lines, "none", Always),
-        "Keys that wait, and records that were not taken because it was full.",
+        "Queued keys, and records dropped because the queue was full.",
         &[
             ("sum(metasrv_write_behind_keys{@})", "keys"),
             ("sum(increase(metasrv_write_behind_refused_total{@}[~]))", "refused"),
@@ -325,7 +375,7 @@ const STORE: &[Panel] = &[
     ),
     panel(
         ("Bytes in the write-behind", Lines, "bytes", Always),
-        "Of keys and values that wait.",
+        "Size of the queued keys and values.",
         &[("sum(metasrv_write_behind_bytes{@})", "bytes")],
     ),
     panel(
@@ -335,7 +385,7 @@ const STORE: &[Panel] = &[
     ),
     panel(
         ("Out of space", Lines, "none", Always),
-        "1 where etcd refused the last write for want of space.",
+        "1 if etcd refused the replica's last write because it is out of space.",
         &[("metasrv_store_out_of_space{@}", "{{instance}}")],
     ),
 ];
@@ -343,7 +393,7 @@ const STORE: &[Panel] = &[
 const CALLS: &[Panel] = &[
     panel(
         ("Calls of operators and tools", Lines, "ops", Always),
-        "Of the Admin and Operations services, by method and status.",
+        "Calls of the Admin and Operations services, by method and status.",
         &[("sum by (method, code) (rate(metasrv_admin_requests_total{@}[~]))", "{{method}}: {{code}}")],
     ),
     panel(
@@ -358,11 +408,11 @@ const CALLS: &[Panel] = &[
     ),
     panel(
         ("Routes", Lines, "ops", Rarely),
-        "Changes that replicas heard of; beginnings of streams, by how; times that the routes were read anew.",
+        "Route changes received, watches started, and reloads of the routes.",
         &[
             ("sum(rate(metasrv_route_changes_total{@}[~]))", "changes"),
             ("sum by (began) (rate(metasrv_route_watches_total{@}[~]))", "began: {{began}}"),
-            ("sum by (reason) (rate(metasrv_route_board_restarts_total{@}[~]))", "read anew: {{reason}}"),
+            ("sum by (reason) (rate(metasrv_route_board_restarts_total{@}[~]))", "reloaded: {{reason}}"),
         ],
     ),
 ];
