@@ -3,7 +3,7 @@
 .DEFAULT_GOAL := help
 .PHONY: help run test check test-current-etcd test-export test-compose test-upgrade lint fmt build bench scale chaos sim model sharding mutations mutations-of-model \
 	mutations-of-sim mutations-of-tests mutants coverage etcd zookeeper deploy-tools promtool dashboard-picture \
-	python-example package test-package crates test-kubernetes helm chromium page-tools lint-page fmt-page lint-tools lint-python s3 interruptions postgres
+	python-example package test-package crates test-kubernetes helm chromium nginx page-tools lint-page fmt-page lint-tools lint-python s3 interruptions postgres
 
 CARGO ?= cargo
 TARGET := $(abspath $(or $(CARGO_TARGET_DIR),target))
@@ -71,7 +71,7 @@ UNIT_TESTS := --workspace --exclude metasrv-core-proof --lib --bins
 
 # Tests that start programs find them here, built once, before any of them runs.
 test: export METASRV_BIN_DIR := $(TARGET)/debug
-test: lint lint-page etcd postgres python-example deploy-tools promtool chromium s3
+test: lint lint-page etcd postgres python-example deploy-tools promtool chromium nginx s3
 	$(STAGE) 'make test: build' $(CARGO) build $(EVERYTHING)
 	$(STAGE) 'make test: doc tests' $(CARGO) test --workspace --doc --quiet
 ifeq ($(HAS_NEXTEST),yes)
@@ -253,6 +253,10 @@ postgres:
 
 chromium:
 	@sh tools/install-chromium.sh
+
+# The proxy that the console is tested behind.
+nginx:
+	@sh tools/install-nginx.sh
 
 lint-tools:
 	@sh tools/install-python.sh $(TARGET)/lint-tools tools/lint-tools.txt

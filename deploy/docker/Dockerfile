@@ -1,6 +1,6 @@
 # The image of metasrv, metactl and datanode: three programs, two empty directories, and what the base has.
 #
-#   docker build -f deploy/docker/Dockerfile -t metasrv:dev .
+#   docker build -f deploy/docker/Dockerfile --build-arg GIT_COMMIT=$(git rev-parse HEAD) -t metasrv:dev .
 #
 # No shell is needed, nothing is written to the root file system, and nobody is root. Any base will do that has glibc 2.36
 # or newer and libgcc, and CA certificates for a bucket behind HTTPS: --build-arg BASE=debian:bookworm-slim has a shell to look around with.
@@ -12,6 +12,8 @@ ARG BASE=gcr.io/distroless/cc-debian12:nonroot
 FROM ${BUILDER} AS build
 # Such as metasrv/otlp,datanode/otlp: docs/traces.md
 ARG FEATURES=
+# The commit that --version shows. The build context has no repository.
+ARG GIT_COMMIT=
 WORKDIR /src
 COPY . .
 RUN cargo build --locked --release -p metasrv -p datanode-reference --bins --features "$FEATURES" \

@@ -7,6 +7,7 @@
 mod bounds;
 pub mod codec;
 pub mod key;
+pub mod key_text;
 mod packed_range;
 pub mod udp_renewal;
 pub mod weight;

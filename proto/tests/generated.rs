@@ -46,7 +46,7 @@ const BOXED_FIELDS: [&str; 7] = [
 ///
 /// The generator's own option for defaults does not fit: it applies to all methods, and removes the
 /// associated stream types that those servers name.
-const METHODS_WITH_DEFAULTS: [(&str, &str); 11] = [
+const METHODS_WITH_DEFAULTS: [(&str, &str); 12] = [
     ("Inspection", "read_log"),
     ("KeyValue", "delete"),
     ("KeyValue", "status"),
@@ -57,6 +57,7 @@ const METHODS_WITH_DEFAULTS: [(&str, &str); 11] = [
     ("Operations", "set_balance"),
     ("Operations", "set_followers"),
     ("Operations", "unpin_regions"),
+    ("Overview", "list_hot_regions"),
     ("Supervisor", "leave"),
 ];
 

@@ -14,7 +14,7 @@ pub fn to_listen_on(text: &str, usual: u16) -> Result<SocketAddr, String> {
     let text = clean(text);
     match text.parse::<SocketAddr>() {
         Ok(addr) if addr.port() != 0 => Ok(addr),
-        Ok(_) => Err("must have a port other than 0: others must know where to go".to_owned()),
+        Ok(_) => Err("must have a port other than 0, so that clients can connect to it".to_owned()),
         Err(_) => {
             let rule = format!("must be IP:PORT, such as 127.0.0.1:{usual}, 0.0.0.0:{usual} or [::]:{usual}");
             let meant = suggest_address(text, usual).map(|meant| match meant.rsplit_once(':') {
@@ -44,7 +44,7 @@ pub fn to_connect_to(text: &str, usual: u16) -> Result<String, String> {
     };
     match ip_of(host) {
         Some(ip) if ip.is_unspecified() => {
-            Err("must be an address that others can use, not every address".to_owned())
+            Err("must be an address that clients can connect to, not a wildcard address".to_owned())
         }
         _ => Ok(text.to_owned()),
     }
@@ -217,8 +217,8 @@ mod tests {
             ("m1:", "write m1:3002"),
             ("m1:0", "must be HOST:PORT"),
             ("a b:1", "must be HOST:PORT"),
-            ("0.0.0.0:3002", "not every address"),
-            ("[::]:3002", "not every address"),
+            ("0.0.0.0:3002", "not a wildcard address"),
+            ("[::]:3002", "not a wildcard address"),
             ("", "must be HOST:PORT"),
         ] {
             let why = to_connect_to(wrong, 3002).unwrap_err();

@@ -6,10 +6,11 @@
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
+use std::path::Path;
 
 use crate::program::Program;
 use crate::source::Problem;
-use crate::text::clean;
+use crate::text::{clean, without_comment};
 
 /// Largest edit distance at which an unknown variable counts as a misspelling of a known one.
 const MAX_EDIT_DISTANCE: usize = 2;
@@ -45,7 +46,7 @@ impl Environment {
             let Some(name) = name.to_str() else { continue };
             let subject = format!("environment variable {name}");
             if is_known(name) {
-                match value.to_str().map(clean) {
+                match value.to_str().map(variable_value) {
                     Some("") => {}
                     Some(text) => {
                         found.values.insert(name.to_owned(), text.to_owned());
@@ -69,7 +70,7 @@ impl Environment {
             let nearly =
                 known.iter().find(|known| strsim::damerau_levenshtein(known, name) <= MAX_EDIT_DISTANCE);
             if let Some(nearly) = nearly {
-                let rule = format!("is not known; did you mean {nearly}?");
+                let rule = format!("is not a setting; did you mean {nearly}?");
                 found.misspelt.push(Problem { subject, rule });
                 continue;
             }
@@ -80,7 +81,7 @@ impl Environment {
             let alike =
                 alike.filter(|(likeness, _)| *likeness >= MIN_SIMILARITY).max_by(|a, b| a.0.total_cmp(&b.0));
             let hint = alike.map_or(String::new(), |(_, known)| format!("; did you mean {known}?"));
-            found.ignored.push(Problem { subject, rule: format!("is no setting and is ignored{hint}") });
+            found.ignored.push(Problem { subject, rule: format!("is not a setting, and is ignored{hint}") });
         }
         found
     }
@@ -89,6 +90,12 @@ impl Environment {
     pub fn get(&self, variable: &str) -> Option<&str> {
         self.values.get(variable).map(String::as_str)
     }
+}
+
+/// Returns a variable's value without quotes and a trailing comment. The path of an existing file keeps its
+/// comment, because released versions created directories with such names.
+fn variable_value(text: &str) -> &str {
+    if Path::new(clean(text)).exists() { clean(text) } else { clean(without_comment(text)) }
 }
 
 /// Returns whether Kubernetes or Docker injected a variable for a service whose name starts with the
@@ -159,7 +166,7 @@ mod tests {
         for (name, hint) in [
             ("METASRV_REGION_LEASE_MS", "did you mean METASRV_REGION_LEASE?"),
             ("METASRV_GRPC_PORT", "is ignored"),
-            ("METASRV_FROBNICATE", "is no setting and is ignored"),
+            ("METASRV_FROBNICATE", "is not a setting, and is ignored"),
             ("metasrv_grpc_addr", "write METASRV_GRPC_ADDR"),
             ("METASRV_GRPC-ADDR", "write METASRV_GRPC_ADDR"),
         ] {

@@ -5,10 +5,13 @@
 //! prefix: the setting's name, value and source.
 
 pub mod address;
+pub mod build;
 mod environment;
 mod log_filter;
 mod moved_modules;
+pub mod path;
 mod program;
+pub mod shell;
 mod source;
 mod text;
 pub mod value;

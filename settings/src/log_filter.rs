@@ -52,6 +52,8 @@ pub fn without_libraries(filter: &str) -> String {
 fn directive(part: &str) -> Result<String, String> {
     let (module, level) = part.rsplit_once('=').map_or((None, part), |(module, level)| (Some(module), level));
     let written = clean(level).to_lowercase();
+    // YAML reads an unquoted `off` as `false`.
+    let written = if written == "false" { "off".to_owned() } else { written };
     let level = LEVELS.iter().find(|level| **level == written).ok_or_else(|| no_level(&written))?;
     Ok(match module {
         None => (*level).to_owned(),
@@ -65,7 +67,7 @@ fn no_level(written: &str) -> String {
     let likeness = |level: &&&str| strsim::jaro_winkler(level, written);
     let nearest = LEVELS.iter().max_by(|a, b| likeness(a).total_cmp(&likeness(b)));
     let nearest = nearest.map_or(String::new(), |nearest| format!("; did you mean {nearest}?"));
-    format!("{written:?} is not a level, which are {}{nearest}", LEVELS.join(", "))
+    format!("{written:?} is not a level. The levels are {}{nearest}", LEVELS.join(", "))
 }
 
 #[cfg(test)]

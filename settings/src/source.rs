@@ -6,8 +6,10 @@ use std::fmt;
 use std::path::PathBuf;
 
 use crate::environment::Environment;
-use crate::program::Program;
+use crate::path::expand_home;
+use crate::program::{Program, Setting};
 use crate::text::clean;
+use crate::value::boolean;
 
 /// The origin of a setting's value.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -86,7 +88,8 @@ impl Settings {
         self.values.insert(name, Value { text: clean(text).to_owned(), source });
     }
 
-    /// Applies environment variables and then flags, so that a flag overrides a variable.
+    /// Applies environment variables and then flags, so that a flag overrides a variable. Call this last: it
+    /// also normalizes the values from all sources.
     pub fn overlay(
         &mut self,
         program: &Program,
@@ -100,6 +103,9 @@ impl Settings {
             }
             if let Some(text) = flags.get(setting.name) {
                 self.set(setting.name, text, Source::Flag);
+            }
+            if let Some(value) = self.values.get_mut(setting.name) {
+                value.text = normalize(setting, &value.text);
             }
         }
     }
@@ -125,6 +131,18 @@ impl Settings {
             Some(Value { text, source }) => format!("{name} = {:?} ({source})", without_secrets(text)),
             None => name.to_owned(),
         }
+    }
+}
+
+/// Expands `~` in a path. Replaces `false` with `off` if that is one of the setting's values, because YAML
+/// reads an unquoted `off` as `false`.
+fn normalize(setting: &Setting, text: &str) -> String {
+    if matches!(setting.value, "DIR" | "FILE") {
+        expand_home(text)
+    } else if setting.value.split('|').any(|value| value == "off") && boolean(text) == Ok(false) {
+        "off".to_owned()
+    } else {
+        text.to_owned()
     }
 }
 

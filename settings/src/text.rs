@@ -18,6 +18,22 @@ pub fn clean(text: &str) -> &str {
     inside.map_or(bare, |inside| inside.trim_matches(is_blank))
 }
 
+/// Returns `text` without a trailing ` # comment`, which systemd and `docker --env-file` leave in the value of
+/// a variable. A `#` inside quotes, or without whitespace before it, is part of the value.
+pub(crate) fn without_comment(text: &str) -> &str {
+    let start = text.len() - text.trim_start_matches(is_blank).len();
+    let quoted_until = QUOTES.iter().find_map(|(open, close)| {
+        let inside = text.get(start..)?.strip_prefix(*open)?;
+        Some(start + open.len_utf8() + inside.find(*close)?)
+    });
+    let starts_comment = |at: &usize| {
+        quoted_until.is_none_or(|end| *at > end)
+            && text.get(..*at).is_some_and(|before| before.ends_with(is_blank))
+    };
+    let comment = text.match_indices('#').map(|(at, _)| at).find(starts_comment);
+    comment.and_then(|at| text.get(..at)).unwrap_or(text)
+}
+
 /// Returns whether a character is whitespace or otherwise invisible.
 pub(crate) fn is_blank(character: char) -> bool {
     character.is_whitespace()
@@ -36,7 +52,7 @@ pub fn decode(bytes: &[u8]) -> Result<String, String> {
         [0xfe, 0xff, rest @ ..] => utf16(rest, u16::from_be_bytes)?,
         _ => match std::str::from_utf8(bytes) {
             Ok(text) if text.contains('\0') => {
-                return Err(encoding_error("has null characters, as UTF-16 has them"));
+                return Err(encoding_error("contains null bytes, and is probably UTF-16"));
             }
             Ok(text) => text.to_owned(),
             Err(error) => {
@@ -55,7 +71,7 @@ fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<String, String> {
     let text = String::from_utf16(&pairs.iter().map(|pair| unit(*pair)).collect::<Vec<_>>());
     match text {
         Ok(text) if rest.is_empty() => Ok(text),
-        _ => Err(encoding_error("begins as UTF-16 and is damaged")),
+        _ => Err(encoding_error("has a UTF-16 byte-order mark, but is not valid UTF-16")),
     }
 }
 
@@ -89,6 +105,20 @@ mod tests {
         }
         for kept in ["a b", "\"a\",\"b\"", "\"a", "it's", "\""] {
             assert_eq!(clean(kept), kept);
+        }
+    }
+
+    #[test]
+    fn a_trailing_comment_is_removed() {
+        for (written, value) in [
+            ("/var/lib/metasrv # data", "/var/lib/metasrv"),
+            ("9s\t#longer # than usual\r", "9s"),
+            ("\"a # b\" # c", "a # b"),
+            (" # unset", ""),
+            ("rack#2", "rack#2"),
+            ("#2", "#2"),
+        ] {
+            assert_eq!(clean(without_comment(written)), value, "{written:?}");
         }
     }
 

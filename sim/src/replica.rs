@@ -49,6 +49,7 @@ pub fn config(host: &str, timing: Timing) -> Config {
         balance_delay: None,
         follower_replace_after: None,
         renewal_lane: true,
+        initial_fencing: false,
         console: Default::default(),
         log: LogConfig { level: "info".to_owned(), format: LogFormat::Text },
         tls: None,

@@ -117,10 +117,10 @@ async fn a_write_that_was_allowed_and_comes_too_late_changes_nothing() {
     let request = CordonNodeRequest { node_id: 1, cordoned: true, cluster_id: 0, reason };
     let mut operations = old.operations();
     let cordon = tokio::spawn(async move { operations.cordon_node(request).await });
-    eventually(LONG, "the write stands still", async || {
+    eventually(LONG, "the write is delayed", async || {
         let log = old.process().log();
         let stands =
-            log.lines().any(|line| line.contains("a write stands still") && line.contains("/order/node/"));
+            log.lines().any(|line| line.contains("a write is delayed") && line.contains("/order/node/"));
         if stands { Ok(()) } else { Err(log.lines().last().unwrap_or("").to_owned()) }
     })
     .await;

@@ -8,7 +8,7 @@ use metasrv_tests::manifests::object::{name, of_kind, title};
 use metasrv_tests::manifests::tools::{output, overlay, parse, top, validate};
 use serde_json::{Value, json};
 
-const PRODUCTION: &str = "datanodes.enabled=false,separateMachines=true,image.repository=registry.example/metasrv,image.tag=0.1.0,\
+const PRODUCTION: &str = "datanodes.enabled=false,separateMachines=true,image.repository=registry.example/metasrv,image.tag=0.1.1,\
     resources.requests.memory=1Gi,resources.limits.memory=2Gi,\
     etcd.endpoints={http://etcd-0.example:2379,http://etcd-1.example:2379,http://etcd-2.example:2379} --set-string resources.requests.cpu=1";
 
@@ -83,6 +83,12 @@ fn values_arrive_and_mistakes_are_refused() {
             r#"METASRV_FULL_RATE_NODES","value":"2000000""#,
         ),
         ("etcd.endpoints={http://e:12379/}", "NetworkPolicy metasrv", "12379"),
+        ("settings.otlp-endpoint=http://collector:14317", "NetworkPolicy metasrv", "14317"),
+        (
+            "settings.initial-fencing=false",
+            "StatefulSet metasrv",
+            r#"METASRV_INITIAL_FENCING","value":"false""#,
+        ),
         ("etcd.storage=33Gi", "StatefulSet etcd", "33Gi"),
         ("datanodes.storage=7Gi", "PersistentVolumeClaim regions", "7Gi"),
         (

@@ -87,8 +87,8 @@ impl TlsFiles {
         let identity = Identity::from_certificate(first);
         if let Some(name) = used.name.filter(|name| !identity.has(name)) {
             let why = format!(
-                "names {identity}, and not spiffe://DOMAIN/metasrv/{name}, without which replicas refuse what its holder asks: \
-                 put this URI among its subject alternative names"
+                "names {identity}, but replicas require spiffe://DOMAIN/metasrv/{name}. \
+                 Add that URI to the certificate's subject alternative names"
             );
             faults.push(Fault { kind: FaultKind::Name, why });
         }
@@ -117,12 +117,13 @@ fn chain_faults(
         let Err(error) = verified.map(drop) else { break };
         let (fault, next) = match error {
             webpki::Error::CertExpired { not_after, .. } => {
-                let why = format!("expired {} ago: renew it", format_time_between(now, not_after));
+                let why =
+                    format!("expired {} ago. Renew the certificate", format_time_between(now, not_after));
                 ((FaultKind::Time, why), Some(not_after))
             }
             webpki::Error::CertNotValidYet { not_before, .. } => {
                 let why = format!(
-                    "is not valid before {} from now: is this machine's clock right?",
+                    "is not valid for another {}. Check this machine's clock",
                     format_time_between(not_before, now)
                 );
                 ((FaultKind::Time, why), Some(not_before))
@@ -133,19 +134,19 @@ fn chain_faults(
                 } else {
                     ("servers", "serverAuth")
                 };
-                let why = format!("is not for {who}: its extended key usage has to have {usage}");
+                let why = format!("is not valid for {who}. Add {usage} to its extended key usage");
                 ((kind, why), None)
             }
             webpki::Error::UnknownIssuer | webpki::Error::InvalidSignatureForPublicKey => {
-                let why = "comes from none of the authorities in the ca file, or the certificates between the two are missing behind it".to_owned();
+                let why = "was not signed by any authority in the CA file. Use the right CA file, or append the intermediate certificates to the certificate file".to_owned();
                 ((FaultKind::Authority, why), None)
             }
             webpki::Error::CaUsedAsEndEntity => {
                 let why =
-                    "is an authority's own: let the authority sign another one for this program".to_owned();
+                    "is a CA certificate. Use it to sign a separate certificate for this program".to_owned();
                 ((FaultKind::Form, why), None)
             }
-            error => ((FaultKind::Form, format!("is refused by others: {error}")), None),
+            error => ((FaultKind::Form, format!("would be rejected by peers: {error}")), None),
         };
         faults.push(Fault { kind: fault.0, why: fault.1 });
         match next {
@@ -161,7 +162,7 @@ fn host_fault(certificate: &EndEntityCert<'_>, host: &str) -> Option<Fault> {
     let Ok(name) = ServerName::try_from(bare) else {
         return Some(Fault {
             kind: FaultKind::Host,
-            why: format!("cannot name {bare:?}, which is no name of a host"),
+            why: format!("cannot be valid for {bare:?}, which is not a valid host name"),
         });
     };
     let error = certificate.verify_is_valid_for_subject_name(&name).err()?;
@@ -176,10 +177,10 @@ fn host_fault(certificate: &EndEntityCert<'_>, host: &str) -> Option<Fault> {
             let names: Vec<&str> = names.collect();
             if names.is_empty() { "names no host".to_owned() } else { format!("is for {}", names.join(", ")) }
         }
-        error => format!("is refused: {error}"),
+        error => format!("is invalid: {error}"),
     };
     let why = format!(
-        "{has}, and not for {bare}, by which others connect: put that among its subject alternative names"
+        "{has}, but peers connect to {bare}. Add that host to the certificate's subject alternative names"
     );
     Some(Fault { kind: FaultKind::Host, why })
 }
@@ -252,7 +253,7 @@ mod tests {
         assert_eq!(right, []);
         let [elsewhere, _] = faults(|_| {}, &CertificateUsage { host: Some("m2.example"), ..REPLICA });
         assert!(
-            elsewhere[0].why.starts_with("is for m1.example, 10.0.0.1, and not for m2.example"),
+            elsewhere[0].why.starts_with("is for m1.example, 10.0.0.1, but peers connect to m2.example"),
             "{elsewhere:?}"
         );
         assert_eq!(kinds(&of_others), [Authority]);

@@ -111,7 +111,7 @@ impl ClientTls {
         let name = self.name.as_deref().unwrap_or(host);
         let name = name.split_once('@').map_or(name, |(name, _)| name).trim_matches(['[', ']']).to_owned();
         let name = ServerName::try_from(name.clone()).map_err(|_| {
-            io::Error::new(io::ErrorKind::InvalidInput, format!("{name:?} is no name of a host"))
+            io::Error::new(io::ErrorKind::InvalidInput, format!("{name:?} is not a valid host name"))
         })?;
         let (settings, _) = self.reloading.current();
         TlsConnector::from(settings).connect(name, io).await

@@ -236,7 +236,7 @@ impl<C: Service<Uri, Error: Into<StdError>, Future: Send + 'static>> Service<Uri
         let has_connected = Arc::clone(&self.has_connected);
         let connecting = (!has_connected.load(Ordering::Acquire)).then(|| self.connector.call(uri));
         Box::pin(async move {
-            let Some(connecting) = connecting else { return Err("the connection has ended".into()) };
+            let Some(connecting) = connecting else { return Err("the connection is closed".into()) };
             let connection = connecting.await.map_err(Into::into)?;
             has_connected.store(true, Ordering::Release);
             Ok(connection)

@@ -117,7 +117,7 @@ async fn accept(listener: TcpListener, door: ListenerOptions, sender: mpsc::Send
                     let why = match unserved {
                         Ok((stream, _)) => {
                             let (this, highest) = (stream.as_raw_fd(), door.highest);
-                            format!("file descriptor {this} is above {highest}: the rest is for probes and the store")
+                            format!("file descriptor {this} is above {highest}, and the remaining ones are reserved for health probes and the store")
                         }
                         Err(error) => error.to_string(),
                     };
@@ -145,7 +145,7 @@ async fn accept(listener: TcpListener, door: ListenerOptions, sender: mpsc::Send
                     let _ = sender.send(Ok(Incoming::new(line, peer, from, &told))).await;
                 }
                 Err(error) if error.kind() == io::ErrorKind::TimedOut => {
-                    told(Unserved::Silent, &from.to_string(), "no hands were shaken in time");
+                    told(Unserved::Silent, &from.to_string(), "the TLS handshake timed out");
                 }
                 Err(error) => match reason(&error) {
                     Some(reason) => {
@@ -213,11 +213,7 @@ impl AsyncRead for Incoming {
         let Some(first) = awaited else { return read };
         if read.is_pending() {
             ready!(first.until.as_mut().poll(cx));
-            (first.on_unserved)(
-                Unserved::Silent,
-                &first.from.to_string(),
-                "nothing was said on the connection",
-            );
+            (first.on_unserved)(Unserved::Silent, &first.from.to_string(), "the client sent no data");
             *awaited = None;
             return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
         }

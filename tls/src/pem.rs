@@ -16,6 +16,9 @@ const CERTIFICATE: &str = "-----BEGIN CERTIFICATE-----";
 /// The first byte of a DER certificate or key: the ASN.1 `SEQUENCE` tag.
 const SEQUENCE: u8 = 0x30;
 
+/// The first bytes of a gzip file.
+const GZIP_MAGIC: [u8; 2] = [0x1f, 0x8b];
+
 /// `-----BEGIN` in Base64, the encoding in which Kubernetes displays a secret.
 const BASE64_PEM_PREFIX: &str = "LS0tLS1CRUdJTi";
 
@@ -31,11 +34,11 @@ pub fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsErro
         return Ok(found);
     }
     let why = match labels(&text).as_slice() {
-        [] => format!("there is no certificate in it (PEM, {CERTIFICATE})"),
+        [] => format!("the file contains no PEM certificate ({CERTIFICATE})"),
         [label, ..] if label.ends_with("PRIVATE KEY") => {
-            "there is a private key in it and no certificate: are the files of certificate and key in each other's place?".to_owned()
+            "the file contains a private key instead of a certificate. Check whether the certificate and key files are swapped".to_owned()
         }
-        labels => format!("there is no certificate in it (PEM, {CERTIFICATE}), but {}", labels.join(", ")),
+        labels => format!("the file contains no PEM certificate ({CERTIFICATE}), only {}", labels.join(", ")),
     };
     Err(file_error(path, why))
 }
@@ -51,13 +54,13 @@ pub fn key(path: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
     PrivateKeyDer::from_pem_slice(text.as_bytes()).map_err(|error| match error {
         _ if is_encrypted => {
             let file = path.display();
-            let why = format!("the private key is encrypted, and nobody is there to type its passphrase: openssl pkey -in {file} -out NEW writes it without, for its owner alone to read");
+            let why = format!("the private key is encrypted, and passphrases are not supported. Decrypt it with `openssl pkey -in {file} -out {file}.plain`");
             file_error(path, why)
         }
         Error::NoItemsFound if labels.contains(&"CERTIFICATE") => {
-            file_error(path, "there is a certificate in it and no private key: are the files of certificate and key in each other's place?")
+            file_error(path, "the file contains a certificate instead of a private key. Check whether the certificate and key files are swapped")
         }
-        Error::NoItemsFound => file_error(path, "there is no private key in it (PEM, -----BEGIN PRIVATE KEY-----)"),
+        Error::NoItemsFound => file_error(path, "the file contains no PEM private key (-----BEGIN PRIVATE KEY-----)"),
         error => file_error(path, error),
     })
 }
@@ -72,16 +75,25 @@ fn read(path: &Path, tool: &str) -> Result<String, TlsError> {
     let text = text.replace("\\n", "\n").replace('\r', "\n");
     if !text.contains("-----BEGIN ") {
         let file = path.display();
+        if bytes.starts_with(&GZIP_MAGIC) {
+            let why =
+                format!("the file is compressed with gzip. Unpack it with `gzip -dc < {file} > {file}.pem`");
+            return Err(file_error(path, why));
+        }
+        if text.trim().is_empty() {
+            let why = "the file is empty. If it is a mounted secret, check that the secret has this key";
+            return Err(file_error(path, why));
+        }
         if bytes.first() == Some(&SEQUENCE) {
             let why = format!(
-                "is DER or PKCS #12, and has to be PEM: openssl {tool} -inform der -in {file} -out NEW writes it as PEM, if it is DER"
+                "the file is DER or PKCS #12, but must be PEM. Convert DER with `openssl {tool} -inform der -in {file} -out {file}.pem`"
             );
             return Err(file_error(path, why));
         }
         if text.trim_start().starts_with(BASE64_PEM_PREFIX) {
             return Err(file_error(
                 path,
-                format!("is Base64 of a PEM file: base64 -d {file} has the file itself"),
+                format!("the file is Base64-encoded PEM. Decode it with `base64 -d {file} > {file}.pem`"),
             ));
         }
     }
@@ -148,14 +160,17 @@ mod tests {
         let made =
             rcgen::CertificateParams::new(vec!["a".to_owned()]).unwrap().self_signed(&key_pair).unwrap();
         let no_certificate = [
-            (key_pair.serialize_pem().into_bytes(), "in each other's place"),
-            (made.der().to_vec(), "has to be PEM"),
+            (key_pair.serialize_pem().into_bytes(), "are swapped"),
+            (made.der().to_vec(), "must be PEM"),
             (b"LS0tLS1CRUdJTiBDRVJU".to_vec(), "base64 -d"),
             (
                 b"-----BEGIN CERTIFICATE REQUEST-----\nAAAA\n-----END CERTIFICATE REQUEST-----\n".to_vec(),
-                "but CERTIFICATE REQUEST",
+                "only CERTIFICATE REQUEST",
             ),
-            (b"".to_vec(), "no certificate in it"),
+            (b"".to_vec(), "is empty"),
+            (b"\xef\xbb\xbf\r\n".to_vec(), "is empty"),
+            (b"\x1f\x8b\x08".to_vec(), "gzip -dc"),
+            (b"x".to_vec(), "no PEM certificate"),
         ];
         for (bytes, part) in no_certificate {
             let why = certificates(file(&bytes).path()).unwrap_err().to_string();
@@ -163,14 +178,14 @@ mod tests {
         }
         let legacy = "-----BEGIN RSA PRIVATE KEY-----\nProc-Type: 4,ENCRYPTED\nDEK-Info: AES-256-CBC,00\n\nAAAA\n-----END RSA PRIVATE KEY-----\n";
         let no_key = [
-            (made.pem().into_bytes(), "in each other's place"),
+            (made.pem().into_bytes(), "are swapped"),
             (
                 b"-----BEGIN ENCRYPTED PRIVATE KEY-----\nAAAA\n-----END ENCRYPTED PRIVATE KEY-----\n"
                     .to_vec(),
                 "is encrypted",
             ),
             (legacy.as_bytes().to_vec(), "is encrypted"),
-            (b"x".to_vec(), "no private key in it"),
+            (b"x".to_vec(), "no PEM private key"),
         ];
         for (bytes, part) in no_key {
             let why = key(file(&bytes).path()).unwrap_err().to_string();

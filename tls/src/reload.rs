@@ -61,7 +61,7 @@ impl<T> Reloading<T> {
                     tracing::info!(ca = %self.files.ca.display(), "new certificates are in use");
                 }
                 Err(error) => {
-                    tracing::warn!(%error, "certificates have changed and cannot be used; the former ones stay in use");
+                    tracing::warn!(%error, "the changed certificate files are invalid, so the previous certificates stay in use");
                 }
             }
         }

@@ -78,7 +78,7 @@ fn build_server_config(
 ) -> Result<ServerConfig, TlsError> {
     let unfit = |error: &dyn std::error::Error| TlsError::Unfit(format_error_chain(error));
     let Some((chain, key)) = material.own else {
-        return Err(TlsError::Unfit("a server needs a certificate of its own".to_owned()));
+        return Err(TlsError::Unfit("a TLS server needs its own certificate".to_owned()));
     };
     let builder = ServerConfig::builder_with_provider(crate::provider())
         .with_protocol_versions(&[&TLS13])

@@ -44,7 +44,7 @@ mod nowhere {
     where
         S: Subscriber + for<'a> LookupSpan<'a> + Send + Sync,
     {
-        Err("this build exports no spans: build it with the cargo feature `otlp`".to_owned())
+        Err("this build cannot export spans. Build it with the cargo feature `otlp`".to_owned())
     }
 
     /// Returns whether spans are being exported: always `false` without the feature `otlp`.

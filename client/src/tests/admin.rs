@@ -97,7 +97,11 @@ impl Admin for Service {
         &self,
         _: Request<ListMembersRequest>,
     ) -> Result<Response<ListMembersResponse>, Status> {
-        Ok(Response::new(ListMembersResponse { members: vec![Member::default()] }))
+        Ok(Response::new(ListMembersResponse {
+            members: vec![Member::default()],
+            age_ms: Default::default(),
+            missing: Default::default(),
+        }))
     }
 
     async fn transfer_leadership(

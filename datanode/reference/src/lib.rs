@@ -78,7 +78,8 @@ const SPARE_BLOCKING_THREADS: usize = 9;
 const THREAD_KEEP_ALIVE: Duration = Duration::from_secs(60);
 
 #[derive(Parser)]
-#[command(name = "datanode", version, about = "The reference datanode: regions that are key-value stores")]
+#[command(name = "datanode", version = metasrv_settings::build::version_with_commit())]
+#[command(about = "The reference datanode: regions that are key-value stores")]
 #[command(subcommand_required = true, arg_required_else_help = true)]
 struct Cli {
     #[command(subcommand)]

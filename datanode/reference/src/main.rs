@@ -4,5 +4,6 @@
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> std::process::ExitCode {
+    metasrv_settings::build::set_commit(env!("BUILD_COMMIT"));
     datanode_reference::main()
 }

@@ -412,7 +412,7 @@ mod tests {
             check(&["--node-id", "3", "--metasrv", "a:1,b:2", "--grpc-addr", "127.0.0.1:4003"]).unwrap();
         assert_eq!(settings.advertise_addr, "127.0.0.1:4003");
         assert_eq!((settings.client.member_id, settings.client.peers.len()), (3, 2));
-        for (bad, hint) in [("[::]:4", "not every address"), ("fd00::1:4001", "write [fd00::1]:4001")] {
+        for (bad, hint) in [("[::]:4", "not a wildcard address"), ("fd00::1:4001", "write [fd00::1]:4001")] {
             let problems =
                 check(&["--node-id", "3", "--metasrv", "a:1", "--advertise-addr", bad]).err().unwrap();
             assert!(

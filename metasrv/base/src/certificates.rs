@@ -38,10 +38,10 @@ const AUTHORITY_NAME: &str = "metasrv development authority";
 #[derive(Debug, thiserror::Error)]
 pub enum CertificateError {
     /// A host name or URI contains characters that a certificate does not allow.
-    #[error("{0:?} can stand in no certificate")]
+    #[error("{0:?} is not a valid name for a certificate")]
     Name(String),
     /// A key is invalid, or key generation or signing failed.
-    #[error("a key or certificate: {0}")]
+    #[error("cannot generate a key or certificate: {0}")]
     Signing(#[from] rcgen::Error),
 }
 
@@ -176,7 +176,7 @@ pub struct WrittenCertificates {
 #[derive(Debug, thiserror::Error)]
 pub enum CertificateSetError {
     /// The validity period overflows the system time.
-    #[error("that is longer than there is time")]
+    #[error("the validity period is too long")]
     TooLong,
     /// A file cannot be written or read.
     #[error("{}: {why}", path.display())]

@@ -265,6 +265,7 @@ impl Condition {
             remedy: self.kind.remedy().to_owned(),
             for_ms: u64::try_from(now.since(self.since).as_millis()).unwrap_or(u64::MAX),
             count: self.count,
+            command: Default::default(),
         }
     }
 }

@@ -37,7 +37,7 @@ impl Faults {
             "block-loop" => self.block_loop(duration),
             "hold-heartbeats" => self.hold_heartbeats(duration, now),
             "hold-writes" => return hold_writes(duration),
-            _ => return Err(format!("there is no fault {fault}")),
+            _ => return Err(format!("unknown fault {fault}")),
         }
         Ok(())
     }
@@ -77,7 +77,7 @@ impl Faults {
     pub async fn block_here(&self) {
         let millis = self.block_ms.swap(0, Ordering::AcqRel);
         if millis > 0 {
-            tracing::warn!(millis, "fault injected: the loop of the election stands still");
+            tracing::warn!(millis, "fault injected: the election loop is stalled");
             tokio::time::sleep(Duration::from_millis(millis)).await;
         }
     }
@@ -92,7 +92,7 @@ fn hold_writes(duration: Duration) -> Result<(), String> {
     #[cfg(feature = "failpoints")]
     return fail::cfg(WRITE_FAILPOINT, &format!("return({})", duration.min(MAX_FAULT_DURATION).as_millis()));
     #[cfg(not(feature = "failpoints"))]
-    Err(format!("no write can be held for {duration:?}: built without the feature failpoints"))
+    Err(format!("cannot delay a write for {duration:?}, because this build lacks the feature failpoints"))
 }
 
 /// Sleeps if writes are being delayed. Called between the leader's last lease check and sending a write,
@@ -100,7 +100,7 @@ fn hold_writes(duration: Duration) -> Result<(), String> {
 #[cfg(feature = "failpoints")]
 pub async fn hold_write_here(key: Option<&str>) {
     if let Some(pause) = failpoint_delay(WRITE_FAILPOINT) {
-        tracing::warn!(key, ?pause, "fault injected: a write stands still");
+        tracing::warn!(key, ?pause, "fault injected: a write is delayed");
         tokio::time::sleep(pause).await;
     }
 }

@@ -417,7 +417,7 @@ mod tests {
         let server = server().await;
         let answer = get(server.addr, "/metrics").await;
         assert!(answer.contains("text/plain; version=0.0.4"), "{answer}");
-        assert!(answer.contains("\nmetasrv_build_info{version=\""), "{answer}");
+        assert!(answer.contains("\nmetasrv_build_info{commit=\"\",version=\""), "{answer}");
         assert!(get(server.addr, "/").await.starts_with("HTTP/1.1 404 "));
     }
 

@@ -81,7 +81,10 @@ fn check_address(field: &str, value: &str) -> Result<(), Status> {
 pub fn check_header(header: Option<&RequestHeader>) -> Result<(&RequestHeader, NodeKey), Status> {
     let header = header.ok_or_else(|| invalid("header", "is missing"))?;
     if header.protocol_version != PROTOCOL_VERSION {
-        let rule = format!("{} is not spoken here, only {PROTOCOL_VERSION}", header.protocol_version);
+        let rule = format!(
+            "{} is not supported. This replica supports version {PROTOCOL_VERSION}",
+            header.protocol_version
+        );
         return Err(invalid("header.protocol_version", rule));
     }
     check_map(
@@ -113,7 +116,7 @@ fn check_map(field: &str, sizes: impl ExactSizeIterator<Item = usize>) -> Result
 /// INVALID_ARGUMENT naming the field.
 pub fn check_term(header: &RequestHeader, own: Term) -> Result<(), Status> {
     if header.term > own.0.saturating_add(MAX_TERMS_AHEAD) {
-        let rule = format!("{} is more than {MAX_TERMS_AHEAD} above the present one, {own}", header.term);
+        let rule = format!("{} is more than {MAX_TERMS_AHEAD} above the current term, {own}", header.term);
         return Err(invalid("header.term", rule));
     }
     Ok(())
@@ -134,10 +137,7 @@ pub fn check_node_epoch(
     {
         return Ok(());
     }
-    Err(invalid(
-        "node_epoch",
-        format!("{epoch} ms since 1970 are not reached yet; correct the clock of this node"),
-    ))
+    Err(invalid("node_epoch", format!("{epoch} ms since 1970 is in the future. Correct this node's clock")))
 }
 
 /// Validates all fields of a heartbeat request, except its header and node epoch.
@@ -159,7 +159,7 @@ pub fn check_body(request: &HeartbeatRequest, node: &NodeKey) -> Result<(), Stat
         None => {}
     }
     if node.role != Role::Datanode && !request.region_stats.is_empty() {
-        return Err(invalid("region_stats", format!("a {} has none", node.role)));
+        return Err(invalid("region_stats", format!("must be absent for a {}", node.role)));
     }
     if request.region_stats.len() > MAX_REGION_STATS {
         return Err(exceeded("region_stats", MAX_REGION_STATS, request.region_stats.len()));
@@ -167,7 +167,10 @@ pub fn check_body(request: &HeartbeatRequest, node: &NodeKey) -> Result<(), Stat
     for stat in &request.region_stats {
         check_length("region_stats.engine", &stat.engine, MAX_NAME_BYTES)?;
         if stat.epoch > MAX_REGION_EPOCH {
-            return Err(invalid("region_stats.epoch", format!("{} was never given", stat.epoch)));
+            return Err(invalid(
+                "region_stats.epoch",
+                format!("{} is not an epoch that metasrv has issued", stat.epoch),
+            ));
         }
         check_map(
             "region_stats.extensions",
@@ -215,7 +218,7 @@ pub fn check_body(request: &HeartbeatRequest, node: &NodeKey) -> Result<(), Stat
 
 fn check_follower_set(set: &FollowerSet, node: &NodeKey) -> Result<(), Status> {
     if node.role != Role::Datanode {
-        return Err(invalid("follower_set", format!("a {} has none", node.role)));
+        return Err(invalid("follower_set", format!("must be absent for a {}", node.role)));
     }
     let entries = set.followers.len().max(set.closed_region_ids.len());
     if entries > MAX_REGION_STATS {
@@ -226,10 +229,13 @@ fn check_follower_set(set: &FollowerSet, node: &NodeKey) -> Result<(), Status> {
 
 fn check_region_set(request: &HeartbeatRequest, set: &RegionSet, node: &NodeKey) -> Result<(), Status> {
     if node.role != Role::Datanode {
-        return Err(invalid("region_set", format!("a {} has none", node.role)));
+        return Err(invalid("region_set", format!("must be absent for a {}", node.role)));
     }
     if request.peer.is_none() || request.mailbox_message.is_some() {
-        return Err(invalid("region_set", "belongs into a request with peer and without mailbox_message"));
+        return Err(invalid(
+            "region_set",
+            "is allowed only in a request that has peer and no mailbox_message",
+        ));
     }
     if set.closed_region_ids.len() > MAX_REGION_STATS {
         return Err(exceeded("region_set.closed_region_ids", MAX_REGION_STATS, set.closed_region_ids.len()));
@@ -238,7 +244,7 @@ fn check_region_set(request: &HeartbeatRequest, set: &RegionSet, node: &NodeKey)
         return Err(invalid("region_set", "a sum is negative"));
     }
     if request.region_stats.iter().any(|stat| stat.epoch == 0) {
-        return Err(invalid("region_stats.epoch", "is 0, and a region_set knows of epochs"));
+        return Err(invalid("region_stats.epoch", "must not be 0 in a request with region_set"));
     }
     Ok(())
 }
@@ -288,8 +294,10 @@ impl StreamIdentity {
             let process = Incarnation { epoch: request.node_epoch, nonce: request.incarnation_nonce };
             match self.process {
                 Some(before) if before != process => {
-                    let rule =
-                        format!("{} is not the one this stream began with, {}", process.epoch, before.epoch);
+                    let rule = format!(
+                        "{} differs from the value at the start of this stream, {}",
+                        process.epoch, before.epoch
+                    );
                     return Err(invalid("node_epoch", rule));
                 }
                 _ => self.process = Some(process),
@@ -298,7 +306,7 @@ impl StreamIdentity {
         if request.mailbox_message.is_none() && request.peer.is_some() {
             if request.duration_since_epoch < self.last_duration_ms {
                 let rule = format!(
-                    "{} ms is earlier than the request before it, {} ms: the node's time runs backwards",
+                    "{} ms is earlier than the previous request, {} ms. The node's clock ran backwards",
                     request.duration_since_epoch, self.last_duration_ms
                 );
                 return Err(invalid("duration_since_epoch", rule));
@@ -317,7 +325,7 @@ pub fn check_member_id(node: &NodeKey) -> Result<(), Status> {
     if node.id.0 == 0 {
         Err(invalid(
             "header.member_id",
-            format!("a {} needs one: start it with --node-id 1 or higher", node.role),
+            format!("a {} needs an id. Start it with --node-id 1 or higher", node.role),
         ))
     } else {
         Ok(())
@@ -328,7 +336,7 @@ pub fn check_member_id(node: &NodeKey) -> Result<(), Status> {
 pub fn foreign_frontend_id(node: &NodeKey) -> Status {
     invalid(
         "header.member_id",
-        format!("{} was not given by metasrv; send 0 and take the one in the response", node.id),
+        format!("{} was not assigned by metasrv. Send 0, and use the id in the response", node.id),
     )
 }
 

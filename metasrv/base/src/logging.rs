@@ -45,7 +45,7 @@ pub fn start(config: &Config) -> Result<(LogControl, Option<Exporting>), String>
     };
     let (lines, logs) = build_log_layer(&config.log)?;
     let started = tracing_subscriber::registry().with(lines).with(spans).try_init();
-    started.map_err(|error| format!("logging cannot be set up: {error}"))?;
+    started.map_err(|error| format!("cannot set up logging: {error}"))?;
     Ok((logs, exporting))
 }
 
@@ -188,9 +188,9 @@ impl LogControl {
                 Some(Duration::ZERO) => match self.clear_override() {
                     Ok(()) => tracing::info!(
                         filter = self.filters().configured,
-                        "the log filter is the configured one again"
+                        "the temporary log filter expired, and the configured filter is restored"
                     ),
-                    Err(error) => tracing::error!(error, "the configured log filter cannot be brought back"),
+                    Err(error) => tracing::error!(error, "cannot restore the configured log filter"),
                 },
                 Some(left) => tokio::select! {
                     () = tokio::time::sleep(left) => {}

@@ -4,6 +4,7 @@
 //! conventions: the prefix `metasrv_`, base units, `_total` for counters. A field is the name without prefix, unit
 //! and `_total`. `docs/metrics.md` repeats the list for operators, and a test compares the two.
 
+use metasrv_settings::build;
 use prometheus::{
     Encoder, Gauge, Histogram, HistogramOpts, HistogramVec, IntCounter, IntCounterVec, IntGauge, IntGaugeVec,
     Opts, Registry, TextEncoder,
@@ -111,12 +112,12 @@ macro_rules! metrics {
 }
 
 metrics! {
-    build_info: IntGaugeVec ["version"] "metasrv_build_info"
-        "Always 1; the label says which version runs.";
+    build_info: IntGaugeVec ["version", "commit"] "metasrv_build_info"
+        "Always 1. The labels are the version and the commit of the running build.";
     ready: IntGauge [] "metasrv_ready"
-        "1 while this replica is ready, as /readyz says it, else 0.";
+        "1 while /readyz reports this replica as ready, else 0.";
     verdict: IntGaugeVec ["verdict"] "metasrv_verdict"
-        "1 for the verdict that holds: healthy, settling, planned or unhealthy. All are 0 on a replica that knows another one to lead.";
+        "1 for the current verdict: healthy, settling, planned or unhealthy. All are 0 on a standby that knows the leader.";
     conditions: IntGaugeVec ["condition"] "metasrv_conditions"
         "Faults that this replica sees now; docs/runbook.md lists them.";
     region_lists_wanted: IntCounter [] "metasrv_region_lists_wanted_total"
@@ -124,9 +125,9 @@ metrics! {
     streams: IntGauge [] "metasrv_streams"
         "Heartbeat streams that are open.";
     pushers: IntGaugeVec ["role"] "metasrv_pushers"
-        "Nodes that instructions can be pushed to, by their role.";
+        "Connected nodes that can receive instructions, by role.";
     heartbeats: IntCounterVec ["role", "result"] "metasrv_heartbeats_total"
-        "Heartbeats answered, by the node's role and how it went.";
+        "Heartbeats answered, by the node's role and the result.";
     heartbeat_duration: Histogram [] "metasrv_heartbeat_duration_seconds"
         "Time to handle one heartbeat.";
     heartbeat_interval: Gauge [] "metasrv_heartbeat_interval_seconds"
@@ -134,45 +135,45 @@ metrics! {
     connections_ended: IntCounterVec ["reason"] "metasrv_connections_ended_total"
         "Connections to the gRPC port that were closed unserved: silent (no request), or exhausted (no file descriptor).";
     heartbeat_refused: IntCounterVec ["reason"] "metasrv_heartbeat_refused_total"
-        "Heartbeat streams ended because of what the node sent, by the reason.";
+        "Heartbeat streams closed because of an invalid request, by reason.";
     lane_nodes: IntGauge [] "metasrv_lane_nodes"
         "Datanodes that renew their leases by UDP.";
     lane_datagrams: IntCounterVec ["outcome"] "metasrv_lane_datagrams_total"
         "Datagrams received: renewed, declined (the stream must renew), repeated (or overtaken), or invalid.";
     lane_questions: IntCounter [] "metasrv_lane_questions_total"
-        "Times that a datanode was asked on its stream because its datagrams had stopped.";
+        "Heartbeats requested on a datanode's stream because its datagrams had stopped.";
     lane_suspicions: IntCounter [] "metasrv_lane_suspicions_total"
-        "Such questions that were not answered in time.";
+        "Heartbeats that were requested after a datanode's datagrams had stopped, and did not arrive in time.";
     leader: IntGauge [] "metasrv_leader"
         "1 while this replica leads, else 0.";
     term: IntGauge [] "metasrv_term"
         "The last term that this replica led; 0 if it never did.";
     elections: IntCounterVec ["outcome"] "metasrv_elections_total"
-        "Campaigns of this replica that came to an end, by how they ended.";
+        "Finished election campaigns of this replica, by outcome.";
     step_downs: IntCounterVec ["reason"] "metasrv_step_downs_total"
-        "Times that this replica gave leadership up, by the reason.";
+        "Times that this replica stepped down as leader, by reason.";
     renewals_withheld: IntCounter [] "metasrv_renewals_withheld_total"
-        "Renewals of the election lease that were due and not sent, because no probe heartbeat had come back.";
+        "Renewals of the election lease that were skipped, because the leader did not answer its own probe heartbeat.";
     depositions: IntCounterVec ["evidence"] "metasrv_depositions_total"
-        "Leaders whose lease this replica revoked: their process was gone, or a majority heard nothing of them.";
+        "Leaders whose lease this replica revoked: their process had exited, or a majority of replicas got no response from them.";
     takeovers: IntCounterVec ["state"] "metasrv_takeovers_total"
-        "Terms that this replica raised, by where it had the state from: its mirror, or a list.";
+        "Terms that this replica began, by the source of its state: its mirror, or a full read of the store (list).";
     takeover_duration: Histogram [] "metasrv_takeover_duration_seconds"
         "Time from a confirmed election win until this replica leads.";
     mirror_revision: IntGauge [] "metasrv_mirror_revision"
-        "The store's revision that this replica's mirror stands at; 0 while it holds nothing.";
+        "Store revision of this replica's mirror, or 0 while the mirror is empty.";
     mirror_age: IntGauge [] "metasrv_mirror_age_seconds"
         "Whole seconds since the mirror was last known to be current.";
     mirror_restarts: IntCounterVec ["reason"] "metasrv_mirror_restarts_total"
         "Times that the mirror was reloaded, by the reason.";
     route_watchers: IntGauge [] "metasrv_route_watchers"
-        "Streams on which the changes of routes are watched.";
+        "Open streams that watch routes.";
     route_watches: IntCounterVec ["began"] "metasrv_route_watches_total"
         "Route watches started: resumed, with a snapshot, with another snapshot later, or refused.";
     route_changes: IntCounter [] "metasrv_route_changes_total"
-        "Changes of routes that this replica has heard of.";
+        "Route changes that this replica has received.";
     route_board_revision: IntGauge [] "metasrv_route_board_revision"
-        "The store's revision that this replica tells the watchers of routes; 0 while it knows nothing.";
+        "Store revision of the routes that this replica serves, or 0 until it has loaded them.";
     route_board_restarts: IntCounterVec ["reason"] "metasrv_route_board_restarts_total"
         "Times that the routes were reloaded for their watchers, by the reason.";
     nodes: IntGaugeVec ["health"] "metasrv_nodes"
@@ -182,17 +183,17 @@ metrics! {
     region_grants: IntCounter [] "metasrv_region_grants_total"
         "Region leases granted or renewed.";
     regions_closeable: IntCounter [] "metasrv_regions_closeable_total"
-        "Regions reported by a node that no route gives to it, each time they were reported.";
+        "Reports of a region by a datanode to which that region is not routed.";
     regions_waiting: IntGauge [] "metasrv_regions_waiting"
-        "Regions of nodes that are gone, which wait for another node.";
+        "Regions of lost or stopped datanodes that wait for a failover.";
     regions_past_lease: IntGauge [] "metasrv_regions_past_lease"
-        "Regions of silent nodes that may still write to them, without a lease (metactl fencing on).";
+        "Regions whose silent datanode may still write without a lease, because fencing mode is on.";
     failovers_held: IntGaugeVec ["why"] "metasrv_failovers_held"
         "1 while automatic failovers are held, by the reason, else 0.";
     failovers: IntCounter [] "metasrv_region_failovers_total"
-        "Regions of lost nodes that were given to another one.";
+        "Regions that failed over to another datanode.";
     instructions: IntCounterVec ["action", "outcome"] "metasrv_instructions_total"
-        "Instructions to datanodes, by what they ask for and what became of them.";
+        "Instructions to datanodes, by action and outcome.";
     mailbox_messages: IntCounterVec ["outcome"] "metasrv_mailbox_messages_total"
         "Replies to mailbox messages, by whether they were still awaited.";
     fenced_writes: IntCounterVec ["outcome"] "metasrv_fenced_writes_total"
@@ -206,7 +207,7 @@ metrics! {
     write_behind_lag_seconds: Histogram [] "metasrv_write_behind_lag_seconds"
         "Time from a record's arrival in the write-behind to its commit, of the oldest record in each transaction.";
     write_behind_refused: IntCounter [] "metasrv_write_behind_refused_total"
-        "Records that the write-behind did not take because it was full.";
+        "Records that the write-behind rejected because its queue was full.";
     procedures: IntGaugeVec ["kind"] "metasrv_procedures"
         "Running migrations and drains, as the leader knows them.";
     migrations: IntCounterVec ["outcome"] "metasrv_migrations_total"
@@ -234,13 +235,13 @@ metrics! {
     fleet_spare_nodes: IntGauge [] "metasrv_fleet_spare_nodes"
         "Number of the largest datanodes that could fail before the regions of a storage no longer fit, or -1 if they do not fit now.";
     sharding_steps: IntCounterVec ["step", "outcome"] "metasrv_sharding_steps_total"
-        "Splits, merges and moves by load: done, begun (moves), refused, or only advised, each time that loads were looked at.";
+        "Splits, merges and moves by load: done, begun (moves), refused, or only advised. Advice counts once per evaluation.";
     migration_stopped: Histogram [] "metasrv_migration_stopped_seconds"
         "Time from the stored decision that a region's node stops writing to the commit of its new route.";
     store_out_of_space: IntGauge [] "metasrv_store_out_of_space"
         "1 if the store refused this replica's last write for lack of space, else 0.";
     etcd_size: IntGauge [] "metasrv_etcd_size_bytes"
-        "Size of the largest database among etcd's members; 0 if none says it.";
+        "Size of the largest database among etcd's members; 0 if no member reports its size.";
     etcd_quota: IntGauge [] "metasrv_etcd_quota_bytes"
         "The quota of that member; 0 before etcd 3.6.";
     etcd_requests: IntCounterVec ["operation", "outcome"] "metasrv_etcd_requests_total"
@@ -250,7 +251,7 @@ metrics! {
     tls_refused: IntCounterVec ["reason"] "metasrv_tls_refused_total"
         "Connections and calls refused because of their certificate, by the reason.";
     tls_certificate_expiry: IntGauge [] "metasrv_tls_certificate_expiry_timestamp_seconds"
-        "When this replica's own certificate ends, in seconds since 1970; 0 without TLS.";
+        "Expiry time of this replica's certificate, in seconds since 1970; 0 without TLS.";
     admin_requests: IntCounterVec ["method", "code"] "metasrv_admin_requests_total"
         "Calls of the Admin, Operations and Inspection services, by method and gRPC status.";
 }
@@ -262,7 +263,7 @@ impl Metrics {
         // out.
         #[allow(clippy::expect_used)]
         let metrics = Metrics::build().expect("the list of metrics is sound");
-        metrics.build_info.with_label_values(&[env!("CARGO_PKG_VERSION")]).set(1);
+        metrics.build_info.with_label_values(&[build::VERSION, build::commit()]).set(1);
         metrics
     }
 

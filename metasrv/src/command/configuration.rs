@@ -18,8 +18,10 @@ use super::{EXIT_FAILURE, report_config_errors};
 #[derive(Subcommand)]
 pub enum Command {
     /// Validate the configuration: print ok, or all errors (exit code 64)
+    #[command(after_help = "Example:\n  metasrv config check --config /etc/metasrv/metasrv.toml")]
     Check(Flags),
     /// Print every setting's effective value and where it comes from
+    #[command(after_help = "Example:\n  metasrv config show --config /etc/metasrv/metasrv.toml")]
     Show(ShowArguments),
 }
 

@@ -59,7 +59,7 @@ pub async fn run(arguments: Arguments) -> ExitCode {
     let path = if arguments.ready { "/readyz?verbose" } else { "/livez" };
     let answer = match tokio::time::timeout(arguments.timeout, probe(addr, path, tls)).await {
         Ok(answer) => answer,
-        Err(_) => Err(format!("no answer within {}", humantime::format_duration(arguments.timeout))),
+        Err(_) => Err(format!("no response within {}", humantime::format_duration(arguments.timeout))),
     };
     match answer {
         Ok((StatusCode::OK, body)) => {
@@ -67,12 +67,12 @@ pub async fn run(arguments: Arguments) -> ExitCode {
             ExitCode::SUCCESS
         }
         Ok((code, body)) => {
-            eprintln!("error: {scheme}://{addr}{path} answers {code}:\n{}", body.trim_end());
+            eprintln!("error: {scheme}://{addr}{path} returned {code}:\n{}", body.trim_end());
             ExitCode::from(EXIT_FAILURE)
         }
         Err(error) => {
             eprintln!(
-                "error: {scheme}://{addr}{path}: {error}; does the replica run, and is this its --http-addr?"
+                "error: cannot probe {scheme}://{addr}{path}: {error}. Check that the replica is running, and that --http-addr is its HTTP address"
             );
             ExitCode::from(EXIT_FAILURE)
         }

@@ -26,8 +26,18 @@ pub const EXIT_USAGE: u8 = 64;
 /// Exit code for a failure at runtime.
 pub const EXIT_FAILURE: u8 = 1;
 
+const SERVE_EXAMPLES: &str = "\
+Examples:
+  metasrv serve --etcd-endpoints http://127.0.0.1:2379
+  metasrv serve --embedded /var/lib/metasrv
+  metasrv serve --config /etc/metasrv/metasrv.toml";
+
 #[derive(Parser)]
-#[command(name = "metasrv", version, about = "A metadata server for sharded storage systems")]
+#[command(name = "metasrv", version = metasrv_settings::build::version_with_commit())]
+#[command(about = "Run metasrv, the control plane for sharded storage", max_term_width = 100)]
+#[command(
+    after_help = "Examples:\n  metasrv playground\n  metasrv serve --etcd-endpoints http://127.0.0.1:2379"
+)]
 #[command(subcommand_required = true, arg_required_else_help = true)]
 struct Cli {
     #[command(subcommand)]
@@ -37,17 +47,21 @@ struct Cli {
 #[derive(Subcommand)]
 enum Command {
     /// Run a replica
+    #[command(after_help = SERVE_EXAMPLES)]
     Serve(Serve),
     /// Check or show the configuration without starting a replica
+    #[command(after_help = "Example:\n  metasrv config check --config /etc/metasrv/metasrv.toml")]
     Config {
         #[command(subcommand)]
         command: configuration::Command,
     },
     /// Probe the liveness or readiness of a local replica (exit code 0 or 1)
+    #[command(after_help = "Example:\n  metasrv health --ready")]
     Health(health::Arguments),
     /// Run a whole cluster on this machine, to explore it and inject faults
     Playground(playground::Arguments),
     /// Print a shell completion script
+    #[command(after_help = "Example:\n  metasrv completions bash")]
     Completions {
         /// The shell to generate completions for
         shell: clap_complete::Shell,
@@ -143,7 +157,7 @@ pub fn run_on_threads<T>(server: impl Future<Output = T>) -> Result<T, String> {
     let _ = rustix::thread::disable_transparent_huge_pages(true);
     raise_open_file_limit();
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build();
-    let runtime = runtime.map_err(|error| format!("no threads to run on: {error}"))?;
+    let runtime = runtime.map_err(|error| format!("cannot start the async runtime: {error}"))?;
     let result = runtime.block_on(server);
     // Do not wait for blocking tasks, because the server has already had its time to shut down.
     runtime.shutdown_background();
@@ -156,7 +170,7 @@ fn raise_open_file_limit() {
     let limit = getrlimit(Resource::Nofile);
     let most = Rlimit { current: limit.maximum, maximum: limit.maximum };
     if let Err(error) = setrlimit(Resource::Nofile, most) {
-        tracing::warn!(%error, allowed = limit.current, "no more connections than these can be open at a time");
+        tracing::warn!(%error, allowed = limit.current, "cannot raise the limit of open files, which limits the number of connected nodes");
     }
 }
 
@@ -164,7 +178,7 @@ fn raise_open_file_limit() {
 fn run_on_current_thread(command: impl Future<Output = ExitCode>) -> ExitCode {
     match tokio::runtime::Builder::new_current_thread().enable_all().build() {
         Ok(runtime) => runtime.block_on(command),
-        Err(error) => report_failure(&format!("no runtime: {error}")),
+        Err(error) => report_failure(&format!("cannot start the async runtime: {error}")),
     }
 }
 

@@ -1189,6 +1189,9 @@ pub struct FindBound {
     /// Divides the region's bytes evenly, instead of its load.
     #[prost(bool, tag = "2")]
     pub by_bytes: bool,
+    /// Returns only the region's hottest key, from the samples in memory, and chooses no split key.
+    #[prost(bool, tag = "3")]
+    pub hot_key_only: bool,
 }
 /// Checks whether the datanode can carry out a split or merge, before the leader stores it. Changes nothing.
 /// The reply has one outcome, and an error in it declines the change.
@@ -1292,6 +1295,22 @@ pub struct RegionOutcome {
     /// paces migrations. 0 for a local storage.
     #[prost(uint32, tag = "10")]
     pub open_time_ms: u32,
+    /// For `FindBound`: the region's most requested key. Absent if the samples show none.
+    #[prost(message, optional, tag = "11")]
+    pub hot_key: ::core::option::Option<SampledKey>,
+}
+/// A key that a datanode found among its samples of a region's requests.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SampledKey {
+    /// The key itself, also in a hash keyspace.
+    #[prost(bytes = "vec", tag = "1")]
+    pub key: ::prost::alloc::vec::Vec<u8>,
+    /// The key's share of the region's recent reads and writes.
+    #[prost(uint32, tag = "2")]
+    pub percent: u32,
+    /// Whether `key` is only the beginning of a longer key.
+    #[prost(bool, tag = "3")]
+    pub truncated: bool,
 }
 /// Allows a datanode to renew its leases over UDP, at the address of this heartbeat stream and while the
 /// stream lasts. docs/api.md describes the datagrams.
@@ -1377,6 +1396,8 @@ pub enum Capability {
     ListsStoredRegions = 5,
     /// The datanode supports the `FollowRegions` instruction, and reports a `FollowerSet`.
     Followers = 6,
+    /// The datanode honors `FindBound.hot_key_only`.
+    HotKeys = 7,
 }
 impl Capability {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -1392,6 +1413,7 @@ impl Capability {
             Self::ChecksTakeOvers => "CAPABILITY_CHECKS_TAKE_OVERS",
             Self::ListsStoredRegions => "CAPABILITY_LISTS_STORED_REGIONS",
             Self::Followers => "CAPABILITY_FOLLOWERS",
+            Self::HotKeys => "CAPABILITY_HOT_KEYS",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -1404,6 +1426,7 @@ impl Capability {
             "CAPABILITY_CHECKS_TAKE_OVERS" => Some(Self::ChecksTakeOvers),
             "CAPABILITY_LISTS_STORED_REGIONS" => Some(Self::ListsStoredRegions),
             "CAPABILITY_FOLLOWERS" => Some(Self::Followers),
+            "CAPABILITY_HOT_KEYS" => Some(Self::HotKeys),
             _ => None,
         }
     }
@@ -2550,6 +2573,9 @@ pub struct CandidateRecord {
     /// Whether this replica's version honors `PlacementRecord` when it leads.
     #[prost(bool, tag = "14")]
     pub knows_followers: bool,
+    /// The commit that the replica was built from. Empty if unknown.
+    #[prost(string, tag = "15")]
+    pub commit: ::prost::alloc::string::String,
 }
 /// The permanent record of one term. Written in the term's first fenced transaction, or in the transaction
 /// that ended the previous term.
@@ -3140,6 +3166,13 @@ pub struct Cause {
     /// The command that resolves the cause.
     #[prost(string, tag = "8")]
     pub command: ::prost::alloc::string::String,
+    /// What the operator must do or check: the condition under which `command` is safe, or the cure itself if no
+    /// command can resolve the cause.
+    #[prost(string, tag = "9")]
+    pub advice: ::prost::alloc::string::String,
+    /// All datanodes that share this cause, if there are several. `node_id` is the first of them.
+    #[prost(uint64, repeated, tag = "10")]
+    pub node_ids: ::prost::alloc::vec::Vec<u64>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CreateRegionsRequest {
@@ -3257,6 +3290,14 @@ pub struct Region {
     pub wanted_followers: u32,
     #[prost(message, repeated, tag = "18")]
     pub followers: ::prost::alloc::vec::Vec<RegionFollower>,
+    /// The keys that the region owns. Absent if the region belongs to no keyspace, and from older versions.
+    #[prost(message, optional, tag = "19")]
+    pub range: ::core::option::Option<KeyRange>,
+    /// The two parts of `load`. Absent if unknown.
+    #[prost(uint64, optional, tag = "20")]
+    pub reads_per_second: ::core::option::Option<u64>,
+    #[prost(uint64, optional, tag = "21")]
+    pub writes_per_second: ::core::option::Option<u64>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListNodesRequest {
@@ -3378,6 +3419,13 @@ pub struct Node {
     /// Whether the datanode's current process supports followers. False from a standby.
     #[prost(bool, tag = "35")]
     pub takes_followers: bool,
+    /// How the leader's probe of the datanode's port behaves, which decides whether failover can be faster than
+    /// the lease. docs/failover.md lists the values. Empty from a standby, and for other roles.
+    #[prost(string, tag = "36")]
+    pub port_probe: ::prost::alloc::string::String,
+    /// The commit that the node was built from. Empty if the node reports none.
+    #[prost(string, tag = "37")]
+    pub commit: ::prost::alloc::string::String,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListMembersRequest {}
@@ -3385,6 +3433,23 @@ pub struct ListMembersRequest {}
 pub struct ListMembersResponse {
     #[prost(message, repeated, tag = "1")]
     pub members: ::prost::alloc::vec::Vec<Member>,
+    /// Milliseconds since the responding replica last knew `members` to be current. 0 if they are current, and
+    /// from older versions.
+    #[prost(uint64, tag = "2")]
+    pub age_ms: u64,
+    /// Replicas that belonged to the cluster, and have left the election without being replaced.
+    #[prost(message, repeated, tag = "3")]
+    pub missing: ::prost::alloc::vec::Vec<MissingMember>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MissingMember {
+    #[prost(string, tag = "1")]
+    pub name: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub addr: ::prost::alloc::string::String,
+    /// Wall-clock time at which the responding replica noticed the absence.
+    #[prost(uint64, tag = "3")]
+    pub since_ms: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Member {
@@ -3405,6 +3470,9 @@ pub struct Member {
     /// Whether the replica's version keeps followers when it leads. Absent if the responding replica is older.
     #[prost(bool, optional, tag = "7")]
     pub knows_followers: ::core::option::Option<bool>,
+    /// The commit that the replica was built from. Empty if unknown, and for older versions.
+    #[prost(string, tag = "8")]
+    pub commit: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct TransferLeadershipRequest {
@@ -3490,6 +3558,22 @@ pub struct GetStatusResponse {
     pub followers_wanted: u64,
     #[prost(uint64, tag = "23")]
     pub followers_warm: u64,
+    /// Whether fencing mode is on. Absent from a standby, and from older versions.
+    #[prost(message, optional, tag = "24")]
+    pub fencing: ::core::option::Option<FencingSummary>,
+}
+/// The state of fencing mode, in which the storage instead of the lease stops a former writer.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct FencingSummary {
+    /// `off`, `begins` (being switched on), `on` or `ends` (being switched off).
+    #[prost(string, tag = "1")]
+    pub state: ::prost::alloc::string::String,
+    /// In the state `off`: whether there are datanodes, and all of them have a storage that fences.
+    #[prost(bool, tag = "2")]
+    pub available: bool,
+    /// Duration of a region lease. Without fencing mode, a failover waits this long.
+    #[prost(uint64, tag = "3")]
+    pub lease_ms: u64,
 }
 /// A problem that a replica has detected.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -3517,6 +3601,9 @@ pub struct Condition {
     /// Number of times that the problem was detected.
     #[prost(uint64, tag = "7")]
     pub count: u64,
+    /// One command that fixes the problem, with real arguments. Empty if only a person can fix it.
+    #[prost(string, tag = "8")]
+    pub command: ::prost::alloc::string::String,
 }
 /// Generated client implementations.
 pub mod admin_client {
@@ -8869,6 +8956,38 @@ pub struct ListBusiestRegionsResponse {
     #[prost(uint64, tag = "2")]
     pub at_ms: u64,
 }
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ListHotRegionsRequest {
+    /// Considers only the regions of this keyspace. Empty considers all keyspaces.
+    #[prost(string, tag = "1")]
+    pub keyspace: ::prost::alloc::string::String,
+    /// Considers only the regions of this datanode of `cluster_id`.
+    #[prost(uint64, optional, tag = "2")]
+    pub node_id: ::core::option::Option<u64>,
+    #[prost(uint64, tag = "3")]
+    pub cluster_id: u64,
+    /// Maximum number of regions to return, up to 20. 0 means 10.
+    #[prost(uint32, tag = "4")]
+    pub limit: u32,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct ListHotRegionsResponse {
+    /// Regions with reads or writes, busiest first.
+    #[prost(message, repeated, tag = "1")]
+    pub regions: ::prost::alloc::vec::Vec<HotRegion>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct HotRegion {
+    #[prost(message, optional, tag = "1")]
+    pub region: ::core::option::Option<Region>,
+    /// Name of the region's keyspace.
+    #[prost(string, tag = "2")]
+    pub keyspace: ::prost::alloc::string::String,
+    /// The region's most requested key. Absent if the datanode found none, did not respond in time, or is too
+    /// old to report one.
+    #[prost(message, optional, tag = "3")]
+    pub hot_key: ::core::option::Option<SampledKey>,
+}
 /// Generated client implementations.
 pub mod overview_client {
     #![allow(
@@ -9035,6 +9154,31 @@ pub mod overview_client {
                 .insert(GrpcMethod::new("metasrv.v1.Overview", "ListBusiestRegions"));
             self.inner.unary(req, path, codec).await
         }
+        /// Returns the regions with the highest current load, and their hottest keys. Leader only.
+        pub async fn list_hot_regions(
+            &mut self,
+            request: impl tonic::IntoRequest<super::ListHotRegionsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListHotRegionsResponse>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = crate::codec::QuietCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/metasrv.v1.Overview/ListHotRegions",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("metasrv.v1.Overview", "ListHotRegions"));
+            self.inner.unary(req, path, codec).await
+        }
     }
 }
 /// Generated server implementations.
@@ -9078,6 +9222,16 @@ pub mod overview_server {
             tonic::Response<super::ListBusiestRegionsResponse>,
             tonic::Status,
         >;
+        /// Returns the regions with the highest current load, and their hottest keys. Leader only.
+        async fn list_hot_regions(
+            &self,
+            request: tonic::Request<super::ListHotRegionsRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::ListHotRegionsResponse>,
+            tonic::Status,
+        > {
+            Err(tonic::Status::unimplemented("Overview::list_hot_regions is not implemented"))
+        }
     }
     #[derive(Debug)]
     pub struct OverviewServer<T> {
@@ -9276,6 +9430,51 @@ pub mod overview_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = ListBusiestRegionsSvc(inner);
+                        let codec = crate::codec::QuietCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/metasrv.v1.Overview/ListHotRegions" => {
+                    #[allow(non_camel_case_types)]
+                    struct ListHotRegionsSvc<T: Overview>(pub Arc<T>);
+                    impl<
+                        T: Overview,
+                    > tonic::server::UnaryService<super::ListHotRegionsRequest>
+                    for ListHotRegionsSvc<T> {
+                        type Response = super::ListHotRegionsResponse;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::ListHotRegionsRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Overview>::list_hot_regions(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = ListHotRegionsSvc(inner);
                         let codec = crate::codec::QuietCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(

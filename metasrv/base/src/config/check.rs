@@ -7,7 +7,7 @@ use std::time::Duration;
 use metasrv_core::sharding::ROUND;
 use metasrv_core::timing::Timing;
 use metasrv_settings::address::{self, host_and_port, is_loopback};
-use metasrv_settings::{log_filter, value, without_secrets};
+use metasrv_settings::{log_filter, path, value, without_secrets};
 
 use super::source::Settings;
 use super::{Config, ConfigErrors, ConfigPurpose, LogConfig, LogFormat, Problem, StoreConfig, login, tls};
@@ -43,7 +43,8 @@ pub fn check(settings: &mut Settings, problems: Vec<Problem>, purpose: ConfigPur
     let grpc_addr = checker.listen_addr("grpc-addr", DEFAULT_GRPC_PORT);
     let http_addr = checker.listen_addr("http-addr", DEFAULT_HTTP_PORT);
     if grpc_addr.is_some() && grpc_addr == http_addr {
-        checker.add_error("http-addr", "must differ from grpc-addr: one port takes one protocol");
+        checker
+            .add_error("http-addr", "must differ from grpc-addr, because gRPC and HTTP cannot share a port");
     }
     let advertise_addr = checker.advertise_addr(grpc_addr);
     let name = checker.name(grpc_addr);
@@ -58,6 +59,7 @@ pub fn check(settings: &mut Settings, problems: Vec<Problem>, purpose: ConfigPur
     let otlp_endpoint = checker.otlp_endpoint();
     let renewal_lane = checker.text("renewal-lane").map_or(Ok(true), |text| value::auto_or_off(&text));
     let renewal_lane = renewal_lane.map_err(|rule| checker.add_error("renewal-lane", &rule)).unwrap_or(true);
+    let initial_fencing = checker.switch("initial-fencing");
     let balance_delay = checker.duration("balance-delay");
     let follower_replace_after = checker.duration("follower-replace-after");
     let console = checker.console(replicas_tls.as_ref());
@@ -83,6 +85,7 @@ pub fn check(settings: &mut Settings, problems: Vec<Problem>, purpose: ConfigPur
             balance_delay,
             follower_replace_after,
             renewal_lane,
+            initial_fencing,
             console,
             tls: replicas_tls,
             etcd_tls,
@@ -154,7 +157,7 @@ impl ConfigChecker<'_> {
             if grpc_addr.ip().is_unspecified() {
                 self.add_error(
                     "advertise-addr",
-                    format!("must be set: grpc-addr {grpc_addr} is every address, and no address that others can use"),
+                    format!("must be set, because clients cannot connect to the wildcard grpc-addr {grpc_addr}. Add --advertise-addr HOST:{}", grpc_addr.port()),
                 );
                 return None;
             }
@@ -175,8 +178,8 @@ impl ConfigChecker<'_> {
         if let Some(elsewhere) = elsewhere.filter(|_| host(advertised).is_some_and(|host| is_loopback(&host)))
         {
             let rule = format!(
-                "is reached from this machine alone, and etcd is on another one ({elsewhere}): set it to an address by which the other \
-                 replicas and the datanodes reach this one, such as 10.0.0.1:{DEFAULT_GRPC_PORT}"
+                "is a loopback address, but etcd runs on another machine ({elsewhere}). Set it to an address at which the other \
+                 replicas and the datanodes can reach this replica, such as 10.0.0.1:{DEFAULT_GRPC_PORT}"
             );
             self.add_warning("advertise-addr", rule);
         }
@@ -204,7 +207,7 @@ impl ConfigChecker<'_> {
         match (self.text("etcd-endpoints"), self.settings.get("embedded").cloned()) {
             (Some(etcd), Some(embedded)) => {
                 let rule = format!(
-                    "excludes embedded = {:?} ({}): set one of the two",
+                    "conflicts with embedded = {:?} ({}). Set only one of the two",
                     embedded.text, embedded.source
                 );
                 self.add_error("etcd-endpoints", rule);
@@ -216,11 +219,14 @@ impl ConfigChecker<'_> {
                 self.add_error("embedded", "must be a directory");
                 None
             }
-            (None, Some(embedded)) => Some(StoreConfig::Embedded { dir: PathBuf::from(embedded.text) }),
+            (None, Some(embedded)) => {
+                self.value_or_error("embedded", path::check_expanded(&embedded.text))?;
+                Some(StoreConfig::Embedded { dir: PathBuf::from(embedded.text) })
+            }
             (None, None) => {
                 self.add_error(
                     "etcd-endpoints",
-                    "must be set, such as http://127.0.0.1:2379; or set embedded to a directory",
+                    "must be set, such as http://127.0.0.1:2379. To run one replica without etcd, set embedded to a directory",
                 );
                 None
             }
@@ -259,8 +265,8 @@ impl ConfigChecker<'_> {
             self.add_error(
                 "prefix",
                 format!(
-                    "must begin with '/', not end with it, contain no empty part, no space and only ASCII, and be at \
-                     most {MAX_PREFIX_BYTES} bytes long, such as /metasrv or /databases/blue"
+                    "must begin with '/' and look like /metasrv or /databases/blue: at most {MAX_PREFIX_BYTES} ASCII characters, \
+                     without spaces, empty segments or a trailing '/'"
                 ),
             );
             return None;
@@ -268,10 +274,10 @@ impl ConfigChecker<'_> {
         let above: Vec<&str> = prefix.split('/').take_while(|part| *part != LAYOUT).collect();
         let above = above.join("/");
         if above != prefix {
-            let whose = if above.is_empty() { "another one" } else { &above };
+            let whose = if above.is_empty() { "/" } else { &above };
             let rule = format!(
-                "must have no part {LAYOUT}: an installation keeps its keys below PREFIX/{LAYOUT}, so that {whose} as a prefix would \
-                 have these among its own. Choose one beside it, such as /metasrv-2; `metactl snapshot save` still reads what is there"
+                "must not contain the segment {LAYOUT}, because its keys would mix with those of an installation with the prefix \
+                 {whose}. Choose another prefix, such as /metasrv-2. `metactl snapshot save` can still read the existing data"
             );
             match self.purpose {
                 ConfigPurpose::Serve => {
@@ -306,6 +312,12 @@ impl ConfigChecker<'_> {
         self.value_or_error(name, value::duration(&text))
     }
 
+    /// Returns whether an `on|off` setting is on.
+    fn switch(&mut self, name: &str) -> bool {
+        let is_on = self.text(name).map_or(Ok(false), |text| value::boolean(&text));
+        self.value_or_error(name, is_on.map_err(|_| "must be on or off".to_owned())).unwrap_or(false)
+    }
+
     fn number(&mut self, name: &str) -> Option<usize> {
         let text = self.text(name)?;
         self.value_or_error(name, value::number(&text))
@@ -323,7 +335,7 @@ impl ConfigChecker<'_> {
         } else if !metasrv_trace::export::IS_BUILT_IN {
             self.add_error(
                 "otlp-endpoint",
-                "needs a build that can export: cargo build -p metasrv --features otlp",
+                "needs a build with span export. Run `cargo build -p metasrv --features otlp`",
             );
         }
         Some(endpoint)
@@ -349,7 +361,9 @@ impl ConfigChecker<'_> {
 fn describe_bad_endpoint(endpoint: &str) -> String {
     let shown = without_secrets(endpoint);
     if endpoint.contains('@') {
-        return format!("{shown:?} has a user, who is set by etcd-user and etcd-password-file; it");
+        return format!(
+            "{shown:?} contains credentials, which belong in etcd-user and etcd-password-file. An endpoint"
+        );
     }
     let scheme = if endpoint.starts_with("https") { "https" } else { "http" };
     let meant =

@@ -1,7 +1,7 @@
 //! The settings of the web console.
 
 use metasrv_settings::address::is_name;
-use metasrv_settings::value::{list, word};
+use metasrv_settings::value::{boolean, list, word};
 use metasrv_tls::Clients;
 
 use super::TlsConfig;
@@ -30,10 +30,9 @@ pub enum ConsoleMode {
 
 impl ConfigChecker<'_> {
     pub(super) fn console(&mut self, tls: Option<&TlsConfig>) -> ConsoleConfig {
-        let mode = match self
-            .text("console")
-            .map_or(Some("read"), |text| word(&text, &["read", "operate", "off"]))
-        {
+        // `on` and `true` select the default mode.
+        let text = self.text("console").filter(|text| boolean(text) != Ok(true));
+        let mode = match text.map_or(Some("read"), |text| word(&text, &["read", "operate", "off"])) {
             Some("read") => ConsoleMode::Read,
             Some("operate") => ConsoleMode::Operate,
             Some("off") => ConsoleMode::Off,
@@ -47,7 +46,7 @@ impl ConfigChecker<'_> {
         {
             self.add_warning(
                 "console",
-                "gives no buttons without client certificates on the HTTP port: use `metactl console`",
+                "offers no actions, because the HTTP port does not require client certificates. Run `metactl console` instead",
             );
         }
         let hosts = self.text("console-hosts").unwrap_or_default();

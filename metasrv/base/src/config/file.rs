@@ -24,11 +24,11 @@ pub(super) fn read(
     let text = metasrv_settings::decode(&bytes).map_err(&wrong)?;
     let table = text.parse::<toml::Table>().map_err(|error| {
         let hint = if text.contains(['“', '”', '„']) {
-            "\nTexts stand in straight quotes: \"…\""
+            "\nReplace the typographic quotes with straight quotes: \"…\""
         } else {
             ""
         };
-        wrong(format!("is not TOML: {}{hint}", error.to_string().trim_end()))
+        wrong(format!("is not valid TOML: {}{hint}", error.to_string().trim_end()))
     })?;
     let mut values = BTreeMap::new();
     for (key, value) in table {
@@ -127,7 +127,7 @@ mod tests {
     fn a_file_that_cannot_be_read_is_the_only_problem() {
         for (bytes, why) in [
             (&b"embedded = \"/d\xe4ta\"\n"[..], "save it as UTF-8"),
-            (b"embedded = ", "is not TOML"),
+            (b"embedded = ", "is not valid TOML"),
             ("embedded = “/data”".as_bytes(), "straight quotes"),
         ] {
             let problems = loaded(bytes).unwrap_err().0;

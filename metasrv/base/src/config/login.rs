@@ -55,14 +55,16 @@ pub(super) fn check_etcd_login(
         (Some(_), None) => {
             checker.add_error(
                 PASSWORD_FILE_SETTING,
-                format!("must be set, because {USER_SETTING} is: the file with its password"),
+                format!(
+                    "must be set, because {USER_SETTING} is set. It names the file with that user's password"
+                ),
             );
             return None;
         }
         (None, Some(_)) => {
             checker.add_error(
                 USER_SETTING,
-                format!("must be set, because {PASSWORD_FILE_SETTING} is: the user whose password that is"),
+                format!("must be set, because {PASSWORD_FILE_SETTING} is set. It names the etcd user with that password"),
             );
             return None;
         }
@@ -71,7 +73,7 @@ pub(super) fn check_etcd_login(
     if matches!(store, Some(StoreConfig::Embedded { .. })) {
         checker.add_error(
             USER_SETTING,
-            "is for etcd-endpoints, and the store is embedded: remove it, or set etcd-endpoints",
+            "applies only to etcd, but the store is embedded. Remove it, or set etcd-endpoints",
         );
         return None;
     }
@@ -84,7 +86,7 @@ pub(super) fn check_etcd_login(
                 let file = login.password_file.display();
                 checker.add_warning(
                     PASSWORD_FILE_SETTING,
-                    format!("can be read by every user of this machine: chmod o= {file}"),
+                    format!("is readable by every user of this machine. Run `chmod o= {file}`"),
                 );
             }
         }

@@ -51,6 +51,8 @@ pub struct Config {
     pub follower_replace_after: Option<Duration>,
     /// Whether leases are also renewed by UDP.
     pub renewal_lane: bool,
+    /// Whether a new installation starts with fencing mode on.
+    pub initial_fencing: bool,
     /// Settings of the web console.
     pub console: ConsoleConfig,
     /// TLS settings for the replica's ports and its connections to other replicas. `None` means plaintext.

@@ -18,55 +18,60 @@ const OTHER_VARIABLES: [&str; 5] =
 
 /// Every setting, in the order in which help and documentation list them.
 pub const SETTINGS: &[Setting] = &[
-    setting("name", "NAME", None, "Name among the replicas [default: the host's name and the gRPC port]"),
-    setting("grpc-addr", "IP:PORT", Some("127.0.0.1:3002"), "Where to listen for gRPC"),
+    setting("name", "NAME", None, "Name of this replica [default: the host name and the gRPC port]"),
+    setting("grpc-addr", "IP:PORT", Some("127.0.0.1:3002"), "Listen address for gRPC"),
     setting(
         "http-addr",
         "IP:PORT",
         Some("127.0.0.1:3003"),
-        "Where to listen for the console, /livez, /readyz and /metrics",
+        "Listen address for the console, /livez, /readyz and /metrics",
     ),
     setting(
         "console",
         "read|operate|off",
         Some("read"),
-        "The web console on the HTTP port; operate: with buttons for operators' certificates",
+        "Mode of the web console. operate adds actions for clients with an operator certificate",
     ),
-    setting("console-hosts", "NAME,…", None, "Further host names under which browsers reach the console"),
-    setting("advertise-addr", "HOST:PORT", None, "How others reach the gRPC address [default: grpc-addr]"),
+    setting("console-hosts", "NAME,…", None, "Additional host names at which browsers reach the console"),
+    setting(
+        "advertise-addr",
+        "HOST:PORT",
+        None,
+        "Address at which nodes and other replicas reach this replica's gRPC port [default: grpc-addr]",
+    ),
     setting("etcd-endpoints", "URL,…", None, "Members of the etcd cluster, such as http://10.0.0.1:2379"),
     setting(
         "embedded",
         "DIR",
         None,
-        "Keep the state in this directory instead of etcd; one replica, no election",
+        "Store the metadata in this directory instead of etcd. Allows only one replica",
     ),
-    setting("prefix", "/PREFIX", Some("/metasrv"), "Begins every key in the store"),
-    setting("etcd-lease-ttl", "DURATION", Some("5s"), "TTL of the etcd lease under the leader's key"),
+    setting("prefix", "/PREFIX", Some("/metasrv"), "Prefix of every key in the store"),
+    setting("etcd-lease-ttl", "DURATION", Some("5s"), "TTL of the leader's etcd lease"),
     setting("heartbeat-interval", "DURATION", Some("1s"), "Time between two heartbeats of a node"),
     setting(
         "full-rate-nodes",
         "COUNT",
         Some("10000"),
-        "Datanodes up to which that interval holds; it grows with more of them, up to two fifths of region-lease",
+        "Number of datanodes above which the heartbeat interval grows, up to two fifths of region-lease",
     ),
     setting(
         "balance-delay",
         "DURATION",
         None,
-        "Time after a datanode's start before it takes part in balancing; 60s if not set",
+        "Time after a datanode's start before it takes part in balancing [default: 60s]",
     ),
     setting(
         "follower-replace-after",
         "DURATION",
         None,
-        "Time after which the followers on an absent datanode are replaced; 5m if not set",
+        "Time after which the followers on an absent datanode are replaced [default: 5m]",
     ),
     setting(
         "renewal-lane",
         "auto|off",
         Some("auto"),
-        "Whether leases are also renewed by UDP, on the number of metasrv's gRPC port",
+        "Also renew leases over UDP, on the same port number as gRPC",
     ),
     setting(
         "region-lease",
@@ -75,10 +80,16 @@ pub const SETTINGS: &[Setting] = &[
         "How long a datanode may write to a region without renewal",
     ),
     setting(
+        "initial-fencing",
+        "on|off",
+        Some("off"),
+        "Start a new installation with fencing mode on. Has no effect on an existing installation",
+    ),
+    setting(
         "tls-ca",
         "FILE",
         None,
-        "Authorities of the certificates of nodes, operators and other replicas (PEM)",
+        "CA certificates for verifying nodes, operators and other replicas (PEM)",
     ),
     setting(
         "tls-certificate",
@@ -87,40 +98,30 @@ pub const SETTINGS: &[Setting] = &[
         "This replica's certificate, for its ports and for other replicas (PEM)",
     ),
     setting("tls-key", "FILE", None, "The certificate's private key (PEM)"),
-    setting(
-        "tls-clients",
-        "WHAT",
-        Some("required"),
-        "required: who connects needs a certificate; none: nobody does",
-    ),
-    setting(
-        "tls-http",
-        "on|off",
-        Some("on"),
-        "Whether the HTTP port takes TLS as well, where the gRPC port does",
-    ),
+    setting("tls-clients", "required|none", Some("required"), "Whether clients must present a certificate"),
+    setting("tls-http", "on|off", Some("on"), "Use TLS on the HTTP port too, if the gRPC port uses TLS"),
     setting(
         "etcd-tls-ca",
         "FILE",
         None,
-        "Authorities of etcd's certificates, where its addresses are https (PEM)",
+        "CA certificates for verifying etcd, if its endpoints use https (PEM)",
     ),
-    setting("etcd-tls-certificate", "FILE", None, "The certificate that etcd is shown (PEM)"),
-    setting("etcd-tls-key", "FILE", None, "That certificate's private key (PEM)"),
-    setting("etcd-user", "USER", None, "This replica's user of etcd, where etcd asks for a password"),
-    setting("etcd-password-file", "FILE", None, "That user's password, alone in a file"),
+    setting("etcd-tls-certificate", "FILE", None, "Client certificate for etcd (PEM)"),
+    setting("etcd-tls-key", "FILE", None, "Private key of the client certificate for etcd (PEM)"),
+    setting("etcd-user", "USER", None, "User name, if etcd requires a password"),
+    setting("etcd-password-file", "FILE", None, "File that contains only the password of etcd-user"),
     setting(
         "log-level",
         "LEVEL",
         Some("info"),
-        "off, error, warn, info, debug, trace; by module: warn,metasrv=debug",
+        "Log level: off, error, warn, info, debug or trace. Per module: warn,metasrv=debug",
     ),
-    setting("log-format", "FORMAT", Some("text"), "text or json"),
+    setting("log-format", "FORMAT", Some("text"), "Log format: text or json"),
     setting(
         "otlp-endpoint",
         "URL",
         None,
-        "Export spans to this collector, by OTLP over gRPC; in builds that can (cargo feature otlp)",
+        "Export spans to this OTLP/gRPC collector. Needs a build with the cargo feature otlp",
     ),
 ];
 
@@ -156,7 +157,7 @@ fn augment(command: Command, is_meant: impl Fn(&Setting) -> bool) -> Command {
         .value_name("FILE")
         .value_parser(clap::value_parser!(PathBuf))
         .help(format!(
-            "Read settings from this TOML file; its keys are the flags' names [env: {CONFIG_VARIABLE}]"
+            "Read settings from this TOML file, whose keys are the flag names [env: {CONFIG_VARIABLE}]"
         ));
     PROGRAM.augment(command.arg(file), is_meant)
 }

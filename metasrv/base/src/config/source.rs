@@ -3,6 +3,7 @@
 use std::ffi::OsString;
 use std::path::PathBuf;
 
+use metasrv_settings::path::expand_home;
 use metasrv_settings::{Environment, Problem};
 pub use metasrv_settings::{Settings, Source, Value};
 
@@ -31,7 +32,8 @@ pub fn resolve(
     let mut problems = [environment.unreadable.clone(), environment.misspelt.clone()].concat();
     let mut settings = Settings::with_defaults(&PROGRAM);
     let mut is_whole = true;
-    let path = flags.config.clone().or_else(|| environment.get(CONFIG_VARIABLE).map(PathBuf::from));
+    let path =
+        flags.config.clone().or_else(|| environment.get(CONFIG_VARIABLE).map(expand_home).map(PathBuf::from));
     if let Some(path) = path {
         match file::read(&path, &mut problems) {
             Ok(values) => {
@@ -104,7 +106,7 @@ mod tests {
         assert_eq!(problems.len(), 4, "{problems:#?}");
         assert_eq!(
             problems[0],
-            "environment variable METASRV_GRPC_ADR: is not known; did you mean METASRV_GRPC_ADDR?"
+            "environment variable METASRV_GRPC_ADR: is not a setting; did you mean METASRV_GRPC_ADDR?"
         );
         assert!(
             problems.iter().any(|p| p.starts_with("grpc_addr") && p.ends_with("did you mean grpc-addr?"))
@@ -115,6 +117,6 @@ mod tests {
             "{problems:#?}"
         );
         let [warning] = warnings.as_slice() else { panic!("{warnings:?}") };
-        assert!(warning.to_string().contains("METASRV_REGION_LEASE_MS: is no setting and is ignored"));
+        assert!(warning.to_string().contains("METASRV_REGION_LEASE_MS: is not a setting, and is ignored"));
     }
 }

@@ -39,7 +39,7 @@ pub(super) fn check_replica_tls(
     if files.own.is_none() {
         checker.add_error(
             "tls-certificate",
-            "must be set, because tls-ca is: a replica needs a certificate of its own",
+            "must be set, because tls-ca is set. A replica needs its own certificate for TLS",
         );
         return None;
     }
@@ -94,9 +94,10 @@ pub(super) fn check_etcd_tls(
         (None, true) => {
             checker.add_error("etcd-tls-ca", "must be set, because etcd-endpoints begin with https://")
         }
-        (Some(_), false) => {
-            checker.add_error("etcd-tls-ca", "is for etcd-endpoints that begin with https://, and none does")
-        }
+        (Some(_), false) => checker.add_error(
+            "etcd-tls-ca",
+            "has no effect, because etcd-endpoints use http://. Use https://, or remove it",
+        ),
         (Some(files), true) => {
             if let Err(error) = ClientTls::new(files.clone()) {
                 checker.add_error("etcd-tls-ca", error.to_string());
@@ -120,7 +121,8 @@ fn check_tls_files(checker: &mut ConfigChecker<'_>, names: [&str; 3]) -> Option<
     match TlsFiles::from_paths(ca, certificate, key) {
         Ok(files) => files,
         Err(missing) => {
-            let rule = format!("must be set together with the others of {}", names.join(", "));
+            let rule =
+                format!("must be set, because these settings work only together: {}", names.join(", "));
             checker.add_error(names.get(missing).copied().unwrap_or_default(), rule);
             None
         }

@@ -131,7 +131,11 @@ async fn query_split_key(
     hint: &OnceLock<SplitKeyResult>,
 ) -> Result<Vec<u8>, ControlError> {
     let RangeRegion { node, region, .. } = piece;
-    let action = Some(instruction::Action::FindBound(FindBound { region_id: region.0, by_bytes }));
+    let action = Some(instruction::Action::FindBound(FindBound {
+        region_id: region.0,
+        by_bytes,
+        hot_key_only: false,
+    }));
     let outcome =
         match storage_calls::call(leader, mailbox, node, ("find_bound", SPLIT_KEY_TIMEOUT), action).await {
             Ok(outcomes) => outcomes.into_iter().next(),

@@ -43,7 +43,8 @@ Exit codes: 0 done, 1 failed, 2 wrong usage, 3 no replica reachable, 4 not found
 
 /// The command line of `metactl`.
 #[derive(Parser)]
-#[command(name = "metactl", version, about = "Inspect and operate a metasrv cluster", after_help = EXIT_CODES)]
+#[command(name = "metactl", version = metasrv_settings::build::version_with_commit())]
+#[command(about = "Inspect and operate a metasrv cluster", after_help = EXIT_CODES)]
 #[command(subcommand_required = true, arg_required_else_help = true)]
 pub struct Cli {
     /// Flags that every command accepts.

@@ -33,10 +33,17 @@ const SOCKET_BUFFER_BYTES: usize = 4 << 20;
 /// # Errors
 /// Returns the OS error if a socket cannot be created, configured or bound.
 pub fn bind(addr: SocketAddr) -> Result<Vec<RenewalSocket>> {
-    let port = |_| -> Result<RenewalSocket> {
+    let port = |index| -> Result<RenewalSocket> {
         let socket = Socket::new(Domain::for_address(addr), Type::DGRAM, None)?;
+        if addr.is_ipv6() {
+            socket.set_only_v6(false)?;
+        }
         socket.set_reuse_port(true)?;
         socket.set_recv_buffer_size(SOCKET_BUFFER_BYTES)?;
+        if index == 0 {
+            // Linux reports twice the granted size, to account for its own bookkeeping.
+            log_buffer_size(socket.recv_buffer_size()? / 2);
+        }
         socket.set_nonblocking(true)?;
         socket.bind(&addr.into())?;
         let state = UdpSocketState::new((&socket).into())?;
@@ -44,6 +51,19 @@ pub fn bind(addr: SocketAddr) -> Result<Vec<RenewalSocket>> {
         Ok(Box::new(|respond| Box::pin(serve(socket, state, respond))))
     };
     (0..std::thread::available_parallelism().map_or(1, usize::from).min(MAX_SOCKETS)).map(port).collect()
+}
+
+fn log_buffer_size(granted_bytes: usize) {
+    if granted_bytes >= SOCKET_BUFFER_BYTES {
+        tracing::info!(granted_bytes, "UDP receive buffer for lease renewals is set");
+        return;
+    }
+    tracing::info!(
+        granted_bytes,
+        requested_bytes = SOCKET_BUFFER_BYTES,
+        "UDP receive buffer for lease renewals is capped by the kernel. With thousands of datanodes, run \
+         `sysctl -w net.core.rmem_max={SOCKET_BUFFER_BYTES}` and restart this replica"
+    );
 }
 
 async fn serve(socket: UdpSocket, state: UdpSocketState, respond: Responder) {

@@ -150,6 +150,7 @@ impl AdminService {
                     version: member.version,
                     started_at_ms: member.started_at_ms,
                     knows_followers: Some(member.knows_followers),
+                    commit: Default::default(),
                 }
             })
             .collect()
@@ -307,7 +308,11 @@ impl Admin for AdminService {
         grpc_status::count_and_respond(
             &self.shared,
             "list_members",
-            Ok(ListMembersResponse { members: self.members() }),
+            Ok(ListMembersResponse {
+                members: self.members(),
+                age_ms: Default::default(),
+                missing: Default::default(),
+            }),
         )
     }
 

@@ -135,6 +135,8 @@ pub async fn list_nodes(
                 followers_warm: as_u64(warm.count()),
                 follower_lag_ms: (is_heard && !reports.copies.is_empty()).then_some(reports.max_lag_ms),
                 takes_followers: entry.takes_followers == Some(true),
+                commit: Default::default(),
+                port_probe: Default::default(),
             };
             (key, node)
         })
@@ -232,6 +234,9 @@ pub fn describe_region(
         pinned: region.attributes.pinned,
         wanted_followers: leader.wanted_followers(RegionId(id), region),
         followers: Vec::new(),
+        range: Default::default(),
+        reads_per_second: Default::default(),
+        writes_per_second: Default::default(),
     }
 }
 

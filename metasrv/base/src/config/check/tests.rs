@@ -44,6 +44,7 @@ fn little_is_enough() {
             balance_delay: None,
             follower_replace_after: None,
             renewal_lane: true,
+            initial_fencing: false,
             console: Default::default(),
             tls: None,
             etcd_tls: None,
@@ -87,7 +88,7 @@ fn exactly_one_store() {
     assert!(problems(&[])[0].contains("must be set"));
     let both = problems(&[("embedded", "/data"), ("etcd-endpoints", "http://a:1")]);
     assert_eq!(both.len(), 1);
-    assert!(both[0].contains("excludes embedded = \"/data\" (flag)"), "{both:?}");
+    assert!(both[0].contains("conflicts with embedded = \"/data\" (flag)"), "{both:?}");
     assert!(problems(&[("embedded", "")])[0].contains("must be a directory"));
 }
 
@@ -97,8 +98,8 @@ fn addresses_are_usable_by_others() {
     assert!(problem("grpc-addr", "127.0.0.1:0").contains("other than 0"));
     assert!(problem("grpc-addr", "0.0.0.0:3002").contains("advertise-addr: must be set"));
     assert!(problem("http-addr", "127.0.0.1:3002").contains("must differ"));
-    assert!(problem("advertise-addr", "[::]:3002").contains("not every address"));
-    assert!(problem("advertise-addr", "0.0.0.0:3002").contains("not every address"));
+    assert!(problem("advertise-addr", "[::]:3002").contains("not a wildcard address"));
+    assert!(problem("advertise-addr", "0.0.0.0:3002").contains("not a wildcard address"));
     assert!(problem("advertise-addr", "host").contains("must be HOST:PORT"));
     let config =
         checked(&[("embedded", "/d"), ("grpc-addr", "0.0.0.0:3002"), ("advertise-addr", "meta-0.svc:3002")]);
@@ -113,7 +114,7 @@ fn a_loopback_address_beside_an_etcd_elsewhere_is_a_warning() {
         let values = [("etcd-endpoints", etcd.to_owned()), ("advertise-addr", advertised.to_owned())].into();
         let loaded = load(&Flags { config: None, values }, []);
         assert!(loaded.config.is_ok());
-        loaded.warnings.iter().any(|warning| warning.rule.contains("reached from this machine alone"))
+        loaded.warnings.iter().any(|warning| warning.rule.contains("is a loopback address"))
     };
     assert!(warned("http://etcd.example:2379", "127.0.0.1:3002"));
     assert!(warned("http://127.0.0.1:2379,http://[fd00::1]:2379", "localhost:3002"));

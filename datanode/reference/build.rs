@@ -1,0 +1,1 @@
+../../metasrv/build.rs

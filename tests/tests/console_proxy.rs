@@ -1,0 +1,1 @@
+//! The console behind nginx, and in many tabs.

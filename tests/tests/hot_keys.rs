@@ -1,0 +1,1 @@
+//! Finding the hottest key, and the keys that cannot be written.

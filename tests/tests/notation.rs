@@ -1,0 +1,1 @@
+//! Whatever a tool prints can be typed back.

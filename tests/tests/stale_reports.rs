@@ -1,0 +1,1 @@
+//! Reports about replicas are true, or state their age.
