@@ -51,7 +51,7 @@ for _ in $(seq 60); do
     sleep 0.5
 done
 metactl keyspace create accounts --hash --wait
-metactl fencing on
+metactl fencing show -o json | grep '"state": "on"'
 
 ask() { curl --silent --show-error --fail --noproxy '*' --max-time 30 "$@"; }
 first=$(compose port accounts-1 7000)

@@ -17,10 +17,11 @@ if ! docker image inspect $image >/dev/null 2>&1; then
     docker import "$work/root.tar" $image >/dev/null
 fi
 
-for install in 'dpkg -i /dist/*.deb' 'tar -C /usr/local --strip-components=1 -xzf /dist/*.tar.gz'; do
+# An existing group must not fail the installation.
+for install in 'dpkg -i /dist/*.deb' 'groupadd metasrv; dpkg -i /dist/*.deb' 'tar -C /usr/local --strip-components=1 -xzf /dist/*.tar.gz'; do
     echo "== $install"
     docker run --rm --interactive --init --network none --volume "$dist:/dist:ro" --env "INSTALL=$install" $image sh -eu <<'END'
-$INSTALL
+eval "$INSTALL"
 systemd-analyze verify --man=no metasrv.service datanode.service
 metasrv config check --config "$(find /etc /usr/local/etc -name metasrv.toml)"
 metasrv playground --for 20s </dev/null >/log || { cat /log; exit 1; }

@@ -67,6 +67,8 @@ x-metasrv: &metasrv
 
 x-metasrv-environment: &metasrv-environment
   METASRV_CONFIG: /etc/metasrv/metasrv.toml
+  # The reference datanodes fence, so failovers need not wait for leases. Applies only to a new installation.
+  METASRV_INITIAL_FENCING: "on"
   METASRV_ETCD_ENDPOINTS: http://etcd-1:2379,http://etcd-2:2379,http://etcd-3:2379
   # For metactl in the container.
   METACTL_METASRV: metasrv-1:3002,metasrv-2:3002,metasrv-3:3002
@@ -133,6 +135,8 @@ services:
     build:
       context: ../..
       dockerfile: deploy/docker/Dockerfile
+      # For --version: export GIT_COMMIT=$(git rev-parse HEAD)
+      args: [GIT_COMMIT]
     environment:
       <<: *metasrv-environment
       METASRV_NAME: metasrv-1

@@ -2,7 +2,6 @@
 #
 #   docker compose up -d
 #   docker compose exec metasrv metactl keyspace create accounts --hash --wait
-#   docker compose exec metasrv metactl fencing on
 #   curl -X PUT -d 100 127.0.0.1:7001/accounts/ada/deposits/first
 #   docker compose kill accounts-1
 #   curl 127.0.0.1:7002/accounts/ada
@@ -52,6 +51,7 @@ services:
     command: ["serve"]
     environment:
       METASRV_ETCD_ENDPOINTS: http://etcd:2379
+      METASRV_INITIAL_FENCING: "on"
       METASRV_GRPC_ADDR: 0.0.0.0:3002
       METASRV_ADVERTISE_ADDR: metasrv:3002
     healthcheck:
@@ -60,7 +60,7 @@ services:
     depends_on: [etcd]
 
   etcd:
-    image: ${ETCD_IMAGE:-quay.io/coreos/etcd:v3.5.28}
+    image: ${ETCD_IMAGE:-quay.io/coreos/etcd:v3.5.36}
     command: ["/usr/local/bin/etcd"]
     environment:
       ETCD_DATA_DIR: /var/lib/etcd

@@ -14,6 +14,7 @@ resources:
   requests: {cpu: 10m, memory: 256Mi}
   limits: {memory: 1Gi}
 # Settings of docs/configuration.md, such as {region-lease: 10s, balance-delay: 5m}.
+# With the reference datanodes, initial-fencing defaults to on. If your own datanodes fence (docs/fencing.md), set {initial-fencing: on}.
 settings: {}
 
 # Of all volumes. Empty: the cluster's default.
@@ -24,7 +25,7 @@ etcd:
   endpoints: []
   image:
     repository: quay.io/coreos/etcd
-    tag: v3.5.28
+    tag: v3.5.36
   resources:
     requests: {cpu: 10m, memory: 256Mi}
     limits: {memory: 1Gi}

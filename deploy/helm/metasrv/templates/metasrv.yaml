@@ -12,7 +12,10 @@
 
 {{- $file := dict "metasrv.toml" (.Files.Get "kubernetes/base/metasrv/metasrv.toml") }}
 {{- $_ := include "metasrv.configMap" (list $objects "metasrv-config" $file) | set (first $pod.volumes).configMap "name" }}
-{{- range $name, $value := .Values.settings }}
+{{- /* The reference datanodes fence, so an installation with them starts in fencing mode. */}}
+{{- $settings := ternary (dict "initial-fencing" "on") dict .Values.datanodes.enabled }}
+{{- range $name, $value := .Values.settings }}{{ $_ := set $settings $name $value }}{{ end }}
+{{- range $name, $value := $settings }}
   {{- $variable := dict "name" (print "METASRV_" (upper $name | replace "-" "_")) "value" (kindIs "string" $value | ternary $value (toJson $value)) }}
   {{- $_ := append $container.env $variable | set $container "env" }}
 {{- end }}
@@ -27,6 +30,9 @@
 {{- $policy := (get $objects "NetworkPolicy/metasrv").spec }}
 {{- range without (regexFindAll ":[0-9]+," (print $endpoints "," | replace "/" "") -1 | uniq) ":2379," }}
   {{- $_ := dict "ports" (list (dict "protocol" "TCP" "port" (trimAll ":," . | atoi))) | append $policy.egress | set $policy "egress" }}
+{{- end }}
+{{- range without (regexFindAll ":[0-9]+$" (get $settings "otlp-endpoint" | toString) -1) ":4317" }}
+  {{- $_ := dict "ports" (list (dict "protocol" "TCP" "port" (trimPrefix ":" . | atoi))) | append $policy.egress | set $policy "egress" }}
 {{- end }}
 
 {{- if .Values.tls.enabled }}

@@ -30,6 +30,9 @@ spec:
         - {protocol: TCP, port: 3002}
         # The renewal lane.
         - {protocol: UDP, port: 3002}
+    # The collector of otlp-endpoint, on its default port.
+    - ports:
+        - {protocol: TCP, port: 4317}
     - ports:
         - {protocol: UDP, port: 53}
         - {protocol: TCP, port: 53}

@@ -46,7 +46,10 @@ spec:
     # etcd, wherever it is.
     - ports:
         - {protocol: TCP, port: 2379}
-    # Names.
+    # The collector of otlp-endpoint, on its default port.
+    - ports:
+        - {protocol: TCP, port: 4317}
+    # DNS.
     - ports:
         - {protocol: UDP, port: 53}
         - {protocol: TCP, port: 53}

@@ -12,9 +12,14 @@ configMapGenerator:
   - name: metasrv-etcd
     literals:
       - endpoints=http://etcd-0:2379,http://etcd-1:2379,http://etcd-2:2379
+patches:
+  # The reference datanodes fence, so failovers need not wait for leases. Applies only to a new installation.
+  - target: {kind: StatefulSet, name: metasrv}
+    patch: |
+      - {op: add, path: /spec/template/spec/containers/0/env/-, value: {name: METASRV_INITIAL_FENCING, value: "on"}}
 images:
   - {name: metasrv, newName: metasrv, newTag: dev}
-  - {name: etcd, newName: quay.io/coreos/etcd, newTag: v3.5.28}
+  - {name: etcd, newName: quay.io/coreos/etcd, newTag: v3.5.36}
 labels:
   - pairs:
       app.kubernetes.io/part-of: metasrv
