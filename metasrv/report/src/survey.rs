@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use metasrv_proto::admin::{Condition, FollowerView, GetStatusResponse, Member};
+use metasrv_proto::admin::{Condition, FollowerView, GetStatusResponse, ListMembersResponse, Member};
 
 /// Upper bound on the time to replace a dead leader, including the expiry of its etcd lease.
 pub const MAX_ELECTION_TIME: Duration = Duration::from_secs(6);
@@ -25,6 +25,17 @@ pub struct Replica {
     /// Lower and upper bound on how far the replica's wall clock is ahead of the local one, in milliseconds.
     /// `None` if the replica did not report its time.
     pub ahead_ms: Option<(i64, i64)>,
+}
+
+impl Replica {
+    /// Creates the entry from a replica's responses. Pass an empty `membership` if that call failed.
+    pub fn new(
+        addr: String,
+        status: Result<GetStatusResponse, String>,
+        membership: ListMembersResponse,
+    ) -> Replica {
+        Replica { addr, status, members: membership.members, ahead_ms: None }
+    }
 }
 
 /// A leader as reported by other replicas, not confirmed by the leader itself.
