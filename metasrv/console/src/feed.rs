@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use metasrv_base::clock::{wall_clock_before, wall_clock_ms};
 use metasrv_core::health_verdict::Verdict;
-use metasrv_proto::admin::Assessment;
+use metasrv_proto::admin::{Assessment, ListMembersResponse};
 use metasrv_report::status::Overview;
 use metasrv_report::survey::{MAX_ELECTION_TIME, Replica, Survey};
 use metasrv_report::verdict;
@@ -150,7 +150,7 @@ impl Feed {
                 Ok(report) => (Ok(report.status.clone()), report.members.clone()),
                 Err(why) => (Err(format!("{addr}: {}", why.message())), Vec::new()),
             };
-            Some(Replica { addr: addr.clone(), status, members, ahead_ms: None })
+            Some(Replica::new(addr.clone(), status, ListMembersResponse { members, ..Default::default() }))
         };
         let mut survey = Survey { replicas: self.watched.iter().filter_map(replica).collect() };
         survey.dedup_replicas();
