@@ -14,6 +14,8 @@ use std::path::Path;
 
 use metasrv_base::clock::wall_clock_ms;
 use metasrv_base::config::setting::StoreFlags;
+use metasrv_base::format::format_count;
+use metasrv_settings::shell::quote;
 use metasrv_store::snapshot::file::{self, Digest, FileError};
 use metasrv_store::snapshot::{Snapshot, TakeError};
 
@@ -38,22 +40,22 @@ pub async fn run(command: SnapshotCommand, global: &GlobalArgs) -> Result<(), Fa
 
 async fn save(path: &Path, flags: &StoreFlags, format: Format) -> Result<(), Failure> {
     let opened = store::open(flags, IfMissing::Fail).await?;
-    print_stderr(&format!("reading everything under {} at one revision", opened.prefix));
+    print_stderr(&format!("reading all records under {} at one revision", opened.prefix));
     let taken = Snapshot::take(opened.store.as_ref(), &opened.prefix, &opened.source).await;
     let snapshot = taken.map_err(|error| match error {
         TakeError::Store(error) => store::store_failure(error),
-        TakeError::Empty(_) => {
-            Failure::new(Exit::NotFound, error.to_string()).with_advice("Name it by --prefix.")
-        }
-        TakeError::Restoring => Failure::new(Exit::Refused, error.to_string())
-            .with_advice("Run `metactl snapshot restore` again, with the file that it was begun with."),
+        TakeError::Empty(_) => Failure::new(Exit::NotFound, error.to_string())
+            .with_advice("Pass the replicas' prefix with --prefix."),
+        TakeError::Restoring => Failure::new(Exit::Refused, error.to_string()).with_advice(
+            "Finish the restore first: run `metactl snapshot restore` again with the same file.",
+        ),
     })?;
     if path == Path::new(STDIO) {
         return write_to_stdout(&snapshot);
     }
     print_stderr(&format!(
-        "writing {} records to {}, and reading them again",
-        snapshot.records.len(),
+        "writing {} to {}, then verifying the file",
+        format_count(snapshot.records.len(), "record"),
         path.display()
     ));
     let (bytes, digest) = file::write(path, &snapshot).map_err(file_failure)?;
@@ -89,12 +91,11 @@ fn read(path: &Path) -> Result<(Snapshot, Digest), Failure> {
         return file::read(path).map_err(file_failure);
     }
     let mut bytes = Vec::new();
-    let path = || path.to_owned();
-    std::io::stdin()
-        .lock()
-        .read_to_end(&mut bytes)
-        .map_err(|source| file_failure(FileError::Io { path: path(), what: "read it", source }))?;
-    file::decode(&bytes).map_err(|why| file_failure(FileError::Damaged { path: path(), why }))
+
+    std::io::stdin().lock().read_to_end(&mut bytes).map_err(|source| {
+        file_failure(FileError::Io { path: path.to_owned(), what: "read stdin", source })
+    })?;
+    file::decode_file(path, &bytes).map_err(file_failure)
 }
 
 /// Prints a snapshot's summary. Fails if the snapshot's records are inconsistent.
@@ -108,10 +109,14 @@ fn fail_on_findings(contents: &SnapshotSummary) -> Result<(), Failure> {
         0 => Ok(()),
         count => Err(Failure::new(
             Exit::Unhealthy,
-            format!("it is whole, and does not fit together: {count} findings"),
+            format!(
+                "the file is intact, but its records are inconsistent: {}",
+                format_count(count, "finding")
+            ),
         )
         .with_advice(
-            "`metactl fsck` says the same of the store that it was taken from. Keep older snapshots.",
+            "The store had the same problems when the snapshot was taken. Keep older snapshots, and run \
+             `metactl fsck` to check the store now.",
         )),
     }
 }
@@ -124,7 +129,22 @@ fn file_failure(error: FileError) -> Failure {
     };
     let failure = Failure::new(exit, error.to_string());
     match error {
-        FileError::Damaged { .. } => failure.with_advice("Nothing was changed. Take another snapshot file."),
+        FileError::Damaged { path, filter: Some(filter), .. } => {
+            failure.with_advice(repair_advice(&path, &filter))
+        }
+        FileError::Damaged { .. } => failure.with_advice(
+            "Nothing was changed. Copy the original again as a binary file, or use another file written by \
+             `metactl snapshot save`.",
+        ),
         FileError::Io { .. } => failure,
     }
+}
+
+/// Returns the advice to run a snapshot file through the shell command `filter`.
+fn repair_advice(path: &Path, filter: &str) -> String {
+    if path == Path::new(STDIO) {
+        return format!("Nothing was changed. Pipe the input through `{filter}`.");
+    }
+    let (file, repaired) = (path.display().to_string(), quote(&format!("{}.fixed", path.display())));
+    format!("Nothing was changed. Run `cat {} | {filter} > {repaired}`, then use that file.", quote(&file))
 }

@@ -16,6 +16,8 @@
 //! A snapshot is written to a temporary file, synced, read back, and only then renamed. A file with the final
 //! name is therefore always complete, and an earlier file stays intact until the rename.
 
+mod diagnosis;
+
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, Write as _};
@@ -63,6 +65,8 @@ pub enum FileError {
         path: PathBuf,
         /// Description of the defect in the file.
         why: String,
+        /// A shell command that reads the file on stdin and writes a readable snapshot to stdout, if there is one.
+        filter: Option<String>,
     },
 }
 
@@ -106,42 +110,48 @@ pub fn encode(snapshot: &Snapshot) -> (Vec<u8>, Digest) {
 /// Decodes and verifies the bytes of a snapshot file. The error describes the defect.
 pub fn decode(bytes: &[u8]) -> Result<(Snapshot, Digest), String> {
     let first = bytes.split(|byte| *byte == b'\n').next().unwrap_or_default();
-    if first != FORMAT.as_bytes() {
+    if bytes.is_empty() {
+        return Err("the file is empty".to_owned());
+    }
+    // A file that is cut off within its first line is reported as truncated below.
+    if first != FORMAT.as_bytes() && !FORMAT.as_bytes().starts_with(bytes) {
         return Err(match first.strip_prefix(b"metasrv-snapshot: ") {
             Some(format) => format!(
-                "it has format {}; this version knows 1: use the metactl that made it",
-                String::from_utf8_lossy(format).escape_debug()
+                "the snapshot has format \"{}\", but this version reads only format 1. Use the metactl that saved it",
+                String::from_utf8_lossy(format.get(..16).unwrap_or(format)).escape_debug()
             ),
-            None => "it is no snapshot: its first line is not \"metasrv-snapshot: 1\"".to_owned(),
+            None => "the file is not a snapshot: its first line is not \"metasrv-snapshot: 1\"".to_owned(),
         });
     }
     let end = bytes.windows(2).take(MAX_HEADER_BYTES).position(|two| two == b"\n\n");
-    let end = end.ok_or("it is truncated: its header has no end")?;
+    let end = end.ok_or("the file is truncated: it ends within the header")?;
     let (head, body) =
         (bytes.get(..=end).unwrap_or_default(), bytes.get(end.saturating_add(2)..).unwrap_or_default());
-    let head = std::str::from_utf8(head).map_err(|error| format!("its header is no text: {error}"))?;
+    let head = std::str::from_utf8(head)
+        .map_err(|error| format!("the file is damaged: the header is not valid UTF-8: {error}"))?;
     let mut lines = HeaderLines::default();
     let mut summed = String::new();
     for line in head.lines() {
         if line.starts_with(CHECKSUM_PREFIX) {
             summed.push_str(head.split(CHECKSUM_PREFIX).next().unwrap_or_default());
         }
-        let (name, value) =
-            line.split_once(": ").ok_or_else(|| format!("its header has a line without a name: {line:?}"))?;
+        let (name, value) = line
+            .split_once(": ")
+            .ok_or_else(|| format!("the file is damaged: the header has the invalid line {line:?}"))?;
         lines.0.insert(name, value);
     }
     let length: usize = lines.number("body-bytes")?;
     if body.len() != length {
         let what = if body.len() < length { "truncated" } else { "damaged" };
         return Err(format!(
-            "it is {what}: its header says {length} bytes of records, and there are {}",
+            "the file is {what}: the records should have {length} bytes, but have {}",
             body.len()
         ));
     }
     let digest = digest(summed.as_bytes(), body);
     if lines.text("sha256")? != hex(&digest) {
         return Err(format!(
-            "it is damaged: its header says sha256 {}, and what is there has {}",
+            "the file is damaged: its sha256 should be {}, but is {}",
             lines.text("sha256")?,
             hex(&digest)
         ));
@@ -149,7 +159,11 @@ pub fn decode(bytes: &[u8]) -> Result<(Snapshot, Digest), String> {
     let header = lines.header()?;
     let records = records(body)?;
     if header.records() != u64::try_from(records.len()).unwrap_or(u64::MAX) {
-        return Err(format!("its header says {} records, and there are {}", header.records(), records.len()));
+        return Err(format!(
+            "the file is damaged: the number of records should be {}, but is {}",
+            header.records(),
+            records.len()
+        ));
     }
     Ok((Snapshot { header, records }, digest))
 }
@@ -161,7 +175,8 @@ pub fn decode(bytes: &[u8]) -> Result<(Snapshot, Digest), String> {
 pub fn write(path: &Path, snapshot: &Snapshot) -> Result<(u64, Digest), FileError> {
     let failed = |what| move |source| FileError::Io { path: path.to_owned(), what, source };
     let (bytes, digest) = encode(snapshot);
-    let name = path.file_name().ok_or_else(|| failed("write it")(io::ErrorKind::IsADirectory.into()))?;
+    let name =
+        path.file_name().ok_or_else(|| failed("write the file")(io::ErrorKind::IsADirectory.into()))?;
     let beside = path.with_file_name(format!(".{}.{}.new", name.to_string_lossy(), std::process::id()));
     let written = (|| {
         let mut file = fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(&beside)?;
@@ -169,11 +184,13 @@ pub fn write(path: &Path, snapshot: &Snapshot) -> Result<(u64, Digest), FileErro
         file.sync_all()?;
         fs::read(&beside)
     })();
-    let put = written.map_err(failed("write it")).and_then(|back| match back == bytes {
-        true => fs::rename(&beside, path).map_err(failed("put it in its place")),
+    let put = written.map_err(failed("write the file")).and_then(|back| match back == bytes {
+        true => fs::rename(&beside, path).map_err(failed("rename the temporary file")),
         false => Err(FileError::Damaged {
             path: path.to_owned(),
-            why: "what is read back is not what was written".to_owned(),
+            why: "the file reads back differently than it was written, which suggests a faulty disk"
+                .to_owned(),
+            filter: None,
         }),
     });
     if let Err(error) = put {
@@ -182,9 +199,7 @@ pub fn write(path: &Path, snapshot: &Snapshot) -> Result<(u64, Digest), FileErro
         return Err(error);
     }
     let directory = path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    File::open(directory)
-        .and_then(|directory| directory.sync_all())
-        .map_err(failed("bring its name to the disk"))?;
+    File::open(directory).and_then(|directory| directory.sync_all()).map_err(failed("sync the directory"))?;
     Ok((u64::try_from(bytes.len()).unwrap_or(u64::MAX), digest))
 }
 
@@ -193,9 +208,24 @@ pub fn write(path: &Path, snapshot: &Snapshot) -> Result<(u64, Digest), FileErro
 /// # Errors
 /// [`FileError`] if the file is unreadable, corrupt, or not a snapshot.
 pub fn read(path: &Path) -> Result<(Snapshot, Digest), FileError> {
-    let bytes =
-        fs::read(path).map_err(|source| FileError::Io { path: path.to_owned(), what: "read it", source })?;
-    decode(&bytes).map_err(|why| FileError::Damaged { path: path.to_owned(), why })
+    let bytes = fs::read(path).map_err(|source| FileError::Io {
+        path: path.to_owned(),
+        what: "read the file",
+        source,
+    })?;
+    decode_file(path, &bytes)
+}
+
+/// Decodes `bytes`, the content of the file at `path`.
+///
+/// # Errors
+/// [`FileError::Damaged`], which also recognizes a snapshot that was compressed or converted as text.
+pub fn decode_file(path: &Path, bytes: &[u8]) -> Result<(Snapshot, Digest), FileError> {
+    decode(bytes).map_err(|why| {
+        let (why, filter) =
+            diagnosis::diagnose(bytes).map_or((why, None), |found| (found.cause, found.filter));
+        FileError::Damaged { path: path.to_owned(), why, filter }
+    })
 }
 
 /// Formats a checksum as lowercase hexadecimal.
@@ -220,8 +250,9 @@ fn records(mut body: &[u8]) -> Result<Vec<SavedRecord>, String> {
         let torn = || format!("record {} is cut off", records.len().saturating_add(1));
         let key = read_length_prefixed(&mut body).ok_or_else(torn)?;
         let value = read_length_prefixed(&mut body).ok_or_else(torn)?.to_vec();
-        let key = String::from_utf8(key.to_vec())
-            .map_err(|_| format!("the key of record {} is no text", records.len().saturating_add(1)))?;
+        let key = String::from_utf8(key.to_vec()).map_err(|_| {
+            format!("the key of record {} is not valid UTF-8", records.len().saturating_add(1))
+        })?;
         if records.last().is_some_and(|last| last.key >= key) {
             return Err(format!("record {key:?} is out of order"));
         }
@@ -245,25 +276,32 @@ struct HeaderLines<'a>(BTreeMap<&'a str, &'a str>);
 
 impl HeaderLines<'_> {
     fn text(&self, name: &str) -> Result<&str, String> {
-        self.0.get(name).copied().ok_or_else(|| format!("its header has no line {name:?}"))
+        self.0
+            .get(name)
+            .copied()
+            .ok_or_else(|| format!("the file is damaged: the header lacks the line {name:?}"))
     }
 
     fn number<N: std::str::FromStr>(&self, name: &str) -> Result<N, String> {
         let text = self.text(name)?;
-        text.parse().map_err(|_| format!("its header says {name}: {text:?}, which is no number"))
+        text.parse().map_err(|_| {
+            format!("the file is damaged: {name} in the header is {text:?}, which is not a number")
+        })
     }
 
     fn header(&self) -> Result<Header, String> {
         let counted = self.0.keys().filter_map(|name| Some((*name, name.strip_prefix(COUNT_PREFIX)?)));
         let counts = counted.map(|(name, part)| Ok((part.to_owned(), self.number(name)?)));
         let (installation, taken_at) = (self.text("installation")?, self.text("taken-at")?);
-        let taken_at: SystemTime = humantime::parse_rfc3339(taken_at)
-            .map_err(|error| format!("its header says taken-at: {taken_at:?}: {error}"))?;
+        let taken_at: SystemTime = humantime::parse_rfc3339(taken_at).map_err(|error| {
+            format!("the file is damaged: taken-at in the header is {taken_at:?}: {error}")
+        })?;
         let taken_at = taken_at.duration_since(UNIX_EPOCH).unwrap_or_default();
         Ok(Header {
             prefix: self.text("prefix")?.to_owned(),
-            installation: u64::from_str_radix(installation, 16)
-                .map_err(|_| format!("its header says installation: {installation:?}"))?,
+            installation: u64::from_str_radix(installation, 16).map_err(|_| {
+                format!("the file is damaged: installation in the header is {installation:?}")
+            })?,
             source: self.text("source")?.to_owned(),
             revision: self.number("revision")?,
             taken_at_ms: u64::try_from(taken_at.as_millis()).unwrap_or(u64::MAX),

@@ -53,18 +53,71 @@ fn what_is_wrong_is_named() {
     let altered = text.replacen("revision: 12", "revision: 13", 1).into_bytes();
     let newer = text.replacen("metasrv-snapshot: 1", "metasrv-snapshot: 2", 1).into_bytes();
     for (bytes, part) in [
-        (cut, "truncated: its header says"),
-        (longer, "damaged: its header says"),
-        (flipped, "damaged: its header says sha256"),
-        (altered, "damaged: its header says sha256"),
-        (newer, "format 2; this version knows 1"),
-        (bytes.get(..40).unwrap_or_default().to_vec(), "truncated: its header has no end"),
-        (b"hello\n".to_vec(), "no snapshot"),
-        (Vec::new(), "no snapshot"),
+        (cut, "truncated: the records should have"),
+        (longer, "damaged: the records should have"),
+        (flipped, "damaged: its sha256 should be"),
+        (altered, "damaged: its sha256 should be"),
+        (newer, "format \"2\", but this version reads only format 1"),
+        (bytes.get(..40).unwrap_or_default().to_vec(), "truncated: it ends within the header"),
+        (bytes.get(..9).unwrap_or_default().to_vec(), "truncated: it ends within the header"),
+        (b"hello\n".to_vec(), "not a snapshot"),
+        (Vec::new(), "the file is empty"),
     ] {
         let why = decode(&bytes).expect_err(part);
         assert!(why.contains(part), "{part:?} is not said: {why}");
     }
+}
+
+fn diagnose(bytes: &[u8]) -> (String, Option<String>) {
+    match decode_file(Path::new("a"), bytes) {
+        Err(FileError::Damaged { why, filter, .. }) => (why, filter),
+        other => panic!("{other:?}"),
+    }
+}
+
+/// Runs a shell filter over `input`.
+fn run_filter(filter: &str, input: &[u8]) -> Vec<u8> {
+    let file = tempfile::NamedTempFile::new().expect("a file");
+    fs::write(&file, input).expect("the file is writable");
+    let mut shell = std::process::Command::new("sh");
+    shell
+        .args(["-c", filter])
+        .stdin(file.reopen().expect("the file exists"))
+        .output()
+        .expect("sh runs")
+        .stdout
+}
+
+/// Checks that the cause is named, and that the offered command yields the original bytes.
+#[test]
+fn a_packed_or_converted_snapshot_is_repaired_by_the_offered_command() {
+    let (bytes, _) = encode(&snapshot(&[("installation", b"\xff\r\n\x80\n")]));
+    let crlf: Vec<u8> =
+        bytes.iter().flat_map(|byte| if *byte == b'\n' { vec![b'\r', b'\n'] } else { vec![*byte] }).collect();
+    let utf16: Vec<u8> = [0xff, 0xfe].into_iter().chain(bytes.iter().flat_map(|byte| [*byte, 0])).collect();
+    for (changed, cause) in [
+        (run_filter("gzip", &bytes), "compressed with gzip"),
+        (run_filter("base64", &bytes), "encoded as base64"),
+        (crlf.clone(), "CRLF line endings"),
+        (utf16, "converted to UTF-16"),
+        ([b"\xef\xbb\xbf", &bytes[..]].concat(), "byte order mark"),
+        ([&bytes[..], b"\n"].concat(), "extra bytes after the last record"),
+        ([b"reading all records\r\n", &crlf[..], b"FILE -\r\n"].concat(), "other text before the snapshot"),
+    ] {
+        let (why, filter) = diagnose(&changed);
+        assert!(why.contains(cause), "{cause}: {why}");
+        assert_eq!(run_filter(&filter.expect(cause), &changed), bytes, "{cause}");
+    }
+}
+
+#[test]
+fn no_repair_is_offered_if_a_conversion_destroyed_records() {
+    let (bytes, _) = encode(&snapshot(&[("installation", b"\xff")]));
+    let (why, filter) = diagnose(String::from_utf8_lossy(&bytes).replace('\n', "\r\n").as_bytes());
+    assert!(why.contains("CRLF") && why.contains("damaged"), "{why}");
+    assert_eq!(filter, None);
+    assert_eq!(diagnose(b"PK\x03\x04").0, "the file is a zip archive");
+    assert!(diagnose(&bytes[..bytes.len() - 1]).0.contains("truncated"));
 }
 
 #[test]
@@ -103,6 +156,6 @@ proptest! {
         if headed {
             bytes.splice(0..0, FORMAT.bytes().chain(*b"\nbody-bytes: 3\nsha256: a\n\n"));
         }
-        prop_assert!(decode(&bytes).is_err());
+        prop_assert!(decode_file(Path::new("a"), &bytes).is_err());
     }
 }
