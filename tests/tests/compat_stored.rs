@@ -189,7 +189,7 @@ async fn finish_restore(release: &str) {
     let (etcd, directory) = etcd_with(&Records::read(&kept(release, "half-restored.txt"))).await;
     let store = format!("--etcd-endpoints {}", etcd.endpoints().join(","));
     let found = metactl::bare(&format!("fsck {store}")).await;
-    assert!(found.code == 10 && found.data.contains("a restore was begun and is not finished"), "{found:?}");
+    assert!(found.code == 10 && found.data.contains("a snapshot restore has not finished"), "{found:?}");
     let restored =
         metactl::bare(&format!("snapshot restore {snapshot} {store} --yes --wait 2s -o json")).await.json();
     assert_eq!(restored["resumed"], true, "{restored}");

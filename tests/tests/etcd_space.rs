@@ -81,7 +81,10 @@ async fn out_of_space_leases_go_on_and_a_new_leader_takes_over() {
         .await
         .expect_err("written without space");
     assert_eq!(refused.code(), Code::Unavailable);
-    assert!(refused.message().contains("out of space: compact, defragment, then disarm"), "{refused}");
+    assert!(
+        refused.message().contains("out of space. For etcd, run `metactl etcd reclaim-space`"),
+        "{refused}"
+    );
     assert_eq!(cluster.replicas[first.replica].metric("metasrv_store_out_of_space").await, Ok(1.0));
     // A process that was never recorded is granted nothing, and holds nobody up.
     let mut stranger = FakeNode::new(Identity::datanode(9));
@@ -105,7 +108,7 @@ async fn out_of_space_leases_go_on_and_a_new_leader_takes_over() {
         named_by_all(&cluster, next).await;
         assert_eq!(places(&cluster, next.replica).await, before, "a region moved");
         let log = cluster.replicas[next.replica].process().log();
-        assert!(log.contains("leading a term that was reserved before"), "{log}");
+        assert!(log.contains("leading in a reserved term"), "{log}");
         assert_eq!(first_in_queue(&store).await.term, 0, "it was put somehow, and this shows nothing");
         leader = next;
     }
@@ -152,7 +155,7 @@ async fn without_a_standby_there_is_a_leader_again_when_there_is_space() {
     cluster.start_replica(0);
     eventually(LONG, "it says why it does not lead", async || {
         let log = cluster.replicas[0].process().log();
-        if log.contains("the store is out of space: compact, defragment, then disarm its alarm") {
+        if log.contains("the store is out of space. For etcd, run `metactl etcd reclaim-space`") {
             Ok(())
         } else {
             Err("it does not")

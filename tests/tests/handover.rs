@@ -22,8 +22,11 @@ use rustix::process::Signal;
 
 const LONG: Duration = Duration::from_secs(30);
 
-/// What the log of a successor says that was given its term.
-const BEGUN: &str = "this term has begun in the transaction that ended the one before";
+/// Returns whether a replica has logged that a handover started its term, in this or in the released wording.
+fn was_handed_term(log: &str) -> bool {
+    log.contains("the previous leader started this term in its handover")
+        || log.contains("this term has begun in the transaction that ended the one before")
+}
 
 fn keys() -> Keys {
     Keys::new("/metasrv")
@@ -86,7 +89,7 @@ async fn one_transaction_ends_a_term_and_begins_the_next() {
         assert_eq!(published.name, cluster.replicas[second.replica].name);
         assert_eq!(first_in_queue.mod_revision, ended_at, "not in one transaction");
         let log = cluster.replicas[second.replica].process().log();
-        assert!(log.contains(BEGUN), "{log}");
+        assert!(was_handed_term(&log), "{log}");
         fleet.wait_leased(2, second.term).await;
         leader = second;
     }
@@ -108,7 +111,7 @@ async fn a_deposition_begins_the_next_term_too() {
     let (begun, published) = (term(&store, second.term).await.0, queue(&store).await.swap_remove(0).1);
     assert_eq!((begun.name.as_str(), published.term), (published.name.as_str(), second.term));
     let log = cluster.replicas[second.replica].process().log();
-    assert!(log.contains(BEGUN), "{log}");
+    assert!(was_handed_term(&log), "{log}");
 }
 
 /// Goal: a successor that hangs at the moment at which its term begins costs that term, and no operator; when it wakes up it
@@ -134,7 +137,7 @@ async fn a_successor_that_hangs_by_then_is_passed_over() {
     .await;
     process.signal(Signal::CONT);
     next(&cluster, third, 3).await;
-    assert!(!process.log().contains(BEGUN), "it led a term that was over");
+    assert!(!was_handed_term(&process.log()), "it led a term that was over");
     assert_eq!(cluster.leader().await, third);
 }
 

@@ -59,7 +59,7 @@ async fn an_emptied_etcd_is_no_new_installation() {
     for replica in &cluster.replicas {
         eventually(LONG, "it has seen the installation", async || {
             let ready = replica.http("/readyz?verbose").await?;
-            if ready.body.contains("none was seen yet") { Err(ready.to_string()) } else { Ok(()) }
+            if ready.body.contains("not known yet") { Err(ready.to_string()) } else { Ok(()) }
         })
         .await;
     }
@@ -69,7 +69,7 @@ async fn an_emptied_etcd_is_no_new_installation() {
     // They cannot lead, so they are in the election queue only for moments.
     on_store(&cluster, "snapshot restore a.snapshot --yes")
         .await
-        .fails(5, &["nothing was changed", "metasrv-0", "metasrv-1", "End every replica"]);
+        .fails(5, &["nothing was changed", "metasrv-0", "metasrv-1", "Stop all replicas"]);
     let saved = on_store(&cluster, "snapshot save b.snapshot").await;
     assert!(saved.said.contains("nothing is stored"), "somebody has created an installation: {saved:?}");
 

@@ -81,7 +81,7 @@ async fn the_drill_of_the_book() {
                     records regions nodes procedures findings";
     assert_eq!(fields(&saved.json()), sorted(contents));
     assert_eq!((saved.json()["regions"].as_u64(), saved.json()["nodes"].as_u64()), (Some(6), Some(3)));
-    assert!(saved.said.contains("reading everything under /metasrv"), "{saved:?}");
+    assert!(saved.said.contains("reading all records under /metasrv"), "{saved:?}");
 
     // Time goes on: regions are created, moved and dropped, leaders change.
     let later: Vec<u64> =
@@ -106,7 +106,7 @@ async fn the_drill_of_the_book() {
     assert!(seen[&moved].epoch > before[&moved].epoch);
 
     let refused = on_store(&cluster, "snapshot restore first.snapshot --replace --yes").await;
-    refused.fails(5, &["metasrv-", "nothing was changed", "End every replica"]);
+    refused.fails(5, &["metasrv-", "nothing was changed", "Stop all replicas"]);
     stop_replicas(&mut cluster).await;
     let (revision, findings) = checked(&cluster).await;
     assert_eq!(findings, 0);
@@ -117,7 +117,7 @@ async fn the_drill_of_the_book() {
     for (line, code, part) in [
         ("cut --replace --yes", 1, "truncated"),
         ("flipped --replace --yes", 1, "sha256"),
-        ("other --replace --yes", 1, "no snapshot"),
+        ("other --replace --yes", 1, "not a snapshot"),
         ("absent --replace --yes", 4, "absent"),
         ("first.snapshot", 5, "not empty"),
         ("first.snapshot --replace", 2, "--yes"),
@@ -132,7 +132,7 @@ async fn the_drill_of_the_book() {
                  changed_keyspaces not_compared";
     assert_eq!(fields(&restored.json()), sorted(names), "{restored:?}");
     assert!(
-        restored.said.contains("waiting") && restored.said.contains("start the replicas"),
+        restored.said.contains("waiting") && restored.said.contains("Start the replicas"),
         "{restored:?}"
     );
     assert_eq!(checked(&cluster).await.1, 0);
@@ -163,10 +163,10 @@ async fn the_drill_of_the_book() {
     assert_eq!(cluster.leader().await, next, "nobody outranks it");
 
     for node in &cluster.datanodes {
-        assert!(!node.process().log().contains("answer of a lower term refused"), "datanode {}", node.id);
+        assert!(!node.process().log().contains("rejected a response from a deposed leader"), "datanode {}", node.id);
     }
     for replica in &cluster.replicas {
-        assert!(!replica.process().log().contains("the store was set back"), "{}", replica.name);
+        assert!(!replica.process().log().contains("the store was rolled back"), "{}", replica.name);
     }
     let lost = writers.check(&writers.regions()).await.unwrap();
     assert!(lost.is_empty(), "{lost:?}");
@@ -194,16 +194,16 @@ async fn nobody_leads_a_store_that_is_half_restored() {
     on_store(&cluster, "snapshot save a.snapshot -o json").await.json();
     stop_replicas(&mut cluster).await;
     let broken = on_store(&cluster, "snapshot restore a.snapshot --replace --yes --timeout 2s").await;
-    broken.fails(6, &["--timeout", "run it again"]);
+    broken.fails(6, &["--timeout", "Run the same command again"]);
     let found = on_store(&cluster, "fsck -o json").await;
     assert_eq!(found.code, 10);
-    assert!(found.data.contains("a restore was begun and is not finished"), "{found:?}");
+    assert!(found.data.contains("a snapshot restore has not finished"), "{found:?}");
     on_store(&cluster, "snapshot save b.snapshot").await.fails(5, &["not finished"]);
 
     cluster.start_replica(0);
     eventually(LONG, "the replica says why it does not lead", async || {
         let log = cluster.replicas[0].process().log();
-        if log.contains("a restore of the store was begun") { Ok(()) } else { Err("it has not said so") }
+        if log.contains("a snapshot restore has not finished") { Ok(()) } else { Err("it has not said so") }
     })
     .await;
     stop_replicas(&mut cluster).await;
@@ -221,7 +221,7 @@ async fn an_embedded_store_is_saved_and_restored_elsewhere() {
     cluster.create_regions(2, None).await;
     on_store(&cluster, "snapshot save a.snapshot")
         .await
-        .fails(1, &["another process has it open", "end it first"]);
+        .fails(1, &["another process has the store open", "end it first"]);
     stop_replicas(&mut cluster).await;
     on_store(&cluster, "snapshot save a.snapshot -o json").await.json();
     let absent = metactl::bare("snapshot save a.snapshot --embedded /nonexistent/dir").await;

@@ -46,7 +46,9 @@ async fn a_leader_that_hears_of_a_higher_term_leads_above_it() {
         let _ = node.beat().await;
         let second = cluster.leader_after(500).await;
         assert_eq!(second.term, 501);
-        assert!(cluster.replicas[first.replica].process().log().contains("the store was set back"));
+        let log = cluster.replicas[first.replica].process().log();
+        // The second wording is that of the released versions, beside which this test also runs.
+        assert!(log.contains("the store was rolled back") || log.contains("the store was set back"), "{log}");
 
         let began = tokio::time::Instant::now();
         let replica = &cluster.replicas[second.replica];

@@ -75,10 +75,14 @@ pub enum NoSuccessorReason {
 impl std::fmt::Display for NoSuccessorReason {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(match self {
-            NoSuccessorReason::NotFirst => "the leader's own key is not the oldest",
-            NoSuccessorReason::Alone => "nobody else stands in the queue",
-            NoSuccessorReason::Unreadable => "what the next in the queue says of itself makes no sense",
-            NoSuccessorReason::Older => "the next in the queue is of a version that begins its terms itself",
+            NoSuccessorReason::NotFirst => "the leader is not first in the election queue",
+            NoSuccessorReason::Alone => "no other replica is in the election queue",
+            NoSuccessorReason::Unreadable => {
+                "the record of the next replica in the election queue cannot be decoded"
+            }
+            NoSuccessorReason::Older => {
+                "the next replica in the election queue is too old for a direct handover"
+            }
         })
     }
 }

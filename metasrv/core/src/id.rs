@@ -118,11 +118,15 @@ impl NodeKey {
 
 impl fmt::Display for NodeKey {
     /// Formats the key as `datanode-3`, or as `datanode-7/3` in a cluster other than 0.
+    ///
+    /// The alternate form `{:#}` is for sentences: `datanode 3`, or `datanode 3 of cluster 7`.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if self.cluster.0 == 0 {
-            write!(f, "{}-{}", self.role, self.id)
-        } else {
-            write!(f, "{}-{}/{}", self.role, self.cluster, self.id)
+        let NodeKey { role, cluster, id } = self;
+        match (f.alternate(), cluster.0) {
+            (false, 0) => write!(f, "{role}-{id}"),
+            (false, _) => write!(f, "{role}-{cluster}/{id}"),
+            (true, 0) => write!(f, "{role} {id}"),
+            (true, _) => write!(f, "{role} {id} of cluster {cluster}"),
         }
     }
 }

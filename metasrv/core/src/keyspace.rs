@@ -47,18 +47,30 @@ impl fmt::Display for InvalidKeyspace {
         match self {
             InvalidKeyspace::Name(name) => write!(
                 f,
-                "{name:?} is no name of a keyspace: up to {MAX_NAME_BYTES} letters (a to z), digits and hyphens, a letter first"
+                "{name:?} is not a valid keyspace name: use up to {MAX_NAME_BYTES} lowercase letters, \
+                 digits and hyphens, starting with a letter"
             ),
+            InvalidKeyspace::Regions(0) => f.write_str("a keyspace needs at least 1 region"),
             InvalidKeyspace::Regions(regions) => {
                 write!(
                     f,
-                    "{regions} regions are too many: a keyspace begins with {MAX_INITIAL_REGIONS} at most"
+                    "{regions} regions are too many: a new keyspace can have at most \
+                     {MAX_INITIAL_REGIONS}"
                 )
             }
+            // Only a hash keyspace rejects a bound of such a length.
+            InvalidKeyspace::Length { bytes: bytes @ 1..=BOUND_BYTES, .. } => write!(
+                f,
+                "a bound in a hash keyspace is a hash of exactly {HASH_BYTES} bytes, such as \
+                 0x8000000000000000, but this one has {bytes}"
+            ),
             InvalidKeyspace::Length { place, bytes } => {
-                write!(f, "bound {place} has {bytes} bytes: it must have 1 to {BOUND_BYTES}")
+                write!(f, "bound {place} has {bytes} bytes, but must have 1 to {BOUND_BYTES}")
             }
-            InvalidKeyspace::Order { place } => write!(f, "bound {place} is not above the one before it"),
+            InvalidKeyspace::Order { place } => write!(
+                f,
+                "bounds must be in ascending order, but bound {place} is not above the previous one"
+            ),
         }
     }
 }
@@ -130,36 +142,44 @@ pub fn ranges(bounds: &[Vec<u8>]) -> Vec<(Vec<u8>, Vec<u8>)> {
 
 /// Describes the first gap or overlap in a keyspace's ranges, which must be sorted by start key. Returns
 /// `None` if they cover every key exactly once.
+///
+/// Keys appear in hexadecimal. [`describe_gap_or_overlap`] takes another notation.
 pub fn find_gap_or_overlap<'a>(ranges: impl Iterator<Item = (&'a [u8], &'a [u8])>) -> Option<String> {
+    describe_gap_or_overlap(ranges, |key| {
+        key.iter().fold("0x".to_owned(), |hex, byte| format!("{hex}{byte:02x}"))
+    })
+}
+
+/// Like [`find_gap_or_overlap`], but prints each bound with `format`.
+pub fn describe_gap_or_overlap<'a>(
+    ranges: impl Iterator<Item = (&'a [u8], &'a [u8])>,
+    format: impl Fn(&[u8]) -> String,
+) -> Option<String> {
     let mut end: Option<&[u8]> = None;
     for (start, next) in ranges {
         match end {
             None if !start.is_empty() => {
-                return Some(format!("no region has the keys below {}", start.escape_ascii()));
+                return Some(format!("no region has the keys below {}", format(start)));
             }
-            Some([]) => return Some(format!("two regions have the keys from {} on", start.escape_ascii())),
+            Some([]) if start.is_empty() => return Some("two regions have the lowest keys".to_owned()),
+            Some([]) => return Some(format!("two regions have the keys from {} on", format(start))),
             Some(end) if end < start => {
-                return Some(format!(
-                    "no region has the keys from {} to {}",
-                    end.escape_ascii(),
-                    start.escape_ascii()
-                ));
+                return Some(format!("no region has the keys from {} to {}", format(end), format(start)));
+            }
+            Some(end) if start.is_empty() => {
+                return Some(format!("two regions have keys below {}", format(end)));
             }
             Some(end) if end > start => {
-                return Some(format!(
-                    "two regions have the keys from {} to {}",
-                    start.escape_ascii(),
-                    end.escape_ascii()
-                ));
+                return Some(format!("two regions have the keys from {} to {}", format(start), format(end)));
             }
             None | Some(_) => {}
         }
         end = Some(next);
     }
     match end {
-        None => Some("it has no regions".to_owned()),
+        None => Some("the keyspace has no regions".to_owned()),
         Some([]) => None,
-        Some(end) => Some(format!("no region has the keys from {} on", end.escape_ascii())),
+        Some(end) => Some(format!("no region has the keys from {} on", format(end))),
     }
 }
 

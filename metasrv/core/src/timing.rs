@@ -109,7 +109,7 @@ impl Timing {
         demand(
             self.region_lease >= Duration::from_secs(1),
             "region-lease",
-            "must be at least 1s: public peers count leases in seconds".to_owned(),
+            "must be at least 1s: the public protocol counts leases in seconds".to_owned(),
         );
         demand(self.region_lease <= MAX_LEASE, "region-lease", format!("must be at most {MAX_LEASE:?}"));
         violations

@@ -4,6 +4,7 @@
 //! `metactl` reads it directly.
 
 use metasrv_base::config::setting::StoreFlags;
+use metasrv_base::format::format_count;
 use metasrv_proto::admin::{CheckStoreResponse, Finding};
 use metasrv_report::text::cell;
 use metasrv_store::snapshot::check::check_store;
@@ -73,12 +74,18 @@ impl FsckReport {
     fn fail_on_findings(&self) -> Result<(), Failure> {
         match self.findings.len() {
             0 => Ok(()),
-            count => {
-                Err(Failure::new(Exit::Unhealthy, format!("{count} findings in {} records", self.records))
-                    .with_advice(
-                        "Change nothing by hand: keep this output and a snapshot of etcd, and report it.",
-                    ))
-            }
+            count => Err(Failure::new(
+                Exit::Unhealthy,
+                format!(
+                    "found {} in {}",
+                    format_count(count, "problem"),
+                    format_count(self.records, "record")
+                ),
+            )
+            .with_advice(
+                "Do not edit the store. Keep this output and a snapshot of etcd, and report the \
+                         problem.",
+            )),
         }
     }
 }

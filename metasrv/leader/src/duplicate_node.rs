@@ -29,7 +29,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// The error for a process whose node id is in use by another live process.
 #[derive(thiserror::Error, Clone, PartialEq, Eq, Debug)]
 #[error(
-    "{node} is in use: its process at {serves} is alive, so the one at {refused} is refused; give one of them another --node-id and an empty --data directory"
+    "the id of {node:#} is in use by the running process at {serves}, so the process at {refused} is \
+     refused. Start one of them with another --node-id and an empty --data directory"
 )]
 pub struct NodeIdInUse {
     node: NodeKey,

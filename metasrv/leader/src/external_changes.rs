@@ -30,12 +30,12 @@ impl Leader {
                 });
                 if removed {
                     self.metrics.regions.dec();
-                    tracing::error!(term = %self.leadership.term, region = %id, %node, "a route was deleted by somebody else than its leader");
+                    tracing::error!(term = %self.leadership.term, region = %id, %node, "a route was deleted from the store by another writer");
                     self.record_event(event::region_dropped(
                         node,
                         id,
                         Epoch(0),
-                        "its route was deleted by hand",
+                        "another writer deleted the route from the store",
                     ));
                 }
                 continue;
@@ -47,7 +47,7 @@ impl Leader {
             if revision.is_some_and(|revision| revision >= stored.mod_revision) {
                 continue;
             }
-            tracing::error!(term = %self.leadership.term, region = %id, %home, "a route was changed by somebody else than its leader");
+            tracing::error!(term = %self.leadership.term, region = %id, %home, "a route was changed in the store by another writer");
             let epoch = known.map_or(Epoch(0), |(_, epoch)| epoch).max(Epoch(route.epoch));
             if let Some((at, _)) = known.filter(|(at, _)| *at == home) {
                 if let Some(mut entry) = self.nodes.get_mut(&at) {
@@ -75,7 +75,7 @@ impl Leader {
         if entry.record_revision == revision {
             return;
         }
-        tracing::error!(term = %self.leadership.term, %node, "the record of a node was changed by somebody else than its leader");
+        tracing::error!(term = %self.leadership.term, %node, "a node record was changed in the store by another writer");
         entry.record_revision = revision;
         if let Some(Ok(record)) = found.map(record::decode::<NodeRecord>) {
             entry.holder =

@@ -174,7 +174,10 @@ impl Leader {
         let storages: std::collections::BTreeSet<_> = leaders.iter().filter_map(storage_of).collect();
         storages.into_iter().find_map(|(cluster, storage)| {
             if storage.is_empty() {
-                return Some("regions on an unnamed storage get no followers: implement RegionServer::storage".to_owned());
+                return Some(
+                    "regions on an unnamed storage get no followers: implement RegionServer::storage"
+                        .to_owned(),
+                );
             }
             let able = self.nodes.iter().filter(|entry| {
                 entry.key().cluster == cluster
@@ -185,8 +188,8 @@ impl Leader {
             let (able, needed) = (able.count(), followers as usize + 1);
             (able < needed).then(|| {
                 format!(
-                    "a leader and its followers need {needed} datanodes that support followers, and storage {storage} has \
-                     {able}: add or upgrade datanodes"
+                    "a region's writer and its followers need {needed} datanodes that support followers, but \
+                     storage {storage} has {able}. Add or upgrade datanodes"
                 )
             })
         })

@@ -23,6 +23,7 @@ use metasrv_proto::admin::{
     ConfigureKeyspaceRequest, KeyRange, Keyspace, KeyspaceRecord, KeyspaceSettings, KeyspaceState,
     StoredEvent,
 };
+use metasrv_store::missing::format_named;
 use metasrv_store::schema::event;
 use metasrv_store::schema::keyspace::{keyspace_to_proto, settings_with_defaults};
 use metasrv_store::schema::record::{self, Versioned};
@@ -76,17 +77,18 @@ pub struct NewKeyspace {
 #[derive(Debug, thiserror::Error)]
 pub enum KeyspaceError {
     /// A keyspace with this name already exists.
-    #[error("there is a keyspace {0} already")]
+    #[error("keyspace {0} already exists")]
     Taken(String),
-    /// No keyspace with this name exists.
-    #[error("there is no keyspace {0}")]
+    /// No keyspace with this name exists. Holds the message, which names those that do.
+    #[error("{0}")]
     Missing(String),
     /// The limit on the number of keyspaces is reached.
-    #[error("there are {MAX_KEYSPACES} keyspaces, and no more are allowed")]
+    #[error("the limit of {MAX_KEYSPACES} keyspaces is reached. Drop a keyspace first")]
     TooMany,
     /// The limit on the total number of keyspace regions would be exceeded. Holds the current total.
     #[error(
-        "keyspaces may have {MAX_KEYSPACE_REGIONS} regions together, and have {0}: merge some, or drop a keyspace"
+        "all keyspaces together can have at most {MAX_KEYSPACE_REGIONS} regions, and already have {0}. \
+         Merge regions, or drop a keyspace"
     )]
     TooManyRegions(usize),
     /// The keyspace's regions could not be created.
@@ -96,7 +98,7 @@ pub enum KeyspaceError {
     #[error(transparent)]
     Store(#[from] CommitError),
     /// The keyspace could not be dropped, because the routes of its regions kept changing.
-    #[error("the routes of its regions were changed by something else again and again; try once more")]
+    #[error("the keyspace is only partly dropped, because its routes kept changing. Repeat the command")]
     Busy,
 }
 
@@ -172,7 +174,8 @@ impl Leader {
             Ok(created) => Ok((keyspace_to_proto(&name, &record, ranges.len()), created)),
             Err(error) => {
                 if let Err(left) = self.delete_keyspace(&mut known, &name).await {
-                    tracing::warn!(keyspace = name, %left, "what was made of a keyspace stays until it is dropped, or another replica leads");
+                    tracing::warn!(keyspace = name, %left, "failed to remove a partly created keyspace; it remains until it is dropped or \
+                         the leader changes");
                 }
                 Err(error)
             }
@@ -202,7 +205,7 @@ impl Leader {
             }
         }
         let spans = (storages.len() > 1).then(|| {
-            let each = storages.iter().map(|(storage, nodes)| format!("{storage} (datanode {})", format_list(nodes)));
+            let each = storages.iter().map(|(storage, nodes)| format!("{storage} ({})", format_named("datanode", nodes)));
             format!(
                 "datanodes with {} different storages may get regions of keyspace {name}: {}. A region never leaves its storage. If \
                  these are different services, start each datanode with the keyspaces that it serves (datanode run --keyspaces), then \
@@ -261,7 +264,8 @@ impl Leader {
         let name = &change.name;
         let mut known = self.keyspaces.records.lock().await;
         let held = known.get(name).filter(|held| held.value.state() == KeyspaceState::Ready);
-        let mut record = held.map(|held| held.value.clone()).ok_or(KeyspaceError::Missing(name.clone()))?;
+        let missing = || KeyspaceError::Missing(self.keyspace_not_found(name));
+        let mut record = held.ok_or_else(missing)?.value.clone();
         let before = settings_with_defaults(record.settings.as_ref());
         let after = settings_with_defaults(Some(&KeyspaceSettings {
             auto: change.auto.unwrap_or(before.auto),
@@ -286,8 +290,8 @@ impl Leader {
     /// [`KeyspaceError`] if the keyspace does not exist, a write fails, or its routes keep changing.
     pub async fn drop_keyspace(&self, name: &str, reason: &str) -> Result<usize, KeyspaceError> {
         let mut known = self.keyspaces.records.lock().await;
-        let mut record =
-            known.get(name).map(|held| held.value.clone()).ok_or(KeyspaceError::Missing(name.to_owned()))?;
+        let missing = || KeyspaceError::Missing(self.keyspace_not_found(name));
+        let mut record = known.get(name).ok_or_else(missing)?.value.clone();
         record.set_state(KeyspaceState::Dropping);
         self.write_keyspace(&mut known, name, &record, Some(event::keyspace_dropped(name, reason))).await?;
         self.delete_keyspace(&mut known, name).await
@@ -305,10 +309,14 @@ impl Leader {
             for name in left {
                 match self.delete_keyspace(&mut known, &name).await {
                     Ok(regions) => {
-                        tracing::info!(keyspace = name, regions, "what was left of a keyspace is gone");
+                        tracing::info!(
+                            keyspace = name,
+                            regions,
+                            "removed a partly created or partly dropped keyspace"
+                        );
                     }
                     Err(error) => {
-                        tracing::warn!(keyspace = name, %error, "what is left of a keyspace cannot be taken away yet");
+                        tracing::warn!(keyspace = name, %error, "failed to remove a partly created or partly dropped keyspace; retrying");
                         is_done = false;
                     }
                 }

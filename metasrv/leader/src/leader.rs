@@ -98,7 +98,7 @@ impl Leader {
         tracing::warn!(
             term = %self.leadership.term, nodes, full_rate_nodes = self.leadership.timing.full_rate_nodes, from = ?present, to = ?interval,
             at_its_end = pacing::is_interval_capped(&self.leadership.timing, nodes),
-            "the heartbeat interval follows the size of the fleet"
+            "adjusted the heartbeat interval to the number of nodes"
         );
     }
 
@@ -161,7 +161,7 @@ impl Leader {
             Verdict::Appended => {}
             Verdict::Stale { known } => tracing::warn!(
                 term = %self.leadership.term, %node, node_epoch = process.epoch, known,
-                "stats of an older process of this node are ignored"
+                "ignoring stats from an older process of this node"
             ),
             Verdict::Flush => {
                 let Some(batch) = entry.stats.drain() else { return };

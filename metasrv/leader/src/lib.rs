@@ -20,6 +20,7 @@ pub mod mailbox;
 mod node;
 mod node_state;
 mod node_table;
+mod not_found;
 mod old_leases;
 mod placement_table;
 mod placements;
@@ -61,6 +62,7 @@ pub use loop_channel::{
 pub use node::{MAX_DELETIONS_PER_TXN, last_grant};
 pub use node_state::{Node, ProbeState};
 pub use node_table::NodeTable;
+pub use not_found::node_arguments;
 pub use placement_table::{Placement, PlacementTable};
 pub use placements::{FollowerSelection, PlacementChange};
 pub use ranges::{RangeRegion, SplitOrigin};

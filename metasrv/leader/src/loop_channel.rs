@@ -87,13 +87,13 @@ pub enum ControlError {
     #[error("{}", metasrv_base::wire::NOT_LEADING)]
     NotLeading,
     /// The term ended while the command was running. The outcome is unknown.
-    #[error("leadership ended; whether this was done is unknown")]
+    #[error("the leader changed during the command, so its outcome is unknown")]
     Ended,
     /// The command queue is full. Nothing was changed.
-    #[error("too many commands wait; nothing was done")]
+    #[error("the leader is busy with other commands, and changed nothing. Retry in a few seconds")]
     Busy,
     /// The control loop did not reply in time. The outcome is unknown.
-    #[error("no answer within {COMMAND_TIMEOUT:?}; whether this was done is unknown")]
+    #[error("the leader did not finish the command within {COMMAND_TIMEOUT:?}, so its outcome is unknown")]
     TimedOut,
     /// The object that the command refers to does not exist.
     #[error("{0}")]

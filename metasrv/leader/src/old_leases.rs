@@ -61,7 +61,7 @@ impl Leader {
         while self.leadership.old_leases_expired_at() == BootTime::MAX {
             match self.compute_takeover_wait().await {
                 Ok(wait) => {
-                    tracing::info!(term = %self.leadership.term, ?wait, "the records of all earlier terms are read");
+                    tracing::info!(term = %self.leadership.term, ?wait, "read the records of all earlier terms");
                     self.leadership.old_leases_expired_at.set(read_back + wait);
                 }
                 Err(error) => {
@@ -86,14 +86,14 @@ impl Leader {
         self.remove_lost_frontends();
         while let Err(error) = self.try_to_settle().await {
             if !self.leadership.wait_before_retry(&error).await {
-                tracing::warn!(term = %self.leadership.term, %error, "could not record that earlier terms are settled");
+                tracing::warn!(term = %self.leadership.term, %error, "failed to record that the leases of earlier terms have expired");
                 return;
             }
         }
-        tracing::info!(term = %self.leadership.term, "settled: nothing granted in earlier terms is valid any more");
+        tracing::info!(term = %self.leadership.term, "settled: all leases of earlier terms have expired");
         while let Err(error) = self.writer.delete_older_records().await {
             if !self.leadership.wait_before_retry(&error).await {
-                tracing::warn!(term = %self.leadership.term, %error, "the records of earlier terms are left to the next leader");
+                tracing::warn!(term = %self.leadership.term, %error, "failed to delete the records of earlier terms; the next leader will retry");
                 return;
             }
         }

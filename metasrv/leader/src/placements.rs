@@ -71,7 +71,8 @@ impl Leader {
         followers: u32,
         reason: &str,
     ) -> Result<(Vec<NodeKey>, usize), ControlError> {
-        let regions: Vec<(RegionId, NodeKey)> = self.select_plain_regions(selection)?.into_iter().collect();
+        let regions: Vec<(RegionId, NodeKey)> =
+            self.select_plain_regions(selection, followers)?.into_iter().collect();
         let reason: String = reason.chars().take(MAX_REASON_CHARS).collect();
         let mut changed = 0;
         for chunk in regions.chunks(MAX_PLACEMENTS_PER_TXN) {
@@ -115,6 +116,7 @@ impl Leader {
     fn select_plain_regions(
         &self,
         selection: &FollowerSelection,
+        followers: u32,
     ) -> Result<BTreeMap<RegionId, NodeKey>, ControlError> {
         let mut selected = BTreeMap::new();
         for entry in self.nodes.iter() {
@@ -132,8 +134,8 @@ impl Leader {
             for (id, route) in routes {
                 if let Some(name) = route.range().and(route.group()) {
                     return Err(ControlError::Refused(format!(
-                        "region {id} belongs to keyspace {name}, whose setting applies: run `metactl keyspace set {name} \
-                         --followers N`"
+                        "region {id} belongs to keyspace {name}, which sets its followers. Run \
+                         `metactl keyspace set {name} --followers {followers}`"
                     )));
                 }
                 selected.insert(*id, *entry.key());
@@ -141,13 +143,11 @@ impl Leader {
         }
         let missing = match selection {
             FollowerSelection::Regions(ids) => {
-                ids.iter().find(|id| !selected.contains_key(id)).map(|id| format!("there is no region {id}"))
+                ids.iter().find(|id| !selected.contains_key(id)).map(|id| self.region_not_found(*id))
             }
-            FollowerSelection::Group(cluster, label) => selected.is_empty().then(|| {
-                format!(
-                    "cluster {cluster} has no region in group {label}: `metactl region list` shows the groups"
-                )
-            }),
+            FollowerSelection::Group(cluster, label) => {
+                selected.is_empty().then(|| self.group_not_found(*cluster, label))
+            }
         };
         missing.map_or(Ok(selected), |why| Err(ControlError::NotFound(why)))
     }

@@ -59,7 +59,7 @@ pub enum SplitOrigin {
 
 /// The error for a keyspace name that does not exist.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("there is no keyspace {0}")]
+#[error("{0}")]
 pub struct KeyspaceNotFound(String);
 
 /// A pending route write, with the attributes of the new route.
@@ -90,7 +90,7 @@ impl Leader {
                 }
             }
         }
-        if is_there { Ok(None) } else { Err(KeyspaceNotFound(keyspace.to_owned())) }
+        if is_there { Ok(None) } else { Err(KeyspaceNotFound(self.keyspace_not_found(keyspace))) }
     }
 
     /// Splits a region at the key `at`, which must lie inside its range and after its start key. Returns the
@@ -132,7 +132,7 @@ impl Leader {
         let placement =
             placement.map(|it| PlacementChange { region: child, placement: Placement { revision: 0, ..it } });
         writes.extend(placement.iter().map(|change| self.placement_write(change)));
-        let change = event::region_split(node, (*region, child), next, at, reason);
+        let change = event::region_split(node, (*region, child), next, &right, reason);
         let began = event::region_created(node, child, next, &format!("split off region {region}"));
         writes.extend(self.writer.timeline_entry(vec![change, began]));
         // The id counter must be the last write: `reconcile_region_counter` expects it there after a
@@ -185,8 +185,7 @@ impl Leader {
             change: Change::Delete { key: self.writer.keys.region(right.region) },
             expected_mod_revision: revision,
         };
-        let change =
-            event::region_merged(node, (left.region, right.region), next, &right.range.start, reason);
+        let change = event::region_merged(node, (left.region, right.region), next, &right.range, reason);
         let ended = event::region_dropped(
             node,
             right.region,

@@ -50,13 +50,13 @@ const MAX_REASON_BYTES: usize = 128;
 #[derive(Debug, thiserror::Error)]
 pub enum CreateError {
     /// No datanode is connected.
-    #[error("no datanode of cluster {0} is connected: there is nothing to place a region on")]
+    #[error("no datanode of cluster {0} is connected, so no region can be placed. Start a datanode first")]
     NotEnoughDatanodes(ClusterId),
-    /// The requested datanode is unknown or not connected.
-    #[error("{0} is not connected: start it, or leave the choice to metasrv")]
-    NoSuchNode(NodeKey),
+    /// The requested datanode is unknown or not connected. Holds the message.
+    #[error("{0}")]
+    NoSuchNode(String),
     /// The requested datanode cannot take regions.
-    #[error("{node} cannot take regions: {why}")]
+    #[error("{node:#} cannot take regions: {why}")]
     Unfit {
         /// The requested datanode.
         node: NodeKey,
@@ -70,7 +70,7 @@ pub enum CreateError {
     #[error(transparent)]
     Control(#[from] ControlError),
     /// The store rejected the write, or the term has ended.
-    #[error("{created} of {count} regions were created: {error}")]
+    #[error("created only {created} of {count} regions: {error}")]
     Store {
         /// Number of regions created before the error.
         created: usize,
@@ -202,7 +202,7 @@ impl Leader {
         let outcome = match mailbox.push(node, header, message) {
             Ok(()) => "sent",
             Err(error) => {
-                tracing::debug!(%error, "an instruction waits for the node's next heartbeat");
+                tracing::debug!(%error, "failed to send an instruction; the next heartbeat response will carry it");
                 "not_sent"
             }
         };
@@ -220,7 +220,7 @@ impl Leader {
             found.iter().flatten().filter_map(|record| self.writer.keys.parse_region(&record.key)).max();
         let taken = taken.map_or(0, |region| region.0);
         tracing::error!(
-            term = %self.leadership.term, counted, taken, "the counter of region ids was changed by somebody else than the leader"
+            term = %self.leadership.term, counted, taken, "the region id counter was changed in the store by another writer"
         );
         *sequence = RegionIdCounter { last: sequence.last.max(counted).max(taken), revision };
     }
@@ -309,7 +309,12 @@ impl Leader {
         if let Some(id) = wanted.on {
             let node = NodeKey::datanode(cluster, id);
             if !pushers.is_connected(&node) || !self.nodes.contains_key(&node) {
-                return Err(CreateError::NoSuchNode(node));
+                return Err(CreateError::NoSuchNode(match self.nodes.contains_key(&node) {
+                    true => {
+                        format!("{node:#} is not connected. Start it, or omit --on to let metasrv choose")
+                    }
+                    false => self.datanode_not_found(&node),
+                }));
             }
             let known = scheduling.get(&node);
             let why = match known.map_or(SchedulingState::Schedulable, |known| known.state) {
@@ -370,8 +375,8 @@ impl Leader {
             }
             0 => Err(CreateError::Excluded(no_candidate_reason(&candidates, cluster, None, wanted.needs()))),
             fitting => Err(CreateError::Excluded(format!(
-                "the datanodes of cluster {cluster} have room for only {fitting} of {} regions: add a datanode, or raise \
-                 their limits (datanode run --max-regions)",
+                "the datanodes of cluster {cluster} have room for only {fitting} of {} regions. Add a \
+                 datanode, or restart the datanodes with a higher --max-regions",
                 wanted.count
             ))),
         }
@@ -414,7 +419,7 @@ fn named_node_exclusion(node: &Node, incoming: usize, wanted: &NewRegions<'_>) -
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum RelocateError {
     /// The region's route was changed concurrently. Nothing was written.
-    #[error("the route of region {0} was changed by something else meanwhile")]
+    #[error("another operation changed the route of region {0}. Repeat the command")]
     Moved(RegionId),
     /// The changes exceed the transaction size limit. Nothing was written.
     #[error("{0} changes do not fit into one transaction")]
@@ -567,11 +572,11 @@ pub fn no_candidate_reason<'n>(
     let mut why = format!("no {other}datanode of cluster {cluster} can take a region");
     for (place, candidate) in others.iter().take(MAX_LISTED_CANDIDATES).enumerate() {
         let separator = if place == 0 { ':' } else { ';' };
-        let node = NodeKey::datanode(cluster, candidate.node);
+        let node = candidate.node;
         // Writing to a string does not fail.
         let _ = match candidate.exclusion_for(except, suitable, needs) {
-            Some(by) => write!(why, "{separator} {node}: {by}"),
-            None => write!(why, "{separator} {node}: nothing is against it now"),
+            Some(by) => write!(why, "{separator} datanode {node}: {by}"),
+            None => write!(why, "{separator} datanode {node}: eligible again"),
         };
     }
     if let Some(more) = others.len().checked_sub(MAX_LISTED_CANDIDATES).filter(|more| *more > 0) {
@@ -594,7 +599,7 @@ mod tests {
         let why = no_candidate_reason(&candidates, ClusterId(0), Some(NodeId(3)), "");
         assert_eq!(
             why,
-            "no other datanode of cluster 0 can take a region: datanode-1: it is cordoned; datanode-2: it is lost"
+            "no other datanode of cluster 0 can take a region: datanode 1: it is cordoned; datanode 2: it is lost"
         );
         assert_eq!(no_candidate_reason(&[], ClusterId(7), None, ""), "there is no datanode in cluster 7");
     }
@@ -605,6 +610,6 @@ mod tests {
             .map(|id| Candidate { scheduling: SchedulingState::Cordoned, ..Candidate::new(NodeId(id), 0) })
             .collect();
         let why = no_candidate_reason(&candidates, ClusterId(0), None, "");
-        assert!(why.ends_with("datanode-8: it is cordoned; and 12 more"), "{why}");
+        assert!(why.ends_with("datanode 8: it is cordoned; and 12 more"), "{why}");
     }
 }

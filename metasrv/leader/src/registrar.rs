@@ -52,7 +52,7 @@ pub async fn run(leader: Arc<Leader>, mut requests: mpsc::Receiver<RegistrarRequ
         let nodes: Vec<NodeKey> = batch.iter().filter_map(RegistrarRequest::node).collect();
         let _serial = leader.writer.metadata.lock().await;
         if let Err(error) = leader.process_requests(batch).await {
-            tracing::warn!(term = %leader.leadership.term, %error, "processes could not be recorded; they ask again");
+            tracing::warn!(term = %leader.leadership.term, %error, "failed to record new node processes; retrying at their next heartbeat");
         }
         for node in nodes {
             if let Some(mut entry) = leader.nodes.get_mut(&node) {
@@ -125,7 +125,7 @@ impl Leader {
                 }
                 RegistrarRequest::RaiseAbove { node, held } => {
                     let raises = self.nodes.raises_above(&node, &held);
-                    let why = "the node reported higher epochs";
+                    let why = "the datanode reported higher epochs";
                     result = result.and(self.raise_epochs(&node, &raises, None, why).await);
                 }
                 RegistrarRequest::RenameStorage { node, process, storage } => {
@@ -163,7 +163,7 @@ impl Leader {
         recording: PendingProcess,
     ) -> Result<PendingProcess, CommitError> {
         let raises = self.nodes.raises_for_successor(&recording.node);
-        let why = "a new process of the node";
+        let why = "the datanode restarted";
         self.raise_epochs(&recording.node, &raises, Some(&recording.storage), why).await?;
         Ok(recording)
     }
@@ -309,7 +309,8 @@ impl Leader {
             if without_data > 0 {
                 tracing::error!(
                     term = %self.leadership.term, %node, regions = without_data,
-                    "the node came with another storage than its regions' data is in: they wait for one that has it"
+                    "a datanode restarted with a different storage; its regions wait for a datanode that \
+                     has their data"
                 );
                 self.mark_unserved(&node);
             }

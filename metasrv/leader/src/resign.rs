@@ -59,7 +59,8 @@ pub async fn resign(
         }
         tracing::info!(
             next = next.name,
-            "the queue or the terms have changed; the successor begins its term itself"
+            "the election queue or the terms changed during the handover; the successor will start its \
+             own term"
         );
     }
     commit(store, fence, resignation_txn(keys, fence, own)).await
@@ -139,7 +140,7 @@ pub enum SuccessionError {
     #[error(transparent)]
     Record(#[from] RecordError),
     /// A restore of the store is in progress, so no term may begin.
-    #[error("a restore of the store is at work")]
+    #[error("a snapshot restore is in progress")]
     Restoring,
 }
 

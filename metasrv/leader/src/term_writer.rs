@@ -137,7 +137,7 @@ impl TermWriter {
     /// Flushes the write-behind queue for up to `deadline`.
     pub async fn drain(&self, deadline: Duration) {
         if let Err(left) = self.write_behind.drain(deadline).await {
-            tracing::warn!(term = %self.term, %left, "not everything was written behind before the end of the term");
+            tracing::warn!(term = %self.term, %left, "some queued node records were not stored before the term ended");
         }
     }
 
@@ -261,7 +261,7 @@ impl TermWriter {
     pub(super) fn queue_node_deletions(&self, node: &NodeKey) {
         for key in [self.keys.lease(node), self.keys.stats(node)] {
             if self.write_behind.remove(key).is_err() {
-                tracing::warn!(term = %self.term, %node, "a record of a forgotten node stays: the queue is full");
+                tracing::warn!(term = %self.term, %node, "cannot delete a record of a removed node, because the write queue is full");
             }
         }
     }

@@ -44,9 +44,9 @@ impl UnreadableRecord {
                 // The takeover replaces a corrupt placement.
                 Unreadable::Record(_) if keys.parse_placement(key).is_some() => continue,
                 Unreadable::Record(error) => error.why.clone(),
-                Unreadable::Key => "its key follows no scheme of metasrv".to_owned(),
+                Unreadable::Key => "the key does not match metasrv's key layout".to_owned(),
             };
-            tracing::error!(key, why, "a record cannot be read: it is left out");
+            tracing::error!(key, why, "ignoring a record that cannot be decoded");
             left_out.push(UnreadableRecord { key: key.clone(), revision: *revision, why });
         }
         Ok(left_out)
@@ -80,7 +80,7 @@ pub fn recover_region_counter(
         counted,
         highest,
         skipped = SKIPPED_REGION_IDS,
-        "the counter of region ids is not the leader's: it goes on far behind all regions"
+        "the region id counter is corrupt or too low; continuing well above the highest region id"
     );
     RegionIdCounter {
         last: highest.saturating_add(SKIPPED_REGION_IDS),

@@ -80,7 +80,7 @@ fn skip_if_corrupt<T>(decoded: Result<T, RecordError>) -> Result<Option<T>, Reco
         Ok(record) => Ok(Some(record)),
         Err(error) if error.is_newer => Err(error),
         Err(error) => {
-            tracing::error!(%error, "a record is garbage");
+            tracing::error!(%error, "ignoring a corrupt installation record or region id counter");
             Ok(None)
         }
     }
@@ -98,8 +98,9 @@ pub enum InstallationState {
 /// Error for a store that lacks the expected installation, for example because etcd was wiped.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error(
-    "the store holds {} under {prefix}, and this replica {}: was etcd emptied, or is it another one? Bring the content back by \
-     `metactl snapshot restore FILE`; to begin anew, start with --new-installation", describe_stored(.there), describe_known(*.known)
+    "{}. Stop all replicas and run `metactl snapshot restore FILE`, or start one replica with \
+     --new-installation to start over",
+    self.describe()
 )]
 pub struct MissingInstallation {
     prefix: String,
@@ -107,16 +108,28 @@ pub struct MissingInstallation {
     there: Option<u64>,
 }
 
+impl MissingInstallation {
+    /// Describes the problem without its cure, which a condition has separately.
+    fn describe(&self) -> String {
+        format!(
+            "the store holds {} under {}, but this replica {}. The store was emptied, or is the wrong one",
+            describe_stored(self.there),
+            self.prefix,
+            describe_known(self.known)
+        )
+    }
+}
+
 fn describe_known(known: u64) -> String {
     match known {
-        0 => "has not belonged to one before".to_owned(),
+        0 => "has never belonged to one".to_owned(),
         known => format!("belongs to installation {known:016x}"),
     }
 }
 
-fn describe_stored(there: &Option<u64>) -> String {
+fn describe_stored(there: Option<u64>) -> String {
     match there {
-        Some(0) => "garbage in the place of its installation".to_owned(),
+        Some(0) => "a corrupt installation record".to_owned(),
         Some(there) => format!("installation {there:016x}, which never had a region,"),
         None => "no installation".to_owned(),
     }
@@ -208,7 +221,7 @@ impl InstallationTracker {
         let there = stored.map(|there| there.record.installation);
         let missing = MissingInstallation { prefix: self.prefix.clone(), known, there };
         let now = self.clock.now();
-        self.metrics.found.raise(Kind::InstallationMissing, "", &missing.to_string(), now);
+        self.metrics.found.raise(Kind::InstallationMissing, "", &missing.describe(), now);
         self.state().missing = Some((missing.to_string(), now));
         missing
     }
@@ -220,13 +233,13 @@ impl InstallationTracker {
             tracing::warn!(
                 before = format!("{:016x}", state.known),
                 now = format!("{installation:016x}"),
-                "the store is of another installation than before: this replica belongs to that one now"
+                "the store holds a different installation; this replica now belongs to it"
             );
         }
         if state.new_requested && is_settled {
             tracing::info!(
                 installation = format!("{installation:016x}"),
-                "--new-installation has had its effect, if any"
+                "the installation is established; --new-installation has no further effect"
             );
         }
         state.is_settled = is_settled || (state.is_settled && state.known == installation);
@@ -248,15 +261,17 @@ impl InstallationTracker {
     /// had a region, it becomes disputed.
     pub fn report_foreign_peer(&self, who: &str, theirs: u64, ours: u64) {
         let now = self.clock.now();
-        let what = format!("it belongs to installation {theirs:016x}, and this one is {ours:016x}");
+        let what =
+            format!("the peer belongs to installation {theirs:016x}, but this is installation {ours:016x}");
         self.metrics.found.raise(Kind::OtherInstallation, who, &what, now);
         let mut state = self.state();
         if state.is_settled {
             return;
         }
         let what = format!(
-            "{who} belongs to installation {theirs:016x}, and the store holds {ours:016x}, which never had a region: was etcd \
-             emptied, or is it another one? No region is created meanwhile"
+            "{who} belongs to installation {theirs:016x}, but the store holds installation {ours:016x}, \
+             which never had a region. The store was emptied, or is the wrong one. No region is created \
+             until this is resolved"
         );
         state.foreign_peer = Some((what.clone(), now));
         drop(state);
@@ -287,7 +302,7 @@ impl InstallationTracker {
         let state = self.state();
         match &state.missing {
             Some((what, at)) if now.since(*at) < CONDITION_TTL => Err(what.clone()),
-            _ if state.known == 0 => Ok("none was seen yet".to_owned()),
+            _ if state.known == 0 => Ok("not known yet".to_owned()),
             _ => Ok(format!("{:016x}", state.known)),
         }
     }
@@ -302,7 +317,7 @@ impl InstallationTracker {
     ) {
         loop {
             if let Err(error) = self.check_store(store.as_ref(), &keys).await {
-                tracing::debug!(%error, "the installation cannot be read");
+                tracing::debug!(%error, "failed to read the installation record");
             }
             let own = self.known_id();
             let others: Vec<(String, u64)> = replicas()

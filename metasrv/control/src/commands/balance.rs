@@ -99,7 +99,8 @@ impl Command for RebalanceRequest {
     fn run(self, state: &mut ControlState, reply: Reply<RebalanceResponse>, now: BootTime) {
         let cx = &mut state.cx;
         if cx.settings.maintenance() && !self.dry_run {
-            let why = "maintenance is on: nothing is moved to even loads out".to_owned();
+            let why = "maintenance is on, so no region is rebalanced. Run `metactl maintenance off` first"
+                .to_owned();
             return answer(reply, Err(ControlError::Refused(why)));
         }
         let mut balance = RequestedBalance::new(ClusterId(self.cluster_id), self.reason);
@@ -111,7 +112,7 @@ impl Command for RebalanceRequest {
             match result {
                 Ok(()) => moves.push(planned),
                 Err(why) => {
-                    left_out.push(format!("region {} does not move now: {why}", planned.region_id));
+                    left_out.push(format!("region {} cannot move now: {why}", planned.region_id));
                     refusal.get_or_insert(why);
                 }
             }
@@ -132,7 +133,7 @@ impl Command for UnpinRegionsRequest {
         let mut regions = BTreeSet::new();
         for region in self.region_ids.into_iter().map(RegionId) {
             let Some((_, route)) = state.cx.leader.find_route(region) else {
-                return answer(reply, Err(ControlError::NotFound(format!("there is no region {region}"))));
+                return answer(reply, Err(ControlError::NotFound(state.cx.leader.region_not_found(region))));
             };
             regions.extend(route.attributes.pinned.then_some(region));
         }

@@ -7,11 +7,12 @@ use metasrv_proto::admin::{
     MergeResponse, SplitRequest, SplitResponse,
 };
 use metasrv_proto::key::PackedRange;
+use metasrv_proto::key_text::format_bound;
 
 use super::queue::Command;
 use crate::context::Context;
 use crate::procedures::merge::MergeSpec;
-use crate::procedures::ranges::{check_split_key, format_key};
+use crate::procedures::ranges::check_split_key;
 use crate::procedures::runner::Origin;
 use crate::procedures::split::{SplitPoint, SplitSpec};
 use crate::procedures::undo::UndoSpec;
@@ -95,16 +96,18 @@ impl Command for ConfirmRestoreRequest {
 
 fn region_to_split(cx: &Context, request: &SplitRequest) -> Result<RangeRegion, ControlError> {
     let SplitRequest { keyspace, at, region_id, .. } = request;
-    let piece = if at.is_empty() {
-        find_region(cx, keyspace, |region, _| region == RegionId(*region_id))?
-            .ok_or_else(|| ControlError::NotFound(format!("keyspace {keyspace} has no region {region_id}")))?
-    } else {
-        let found = find_region(cx, keyspace, |_, range| range.has(at))?;
-        let piece =
-            found.ok_or_else(|| ControlError::NotFound(format!("keyspace {keyspace} has no such key")))?;
-        check_split_key(at, &piece)?;
-        piece
+    let missing = |what: String| {
+        ControlError::NotFound(format!(
+            "keyspace {keyspace} has no {what}. Run `metactl keyspace show {keyspace}` to list its regions"
+        ))
     };
+    if at.is_empty() {
+        let found = find_region(cx, keyspace, |region, _| region == RegionId(*region_id))?;
+        return found.ok_or_else(|| missing(format!("region {region_id}")));
+    }
+    let found = find_region(cx, keyspace, |_, range| range.has(at))?;
+    let piece = found.ok_or_else(|| missing(format!("region for {}", format_bound_of(cx, keyspace, at))))?;
+    check_split_key(at, &piece)?;
     Ok(piece)
 }
 
@@ -116,14 +119,24 @@ fn regions_to_merge(
     let is_bound = |_: RegionId, range: &PackedRange| !at.is_empty() && range.start() == at;
     let right = find_region(cx, keyspace, is_bound)?.ok_or_else(|| {
         ControlError::NotFound(format!(
-            "no region of keyspace {keyspace} begins at {}: `metactl keyspace show {keyspace}` lists where they do",
-            format_key(at)
+            "no region of keyspace {keyspace} begins at {}. Run `metactl keyspace show {keyspace}` to list the \
+             bounds",
+            format_bound_of(cx, keyspace, at)
         ))
     })?;
-    let left = find_region(cx, keyspace, |_, range| range.end() == at)?;
-    let left = left
-        .ok_or_else(|| ControlError::Refused(format!("the region before {} is not known", format_key(at))))?;
+    let left = find_region(cx, keyspace, |_, range| range.end() == at)?.ok_or_else(|| {
+        ControlError::Refused(format!(
+            "no region of keyspace {keyspace} ends at {}, so its ranges have a gap. Run `metactl fsck`",
+            format_bound(at, right.range.hashed)
+        ))
+    })?;
     Ok((left, right))
+}
+
+/// Formats a bound in the notation of the keyspace.
+fn format_bound_of(cx: &Context, keyspace: &str, bound: &[u8]) -> String {
+    let any = cx.leader.find_range_region(keyspace, |_, _| true).ok().flatten();
+    format_bound(bound, any.is_some_and(|piece| piece.range.hashed))
 }
 
 fn find_region(

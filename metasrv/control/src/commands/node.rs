@@ -4,7 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use metasrv_core::id::{ClusterId, NodeId, NodeKey, Role};
+use metasrv_base::format::format_count;
+use metasrv_core::id::{ClusterId, NodeId, NodeKey};
 use metasrv_core::placement::{Candidate, Needs, suitable};
 use metasrv_core::time::BootTime;
 use metasrv_proto::admin::{
@@ -20,7 +21,7 @@ use crate::context::{Context, view};
 use crate::procedures::drain::{self, Cordon, DrainSpec};
 use crate::procedures::runner::{Origin, ProcedureRunner};
 use crate::state::ControlState;
-use metasrv_leader::{ControlError, NodeScheduling, Reply, answer, no_candidate_reason};
+use metasrv_leader::{ControlError, NodeScheduling, Reply, answer, no_candidate_reason, node_arguments};
 
 /// Cordons or uncordons a datanode.
 impl Command for CordonNodeRequest {
@@ -40,7 +41,11 @@ impl Command for CordonNodeRequest {
             return answer(reply, Err(error));
         }
         if !self.cordoned && cx.claims.is_draining(&node) {
-            let why = format!("{node} is being drained, which would go on: cancel the drain first");
+            let drains = state.procedures.list().into_iter().filter(|it| it.region_id == 0);
+            let mut drains = drains.filter(|it| datanode(it.cluster_id, it.from_node) == node);
+            let command = drains.next().map_or("list".to_owned(), |drain| format!("cancel {}", drain.id));
+            let why =
+                format!("{node:#} is being drained. Cancel the drain first: `metactl procedure {command}`");
             return answer(reply, Err(ControlError::Refused(why)));
         }
         let change_origin = origin(cx, &self.reason, now);
@@ -111,27 +116,12 @@ impl Command for DecommissionNodeRequest {
             Ok(node) => node,
             Err(error) => return answer(reply, Err(error)),
         };
-        let regions = cx.leader.nodes().get(&node).map_or(0, |entry| entry.regions.len());
-        let coming = cx.claims.incoming(&node);
-        let refusal = if !cx.settings.is_cordoned(&node) {
-            Some(format!("{node} is not cordoned: cordon it first, so that it gets no more regions"))
-        } else if regions > 0 {
-            Some(format!("{node} still has {regions} regions: drain it first"))
-        } else if coming > 0 {
-            Some(format!("{coming} regions are on their way to {node}: wait for them, then drain it"))
-        } else if cx.claims.is_draining(&node) {
-            Some(format!("a drain of {node} is still at work: wait for its end, or cancel it"))
-        } else if cx.mailbox.pushers().is_connected(&node) {
-            Some(format!("{node} is connected: stop it first"))
-        } else {
-            None
-        };
-        if let Some(why) = refusal {
+        if let Some(why) = decommission_obstacle(cx, &node) {
             return answer(reply, Err(ControlError::Refused(why)));
         }
         let change_origin = origin(cx, &self.reason, now);
         let Some(change) = cx.settings.mark_decommissioned(cx.leader.keys(), node, change_origin) else {
-            return answer(reply, Err(ControlError::Refused(format!("{node} is not cordoned"))));
+            return answer(reply, Err(ControlError::Refused(not_cordoned(&node))));
         };
         let report = ReportTarget::History(event::node_decommissioned(&node, &self.reason));
         let commit = settings::commit_decommission(Arc::clone(&cx.leader), node, change, report);
@@ -205,13 +195,15 @@ fn drain_for_shutdown(
         recorded.filter(|recorded| recorded.nonce == request.incarnation_nonce)
     });
     if process.is_none() {
-        return Err(ControlError::Refused(format!("another process of {node} is known")));
+        return Err(ControlError::Refused(format!(
+            "the request does not come from the current process of {node:#}"
+        )));
     }
     if cx.settings.maintenance() {
-        return Err(ControlError::Refused("maintenance is on: nothing moves by itself".to_owned()));
+        return Err(ControlError::Refused("maintenance is on, so no region moves automatically".to_owned()));
     }
     if cx.settings.restarts_until(&node, now).is_some() {
-        let why = format!("the restart of {node} is announced: its regions wait for it");
+        let why = format!("a restart of {node:#} was announced, so its regions stay in place");
         return Err(ControlError::Refused(why));
     }
     if cx.claims.is_draining(&node) && cx.claims.outgoing(&node) > 0 {
@@ -221,7 +213,7 @@ fn drain_for_shutdown(
     if !cx.claims.is_draining(&node) {
         let spec = DrainSpec {
             node,
-            reason: "the datanode is about to end".to_owned(),
+            reason: "the datanode is shutting down".to_owned(),
             leaving: process,
             cordon: None,
         };
@@ -238,7 +230,9 @@ fn check_drain(cx: &Context, request: &DrainNodeRequest, now: BootTime) -> Resul
         return Ok(());
     }
     if cx.claims.is_draining(&node) {
-        return Err(ControlError::Refused(format!("{node} is being drained already")));
+        return Err(ControlError::Refused(format!(
+            "{node:#} is already being drained. Run `metactl procedure list` to see the progress"
+        )));
     }
     check_has_target(cx, node, now)
 }
@@ -257,9 +251,38 @@ fn check_has_target(cx: &Context, node: NodeKey, now: BootTime) -> Result<(), Co
     };
     if let Some(group) = groups.first().filter(|_| !candidates.iter().any(takes)) {
         let reason = no_candidate_reason(&candidates, node.cluster, Some(node.id), needs(group));
-        return Err(ControlError::Refused(format!("{node} cannot be drained: {reason}")));
+        return Err(ControlError::Refused(format!("{node:#} cannot be drained: {reason}")));
     }
     Ok(())
+}
+
+/// Returns the reason why a datanode cannot be decommissioned yet, with the next step.
+fn decommission_obstacle(cx: &Context, node: &NodeKey) -> Option<String> {
+    let regions = cx.leader.nodes().get(node).map_or(0, |entry| entry.regions.len());
+    let incoming = cx.claims.incoming(node);
+    let drain = format!("`metactl node drain {} --wait`", node_arguments(node));
+    let (is_cordoned, held) = (cx.settings.is_cordoned(node), format_count(regions, "region"));
+    Some(if cx.claims.is_draining(node) {
+        format!("{node:#} is being drained, and still has {held}. Run `metactl wait --for idle`, then retry")
+    } else if regions > 0 {
+        let state = if is_cordoned { "" } else { " is not cordoned, and" };
+        format!("{node:#}{state} still has {held}. Run {drain} first")
+    } else if !is_cordoned {
+        not_cordoned(node)
+    } else if incoming > 0 {
+        format!("{node:#} is about to receive {}. Run {drain} first", format_count(incoming, "region"))
+    } else if cx.mailbox.pushers().is_connected(node) {
+        format!("{node:#} is connected. Stop its process first")
+    } else {
+        return None;
+    })
+}
+
+fn not_cordoned(node: &NodeKey) -> String {
+    format!(
+        "{node:#} is not cordoned, so it can still receive regions. Run `metactl node cordon {}` first",
+        node_arguments(node)
+    )
 }
 
 fn datanode(cluster: u64, id: u64) -> NodeKey {
@@ -273,9 +296,7 @@ fn known_datanode(cx: &Context, cluster: u64, id: u64) -> Result<NodeKey, Contro
         return Ok(node);
     }
     if cx.settings.is_decommissioned(&node) {
-        return Err(ControlError::NotFound(format!("{node} is not there: it was decommissioned")));
+        return Err(ControlError::NotFound(format!("{node:#} was decommissioned")));
     }
-    let of_cluster = |key: &NodeKey| key.role == Role::Datanode && key.cluster == node.cluster;
-    let count = cx.leader.nodes().iter().filter(|entry| of_cluster(entry.key())).count();
-    Err(ControlError::NotFound(format!("there is no {node}; cluster {cluster} has {count} datanodes")))
+    Err(ControlError::NotFound(cx.leader.datanode_not_found(&node)))
 }

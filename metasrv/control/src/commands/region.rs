@@ -56,7 +56,8 @@ impl Command for DropRegionRequest {
         });
         if let Some(name) = of_keyspace {
             let why = format!(
-                "region {region} has keys of keyspace {name}, which would have no region then. `metactl keyspace drop {name}` drops all of it"
+                "region {region} has keys of keyspace {name}, and cannot be dropped alone. To drop the \
+                 whole keyspace, run `metactl keyspace drop {name}`"
             );
             return answer(reply, Err(ControlError::Refused(why)));
         }

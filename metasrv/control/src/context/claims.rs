@@ -134,9 +134,10 @@ impl Claims {
         self.admit(&[Claim::route(cluster, Kind::Failover, region)]).is_ok()
     }
 
-    /// Returns the procedure that works on the region, including one that only cleans up.
+    /// Returns the migration of the region, including one that only cleans up. Splits, merges and failovers
+    /// have no record, so operators cannot list or cancel them, and their ids are never shown.
     pub fn procedure_on(&self, region: RegionId) -> Option<ProcedureId> {
-        self.on_region(region).find(|(_, work)| work.kind != Kind::Failover).map(|(id, _)| self.owner(id))
+        self.on_region(region).find(|(_, work)| work.kind == Kind::Migration).map(|(id, _)| self.owner(id))
     }
 
     /// Returns whether work of this kind has claimed the region.
@@ -294,7 +295,8 @@ mod tests {
         let mut claims = Claims::default();
         let both = [REGION, RegionId(8)].map(|region| Claim::route(CLUSTER, Kind::Range, region));
         claims.set(OWNER, both.to_vec());
-        assert_eq!(claims.procedure_on(RegionId(8)), Some(OWNER));
+        assert!(claims.has(Kind::Range, RegionId(8)));
+        assert_eq!(claims.procedure_on(RegionId(8)), None);
         assert_eq!(claims.admit(&both[1..]), Err(Refusal::RegionBusy(OWNER)));
         let version = claims.capacity_version();
         claims.release(OWNER);

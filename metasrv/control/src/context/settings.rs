@@ -81,7 +81,7 @@ pub enum SettingSubject {
 
 /// A prepared change of an operator setting that is not committed yet.
 #[derive(Debug)]
-#[must_use = "a change that is dropped was not made"]
+#[must_use = "the change takes effect only if it is committed"]
 pub struct SettingChange {
     setting: NewSetting,
     /// Prevents other changes of the same record while this one exists.
@@ -319,7 +319,7 @@ impl OperatorSettings {
         drop(change);
         tracing::error!(
             ?subject,
-            "an operator's order was changed by somebody else; it is taken as it is found"
+            "an operator setting was changed in the store by another writer; using the stored value"
         );
         match subject {
             SettingSubject::Node(node) => match found {

@@ -54,10 +54,10 @@ pub async fn call(
         biased;
         sent = mailbox.send(node, header, message, timeout) => match sent.map(|message| message.payload) {
             Ok(Some(Payload::InstructionReply(reply))) => Ok(reply.outcomes),
-            Ok(_) => Err(format!("{node} did not understand the request")),
+            Ok(_) => Err(format!("{node:#} sent an unexpected reply")),
             Err(error) => Err(error.to_string()),
         },
-        () = silent => Err(format!("{node} stopped sending heartbeats")),
+        () = silent => Err(format!("{node:#} stopped sending heartbeats")),
     }
 }
 
@@ -77,10 +77,12 @@ pub async fn list(
         }
         for stored in page {
             if !stored.error.is_empty() {
-                return Err(format!("{node} cannot list its storage: {}", stored.error));
+                return Err(format!("{node:#} cannot list its storage: {}", stored.error));
             }
             if stored.region_id <= after_region_id || listing.len() >= MAX_LISTED {
-                return Err(format!("{node} lists its regions out of order, or more than {MAX_LISTED}"));
+                return Err(format!(
+                    "{node:#} listed its regions out of order, or listed more than {MAX_LISTED}"
+                ));
             }
             listing.insert(RegionId(stored.region_id), stored);
         }
@@ -111,7 +113,7 @@ pub async fn fence(
         let action = wire::open_regions(leader.term(), batch.iter().map(target).collect()).action;
         let outcomes = call(leader, mailbox, node, ("fence_unrouted", FENCE_TIMEOUT), action).await?;
         if outcomes.len() < batch.len() {
-            return Err(format!("{node} is still fencing regions that have no route"));
+            return Err(format!("{node:#} is still fencing regions that have no route"));
         }
         let errors = outcomes.into_iter().filter(|outcome| !is_fenced(outcome));
         failed.extend(errors.map(|it| (RegionId(it.region_id), it.error)));

@@ -129,18 +129,27 @@ pub fn count_groups(
 /// has claimed it.
 pub fn unclaimed_route(cx: &Context, region: RegionId) -> Result<(NodeKey, Epoch), ControlError> {
     let Some(route) = cx.leader.nodes().route_of(region) else {
-        return Err(ControlError::NotFound(format!("there is no region {region}")));
+        return Err(ControlError::NotFound(cx.leader.region_not_found(region)));
     };
+    busy_reason(cx, region).map_or(Ok(route), |why| Err(ControlError::Refused(why)))
+}
+
+/// Describes the work that has claimed a region, and how to get past it. Returns `None` for a free region.
+pub fn busy_reason(cx: &Context, region: RegionId) -> Option<String> {
     if let Some(id) = cx.claims.procedure_on(region) {
-        let why = format!("procedure {id} is at work on region {region}: wait for its end, or cancel it");
-        return Err(ControlError::Refused(why));
+        Some(format!(
+            "procedure {id} is migrating region {region}. Wait for it to finish, or run \
+             `metactl procedure cancel {id}`"
+        ))
+    } else if cx.claims.has(ProcedureKind::Range, region) {
+        Some(format!("region {region} is being split, merged or unpinned. Retry in a few seconds"))
+    } else if cx.claims.has(ProcedureKind::Failover, region) || cx.impairment.withheld.contains_key(&region) {
+        Some(format!(
+            "region {region} is failing over, because its datanode is lost or impaired. Retry in a few seconds"
+        ))
+    } else {
+        None
     }
-    if cx.claims.has(ProcedureKind::Failover, region) || cx.impairment.withheld.contains_key(&region) {
-        let why =
-            format!("region {region} is being given to another node, because its node is lost or impaired");
-        return Err(ControlError::Refused(why));
-    }
-    Ok(route)
 }
 
 /// Returns the scheduling state of a datanode and the number of regions on their way to and from it.

@@ -72,7 +72,8 @@ async fn raise_epochs(
     }
     tracing::warn!(
         node = %writer, regions = left.len(),
-        "no datanode could raise the epochs of dropped regions: this one may write to them until it is heard again, or stopped"
+        "failed to fence dropped regions; their last datanode can write to them until it reconnects or \
+         is stopped"
     );
 }
 

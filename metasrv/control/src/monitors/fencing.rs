@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use metasrv_base::clock::wall_clock_ms;
 use metasrv_base::conditions::Kind;
+use metasrv_base::format::format_list;
 use metasrv_base::wire;
 use metasrv_core::id::{Incarnation, NodeKey, Role};
 use metasrv_core::time::BootTime;
@@ -23,6 +24,10 @@ use metasrv_leader::{ControlError, FencingMode, Leader, Node, Reply, answer};
 
 /// Maximum number of datanodes that a response lists.
 const MAX_LISTED_NODES: usize = 16;
+
+/// The cure for datanodes that prevent fencing mode.
+const OBSTACLE_ADVICE: &str = "Every datanode with regions must be connected, and every connected datanode \
+                               needs a storage that fences. Start, upgrade or remove the datanodes named here";
 
 /// Maximum number of barriers in flight.
 const MAX_BARRIERS: usize = 512;
@@ -61,7 +66,8 @@ impl FencingSwitch {
             if !missing.is_empty() {
                 fencing.set(before);
                 fencing.end_change();
-                let why = format!("not every datanode can: {}", missing.join("; "));
+                let why =
+                    format!("fencing mode cannot be switched on: {}. {OBSTACLE_ADVICE}", missing.join("; "));
                 return answer(reply, Err(ControlError::Refused(why)));
             }
         }
@@ -106,7 +112,7 @@ impl FencingSwitch {
         let write = Write { change, expected_mod_revision: fencing.revision() };
         match leader.change_routes(&[], vec![write], Vec::new()).await {
             Ok(_) => fencing.set_stored(FencingMode::Off, 0),
-            Err(error) => tracing::warn!(term = %leader.term(), %error, "that storages are not relied on any more is not stored"),
+            Err(error) => tracing::warn!(term = %leader.term(), %error, "failed to store that fencing mode is off; retrying"),
         }
         fencing.end_change();
     });
@@ -166,15 +172,17 @@ async fn send_barrier(
 /// Raises or clears the warning about datanodes that stop writing without metasrv although fencing is on.
 pub fn report_lease_bound(leader: &Leader, now: BootTime) {
     let nodes = if leader.leadership().fencing().allows_writes_past_lease() {
-        list_lease_bound(leader)
+        find_nodes(leader, lease_bound).into_iter().map(|(node, _)| node).collect()
     } else {
         Vec::new()
     };
     if nodes.is_empty() {
         leader.metrics().found.clear(Kind::LeaseBoundDatanodes, "");
     } else {
-        let what =
-            format!("fencing is on, but without metasrv these datanodes stop writing: {}", nodes.join(", "));
+        let what = format!(
+            "fencing mode is on, but these datanodes still stop writing while metasrv is down: {}",
+            format_list(nodes.iter().map(|node| format!("{node:#}")))
+        );
         leader.raise_condition(Kind::LeaseBoundDatanodes, "", &what, now);
     }
 }
@@ -193,7 +201,11 @@ fn describe(leader: &Leader, connected: &Pushers) -> FencingResponse {
 
 /// Lists the datanodes that stop writing when their leases expire, even while fencing is on.
 fn list_lease_bound(leader: &Leader) -> Vec<String> {
-    list_nodes(leader, |_, node| (node.past_lease.is_lease_bound() && !node.is_dead()).then_some(""))
+    list_nodes(leader, lease_bound)
+}
+
+fn lease_bound(_: &NodeKey, node: &Node) -> Option<&'static str> {
+    (node.past_lease.is_lease_bound() && !node.is_dead()).then_some("")
 }
 
 /// Lists the datanodes that have not yet reported that they write past their leases.
@@ -210,9 +222,9 @@ fn unconfirmed_nodes(leader: &Leader, connected: &Pushers) -> Vec<String> {
 fn unfenced_nodes(leader: &Leader, connected: &Pushers) -> Vec<String> {
     list_nodes(leader, |key, node| match connected.is_connected(key) {
         false if node.regions.is_empty() => None,
-        false => Some("is not connected, and has regions"),
+        false => Some("has regions but is not connected"),
         true if node.fences => None,
-        true => Some("does not say that its storage refuses older writers (RegionServer::storage)"),
+        true => Some("does not report a storage that fences (RegionServer::storage)"),
     })
 }
 
@@ -230,24 +242,34 @@ fn nodes_writing_past_lease(leader: &Leader, connected: &Pushers) -> Vec<String>
     };
     list_nodes(leader, |key, node| match connected.is_connected(key) {
         _ if node.regions.is_empty() || node.is_dead() => None,
-        false => Some("is not connected, and may write past its leases"),
-        true if node.writes_past_lease => Some("writes past its leases still"),
-        true if !node.past_lease.is_settled() => Some("has not confirmed that it keeps to its leases"),
+        false => Some("is not connected, and may still write past its leases"),
+        true if node.writes_past_lease => Some("still writes past its leases"),
+        true if !node.past_lease.is_settled() => Some("has not confirmed that it obeys its leases"),
         true => {
             is_opening(node).then_some("is opening regions whose previous writer may write past its leases")
         }
     })
 }
 
-fn list_nodes(leader: &Leader, reason_for: impl Fn(&NodeKey, &Node) -> Option<&'static str>) -> Vec<String> {
+/// Returns the datanodes for which there is a reason, sorted.
+fn find_nodes(
+    leader: &Leader,
+    reason_for: impl Fn(&NodeKey, &Node) -> Option<&'static str>,
+) -> Vec<(NodeKey, &'static str)> {
     let datanodes = leader.nodes().iter().filter(|entry| entry.key().role == Role::Datanode);
     let mut found: Vec<(NodeKey, &str)> =
         datanodes.filter_map(|entry| Some((*entry.key(), reason_for(entry.key(), &entry)?))).collect();
     found.sort_unstable();
+    found
+}
+
+/// Lists each datanode with its reason. An empty reason yields only the datanode's key, such as `datanode-3`.
+fn list_nodes(leader: &Leader, reason_for: impl Fn(&NodeKey, &Node) -> Option<&'static str>) -> Vec<String> {
+    let found = find_nodes(leader, reason_for);
     let more = found.len().saturating_sub(MAX_LISTED_NODES);
     let shown = found
         .into_iter()
         .take(MAX_LISTED_NODES)
-        .map(|(node, why)| format!("{node} {why}").trim_end().to_owned());
+        .map(|(node, why)| if why.is_empty() { node.to_string() } else { format!("{node:#} {why}") });
     shown.chain((more > 0).then(|| format!("and {more} more"))).collect()
 }

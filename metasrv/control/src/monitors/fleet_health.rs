@@ -116,7 +116,11 @@ impl FleetMonitor {
         }
         let held = match &verdict {
             BrakeDecision::Paused { why } if !self.is_pause_logged => {
-                tracing::warn!(term = %cx.leader.term(), why = %why.describe(now), "automatic failovers are paused");
+                let message = match why {
+                    PauseReason::Operator { .. } => "automatic failovers are paused",
+                    _ => "the brake holds automatic failovers",
+                };
+                tracing::warn!(term = %cx.leader.term(), why = %why.describe(now), "{message}");
                 true
             }
             BrakeDecision::Paused { .. } => true,

@@ -219,7 +219,7 @@ impl FollowerMonitor {
             self.writes.spawn(&cx.leader, async move {
                 let stored = leader.change_placements(&changes).await;
                 if let Err(error) = &stored {
-                    tracing::warn!(term = %leader.term(), %error, "the placement of followers was not stored; retrying");
+                    tracing::warn!(term = %leader.term(), %error, "failed to store the placement of followers; retrying");
                 }
                 stored.is_ok()
             });

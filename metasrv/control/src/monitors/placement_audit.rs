@@ -19,6 +19,7 @@ use metasrv_core::id::{ClusterId, NodeId, NodeKey, RegionId, Role};
 use metasrv_core::impairment::Fitness;
 use metasrv_core::placement::{Candidate, Needs, Reach, is_allowed, suitable};
 use metasrv_core::time::BootTime;
+use metasrv_store::missing::format_named;
 
 use crate::context::Context;
 use crate::context::tasks::Tasks;
@@ -248,10 +249,10 @@ fn describe(tally: &AuditTally, keyspace: Option<&KnownKeyspace>, findings: &mut
     }
     if let Some(keyspace) = keyspace.filter(|_| tally.outside.count > 0) {
         let what = format!(
-            "it allows zone {}, and has {} in other zones, on datanode {}",
-            keyspace.settings.zones.join(", "),
+            "the keyspace is limited to {}, but has {} in other zones, on {}",
+            format_named("zone", &keyspace.settings.zones),
             tally.outside.describe(),
-            format_list(&tally.outside_nodes)
+            format_named("datanode", &tally.outside_nodes)
         );
         findings.insert((Kind::OutsideZones, subject.clone()), what);
     }
@@ -259,8 +260,9 @@ fn describe(tally: &AuditTally, keyspace: Option<&KnownKeyspace>, findings: &mut
         let each = tally
             .storages
             .iter()
-            .map(|(storage, nodes)| format!("{storage} (datanode {})", format_list(nodes)));
-        let what = format!("its regions are in {} storages: {}", tally.storages.len(), format_list(each));
+            .map(|(storage, nodes)| format!("{storage} ({})", format_named("datanode", nodes)));
+        let what =
+            format!("the regions are spread over {} storages: {}", tally.storages.len(), format_list(each));
         findings.insert((Kind::KeyspaceSpansStorages, subject), what);
     }
 }

@@ -41,10 +41,10 @@ pub fn report_change(cx: &Context, key: &NodeKey, now: BootTime) {
         node.balance_history.uptime.record_start(now);
         leader
             .writer()
-            .queue_event(StoredEvent { cause_id, ..event::node_returned(key, "it is heard again") });
+            .queue_event(StoredEvent { cause_id, ..event::node_returned(key, "heartbeats have resumed") });
         tracing::info!(%term, node = %key, regions, "datanode {} is back", key.id);
     } else {
-        let why = format!("it {}", describe_absence(cx, &node, now));
+        let why = format!("the datanode {}", describe_absence(cx, &node, now));
         node.balance_history.uptime.record_loss(now);
         node.lost_event = Some(leader.writer().queue_event(event::node_lost(key, &why)));
         tracing::warn!(%term, node = %key, regions, "datanode {} is lost: {why}", key.id);
@@ -59,12 +59,12 @@ pub fn silence(cx: &Context, node: &Node, now: BootTime) -> Duration {
 
 /// Describes a datanode that sends no heartbeats, as a phrase to follow its name, such as "has ended".
 pub fn describe_absence(cx: &Context, node: &Node, now: BootTime) -> String {
-    let silent = format!("is silent for {}", format_duration(silence(cx, node, now)));
+    let silent = format!("has been silent for {}", format_duration(silence(cx, node, now)));
     match node.port {
-        _ if node.has_left() => "was stopped in order".to_owned(),
-        _ if node.is_dead() => "has ended".to_owned(),
+        _ if node.has_left() => "was shut down gracefully".to_owned(),
+        _ if node.is_dead() => "has exited".to_owned(),
         ProbeState::Refusing(_) => format!("{silent}, and its port refuses connections"),
-        ProbeState::Unresponsive(_) => format!("{silent}, also on its port"),
+        ProbeState::Unresponsive(_) => format!("{silent}, and its port does not respond"),
         ProbeState::Unknown | ProbeState::Inherited | ProbeState::Accepting | ProbeState::Responsive => {
             silent
         }

@@ -374,8 +374,7 @@ async fn confirm_now(
     request: &ConfirmRestoreRequest,
 ) -> Result<ConfirmRestoreResponse, ControlError> {
     let record = leader.read_recovery().await;
-    let record =
-        record.map_err(|error| ControlError::Refused(format!("the store cannot be read: {error}")))?;
+    let record = record.map_err(|error| ControlError::Refused(format!("cannot read the store: {error}")))?;
     let reasons = leader.recovery().held.clone();
     let marked = reshape::marked_routes(leader).into_values().flatten();
     let (held, pending): (Vec<MarkedRoute>, Vec<MarkedRoute>) =

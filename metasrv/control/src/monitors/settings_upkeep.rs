@@ -101,19 +101,23 @@ impl SettingsUpkeep {
         let back = cx.settings.all_decommissioned().map(|(_, node)| node).filter(is_back);
         let back: Vec<NodeKey> = back.take(MAX_CHANGES_PER_CHECK).collect();
         for node in back {
-            let reason = "it was decommissioned, and is back";
+            let reason = "reconnected after it was decommissioned";
             let origin = ChangeOrigin { reason, term: cx.leader.term(), now, wall_ms: wall_clock_ms() };
             let Some(change) = cx.settings.mark_returned(cx.leader.keys(), node, origin) else { continue };
             tracing::warn!(
                 term = %cx.leader.term(), %node,
-                "a decommissioned node is back: it gets no regions until `metactl node uncordon`"
+                "a decommissioned datanode has reconnected; to give it regions, run `metactl node uncordon {}`",
+                metasrv_leader::node_arguments(&node)
             );
             self.commit(
                 cx,
                 change,
                 ReportTarget::History(event::node_returned(
                     &node,
-                    "it was decommissioned: it gets no regions until `metactl node uncordon`",
+                    &format!(
+                        "the datanode was decommissioned, and gets no regions until you run `metactl node uncordon {}`",
+                        metasrv_leader::node_arguments(&node)
+                    ),
                 )),
             );
         }
@@ -135,7 +139,7 @@ impl SettingsUpkeep {
         let leader = Arc::clone(&cx.leader);
         self.tasks.spawn(&cx.leader, async move {
         if let Err(error) = leader.remove_departed(&departed).await {
-            tracing::warn!(term = %leader.term(), %error, "silent nodes without regions are not forgotten yet");
+            tracing::warn!(term = %leader.term(), %error, "failed to remove silent nodes that have no regions; retrying later");
         }
 None
     });

@@ -91,7 +91,8 @@ impl TakeOverMonitor {
         if !finished.is_empty() && !std::mem::replace(&mut self.is_clearing, true) {
             self.tasks.spawn(&cx.leader, async move {
                 if let Err(error) = leader.edit_routes(&finished, Vec::new()).await {
-                    tracing::debug!(%error, "finished take-overs stay in their routes until the next check");
+                    tracing::debug!(%error, "failed to clear finished take-overs from their routes; retrying at the next \
+                         check");
                 }
             });
         }

@@ -55,10 +55,12 @@ impl Action for DrainSpec {
         let DrainSpec { node, reason, leaving, cordon } = *self;
         let total = {
             let entry = cx.leader.nodes().get(&node).filter(|entry| entry.holder.current().is_some());
-            entry.ok_or_else(|| ControlError::NotFound(format!("{node} is not known")))?.regions.len()
+            entry.ok_or_else(|| ControlError::NotFound(cx.leader.datanode_not_found(&node)))?.regions.len()
         };
         if node.id == NodeId(0) {
-            return Err(ControlError::Refused(format!("{node} does not understand instructions")));
+            return Err(ControlError::Refused(format!(
+                "{node:#} cannot be drained, because it does not support instructions"
+            )));
         }
         let id = ProcedureId(cx.leader.writer().new_id());
         let drain = Drain { id, node: node.id, started_ms: wall_clock_ms(), reason, total };
@@ -159,9 +161,9 @@ impl Procedure for DrainRun {
                     cx.settings.on_committed(cordon.change, revision);
                 }
                 match self.ending {
-                    Some(end) => tracing::info!(%term, procedure = %id, %node, ?end, "drain ends"),
+                    Some(end) => tracing::info!(%term, procedure = %id, %node, ?end, "drain ended"),
                     None => {
-                        tracing::info!(%term, procedure = %id, %node, regions = self.stored.drain.total, "drain begins")
+                        tracing::info!(%term, procedure = %id, %node, regions = self.stored.drain.total, "drain started")
                     }
                 }
                 self.is_stored = true;

@@ -40,8 +40,8 @@ pub fn route_changed(stored: &StoredMigration, change: &RouteChange) -> StoredEv
         );
     }
     let why = match &stored.migration.state {
-        State::Undoing { why, .. } => format!("a migration is undone: {why}"),
-        _ => "a migration is undone".to_owned(),
+        State::Undoing { why, .. } => format!("a migration was rolled back: {why}"),
+        _ => "a migration was rolled back".to_owned(),
     };
     StoredEvent {
         node_id: change.to.id.0,
@@ -65,11 +65,9 @@ pub fn drain_begun(stored: &StoredDrain) -> StoredEvent {
 /// Returns the event for the end of a drain. `why` is the operator's reason for a cancellation.
 pub fn drain_ended(stored: &StoredDrain, end: drain::End, why: &str) -> StoredEvent {
     match end {
-        drain::End::Empty => drain_event(EventKind::DrainDone, stored, "no route names the node any more"),
+        drain::End::Empty => drain_event(EventKind::DrainDone, stored, "the datanode has no regions left"),
         drain::End::Cancelled => drain_event(EventKind::DrainCancelled, stored, why),
-        drain::End::Left => {
-            drain_event(EventKind::DrainCancelled, stored, "the process that it was for has ended")
-        }
+        drain::End::Left => drain_event(EventKind::DrainCancelled, stored, "the datanode exited"),
     }
 }
 

@@ -174,11 +174,11 @@ async fn deliver(
             Delivery::from_reply(tell, &reply)
         }
         Ok(_) => {
-            tracing::warn!(%node, instruction = subject, "the reply says nothing that is known here");
+            tracing::warn!(%node, instruction = subject, "a datanode sent an unexpected reply to an instruction");
             Delivery::default()
         }
         Err(error) => {
-            tracing::debug!(%error, instruction = subject, "an instruction of a procedure has no reply");
+            tracing::debug!(%error, instruction = subject, "a datanode did not reply to an instruction");
             match error {
                 MailboxError::TimedOut { .. } => Delivery::timed_out(tell),
                 MailboxError::NotSent { .. } => Delivery::default(),
@@ -267,7 +267,7 @@ fn parse_reply(tell: &AddressedInstruction, reply: &InstructionReply) -> Option<
     if !is_done {
         tracing::warn!(
             node = %tell.node, %region, %epoch, instruction = instruction_name(&tell.instruction), error = outcome.error,
-            "an instruction of a procedure was not carried out"
+            "a datanode failed to execute an instruction"
         );
     }
     let answer = match (tell.instruction, is_done) {

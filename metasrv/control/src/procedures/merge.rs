@@ -73,7 +73,8 @@ fn check_pair(
     check_ready(cx, right, now)?;
     if left.node != right.node {
         return Err(ControlError::Refused(format!(
-            "regions {} and {} are on {} and {}: `metactl region migrate {} --to {}` brings them together",
+            "regions {} and {} are on {:#} and {:#}, but a merge needs both on one datanode. Run \
+             `metactl region migrate {} --to {}`",
             left.region, right.region, left.node, right.node, right.region, left.node.id
         )));
     }

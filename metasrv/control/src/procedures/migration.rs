@@ -22,7 +22,8 @@ use metasrv_core::procedure::instruction::{
     HeldAs, NodeView, OpenRegion, RegionLeader, Reply as InstructionAnswer,
 };
 use metasrv_core::procedure::migrate::{
-    Attempt, End, Migrating, Migration, MigrationTimeouts, Next, Observed, RollbackReason, State,
+    Attempt, CannotCancel, End, Migrating, Migration, MigrationTimeouts, Next, Observed, RollbackReason,
+    State,
 };
 use metasrv_core::procedure::{Gap, Procedure as _, ProcedureId};
 use metasrv_core::time::BootTime;
@@ -217,7 +218,16 @@ impl Procedure for MigrationRun {
     }
 
     fn cancel(&mut self, cx: &Context, reason: &str) -> Result<Transaction, ControlError> {
-        let undoing = self.stored().cancel(reason).map_err(|why| ControlError::Refused(why.to_string()))?;
+        let Migration { id, region, from, .. } = self.stored();
+        let undoing = self.stored().cancel(reason).map_err(|why| {
+            let cure = match why {
+                CannotCancel::Committed => {
+                    format!(". To move it back, run `metactl region migrate {region} --to {from}`")
+                }
+                CannotCancel::Undoing => String::new(),
+            };
+            ControlError::Refused(format!("procedure {id} cannot be cancelled: {why}{cure}"))
+        })?;
         Ok(self.transaction(&cx.leader, PendingWrite::Update(undoing), None))
     }
 
@@ -502,14 +512,14 @@ impl MigrationRun {
     fn explain(&self, leader: &Leader, end: &End) -> String {
         let why = match end {
             End::Done if self.upgrade_failed => {
-                "the target has the route, but does not lead the region".to_owned()
+                "the region was routed to the target, but the target has not opened it for writing".to_owned()
             }
             End::Done => return String::new(),
             End::Undone(why) => self.stored().describe(why),
         };
         let first_error = |node: &NodeKey| {
             let entry = leader.nodes().get(node)?;
-            Some(format!("; datanode {} says: {:?}", node.id, entry.move_errors.get(&self.region())?))
+            Some(format!("; datanode {} reported: {:?}", node.id, entry.move_errors.get(&self.region())?))
         };
         let errors: String = [self.to(), self.from()].iter().filter_map(first_error).collect();
         match &self.last_error {

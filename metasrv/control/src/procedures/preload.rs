@@ -50,7 +50,7 @@ impl Action for PlannedMove {
         let supports = |node| cx.leader.nodes().get(node).is_some_and(|it| it.takes_followers == Some(true));
         if !supports(&target) && supports(&from) {
             return Err(ControlError::Refused(format!(
-                "region {region} has followers, which {target} does not support"
+                "region {region} has followers, which {target:#} does not support"
             )));
         }
         if !supports(&target) || cx.leader.follower_state(region, &target) == Some(FollowerState::Warm) {
@@ -107,12 +107,12 @@ impl PreloadRun {
         let epoch = leader.nodes().get(from).and_then(|entry| Some(entry.regions.get(region)?.epoch));
         if epoch != Some(self.epoch) || cx.claims.is_draining(from) || !leader.placements().contains(*region)
         {
-            return Err(format!("region {region} changed while {target} was loading it"));
+            return Err(format!("region {region} changed while {target:#} was loading it"));
         }
         let is_heard =
             leader.nodes().get(target).is_some_and(|it| leader.contact(&it, now) == Contact::Heard);
         if !is_heard || view::scheduling(cx, target, now).state != SchedulingState::Schedulable {
-            return Err(format!("{target} takes no regions any more"));
+            return Err(format!("{target:#} no longer accepts regions"));
         }
         if !self.is_still_automatic(cx) {
             return Err("automatic moves were switched off".to_owned());
@@ -120,8 +120,8 @@ impl PreloadRun {
         let pause = view::scheduling_pause(cx, from.cluster, now).filter(|it| *it != SchedulingPause::Drain);
         match leader.follower_state(*region, target) {
             Some(FollowerState::Warm) if pause.is_none() => Ok(true),
-            Some(FollowerState::Failed) => Err(format!("{target} failed to load region {region}")),
-            None if waited >= PLACEMENT_TIMEOUT => Err(format!("{target} cannot follow region {region}")),
+            Some(FollowerState::Failed) => Err(format!("{target:#} failed to load region {region}")),
+            None if waited >= PLACEMENT_TIMEOUT => Err(format!("{target:#} cannot follow region {region}")),
             _ if waited >= LOAD_TIMEOUT => {
                 Err(format!("region {region} did not move within {LOAD_TIMEOUT:?}"))
             }

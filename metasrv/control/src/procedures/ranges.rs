@@ -14,12 +14,12 @@
 
 use std::time::Duration;
 
-use metasrv_base::format::format_hex;
 use metasrv_core::grant::Reported;
 use metasrv_core::id::{Epoch, RegionId};
 use metasrv_core::keyspace::check_bound;
 use metasrv_core::time::BootTime;
 use metasrv_proto::admin::{CheckTakeOver, RegionPart, instruction};
+use metasrv_proto::key_text::format_bound;
 
 use crate::context::{Context, storage_calls, view};
 use metasrv_leader::mailbox::HeartbeatMailbox;
@@ -34,25 +34,27 @@ pub fn check_ready(cx: &Context, piece: &RangeRegion, now: BootTime) -> Result<(
     view::unclaimed_route(cx, *region)?;
     if let Some(taker) = cx.take_overs.failing_taker(&cx.leader, *region) {
         return Err(ControlError::Refused(format!(
-            "region {taker} cannot take its keys over from region {region}, which must keep its range until that split is finished \
-             or undone: `metactl why region {taker}` says why"
+            "the range of region {region} cannot change until its last split is finished or undone: \
+             region {taker} cannot take its keys over. Run `metactl why region {taker}` for the cause"
         )));
     }
     let Some(entry) = cx.leader.nodes().get(node) else {
-        return Err(ControlError::NotFound(format!("there is no {node}")));
+        return Err(ControlError::NotFound(cx.leader.datanode_not_found(node)));
     };
     if !cx.leader.is_writable(&entry, *region, now) {
-        let why =
-            format!("region {region} is not written to at present: `metactl why region {region}` says why");
+        let why = format!("region {region} is not writable. Run `metactl why region {region}` for the cause");
         return Err(ControlError::Refused(why));
     }
     if !entry.supports_ranges {
         return Err(ControlError::Refused(format!(
-            "{node} does not check the keys of writes (RegionServer::takes_ranges), so region {region} cannot get other keys there"
+            "the range of region {region} cannot change, because {node:#} does not check the keys of \
+             writes (RegionServer::takes_ranges)"
         )));
     }
     if epoch.next().next() <= epoch.next() {
-        return Err(ControlError::Refused(format!("region {region} has the highest epoch there is")));
+        return Err(ControlError::Refused(format!(
+            "the range of region {region} cannot change, because its epoch has reached the maximum"
+        )));
     }
     Ok(())
 }
@@ -83,7 +85,7 @@ pub async fn check_take_over(
         Some(declined) => {
             let change = if merged_into.is_some() { "merge" } else { "split" };
             Err(ControlError::Refused(format!(
-                "{node} declines to {change} region {region}: {}",
+                "{node:#} declines to {change} region {region}: {}",
                 declined.error
             )))
         }
@@ -109,20 +111,13 @@ pub fn check_split_key(at: &[u8], piece: &RangeRegion) -> Result<(), ControlErro
     check_bound(at, piece.range.hashed).map_err(|unfit| invalid(unfit.to_string()))?;
     if at == piece.range.start {
         return Err(ControlError::Refused(format!(
-            "region {} begins at {} already",
+            "region {} already begins at {}",
             piece.region,
-            format_key(at)
+            format_bound(at, piece.range.hashed)
         )));
     }
     if !piece.range.has(at) {
-        return Err(invalid(format!("region {} does not have this key any more", piece.region)));
+        return Err(invalid(format!("the key is no longer in region {}", piece.region)));
     }
     Ok(())
-}
-
-pub fn format_key(at: &[u8]) -> String {
-    match std::str::from_utf8(at).ok().filter(|text| !text.chars().any(char::is_control)) {
-        Some(text) => text.to_owned(),
-        None => format_hex(at),
-    }
 }

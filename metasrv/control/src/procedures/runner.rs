@@ -17,14 +17,16 @@ use std::sync::Arc;
 
 use metasrv_base::actor;
 use metasrv_core::id::{ClusterId, Epoch, RegionId};
-use metasrv_core::procedure::{Kind, ProcedureId};
+use metasrv_core::procedure::{self as rules, Kind, ProcedureId, Refusal};
 use metasrv_core::sharding::SchedulingPause;
 use metasrv_core::time::BootTime;
 use metasrv_proto::admin::{CancelProcedureResponse, ProcedureView};
+use metasrv_store::missing::describe_existing;
 
 use super::instructions::Delivery;
 use super::transaction::{Batch, CommitFailure, DeferredQueue, RetryTimer, Transaction};
 use super::{Action, Event, Outcome, Procedure, Receipt, Step};
+use crate::context::claims::Claim;
 use crate::context::tasks::Tasks;
 use crate::context::{Context, view};
 use metasrv_leader::{ControlError, Reply, answer};
@@ -201,10 +203,7 @@ impl ProcedureRunner {
             }
         }
         let admitted =
-            action.prepare(cx, now).and_then(|procedure| match cx.claims.admit(&procedure.claims()) {
-                Ok(()) => Ok(procedure),
-                Err(refusal) => Err(ControlError::Refused(refusal.to_string())),
-            });
+            action.prepare(cx, now).and_then(|procedure| admit(cx, &procedure.claims()).map(|()| procedure));
         let mut run = match admitted {
             Ok(procedure) => Run::new(Resumed { procedure, revision: 0, parent: None }),
             Err(error) => {
@@ -230,13 +229,21 @@ impl ProcedureRunner {
     /// Requests the cancellation of a procedure. Replies when the cancellation is stored.
     pub fn cancel(&mut self, id: ProcedureId, reason: String, reply: Reply<CancelProcedureResponse>) {
         match self.runs.get_mut(&id).filter(|run| run.procedure.describe().is_some()) {
-            None => answer(reply, Err(ControlError::NotFound(format!("no procedure {id} is at work")))),
+            None => answer(reply, Err(ControlError::NotFound(self.describe_missing(id)))),
             Some(Run { cancel: Some(_), .. }) => answer(
                 reply,
-                Err(ControlError::Refused(format!("procedure {id} is being cancelled already"))),
+                Err(ControlError::Refused(format!("procedure {id} is already being cancelled"))),
             ),
             Some(run) => run.cancel = Some((reason, reply)),
         }
+    }
+
+    fn describe_missing(&self, id: ProcedureId) -> String {
+        let running: Vec<u64> = self.list().iter().map(|procedure| procedure.id).collect();
+        format!(
+            "procedure {id} is not running; {}",
+            describe_existing("running procedure", &running, running.len())
+        )
     }
 
     /// Returns a running procedure that has a record.
@@ -410,7 +417,14 @@ impl ProcedureRunner {
             }
             Err(CommitFailure::RecordMissing) => {
                 tracing::error!(%term, procedure = %id, "another writer deleted the record of a procedure");
-                self.end(cx, id, Some(ControlError::Refused("its record was taken away".to_owned())), now);
+                self.end(
+                    cx,
+                    id,
+                    Some(ControlError::Refused(format!(
+                        "the record of procedure {id} was deleted from the store"
+                    ))),
+                    now,
+                );
             }
             Err(CommitFailure::NotWritten(error)) => {
                 tracing::warn!(%term, procedure = %id, %error, "a step of a procedure was not stored; retrying");
@@ -431,7 +445,10 @@ impl ProcedureRunner {
             caller(Err(error));
         }
         if let Some((_, reply)) = run.cancel {
-            answer(reply, Err(ControlError::Refused("it ended before it could be cancelled".to_owned())));
+            answer(
+                reply,
+                Err(ControlError::Refused(format!("procedure {id} finished before it could be cancelled"))),
+            );
         }
         if let Some(parent) = run.parent {
             self.notify(cx, parent, Event::ChildEnded(&outcome), now);
@@ -440,4 +457,17 @@ impl ProcedureRunner {
             self.outcomes.push(outcome);
         }
     }
+}
+
+/// Checks that a procedure with these claims may start.
+fn admit(cx: &Context, claims: &[Claim]) -> Result<(), ControlError> {
+    let Err(refusal) = cx.claims.admit(claims) else { return Ok(()) };
+    // The core names the owner of the claim, but only a migration has an id that operators can use.
+    let busy = |claim: &Claim| match (&refusal, claim.work.claim) {
+        (Refusal::RegionBusy(_), rules::Claim::Route(region) | rules::Claim::Remains(region)) => {
+            view::busy_reason(cx, region)
+        }
+        _ => None,
+    };
+    Err(ControlError::Refused(claims.iter().find_map(busy).unwrap_or_else(|| refusal.to_string())))
 }

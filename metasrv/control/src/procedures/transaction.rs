@@ -222,7 +222,7 @@ impl From<CommitFailure> for ControlError {
             CommitFailure::TermEnded(error) => error.into(),
             CommitFailure::NotWritten(error) => error.into(),
             CommitFailure::RecordChanged(_) | CommitFailure::RecordMissing => {
-                ControlError::Refused("the procedure was changed by something else".to_owned())
+                ControlError::Refused("another writer changed the record of the procedure".to_owned())
             }
         }
     }

@@ -100,9 +100,11 @@ impl UndoPlan {
                     route,
                 ))
             });
-            found.ok_or_else(|| ControlError::NotFound(format!("there is no region {region}")))
+            found.ok_or_else(|| ControlError::NotFound(cx.leader.region_not_found(region)))
         };
-        let finished = || ControlError::Refused(format!("region {id} has finished its take-over: try again"));
+        let finished = || {
+            ControlError::Refused(format!("region {id} has just finished its take-over. Repeat the command"))
+        };
         let taker = piece(id)?;
         let part = taker.1.attributes.takes_over.as_deref().cloned().ok_or_else(finished)?;
         let keys = part.range.clone().ok_or_else(finished)?;
@@ -114,7 +116,8 @@ impl UndoPlan {
         };
         if parent.as_ref().is_some_and(is_unfit) {
             return Err(ControlError::Refused(format!(
-                "region {} was split or merged again after region {id} was split off: merge it back up to region {id} first",
+                "region {} was split or merged again after region {id} was split off. First merge it \
+                 until it borders on region {id} again",
                 part.region_id
             )));
         }
@@ -130,11 +133,12 @@ impl UndoPlan {
             && cx.take_overs.pending.get(&id).is_some_and(|it| it.stored_here == Some(part.epoch));
         if lister.is_none() && !(stored_here && by_operator) {
             let cure = match stored_here {
-                true => "Merge at the key of the split to undo it".to_owned(),
-                false => format!("Repair the cause that `metactl why region {id}` names"),
+                true => "To undo the split, run `metactl keyspace merge` at the same key".to_owned(),
+                false => format!("Run `metactl why region {id}`, and repair the cause"),
             };
             return Err(ControlError::Refused(format!(
-                "{node} cannot list its storage to show that region {id} has accepted no write. {cure}"
+                "{node:#} cannot list its storage, so the leader cannot verify that region {id} has \
+                 accepted no write. {cure}"
             )));
         }
         let was_withheld = entry.regions.is_withheld(&id);
@@ -209,7 +213,7 @@ impl UndoPlan {
                     node,
                     *taker,
                     *last,
-                    &format!("its split from region {source} was undone"),
+                    &format!("the split from region {source} was undone"),
                 ),
             ],
             None => vec![
@@ -218,7 +222,7 @@ impl UndoPlan {
                     node,
                     source,
                     epoch,
-                    &format!("its merge into region {taker} was undone"),
+                    &format!("the merge into region {taker} was undone"),
                 ),
             ],
         }
@@ -234,7 +238,8 @@ impl UndoPlan {
         });
         if has_served {
             return Err(ControlError::Refused(format!(
-                "region {id} may have accepted writes since its take-over. `metactl why region {id}` says why it cannot be opened"
+                "region {id} may have accepted writes since its take-over. Run `metactl why region {id}` \
+                 to see why it cannot be opened"
             )));
         }
         let covers = |range: &KeyRange| {
@@ -244,7 +249,8 @@ impl UndoPlan {
         let mut ranges = listing.get(&source).into_iter().flat_map(|stored| &stored.stored_ranges);
         if !ranges.any(|stored| stored.range.as_ref().is_some_and(covers)) {
             return Err(ControlError::Refused(format!(
-                "the storage no longer has these keys in region {source}. `metactl region accept-loss {id} --dry-run` shows what is lost"
+                "the storage no longer has these keys in region {source}. Run `metactl region \
+                 accept-loss {id} --dry-run` to see which data is lost"
             )));
         }
         Ok(())

@@ -143,7 +143,7 @@ impl fmt::Display for RollbackReason {
         f.write_str(match self {
             RollbackReason::Cancelled(reason) => return write!(f, "cancelled: {reason}"),
             RollbackReason::RegionDropped => "the region was dropped",
-            RollbackReason::RouteChanged => "the route was changed by something else",
+            RollbackReason::RouteChanged => "another operation changed the route",
             RollbackReason::SourceLost => "the source was lost",
             RollbackReason::SourceRestarted => "the source restarted",
             RollbackReason::SourceSlow => "the source did not flush in time",
@@ -263,8 +263,8 @@ pub enum CannotCancel {
 impl fmt::Display for CannotCancel {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            CannotCancel::Committed => "the region was given to the target already; migrate it back instead",
-            CannotCancel::Undoing => "it is being undone already",
+            CannotCancel::Committed => "the region has already moved to the target",
+            CannotCancel::Undoing => "the migration is already being rolled back",
         })
     }
 }

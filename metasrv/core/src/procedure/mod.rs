@@ -213,13 +213,17 @@ pub enum Refusal {
 impl fmt::Display for Refusal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Refusal::RegionBusy(id) => write!(f, "procedure {id} is at work on this region"),
-            Refusal::NodeBusy(id) => write!(f, "procedure {id} is draining this node"),
+            Refusal::RegionBusy(id) => write!(f, "procedure {id} is changing this region"),
+            Refusal::NodeBusy(id) => write!(f, "procedure {id} is already draining this datanode"),
             Refusal::Full { kind, at_most } => {
-                write!(f, "{at_most} procedures of kind {kind} are at work, the limit")
+                write!(f, "the limit of {at_most} concurrent {kind}s is reached. Retry when one has finished")
             }
             Refusal::NodeFull { node, at_most } => {
-                write!(f, "{at_most} migrations are at work on node {node}, the limit")
+                write!(
+                    f,
+                    "datanode {node} has reached its limit of concurrent migrations ({at_most}). Retry \
+                     when one has finished"
+                )
             }
         }
     }

@@ -1,5 +1,6 @@
 //! `metactl snapshot confirm`: releases the keys that the leader holds after a restore, and clears its warnings.
 
+use metasrv_base::format::format_count;
 use metasrv_proto::admin::ConfirmRestoreRequest;
 use metasrv_report::text::cell;
 use serde::Serialize;
@@ -61,10 +62,11 @@ pub async fn run(global: &GlobalArgs, reason: String, dry_run: bool) -> Result<(
         0 => Ok(()),
         pending => {
             let what = format!(
-                "{pending} restored regions stay closed: the leader has not compared them with their storage yet"
+                "the leader has yet to compare {} with the storage, and opens a region only after that",
+                format_count(pending, "restored region")
             );
             Err(Failure::new(Exit::Refused, what)
-                .with_advice("`metactl status` says what the leader waits for."))
+                .with_advice("Run `metactl status` to see what the leader is waiting for."))
         }
     }
 }

@@ -70,7 +70,7 @@ impl SnapshotSummary {
             (
                 "REGIONS",
                 format!(
-                    "{}, the last id {}, the highest epoch {}",
+                    "{} (last id {}, highest epoch {})",
                     self.regions, self.last_region_id, self.highest_epoch
                 ),
             ),

@@ -3,9 +3,11 @@
 
 use std::time::Duration;
 
+use metasrv_base::actor::{self, Actor};
 use metasrv_base::clock::SystemClock;
 use metasrv_base::format::format_count;
 use metasrv_report::text::cell;
+use metasrv_settings::shell::quote;
 use metasrv_store::snapshot::changes::{self, ChangedKeyspace};
 use metasrv_store::snapshot::file::hex;
 use metasrv_store::snapshot::restore::{Progress, Restore, RestoreError, RestoreSummary};
@@ -18,6 +20,7 @@ use super::read;
 use crate::cli::{Format, GlobalArgs, Restore as RestoreArgs};
 use crate::exit::{Exit, Failure};
 use crate::output::{print, print_stderr, render_aligned, render_pairs, render_value};
+use crate::session;
 use crate::store::{self, IfMissing, OpenedStore};
 
 /// Interval between progress messages while the restore waits for old leases to expire.
@@ -120,10 +123,10 @@ impl RestoreReport {
 pub async fn plan(args: &RestoreArgs, format: Format) -> Result<(), Failure> {
     let (snapshot, _) = read(&args.file)?;
     let checked = snapshot.check();
-    let place =
-        if args.replace { "in the place of all that the store holds" } else { "into a store that is empty" };
-    let (records, findings) = (checked.records, checked.findings.len());
-    let would = format!("write {records} records with {findings} findings {place}, if no replica runs");
+    let place = if args.replace { "in place of the store's content" } else { "into an empty store" };
+    let (records, findings) =
+        (format_count(checked.records, "record"), format_count(checked.findings.len(), "finding"));
+    let would = format!("write {records} with {findings} {place}, if no replica is running");
     let compared = async {
         let opened = store::open(&args.store, IfMissing::Fail).await?;
         let stored = opened.store.list(&opened.keys.all()).await.map_err(store::store_failure)?;
@@ -148,7 +151,7 @@ async fn prepare(opened: &OpenedStore, snapshot: &Snapshot) -> Result<KeyspaceCo
         && replicas::may_be_out_of_queue(&opened.keys, &stored)
     {
         print_stderr(&format!(
-            "watching the election for {}s, to find running replicas",
+            "watching the election for {}s to find running replicas",
             replicas::QUEUE_WATCH_DURATION.as_secs()
         ));
         let running =
@@ -172,13 +175,13 @@ pub async fn restore(args: &RestoreArgs, global: &GlobalArgs) -> Result<(), Fail
     let (snapshot, digest) = read(&args.file)?;
     let findings = snapshot.check().findings.len();
     if findings > 0 && !args.accept_findings {
-        let what = format!(
-            "nothing was changed: what {} holds does not fit together: {findings} findings",
-            args.file.display()
-        );
-        return Err(Failure::new(Exit::Unhealthy, what).with_advice(
-            "`metactl snapshot show` lists them. Take another file, or add --accept-findings.",
-        ));
+        let file = args.file.display().to_string();
+        let findings = format_count(findings, "finding");
+        let what = format!("nothing was changed: the records in {file} are inconsistent: {findings}");
+        return Err(Failure::new(Exit::Unhealthy, what).with_advice(format!(
+            "`metactl snapshot show {}` lists the findings. Use another file, or add --accept-findings.",
+            quote(&file)
+        )));
     }
     let opened = store::open(&args.store, IfMissing::Create).await?;
     let printer = ProgressPrinter::default();
@@ -202,16 +205,19 @@ pub async fn restore(args: &RestoreArgs, global: &GlobalArgs) -> Result<(), Fail
             None => std::future::pending().await,
         }
     };
-    let retry_advice =
-        "It may be half done, and then nobody comes to lead: run it again, with the same file, to its end.";
+    let retry_advice = "The restore may be incomplete, and no replica can lead until it is finished. Run the same \
+         command again.";
+    // No replica handles this command, so the event takes its actor from this process.
+    let user = Actor { name: session::user_at_host().into(), verified: false, via: None };
     let run = async {
         let comparison = prepare(&opened, &snapshot).await?;
         Ok::<_, Failure>((restore.run().await.map_err(restore_failure)?, comparison))
     };
+    let run = user.in_scope(|| actor::inherit(run));
     let (restored, comparison): (RestoreSummary, KeyspaceComparison) = tokio::select! {
         biased;
         _ = tokio::signal::ctrl_c() => return Err(Failure::new(Exit::Failed, "interrupted").with_advice(retry_advice)),
-        () = too_long => return Err(Failure::new(Exit::TimedOut, "not done within --timeout").with_advice(retry_advice)),
+        () = too_long => return Err(Failure::new(Exit::TimedOut, "the restore did not finish within --timeout").with_advice(retry_advice)),
         result = run => result?,
     };
     let done = RestoreReport {
@@ -228,7 +234,8 @@ pub async fn restore(args: &RestoreArgs, global: &GlobalArgs) -> Result<(), Fail
     };
     print(&render_value(&done, |done, _| done.render(), global.output)?)?;
     print_stderr(
-        "restored: start the replicas, then `metactl wait --for healthy --timeout 60s` and `metactl fsck`",
+        "restored. Start the replicas, then run `metactl wait --for healthy --timeout 60s` and `metactl \
+         fsck`.",
     );
     print_stderr(
         "The leader compares each keyspace with the storage before it serves the keyspace. `metactl status` shows the result.",
@@ -240,27 +247,40 @@ fn restore_failure(error: RestoreError) -> Failure {
     const UNCHANGED: &str = "nothing was changed: ";
     let what = error.to_string();
     match error {
-        RestoreError::Store(error) => store::store_failure(error)
-            .with_advice("It may be half done, and then nobody comes to lead: run it again, with the same file, to its end."),
-        RestoreError::Alive(_) => Failure::new(Exit::Refused, format!("{UNCHANGED}{what}"))
-            .with_advice("End every replica first. One that was killed stands there until its lease ends, after etcd-lease-ttl."),
+        RestoreError::Store(error) => store::store_failure(error).with_advice(
+            "The restore may be incomplete, and no replica can lead until it is finished. Run the \
+                 same command again.",
+        ),
+        RestoreError::Alive(_) => Failure::new(Exit::Refused, format!("{UNCHANGED}{what}")).with_advice(
+            "Stop all replicas first. A killed replica counts as running until its etcd-lease-ttl \
+                 has expired.",
+        ),
         RestoreError::NotOurs(_) => Failure::new(Exit::Refused, format!("{UNCHANGED}{what}")).with_advice(
-            "Another installation may have its prefix there: restore under another --prefix. Keys that are nobody's: `etcdctl del KEY`.",
+            "The keys may belong to an installation with a nested prefix. Restore under another \
+             --prefix, or delete unused keys with `etcdctl del`.",
         ),
         RestoreError::NotEmpty { .. } => Failure::new(Exit::Refused, format!("{UNCHANGED}{what}"))
-            .with_advice("Save it first (`metactl snapshot save`), then add --replace to give it up."),
-        RestoreError::OtherInstallation { there, .. } => Failure::new(Exit::Refused, format!("{UNCHANGED}{what}"))
-            .with_advice(format!("Another --prefix keeps both. To give up the one that is there, add --replace-installation {there:016x}.")),
-        RestoreError::OtherRestore => Failure::new(Exit::Refused, format!("{UNCHANGED}{what}"))
-            .with_advice("Finish it with its own file, or add --replace to begin anew with this one."),
-        RestoreError::TooHigh(_) => Failure::new(Exit::Refused, what).with_advice("Take another snapshot file."),
-        RestoreError::Overtaken => Failure::new(Exit::Failed, what).with_advice("Let one of them run, to its end."),
-        RestoreError::Differs(_) => {
-            Failure::new(Exit::Failed, what).with_advice("Somebody else writes there. End it, then run this again.")
+            .with_advice("Save the store with `metactl snapshot save`, then add --replace to overwrite it."),
+        RestoreError::OtherInstallation { there, .. } => {
+            Failure::new(Exit::Refused, format!("{UNCHANGED}{what}")).with_advice(format!(
+                "To keep both, use another --prefix. To overwrite the stored installation, add \
+                 --replace-installation {there:016x}."
+            ))
         }
-        RestoreError::Findings(_) => {
-            Failure::new(Exit::Unhealthy, what).with_advice("Nobody comes to lead. Take another snapshot file, with --replace.")
+        RestoreError::OtherRestore => Failure::new(Exit::Refused, format!("{UNCHANGED}{what}")).with_advice(
+            "Finish that restore with its own file, or add --replace to start over with this one.",
+        ),
+        RestoreError::TooHigh(_) => {
+            Failure::new(Exit::Refused, what).with_advice("Use another snapshot file.")
         }
+        RestoreError::Overtaken => {
+            Failure::new(Exit::Failed, what).with_advice("Run only one restore, and let it finish.")
+        }
+        RestoreError::Differs(_) => Failure::new(Exit::Failed, what).with_advice(
+            "Another program writes under this prefix. Stop it, then run the same command again.",
+        ),
+        RestoreError::Findings(_) => Failure::new(Exit::Unhealthy, what)
+            .with_advice("No replica can lead this store. Restore another snapshot file with --replace."),
     }
 }
 
@@ -271,20 +291,17 @@ struct ProgressPrinter(Mutex<Option<(u8, u64)>>);
 impl ProgressPrinter {
     fn print(&self, progress: Progress) {
         let (now, text) = match progress {
-            Progress::Reading => ((0, 0), "reading what is there".to_owned()),
+            Progress::Reading => ((0, 0), "reading the store".to_owned()),
             Progress::Writing { done, of } => {
                 let tenth = done.saturating_mul(10).checked_div(of).unwrap_or_default();
                 let tenth = u64::try_from(tenth).unwrap_or_default();
                 ((1, tenth), format!("writing: {done} of {of} batches"))
             }
-            Progress::Verifying => ((2, 0), "reading it again, and checking it".to_owned()),
+            Progress::Verifying => ((2, 0), "verifying the restored records".to_owned()),
             Progress::Waiting { left } => {
                 let (steps, seconds) =
                     (left.as_secs().div_ceil(PROGRESS_INTERVAL.as_secs()), left.as_millis().div_ceil(1000));
-                (
-                    (3, steps),
-                    format!("waiting {seconds}s, until nothing that was granted before is valid any more"),
-                )
+                ((3, steps), format!("waiting {seconds}s for earlier leases to expire"))
             }
         };
         let mut last = self.0.lock();

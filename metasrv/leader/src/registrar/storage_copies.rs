@@ -117,7 +117,8 @@ impl Leader {
             return Some(derived_id(storage, instance));
         }
         if evidence.has_rival {
-            tracing::info!(%node, storage, instance, "another datanode had this storage on another file system; waiting to see whether it is alive");
+            tracing::info!(%node, storage, instance, "another datanode reported this storage id on a different file system; checking whether \
+                 that datanode is alive");
             return None;
         }
         Some(storage.into())
@@ -164,7 +165,8 @@ impl Leader {
             };
             if let Some(original) = original_id(&entry.storage) {
                 let what = format!(
-                    "the datanode has a copy of storage {original}: another datanode was alive with that id on another file system. No region moves between them"
+                    "the datanode has a copy of storage {original}: another live datanode reported the \
+                     same id on a different file system. No region moves between the two"
                 );
                 self.raise_condition(Kind::StorageCopied, &entry.key().to_string(), &what, now);
                 continue;

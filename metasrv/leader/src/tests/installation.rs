@@ -152,7 +152,7 @@ async fn garbage_in_its_place_is_written_over_by_a_replica_that_knows_it() {
     change(&store, Change::Put { key: keys().installation(), value: b"garbage".to_vec() }).await;
     let fresh = replica(&store, InstallationMode::CreateNew);
     let error = begin_term(&store, &fresh).await.expect_err("it cannot know").to_string();
-    assert!(error.contains("garbage in the place of its installation"), "{error}");
+    assert!(error.contains("a corrupt installation record"), "{error}");
     assert_eq!(begin_term(&store, &known).await.expect("it knows"), installation);
     assert_eq!(begin_term(&store, &fresh).await.expect("it is written again"), installation);
 }

@@ -30,7 +30,7 @@ async fn a_leader_waits_by_every_record_and_then_deletes_them() {
     assert_eq!(
         (leader.term(), leader.leadership().old_leases_expired_at()),
         (Term(2_501), BootTime::MAX),
-        "it is not known yet"
+        "unknown"
     );
     tokio::time::sleep(Duration::from_millis(10)).await;
     let longest = metasrv_core::timing::takeover_wait(Duration::from_secs(5), Duration::from_secs(60));

@@ -50,7 +50,7 @@ pub async fn list_events(
     let limit = match usize::try_from(request.limit).unwrap_or(usize::MAX) {
         0 => DEFAULT_LIMIT,
         limit @ 1..=MAX_LIMIT => limit,
-        _ => return Err(Status::invalid_argument(format!("limit: {MAX_LIMIT} is the most"))),
+        _ => return Err(Status::invalid_argument(format!("limit: must be at most {MAX_LIMIT}"))),
     };
     let history = HistoryQuery { store, keys, prefix: keys.timeline(), request };
     let events = match request.after {
@@ -58,8 +58,7 @@ pub async fn list_events(
         0 => history.latest_filtered(limit).await,
         after => history.after(after, limit).await,
     };
-    let events =
-        events.map_err(|error| Status::unavailable(format!("the history cannot be read: {error}")))?;
+    let events = events.map_err(|error| Status::unavailable(format!("cannot read the history: {error}")))?;
     Ok(ListEventsResponse { events })
 }
 

@@ -18,6 +18,7 @@ use metasrv_proto::admin::{
     LocateRequest, LocateResponse, MergeRequest, MergeResponse, MigrateRegionRequest, SplitRequest,
     SplitResponse,
 };
+use metasrv_store::missing;
 use metasrv_store::routes::{NotReady, RouteTable};
 use tonic::{Request, Response, Status};
 use tracing::Instrument as _;
@@ -63,7 +64,9 @@ impl KeyspacesService {
         // Spawn a task, so that the creation runs to its last transaction even if the caller disconnects.
         let creating = create_and_announce(Arc::clone(&self.shared), leader, new);
         let created = tokio::spawn(actor::inherit(creating).in_current_span()).await;
-        created.map_err(|error| Status::internal(format!("creating a keyspace ended badly: {error}")))?
+        created.map_err(|error| {
+            Status::internal(format!("internal error while creating the keyspace: {error}"))
+        })?
     }
 
     async fn handle_drop(&self, request: DropKeyspaceRequest) -> Result<DropKeyspaceResponse, Status> {
@@ -72,8 +75,9 @@ impl KeyspacesService {
         let leader = grpc_status::require_leader(&self.shared)?;
         let dropping = async move { leader.drop_keyspace(&request.name, &request.reason).await };
         let dropped = tokio::spawn(actor::inherit(dropping).in_current_span()).await;
-        let dropped =
-            dropped.map_err(|error| Status::internal(format!("dropping a keyspace ended badly: {error}")))?;
+        let dropped = dropped.map_err(|error| {
+            Status::internal(format!("internal error while dropping the keyspace: {error}"))
+        })?;
         Ok(DropKeyspaceResponse { regions: nodes::as_u64(dropped.map_err(keyspace_error_status)?) })
     }
 
@@ -95,7 +99,9 @@ impl KeyspacesService {
             Ok(ConfigureKeyspaceResponse { keyspace: Some(keyspace), warnings })
         };
         let changed = tokio::spawn(actor::inherit(changing).in_current_span()).await;
-        changed.map_err(|error| Status::internal(format!("changing a keyspace ended badly: {error}")))?
+        changed.map_err(|error| {
+            Status::internal(format!("internal error while changing the keyspace: {error}"))
+        })?
     }
 
     async fn handle_advise(&self, request: AdviseRequest) -> Result<AdviseResponse, Status> {
@@ -110,7 +116,7 @@ impl KeyspacesService {
         check_name(&request.keyspace).map_err(|unfit| invalid(&unfit))?;
         grpc_status::check_reason(&request.reason)?;
         if request.at.is_empty() == (request.region_id == 0) {
-            return Err(Status::invalid_argument("at, region_id: say either the key or the region"));
+            return Err(Status::invalid_argument("at, region_id: give either a key or a region id"));
         }
         if request.at.len() > BOUND_BYTES {
             return Err(invalid(&InvalidKeyspace::Length { place: 1, bytes: request.at.len() }));
@@ -176,7 +182,8 @@ async fn colocate_regions(leader: &ActiveLeader, wanted: &MergeRequest) -> Resul
     });
     moved.await.map_err(|_| {
         let why = format!(
-            "region {} has not come to {} within {MIGRATION_TIMEOUT:?}: `metactl procedure list` shows how it moves; then merge again",
+            "region {} has not reached {:#} within {MIGRATION_TIMEOUT:?}, so the regions were not merged. Run \
+             `metactl wait --for idle`, then repeat the merge",
             right.region, left.node
         );
         Status::unavailable(why)
@@ -191,11 +198,11 @@ fn validate_create(request: CreateKeyspaceRequest) -> Result<NewKeyspace, Status
     let regions = usize::try_from(regions).unwrap_or(usize::MAX);
     if hashed && !bounds.is_empty() {
         return Err(Status::invalid_argument(
-            "bounds: hashes are divided evenly; say how many regions instead",
+            "bounds: a hash keyspace is divided evenly, so give a number of regions instead",
         ));
     }
     if !hashed && regions != 0 && regions != bounds.len().saturating_add(1) {
-        let why = "regions: a keyspace of ranges has one region more than bounds; say where each one begins";
+        let why = "regions: a range keyspace has one more region than bounds, so give the bounds instead";
         return Err(Status::invalid_argument(why));
     }
     if regions > MAX_INITIAL_REGIONS {
@@ -211,10 +218,10 @@ fn validate_create(request: CreateKeyspaceRequest) -> Result<NewKeyspace, Status
 
 fn check_settings(auto: i32, weight: u32) -> Result<(), Status> {
     if AutoSharding::try_from(auto).is_err() {
-        return Err(Status::invalid_argument(format!("auto: {auto} is not known to this version")));
+        return Err(Status::invalid_argument(format!("auto: this version does not know the value {auto}")));
     }
     if weight > MAX_WEIGHT {
-        return Err(Status::invalid_argument(format!("weight: at most {MAX_WEIGHT} is accepted")));
+        return Err(Status::invalid_argument(format!("weight: must be at most {MAX_WEIGHT}")));
     }
     Ok(())
 }
@@ -324,7 +331,7 @@ impl Keyspaces for KeyspacesService {
         let wanted = Some(name.as_str()).filter(|name| !name.is_empty());
         self.routes.wait_until_loaded().await;
         let found = self.routes.keyspaces(wanted).map_err(not_ready_status).and_then(|found| match wanted {
-            Some(name) if found.keyspaces.is_empty() => Err(not_found_status(name)),
+            Some(name) if found.keyspaces.is_empty() => Err(not_found_status(&self.routes, name)),
             _ => Ok(found),
         });
         grpc_status::count_and_respond(&self.shared, "list_keyspaces", found)
@@ -337,11 +344,11 @@ impl Keyspaces for KeyspacesService {
         }
         self.routes.wait_until_loaded().await;
         let found = self.routes.locate(&keyspace, &keys).map_err(not_ready_status);
-        let found = found.and_then(|found| found.ok_or_else(|| not_found_status(&keyspace)));
+        let found = found.and_then(|found| found.ok_or_else(|| not_found_status(&self.routes, &keyspace)));
         grpc_status::count_and_respond(&self.shared, "locate", found)
     }
 }
 
-fn not_found_status(name: &str) -> Status {
-    Status::not_found(KeyspaceError::Missing(name.chars().take(64).collect()).to_string())
+fn not_found_status(routes: &RouteTable, name: &str) -> Status {
+    Status::not_found(missing::keyspace(name, routes.keyspace_names()))
 }

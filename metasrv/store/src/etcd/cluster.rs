@@ -123,7 +123,8 @@ impl Members {
         }
         let state = self.cluster.state();
         let refusal = state.failures.iter().find(|error| matches!(error, StoreError::Refused { .. }));
-        let none = || StoreError::Unavailable { operation: OPERATION, why: "no endpoint answers".to_owned() };
+        let none =
+            || StoreError::Unavailable { operation: OPERATION, why: "no endpoint responds".to_owned() };
         Err(refusal.or(state.failures.first()).cloned().unwrap_or_else(none))
     }
 
@@ -151,7 +152,7 @@ impl Members {
         let found: Vec<String> = clusters.iter().map(describe).collect();
         let outcome = match chosen {
             Some(id) => format!("only cluster {id:016x} is used"),
-            None => "none is used, because the right one cannot be told".to_owned(),
+            None => "none is used, because the right one cannot be determined".to_owned(),
         };
         Some(format!("the etcd endpoints belong to different clusters, and {outcome}: {}", found.join("; ")))
     }
@@ -200,7 +201,7 @@ impl Members {
         let changed = before.zip(after).filter(|(before, after)| before != after);
         if let Some((before, after)) = changed {
             let (before, now) = (format!("{before:016x}"), format!("{after:016x}"));
-            tracing::warn!(before, now, "using another etcd cluster from now on");
+            tracing::warn!(before, now, "switched to another etcd cluster");
         }
         let Some(metrics) = &self.metrics else { return };
         match self.mismatch() {
@@ -248,7 +249,7 @@ impl Probe {
             },
             Err(_) => StoreError::TimedOut {
                 operation: OPERATION,
-                why: format!("{uri}: no answer within {PROBE_TIMEOUT:?}"),
+                why: format!("{uri}: no response within {PROBE_TIMEOUT:?}"),
             },
         };
         self.client = None;

@@ -121,7 +121,7 @@ impl EtcdElection {
                 return Err(error);
             }
         };
-        let leader = won.leader().ok_or_else(|| unknown("the answer names no key".to_owned()))?;
+        let leader = won.leader().ok_or_else(|| unknown("the response has no election key".to_owned()))?;
         let key = leader.key_str().map_err(|error| unknown(error.to_string()))?.to_owned();
         Ok(Fence { key, create_revision: leader.rev() })
     }
@@ -131,7 +131,7 @@ impl EtcdElection {
     /// This is the fallback for a campaign that etcd aborts. etcd waits with the auth token of this or
     /// another candidate, and fails once that token expires. The key stays in the queue.
     async fn wait_until_first(&self, key: &str, name: &str, refusal: &str) -> Result<Fence, StoreError> {
-        tracing::debug!(refusal, "etcd does not wait for the end of a campaign: the queue is read instead");
+        tracing::debug!(refusal, "etcd aborted the campaign; polling the election queue instead");
         loop {
             let mut changes = self.watch_candidates(name).await.ok();
             loop {
@@ -148,7 +148,7 @@ impl EtcdElection {
                         }
                     },
                     Err(error @ StoreError::Refused { .. }) => return Err(error),
-                    Err(error) => tracing::debug!(%error, "the queue could not be read"),
+                    Err(error) => tracing::debug!(%error, "failed to read the election queue"),
                 }
                 let Some(watch) = &mut changes else {
                     tokio::time::sleep(QUEUE_POLL_INTERVAL).await;
@@ -196,7 +196,7 @@ impl EtcdElection {
     /// # Errors
     /// Fails if etcd rejects the read or does not respond in time.
     pub async fn candidates(&self, name: &str) -> Result<Page, StoreError> {
-        let read = self.queue.call_with_retry("read the queue", CALL_TIMEOUT, |client| {
+        let read = self.queue.call_with_retry("read the election queue", CALL_TIMEOUT, |client| {
             let prefix = format!("{name}/");
             let options = GetOptions::new().with_prefix().with_sort(SortTarget::Create, SortOrder::Ascend);
             async move { kv(&client).get(prefix, Some(options)).await }
@@ -215,7 +215,7 @@ impl EtcdElection {
     pub async fn watch_candidates(&self, name: &str) -> Result<mpsc::Receiver<()>, StoreError> {
         let mut watch = self
             .queue
-            .call_with_retry("watch the queue", CALL_TIMEOUT, |client| {
+            .call_with_retry("watch the election queue", CALL_TIMEOUT, |client| {
                 let prefix = format!("{name}/");
                 let options = WatchOptions::new().with_prefix();
                 async move { client.watch_client().watch(prefix, Some(options)).await }

@@ -90,7 +90,7 @@ impl Login {
             })?;
             let number = number.saturating_add(1);
             *login.current.write() = CurrentToken { token, generation: number };
-            tracing::debug!(user = login.settings.user, number, "another token of etcd");
+            tracing::debug!(user = login.settings.user, number, "obtained a new auth token from etcd");
             Ok(number)
         });
         match asking.await {
@@ -101,14 +101,17 @@ impl Login {
 
     async fn authenticate(&self, client: &Client) -> Result<Option<HeaderValue>, Status> {
         let password = self.settings.password().map_err(|why| {
-            Status::unauthenticated(format!("no password for etcd's user {:?}: {why}", self.settings.user))
+            Status::unauthenticated(format!(
+                "cannot read the password of etcd user {:?}: {why}",
+                self.settings.user
+            ))
         })?;
         let mut auth = client.auth_client();
         let asking = auth.authenticate(self.settings.user.clone(), password);
         match tokio::time::timeout(TIMEOUT, asking).await {
             Ok(Ok(answer)) => {
                 let mut token = HeaderValue::from_str(answer.token())
-                    .map_err(|_| Status::internal("etcd's token is no text"))?;
+                    .map_err(|_| Status::internal("etcd returned an invalid auth token"))?;
                 token.set_sensitive(true);
                 Ok(Some(token))
             }
@@ -116,7 +119,7 @@ impl Login {
             Ok(Err(Error::GRpcStatus(status))) if is_no_auth(&status) => Ok(None),
             Ok(Err(Error::GRpcStatus(status))) => Err(status),
             Ok(Err(error)) => Err(Status::unavailable(error.to_string())),
-            Err(_) => Err(Status::unavailable(format!("no token within {TIMEOUT:?}"))),
+            Err(_) => Err(Status::unavailable(format!("etcd returned no auth token within {TIMEOUT:?}"))),
         }
     }
 }

@@ -294,7 +294,7 @@ fn prefix_end(prefix: &str) -> Vec<u8> {
 /// [`StoreError::Corrupt`] if the key is not UTF-8. metasrv never writes such a key.
 pub fn to_record(stored: &KeyValue) -> Result<Record, StoreError> {
     let key = String::from_utf8(stored.key().to_vec()).map_err(|error| StoreError::Corrupt {
-        why: format!("a key under our prefix is no text: {error}"),
+        why: format!("a key under the prefix is not valid UTF-8: {error}"),
     })?;
     Ok(Record {
         key,

@@ -45,7 +45,8 @@ pub async fn watch(members: Members, clock: Arc<dyn Clock>, metrics: Arc<Metrics
             }
         }
         for (version, endpoints) in old {
-            let what = format!("{} at {}", known_bugs(&version).unwrap_or_default(), endpoints.join(", "));
+            let bugs = known_bugs(&version).unwrap_or_default();
+            let what = format!("the version at {} has known bugs: {bugs}", endpoints.join(", "));
             metrics.found.raise(Kind::EtcdVersion, &format!("etcd {version}"), &what, clock.now());
         }
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -65,12 +66,9 @@ fn known_bugs(version: &str) -> Option<String> {
         let fixed = fixes.iter().find(|fix| (fix.0, fix.1) == (major, minor));
         fixed.map_or((major, minor) < (3, 4), |fix| patch < fix.2)
     };
-    let faults = [
-        (has(&STALE_READS), "may answer a read with what is no longer true"),
-        (has(&FALSE_RENEWALS), "may renew a lease that is gone"),
-    ];
+    let faults = [(has(&STALE_READS), "stale reads"), (has(&FALSE_RENEWALS), "renewal of revoked leases")];
     let found: Vec<&str> = faults.iter().filter(|(has, _)| *has).map(|(_, what)| *what).collect();
-    (!found.is_empty()).then(|| found.join(" and "))
+    (!found.is_empty()).then(|| found.join(", and "))
 }
 
 #[cfg(test)]
@@ -79,14 +77,14 @@ mod tests {
 
     #[test]
     fn each_line_of_releases_has_its_own_first_sound_one() {
-        let both = "may answer a read with what is no longer true and may renew a lease that is gone";
+        let both = "stale reads, and renewal of revoked leases";
         for (version, expected) in [
             ("3.3.27", Some(both)),
             ("3.4.23", Some(both)),
-            ("3.4.41", Some("may answer a read with what is no longer true")),
+            ("3.4.41", Some("stale reads")),
             ("3.4.42", None),
             ("3.5.22", Some(both)),
-            ("3.5.27", Some("may answer a read with what is no longer true")),
+            ("3.5.27", Some("stale reads")),
             ("3.5.28", None),
             ("3.5.30+dfsg", None),
             ("3.6.4", Some(both)),

@@ -102,7 +102,7 @@ impl ReflectorSource for EtcdSource {
         let stream = match tokio::time::timeout(CALL_TIMEOUT, opening).await {
             Ok(opened) => opened.map_err(broken)?,
             Err(_) => {
-                let why = format!("no answer within {CALL_TIMEOUT:?}");
+                let why = format!("no response within {CALL_TIMEOUT:?}");
                 return Err(StoreError::TimedOut { operation: "watch", why });
             }
         };
@@ -146,7 +146,7 @@ impl Watch for EtcdWatch {
             };
             return match message {
                 Ok(Some(response)) => to_watch_batch(&response, self.after),
-                Ok(None) => Err(watch_ended("etcd closed it")),
+                Ok(None) => Err(watch_ended("etcd closed the stream")),
                 Err(error) => Err(classify("watch", &error).into()),
             };
         }

@@ -62,7 +62,7 @@ struct CachedState {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum MirrorLag {
     /// The mirror has not been loaded yet, or its state was just taken.
-    #[error("the mirror holds nothing yet")]
+    #[error("the mirror is not loaded yet")]
     Empty,
     /// The mirror did not receive the new term's first transaction in time.
     #[error("the mirror lags behind")]
@@ -285,7 +285,7 @@ pub async fn follow<L: Send + Sync + 'static>(
         if end.should_rotate_endpoint() {
             source.rotate_endpoint();
         }
-        tracing::debug!(reason = end.name(), revision = ?mirror.revision(), "the mirror begins again");
+        tracing::debug!(reason = end.name(), revision = ?mirror.revision(), "restarting the mirror");
         let pause = pauses.next_delay(mirror.now().since(began));
         let patience = if end == RestartReason::Taken { TERM_START_TIMEOUT } else { pause };
         tokio::select! {
@@ -317,7 +317,7 @@ impl ReflectorTarget for Mirror {
         let state = MirroredState::from_records(&self.shared.keys, page.revision, &page.records);
         let missed = Mirror::install(self, state, as_of).unwrap_or_default();
         let (put, deleted) = (missed.put, missed.deleted);
-        tracing::debug!(revision = page.revision, put, deleted, "the mirror was read");
+        tracing::debug!(revision = page.revision, put, deleted, "loaded the mirror");
     }
 
     fn apply(&self, events: &[Event]) -> Result<bool, OutOfOrder> {

@@ -48,7 +48,7 @@ impl ReflectorSource for EmbeddedSource {
     }
 
     async fn watch(&self, after: i64) -> Result<Box<dyn Watch>, StoreError> {
-        let why = "it was not listed before".to_owned();
+        let why = "the routes must be listed before they are watched".to_owned();
         let commits = self.listening().take().ok_or(StoreError::Unavailable { operation: "watch", why })?;
         Ok(Box::new(EmbeddedWatch { commits, range: self.range.clone(), after }))
     }

@@ -85,10 +85,10 @@ struct SyncStatus {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum NotReady {
     /// The routes are not loaded yet, or this replica cannot reach the store.
-    #[error("this replica has lost its watch on the store; try another one")]
+    #[error("this replica has lost its watch on the store; try another replica")]
     Disconnected,
     /// The route table did not reach the client's revision in time.
-    #[error("this replica is behind what another one has already said; try another one")]
+    #[error("this replica's routes are older than those that the client already has; try another replica")]
     Behind,
 }
 
@@ -206,6 +206,11 @@ impl RouteTable {
         Ok(ListKeyspacesResponse { revision: unsigned(board.revision), keyspaces, routes, age_ms })
     }
 
+    /// Returns the names of all keyspaces, or none if the routes are not loaded.
+    pub fn keyspace_names(&self) -> Vec<String> {
+        self.loaded(None).map(|(table, _)| table.keyspaces.keys().cloned().collect()).unwrap_or_default()
+    }
+
     /// Returns the route of each key's region, or `None` if the keyspace does not exist. A key gets an empty
     /// route if the keyspace is incomplete and no region covers the key.
     ///
@@ -290,14 +295,14 @@ pub async fn sync_routes(board: RouteTable, source: Arc<dyn ReflectorSource>) {
         if end.should_rotate_endpoint() {
             source.rotate_endpoint();
         }
-        tracing::debug!(reason = end.name(), revision = ?board.revision(), "the board of routes begins again");
+        tracing::debug!(reason = end.name(), revision = ?board.revision(), "restarting the route table");
         tokio::time::sleep(pauses.next_delay(board.now().since(began))).await;
     }
 }
 
 impl ReflectorTarget for RouteTable {
     fn name(&self) -> &'static str {
-        "board of routes"
+        "route table"
     }
 
     fn now(&self) -> BootTime {
@@ -313,10 +318,10 @@ impl ReflectorTarget for RouteTable {
         if set_back {
             tracing::warn!(
                 revision = page.revision,
-                "the store was set back: every reader of routes gets a snapshot"
+                "the store was rolled back; sending all routes to every client again"
             );
         }
-        tracing::debug!(revision = page.revision, regions, "the board of routes was read");
+        tracing::debug!(revision = page.revision, regions, "loaded the route table");
         let now = self.now();
         self.with_sync_status(|standing| (standing.is_watching, standing.answered_at) = (true, now));
         self.shared.changed.send_replace(());

@@ -496,7 +496,9 @@ fn read_placement(record: &Record) -> Vec<u64> {
 }
 
 fn log_if_undecodable<M>(decoded: Result<M, RecordError>) -> Option<M> {
-    decoded.inspect_err(|error| tracing::error!(%error, "the board of routes leaves a record aside")).ok()
+    decoded
+        .inspect_err(|error| tracing::error!(%error, "the route table skips a record that cannot be decoded"))
+        .ok()
 }
 
 /// Converts a store revision to the unsigned form that the API uses.

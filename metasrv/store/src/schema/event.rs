@@ -6,9 +6,10 @@ use std::time::Duration;
 
 use metasrv_base::actor::Actor;
 use metasrv_base::event_kind::EventKind;
-use metasrv_base::format::sharding_mode_name;
+use metasrv_base::format::{format_count, sharding_mode_name};
 use metasrv_core::id::{ClusterId, Epoch, NodeKey, RegionId};
-use metasrv_proto::admin::{KeyspaceSettings, StoredEvent};
+use metasrv_proto::admin::{KeyRange, KeyspaceSettings, StoredEvent};
+use metasrv_proto::key_text::format_bound;
 
 /// A change to a route: the region moves to another node, or stays on its node under a higher epoch.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -94,47 +95,48 @@ pub fn region_dropped(node: &NodeKey, region: RegionId, epoch: Epoch, why: &str)
 
 /// Returns the event for a region that starts empty because an operator accepted the loss of its data.
 pub fn region_loss_accepted(change: &RouteChange, storage: &str, why: &str) -> StoredEvent {
-    let storage = if storage.is_empty() { "that is not known" } else { storage };
+    let storage = if storage.is_empty() { "(unknown)" } else { storage };
     StoredEvent {
         cluster_id: change.to.cluster.0,
         region_id: change.region.0,
         node_id: change.to.id.0,
         from_node_id: change.from.id.0,
         epoch: change.epoch.0,
-        ..new_event(EventKind::RegionLossAccepted, &format!("its data was in storage {storage}: {why}"))
+        ..new_event(EventKind::RegionLossAccepted, &format!("the data was in storage {storage}: {why}"))
     }
 }
 
-/// Returns the event for a split of `region` at the key `at`. The new region `child` owns the keys from `at`
-/// on.
+/// Returns the event for a split of `region`. The new region `child` owns `keys`.
 pub fn region_split(
     node: &NodeKey,
     (region, child): (RegionId, RegionId),
     epoch: Epoch,
-    at: &[u8],
+    keys: &KeyRange,
     why: &str,
 ) -> StoredEvent {
-    let why =
-        format!("at {}; region {child} has the keys from there on{}", at.escape_ascii(), reason_suffix(why));
+    let at = format_bound(&keys.start, keys.hashed);
+    let why = format!("at {at}; region {child} has the keys from there on{}", reason_suffix(why));
     region_event(EventKind::RegionSplit, node, region, epoch, &why)
 }
 
-/// Returns the event for a merge: `region` absorbed the region `merged`, whose range started at the key `at`.
+/// Returns the event for a merge: `region` absorbed the region `merged`, which owned `keys`.
 pub fn region_merged(
     node: &NodeKey,
     (region, merged): (RegionId, RegionId),
     epoch: Epoch,
-    at: &[u8],
+    keys: &KeyRange,
     why: &str,
 ) -> StoredEvent {
-    let why = format!("with region {merged}, which began at {}{}", at.escape_ascii(), reason_suffix(why));
+    let at = format_bound(&keys.start, keys.hashed);
+    let why = format!("with region {merged}, which began at {at}{}", reason_suffix(why));
     region_event(EventKind::RegionMerged, node, region, epoch, &why)
 }
 
 /// Returns the event for a region that is not split because a single key receives `percent` of its writes.
 pub fn region_hot_key(node: &NodeKey, region: RegionId, percent: u32) -> StoredEvent {
     let why = format!(
-        "one key has {percent} % of its writes, so no split helps: spread that key in the application"
+        "one key receives {percent} % of the region's load, so a split would not help. Spread that key in the \
+         application"
     );
     StoredEvent { region_id: region.0, ..node_event(EventKind::RegionHotKey, node, &why) }
 }
@@ -148,7 +150,10 @@ pub fn reason_suffix(why: &str) -> String {
 pub fn keyspace_created(cluster: ClusterId, name: &str, regions: usize, why: &str) -> StoredEvent {
     StoredEvent {
         cluster_id: cluster.0,
-        ..new_event(EventKind::KeyspaceCreated, &format!("{name}, {regions} regions{}", reason_suffix(why)))
+        ..new_event(
+            EventKind::KeyspaceCreated,
+            &format!("{name}, {}{}", format_count(regions, "region"), reason_suffix(why)),
+        )
     }
 }
 
@@ -202,7 +207,7 @@ pub fn restart_withdrawn(node: &NodeKey, why: &str) -> StoredEvent {
 /// Returns the event for an announced restart that finished or expired. This event is only logged, and not
 /// stored in the history.
 pub fn restart_over(node: &NodeKey) -> StoredEvent {
-    node_event(EventKind::RestartOver, node, "the node is back, or its time is over")
+    node_event(EventKind::RestartOver, node, "the datanode is back, or the announced time has expired")
 }
 
 /// Returns the event for a node that an operator decommissioned.
@@ -252,7 +257,7 @@ pub fn region_open_failed(node: &NodeKey, region: RegionId, why: &str) -> Stored
 
 /// Returns the event for a node that the leader removed because it had no regions and was silent for a day.
 pub fn node_forgotten(node: &NodeKey) -> StoredEvent {
-    node_event(EventKind::NodeForgotten, node, "it has no regions, and was silent for a day")
+    node_event(EventKind::NodeForgotten, node, "the node has no regions, and has been silent for a day")
 }
 
 /// Returns the event for a pause of all failovers, for the duration `lasts`.
@@ -264,6 +269,12 @@ pub fn failover_paused(lasts: Duration, why: &str) -> StoredEvent {
 /// for that duration.
 pub fn failover_resumed(lasts: Duration, why: &str) -> StoredEvent {
     new_event(EventKind::FailoverResumed, &reason_with_duration(lasts, why))
+}
+
+/// Returns the event for the end of an operator's pause. The brake may still hold failovers afterwards.
+pub fn failover_pause_lifted(brake_holds: bool, why: &str) -> StoredEvent {
+    let held = || format!("the brake still holds failovers{}", reason_suffix(why));
+    new_event(EventKind::FailoverResumed, &if brake_holds { held() } else { why.to_owned() })
 }
 
 /// Returns the event for entering maintenance mode, in which no region moves automatically.
@@ -324,5 +335,26 @@ pub fn new_event(kind: EventKind, why: &str) -> StoredEvent {
 }
 
 fn reason_with_duration(time: Duration, why: &str) -> String {
-    if time.is_zero() { why.to_owned() } else { format!("for {} s: {why}", time.as_secs_f64()) }
+    // Without its spaces, the duration is one word that `--for` accepts.
+    let lasts = humantime::format_duration(time).to_string().replace(' ', "");
+    if time.is_zero() { why.to_owned() } else { format!("for {lasts}{}", reason_suffix(why)) }
+}
+
+#[cfg(test)]
+mod tests {
+    use metasrv_core::id::NodeId;
+
+    use super::*;
+
+    #[test]
+    fn keys_and_durations_are_printed_as_they_are_typed() {
+        let node = NodeKey::datanode(ClusterId(0), NodeId(1));
+        let regions = (RegionId(1), RegionId(2));
+        let from = |start: &[u8], hashed| KeyRange { start: start.to_vec(), hashed, ..KeyRange::default() };
+        let split = region_split(&node, regions, Epoch(2), &from(b"t\x80\x00\x01", false), "");
+        assert_eq!(split.why, "at 0x74800001; region 2 has the keys from there on");
+        let merged = region_merged(&node, regions, Epoch(3), &from(b"customer", true), "");
+        assert_eq!(merged.why, "with region 2, which began at 0x637573746f6d6572");
+        assert_eq!(failover_paused(Duration::from_secs(90), "").why, "for 1m30s");
+    }
 }

@@ -103,7 +103,7 @@ impl StoredProcedure {
                         .map_err(|error| invalid_field("total", error.to_string()))?,
                 },
             })),
-            None => Err(invalid_field("kind", "none that this version knows")),
+            None => Err(invalid_field("kind", "unknown to this version")),
         }
     }
 }
@@ -230,19 +230,19 @@ fn parse_migration(id: ProcedureId, of: &MigrationRecord) -> Result<Migration, I
     let candidate = (candidate != Incarnation::default()).then_some(candidate);
     match (&state, candidate) {
         (State::Preparing, Some(_)) => {
-            return Err(invalid_field("to_nonce", "none has opened the region yet"));
+            return Err(invalid_field("to_nonce", "must be empty before the target has opened the region"));
         }
         (State::Preparing | State::Undoing { .. }, _) | (_, Some(_)) => {}
         (_, None) => return Err(invalid_field("to_nonce", format!("missing in the state {}", of.state))),
     }
     let epoch = Epoch(require_nonzero("region_epoch", of.region_epoch)?);
     if epoch.next() <= epoch {
-        return Err(invalid_field("region_epoch", "no higher one is left"));
+        return Err(invalid_field("region_epoch", "has reached the maximum"));
     }
     let from = NodeId(require_nonzero("from_node", of.from_node)?);
     let to = NodeId(require_nonzero("to_node", of.to_node)?);
     if from == to {
-        return Err(invalid_field("to_node", "it is the source as well"));
+        return Err(invalid_field("to_node", "must differ from the source"));
     }
     Ok(Migration {
         id,
@@ -267,15 +267,15 @@ fn parse_state(of: &MigrationRecord) -> Result<State, InvalidField> {
         "closing" => State::Closing,
         "undoing" => State::Undoing { why: parse_rollback_reason(of)?, owes_epoch: of.owes_epoch },
         unknown => {
-            return Err(invalid_field("state", format!("{unknown:?} is none that this version knows")));
+            return Err(invalid_field("state", format!("{unknown:?} is unknown to this version")));
         }
     };
     let is_undone = matches!(state, State::Undoing { .. });
     if of.position.is_some() && !matches!(state, State::CatchingUp { .. }) {
-        return Err(invalid_field("position", format!("there is none in the state {}", of.state)));
+        return Err(invalid_field("position", format!("must be empty in the state {}", of.state)));
     }
     if !is_undone && (!of.why.is_empty() || !of.why_words.is_empty() || of.owes_epoch) {
-        return Err(invalid_field("why", format!("nothing is undone in the state {}", of.state)));
+        return Err(invalid_field("why", format!("must be empty in the state {}", of.state)));
     }
     Ok(state)
 }
@@ -295,17 +295,17 @@ fn parse_rollback_reason(of: &MigrationRecord) -> Result<RollbackReason, Invalid
         "target_slow" => RollbackReason::TargetSlow,
         "target_behind" => RollbackReason::TargetBehind,
         "target_failed" => RollbackReason::TargetFailed,
-        unknown => return Err(invalid_field("why", format!("{unknown:?} is none that this version knows"))),
+        unknown => return Err(invalid_field("why", format!("{unknown:?} is unknown to this version"))),
     };
     if of.why_words.is_empty() {
         Ok(why)
     } else {
-        Err(invalid_field("why_words", "only a cancellation has words"))
+        Err(invalid_field("why_words", "must be empty unless the migration was cancelled"))
     }
 }
 
 fn require_nonzero(field: &'static str, value: u64) -> Result<u64, InvalidField> {
-    if value == 0 { Err(invalid_field(field, "it is 0")) } else { Ok(value) }
+    if value == 0 { Err(invalid_field(field, "must not be 0")) } else { Ok(value) }
 }
 
 fn invalid_field(field: &'static str, why: impl Into<String>) -> InvalidField {

@@ -39,7 +39,7 @@ pub struct Versioned<T> {
 
 /// Error for a stored record that cannot be decoded.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("the record under {key:?} cannot be understood: {why}")]
+#[error("cannot decode the record {key:?}: {why}")]
 pub struct RecordError {
     /// Key of the record.
     pub key: String,
@@ -90,11 +90,13 @@ fn decode_as<M: Message + Default>(stored: &Record, known: &[u8]) -> Result<M, R
     let is_newer = format.is_some_and(|format| NEWER_FORMATS.contains(&format));
     let error = |why: String| RecordError { key: stored.key.clone(), why, is_newer };
     match stored.value.split_first() {
-        None => Err(error("it is empty".to_owned())),
+        None => Err(error("the value is empty".to_owned())),
         Some((format, message)) if known.contains(format) => {
             M::decode(message).map_err(|garbage| error(garbage.to_string()))
         }
-        Some((format, _)) => Err(error(format!("it has format {format}, which this version does not know"))),
+        Some((format, _)) => {
+            Err(error(format!("the value has format {format}, which this version does not support")))
+        }
     }
 }
 

@@ -52,7 +52,7 @@ impl fmt::Display for TakeoverWait {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             TakeoverWait::Known(wait) => write!(f, "{wait:?}"),
-            TakeoverWait::Unread => f.write_str("it is not known yet"),
+            TakeoverWait::Unread => f.write_str("unknown"),
         }
     }
 }
@@ -64,11 +64,12 @@ pub enum TermsError {
     #[error("cannot read the terms: {0}")]
     Read(#[from] StoreError),
     /// The term counter or a term record cannot be decoded.
-    #[error("cannot understand the terms: {0}")]
+    #[error("cannot decode the terms: {0}")]
     Record(#[from] RecordError),
     /// A snapshot restore is unfinished, so the store holds a mix of old and restored records.
     #[error(
-        "a restore of the store was begun and is not finished: run `metactl snapshot restore` again, to its end"
+        "a snapshot restore has not finished. If it was interrupted, run `metactl snapshot restore` \
+         again with the same file"
     )]
     Restoring,
 }
@@ -193,6 +194,13 @@ impl StoredTerms {
         Ok(Some((record::decode(stored)?, stored.mod_revision)))
     }
 
+    /// Returns the record of a term that had a leader. Returns `None` for a term that is only reserved, and for
+    /// a record that is missing or corrupt.
+    pub fn led_record(&self, term: Term) -> Option<TermRecord> {
+        let (record, _) = self.record(term).ok()??;
+        (term <= self.last()).then_some(record)
+    }
+
     /// Returns the write that stores a term's record.
     pub fn put_record(&self, term: Term, value: &TermRecord) -> Write {
         put(self.keys.term_record(term), record::encode(value), revision(self.records.get(&term)))
@@ -243,7 +251,7 @@ fn decode_counter(counter: Option<&Record>, has_records: bool) -> Result<Term, R
     match record::decode::<CounterRecord>(counter) {
         Ok(counter) => Ok(Term(counter.value)),
         Err(error) if has_records && !error.is_newer => {
-            tracing::error!(%error, "the counter of terms is told by their records");
+            tracing::error!(%error, "the term counter is corrupt; using the term records instead");
             Ok(Term(0))
         }
         Err(error) => Err(error),
@@ -335,7 +343,7 @@ pub fn decode_term_numbers(term: Term, stored: &Record) -> Option<TermNumbers> {
             settled_below: Term(record.settled_below),
         }),
         Err(error) => {
-            tracing::error!(%error, "the record of a term cannot be read; waiting as if it had not resigned");
+            tracing::error!(%error, "cannot decode a term record; waiting as if its leader had not resigned");
             None
         }
     }

@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 
 use metasrv_core::follower::MAX_FOLLOWERS;
 use metasrv_core::id::{ClusterId, Epoch, NodeId, NodeKey};
-use metasrv_core::keyspace::find_gap_or_overlap;
+use metasrv_core::keyspace::describe_gap_or_overlap;
 use metasrv_core::procedure::ProcedureId;
 use metasrv_core::procedure::migrate::{Migration, State};
 use metasrv_proto::admin::{
@@ -21,6 +21,7 @@ use metasrv_proto::admin::{
     NodeLeaseRecord, NodeOrderRecord, NodeRecord, PlacementRecord, ProcedureRecord, RecoveryRecord,
     SpareRecord, StatsRecord, TermRecord,
 };
+use metasrv_proto::key_text::format_bound;
 use prost::Message;
 use tonic::Status;
 
@@ -38,8 +39,7 @@ const MAX_FINDINGS: usize = 1_000;
 /// `UNAVAILABLE` if the store cannot be read. Findings are not errors.
 pub async fn check_store(store: &dyn Store, keys: &Keys) -> Result<CheckStoreResponse, Status> {
     let page = store.list(&keys.all()).await;
-    let page =
-        page.map_err(|error| Status::unavailable(format!("what is stored cannot be read: {error}")))?;
+    let page = page.map_err(|error| Status::unavailable(format!("cannot read the store: {error}")))?;
     Ok(check(keys, &page))
 }
 
@@ -80,7 +80,7 @@ impl Findings {
     fn into_list(self) -> Vec<Finding> {
         let Findings { mut named, unnamed } = self;
         if unnamed > 0 {
-            named.push(Finding { key: String::new(), what: format!("{unnamed} more were found") });
+            named.push(Finding { key: String::new(), what: format!("and {unnamed} more") });
         }
         named
     }
@@ -119,11 +119,13 @@ impl ReferenceData {
             }
         }
         if term.is_none() && terms {
-            findings.add(&term_current, "it is missing, and there are records of terms");
+            findings.add(&term_current, "the term counter is missing, although term records exist");
         }
         if region.is_none() && regions {
-            findings
-                .add(&region_sequence, "it is missing, and there are regions: an id could be given twice");
+            findings.add(
+                &region_sequence,
+                "the region id counter is missing, although regions exist, so an id could be reused",
+            );
         }
         ReferenceData { term: counter(term), region: counter(region), nodes }
     }
@@ -194,7 +196,8 @@ impl<'a> RecordChecker<'a> {
         } else if key == keys.restore_mark() {
             self.findings.add(
                 key,
-                "a restore was begun and is not finished: run `metactl snapshot restore` again, to its end",
+                "a snapshot restore has not finished. If it was interrupted, run `metactl snapshot \
+                 restore` again with the same file",
             );
         } else if key == keys.recovery() {
             self.read::<RecoveryRecord>(stored);
@@ -223,7 +226,7 @@ impl<'a> RecordChecker<'a> {
             self.check_term(key, order.term);
             // A decommissioned node has no record or lease. Its settings remain, in case the node comes back.
             if !order.decommissioned {
-                self.check_node(key, &node, "it is an order for");
+                self.check_node(key, &node, "the setting is for");
             }
         } else if key == keys.failover_settings() {
             let term = self.read::<FailoverOrderRecord>(stored).map(|order| order.term);
@@ -249,7 +252,7 @@ impl<'a> RecordChecker<'a> {
             let term = self.read::<EventsRecord>(stored).map(|events| events.term);
             self.check_term(key, term.unwrap_or_default().max(term_of(id)));
         } else {
-            self.findings.add(key, "this key follows no scheme that this version knows");
+            self.findings.add(key, "the key does not match the key layout of this version");
         }
     }
 
@@ -259,20 +262,21 @@ impl<'a> RecordChecker<'a> {
 
     fn check_term(&mut self, key: &str, term: u64) {
         if let Some(current) = self.reference.term.filter(|current| term > *current) {
-            self.findings.add(key, format!("it is of term {term}, and the highest term was {current}"));
+            self.findings
+                .add(key, format!("the record is from term {term}, but the highest term is {current}"));
         }
     }
 
     fn check_node(&mut self, key: &str, node: &NodeKey, what: &str) {
         if !self.reference.nodes.contains(node) {
-            self.findings.add(key, format!("{what} {node}, which has neither a record nor a lease"));
+            self.findings.add(key, format!("{what} {node:#}, which has neither a record nor a lease"));
         }
     }
 
     fn check_term_record(&mut self, stored: &Record, term: u64) {
         let Some(record) = self.read::<TermRecord>(stored) else { return };
         if record.term != term {
-            self.findings.add(&stored.key, format!("it is the record of term {}", record.term));
+            self.findings.add(&stored.key, format!("the key holds the record of term {}", record.term));
         }
         self.check_term(&stored.key, term);
     }
@@ -284,18 +288,18 @@ impl<'a> RecordChecker<'a> {
         let node = NodeKey::datanode(ClusterId(route.cluster_id), NodeId(route.node_id));
         self.check_term(&stored.key, route.term);
         if region == 0 {
-            self.findings.add(&stored.key, "no region has the id 0");
+            self.findings.add(&stored.key, "0 is not a valid region id");
         }
         if let Some(last) = self.reference.region.filter(|last| region > *last) {
             self.findings.add(
                 &stored.key,
-                format!("the last id that was given is {last}: this one could be given again"),
+                format!("the region id counter is only at {last}, so this id could be reused"),
             );
         }
         if route.epoch == 0 {
-            self.findings.add(&stored.key, "its epoch is 0: no region is led under that");
+            self.findings.add(&stored.key, "the route has the invalid epoch 0");
         }
-        self.check_node(&stored.key, &node, "it is led by");
+        self.check_node(&stored.key, &node, "the route names");
         self.routes.insert(region, Route { node, epoch: route.epoch });
     }
 
@@ -313,7 +317,8 @@ impl<'a> RecordChecker<'a> {
     fn check_followers(&mut self, key: &str, followers: u32) {
         if followers > MAX_FOLLOWERS {
             let what = format!(
-                "{followers} followers are wanted, but the maximum is {MAX_FOLLOWERS}: set `--followers` again"
+                "the number of followers is {followers}, but the maximum is {MAX_FOLLOWERS}. Set \
+                 `--followers` again"
             );
             self.findings.add(key, what);
         }
@@ -323,7 +328,7 @@ impl<'a> RecordChecker<'a> {
         let Some(record) = self.read::<ProcedureRecord>(stored) else { return };
         self.check_term(&stored.key, record.term.max(term_of(id.0)));
         if record.id != id.0 {
-            self.findings.add(&stored.key, format!("it is the record of procedure {}", record.id));
+            self.findings.add(&stored.key, format!("the key holds the record of procedure {}", record.id));
         }
         match StoredProcedure::from_record(&record) {
             Ok(procedure) => self.procedures.push((stored.key.clone(), procedure)),
@@ -345,7 +350,8 @@ fn check_keyspaces(
     });
     let ids: HashSet<u64> = keyspaces.values().map(|keyspace| keyspace.id).collect();
     for (range, key) in ranges.iter().filter(|(range, _)| !ids.contains(&range.keyspace_id)) {
-        findings.add(key, format!("it has keys of keyspace {}, which is not there", range.keyspace_id));
+        findings
+            .add(key, format!("the route belongs to keyspace {}, which does not exist", range.keyspace_id));
     }
     let chunks = ranges.chunk_by(|(one, _), (other, _)| one.keyspace_id == other.keyspace_id);
     let by_id: HashMap<u64, &[(KeyRange, String)]> =
@@ -353,9 +359,8 @@ fn check_keyspaces(
     for (name, keyspace) in keyspaces.iter().filter(|(_, keyspace)| keyspace.state() == KeyspaceState::Ready)
     {
         let of_it = by_id.get(&keyspace.id).copied().unwrap_or_default().iter();
-        if let Some(flaw) =
-            find_gap_or_overlap(of_it.map(|(range, _)| (range.start.as_slice(), range.end.as_slice())))
-        {
+        let bounds = of_it.map(|(range, _)| (range.start.as_slice(), range.end.as_slice()));
+        if let Some(flaw) = describe_gap_or_overlap(bounds, |bound| format_bound(bound, keyspace.hashed)) {
             findings.add(&keys.keyspace(name), flaw);
         }
     }
@@ -389,15 +394,17 @@ fn check_procedures(
                 if claims_route(&of.state) {
                     if !claimed.insert(of.region) {
                         let what =
-                            format!("another procedure may change the route of region {} too", of.region);
+                            format!("another procedure also changes the route of region {}", of.region);
                         findings.add(key, what);
                     }
                     check_node_known(reference, key, stored.cluster, of.from, findings);
                     check_node_known(reference, key, stored.cluster, of.to, findings);
                 }
                 if let Some(last) = reference.region.filter(|last| of.region.0 > *last) {
-                    findings
-                        .add(key, format!("region {} was never created: the last one is {last}", of.region));
+                    findings.add(
+                        key,
+                        format!("region {} was never created: the last region id is {last}", of.region),
+                    );
                 }
                 match routes.get(&of.region.0) {
                     Some(route) => check_migration_route(key, stored.cluster, of, route, findings),
@@ -410,7 +417,7 @@ fn check_procedures(
             StoredProcedure::Drain(stored) => {
                 let node = NodeKey::datanode(stored.cluster, stored.drain.node);
                 if !drained.insert(node) {
-                    findings.add(key, format!("another drain of {node} is at work too"));
+                    findings.add(key, format!("another drain of {node:#} is also running"));
                 }
                 check_node_known(reference, key, node.cluster, node.id, findings);
             }
@@ -427,7 +434,7 @@ fn check_node_known(
 ) {
     let node = NodeKey::datanode(cluster, node);
     if !reference.nodes.contains(&node) {
-        findings.add(key, format!("it names {node}, which has neither a record nor a lease"));
+        findings.add(key, format!("the procedure names {node:#}, which has neither a record nor a lease"));
     }
 }
 
@@ -445,11 +452,11 @@ fn check_migration_route(
     let node = NodeKey::datanode(cluster, node);
     let stands = Epoch(route.epoch);
     if stands < epoch {
-        let what = format!("region {} stands at epoch {stands}, below the procedure's {epoch}", of.region);
+        let what = format!("region {} has epoch {stands}, below the procedure's epoch {epoch}", of.region);
         findings.add(key, what);
     } else if stands == epoch && route.node != node {
         let what = format!(
-            "at epoch {epoch} region {} is to be led by {node}, and its route names {}",
+            "at epoch {epoch}, the procedure expects region {} on {node:#}, but the route names {:#}",
             of.region, route.node
         );
         findings.add(key, what);

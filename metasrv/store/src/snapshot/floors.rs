@@ -63,7 +63,8 @@ pub struct HighWaterMarks {
 /// Error for a counter that is too high for a restore to raise by its margin.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error(
-    "{what} is {seen}, and cannot be raised by {margin}: that is beyond what it may be. No use leads there: the record is damaged"
+    "{what} is {seen}, and cannot be raised by {margin} without exceeding its maximum. Normal operation \
+     never reaches such a value, so the record is corrupt"
 )]
 pub struct CounterOverflow {
     what: &'static str,

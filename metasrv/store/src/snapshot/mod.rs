@@ -81,13 +81,13 @@ pub struct Snapshot {
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum TakeError {
     /// The store could not be read.
-    #[error("what is stored cannot be read: {0}")]
+    #[error("cannot read the store: {0}")]
     Store(#[from] StoreError),
     /// The store has no records under this prefix.
-    #[error("nothing is stored under {0}: is this the prefix that the replicas have?")]
+    #[error("nothing is stored under the prefix {0}")]
     Empty(String),
     /// A restore is unfinished, so the store holds a mix of old and restored records.
-    #[error("a restore of this store was begun and is not finished: what it holds is no installation")]
+    #[error("a snapshot restore has not finished, so the store holds a mix of old and restored records")]
     Restoring,
 }
 

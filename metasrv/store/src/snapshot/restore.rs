@@ -31,6 +31,7 @@
 use std::time::Duration;
 
 use metasrv_base::clock::wall_clock_ms;
+use metasrv_base::format::format_count;
 use metasrv_core::time::Clock;
 use metasrv_core::timing::{Timing, grant_wait, takeover_wait};
 use metasrv_proto::admin::{Finding, RestoreFloors, RestoreRecord, TermRecord};
@@ -129,15 +130,13 @@ pub enum RestoreError {
     #[error("{0}")]
     Store(#[from] StoreError),
     /// The listed replicas are in the election queue, and could become the leader.
-    #[error("replicas stand in the queue for leadership: {}", .0.join(", "))]
+    #[error("replicas are still running: {}", .0.join(", "))]
     Alive(Vec<String>),
     /// The listed keys are not part of this installation, and the restore would delete them.
-    #[error("there are keys below this prefix that are not of this installation: {}", .0.join(", "))]
+    #[error("the prefix contains keys that do not belong to this installation: {}", .0.join(", "))]
     NotOurs(Vec<String>),
     /// The store holds records, and replacing them was not allowed.
-    #[error(
-        "the store is not empty: it holds {records} records under this prefix, of installation {installation:016x}"
-    )]
+    #[error("the store is not empty: this prefix holds {} of installation {installation:016x}", format_count(.records, "record"))]
     NotEmpty {
         /// Number of records under the prefix.
         records: usize,
@@ -146,7 +145,8 @@ pub enum RestoreError {
     },
     /// The store holds a different installation, whose nodes would reject the restored one.
     #[error(
-        "the store holds another installation, {there:016x}; the snapshot is of {snapshot:016x}. Nodes keep to theirs"
+        "the store holds another installation, {there:016x}, whose datanodes would reject the snapshot's \
+         installation {snapshot:016x}"
     )]
     OtherInstallation {
         /// Id of the installation in the store.
@@ -155,19 +155,19 @@ pub enum RestoreError {
         snapshot: u64,
     },
     /// The store holds an unfinished restore of a different snapshot.
-    #[error("a restore of another snapshot was begun here and is not finished")]
+    #[error("the store holds an unfinished restore of another snapshot")]
     OtherRestore,
     /// Another process changed or deleted the restore mark.
-    #[error("another restore has taken this one over, or its mark was removed by hand")]
+    #[error("another restore has replaced this one, or its marker key was deleted")]
     Overtaken,
     /// A counter is too high to be raised, which indicates a corrupt record.
     #[error("{0}")]
     TooHigh(#[from] CounterOverflow),
     /// The records read back differ from those that were written.
-    #[error("what was written is not what is there: {0}")]
+    #[error("the store differs from the records that were written: {0}")]
     Differs(String),
     /// The restored records fail the consistency check.
-    #[error("what was restored does not fit together: {}", format_findings(.0))]
+    #[error("the restored records are inconsistent: {}", format_findings(.0))]
     Findings(Vec<Finding>),
 }
 

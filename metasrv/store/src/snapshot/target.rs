@@ -11,7 +11,7 @@ use prost::Message as _;
 
 use super::{ELECTION, SavedRecord, Snapshot, decode, decode_route};
 use crate::schema::keys::Keys;
-use crate::schema::record;
+use crate::schema::{event, record};
 use crate::store::{Change, MAX_BYTES, MAX_CHANGES, Page, Record};
 
 /// The records that the store must hold after a restore, by full key.
@@ -91,8 +91,8 @@ fn restore_event(snapshot: &Snapshot, floors: &RestoreFloors, procedures: u64, r
     let header = &snapshot.header;
     let taken = std::time::UNIX_EPOCH + std::time::Duration::from_millis(header.taken_at_ms);
     let why = format!(
-        "the snapshot of {} at revision {}: regions are led under epoch {} from now on, terms begin above {}, new \
-         regions above {}; procedures left out: {procedures}{}{reason}",
+        "snapshot of {} at revision {}: regions now have epoch {}, terms continue above {} and region \
+         ids above {}; procedures left out: {procedures}{}{reason}",
         humantime::format_rfc3339_seconds(taken),
         header.revision,
         floors.epoch,
@@ -100,12 +100,7 @@ fn restore_event(snapshot: &Snapshot, floors: &RestoreFloors, procedures: u64, r
         floors.region_id,
         if reason.is_empty() { "" } else { "; " },
     );
-    StoredEvent {
-        kind: EventKind::StoreRestored.as_str().to_owned(),
-        epoch: floors.epoch,
-        why,
-        ..StoredEvent::default()
-    }
+    StoredEvent { epoch: floors.epoch, ..event::new_event(EventKind::StoreRestored, &why) }
 }
 
 /// Returns the changes that turn the stored records into `target`. Each batch fits into one transaction,
@@ -157,7 +152,13 @@ pub fn is_unused(keys: &Keys, there: &Page) -> bool {
     there.records.iter().all(|Record { key, .. }| {
         let of_client = keys.parse_lease(key).is_some_and(|node| node.role != Role::Datanode);
         let of_terms = key.starts_with(&keys.terms()) || *key == keys.installation();
-        of_client || of_terms || keys.is_candidate(key) || keys.parse_timeline_entry(key).is_some()
+        // A replica with `initial-fencing` writes this record together with the installation.
+        let is_initial = *key == keys.fencing();
+        of_client
+            || of_terms
+            || is_initial
+            || keys.is_candidate(key)
+            || keys.parse_timeline_entry(key).is_some()
     })
 }
 

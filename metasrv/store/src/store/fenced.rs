@@ -41,13 +41,13 @@ pub struct Write {
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum CommitError {
     /// Leadership has ended, and nothing was changed: the election key is gone, or the write was never sent.
-    #[error("this term is over; nothing was written")]
+    #[error("this replica no longer leads; nothing was written")]
     TermOver,
     /// Leadership ended before the outcome of the write was known.
-    #[error("leadership ended; whether the write was done is unknown")]
+    #[error("leadership ended during the write, so its outcome is unknown")]
     LeadershipEnded,
     /// Another writer changed one of the records. Nothing was written.
-    #[error("a record was changed by somebody else")]
+    #[error("another writer changed a record")]
     Conflict {
         /// The current record under each write's key, in the order of the writes.
         found: Vec<Option<Record>>,
@@ -114,14 +114,14 @@ impl FencedStore {
                 }
                 Err(StoreError::Unknown { why, .. }) if carried(Rule::UnknownIsSettled, true, || false) => {
                     unanswered = true;
-                    tracing::warn!(why, "a fenced write had no answer; sending it again settles it");
+                    tracing::warn!(why, "a fenced write got no response; resending it to learn its outcome");
                 }
                 Err(
                     StoreError::Unavailable { why, .. }
                     | StoreError::TimedOut { why, .. }
                     | StoreError::Locked { why, .. },
                 ) if unanswered || self.clock.now().since(began) < SEND_TIMEOUT => {
-                    tracing::debug!(why, "a fenced write could not be sent yet")
+                    tracing::debug!(why, "failed to send a fenced write; retrying")
                 }
                 // An earlier attempt may still be applied, so retry until the fence or the records show the
                 // outcome.
@@ -162,7 +162,7 @@ impl FencedStore {
             tracing::warn!(
                 key = self.fence.key,
                 create_revision = self.fence.create_revision,
-                "fenced write refused: the key is gone, this term is over"
+                "fenced write refused: the election key no longer exists, so this term has ended"
             );
             // With the election key gone, no earlier attempt can still be applied. The records therefore show
             // the outcome, unless the next leader has changed them.

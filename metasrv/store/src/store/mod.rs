@@ -172,12 +172,14 @@ impl Txn {
         let operations = self.changes.len().max(self.compares.len());
         if self.changes.len() > MAX_CHANGES || self.compares.len() > MAX_CHANGES + 1 {
             return Err(StoreError::TooLarge {
-                what: format!("{operations} operations, {MAX_CHANGES} are allowed"),
+                what: format!("{operations} operations, but the limit is {MAX_CHANGES}"),
             });
         }
         let bytes = self.changes.iter().map(Change::bytes).fold(0_usize, usize::saturating_add);
         if bytes > MAX_BYTES {
-            return Err(StoreError::TooLarge { what: format!("{bytes} bytes, {MAX_BYTES} are allowed") });
+            return Err(StoreError::TooLarge {
+                what: format!("{bytes} bytes, but the limit is {MAX_BYTES}"),
+            });
         }
         for key in self.compares.iter().map(Compare::key).chain(self.changes.iter().map(Change::key)) {
             check_key(key)?;
@@ -186,7 +188,7 @@ impl Txn {
         keys.sort_unstable();
         if let Some(pair) = keys.windows(2).find(|pair| pair.first() == pair.last()) {
             return Err(StoreError::Invalid {
-                why: format!("the transaction changes {:?} twice", pair.first()),
+                why: format!("the transaction changes the key {} twice", pair.first().unwrap_or(&"")),
             });
         }
         Ok(())
@@ -199,11 +201,11 @@ impl Txn {
 /// [`StoreError::Invalid`] for an empty key, and [`StoreError::TooLarge`] for one above [`MAX_KEY_BYTES`].
 pub(crate) fn check_key(key: &str) -> Result<(), StoreError> {
     match key.len() {
-        0 => Err(StoreError::Invalid { why: "a key without a name".to_owned() }),
+        0 => Err(StoreError::Invalid { why: "the key is empty".to_owned() }),
         1..=MAX_KEY_BYTES => Ok(()),
-        bytes => {
-            Err(StoreError::TooLarge { what: format!("a key of {bytes} bytes, {MAX_KEY_BYTES} are allowed") })
-        }
+        bytes => Err(StoreError::TooLarge {
+            what: format!("a key of {bytes} bytes, but the limit is {MAX_KEY_BYTES}"),
+        }),
     }
 }
 
@@ -228,7 +230,7 @@ pub enum Outcome {
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum StoreError {
     /// The request was sent, but no response arrived. It may have been applied, or may still be.
-    #[error("{operation}: no answer, so the outcome is unknown: {why}")]
+    #[error("{operation}: no response, so the outcome is unknown: {why}")]
     Unknown {
         /// The operation that failed.
         operation: &'static str,
@@ -261,7 +263,7 @@ pub enum StoreError {
     },
     /// The store denies the request, for example for lack of permission, and will do so until it is
     /// reconfigured. Nothing was changed.
-    #[error("{operation}: the store refuses it: {why}")]
+    #[error("{operation}: the store refused the request: {why}")]
     Refused {
         /// The operation that failed.
         operation: &'static str,
@@ -270,7 +272,8 @@ pub enum StoreError {
     },
     /// The store has no space left for writes. Nothing was changed.
     #[error(
-        "the store is out of space: compact, defragment, then disarm its alarm; an embedded store needs room on its disk"
+        "the store is out of space. For etcd, run `metactl etcd reclaim-space`. For an embedded store, \
+         free space on its disk"
     )]
     OutOfSpace,
     /// The request exceeds the store's limits. Nothing was changed.
@@ -280,25 +283,25 @@ pub enum StoreError {
         what: String,
     },
     /// The request is invalid. Nothing was changed.
-    #[error("not a valid request: {why}")]
+    #[error("invalid request: {why}")]
     Invalid {
         /// The reason why the request is invalid.
         why: String,
     },
     /// A read failed because etcd has compacted the requested revision.
-    #[error("not a valid request: {why}")]
+    #[error("etcd has compacted the requested revision: {why}")]
     Compacted {
         /// The error message from etcd.
         why: String,
     },
     /// A gRPC message exceeded the size limit. A read of fewer records may succeed.
-    #[error("not a valid request: {why}")]
+    #[error("a message exceeds the size limit of gRPC: {why}")]
     MessageTooLarge {
         /// The message of the gRPC status.
         why: String,
     },
     /// Stored data cannot be decoded.
-    #[error("stored bytes cannot be understood: {why}")]
+    #[error("cannot decode stored data: {why}")]
     Corrupt {
         /// Location and description of the corruption.
         why: String,

@@ -99,7 +99,7 @@ pub struct WatchBatch {
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum WatchEnd {
     /// The next events are no longer available, because the store has compacted them.
-    #[error("the store has dropped the changes that come next")]
+    #[error("the store has compacted the next changes")]
     Compacted,
     /// The watch failed with a store error.
     #[error(transparent)]
@@ -314,14 +314,14 @@ impl WatchRound<'_> {
     async fn begin(&mut self) -> Result<Box<dyn Watch>, RestartReason> {
         let (asked_at, what) = (self.now(), self.target.name());
         let page = self.source.list().await.map_err(|error| {
-            tracing::debug!(what, %error, "it could not be read");
+            tracing::debug!(what, %error, "failed to list the store");
             RestartReason::List
         })?;
         let revision = page.revision;
         self.target.install(page, asked_at);
         let opened = tokio::time::timeout(WATCH_OPEN_TIMEOUT, self.source.watch(revision)).await;
         opened.map_err(|_| RestartReason::Watch)?.map_err(|error| {
-            tracing::debug!(what, %error, "its watch could not be opened");
+            tracing::debug!(what, %error, "failed to open a watch");
             RestartReason::Watch
         })
     }
@@ -343,7 +343,7 @@ impl WatchRound<'_> {
             }
             Ok(false) => Some(RestartReason::Taken),
             Err(error) => {
-                tracing::warn!(what = self.target.name(), %error, "a watch is not in order; reading the state again");
+                tracing::warn!(what = self.target.name(), %error, "a watch delivered events out of order; reloading from the store");
                 Some(RestartReason::Order)
             }
         }
@@ -362,7 +362,8 @@ impl WatchRound<'_> {
                 what = self.target.name(),
                 revision = checked.revision,
                 held = checked.held_before,
-                "the store has gone back: it was restored from a backup; reading the state again"
+                "the store's revision went backwards, as after a restore from a backup; reloading from \
+                 the store"
             );
             return Some(RestartReason::SetBack);
         }

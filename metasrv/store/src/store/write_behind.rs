@@ -37,7 +37,7 @@ const LIMITS: Limits =
 
 /// Error for a drain that ended before the write queue was empty. Holds the number of unwritten values.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("{0} values were not written")]
+#[error("unwritten values: {0}")]
 pub struct NotDrained(pub usize);
 
 struct WriteBehindState {
@@ -298,19 +298,19 @@ fn handle_result(
             if error == StoreError::OutOfSpace {
                 shared.metrics.store_out_of_space.set(1);
             }
-            tracing::warn!(%error, waiting = state.backlog.len(), "the write-behind is refused; heartbeats go on");
+            tracing::warn!(%error, waiting = state.backlog.len(), "the store refused queued node records; retrying, while heartbeats continue");
             state.backlog.put_back(batch);
             RETRY_DELAY
         }
         Err(CommitError::Refused(error)) => {
             count("dropped");
             let keys: Vec<&str> = batch.iter().map(|item| item.key.as_str()).collect();
-            tracing::error!(%error, ?keys, "a batch that can never be written is dropped");
+            tracing::error!(%error, ?keys, "dropping queued node records that the store will never accept");
             Duration::ZERO
         }
         Err(error @ (CommitError::TermOver | CommitError::LeadershipEnded)) => {
             count("ended");
-            tracing::info!(%error, "the write-behind ends with the term");
+            tracing::info!(%error, "stopped writing queued node records, because the term has ended");
             state.backlog.put_back(batch);
             state.closed = true;
             Duration::ZERO

@@ -98,6 +98,29 @@ impl Procedure for Panics {
     }
 }
 
+/// A procedure without a record that claims a region as a split does, and never finishes.
+struct EndlessSplit;
+
+impl Action for EndlessSplit {
+    fn prepare(self: Box<Self>, _: &Context, _: BootTime) -> Result<Box<dyn Procedure>, ControlError> {
+        Ok(self)
+    }
+}
+
+impl Procedure for EndlessSplit {
+    fn id(&self) -> ProcedureId {
+        ProcedureId(1)
+    }
+
+    fn claims(&self) -> Vec<Claim> {
+        vec![Claim::route(ClusterId(0), Kind::Range, REGION)]
+    }
+
+    fn step(&mut self, _: &mut Context, _: BootTime) -> Step {
+        Step::Run(std::future::pending().boxed())
+    }
+}
+
 /// Submits any action as an operator.
 struct Submit<A>(A);
 
@@ -199,4 +222,16 @@ async fn a_task_that_panics_ends_the_term() {
     let world = World::new(1, 0).await;
     assert_eq!(world.leader.control().send(Submit(Panics)).await.unwrap_err(), ControlError::Ended);
     assert!(!world.leader.leads(world.clock.now()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_refusal_during_a_split_names_no_procedure() {
+    let world = World::new(2, 1).await;
+    let split = world.leader.control().send(Submit(EndlessSplit));
+    assert!(tokio::time::timeout(SECOND, split).await.is_err());
+    let expected = "region 101 is being split, merged or unpinned. Retry in a few seconds";
+    assert_eq!(world.drop_region(REGION.0).await, Err(ControlError::Refused(expected.to_owned())));
+    assert_eq!(world.migrate(REGION.0, Some(2)).await, Err(ControlError::Refused(expected.to_owned())));
+    let verdict = world.verdict(REGION.0).await;
+    assert!(!verdict.contains("procedure"), "{verdict}");
 }

@@ -28,7 +28,7 @@ async fn a_node_is_forgotten_only_once_it_is_cordoned_empty_and_stopped() {
     let stream = world.connect(1);
     assert_refused(world.decommission(1).await, "is not cordoned");
     world.cordon(1, true).await.unwrap();
-    assert_refused(world.decommission(1).await, "still has 1 regions");
+    assert_refused(world.decommission(1).await, "still has 1 region. Run `metactl node drain 1 --wait`");
     assert_eq!(world.drop_region(101).await, Ok(3));
     assert_refused(world.decommission(1).await, "is connected");
     world.pushers.unregister(&node(1), stream);
@@ -196,7 +196,7 @@ async fn a_dry_run_of_a_drain_names_every_move_and_begins_nothing() {
     for id in [2, 3] {
         world.cordon(id, true).await.unwrap();
     }
-    assert_refused(drain(false).await, "datanode-2: it is cordoned; datanode-3: it is cordoned");
+    assert_refused(drain(false).await, "datanode 2: it is cordoned; datanode 3: it is cordoned");
     assert_eq!(drain(true).await.unwrap().stuck.len(), 4, "a dry run says it of each region");
     assert_eq!(world.event_kinds().await, ["node_cordoned", "node_cordoned"]);
     world.cordon(3, false).await.unwrap();
@@ -205,7 +205,7 @@ async fn a_dry_run_of_a_drain_names_every_move_and_begins_nothing() {
     assert!(kinds.windows(2).any(|pair| pair == ["drain_begun", "node_cordoned"]), "{kinds:?}");
     let again = CordonNodeRequest { node_id: 1, cordoned: false, ..Default::default() };
     let again = world.leader.control().send(again).await;
-    assert_refused(again, "is being drained");
+    assert_refused(again, "is being drained. Cancel the drain first: `metactl procedure cancel ");
     assert_refused(world.decommission(1).await, "still has 4 regions");
 }
 

@@ -14,7 +14,7 @@ async fn where_no_node_can_take_a_region_each_ones_reason_is_said() {
     world.advance(4, [1]).await;
     let refusal = world.create(new_regions(1)).await.unwrap_err();
     let expected =
-        "no datanode of cluster 0 can take a region: datanode-1: it is cordoned; datanode-2: it is suspect";
+        "no datanode of cluster 0 can take a region: datanode 1: it is cordoned; datanode 2: it is suspect";
     assert_eq!(refusal.to_string(), expected);
     assert_eq!(world.history().await.len(), 1, "nothing was created");
 }
@@ -172,4 +172,25 @@ async fn what_is_not_whole_goes_with_the_next_leader() {
     assert_eq!(world.leader.drop_keyspace("whole", "a test").await.unwrap(), 4);
     assert_eq!(world.store.list(&keys().regions()).await.unwrap().records.len(), 0);
     assert!(matches!(world.leader.drop_keyspace("whole", "").await, Err(KeyspaceError::Missing(_))));
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_unknown_name_is_refused_with_the_names_that_exist() {
+    let world = World::new(2, 1).await;
+    let message = |error: ControlError| match error {
+        ControlError::NotFound(message) => message,
+        other => panic!("{other:?}"),
+    };
+    assert_eq!(
+        message(world.drop_region(7).await.unwrap_err()),
+        "there is no region 7; the regions are 101 and 201"
+    );
+    let datanodes = "there is no datanode 9; the datanodes are 1 and 2";
+    assert_eq!(message(world.cordon(9, true).await.unwrap_err()), datanodes);
+    assert_eq!(message(world.migrate(101, Some(9)).await.unwrap_err()), datanodes);
+    let cancel = metasrv_proto::admin::CancelProcedureRequest { id: 9, reason: String::new() };
+    let cancelled = world.leader.control().send(cancel).await;
+    assert_eq!(message(cancelled.unwrap_err()), "procedure 9 is not running; no running procedures exist");
+    let dropped = world.leader.drop_keyspace("ordres", "").await;
+    assert_eq!(dropped.unwrap_err().to_string(), "there is no keyspace ordres; no keyspaces exist");
 }

@@ -287,7 +287,7 @@ impl World {
 #[tokio::test(start_paused = true)]
 async fn storages_are_relied_on_by_all_or_by_none() {
     let world = World::with_storages(&["s", ""], 1).await;
-    assert_refused(world.fencing(Some(true)).await, "datanode-2");
+    assert_refused(world.fencing(Some(true)).await, "datanode 2");
     assert_eq!(world.fencing(None).await.unwrap().0, "off");
     let mut world = World::with_storages(&["s", "s"], 1).await;
     assert_eq!(world.fencing(Some(true)).await.unwrap().0, "on");
@@ -299,7 +299,7 @@ async fn storages_are_relied_on_by_all_or_by_none() {
     assert_eq!(world.fencing(Some(false)).await.unwrap().1.len(), 2, "neither has reported to this leader");
     (1..=2).for_each(|id| drop(world.lead_all(id)));
     let (state, waits_for) = world.fencing(None).await.unwrap();
-    assert!(state == "ends" && waits_for.len() == 1 && waits_for[0].contains("datanode-2"), "{waits_for:?}");
+    assert!(state == "ends" && waits_for.len() == 1 && waits_for[0].contains("datanode 2"), "{waits_for:?}");
     world.advance(2, [1, 2]).await;
     assert_eq!(world.fencing(None).await.unwrap().0, "ends");
     world.leader.nodes().get_mut(&node(2)).unwrap().writes_past_lease = false;

@@ -80,13 +80,13 @@ impl CommitResult {
         match result {
             Ok(revision) => {
                 if !kind.is_empty() {
-                    tracing::info!(%term, event = kind, cluster_id, node_id, reason = why, "an order is committed");
+                    tracing::info!(%term, event = kind, cluster_id, node_id, reason = why, "stored an operator setting");
                 }
                 settings.on_committed(change, revision);
                 Ok(())
             }
             Err(error) => {
-                tracing::warn!(%term, event = kind, cluster_id, node_id, %error, "an order is not committed");
+                tracing::warn!(%term, event = kind, cluster_id, node_id, %error, "failed to store an operator setting");
                 let now = leader.clock().now();
                 match &error {
                     RelocateError::Commit(CommitError::Conflict { found }) => {

@@ -62,7 +62,8 @@ impl MissingFollowers {
         let parts: String =
             parts.iter().filter(|it| it.0 > 0).map(|(count, why)| format!(", {count} {why}")).collect();
         let what = format!(
-            "{warm} of {wanted} followers are warm{parts}. A failover without a warm follower waits for a load"
+            "{warm} of {wanted} followers are warm{parts}. A failover without a warm follower must load \
+             the region first"
         );
         leader.raise_condition(Kind::FollowersMissing, "", &what, now);
         self.raised_at = Some(now);

@@ -9,6 +9,7 @@ use metasrv_core::guard::{Rule, enabled};
 use metasrv_core::id::{Epoch, NodeKey, RegionId};
 use metasrv_core::recovery::{Claim, Owner, Part, Span, Step, plan, steps};
 use metasrv_proto::admin::{KeyRange, RegionPart, StoredEvent};
+use metasrv_proto::key_text::format_bound;
 use metasrv_store::schema::event;
 use metasrv_store::schema::region::{Region, SharedAttributes};
 use metasrv_store::store::MAX_CHANGES;
@@ -229,7 +230,8 @@ async fn hold_region(
     epoch: Epoch,
 ) -> Result<(RegionId, String), RelocateError> {
     let why = format!(
-        "region {source} gave up {} after the snapshot, and the storage has no region that took them over: the split was not finished, or that region is missing",
+        "region {source} gave up {} after the snapshot, but no region in the storage took them over. \
+         Either the split did not finish, or the new region is missing from the storage",
         describe(&route)
     );
     let newest = stored.iter().filter(|claim| claim.region == source).map(|claim| claim.epoch.0).max();
@@ -245,8 +247,15 @@ async fn hold_region(
 }
 
 fn describe(route: &MarkedRoute) -> String {
-    let KeyRange { start, end, .. } = &route.range;
-    format!("the keys [{}, {}) of keyspace {}", start.escape_ascii(), end.escape_ascii(), route.keyspace())
+    let KeyRange { start, end, hashed, .. } = &route.range;
+    let (from, to) = (format_bound(start, *hashed), format_bound(end, *hashed));
+    let keys = match (start.is_empty(), end.is_empty()) {
+        (true, true) => "all keys".to_owned(),
+        (true, false) => format!("the keys below {to}"),
+        (false, true) => format!("the keys from {from} on"),
+        (false, false) => format!("the keys from {from} to {to}"),
+    };
+    format!("{keys} in keyspace {}", route.keyspace())
 }
 
 /// Clears the marks of these routes, raises their epochs to at least `epoch`, and instructs their datanodes

@@ -48,27 +48,33 @@ impl Action for MigrationSpec {
         let (from, epoch) = leader
             .nodes()
             .route_of(region)
-            .ok_or_else(|| ControlError::NotFound(format!("region {region} does not exist")))?;
+            .ok_or_else(|| ControlError::NotFound(leader.region_not_found(region)))?;
         if cx.claims.has(Kind::Failover, region) || cx.impairment.is_evacuating(&from, region) {
-            return Err(ControlError::Refused(format!("region {region} is being failed over")));
+            return Err(ControlError::Refused(format!(
+                "region {region} is failing over. Retry in a few seconds"
+            )));
         }
         if let Some(why) = leader.nodes().get(&from).and_then(|entry| entry.unserved_reason(region)) {
             return Err(ControlError::Refused(format!(
-                "region {region} cannot be moved from {from}, which does not lead it: {why}"
+                "region {region} cannot be migrated, because {from:#} does not serve it: {why}"
             )));
         }
         if leader.find_route(region).is_some_and(|(_, route)| route.awaits_recovery()) {
             return Err(ControlError::Refused(format!(
-                "region {region} was restored and is not open yet: `metactl why region {region}` says why"
+                "region {region} was restored and is not open yet. Run `metactl why region {region}` for \
+                 the cause"
             )));
         }
         if leader.nodes().get(&from).is_some_and(|entry| entry.has_pending_take_over(region)) {
             return Err(ControlError::Refused(format!(
-                "region {region} was split or merged just now, and is not written to yet"
+                "region {region} was just split or merged, and is not writable yet. Retry in a few \
+                 seconds"
             )));
         }
         if epoch.next() <= epoch {
-            return Err(ControlError::Refused(format!("region {region} has the highest epoch there is")));
+            return Err(ControlError::Refused(format!(
+                "region {region} cannot move, because its epoch has reached the maximum"
+            )));
         }
         let process = instructable_process(cx, &from, now)?;
         let to = resolve_target(cx, &from, region, self.to, now)?;
@@ -100,12 +106,12 @@ impl Action for MigrationSpec {
 fn instructable_process(cx: &Context, node: &NodeKey, now: BootTime) -> Result<Incarnation, ControlError> {
     let view = cx.leader.nodes().node_view(node, RegionId(0), now);
     match view.process {
-        _ if view.is_lost() => {
-            Err(ControlError::Refused(format!("{node} is lost: its regions are failed over")))
-        }
-        None => Err(ControlError::Refused(format!("{node} was never admitted"))),
+        _ if view.is_lost() => Err(ControlError::Refused(format!(
+            "{node:#} is lost, so it cannot take part in a migration. Failover moves its regions"
+        ))),
+        None => Err(ControlError::Refused(format!("{node:#} has never completed a handshake with a leader"))),
         Some(process) if process.nonce == 0 => Err(ControlError::Refused(format!(
-            "{node} does not understand instructions: its regions cannot be moved while it lives"
+            "{node:#} does not support instructions, so it cannot take part in a migration"
         ))),
         Some(process) => Ok(process),
     }
@@ -123,17 +129,18 @@ fn resolve_target(
         return TargetChooser::new(cx, *from, &candidates).choose(region).map_err(ControlError::Exhausted);
     };
     if to == from.id {
-        return Err(ControlError::Refused(format!("region {region} is on node {to} already")));
+        return Err(ControlError::Refused(format!("region {region} is already on datanode {to}")));
     }
     let candidate = candidates.iter().find(|candidate| candidate.node == to);
-    let candidate = candidate.ok_or_else(|| ControlError::NotFound(format!("node {to} is not known")))?;
+    let target = NodeKey { id: to, ..*from };
+    let candidate = candidate.ok_or_else(|| ControlError::NotFound(cx.leader.datanode_not_found(&target)))?;
     let snapshot = RegionSnapshot::lookup(&cx.leader, from, region);
     let needs = snapshot.needs();
     // An operator who names the target vouches for a datanode that reports no storage, as older versions do.
     // This applies even if other datanodes report the region's storage.
     let named = if candidate.storage.is_empty() { "" } else { needs.storage };
     match candidate.exclusion_for(None, suitable(&candidates, Some(from.id), named), needs) {
-        Some(why) => Err(ControlError::Refused(format!("node {to} may not take it: {why}"))),
+        Some(why) => Err(ControlError::Refused(format!("datanode {to} cannot take region {region}: {why}"))),
         None => Ok(to),
     }
 }

@@ -46,7 +46,7 @@ async fn a_drain_ends_with_an_empty_cordoned_node_and_never_more_migrations_than
     assert_eq!((begun.moves.len(), begun.stuck.len()), (20, 0));
     assert!(world.is_stored(&keys().node_settings(&node(1))).await, "the node is not cordoned");
     assert_eq!(world.event_kinds().await[..2], ["drain_begun", "node_cordoned"]);
-    assert_refused(drain(&world, false).await.map(drop), "being drained already");
+    assert_refused(drain(&world, false).await.map(drop), "already being drained");
     world.wait_until_idle().await;
     let spread = spread(&world).await;
     assert_eq!(spread.values().sum::<usize>(), 20);

@@ -175,7 +175,10 @@ async fn a_migration_cannot_be_cancelled_after_the_commit_nor_twice() {
         world.ignore(instruction);
         let id = world.migrate().await;
         world.wait_for_state(state).await;
-        assert_refused(world.cancel(id).await, "given to the target already");
+        assert_refused(
+            world.cancel(id).await,
+            "has already moved to the target. To move it back, run `metactl region migrate",
+        );
         world.wait_until_idle().await;
         assert_eq!(world.route(REGION).await, (2, INITIAL_EPOCH + 1));
         world.check(2).await;
@@ -186,7 +189,7 @@ async fn a_migration_cannot_be_cancelled_after_the_commit_nor_twice() {
     let id = world.migrate().await;
     world.wait_for_state("flushing").await;
     assert_eq!(world.cancel(id).await, Ok(()));
-    assert_refused(world.cancel(id).await, "being undone already");
+    assert_refused(world.cancel(id).await, "already being rolled back");
     assert_undone(&mut world, INITIAL_EPOCH, "cancelled").await;
     assert!(matches!(world.cancel(id).await, Err(ControlError::NotFound(_))));
     world.check(1).await;
@@ -235,7 +238,7 @@ async fn a_route_that_somebody_else_changed_is_learnt_and_the_migration_undone()
     let route = RouteRecord { node_id: 1, epoch: 9, term: 1, ..RouteRecord::default() };
     world.write_externally(keys().region(REGION), encode(&route)).await;
     world.ignore_nothing();
-    assert_undone(&mut world, 9, "the route was changed").await;
+    assert_undone(&mut world, 9, "another operation changed the route").await;
     world.check(1).await;
 }
 
@@ -245,7 +248,7 @@ async fn a_region_that_is_being_moved_is_moved_by_nobody_else() {
     world.ignore("flush");
     world.migrate().await;
     world.wait_for_state("flushing").await;
-    assert_refused(world.try_migrate(REGION, Some(3)).await, "at work on this region");
+    assert_refused(world.try_migrate(REGION, Some(3)).await, "is migrating region");
     assert_refused(world.try_migrate(RegionId(102), Some(1)).await, "already");
     world.ignore_nothing();
     world.wait_until_idle().await;

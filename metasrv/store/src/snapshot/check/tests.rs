@@ -172,7 +172,7 @@ async fn keys_of_no_scheme_are_found() {
     for key in ["region/7", "what", "election/leader", "timeline/1", "node/datanode/1/1"] {
         let stock = StoreFixture::consistent().await;
         stock.put_bytes(format!("/m/v1/{key}"), Vec::new()).await;
-        stock.assert_one_finding(key, "no scheme").await;
+        stock.assert_one_finding(key, "does not match the key layout").await;
     }
 }
 
@@ -195,7 +195,7 @@ async fn missing_counters_are_found() {
     stock.assert_one_finding("term/current", "missing").await;
     let stock = StoreFixture::consistent().await;
     stock.change(Change::Delete { key: stock.keys.region_sequence() }).await;
-    stock.assert_one_finding("sequence/region", "given twice").await;
+    stock.assert_one_finding("sequence/region", "could be reused").await;
 }
 
 #[tokio::test]
@@ -206,7 +206,7 @@ async fn records_of_terms_that_were_not_yet_are_found() {
     stock.assert_one_finding("node/datanode/", "term 4").await;
     let stock = StoreFixture::consistent().await;
     stock.put(stock.keys.term_record(Term(4)), &TermRecord { term: 4, ..Default::default() }).await;
-    stock.assert_one_finding("term/record/", "the highest term was 3").await;
+    stock.assert_one_finding("term/record/", "the highest term is 3").await;
     let stock = StoreFixture::consistent().await;
     stock.put(stock.keys.timeline_entry(4 << 32), &EventsRecord::default()).await;
     stock.assert_one_finding("timeline/", "term 4").await;
@@ -223,7 +223,7 @@ async fn a_term_record_under_the_key_of_another_term_is_found() {
 async fn a_route_to_a_node_that_nobody_knows_is_found() {
     let stock = StoreFixture::consistent().await;
     stock.route(1, 9, 5).await;
-    stock.assert_one_finding("region/", "led by").await;
+    stock.assert_one_finding("region/", "the route names datanode").await;
 }
 
 #[tokio::test]
@@ -237,17 +237,17 @@ async fn a_node_that_only_has_a_lease_is_known() {
 async fn regions_beyond_the_counter_and_epochs_of_zero_are_found() {
     let stock = StoreFixture::consistent().await;
     stock.route(4, 1, 5).await;
-    stock.assert_one_finding("region/", "the last id that was given is 3").await;
+    stock.assert_one_finding("region/", "the region id counter is only at 3").await;
     let stock = StoreFixture::consistent().await;
     stock.route(1, 1, 0).await;
-    stock.assert_one_finding("region/", "its epoch is 0").await;
+    stock.assert_one_finding("region/", "invalid epoch 0").await;
 }
 
 #[tokio::test]
 async fn an_order_for_a_node_that_nobody_knows_is_found() {
     let stock = StoreFixture::consistent().await;
     stock.put(stock.keys.node_settings(&node(9)), &NodeOrderRecord::default()).await;
-    stock.assert_one_finding("order/node/", "it is an order for").await;
+    stock.assert_one_finding("order/node/", "the setting is for").await;
     let decommissioned = NodeOrderRecord { cordoned: true, decommissioned: true, ..Default::default() };
     stock.put(stock.keys.node_settings(&node(9)), &decommissioned).await;
     assert_eq!(
@@ -295,12 +295,12 @@ async fn procedures_of_regions_and_nodes_that_are_not_there_are_found() {
 async fn procedures_and_routes_that_disagree_are_found() {
     let undone = State::Undoing { why: RollbackReason::SourceSlow, owes_epoch: true };
     for (state, node_id, epoch, words) in [
-        (State::Downgrading, 2, 4, "below the procedure's 5"),
-        (State::Flushing, 1, 5, "is to be led by"),
-        (undone.clone(), 3, 5, "is to be led by"),
-        (State::Upgrading, 2, 5, "below the procedure's 6"),
-        (State::Upgrading, 2, 6, "is to be led by"),
-        (State::Closing, 2, 6, "is to be led by"),
+        (State::Downgrading, 2, 4, "below the procedure's epoch 5"),
+        (State::Flushing, 1, 5, "the procedure expects region"),
+        (undone.clone(), 3, 5, "the procedure expects region"),
+        (State::Upgrading, 2, 5, "below the procedure's epoch 6"),
+        (State::Upgrading, 2, 6, "the procedure expects region"),
+        (State::Closing, 2, 6, "the procedure expects region"),
     ] {
         let stock = StoreFixture::consistent().await;
         stock.procedure(1, &migration(2, state)).await;
@@ -321,7 +321,7 @@ async fn procedures_and_routes_that_disagree_are_found() {
 async fn procedures_in_each_others_way_are_found() {
     let stock = StoreFixture::consistent().await;
     stock.procedure(3, &migration(2, State::Flushing)).await;
-    stock.assert_one_finding("procedure/", "another procedure may change the route of region 2").await;
+    stock.assert_one_finding("procedure/", "another procedure also changes the route of region 2").await;
     let stock = StoreFixture::consistent().await;
     stock.procedure(3, &drain(3)).await;
     stock.assert_one_finding("procedure/", "another drain of").await;
@@ -335,5 +335,5 @@ async fn more_findings_than_an_answer_holds_are_counted() {
     }
     let found = stock.findings().await;
     assert_eq!(found.len(), super::MAX_FINDINGS + 1);
-    assert!(found.last().unwrap().contains("2 more were found"), "{:?}", found.last());
+    assert!(found.last().unwrap().contains("and 2 more"), "{:?}", found.last());
 }

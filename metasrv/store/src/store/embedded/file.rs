@@ -120,7 +120,7 @@ pub fn to_store_error(operation: &'static str, error: impl Into<redb::Error>) ->
             _ => StoreError::Unavailable { operation, why: error.to_string() },
         },
         redb::Error::DatabaseAlreadyOpen => {
-            StoreError::Locked { operation, why: "another process has it open".to_owned() }
+            StoreError::Locked { operation, why: "another process has the store open".to_owned() }
         }
         redb::Error::PreviousIo
         | redb::Error::DatabaseClosed

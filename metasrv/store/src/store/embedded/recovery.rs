@@ -69,7 +69,7 @@ pub async fn run_recovery(
 /// Returns a description of a disk error for operators.
 pub fn describe_disk_error(error: &StoreError) -> String {
     match error {
-        StoreError::OutOfSpace => "no space is left on the disk of this directory".to_owned(),
+        StoreError::OutOfSpace => "no space is left on the disk of the embedded store".to_owned(),
         error => error.to_string(),
     }
 }

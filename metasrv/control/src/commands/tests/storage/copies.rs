@@ -38,7 +38,7 @@ async fn a_copy_gets_no_region_until_the_original_is_mounted() {
     world.advance(3, [1, 2]).await;
     assert_eq!(world.recorded_storage(2).unwrap(), "s+copy@copy");
     assert!(world.conditions(Kind::StorageCopied)[0].starts_with("datanode-2"));
-    assert_refused(world.migrate(1, Some(2)).await, "may not take it");
+    assert_refused(world.migrate(1, Some(2)).await, "datanode 2 cannot take region 1");
 
     // The original dies. The verdict survives a new leader, a restart, a new node id and a reboot.
     world.change_leader().await;

@@ -67,5 +67,5 @@ async fn datanodes_that_need_leases_are_named() {
     }
     assert_eq!(world.lease_bound_nodes().await, ["datanode-2", "datanode-3"]);
     assert_eq!(world.fencing(None).await.unwrap().1, [""; 0]);
-    assert!(world.conditions(Kind::LeaseBoundDatanodes)[0].ends_with("datanode-2, datanode-3"));
+    assert!(world.conditions(Kind::LeaseBoundDatanodes)[0].ends_with("datanode 2 and datanode 3"));
 }
