@@ -9,6 +9,7 @@ use metasrv_core::id::{Fence, Term};
 use metasrv_core::lease::LeadershipLease;
 use metasrv_core::time::BootTime;
 use metasrv_core::timing::Timing;
+use metasrv_proto::admin::TermRecord;
 use metasrv_store::schema::terms::TakeoverWait;
 use metasrv_store::store::fenced::CommitError;
 use tokio::sync::watch;
@@ -30,6 +31,7 @@ pub struct Leadership {
     /// Time at which all leases granted in earlier terms have expired.
     pub(super) old_leases_expired_at: OldLeasesExpiredAt,
     pub(super) fencing: Fencing,
+    pub(super) predecessor: Option<TermRecord>,
     /// Set before the final drain of queued writes. No lease is granted afterwards.
     pub(super) closing: AtomicBool,
     pub(super) ended: watch::Sender<bool>,
@@ -44,6 +46,12 @@ impl Leadership {
     /// Returns the id of the installation that the leader belongs to.
     pub fn installation(&self) -> u64 {
         self.installation
+    }
+
+    /// Returns the record of the previous term, as read when this term began. The record exists however briefly
+    /// its replica led.
+    pub fn predecessor(&self) -> Option<&TermRecord> {
+        self.predecessor.as_ref()
     }
 
     /// Returns the lease and heartbeat durations of this term.

@@ -10,6 +10,7 @@ mod fencing;
 mod follower_reports;
 mod followers;
 mod heartbeat;
+mod initial_fencing;
 mod keyspace_table;
 mod keyspaces;
 mod leader;

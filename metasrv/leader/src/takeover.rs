@@ -88,6 +88,8 @@ pub struct Candidate {
     pub peers: PeerConnector,
     /// Tracks which installation the replica belongs to.
     pub installations: Arc<InstallationTracker>,
+    /// Whether an installation that this replica creates starts with fencing mode on.
+    pub initial_fencing: bool,
 }
 
 /// The durations of automatic balancing and sharding.
@@ -137,6 +139,7 @@ impl Candidate {
             mailbox: Arc::new(HeartbeatMailbox::new(Arc::default())),
             peers: PeerConnector::offline(),
             installations: Arc::new(installations),
+            initial_fencing: false,
         }
     }
 }
@@ -145,23 +148,24 @@ impl Candidate {
 #[derive(Debug, thiserror::Error)]
 pub enum TakeoverError {
     /// The store could not be read.
-    #[error("cannot read the state: {0}")]
+    #[error("cannot read the metadata: {0}")]
     Read(#[from] StoreError),
     /// An essential record cannot be decoded, or a newer version of metasrv wrote a record.
-    #[error("cannot understand the state: {0}")]
+    #[error("cannot decode the metadata: {0}")]
     Record(#[from] RecordError),
     /// The winner's election key no longer exists.
-    #[error("the election key is gone")]
+    #[error("this replica's election key no longer exists")]
     KeyGone,
     /// The store was emptied, or belongs to a different installation.
     #[error("{0}")]
     InstallationMissing(#[from] MissingInstallation),
     /// The term's first fenced transaction failed.
-    #[error("cannot raise the term: {0}")]
+    #[error("cannot start a new term: {0}")]
     Raise(#[from] CommitError),
     /// The store has no space for a new term, and this replica has no usable reserved term.
     #[error(
-        "the store is out of space, and this replica has no term reserved: compact, defragment, then disarm its alarm"
+        "the store is out of space, and this replica has no reserved term to lead in. For etcd, run \
+         `metactl etcd reclaim-space`"
     )]
     NothingReserved,
     /// A restore of the store is in progress or was interrupted.
@@ -243,7 +247,7 @@ impl PreparedTerm {
             fence,
             lease,
             fenced,
-            begun: TermStart { own, installation, balances_by_default, wait, follows_raise, .. },
+            begun: TermStart { own, installation, balances_by_default, wait, follows_raise, predecessor, .. },
             state: LoadedState { sequence, nodes, lease_revisions, pending_work: mut agenda },
         } = self;
         (agenda.since, agenda.balances_by_default) = (candidate.clock.now(), balances_by_default);
@@ -278,6 +282,7 @@ impl PreparedTerm {
                 lease,
                 old_leases_expired_at: OldLeasesExpiredAt::new(read_back, wait),
                 fencing: Fencing::inherited(agenda.fencing.as_ref()),
+                predecessor,
                 closing: AtomicBool::new(false),
                 ended: watch::channel(false).0,
             },
@@ -319,7 +324,8 @@ impl PreparedTerm {
         leader.metrics.regions.set(i64::try_from(regions).unwrap_or(i64::MAX));
         tracing::info!(
             %term, nodes = leader.nodes.len(), regions, settled_in = %wait,
-            "leading; leases are renewed at once, regions change hands when earlier terms are settled"
+            "leading; renewing leases now, and moving regions once the leases of earlier terms have \
+             expired"
         );
         tasks.spawn(writing);
         tasks.spawn(registrar::run(Arc::clone(&leader), requests));
@@ -452,7 +458,7 @@ pub async fn load(
         Some(mirror) => match mirror.take(&fence.key, revision, MIRROR_CATCH_UP_TIMEOUT).await {
             Ok(state) => Some(state),
             Err(lag) => {
-                tracing::info!(%lag, "the state is listed");
+                tracing::info!(%lag, "the mirror is not usable; reading the metadata from the store");
                 None
             }
         },
@@ -465,7 +471,7 @@ pub async fn load(
         None => list_state(candidate).await?,
     };
     let inheritance = build_state(&candidate.keys, state)?;
-    tracing::info!(from, took = ?candidate.clock.now().since(began), "the state is loaded");
+    tracing::info!(from, took = ?candidate.clock.now().since(began), "loaded the metadata");
     Ok(inheritance)
 }
 
@@ -599,7 +605,7 @@ fn load_placements(keys: &Keys, state: &MirroredState) -> PlacementTable {
 fn is_valid_procedure(keys: &Keys, held: &Versioned<ProcedureRecord>) -> bool {
     let understood = decode_procedure(keys, held);
     if let Err(error) = &understood {
-        tracing::error!(%error, "the record of a procedure makes no sense: it is left alone");
+        tracing::error!(%error, "ignoring an invalid procedure record");
     }
     understood.is_ok()
 }

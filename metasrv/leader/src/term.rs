@@ -42,6 +42,7 @@ use metasrv_store::snapshot::floors::region_id_floor;
 use metasrv_store::store::fenced::{CommitError, FencedStore, Write};
 use metasrv_store::store::{Change, Record, StoreError};
 
+use super::initial_fencing;
 use super::leader::Leader;
 use super::registrar_request::RegistrarRequest;
 use super::takeover::{Candidate, PrefetchedState, TakeoverError};
@@ -68,6 +69,8 @@ pub struct TermStart {
     pub wait: TakeoverWait,
     /// Whether the previous term has no record in this store, because the term counter was raised to it.
     pub follows_raise: bool,
+    /// The record of the previous term, if the store has it.
+    pub predecessor: Option<TermRecord>,
     /// The cluster state, if it was already taken from the mirror.
     pub prefetched: Option<PrefetchedState>,
 }
@@ -158,22 +161,25 @@ async fn try_begin(
     let balances_by_default =
         new.as_ref().or(installed.as_ref().map(|it| &it.record)).is_some_and(|it| it.balances_by_default);
 
-    let wait = |term: Term| stored.wait(term, timing);
-    let follows_raise = |term: Term| term > Term(1) && !stored.has_record(Term(term.0.saturating_sub(1)));
-    if let Some(record) = handed_over_term(&own_key, &stored, candidate).filter(|_| new.is_none()) {
-        installations.adopt(installation, is_settled);
-        let term = Term(record.record.term);
-        tracing::info!(%term, "this term has begun in the transaction that ended the one before");
-        let revision = own_key.mod_revision;
-        return Ok(TermStart {
-            own: record,
+    let start = |own: OwnTermRecord, revision, prefetched| {
+        let term = Term(own.record.term);
+        let previous = Term(term.0.saturating_sub(1));
+        TermStart {
+            own,
             revision,
             installation,
             balances_by_default,
-            wait: wait(term),
-            follows_raise: follows_raise(term),
-            prefetched: early,
-        });
+            wait: stored.wait(term, timing),
+            follows_raise: term > Term(1) && !stored.has_record(previous),
+            predecessor: stored.led_record(previous),
+            prefetched,
+        }
+    };
+    if let Some(record) = handed_over_term(&own_key, &stored, candidate).filter(|_| new.is_none()) {
+        installations.adopt(installation, is_settled);
+        let term = Term(record.record.term);
+        tracing::info!(%term, "the previous leader started this term in its handover");
+        return Ok(start(record, own_key.mod_revision, early));
     }
 
     let term = stored.last().next();
@@ -190,22 +196,16 @@ async fn try_begin(
     writes.extend(stored.delete_obsolete_spares(term));
     if let Some(new) = &new {
         let change = Change::Put { key: keys.installation(), value: record::encode(new) };
-        writes.push(Write { change, expected_mod_revision: installed.map_or(0, |it| it.revision) });
+        writes.push(Write { change, expected_mod_revision: installed.as_ref().map_or(0, |it| it.revision) });
+    }
+    if installed.is_none() {
+        writes.extend(initial_fencing::prepare_writes(candidate, fence, term).await?);
     }
     match fenced.commit(writes).await {
         Ok(revision) => {
             candidate.metrics.store_out_of_space.set(0);
             installations.adopt(installation, is_settled || new.is_some_and(|it| it.asked_for));
-            let own = OwnTermRecord { record, revision };
-            Ok(TermStart {
-                own,
-                revision,
-                installation,
-                balances_by_default,
-                wait: wait(term),
-                follows_raise: follows_raise(term),
-                prefetched: None,
-            })
+            Ok(start(OwnTermRecord { record, revision }, revision, None))
         }
         Err(CommitError::Refused(StoreError::OutOfSpace)) => {
             candidate.metrics.store_out_of_space.set(1);
@@ -224,17 +224,8 @@ async fn try_begin(
             }
             let revision = fenced.commit(stored.delete_obsolete_spares(term)).await?;
             installations.adopt(installation, is_settled);
-            tracing::warn!(%term, "the store is out of space; leading a term that was reserved before");
-            let own = OwnTermRecord { record, revision: record_revision };
-            Ok(TermStart {
-                own,
-                revision,
-                installation,
-                balances_by_default,
-                wait: wait(term),
-                follows_raise: follows_raise(term),
-                prefetched: None,
-            })
+            tracing::warn!(%term, "the store is out of space; leading in a reserved term");
+            Ok(start(OwnTermRecord { record, revision: record_revision }, revision, None))
         }
         Err(error) => Err(error.into()),
     }
@@ -280,11 +271,11 @@ impl Leader {
             conflicts += usize::from(matches!(error, CommitError::Conflict { .. }));
             let repeat = matches!(error, CommitError::Conflict { .. }) && conflicts < MAX_BEGIN_ATTEMPTS;
             if !repeat && !self.leadership.wait_before_retry(&error).await {
-                tracing::warn!(term = %self.leadership.term, %error, "the term could not be published in the election key");
+                tracing::warn!(term = %self.leadership.term, %error, "failed to publish the term in the election key");
                 return;
             }
         }
-        tracing::info!(term = %self.leadership.term, "published: there is space again");
+        tracing::info!(term = %self.leadership.term, "published the term, because the store has space again");
     }
 
     async fn try_to_publish(&self, candidate: &CandidateRecord) -> Result<(), CommitError> {
@@ -352,7 +343,8 @@ impl Leader {
         }
         tracing::warn!(
             term = %self.leadership.term, %seen,
-            "a node has seen a higher term: the store was set back; this term ends, for one above it"
+            "a datanode has seen a higher term, so the store was rolled back; stepping down to start a \
+             higher term"
         );
         if self.writer.registrar.try_send(RegistrarRequest::RaiseTerm(seen)).is_err() {
             // The registrar's queue is full. Retry when the next heartbeat repeats the report.

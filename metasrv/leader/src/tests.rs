@@ -3,6 +3,7 @@
 
 mod expected;
 mod inherited;
+mod initial_fencing;
 mod installation;
 mod mirror;
 mod opening;

@@ -42,3 +42,18 @@ async fn inherited_leases_are_written_over_a_region_lease() {
     let moved: NodeLeaseRecord = stored(&store, keys().lease(&node(17))).await;
     assert_eq!(moved.addr, "h:2");
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_leader_knows_its_predecessor_even_if_that_never_served() {
+    let store = std::sync::Arc::default();
+    let named = |name: &str| {
+        let mut candidate = crate::testing::candidate(&store);
+        name.clone_into(&mut candidate.record.name);
+        crate::testing::win(&store, candidate)
+    };
+    let start = metasrv_core::time::BootTime::ZERO;
+    assert_eq!(named("m1").await.unwrap().lead(start).leader.leadership().predecessor(), None);
+    drop(named("m2").await.unwrap());
+    let leader = named("m3").await.unwrap().lead(start).leader;
+    assert_eq!(leader.leadership().predecessor().map(|term| term.name.as_str()), Some("m2"));
+}

@@ -163,6 +163,7 @@ impl ReplicaParts {
             mailbox: Arc::clone(&self.mailbox),
             peers: self.peers.clone(),
             installations: Arc::clone(&self.installations),
+            initial_fencing: self.config.initial_fencing,
         }
     }
 
@@ -205,23 +206,23 @@ impl ReplicaParts {
         let (clock, view, leader) = (Arc::clone(&self.clock), self.view.clone(), self.leader.clone());
         let (peers, keys, tasks) = (self.peers.clone(), self.keys.clone(), &mut self.tasks);
 
-        tasks.spawn("the probes of etcd's endpoints", cluster::watch(members.clone()));
+        tasks.spawn("the etcd endpoint check", cluster::watch(members.clone()));
         let versions = version::watch(members.clone(), Arc::clone(&clock), Arc::clone(&self.metrics));
-        tasks.spawn("what looks at etcd's versions", versions);
+        tasks.spawn("the etcd version check", versions);
         let (answering, answers) = watch::channel(None);
         let oneself = peers.for_loopback(&self.config.advertise_addr);
         let own_listener = local_address(self.config.grpc_addr).to_string();
         let probing = probe::probe(oneself, own_listener, Arc::clone(&clock), answering);
-        let probing = tasks.spawn("what probes this replica", probing);
+        let probing = tasks.spawn("the self-probe", probing);
         let older = older_replicas::watch(
             Arc::clone(&clock),
             Arc::clone(&self.metrics),
             leader.clone(),
             view.clone(),
         );
-        tasks.spawn("what looks for older replicas", older);
+        tasks.spawn("the check for older replicas", older);
         let advertised = Arc::clone(&self.advertised).watch(peers.clone(), leader.clone(), view.clone());
-        tasks.spawn("what calls the advertised address", advertised);
+        tasks.spawn("the check of the advertised address", advertised);
 
         let vitals = VitalSigns {
             probe_replies: answers.clone(),
@@ -232,21 +233,21 @@ impl ReplicaParts {
         let (elector, handle) =
             Elector::new(Arc::clone(&election), candidate.clone(), self.leader_tx.clone(), vitals);
         let standby = LeaderMonitor::new(Arc::clone(&election), candidate.clone(), peers, answers);
-        tasks.spawn("the standby", Arc::clone(&standby).watch(view.clone()));
+        tasks.spawn("the leader monitor", Arc::clone(&standby).watch(view.clone()));
         if let Some(mirror) = self.mirror.clone() {
             let source = lens.source(Arc::new(EtcdSource::new(members, &keys)?));
             tasks.spawn("the mirror", mirror::follow(mirror, source, leader));
         }
         let source = lens.source(Arc::new(EtcdSource::with_range(members, keys.route_table_range())?));
-        tasks.spawn("the board of routes", board::sync_routes(self.routes.clone(), source));
-        tasks.spawn("what reserves terms", out_of_space::keep_term_reserved(candidate, view.clone()));
+        tasks.spawn("the route table", board::sync_routes(self.routes.clone(), source));
+        tasks.spawn("the term reservation", out_of_space::keep_term_reserved(candidate, view.clone()));
         let installations =
             Arc::clone(&self.installations)
                 .watch(Arc::clone(&store), keys.clone(), move || view.borrow().members.clone());
-        tasks.spawn("what looks after the installation", installations);
+        tasks.spawn("the installation check", installations);
         let (record, viewed) = (self.record.clone(), self.view_tx.clone());
         tasks.spawn(
-            "the observer",
+            "the election observer",
             observer::observe(election, Arc::clone(&store), keys, clock, record, viewed),
         );
         let replica = Some(ReplicaService::new(handle.clone(), standby));
@@ -262,7 +263,7 @@ impl ReplicaParts {
         let opened = open_store(dir, &self.clock, &self.metrics, shutdown.clone()).await?;
         let Some((opened, mut keeper)) = opened else { return Ok(None) };
         let source = Arc::new(EmbeddedSource::new(Arc::clone(&opened), self.keys.route_table_range()));
-        self.tasks.spawn("the board of routes", board::sync_routes(self.routes.clone(), source));
+        self.tasks.spawn("the route table", board::sync_routes(self.routes.clone(), source));
         let store: Arc<dyn Store> = opened;
         let led = lead_embedded(self.candidate(&store), &mut keeper, shutdown.clone()).await?;
         let Some((leader, leading)) = led else { return Ok(None) };
