@@ -7,12 +7,12 @@ use metasrv_report::text::cell;
 use serde::Serialize;
 
 use crate::cli::{FencingCommand, Format};
-use crate::exit::Failure;
+use crate::exit::{Exit, Failure};
 use crate::output::{print, print_stderr, render_pairs, render_value};
 use crate::session::Session;
 
 /// Advice for when the outcome of a fencing change is unknown.
-const VERIFY_ADVICE: &str = "`metactl fencing show` tells whether it was done.";
+const VERIFY_ADVICE: &str = "Run `metactl fencing show` to see whether the change was stored.";
 
 /// Maximum wait for the datanodes to confirm a change. A connected datanode needs up to four heartbeat intervals.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(8);
@@ -33,15 +33,31 @@ struct FencingPage {
     lease_bound_nodes: Vec<String>,
 }
 
+/// The output of a dry run. The JSON field names are stable.
+#[derive(Serialize)]
+struct FencingPlan {
+    dry_run: bool,
+    would: String,
+}
+
+impl From<FencingResponse> for FencingPage {
+    fn from(FencingResponse { state, term, waits_for, lease_bound_nodes }: FencingResponse) -> FencingPage {
+        FencingPage { state, term, waits_for, lease_bound_nodes }
+    }
+}
+
 impl FencingPage {
     fn render(&self) -> String {
         let meaning = match self.state.as_str() {
-            "off" => "off: regions are written to while their leases last",
+            "off" => "off: a datanode stops writing when its leases expire, as when metasrv or etcd is down",
+            "begins" => "begins: the leader is switching fencing mode on",
             "on" if !self.lease_bound_nodes.is_empty() => {
-                "on: without metasrv, writes go on except on the datanodes that need leases"
+                "on: writes continue while metasrv or etcd is down, except on the datanodes that need leases"
             }
-            "on" => "on: regions are written to until their storage refuses it, also without metasrv",
-            "ends" => "ends: it is off once every datanode goes by its leases again",
+            "on" => {
+                "on: writes continue while metasrv or etcd is down, and the storage rejects replaced writers"
+            }
+            "ends" => "ends: fencing mode will be off once every datanode obeys its leases again",
             other => other,
         };
         let list = |items: &[String]| if items.is_empty() { "-".to_owned() } else { cell(&items.join("; ")) };
@@ -52,22 +68,52 @@ impl FencingPage {
             ("TERM", self.term.to_string()),
         ])
     }
+
+    /// Describes the effect of switching fencing mode on or off, as a phrase to follow "This would".
+    fn describe_switch(&self, on: bool) -> Result<String, Failure> {
+        let effect = match (self.state.as_str(), on) {
+            ("off", true) if !self.waits_for.is_empty() => {
+                let why = format!("this would be refused: {}", cell(&self.waits_for.join("; ")));
+                return Err(Failure::new(Exit::Refused, why));
+            }
+            ("off", true) => {
+                "switch fencing mode on: writes would continue while metasrv or etcd is down, and datanodes \
+                 whose storage does not fence would be refused"
+            }
+            // In this state the response lists the datanodes that delay the end, and not the obstacles.
+            ("ends", true) => "switch fencing mode on again, if every datanode that has regions is connected",
+            (_, true) => "leave fencing mode on",
+            ("on", false) => "switch fencing mode off: datanodes would stop writing when their leases expire",
+            ("begins", false) => "have no effect, because the leader is still switching fencing mode on",
+            ("ends", false) => "have no effect, because fencing mode is already being switched off",
+            (_, false) => "leave fencing mode off",
+        };
+        Ok(effect.to_owned())
+    }
 }
 
 /// Turns fencing on or off if requested, and prints its state.
 pub async fn run(session: &Session, command: FencingCommand) -> Result<(), Failure> {
     let (on, reason) = match command {
         FencingCommand::Show => (None, String::new()),
-        FencingCommand::On { why } => (Some(true), why.reason),
-        FencingCommand::Off { why } => (Some(false), why.reason),
+        FencingCommand::On { why, .. } => (Some(true), why.reason),
+        FencingCommand::Off { why, .. } => (Some(false), why.reason),
     };
     let operations = session.operations();
     let answer = operations.fencing(FencingRequest { on, reason });
-    let FencingResponse { state, term, waits_for, lease_bound_nodes } = match on {
+    let response = match on {
         None => answer.await?,
         Some(_) => await_confirmation(session, session.run_change(answer, VERIFY_ADVICE).await?).await,
     };
-    print(&render_state(&FencingPage { state, term, waits_for, lease_bound_nodes }, session.format)?)
+    print(&render_state(&response.into(), session.format)?)
+}
+
+/// Prints what switching fencing mode on or off would do. Only reads the state.
+pub async fn plan(session: &Session, on: bool) -> Result<(), Failure> {
+    let page = FencingPage::from(session.operations().fencing(FencingRequest::default()).await?);
+    let plan = FencingPlan { dry_run: true, would: page.describe_switch(on)? };
+    let render = |plan: &FencingPlan, _| format!("This would {}. Nothing was changed.\n", plan.would);
+    print(&render_value(&plan, render, session.format)?)
 }
 
 /// Polls until all datanodes have applied a stored change, and returns the last state. An unreachable
@@ -85,7 +131,8 @@ async fn await_confirmation(session: &Session, mut latest: FencingResponse) -> F
     };
     if tokio::time::timeout(CONFIRM_TIMEOUT.min(session.time_left()), poll).await.is_err() {
         print_stderr(
-            "The change is stored, but not in force on every datanode yet: `metactl fencing show` follows it.",
+            "The change is stored, but some datanodes have not applied it yet. Run `metactl fencing \
+             show` to see which.",
         );
     }
     latest
@@ -115,7 +162,18 @@ mod tests {
         let expected =
             r#"{"state":"off","term":3,"waits_for":["datanode 1 x"],"lease_bound_nodes":["datanode-2"]}"#;
         assert_eq!(render_json(&page, Format::Jsonl), Ok(format!("{expected}\n")));
-        assert!(page.render().contains("while their leases last") && page.render().contains("datanode 1 x"));
+        assert!(page.render().contains("when its leases expire") && page.render().contains("datanode 1 x"));
+    }
+
+    #[test]
+    fn a_dry_run_is_refused_only_by_an_obstacle() {
+        let refusal = page("off").describe_switch(true).unwrap_err();
+        assert!(refusal.exit == Exit::Refused && refusal.to_string().contains("datanode 1 x"), "{refusal}");
+        let free = FencingPage { waits_for: Vec::new(), ..page("off") };
+        assert!(free.describe_switch(true).unwrap().starts_with("switch fencing mode on:"));
+        assert_eq!(page("off").describe_switch(false).unwrap(), "leave fencing mode off");
+        assert_eq!(page("on").describe_switch(true).unwrap(), "leave fencing mode on");
+        assert!(page("on").describe_switch(false).unwrap().starts_with("switch fencing mode off:"));
     }
 
     #[test]

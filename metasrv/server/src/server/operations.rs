@@ -11,6 +11,7 @@ use std::sync::Arc;
 use metasrv_base::limits::{MAX_RESTART_DURATION, MIN_DURATION_MS};
 use metasrv_control::commands::Command;
 use metasrv_core::id::{ClusterId, NodeId, NodeKey};
+use metasrv_leader::FencingMode;
 use metasrv_proto::admin::operations_server::Operations;
 use metasrv_proto::admin::set_failover_request::Order;
 use metasrv_proto::admin::{
@@ -75,6 +76,14 @@ impl OperationsService {
     ) -> Result<Response<R::Response>, Status> {
         let result = self.send_command(request.into_inner(), check).await;
         grpc_status::count_and_respond(&self.shared, method, result)
+    }
+
+    fn check_fencing_support(&self) -> Result<(), Status> {
+        grpc_status::require_support(
+            &self.shared,
+            |member| member.knows_fencing,
+            "does not support fencing mode",
+        )
     }
 
     /// Adds each region's last reported size to the response, if the store has stats for it.
@@ -272,17 +281,20 @@ impl Operations for OperationsService {
     }
 
     async fn fencing(&self, request: Request<FencingRequest>) -> Result<Response<FencingResponse>, Status> {
-        if request.get_ref().on == Some(true) {
-            let known = grpc_status::require_support(
-                &self.shared,
-                |member| member.knows_fencing,
-                "would lead without it",
-            );
-            if let Err(refusal) = known {
-                return grpc_status::count_and_respond(&self.shared, "fencing", Err(refusal));
-            }
+        if request.get_ref().on == Some(true)
+            && let Err(refusal) = self.check_fencing_support()
+        {
+            return grpc_status::count_and_respond(&self.shared, "fencing", Err(refusal));
         }
-        self.handle_command("fencing", request, check_fencing).await
+        let mut response = self.handle_command("fencing", request, check_fencing).await?;
+        // In state `off`, the response lists everything that would prevent the switch.
+        if response.get_ref().state == FencingMode::Off.name() {
+            response
+                .get_mut()
+                .waits_for
+                .extend(self.check_fencing_support().err().map(|it| it.message().to_owned()));
+        }
+        Ok(response)
     }
 
     async fn check_store(
@@ -300,17 +312,17 @@ fn invalid(field: &str, rule: impl std::fmt::Display) -> Status {
 
 /// Rejects an id of 0, which is the protobuf default for an unset field.
 fn check_id(field: &str, kind: &str, value: u64) -> Result<(), Status> {
-    if value == 0 { Err(invalid(field, format!("0 is no {kind}"))) } else { Ok(()) }
+    if value == 0 { Err(invalid(field, format!("0 is not a valid {kind} id"))) } else { Ok(()) }
 }
 
 fn check_node_and_reason(node_id: u64, reason: &str) -> Result<(), Status> {
-    check_id("node_id", "node", node_id)?;
+    check_id("node_id", "datanode", node_id)?;
     grpc_status::check_reason(reason)
 }
 
 fn check_migrate_region(request: &MigrateRegionRequest) -> Result<(), Status> {
     check_id("region_id", "region", request.region_id)?;
-    request.to_node.map_or(Ok(()), |to| check_id("to_node", "node", to))?;
+    request.to_node.map_or(Ok(()), |to| check_id("to_node", "datanode", to))?;
     grpc_status::check_reason(&request.reason)
 }
 
@@ -326,7 +338,7 @@ fn check_accept_loss(request: &AcceptLossRequest) -> Result<(), Status> {
     if request.region_ids.is_empty() || request.region_ids.len() > MAX_LOST_REGIONS {
         return Err(invalid(
             "region_ids",
-            format!("1 to {MAX_LOST_REGIONS} are accepted, not {}", request.region_ids.len()),
+            format!("must have 1 to {MAX_LOST_REGIONS} ids, not {}", request.region_ids.len()),
         ));
     }
     let distinct: std::collections::BTreeSet<&u64> = request.region_ids.iter().collect();
@@ -334,7 +346,7 @@ fn check_accept_loss(request: &AcceptLossRequest) -> Result<(), Status> {
         return Err(invalid("region_ids", "names a region twice"));
     }
     if request.reason.trim().is_empty() && !request.dry_run {
-        return Err(invalid("reason", "must say why: what was written is given up for good"));
+        return Err(invalid("reason", "is required, because the data is given up permanently"));
     }
     request.region_ids.iter().try_for_each(|region| check_id("region_ids", "region", *region))?;
     grpc_status::check_reason(&request.reason)
@@ -363,7 +375,7 @@ fn check_announce_restart(request: &AnnounceRestartRequest) -> Result<(), Status
         0 => Ok(()),
         for_ms if (MIN_DURATION_MS..=longest).contains(&for_ms) => Ok(()),
         for_ms => {
-            Err(invalid("for_ms", format!("{for_ms} is neither 0 nor in {MIN_DURATION_MS}..={longest}")))
+            Err(invalid("for_ms", format!("must be 0, or from {MIN_DURATION_MS} to {longest}, not {for_ms}")))
         }
     }
 }
@@ -376,7 +388,7 @@ fn check_get_failover(_: &GetFailoverRequest) -> Result<(), Status> {
 /// safety check.
 fn check_set_failover(request: &SetFailoverRequest) -> Result<(), Status> {
     grpc_status::check_reason(&request.reason)?;
-    let short = |field, ms| Err(invalid(field, format!("{ms} is less than {MIN_DURATION_MS}")));
+    let short = |field, ms| Err(invalid(field, format!("must be at least {MIN_DURATION_MS}, not {ms}")));
     match request.order {
         None => Err(invalid("order", "pause_ms or resume_ms must be set")),
         Some(Order::PauseMs(ms)) if ms < MIN_DURATION_MS => short("pause_ms", ms),
@@ -400,7 +412,7 @@ fn check_rebalance(request: &RebalanceRequest) -> Result<(), Status> {
 fn check_unpin_regions(request: &UnpinRegionsRequest) -> Result<(), Status> {
     let count = request.region_ids.len();
     if !(1..=MAX_UNPINNED_REGIONS).contains(&count) {
-        return Err(invalid("region_ids", format!("1 to {MAX_UNPINNED_REGIONS} are accepted, not {count}")));
+        return Err(invalid("region_ids", format!("must have 1 to {MAX_UNPINNED_REGIONS} ids, not {count}")));
     }
     grpc_status::check_reason(&request.reason)
 }
