@@ -1,4 +1,5 @@
-//! Parses numbers, durations, sizes, keywords and lists. An ambiguous value is rejected with a suggestion.
+//! Parses numbers, durations, sizes, ids, keys, keywords and lists. An ambiguous value is rejected with a
+//! suggestion.
 
 use std::str::FromStr;
 use std::time::Duration;
@@ -20,24 +21,26 @@ pub fn number<T: FromStr>(text: &str) -> Result<T, String> {
     let grouped = digits.chars().all(|c| c.is_ascii_digit() || matches!(c, ',' | '.' | '\''));
     let hint = match () {
         () if grouped && only_digits != digits && !only_digits.is_empty() => {
-            format!(": write {only_digits}, if that is meant")
+            format!(": write {only_digits}, without separators")
         }
-        () if !only_digits.is_empty() && only_digits == digits => ", and this one is too large".to_owned(),
+        () if !only_digits.is_empty() && only_digits == digits => ", and this number is too large".to_owned(),
         () => String::new(),
     };
     Err(format!("must be a whole number{hint}"))
 }
 
-/// Parses a duration with its unit, such as `5s`, `500ms`, `1m 30s` or `1.5 s`.
+/// Parses a duration with its unit, such as `5s`, `500ms`, `1m 30s` or `1.5 s`. Also accepts the forms in
+/// which tables show estimates and remaining times: `about 5s` and `for 5m`.
 ///
 /// # Errors
 /// The text is not a duration, or has no unit.
 pub fn duration(text: &str) -> Result<Duration, String> {
     let text = clean(text);
     let plain: String = text.chars().map(|c| if is_blank(c) { ' ' } else { c }).collect();
+    let plain = ["about ", "for "].iter().find_map(|word| plain.strip_prefix(word)).unwrap_or(&plain);
     // Try the original case first, because `M` means months. All other units are case-insensitive.
     let meant =
-        humantime::parse_duration(&plain).or_else(|_| humantime::parse_duration(&plain.to_lowercase()));
+        humantime::parse_duration(plain).or_else(|_| humantime::parse_duration(&plain.to_lowercase()));
     meant.map_err(|_| {
         let is_number = !text.is_empty() && text.chars().all(|c| c.is_ascii_digit());
         let hint = if is_number { format!(": write {text}s for seconds") } else { String::new() };
@@ -45,43 +48,114 @@ pub fn duration(text: &str) -> Result<Duration, String> {
     })
 }
 
-/// Parses a size in bytes, with an optional unit such as `MiB` or `GB`.
+/// Parses a size in bytes, such as `1500`, `10GiB` or `1.5 MB`. A fraction of a byte is rounded down.
 ///
 /// # Errors
 /// The text is not a size, or the size overflows a `u64`.
 pub fn bytes(text: &str) -> Result<u64, String> {
     const HOW: &str = "write a number with KiB, MiB, GiB or TiB (or kB, MB, GB, TB), such as 10GiB";
     let text = clean(text);
-    let (number, unit) = text.split_at(text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len()));
-    let unit = match unit.trim_start().to_lowercase().as_str() {
-        "" | "b" => 1,
+    let (number, unit) =
+        text.split_at(text.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(text.len()));
+    let unit: u128 = match unit.trim_start().to_lowercase().as_str() {
+        // Without a larger unit, the period in `10.000` is more likely a thousands separator.
+        "" | "b" | "byte" | "bytes" if !number.contains('.') => 1,
         "kb" => 1_000,
         "mb" => 1_000_000,
         "gb" => 1_000_000_000,
         "tb" => 1_000_000_000_000,
+        "pb" => 1_000_000_000_000_000,
         "kib" => 1 << 10,
         "mib" => 1 << 20,
         "gib" => 1 << 30,
         "tib" => 1 << 40,
+        "pib" => 1 << 50,
         _ => return Err(HOW.to_owned()),
     };
-    let number: u64 = number.parse().map_err(|_| HOW.to_owned())?;
-    number.checked_mul(unit).ok_or_else(|| "is too large".to_owned())
+    let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
+    let digits: u64 = format!("{whole}{fraction}").parse().map_err(|_| HOW.to_owned())?;
+    let scale = u32::try_from(fraction.len()).ok().and_then(|places| 10_u128.checked_pow(places));
+    u64::try_from(u128::from(digits) * unit / scale.ok_or(HOW)?).map_err(|_| "is too large".to_owned())
 }
 
-/// Parses a key from the command line: literal text, or `0x` followed by hexadecimal digits.
+/// Parses a datanode's id in any form that the tools print: `3`, `d3`, `datanode-3` or `datanode 3`. Also
+/// returns the cluster if the text names one, as `datanode-7/3` and `datanode 3 of cluster 7` do.
+///
+/// # Errors
+/// The text is not a datanode's id. Ids start at 1.
+pub fn node_in_cluster(text: &str) -> Result<(u64, Option<u64>), String> {
+    let text = without_noun(text, &["datanode", "node", "d"]);
+    let prose = text.split_once(" of cluster ").or_else(|| text.split_once(" in cluster "));
+    let ids = match prose.or_else(|| text.split_once('/').map(|(cluster, node)| (node, cluster))) {
+        Some((node, cluster)) => node.parse().ok().zip(cluster.parse().ok().map(Some)),
+        None => text.parse().ok().map(|node| (node, None)),
+    };
+    ids.filter(|(node, _)| *node > 0).ok_or_else(|| {
+        "expected a datanode id, such as 3 or d3. `metactl node list -o wide` shows ids and hosts".to_owned()
+    })
+}
+
+/// Parses a datanode's id like [`node_in_cluster`], for an input that cannot select a cluster.
+///
+/// # Errors
+/// The text is not a datanode's id, or names a cluster other than 0.
+pub fn node_id(text: &str) -> Result<u64, String> {
+    match node_in_cluster(text)? {
+        (node, None | Some(0)) => Ok(node),
+        (node, Some(_)) => Err(format!("a cluster cannot be selected here. Write only the id: {node}")),
+    }
+}
+
+/// Parses a region's id: `7`, `r7` or `region 7`.
+///
+/// # Errors
+/// The text is not a region's id. Ids start at 1.
+pub fn region_id(text: &str) -> Result<u64, String> {
+    let id = without_noun(text, &["region", "r"]).parse().ok().filter(|id| *id > 0);
+    id.ok_or_else(|| "expected a region id, such as 7. `metactl region list` shows the ids".to_owned())
+}
+
+/// Parses a procedure's id: `9` or `procedure 9`.
+///
+/// # Errors
+/// The text is not a procedure's id. Ids start at 1.
+pub fn procedure_id(text: &str) -> Result<u64, String> {
+    let id = without_noun(text, &["procedure", "migration", "drain"]).parse().ok().filter(|id| *id > 0);
+    id.ok_or_else(|| "expected a procedure id. `metactl procedure list` shows the ids".to_owned())
+}
+
+/// Returns an id in lower case, without the first of `nouns` that precedes it.
+fn without_noun(text: &str, nouns: &[&str]) -> String {
+    let text = clean(text).to_lowercase().replace(is_blank, " ");
+    let rest = nouns.iter().find_map(|noun| text.strip_prefix(noun));
+    rest.map_or(text.as_str(), |rest| rest.trim_start_matches(['-', ' '])).to_owned()
+}
+
+/// Parses a key: literal text, or `0x` followed by hexadecimal digits.
 ///
 /// # Errors
 /// `0x` is not followed by pairs of hexadecimal digits.
 pub fn key(text: &str) -> Result<Vec<u8>, String> {
     let Some(digits) = text.strip_prefix("0x") else { return Ok(text.as_bytes().to_vec()) };
-    let wrong = || "0x is followed by pairs of hexadecimal digits".to_owned();
+    let wrong = || "0x must be followed by pairs of hexadecimal digits".to_owned();
     let pairs = digits.as_bytes().chunks(2).map(|pair| {
         let pair = std::str::from_utf8(pair).ok().filter(|pair| pair.len() == 2 && !pair.starts_with('+'));
         pair.and_then(|pair| u8::from_str_radix(pair, 16).ok()).ok_or_else(wrong)
     });
     let key: Vec<u8> = pairs.collect::<Result<_, _>>()?;
     if key.is_empty() { Err(wrong()) } else { Ok(key) }
+}
+
+/// Parses a key for a command that has the flag `--text`. With that flag, `is_text`, a leading `0x` is part
+/// of the key.
+///
+/// # Errors
+/// Without the flag, `0x` is not followed by pairs of hexadecimal digits.
+pub fn key_argument(text: &str, is_text: bool) -> Result<Vec<u8>, String> {
+    if is_text {
+        return Ok(text.as_bytes().to_vec());
+    }
+    key(text).map_err(|why| format!("{why}. If the key is text that starts with 0x, add --text"))
 }
 
 /// Parses a boolean such as `true`, `no`, `on` or `0`, ignoring case.
@@ -155,6 +229,45 @@ mod tests {
         assert!(duration("5").unwrap_err().ends_with("write 5s for seconds"));
         for wrong in ["", "s", "1,5s", "soon", "-1s"] {
             assert!(duration(wrong).unwrap_err().contains("with its unit"), "{wrong}");
+        }
+    }
+
+    #[test]
+    fn sizes_may_have_a_fraction_only_with_a_unit() {
+        assert_eq!(bytes("1.5 GiB"), Ok(3 << 29));
+        assert_eq!(bytes("12 bytes"), Ok(12));
+        for wrong in ["10.000", "1.5 B", "1.2.3 MB", ". MB", "1,5 GiB"] {
+            assert!(bytes(wrong).is_err(), "{wrong}");
+        }
+    }
+
+    #[test]
+    fn ids_may_have_their_noun() {
+        for written in
+            ["3", "d3", "D3", "datanode-3", "datanode 3", "Datanode\u{a0}3", "node 3", "datanode-0/3"]
+        {
+            assert_eq!(node_id(written), Ok(3), "{written:?}");
+        }
+        for written in ["datanode-7/3", "datanode 3 of cluster 7"] {
+            assert_eq!(node_in_cluster(written), Ok((3, Some(7))), "{written}");
+            assert!(node_id(written).unwrap_err().ends_with("only the id: 3"), "{written}");
+        }
+        for wrong in ["", "0", "-3", "d", "region 3", "frontend-3", "host-3", "7/"] {
+            assert!(node_id(wrong).unwrap_err().contains("such as 3 or d3"), "{wrong}");
+        }
+        assert_eq!(["7", "r7", "region 7"].map(region_id), [Ok(7), Ok(7), Ok(7)]);
+        assert!(region_id("d7").is_err() && region_id("0").is_err());
+        assert_eq!(procedure_id("procedure 9"), Ok(9));
+    }
+
+    #[test]
+    fn a_key_is_text_or_hexadecimal_digits() {
+        assert_eq!(key("user-17"), Ok(b"user-17".to_vec()));
+        assert_eq!(key("0x00Ff"), Ok(vec![0, 255]));
+        assert_eq!(key(""), Ok(Vec::new()));
+        for wrong in ["0x", "0x1", "0xzz", "0x+1", "0xää"] {
+            assert!(key_argument(wrong, false).unwrap_err().ends_with("add --text"), "{wrong}");
+            assert_eq!(key_argument(wrong, true), Ok(wrong.as_bytes().to_vec()));
         }
     }
 

@@ -6,14 +6,19 @@
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
-use hyper::Request;
+use hyper::{HeaderMap, Request};
 use metasrv_tls::incoming::Peer;
 use tokio::task::futures::TaskLocalFuture;
+use tonic::metadata::{MetadataMap, MetadataValue};
 use tower::Service;
 use tower_layer::Layer;
 
 /// The actor name for decisions that metasrv makes by itself.
 pub const METASRV: &str = "metasrv";
+
+/// The gRPC metadata key for a name that is not ASCII, in UTF-8. Older replicas read only
+/// [`metasrv_proto::ACTOR_KEY`], so callers send both keys.
+const ACTOR_UTF8_KEY: &str = "metasrv-actor-bin";
 
 /// Length at which an actor's name is truncated, in characters.
 const MAX_NAME_CHARS: usize = 64;
@@ -26,7 +31,8 @@ const OPERATOR_SERVICES: [&str; 4] =
 pub const CONSOLE: &str = "console";
 
 /// The methods that one replica's console may relay to another replica. None of them is destructive.
-const RELAYED_METHODS: [&str; 16] = [
+const RELAYED_METHODS: [&str; 17] = [
+    "Admin/ListMembers",
     "Admin/ListNodes",
     "Admin/ListRegions",
     "Admin/TransferLeadership",
@@ -63,6 +69,28 @@ fn via<B>(request: &Request<B>) -> Option<&'static str> {
     (request.headers().get(metasrv_proto::VIA_KEY)? == CONSOLE).then_some(CONSOLE)
 }
 
+/// Returns the request headers that attribute a call to the actor `name`.
+pub fn headers(name: &str) -> HeaderMap {
+    let mut metadata = MetadataMap::new();
+    let ascii = name.replace(|c: char| !c.is_ascii_graphic() && c != ' ', "?");
+    if let Ok(ascii) = MetadataValue::try_from(ascii) {
+        metadata.insert(metasrv_proto::ACTOR_KEY, ascii);
+    }
+    if !name.is_ascii() {
+        metadata.insert_bin(ACTOR_UTF8_KEY, MetadataValue::from_bytes(name.as_bytes()));
+    }
+    metadata.into_headers()
+}
+
+/// Returns the name that the caller claims, with `?` in place of control characters.
+fn claimed_name(headers: &HeaderMap) -> Option<String> {
+    let metadata = MetadataMap::from_headers(headers.clone());
+    let utf8 = metadata.get_bin(ACTOR_UTF8_KEY).and_then(|name| name.to_bytes().ok());
+    let utf8 = utf8.as_deref().and_then(|name| std::str::from_utf8(name).ok());
+    let name = utf8.or_else(|| headers.get(metasrv_proto::ACTOR_KEY)?.to_str().ok())?.trim();
+    (!["", METASRV].contains(&name)).then(|| name.replace(char::is_control, "?"))
+}
+
 tokio::task_local! {
     static ACTOR: Option<Actor>;
 }
@@ -92,10 +120,11 @@ impl Actor {
 
     fn from_request<B>(request: &Request<B>) -> Actor {
         let certified = request.extensions().get::<Peer>().and_then(|peer| peer.0.as_deref()?.operator());
-        let said = request.headers().get(metasrv_proto::ACTOR_KEY);
-        let said = said.and_then(|said| said.to_str().ok()).filter(|said| !["", METASRV].contains(said));
-        let certified = said.filter(|_| request.extensions().get::<ConsoleRelay>().is_some()).or(certified);
-        let name: String = certified.or(said).unwrap_or("unknown").chars().take(MAX_NAME_CHARS).collect();
+        let claimed = claimed_name(request.headers());
+        let claimed = claimed.as_deref();
+        let certified =
+            claimed.filter(|_| request.extensions().get::<ConsoleRelay>().is_some()).or(certified);
+        let name: String = certified.or(claimed).unwrap_or("unknown").chars().take(MAX_NAME_CHARS).collect();
         Actor { name: name.into(), verified: certified.is_some(), via: via(request) }
     }
 }
@@ -141,6 +170,15 @@ mod tests {
     use metasrv_tls::Identity;
 
     use super::*;
+
+    #[test]
+    fn a_name_keeps_its_letters_and_older_versions_get_ascii() {
+        let mut sent = headers("Jürgen\n@host");
+        assert_eq!(claimed_name(&sent).as_deref(), Some("Jürgen?@host"));
+        sent.remove(ACTOR_UTF8_KEY);
+        assert_eq!(claimed_name(&sent).as_deref(), Some("J?rgen?@host"));
+        assert_eq!(claimed_name(&headers(METASRV)), None);
+    }
 
     #[test]
     fn only_a_replica_vouches_for_a_name_and_only_in_calls_of_the_console() {

@@ -11,8 +11,8 @@ macro_rules! event_kinds {
         }
 
         impl EventKind {
-            #[cfg(test)]
-            const KNOWN: &[EventKind] = &[$(EventKind::$kind),*];
+            /// All kinds that this version knows.
+            pub const KNOWN: &[EventKind] = &[$(EventKind::$kind),*];
 
             /// Returns the stable name that is stored and shown to users.
             pub fn as_str(&self) -> &str {
@@ -156,6 +156,21 @@ event_kinds! {
 }
 
 impl EventKind {
+    /// Parses a kind that a user typed.
+    ///
+    /// # Errors
+    /// This version does not know the kind. The message lists the known kinds.
+    pub fn parse(name: &str) -> Result<EventKind, String> {
+        match EventKind::from(name) {
+            EventKind::Other(_) => Err(crate::format::unknown_name(
+                "event kind",
+                name,
+                EventKind::KNOWN.iter().map(EventKind::as_str),
+            )),
+            kind => Ok(kind),
+        }
+    }
+
     /// Returns whether an event of this kind is the first one of a procedure.
     pub fn begins_procedure(&self) -> bool {
         matches!(self, EventKind::MigrationBegun | EventKind::DrainBegun)
@@ -176,6 +191,14 @@ mod tests {
         let unknown = EventKind::from("follower_added");
         assert_eq!(unknown, EventKind::Other("follower_added".to_owned()));
         assert_eq!(unknown.as_str(), "follower_added");
+    }
+
+    #[test]
+    fn a_misspelled_kind_gets_a_suggestion_and_all_kinds() {
+        assert_eq!(EventKind::parse("node_lost"), Ok(EventKind::NodeLost));
+        let why = EventKind::parse("Node-Lost").unwrap_err();
+        assert!(why.contains("Did you mean node_lost?"), "{why}");
+        assert!(EventKind::KNOWN.iter().all(|kind| why.contains(kind.as_str())), "{why}");
     }
 
     #[test]

@@ -1,5 +1,6 @@
-//! Formats durations, counts, lists and keys for messages to operators.
+//! Formats durations, counts, lists and names for messages to operators.
 
+use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::time::Duration;
 
@@ -32,14 +33,54 @@ pub fn format_list<T: Display>(items: impl IntoIterator<Item = T>) -> String {
     if named.is_empty() { last } else { format!("{} and {last}", named.join(", ")) }
 }
 
+/// Maximum number of existing names that a message lists. Covers all event kinds.
+const MAX_LISTED_NAMES: usize = 80;
+
+/// Returns the name in `existing` that `wanted` most likely misspells. Case and separators are ignored.
+pub fn closest_name<'a>(wanted: &str, existing: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
+    let normalize = |name: &str| name.to_lowercase().replace(['-', ' '], "_");
+    let wanted = normalize(wanted);
+    // Short names, such as m1 and m4, are all within one edit of each other.
+    let max_edits = (wanted.chars().count() / 3).min(2);
+    let edits =
+        existing.into_iter().map(|name| (strsim::damerau_levenshtein(&wanted, &normalize(name)), name));
+    edits.filter(|(edits, _)| *edits <= max_edits).min().map(|(_, name)| name)
+}
+
+/// Describes a name that matches nothing, for example `there is no group "ordres". Did you mean orders?
+/// Existing groups: logs, orders`. The plural of `noun` must end in a plain `s`.
+pub fn unknown_name<T: Display>(noun: &str, wanted: &str, existing: impl IntoIterator<Item = T>) -> String {
+    let mut names: Vec<String> = existing.into_iter().map(|name| name.to_string()).collect();
+    names.retain(|name| !name.is_empty());
+    names.sort_unstable();
+    names.dedup();
+    let guess = closest_name(wanted, names.iter().map(String::as_str));
+    let guess = guess.map(|name| format!(" Did you mean {name}?")).unwrap_or_default();
+    format!("there is no {noun} {wanted:?}.{guess} {}", list_existing(noun, &names))
+}
+
+/// Describes an id that matches nothing, for example `there is no datanode 9. Existing datanodes: 1, 2, 3`.
+pub fn unknown_id(noun: &str, wanted: u64, existing: impl IntoIterator<Item = u64>) -> String {
+    let ids = Vec::from_iter(BTreeSet::from_iter(existing));
+    format!("there is no {noun} {wanted}. {}", list_existing(noun, &ids))
+}
+
+fn list_existing<T: Display>(noun: &str, existing: &[T]) -> String {
+    let named: Vec<String> = existing.iter().take(MAX_LISTED_NAMES).map(T::to_string).collect();
+    match existing.len() - named.len() {
+        0 if named.is_empty() => format!("There are no {noun}s"),
+        0 => format!("Existing {noun}s: {}", named.join(", ")),
+        more => format!("Existing {noun}s: {} and {more} more", named.join(", ")),
+    }
+}
+
 /// Returns a warning if some of the `wanted` zones are not among the zones of the datanodes. It lists the zones that exist.
 pub fn unknown_zones_warning(
     wanted: &[String],
     existing: impl IntoIterator<Item = String>,
 ) -> Option<String> {
     const MAX_LISTED: usize = 32;
-    let existing: std::collections::BTreeSet<String> =
-        existing.into_iter().filter(|zone| !zone.is_empty()).collect();
+    let existing: BTreeSet<String> = existing.into_iter().filter(|zone| !zone.is_empty()).collect();
     let unknown: Vec<&str> =
         wanted.iter().filter(|zone| !existing.contains(*zone)).map(String::as_str).collect();
     if unknown.is_empty() {
@@ -61,7 +102,7 @@ pub fn unknown_zones_warning(
 
 /// Formats bytes in the hexadecimal form that `metactl` accepts for keys, for example `0x00ff`.
 pub fn format_hex(bytes: &[u8]) -> String {
-    bytes.iter().fold("0x".to_owned(), |text, byte| format!("{text}{byte:02x}"))
+    metasrv_proto::key_text::format_hex(bytes)
 }
 
 /// Returns the name of a sharding mode, as `metactl` accepts and prints it.
@@ -76,6 +117,20 @@ pub fn sharding_mode_name(auto: AutoSharding) -> &'static str {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_unknown_name_comes_with_the_existing_names() {
+        assert_eq!(
+            unknown_name("group", "ordres", ["orders", "", "logs", "orders"]),
+            "there is no group \"ordres\". Did you mean orders? Existing groups: logs, orders"
+        );
+        assert_eq!(
+            unknown_name("replica", "m4", ["m1"]),
+            "there is no replica \"m4\". Existing replicas: m1"
+        );
+        assert_eq!(unknown_id("datanode", 9, []), "there is no datanode 9. There are no datanodes");
+        assert!(unknown_id("region", 99, 1..=86).ends_with("79, 80 and 6 more"));
+    }
 
     #[test]
     fn they_read_as_one_says_them() {

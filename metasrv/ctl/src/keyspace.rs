@@ -9,7 +9,8 @@ use metasrv_proto::admin::{
     AutoSharding, ConfigureKeyspaceRequest, CreateKeyspaceRequest, Keyspace, KeyspaceSettings, MergeRequest,
     Region, Route, SplitRequest, Zones,
 };
-use metasrv_report::keyspace::{AdviceRow, KeyspaceRow, RangeRow, format_key};
+use metasrv_proto::key_text::format_key;
+use metasrv_report::keyspace::{AdviceRow, KeyspaceRow, RangeRow};
 use metasrv_report::text::{cell, yes_or_no};
 use serde::Serialize;
 

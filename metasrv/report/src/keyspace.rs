@@ -1,7 +1,8 @@
 //! Rows for keyspaces, their key ranges, and the advice of load-based sharding.
 
-use metasrv_base::format::{format_hex, sharding_mode_name};
+use metasrv_base::format::sharding_mode_name;
 use metasrv_proto::admin::{Advice, Keyspace, Region, Route};
+use metasrv_proto::key_text::format_bound;
 use serde::Serialize;
 
 use super::follower::Followers;
@@ -109,12 +110,12 @@ impl Row for RangeRow {
         Column {
             title: "FROM",
             visibility: Visibility::Always,
-            cell: |row, _| format_bound(row.start.as_deref()),
+            cell: |row, _| cell(row.start.as_deref().unwrap_or_default()),
         },
         Column {
             title: "TO",
             visibility: Visibility::Always,
-            cell: |row, _| format_bound(row.end.as_deref()),
+            cell: |row, _| cell(row.end.as_deref().unwrap_or_default()),
         },
         Column { title: "REGION", visibility: Visibility::Always, cell: |row, _| row.region_id.to_string() },
         Column { title: "NODE", visibility: Visibility::Always, cell: |row, _| row.node_id.to_string() },
@@ -141,9 +142,7 @@ impl From<Route> for RangeRow {
     fn from(route: Route) -> RangeRow {
         let followers = Followers::from_route(&route);
         let range = route.range.unwrap_or_default();
-        // Always show hash bounds in hexadecimal, even if their bytes happen to be printable.
-        let write = if range.hashed { format_hex } else { format_key };
-        let known = |key: Vec<u8>| (!key.is_empty()).then(|| write(&key));
+        let known = |key: Vec<u8>| (!key.is_empty()).then(|| format_bound(&key, range.hashed));
         RangeRow {
             start: known(range.start),
             end: known(range.end),
@@ -214,18 +213,5 @@ impl From<Advice> for AdviceRow {
             taken: advice.is_taken,
             why: advice.why,
         }
-    }
-}
-
-fn format_bound(key: Option<&str>) -> String {
-    key.map_or_else(|| "-".to_owned(), cell)
-}
-
-/// Formats a key in a form that the command line accepts: as text if it is printable, otherwise in
-/// hexadecimal.
-pub fn format_key(key: &[u8]) -> String {
-    match std::str::from_utf8(key) {
-        Ok(text) if key.iter().all(u8::is_ascii_graphic) && !text.starts_with("0x") => text.to_owned(),
-        _ => format_hex(key),
     }
 }

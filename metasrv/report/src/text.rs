@@ -1,8 +1,10 @@
 //! Formats times, durations and ids: exactly for JSON, and briefly for tables.
 
+pub mod time;
+
 use std::time::{Duration, UNIX_EPOCH};
 
-use chrono::{DateTime, Local};
+use chrono::Local;
 use serde::{Serialize, Serializer};
 
 /// The last millisecond of the year 9999, the limit of RFC 3339. Later times come from a broken clock.
@@ -24,7 +26,7 @@ impl Timestamp {
         format_ago(now_ms.saturating_sub(self.0))
     }
 
-    /// Formats the time in UTC, to the second. Unlike an age, the result can be compared with other records.
+    /// Formats the time in UTC, to the second, for files. Screens use [`Self::format_local`].
     pub fn format_utc(self) -> String {
         let text = self.rfc3339().unwrap_or_else(|| "-".to_owned());
         match text.split_once('.') {
@@ -36,12 +38,13 @@ impl Timestamp {
     /// Formats the time in the local time zone, in a form that `--at` accepts: `14:03:07` for today,
     /// otherwise with date and offset.
     pub fn format_local(self) -> String {
-        let time = i64::try_from(self.0).ok().filter(|ms| *ms > 0).and_then(DateTime::from_timestamp_millis);
-        match time.map(|time| time.with_timezone(&Local)) {
-            Some(time) if time.date_naive() == Local::now().date_naive() => time.format("%T").to_string(),
-            Some(time) => time.format("%FT%T%:z").to_string(),
-            None => "-".to_owned(),
-        }
+        time::format(self.0, false, &Local::now()).unwrap_or_else(|| "-".to_owned())
+    }
+
+    /// Formats the time like [`Self::format_local`], but to the millisecond. An event's time needs that
+    /// precision to select the event in `--at` and `--until`.
+    pub fn format_exact(self) -> String {
+        time::format(self.0, true, &Local::now()).unwrap_or_else(|| "-".to_owned())
     }
 
     fn rfc3339(self) -> Option<String> {
@@ -109,21 +112,38 @@ impl Serialize for HexId {
     }
 }
 
-/// Escapes control characters in untrusted text for a table cell, and returns `-` for empty text. A line
-/// break would split the row, and an escape sequence would control the user's terminal.
+/// Escapes control and invisible characters in untrusted text for a table cell, and returns `-` for empty
+/// text. A line break would split the row, and an escape sequence would control the user's terminal.
 pub fn cell(text: &str) -> String {
-    if text.is_empty() {
-        return "-".to_owned();
-    }
-    let mut clean = String::with_capacity(text.len());
+    if text.is_empty() { "-".to_owned() } else { escape_except(text, &[]) }
+}
+
+/// Escapes control and invisible characters, other than those in `kept`, as `\n` or `\u{202e}`.
+pub fn escape_except(text: &str, kept: &[char]) -> String {
+    let mut escaped = String::with_capacity(text.len());
     for character in text.chars() {
-        if character.is_control() {
-            clean.extend(character.escape_default());
+        // Persian, Indic scripts and emoji need joiners after their own characters.
+        let joins =
+            matches!(character, '\u{200c}' | '\u{200d}') && escaped.ends_with(|c: char| !c.is_ascii());
+        if is_invisible(character) && !joins && !kept.contains(&character) {
+            escaped.extend(character.escape_default());
         } else {
-            clean.push(character);
+            escaped.push(character);
         }
     }
-    clean
+    escaped
+}
+
+/// Returns whether a character has no glyph. Such characters can reorder or hide text, or control a terminal.
+pub fn is_invisible(character: char) -> bool {
+    character.is_control()
+        || matches!(
+            character,
+            '\u{ad}' | '\u{34f}' | '\u{61c}' | '\u{115f}' | '\u{1160}' | '\u{17b4}' | '\u{17b5}' | '\u{180e}'
+                | '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2060}'..='\u{206f}'
+                | '\u{3164}' | '\u{feff}' | '\u{ffa0}' | '\u{fff9}'..='\u{fffb}'
+                | '\u{1d173}'..='\u{1d17a}' | '\u{e0000}'..='\u{e007f}'
+        )
 }
 
 /// Converts zero, the protocol's value for "absent", to `None`.
@@ -206,7 +226,10 @@ mod tests {
     #[test]
     fn foreign_text_stays_in_its_cell() {
         assert_eq!(cell("a\nb\u{1b}[31mc"), "a\\nb\\u{1b}[31mc");
-        assert_eq!(cell("plän"), "plän");
+        assert_eq!(cell("a\u{202e}b\u{2066}c\u{200d}"), r"a\u{202e}b\u{2066}c\u{200d}");
+        for kept in ["plän", "pla\u{308}n", "می\u{200c}خواهم"] {
+            assert_eq!(cell(kept), kept);
+        }
         assert_eq!(cell(""), "-");
     }
 }

@@ -4,11 +4,12 @@
 
 use std::ffi::OsString;
 use std::path::PathBuf;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime};
 
-use chrono::{DateTime, Local, NaiveDateTime, NaiveTime, TimeZone};
+use chrono::Local;
 use clap::builder::{OsStringValueParser, TypedValueParser};
 use metasrv_client::parse_address;
+pub use metasrv_settings::value::node_id as parse_node_id;
 use metasrv_settings::{Environment, Program, address, clean, log_filter, setting, value};
 use metasrv_tls::{CertificateUsage, FaultKind, TlsFiles};
 
@@ -73,8 +74,7 @@ const SECOND: Duration = Duration::from_secs(1);
 const HOUR: Duration = Duration::from_secs(60 * 60);
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// Upper bound for relative times. The event log is trimmed by count and not by age, so any plausible age is
-/// accepted.
+/// Upper bound for durations without a limit of their own. Adding it to the current time cannot overflow.
 const CENTURY: Duration = Duration::from_secs(100 * 365 * 24 * 60 * 60);
 
 /// Parses the time limit of a command: more than zero, and at most a day.
@@ -111,91 +111,19 @@ pub fn parse_size(text: &str) -> Result<u64, String> {
     value::bytes(text)
 }
 
-/// Parses a duration from zero to 100 years, such as the age given to `--since`.
+/// Parses a duration from zero to 100 years.
 pub fn parse_age(text: &str) -> Result<Duration, String> {
     parse_bounded_duration(text, Duration::ZERO, CENTURY, "at most 100 years")
 }
 
-/// Parses a datanode id in any form that the tools print, such as `3`, `d3` or `datanode-3`.
-pub fn parse_node_id(text: &str) -> Result<u64, String> {
-    let text = clean(text).to_lowercase();
-    let number = ["datanode", "node", "d"].iter().find_map(|name| text.strip_prefix(name));
-    let number = number.map_or(text.as_str(), |number| number.trim_start_matches(['-', ' ']));
-    let id = number.parse().ok().filter(|id| *id > 0);
-    id.ok_or_else(|| "write 3, d3 or datanode-3, from 1 on; datanode-7/3 is 3 --cluster 7".to_owned())
-}
-
-/// Parses an absolute or relative time into milliseconds since 1970. For a time without an offset, prints on
-/// stderr how it was interpreted.
+/// Parses an absolute or relative time into milliseconds since 1970. If the time has no offset and its zone
+/// may surprise, prints on stderr how it was interpreted.
 pub fn parse_time(text: &str) -> Result<u64, String> {
-    let text = clean(text);
-    if !text.contains(':') {
-        let ago = parse_age(text.trim_end_matches(" ago"))
-            .map_err(|why| format!("{why}; or a time, such as 14:03"))?;
-        return Ok(metasrv_base::clock::wall_clock_before(ago));
+    let time = metasrv_report::text::time::parse(text, &Local::now())?;
+    if let Some(note) = &time.note {
+        print_stderr(note);
     }
-    if let Some(time) = parse_in_zone(text, &Local::now()) {
-        let time = time.ok_or("the clocks here skipped this time; give it with an offset")?;
-        print_stderr(&format!("{text} means {}", time.to_rfc3339()));
-        return Ok(u64::try_from(time.timestamp_millis()).unwrap_or_default());
-    }
-    let at_ms = parse_instant(text).map_err(|why| format!("{why}, or 14:03"))?;
-    if NaiveDateTime::parse_from_str(&text.replace('T', " "), "%F %T%.f").is_ok() {
-        // Scripts have relied on this format meaning UTC since the first release.
-        print_stderr(&format!(
-            "{text} means {}: with date and seconds, a time without an offset is UTC",
-            metasrv_report::text::Timestamp(at_ms).format_utc()
-        ));
-    }
-    Ok(at_ms)
-}
-
-/// Parses `14:03` or `14:03:07` as its latest occurrence, or `2026-12-18 14:03`, in the time zone of `now`.
-/// Returns `Some(None)` if that time does not exist in the zone.
-fn parse_in_zone<Z: TimeZone>(text: &str, now: &DateTime<Z>) -> Option<Option<DateTime<Z>>> {
-    let time = match ["%R", "%T%.f"].iter().find_map(|form| NaiveTime::parse_from_str(text, form).ok()) {
-        // A time less than an hour ahead means today: clocks differ, and `--until` may be in the future.
-        Some(time) if (time - now.time()).num_hours() < 1 => now.date_naive().and_time(time),
-        Some(time) => now.date_naive().pred_opt()?.and_time(time),
-        None => NaiveDateTime::parse_from_str(&text.replace(['T', 't'], " "), "%F %R").ok()?,
-    };
-    Some(now.timezone().from_local_datetime(&time).earliest())
-}
-
-/// Parses an RFC 3339 time into milliseconds since 1970. A time without an offset is UTC.
-fn parse_instant(text: &str) -> Result<u64, String> {
-    const SYNTAX_HINT: &str = "write 2026-01-31T12:00:00Z, or with an offset 2026-01-31T13:00:00+01:00";
-    /// Length of a date and time up to the minutes. A sign after that position starts the UTC offset.
-    const LEN_TO_MINUTES: usize = "2026-01-31T12:00".len();
-    let text = clean(text).to_uppercase().replace(',', ".");
-    let split = text.char_indices().find(|(at, c)| *at >= LEN_TO_MINUTES && matches!(c, '+' | '-' | '−'));
-    let (local, offset) = match split {
-        Some((at, sign)) => {
-            let (local, offset) = (text.get(..at).unwrap_or_default(), text.get(at + sign.len_utf8()..));
-            let minutes = offset
-                .and_then(offset_minutes)
-                .ok_or_else(|| format!("its offset is none; {SYNTAX_HINT}"))?;
-            (local, if sign == '+' { -minutes } else { minutes })
-        }
-        None => (text.trim_end_matches('Z'), 0),
-    };
-    let local = local.trim_end();
-    let seconds = if local.len() == LEN_TO_MINUTES { ":00" } else { "" };
-    let instant: SystemTime = humantime::parse_rfc3339_weak(&format!("{local}{seconds}"))
-        .map_err(|error| format!("{error}; {SYNTAX_HINT}"))?;
-    let since_1970 = instant.duration_since(UNIX_EPOCH).unwrap_or_default();
-    let at_ms = u64::try_from(since_1970.as_millis()).unwrap_or(u64::MAX);
-    Ok(at_ms.saturating_add_signed(offset * 60_000))
-}
-
-/// Parses a UTC offset written as `01:00`, `0100` or `01` into minutes.
-fn offset_minutes(text: &str) -> Option<i64> {
-    let digits = text.trim().replace(':', "");
-    let is_sound = matches!(digits.len(), 2 | 4) && digits.chars().all(|c| c.is_ascii_digit());
-    let (hours, minutes) = digits.split_at_checked(2).filter(|_| is_sound)?;
-    let minutes = if minutes.is_empty() { 0 } else { minutes.parse::<i64>().ok()? };
-    let hours = hours.parse::<i64>().ok()?;
-    (hours < 24 && minutes < 60).then_some(hours * 60 + minutes)
+    Ok(time.at_ms)
 }
 
 /// Parses an installation id of 16 hexadecimal digits.
@@ -253,7 +181,7 @@ mod tests {
             ("10G", None),
             ("GiB", None),
             ("-1", None),
-            ("1.5GiB", None),
+            ("1.5GiB", Some(3 << 29)),
             ("99999999999TiB", None),
         ] {
             assert_eq!(parse_size(text).ok(), size, "{text}");
@@ -279,49 +207,5 @@ mod tests {
             let why = refused.expect_err(part);
             assert!(why.contains(part), "{part} is not in: {why}");
         }
-    }
-
-    #[test]
-    fn a_time_of_day_is_the_last_one_in_the_zone() {
-        let now = DateTime::parse_from_rfc3339("2026-12-18T03:00:00+01:00").unwrap();
-        for (typed, meant) in [
-            ("2:59", "18T02:59:00"),
-            ("03:01:07", "18T03:01:07"),
-            ("23:30", "17T23:30:00"),
-            ("2026-12-01 14:03", "01T14:03:00"),
-        ] {
-            assert_eq!(
-                parse_in_zone(typed, &now).flatten().unwrap().to_rfc3339(),
-                format!("2026-12-{meant}+01:00")
-            );
-        }
-        assert_eq!(parse_time("1970-01-01 00:00:01"), Ok(1_000), "as released");
-        assert!(parse_time("25:00").is_err());
-    }
-
-    #[test]
-    fn instants_have_an_offset_or_are_utc() {
-        let noon = 1_769_860_800_000;
-        for text in ["2026-01-31T12:00:00Z", "2026-01-31 12:00:00", "2026-01-31T12:00:00.000Z"] {
-            assert_eq!(parse_instant(text), Ok(noon), "{text}");
-        }
-        for text in [
-            "2026-01-31T13:00:00+01:00",
-            "2026-01-31 13:00:00 +0100",
-            "2026-01-31t13:00:00+01",
-            "2026-01-31T06:30:00.000-05:30",
-            "2026-01-31T12:00Z",
-            "2026-01-31T12:00:00,000Z\r",
-            "2026-02-01T00:00:00+12:00",
-        ] {
-            assert_eq!(parse_instant(text), Ok(noon), "{text}");
-        }
-        for text in
-            ["2026-01-31T12:00:00+24:00", "2026-01-31T12:00:00+1", "2026-01-31T12:00:00+", "2026-01-31", ""]
-        {
-            assert!(parse_instant(text).is_err(), "{text}");
-        }
-        let why = parse_instant("noon").expect_err("no time");
-        assert!(why.contains("2026-01-31T12:00:00Z"), "{why}");
     }
 }
