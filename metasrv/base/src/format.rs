@@ -93,7 +93,7 @@ pub fn unknown_zones_warning(
         all => format!("existing zones: {} and {} more", named.join(", "), all.saturating_sub(MAX_LISTED)),
     };
     let effect = if unknown.len() == wanted.len() {
-        ", so regions of the keyspace have nowhere to go, even in a failover"
+        ", so the keyspace's regions cannot be placed or failed over"
     } else {
         ""
     };

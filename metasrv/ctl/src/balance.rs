@@ -6,7 +6,8 @@ use metasrv_report::balance::{BalancePlan, BalanceSetting};
 
 use crate::cli::{BalanceCommand, Format};
 use crate::exit::Failure;
-use crate::output::{print, print_stderr, render_value};
+use crate::names;
+use crate::output::{print, print_stderr, print_warnings, render_value};
 use crate::session::Session;
 
 /// Runs a `balance` subcommand. Without one, shows the plan for cluster 0.
@@ -32,6 +33,7 @@ pub async fn run(session: &Session, command: Option<BalanceCommand>) -> Result<(
 
 async fn show(session: &Session, cluster: u64) -> Result<(), Failure> {
     let plan = BalancePlan::from(session.operations().balance(cluster).await.map_err(explain_older_leader)?);
+    print_warnings(names::unknown_cluster(session, cluster).await.as_slice());
     print(&render_value(&plan, |plan, now| plan.render(session.format, now), session.format)?)
 }
 

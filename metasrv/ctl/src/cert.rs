@@ -2,10 +2,14 @@
 //!
 //! `metasrv_base::certificates` writes the files.
 
+use std::time::UNIX_EPOCH;
+
 use metasrv_base::certificates::{CertificateSet, CertificateSetError, write};
+use metasrv_report::text::Timestamp;
 
 use crate::cli::DevCertArgs;
 use crate::exit::{Exit, Failure};
+use crate::node::lifecycle::millis;
 use crate::output::print_stderr;
 
 /// Writes the test CA and certificates, and prints a summary on stderr.
@@ -22,11 +26,11 @@ pub fn create_dev_certificates(dev: &DevCertArgs) -> Result<(), Failure> {
         other => Failure::new(Exit::Failed, other.to_string()),
     })?;
     print_stderr(&format!(
-        "{} certificates of an authority of their own are in {}, valid until {}",
+        "wrote a test CA and {} certificates to {}, valid until {}",
         written.count,
         dev.directory.display(),
-        humantime::format_rfc3339_seconds(written.until)
+        Timestamp(written.until.duration_since(UNIX_EPOCH).map_or(0, millis)).format_local()
     ));
-    print_stderr("to try out with, and for nothing else: whoever reads ca.key can sign for anybody");
+    print_stderr("Use them only for testing: anyone who can read ca.key can issue any certificate.");
     Ok(())
 }

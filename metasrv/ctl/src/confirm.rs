@@ -5,11 +5,14 @@
 
 use std::io::{BufRead as _, IsTerminal as _, Write as _};
 
+use metasrv_report::text::cell;
+
 use crate::cli::{
-    Command, CreateKeyspace, DecommissionArgs, DropKeyspace, DropRegionArgs, KeyspaceCommand, NodeCommand,
-    RegionCommand, SnapshotCommand,
+    Command, DecommissionArgs, DropKeyspace, DropRegionArgs, KeyspaceCommand, NodeCommand, RegionCommand,
+    SnapshotCommand,
 };
 use crate::exit::{Exit, Failure};
+use crate::output::print_stderr;
 
 /// Prompts for confirmation if `command` needs it and `--yes` is absent.
 ///
@@ -17,19 +20,25 @@ use crate::exit::{Exit, Failure};
 /// `Exit::Usage` if a destructive command has no terminal to prompt on, and `Exit::Failed` if the user
 /// declines.
 pub fn confirm_command(command: &Command) -> Result<(), Failure> {
-    let can_be_asked = can_prompt();
-    let question = match (question(command), downgrade_warning(command)) {
-        (Some(question), _) if can_be_asked => question,
-        (Some(question), _) => return Err(needs_yes_flag(&question)),
-        (None, Some(consequence)) if can_be_asked => format!("{consequence} Create it?"),
-        (None, Some(consequence)) => {
-            // The command destroys nothing, so a script continues and gets a note in its log.
-            let _ = writeln!(std::io::stderr(), "note: {consequence}");
-            return Ok(());
-        }
-        (None, None) => return Ok(()),
-    };
-    prompt(&question)
+    match question(command) {
+        Some(question) if can_prompt() => prompt(&question),
+        Some(question) => Err(needs_yes_flag(&question)),
+        None => Ok(()),
+    }
+}
+
+/// Prints a warning about a command that destroys nothing. At a terminal, also prompts for confirmation unless
+/// `yes` is set. Returns whether there was a prompt, after which the command needs a new deadline.
+///
+/// # Errors
+/// `Exit::Failed` if the user declines.
+pub fn warn_or_prompt(warning: &str, yes: bool) -> Result<bool, Failure> {
+    print_stderr(&format!("warning: {warning}"));
+    let prompts = !yes && can_prompt();
+    if prompts {
+        prompt("Continue anyway?")?;
+    }
+    Ok(prompts)
 }
 
 /// Returns whether stdin and stderr are both terminals.
@@ -43,34 +52,22 @@ pub fn can_prompt() -> bool {
 /// `Exit::Failed` unless the answer is yes.
 pub fn prompt(question: &str) -> Result<(), Failure> {
     // Ignore I/O errors: a closed terminal leaves the answer empty, which counts as no.
-    let _ = write!(std::io::stderr(), "{question} [y/N] ");
+    let _ = write!(std::io::stderr(), "{} [y/N] ", cell(question));
     let mut answer = String::new();
     let _ = std::io::stdin().lock().read_line(&mut answer);
-    if is_yes(&answer) {
-        Ok(())
-    } else {
-        Err(Failure::new(Exit::Failed, "nothing was changed: the answer was not yes"))
-    }
+    if is_yes(&answer) { Ok(()) } else { Err(Failure::new(Exit::Failed, "cancelled: nothing was changed")) }
 }
 
 fn needs_yes_flag(question: &str) -> Failure {
-    Failure::new(Exit::Usage, format!("not done: without a terminal this needs --yes ({question})"))
-        .with_advice("Add --yes.")
+    Failure::new(
+        Exit::Usage,
+        format!("this command needs confirmation, and there is no terminal: {question}"),
+    )
+    .with_advice("Add --yes to confirm.")
 }
 
 fn is_yes(answer: &str) -> bool {
     ["y", "yes"].contains(&answer.trim().to_lowercase().as_str())
-}
-
-/// Returns a warning if `command` prevents a downgrade. Returns `None` if `--yes` was given.
-fn downgrade_warning(command: &Command) -> Option<String> {
-    match command {
-        Command::Keyspace { command: KeyspaceCommand::Create(CreateKeyspace { yes: false, .. }) } => Some(
-            "Versions of metasrv that do not know keyspaces cannot lead beside one: drop all keyspaces before you go back to such a version."
-                .to_owned(),
-        ),
-        _ => None,
-    }
 }
 
 /// Returns the confirmation question for a destructive command. Returns `None` for other commands, or if
@@ -78,15 +75,15 @@ fn downgrade_warning(command: &Command) -> Option<String> {
 fn question(command: &Command) -> Option<String> {
     match command {
         Command::Region { command: RegionCommand::Drop(DropRegionArgs { region, yes: false, .. }) } => {
-            Some(format!("Drop region {region}, so that nobody can read or write it any more?"))
+            Some(format!("Drop region {region}? It can no longer be read or written afterwards."))
         }
         Command::Keyspace { command: KeyspaceCommand::Drop(DropKeyspace { name, yes: false, .. }) } => {
             Some(format!(
-                "Drop keyspace {name} with all of its regions, so that nobody can read or write them any more?"
+                "Drop keyspace {name} and all its regions? Its keys can no longer be read or written afterwards."
             ))
         }
         Command::Node { command: NodeCommand::Decommission(DecommissionArgs { which, yes: false, .. }) } => {
-            Some(format!("Forget datanode {} for good?", which.node))
+            Some(format!("Remove datanode {} permanently?", which.node))
         }
         Command::Snapshot { command: SnapshotCommand::Restore(restore) }
             if restore.replace && !restore.yes =>
@@ -123,15 +120,6 @@ mod tests {
         ] {
             assert_eq!(asked(line), None, "{line}");
         }
-    }
-
-    #[test]
-    fn whoever_creates_a_keyspace_hears_what_follows() {
-        let said = |line: &str| downgrade_warning(&parsed(line).expect(line).command);
-        let words = said("metactl keyspace create orders --hash").unwrap();
-        assert!(words.contains("drop all keyspaces"), "{words}");
-        assert_eq!(said("metactl keyspace create orders --hash --yes"), None);
-        assert_eq!(said("metactl keyspace list"), None);
     }
 
     #[test]

@@ -7,14 +7,21 @@
 use std::time::Duration;
 
 use metasrv_base::clock::SystemClock;
+use metasrv_base::event_kind::EventKind;
+use metasrv_base::format::{unknown_id, unknown_name};
+use metasrv_client::ClientError;
 use metasrv_core::time::Clock as _;
 use metasrv_proto::admin::{Event, ListEventsRequest};
 use metasrv_report::event::{EventCursor, EventRow, is_caused_by};
 use metasrv_report::groups;
+use metasrv_settings::clean;
 
 use crate::cli::{EventsArgs, Format};
 use crate::exit::{Exit, Failure};
-use crate::output::{Row, print, print_list, print_stderr, render_aligned, render_json, render_list};
+use crate::names;
+use crate::output::{
+    Row, print, print_list, print_stderr, print_warnings, render_aligned, render_json, render_list,
+};
 use crate::session::Session;
 
 /// Interval between polls for new events.
@@ -24,10 +31,14 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const MAX_EVENTS: u32 = 10_000;
 
 /// Prints the matching events. With `--follow`, keeps printing new ones.
-pub async fn events(session: &Session, args: EventsArgs) -> Result<(), Failure> {
+pub async fn events(session: &Session, mut args: EventsArgs) -> Result<(), Failure> {
+    args.kind = args.kind.iter().map(|kind| clean(kind).to_owned()).collect();
     if args.follow && session.format == Format::Json {
-        return Err(Failure::new(Exit::Usage, "--follow never ends, and a JSON array does")
-            .with_advice("Take -o jsonl: one object for each event."));
+        return Err(Failure::new(
+            Exit::Usage,
+            "--follow cannot be used with -o json, because the array would never end",
+        )
+        .with_advice("Use -o jsonl, which prints one object per event."));
     }
     let is_grouped = session.format == Format::Table && !args.each && !args.follow && args.region.is_none();
     let searches = args.until.is_some() || args.actor.is_some() || !args.kind.is_empty();
@@ -35,6 +46,10 @@ pub async fn events(session: &Session, args: EventsArgs) -> Result<(), Failure> 
         true => fetch_all(session, &args).await?,
         false => session.operations().events(request(&args, 0)).await?,
     };
+    print_warnings(&unknown_names(&args, &events));
+    if events.is_empty() {
+        print_warnings(&unknown_ids(session, &args).await);
+    }
     let limit = usize::try_from(request(&args, 0).limit).unwrap_or(usize::MAX);
     if is_grouped {
         let mut lines = groups::group_lines(&events, |event| matches_filters(event, &args));
@@ -50,6 +65,42 @@ pub async fn events(session: &Session, args: EventsArgs) -> Result<(), Failure> 
     }
     let left_out = events.len().saturating_sub(initial_count(&args));
     follow(session, &args, seen, events.split_off(left_out)).await
+}
+
+/// Returns a warning for each kind and actor in the filters that matches none of `events`. A kind that this
+/// version knows gets no warning.
+fn unknown_names(args: &EventsArgs, events: &[Event]) -> Vec<String> {
+    let unseen = args.kind.iter().filter(|kind| events.iter().all(|event| event.kind != **kind));
+    let mut warnings: Vec<String> = unseen.filter_map(|kind| EventKind::parse(kind).err()).collect();
+    if let Some(actor) = &args.actor
+        && !events.is_empty()
+        && !events.iter().any(|event| is_caused_by(event, actor))
+    {
+        let users = events.iter().map(|event| match actor.contains('@') {
+            true => event.actor.as_str(),
+            false => event.actor.split('@').next().unwrap_or_default(),
+        });
+        warnings.push(format!("in these events, {}", unknown_name("actor", actor, users)));
+    }
+    warnings
+}
+
+/// Returns a warning for each datanode and region in the filters that does not exist.
+async fn unknown_ids(session: &Session, args: &EventsArgs) -> Vec<String> {
+    let mut warnings = Vec::new();
+    if let Some(node) = args.node
+        && let Some(nodes) = names::datanode_ids(session).await
+        && !nodes.contains(&node)
+    {
+        warnings.push(unknown_id("datanode", node, nodes));
+    }
+    if let Some(region) = args.region
+        && let Err(error @ ClientError::NotFound(_)) =
+            session.operations_with_short_timeout().explain_region(region).await
+    {
+        warnings.push(error.to_string());
+    }
+    warnings
 }
 
 /// Fetches the whole event log in pages. The leader keeps the log below 32 MiB.
@@ -186,10 +237,24 @@ mod tests {
     #[test]
     fn a_table_has_the_time_itself_and_a_line_says_all_that_is_known() {
         let shown = render_table(&rows(vec![event(5)]), Format::Table, 0);
-        assert!(shown.contains("2023-11-14T22:13:20Z  region_failed_over  7       3     1     4"), "{shown}");
+        let at = metasrv_report::text::Timestamp(1_700_000_000_123).format_exact();
+        assert!(shown.contains(&format!("{at}  region_failed_over  7       3     1     4")), "{shown}");
         let line = EventRow::from(Event { node_id: 0, why: "a\nb".to_owned(), ..event(5) }).line();
-        let expected = "2023-11-14T22:13:20Z  region_failed_over  region 7  from node 1  epoch 4  (a\\nb)\n";
+        let expected = format!("{at}  region_failed_over  region 7  from datanode 1  epoch 4  (a\\nb)\n");
         assert_eq!(line, expected);
+    }
+
+    #[test]
+    fn a_filter_that_matches_no_name_gets_a_warning() {
+        let events =
+            [Event { kind: "from_a_newer_version".to_owned(), actor: "ann@h".to_owned(), ..event(5) }];
+        let warnings = |kind: &str, actor: &str| {
+            let (kind, actor) = (vec![kind.to_owned()], Some(actor.to_owned()));
+            unknown_names(&EventsArgs { kind, actor, ..EventsArgs::default() }, &events).join("\n")
+        };
+        assert_eq!(warnings("node_lost", "ann") + &warnings("from_a_newer_version", "ann@h"), "");
+        assert!(warnings("node-lost", "ann").contains("Did you mean node_lost?"));
+        assert!(warnings("node_lost", "bob").ends_with("Existing actors: ann"));
     }
 
     #[test]

@@ -48,7 +48,8 @@ pub async fn set(session: &Session, args: SetRegionsArgs) -> Result<(), Failure>
     let SetRegionsArgs { regions, group, cluster, followers, why } = args;
     let region_ids = Vec::from_iter(BTreeSet::from_iter(regions));
     if region_ids.len() > MAX_REGIONS_PER_CALL {
-        let what = format!("{} regions are named, and the limit is {MAX_REGIONS_PER_CALL}", region_ids.len());
+        let what =
+            format!("{} regions were given, but the limit is {MAX_REGIONS_PER_CALL}", region_ids.len());
         return Err(Failure::new(Exit::Usage, what).with_advice("Use --group, or several commands."));
     }
     let group = group.unwrap_or_default();

@@ -45,15 +45,17 @@ fn reject_future_time(at_ms: u64, latest_event_ms: u64, now_ms: u64) -> Result<(
     if at_ms <= now_ms.max(latest_event_ms) {
         return Ok(());
     }
-    let (at, now) = (Timestamp(at_ms).format_utc(), Timestamp(now_ms).format_utc());
-    Err(Failure::new(Exit::Usage, format!("--at: {at} is in the future: this machine's clock says {now}"))
-        .with_advice("Times without an offset are UTC."))
+    let (at, now) = (Timestamp(at_ms).format_exact(), Timestamp(now_ms).format_exact());
+    Err(Failure::new(Exit::Usage, format!("--at {at} is in the future: the time on this machine is {now}"))
+        .with_advice(
+            "A time without an offset is local, unless it has both a date and seconds: then it is UTC.",
+        ))
 }
 
 fn no_holder(region: u64, at_ms: u64, why: &str) -> Failure {
-    let what = format!("nobody held region {region} at {}: {why}", Timestamp(at_ms).format_utc());
+    let what = format!("no datanode held region {region} at {}: {why}", Timestamp(at_ms).format_exact());
     Failure::new(Exit::NotFound, what)
-        .with_advice(format!("`metactl history region {region}` shows all that is known."))
+        .with_advice(format!("`metactl history region {region}` shows all recorded periods."))
 }
 
 #[cfg(test)]
@@ -106,7 +108,7 @@ mod tests {
         let trimmed = tenures(7, &life()[2..]);
         assert_eq!(holders(&trimmed)[0], (1, 0, 200), "who held it before the history begins is known");
         assert_eq!(holder(&trimmed, 1), Ok(1));
-        assert_eq!(holder(&[], 1), Err("nothing is known of it".to_owned()));
+        assert_eq!(holder(&[], 1), Err("the event log has no record of the region".to_owned()));
     }
 
     /// Checks that a future time is rejected, and that the error shows the local clock.
@@ -119,7 +121,8 @@ mod tests {
         );
         let failure = reject_future_time(1_700_000_000_001, 50, 1_700_000_000_000).unwrap_err();
         assert_eq!(failure.exit, Exit::Usage);
-        assert!(failure.to_string().contains("this machine's clock says 2023-11-14T22:13:20Z"), "{failure}");
+        let now = Timestamp(1_700_000_000_000).format_exact();
+        assert!(failure.to_string().contains(&format!("the time on this machine is {now}")), "{failure}");
     }
 
     #[test]
@@ -159,7 +162,10 @@ mod tests {
         let failure = no_holder(7, 1_700_000_000_000, "it was dropped");
         assert_eq!(failure.exit, Exit::NotFound);
         assert!(
-            failure.to_string().contains("region 7 at 2023-11-14T22:13:20Z: it was dropped"),
+            failure.to_string().contains(&format!(
+                "region 7 at {}: it was dropped",
+                Timestamp(1_700_000_000_000).format_exact()
+            )),
             "{failure}"
         );
     }

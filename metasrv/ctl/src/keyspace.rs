@@ -1,53 +1,40 @@
 //! `metactl keyspace`: inspects and changes keyspaces, which map keys to regions.
 
+mod key_list;
+pub mod keys;
+mod locate;
+
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use metasrv_base::format::unknown_zones_warning;
+use metasrv_base::format::{format_count, unknown_zones_warning};
 use metasrv_client::ClientError;
 use metasrv_proto::admin::{
-    AutoSharding, ConfigureKeyspaceRequest, CreateKeyspaceRequest, Keyspace, KeyspaceSettings, MergeRequest,
-    Region, Route, SplitRequest, Zones,
+    AutoSharding, ConfigureKeyspaceRequest, CreateKeyspaceRequest, Keyspace, KeyspaceSettings, Member,
+    MergeRequest, Region, Route, SplitRequest, Zones,
 };
-use metasrv_proto::key_text::format_key;
+use metasrv_proto::key_text::format_bound;
 use metasrv_report::keyspace::{AdviceRow, KeyspaceRow, RangeRow};
 use metasrv_report::text::{cell, yes_or_no};
+use metasrv_settings::shell::quote;
 use serde::Serialize;
+use tokio::time::timeout;
 
 use crate::cli::{
-    AutoMode, CreateKeyspace, DropKeyspace, Key, KeyspaceCommand, KeyspaceSettingsArgs, MergeRegions,
+    AutoMode, CreateKeyspace, DropKeyspace, Format, KeyspaceCommand, KeyspaceSettingsArgs, MergeRegions,
     SetKeyspace, SplitRegion,
 };
 use crate::exit::{Exit, Failure};
-use crate::output::{Column, Row, Visibility, print_list, print_one, print_warnings, render_list};
+use crate::output::{
+    Column, Row, Visibility, print, print_one, print_stderr, print_warnings, render_aligned, render_list,
+    render_value,
+};
 use crate::session::{PollResult, Session, WaitOutcome};
 use crate::{confirm, followers, watch};
+use keys::BoundArg;
 
-/// Time limit for fetching region loads from the leader.
-const LOAD_QUERY_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// The region and datanode that hold a key.
-#[derive(Serialize)]
-struct LocatedRow {
-    key: String,
-    region_id: u64,
-    node_id: u64,
-    node_addr: String,
-    epoch: u64,
-    /// The age of the route. Present only if no replica reaches etcd.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    age_ms: Option<u64>,
-}
-
-impl Row for LocatedRow {
-    const COLUMNS: &'static [Column<LocatedRow>] = &[
-        Column { title: "KEY", visibility: Visibility::Always, cell: |row, _| cell(&row.key) },
-        Column { title: "REGION", visibility: Visibility::Always, cell: |row, _| row.region_id.to_string() },
-        Column { title: "NODE", visibility: Visibility::Always, cell: |row, _| row.node_id.to_string() },
-        Column { title: "NODE ADDR", visibility: Visibility::Always, cell: |row, _| cell(&row.node_addr) },
-        Column { title: "EPOCH", visibility: Visibility::Always, cell: |row, _| row.epoch.to_string() },
-    ];
-}
+/// Time limit for a query whose result is optional: loads, writers and the replicas' versions.
+const OPTIONAL_QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The result of a split or merge.
 #[derive(Serialize)]
@@ -108,7 +95,7 @@ pub async fn run(session: &Session, command: KeyspaceCommand) -> Result<(), Fail
         KeyspaceCommand::Show { name, watch: watch_flag } => {
             watch::show(session, watch_flag, async |session| show(session, &name).await).await
         }
-        KeyspaceCommand::Locate { name, keys } => locate(session, &name, keys).await,
+        KeyspaceCommand::Locate(args) => locate::run(session, args).await,
         KeyspaceCommand::Split(args) => split(session, args).await,
         KeyspaceCommand::Merge(args) => merge(session, args).await,
         KeyspaceCommand::Set(args) => set(session, args).await,
@@ -129,15 +116,34 @@ async fn list(session: &Session) -> Result<String, Failure> {
 async fn show(session: &Session, name: &str) -> Result<String, Failure> {
     let response = session.keyspaces().show(name).await?;
     crate::route::note_age(response.age_ms);
-    let found = response.routes;
-    // Loads are optional: ranges are also shown without a leader, or without permission to list regions.
-    let regions = tokio::time::timeout(LOAD_QUERY_TIMEOUT, session.admin().list_regions(None))
-        .await
-        .ok()
-        .and_then(Result::ok);
-    let regions = regions.map(|list| list.regions).unwrap_or_default();
-    let row = |route| RangeRow::with_load(route, &regions);
-    render_list(&found.into_iter().map(row).collect::<Vec<_>>(), session.format)
+    let regions = optional_regions(session, None).await;
+    let rows: Vec<RangeRow> =
+        response.routes.into_iter().map(|route| RangeRow::with_load(route, &regions)).collect();
+    let page = render_list(&rows, session.format)?;
+    let down = rows.iter().filter(|row| row.writer.is_down()).count();
+    let notes: Vec<String> = describe_down(down, rows.len(), "region").into_iter().collect();
+    if notes.is_empty() || matches!(session.format, Format::Json | Format::Jsonl) {
+        return Ok(page);
+    }
+    Ok(format!("{page}\n{}", render_aligned(notes.into_iter().map(|note| vec![note]))))
+}
+
+/// Returns the leader's list of regions. The list is empty without a leader, or without the permission to list
+/// regions: ranges and routes are shown even then.
+async fn optional_regions(session: &Session, node: Option<u64>) -> Vec<Region> {
+    let listed = timeout(OPTIONAL_QUERY_TIMEOUT, session.admin().list_regions(node)).await;
+    listed.ok().and_then(Result::ok).map(|list| list.regions).unwrap_or_default()
+}
+
+/// Describes how many of `all` regions or keys have no writer. Returns `None` if `down` is 0.
+fn describe_down(down: usize, all: usize, noun: &str) -> Option<String> {
+    let verb = if down == 1 { "has" } else { "have" };
+    (down > 0).then(|| {
+        format!(
+            "{down} of {} {verb} no working writer. For the cause, run `metactl status`.",
+            format_count(all, noun)
+        )
+    })
 }
 
 async fn advise(session: &Session, name: &str) -> Result<String, Failure> {
@@ -157,17 +163,19 @@ async fn set(session: &Session, args: SetKeyspace) -> Result<(), Failure> {
     let auto = auto.map(|auto| auto_to_proto(auto).into());
     let request =
         ConfigureKeyspaceRequest { name, auto, weight, max_bytes, zones, reason: why.reason, followers };
-    let advice = "`metactl keyspace list -o wide` shows its settings; it does no harm to repeat it.";
+    let advice = "Repeat the command: applying the same settings twice is harmless.";
     let changed = session.run_change(session.keyspaces().configure_with_warnings(request), advice).await?;
     print_warnings(&changed.warnings);
-    print_changed(session, changed.keyspace.unwrap_or_default(), followers)
+    let keyspace = changed.keyspace.unwrap_or_default();
+    let applied = check_followers(&keyspace, followers);
+    print(&render_value(&KeyspaceRow::from(keyspace), KeyspaceRow::render_settings, session.format)?)?;
+    applied
 }
 
-/// Prints a created or changed keyspace. Then fails if it lacks the `requested` number of followers.
-fn print_changed(session: &Session, keyspace: Keyspace, requested: Option<u32>) -> Result<(), Failure> {
+/// Fails if a created or changed keyspace lacks the `requested` number of followers.
+fn check_followers(keyspace: &Keyspace, requested: Option<u32>) -> Result<(), Failure> {
     let applied = keyspace.settings.as_ref().map_or(0, |settings| settings.followers);
-    let repair = format!("metactl keyspace set {}", cell(&keyspace.name));
-    print_one(&KeyspaceRow::from(keyspace), session.format)?;
+    let repair = format!("metactl keyspace set {}", quote(&keyspace.name));
     requested.map_or(Ok(()), |requested| followers::check_applied(requested, applied, &repair))
 }
 
@@ -180,8 +188,17 @@ async fn confirm_zones(session: &Session, zones: &[String], yes: bool) -> Result
     let nodes = session.admin().list_live_nodes().await?.nodes;
     let existing = nodes.into_iter().filter(|node| node.role == "datanode").map(|node| node.zone);
     let Some(warning) = unknown_zones_warning(zones, existing) else { return Ok(None) };
-    confirm::prompt(&format!("warning: {}. Continue?", cell(&warning)))?;
+    confirm::prompt(&format!("warning: {warning}. Continue?"))?;
     Ok(Some(session.with_new_deadline()))
+}
+
+/// Returns a warning if a replica runs an older version, because a keyspace can prevent a downgrade.
+fn downgrade_warning(members: &[Member]) -> Option<&'static str> {
+    // Members do not report whether they know keyspaces, but every version without them also lacks followers.
+    members.iter().any(|member| member.knows_followers != Some(true)).then_some(
+        "some replicas run an older version. Before you downgrade to a version without keyspaces, you must \
+         drop all keyspaces",
+    )
 }
 
 fn parse_zones(zones: Vec<String>) -> Zones {
@@ -197,29 +214,23 @@ fn auto_to_proto(auto: AutoMode) -> AutoSharding {
     }
 }
 
-async fn locate(session: &Session, name: &str, keys: Vec<Key>) -> Result<(), Failure> {
-    let keys: Vec<Vec<u8>> = keys.into_iter().map(|key| key.0).collect();
-    let found = session.keyspaces().locate(name, keys.clone()).await?;
-    let age_ms = crate::route::note_age(found.age_ms);
-    let missing = found.routes.iter().any(|route| route.region_id == 0);
-    let row = |(key, route): (&Vec<u8>, Route)| LocatedRow {
-        key: format_key(key),
-        region_id: route.region_id,
-        node_id: route.node_id,
-        node_addr: route.node_addr,
-        epoch: route.epoch,
-        age_ms,
-    };
-    print_list(&keys.iter().zip(found.routes).map(row).collect::<Vec<_>>(), session.format)?;
-    if missing {
-        let why = format!("keyspace {name} is being created or dropped: not every key has a region");
-        return Err(Failure::new(Exit::NotFound, why));
-    }
-    Ok(())
-}
-
 async fn create(session: &Session, args: CreateKeyspace) -> Result<(), Failure> {
-    let CreateKeyspace { name, hash, regions, at, settings, why, wait, yes, .. } = args;
+    let CreateKeyspace { name, hash, regions, at, literal, settings, why, wait, yes, .. } = args;
+    let command_line: Vec<String> =
+        std::env::args_os().map(|word| word.to_string_lossy().into_owned()).collect();
+    let (bounds, commas) = keys::parse_split_points(&at, literal, &command_line)?;
+    let members = match yes {
+        true => None,
+        false => {
+            timeout(OPTIONAL_QUERY_TIMEOUT, session.admin().list_members()).await.ok().and_then(Result::ok)
+        }
+    };
+    let mut prompted = false;
+    for warning in commas.as_deref().into_iter().chain(downgrade_warning(&members.unwrap_or_default())) {
+        prompted |= confirm::warn_or_prompt(warning, yes)?;
+    }
+    let renewed = prompted.then(|| session.with_new_deadline());
+    let session = renewed.as_ref().unwrap_or(session);
     let zones = settings.zones.map(parse_zones).unwrap_or_default().names;
     let confirmed = confirm_zones(session, &zones, yes).await?;
     let session = confirmed.as_ref().unwrap_or(session);
@@ -230,7 +241,7 @@ async fn create(session: &Session, args: CreateKeyspace) -> Result<(), Failure> 
         name: name.clone(),
         hashed: hash,
         regions: regions.unwrap_or_default(),
-        bounds: at.into_iter().map(|key| key.0).collect(),
+        bounds,
         cluster_id: 0,
         reason: why.reason,
         settings: Some(KeyspaceSettings {
@@ -241,29 +252,40 @@ async fn create(session: &Session, args: CreateKeyspace) -> Result<(), Failure> 
             followers: settings.followers.unwrap_or_default(),
         }),
     };
-    let advice = "`metactl keyspace list` shows whether it is there; look before you repeat it.";
+    let advice = "Before you retry, run `metactl keyspace list` to check whether the keyspace was created.";
     let created = session.run_change(session.keyspaces().create_with_warnings(request), advice).await?;
     print_warnings(&created.warnings);
     let created = created.keyspace.unwrap_or_default();
     let regions = created.regions;
+    let applied = check_followers(&created, settings.followers);
     // Print before waiting: the keyspace exists even if the wait fails.
-    print_changed(session, created, settings.followers)?;
+    print_one(&KeyspaceRow::from(created), session.format)?;
+    applied?;
     if wait { wait_for(session, &name, AwaitedChange::Regions(regions)).await } else { Ok(()) }
 }
 
+/// Returns the bound that `--at` means in keyspace `name`, and whether that is a hash keyspace.
+async fn resolve_bound(session: &Session, name: &str, at: BoundArg) -> Result<(Vec<u8>, bool), Failure> {
+    let hashed = keys::is_hashed(&session.keyspaces().locate(name, vec![vec![0]]).await?.routes);
+    Ok((at.resolve(name, hashed)?, hashed))
+}
+
 async fn split(session: &Session, args: SplitRegion) -> Result<(), Failure> {
-    let SplitRegion { name, at, region, why, wait } = args;
+    let SplitRegion { name, at, literal, region, why, wait } = args;
+    let (at, hashed) =
+        resolve_bound(session, &name, BoundArg::parse(at.unwrap_or_default(), literal)?).await?;
     let request = SplitRequest {
         keyspace: name.clone(),
-        at: at.map(|key| key.0).unwrap_or_default(),
+        at,
         region_id: region.unwrap_or_default(),
         reason: why.reason,
     };
-    let advice =
-        format!("`metactl keyspace show {name}` shows whether it was split; look before you repeat it.");
+    let advice = format!(
+        "Before you retry, run `metactl keyspace show {name}` to check whether the region was split."
+    );
     let done = session.run_change(session.keyspaces().split(request), &advice).await?;
     let row = ChangedRow {
-        at: format_key(&done.at),
+        at: format_bound(&done.at, hashed),
         region_id: done.left_region_id,
         new_region_id: Some(done.right_region_id),
         merged_region_id: None,
@@ -275,13 +297,15 @@ async fn split(session: &Session, args: SplitRegion) -> Result<(), Failure> {
 }
 
 async fn merge(session: &Session, args: MergeRegions) -> Result<(), Failure> {
-    let MergeRegions { name, at, why, wait } = args;
-    let request = MergeRequest { keyspace: name.clone(), at: at.0.clone(), reason: why.reason };
-    let advice =
-        format!("`metactl keyspace show {name}` shows whether they were merged; look before you repeat it.");
+    let MergeRegions { name, at, literal, why, wait } = args;
+    let (at, hashed) = resolve_bound(session, &name, BoundArg::parse(at, literal)?).await?;
+    let request = MergeRequest { keyspace: name.clone(), at: at.clone(), reason: why.reason };
+    let advice = format!(
+        "Before you retry, run `metactl keyspace show {name}` to check whether the regions were merged."
+    );
     let done = session.run_change(session.keyspaces().merge(request), &advice).await?;
     let row = ChangedRow {
-        at: format_key(&at.0),
+        at: format_bound(&at, hashed),
         region_id: done.region_id,
         new_region_id: None,
         merged_region_id: Some(done.merged_region_id),
@@ -304,11 +328,16 @@ enum AwaitedChange<'a> {
 /// Waits until each region of a keyspace is writable.
 async fn wait_for(session: &Session, name: &str, awaited: AwaitedChange<'_>) -> Result<(), Failure> {
     let unfinished = |exit: Exit, what: String| {
-        let follow = format!("It is there, and its regions go on opening: `metactl keyspace show {name}`.");
+        let follow = format!(
+            "The change is stored, and the regions are still opening. Run `metactl keyspace show {name}`."
+        );
         Err(Failure::new(exit, what).with_advice(follow))
     };
     match session.wait(async || poll_writable(session, name, awaited).await).await? {
-        WaitOutcome::Done(()) => Ok(()),
+        WaitOutcome::Done(()) => {
+            print_stderr(&format!("all regions of keyspace {name} are writable"));
+            Ok(())
+        }
         WaitOutcome::TimedOut(so_far) => unfinished(
             Exit::TimedOut,
             format!("not all regions are writable within {}: {so_far}", session.limit()),
@@ -347,13 +376,15 @@ fn check_progress(routes: &[Route], all: &[Region], awaited: AwaitedChange<'_>) 
     };
     match count(all.iter().filter(is_ready).count()) {
         writable if writable == regions => PollResult::Ready(()),
-        writable => PollResult::Pending(format!("{writable} of {regions} are writable")),
+        writable => {
+            PollResult::Pending(format!("{writable} of {} writable", format_count(regions, "region")))
+        }
     }
 }
 
 async fn drop_keyspace(session: &Session, args: DropKeyspace) -> Result<(), Failure> {
     let DropKeyspace { name, why, .. } = args;
-    let advice = format!("`metactl keyspace drop {name}` goes on with what is left of it.");
+    let advice = format!("Run `metactl keyspace drop {name}` again to drop the remaining regions.");
     let keyspaces = session.keyspaces();
     let regions = session.run_change(keyspaces.drop(&name, &why.reason), &advice).await?;
     print_one(&DroppedRow { name, regions, dropped: true }, session.format)
@@ -364,7 +395,6 @@ mod tests {
     use metasrv_proto::admin::{KeyRange, RegionFollower};
 
     use super::*;
-    use crate::cli::Format;
     use crate::output::{render_json, render_table};
 
     #[test]
@@ -398,22 +428,10 @@ mod tests {
         let route = Route { region_id: 7, node_id: 2, epoch: 3, range: Some(range), ..Route::default() };
         assert_eq!(
             of(render_json(&RangeRow::from(route), Format::Jsonl)),
-            "{\"start\":null,\"end\":\"0x00ff\",\"region_id\":7,\"node_id\":2,\"node_addr\":\"\",\"epoch\":3,\"load\":null,\"bytes\":null,\"wanted_followers\":null,\"followers\":[]}\n"
-        );
-        let row = LocatedRow {
-            key: format_key(b"user-17"),
-            age_ms: None,
-            region_id: 7,
-            node_id: 2,
-            node_addr: String::new(),
-            epoch: 3,
-        };
-        assert_eq!(
-            of(render_json(&row, Format::Jsonl)),
-            "{\"key\":\"user-17\",\"region_id\":7,\"node_id\":2,\"node_addr\":\"\",\"epoch\":3}\n"
+            "{\"start\":null,\"end\":\"0x00ff\",\"region_id\":7,\"node_id\":2,\"node_addr\":\"\",\"epoch\":3,\"load\":null,\"bytes\":null,\"wanted_followers\":null,\"followers\":[],\"writer\":null,\"writable\":null,\"hot_key\":null}\n"
         );
         let row = ChangedRow {
-            at: format_key(b"g"),
+            at: "g".to_owned(),
             region_id: 7,
             new_region_id: Some(9),
             merged_region_id: None,
@@ -453,9 +471,25 @@ mod tests {
     }
 
     #[test]
-    fn a_key_is_shown_as_it_may_be_typed() {
-        for key in [&b"user-17"[..], b"0x1", b"a b", &[0, 9, 255], "ü".as_bytes()] {
-            assert_eq!(format_key(key).parse::<Key>().unwrap().0, key);
-        }
+    fn only_an_older_replica_causes_a_warning_about_downgrades() {
+        let warns = |knows: &[Option<bool>]| {
+            let member = |knows: &Option<bool>| Member { knows_followers: *knows, ..Member::default() };
+            downgrade_warning(&knows.iter().map(member).collect::<Vec<_>>()).is_some()
+        };
+        assert!(!warns(&[Some(true), Some(true)]) && !warns(&[]));
+        assert!(warns(&[Some(true), Some(false)]) && warns(&[None]));
+    }
+
+    #[test]
+    fn a_range_shows_the_state_of_its_writer() {
+        let row = |writer: &str, writable| {
+            let region = Region { region_id: 7, writer: writer.to_owned(), writable, ..Region::default() };
+            let writer = RangeRow::with_load(Route { region_id: 7, ..Route::default() }, &[region]).writer;
+            (writer.describe(), writer.is_down())
+        };
+        assert_eq!(row("in_doubt", true), ("in_doubt".to_owned(), true));
+        assert_eq!(row("moving", false), ("moving".to_owned(), false));
+        assert_eq!(row("", false), ("none".to_owned(), true), "an older leader reports only `writable`");
+        assert_eq!(RangeRow::from(Route::default()).writer.describe(), "unknown");
     }
 }

@@ -31,6 +31,7 @@ mod log_level;
 mod logs;
 mod member;
 mod moves;
+mod names;
 mod node;
 mod output;
 mod procedure;
@@ -47,6 +48,7 @@ mod wait;
 mod watch;
 mod why;
 
+use std::io::IsTerminal as _;
 use std::process::ExitCode;
 
 use metasrv_report::terminal;
@@ -72,7 +74,7 @@ pub fn main() -> ExitCode {
     // One thread is enough for a few concurrent calls.
     let result = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
         Ok(runtime) => runtime.block_on(run(cli)),
-        Err(error) => Err(Failure::new(Exit::Failed, format!("no runtime to run on: {error}"))),
+        Err(error) => Err(Failure::new(Exit::Failed, format!("cannot start the async runtime: {error}"))),
     };
     match result {
         Ok(()) => ExitCode::SUCCESS,
@@ -83,9 +85,7 @@ pub fn main() -> ExitCode {
     }
 }
 
-async fn run(
-    ParsedCli { mut cli, dry_run, may_use_playground: looks_anywhere }: ParsedCli,
-) -> Result<(), Failure> {
+async fn run(ParsedCli { mut cli, dry_run, may_use_playground }: ParsedCli) -> Result<(), Failure> {
     if let Command::Completions { shell } = cli.command {
         return output::print(&completions::script(shell));
     }
@@ -93,7 +93,7 @@ async fn run(
         return cert::create_dev_certificates(dev);
     }
     cli::normalize_globals(&mut cli.global)?;
-    if looks_anywhere && terminal::is_terminal() {
+    if may_use_playground {
         use_playground(&mut cli.global).await;
     }
     if !dry_run {
@@ -119,16 +119,22 @@ async fn run(
     }
 }
 
-/// Switches to a running playground if nothing listens at the default address. Call this only for a terminal:
-/// a monitoring script must never mistake the playground for production.
+/// Switches to a running playground if nothing listens at the default address, and reports that on stderr.
+/// Switches only if stderr is a terminal: a script must never mistake the playground for production.
 async fn use_playground(global: &mut GlobalArgs) {
-    let usual = global.metasrv.join(",");
-    if global.tls.tls_ca.is_some() || tokio::net::TcpStream::connect(&usual).await.is_ok() {
+    let default = global.metasrv.join(",");
+    if global.tls.tls_ca.is_some() || tokio::net::TcpStream::connect(&default).await.is_ok() {
         return;
     }
     let Some((replicas, certificates)) = metasrv_playground::find_newest().await else { return };
+    if !std::io::stderr().is_terminal() {
+        output::print_stderr(
+            "note: a playground is running. To use it, run: eval \"$(metasrv playground env)\"",
+        );
+        return;
+    }
     output::print_stderr(&format!(
-        "note: nobody listens at {usual}; this is the playground, --metasrv {}",
+        "note: no replica listens at {default}; using the playground at {}",
         replicas.join(",")
     ));
     let file = |name| certificates.as_ref().map(|directory| directory.join(name));
@@ -172,7 +178,7 @@ async fn run_with_session(command: Command, global: &GlobalArgs) -> Result<(), F
         Command::Failover { command } => failover::run(&session, command).await,
         Command::Maintenance { switch, why } => failover::maintenance(&session, switch, why).await,
         Command::Balance { command } => balance::run(&session, command).await,
-        Command::Rebalance(rebalance) => moves::rebalance(&session, rebalance).await,
+        Command::Rebalance(rebalance) => moves::rebalance(session, rebalance).await,
         Command::Procedure { command } => run_procedure_command(&session, command).await,
         Command::Events(args) => events::events(&session, args).await,
         Command::History { command: HistoryCommand::Region { region, at } } => {

@@ -7,7 +7,8 @@ use metasrv_report::table::Format;
 pub use metasrv_report::table::{
     Column, Row, Visibility, render_aligned, render_pairs, render_table, row_details,
 };
-use metasrv_report::text::cell;
+use metasrv_report::terminal;
+use metasrv_report::text::{cell, escape_except, is_invisible};
 use serde::Serialize;
 
 use crate::exit::{Exit, Failure};
@@ -56,8 +57,25 @@ pub fn render_json<D: Serialize>(value: &D, format: Format) -> Result<String, Fa
         Format::Jsonl => serde_json::to_string(value),
         _ => serde_json::to_string_pretty(value),
     };
-    text.map(|text| text + "\n")
-        .map_err(|error| Failure::new(Exit::Failed, format!("the answer cannot be written as JSON: {error}")))
+    text.map(|text| escape_json(text) + "\n")
+        .map_err(|error| Failure::new(Exit::Failed, format!("cannot encode the response as JSON: {error}")))
+}
+
+/// Replaces invisible characters with JSON escapes, which serde writes only for ASCII. The value is unchanged.
+fn escape_json(json: String) -> String {
+    let needs_escape = |character: char| character > '~' && is_invisible(character);
+    if !json.contains(needs_escape) {
+        return json;
+    }
+    let mut escaped = String::with_capacity(json.len());
+    for character in json.chars() {
+        if needs_escape(character) {
+            escaped.extend(character.encode_utf16(&mut [0; 2]).iter().map(|unit| format!("\\u{unit:04x}")));
+        } else {
+            escaped.push(character);
+        }
+    }
+    escaped
 }
 
 /// Writes data to stdout. A closed pipe, as with `| head`, is not an error.
@@ -67,6 +85,9 @@ pub fn print(text: &str) -> Result<(), Failure> {
 
 /// Writes data to stdout, and returns false if the reader has closed the pipe.
 pub fn print_or_closed(text: &str) -> Result<bool, Failure> {
+    // Colours and `--watch` need the escape character. `cell` has removed it from untrusted text.
+    let escaped = terminal::is_terminal().then(|| escape_except(text, &['\n', '\t', '\u{1b}']));
+    let text = escaped.as_deref().unwrap_or(text);
     let mut stdout = std::io::stdout().lock();
     match stdout.write_all(text.as_bytes()).and_then(|()| stdout.flush()) {
         Err(error) if error.kind() == ErrorKind::BrokenPipe => Ok(false),
@@ -75,9 +96,10 @@ pub fn print_or_closed(text: &str) -> Result<bool, Failure> {
     }
 }
 
-/// Prints a line on stderr. Unlike `eprintln!`, does not panic if stderr is closed.
+/// Prints a message on stderr, with control and invisible characters escaped. Unlike `eprintln!`, does not
+/// panic if stderr is closed.
 pub fn print_stderr(text: &str) {
-    let _ = writeln!(std::io::stderr(), "{text}");
+    let _ = writeln!(std::io::stderr(), "{}", escape_except(text, &['\n']));
 }
 
 /// Prints each warning of a leader's response on stderr.
@@ -138,6 +160,14 @@ mod tests {
         let lines = listed(&BASKET, Format::Jsonl);
         assert_eq!(lines, "{\"name\":\"fig\",\"weight\":7}\n{\"name\":\"mango\",\"weight\":300}\n");
         assert_eq!(listed(&[], Format::Jsonl), "");
+    }
+
+    #[test]
+    fn invisible_characters_are_escaped_in_json_without_changing_the_value() {
+        let text = "ä\u{202e}\u{9b}\u{e0041}";
+        let json = render_json(&text, Format::Jsonl).unwrap();
+        assert_eq!(json, "\"ä\\u202e\\u009b\\udb40\\udc41\"\n");
+        assert_eq!(serde_json::from_str::<String>(&json).unwrap(), text);
     }
 
     #[test]

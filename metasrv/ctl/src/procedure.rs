@@ -5,8 +5,9 @@
 //! or cancel it.
 
 use metasrv_base::event_kind::EventKind;
+use metasrv_base::format::unknown_id;
 use metasrv_client::ClientError;
-use metasrv_proto::admin::{CancelProcedureRequest, Event, ListEventsRequest};
+use metasrv_proto::admin::{CancelProcedureRequest, Event, ListEventsRequest, ProcedureView};
 use metasrv_report::procedure::{ProcedureRow, describe_progress};
 use metasrv_report::text::cell;
 use serde::Serialize;
@@ -48,10 +49,7 @@ pub async fn list(session: &Session) -> Result<String, Failure> {
 /// Renders the details of one running procedure.
 pub async fn show(session: &Session, id: u64) -> Result<String, Failure> {
     let procedures = session.operations().procedures().await?.procedures;
-    let found = procedures.into_iter().find(|view| view.id == id).ok_or_else(|| {
-        Failure::new(Exit::NotFound, format!("no procedure {id} is at work"))
-            .with_advice("It has ended, or never was: `metactl procedure list` and `metactl events` tell.")
-    })?;
+    let found = find_running(&procedures, id)?.clone();
     let format = session.format;
     let text = |row: &ProcedureRow, now| {
         let mut text = render_pairs(&row_details(row, now));
@@ -64,17 +62,25 @@ pub async fn show(session: &Session, id: u64) -> Result<String, Failure> {
     render_value(&ProcedureRow::from(found), text, format)
 }
 
+/// Returns the procedure with this id. The error lists the procedures that are running.
+pub fn find_running(running: &[ProcedureView], id: u64) -> Result<&ProcedureView, Failure> {
+    running.iter().find(|view| view.id == id).ok_or_else(|| {
+        Failure::new(Exit::NotFound, unknown_id("running procedure", id, running.iter().map(|view| view.id)))
+            .with_advice("`metactl events` shows the procedures that have ended.")
+    })
+}
+
 /// Requests the cancellation of a running procedure.
 pub async fn cancel(session: &Session, id: u64, why: ReasonArg) -> Result<(), Failure> {
     let operations = session.operations();
     let request = CancelProcedureRequest { id, reason: why.reason };
-    let advice = "`metactl procedure list` tells whether it is still at work.";
+    let advice = "`metactl procedure list` shows whether the procedure is still running.";
     let running = session.operations_with_short_timeout().procedures().await.unwrap_or_default().procedures;
     session.run_change(operations.cancel_procedure(request), advice).await?;
     if let Some(drain) = running.iter().find(|view| view.id == id && view.kind == "drain") {
         let which = NodeArg { node: drain.from_node, cluster: drain.cluster_id };
         print_stderr(&format!(
-            "datanode {} still takes no regions: metactl node uncordon {which}",
+            "datanode {} is still cordoned. To place regions on it again, run `metactl node uncordon {which}`",
             which.node
         ));
     }
@@ -121,7 +127,7 @@ impl ProcedureRef {
     pub fn advice(self) -> String {
         let id = self.id();
         format!(
-            "Follow it with `metactl procedure show {id} --watch`, cancel it with `metactl procedure cancel {id}`."
+            "Follow it with `metactl procedure show {id} --watch`, or cancel it with `metactl procedure cancel {id}`."
         )
     }
 
@@ -158,25 +164,25 @@ impl ProcedureRef {
 /// `Exit::Failed` if the procedure was rolled back, and `Exit::TimedOut` if it is still running at the
 /// deadline.
 pub async fn wait_for_end(session: &Session, work: ProcedureRef) -> Result<Option<String>, Failure> {
-    let goes_on = |exit: Exit, what: String| Err(Failure::new(exit, what).with_advice(work.advice()));
+    let still_running = |exit: Exit, what: String| Err(Failure::new(exit, what).with_advice(work.advice()));
     match session.wait(async || poll_for_end(session, work).await).await? {
         WaitOutcome::Done(ProcedureOutcome::Done(why)) => Ok(Some(why).filter(|why| !why.is_empty())),
         WaitOutcome::Done(ProcedureOutcome::RolledBack(why)) => {
-            let why = if why.is_empty() { "the history does not say why".to_owned() } else { cell(&why) };
-            Err(Failure::new(Exit::Failed, format!("{} has ended undone: {why}", work.name())))
+            let why = if why.is_empty() { "no reason was recorded".to_owned() } else { cell(&why) };
+            Err(Failure::new(Exit::Failed, format!("{} was cancelled or failed: {why}", work.name())))
         }
         WaitOutcome::Done(ProcedureOutcome::Unknown) => Err(Failure::new(
             Exit::Failed,
-            format!("{} is not at work any more, and the history does not tell how it ended", work.name()),
+            format!("{} has ended, but the event log no longer has its outcome", work.name()),
         )
         .with_advice("`metactl region list` shows where the regions are.")),
-        WaitOutcome::TimedOut(so_far) => goes_on(
+        WaitOutcome::TimedOut(so_far) => still_running(
             Exit::TimedOut,
-            format!("{} has not ended within {} and goes on: {so_far}", work.name(), session.limit()),
+            format!("{} is still running after {}: {so_far}", work.name(), session.limit()),
         ),
-        WaitOutcome::Interrupted(so_far) => goes_on(
+        WaitOutcome::Interrupted(so_far) => still_running(
             Exit::Failed,
-            format!("interrupted: {} goes on without this command: {so_far}", work.name()),
+            format!("interrupted, but {} is still running: {so_far}", work.name()),
         ),
     }
 }
@@ -196,7 +202,7 @@ pub async fn wait_for_writers<T>(
         WaitOutcome::Interrupted(so_far) => (Exit::Failed, format!("waiting was interrupted: {so_far}")),
     };
     Err(Failure::new(exit, format!("{} has ended, but {so_far}", work.name()))
-        .with_advice("`metactl why region REGION` shows why a region has no writer."))
+        .with_advice("`metactl status` shows the cause and the cure."))
 }
 
 async fn poll_for_end(
@@ -213,7 +219,7 @@ async fn poll_for_end(
 
 #[cfg(test)]
 mod tests {
-    use metasrv_proto::admin::{ProcedureView, StuckRegion};
+    use metasrv_proto::admin::StuckRegion;
 
     use super::*;
     use crate::cli::Format;
@@ -254,16 +260,10 @@ mod tests {
 
     #[test]
     fn progress_says_how_many_how_long_and_what_waits() {
-        assert_eq!(
-            describe_progress(&drain()),
-            "12 of 50 regions have left, 2 are on their way, about 25s to go"
-        );
+        assert_eq!(describe_progress(&drain()), "12 of 50 regions moved, 2 moving, about 25s left");
         let stuck = vec![StuckRegion { region_id: 8, why: "no node may take it".to_owned() }];
         let waiting = describe_progress(&ProcedureView { stuck, eta_ms: None, ..drain() });
-        assert_eq!(
-            waiting,
-            "12 of 50 regions have left, 2 are on their way; 1 wait, region 8: no node may take it"
-        );
+        assert_eq!(waiting, "12 of 50 regions moved, 2 moving, 1 blocked (region 8: no node may take it)");
     }
 
     #[test]

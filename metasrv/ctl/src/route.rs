@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use metasrv_base::clock::wall_clock_ms;
-use metasrv_base::format::format_duration;
+use metasrv_base::format::{format_duration, unknown_id};
 use metasrv_client::{ClientError, Route, RouteCache, RouteChange, RouteState};
 use metasrv_proto::admin::Region;
 use metasrv_report::follower::{UNKNOWN_STATE, describe_follower};
@@ -218,8 +218,7 @@ pub async fn list(session: &Session, region: Option<u64>) -> Result<(), Failure>
         .map(|route| RouteRow { age_ms, ..RouteRow::from(route) })
         .collect();
     if let Some(region) = region.filter(|_| rows.is_empty()) {
-        return Err(Failure::new(Exit::NotFound, format!("there is no region {region}"))
-            .with_advice("`metactl route list` shows all that there are."));
+        return Err(Failure::new(Exit::NotFound, unknown_region(&cache, region)));
     }
     // States are optional: routes are also shown without a leader, or without permission to list regions.
     if rows.iter().flat_map(|row| &row.followers).any(|follower| !follower.is_target) {
@@ -238,6 +237,9 @@ pub async fn watch(session: &Session, region: Option<u64>) -> Result<(), Failure
     let cache = open_route_cache(session).await?;
     note_age(stale_age_ms(&cache));
     let mut changes = cache.watch();
+    if let Some(region) = region.filter(|region| cache.all().iter().all(|route| route.region_id != *region)) {
+        print_stderr(&format!("warning: {}", unknown_region(&cache, region)));
+    }
     if matches!(session.format, Format::Table | Format::Wide) {
         let header = format!(
             "{:<10}  {:<8}  {:<10}  {:<8}  {:<6}  {:<12}  {}\n",
@@ -255,7 +257,7 @@ pub async fn watch(session: &Session, region: Option<u64>) -> Result<(), Failure
                 print_or_closed(&RouteUpdate::dropped(wall_clock_ms(), region_id).line(session.format)?)?
             }
             Some(RouteChange::Replaced) => {
-                print_stderr("more has changed than was told one by one; this is what is known now:");
+                print_stderr("note: some changes were missed. These are all current routes:");
                 print_all(&cache, session.format, region)?
             }
             Some(_) => true,
@@ -272,6 +274,10 @@ fn print_all(cache: &RouteCache, format: Format, region: Option<u64>) -> Result<
         text.push_str(&RouteUpdate::from_route(now, "known", route).line(format)?);
     }
     print_or_closed(&text)
+}
+
+fn unknown_region(cache: &RouteCache, region: u64) -> String {
+    unknown_id("region", region, cache.all().iter().map(|route| route.region_id))
 }
 
 fn is_wanted(region: Option<u64>, region_id: u64) -> bool {
@@ -305,7 +311,7 @@ pub fn note_age(age_ms: u64) -> Option<u64> {
     (age_ms > 0).then(|| {
         let age = format_duration(Duration::from_millis(age_ms));
         print_stderr(&format!(
-            "note: these are the last known routes, {age} old: etcd does not answer. See `metactl status`."
+            "note: these are the last known routes, {age} old, because etcd is not responding. Run `metactl status`."
         ));
         age_ms
     })

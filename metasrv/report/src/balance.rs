@@ -94,7 +94,7 @@ impl BalanceSetting {
         };
         let mut lines = vec![("BALANCING", cell(meaning))];
         if self.is_default {
-            lines.push(("SET BY", "nobody: this is the installation's default".to_owned()));
+            lines.push(("SET BY", "no operator: this is the installation's default".to_owned()));
         } else {
             let actor = cell(self.actor.as_deref().unwrap_or("an operator"));
             lines.push(("SET BY", format!("{actor}, at {}", self.since.format_local())));

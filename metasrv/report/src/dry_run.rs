@@ -24,18 +24,19 @@ pub fn describe_migration(known: &ExplainRegionResponse, to: Option<u64>) -> Res
         }
         Some(node) => Err(DryRunError::Refused(format!("datanode {}: {}", node.node_id, node.why))),
         None if to.is_some() => Err(DryRunError::NotFound("such datanode")),
-        None => Err(DryRunError::Refused("no other datanode can take it".to_owned())),
+        None => Err(DryRunError::Refused("no other datanode can take the region".to_owned())),
     }
 }
 
 /// Describes a leadership transfer to the replica named `to`, or to the next standby if `to` is empty.
 pub fn describe_transfer(members: &[Member], to: &str) -> Result<String, DryRunError> {
     let next = members.iter().find(|it| it.role != "leader" && (to.is_empty() || it.name == to));
-    Ok(format!("hand the lead to {}", next.ok_or(DryRunError::NotFound("such follower"))?.name))
+    Ok(format!("transfer leadership to {}", next.ok_or(DryRunError::NotFound("such standby"))?.name))
 }
 
 /// Describes the cancellation of the running procedure `id`.
 pub fn describe_cancellation(running: &[ProcedureView], id: u64) -> Result<String, DryRunError> {
-    let view = running.iter().find(|view| view.id == id).ok_or(DryRunError::NotFound("such procedure"))?;
+    let view =
+        running.iter().find(|view| view.id == id).ok_or(DryRunError::NotFound("such running procedure"))?;
     Ok(format!("cancel {} {id} from datanode {}, which is {}", view.kind, view.from_node, view.state))
 }

@@ -45,7 +45,7 @@ pub struct EventRow {
 impl Row for EventRow {
     const EMPTY_MESSAGE: &'static str = "no events";
     const COLUMNS: &'static [Column<EventRow>] = &[
-        Column { title: "AT", visibility: Visibility::Always, cell: |event, _| event.at.format_utc() },
+        Column { title: "AT", visibility: Visibility::Always, cell: |event, _| event.at.format_exact() },
         Column { title: "WHAT", visibility: Visibility::Always, cell: |event, _| cell(&event.kind) },
         Column {
             title: "REGION",
@@ -114,11 +114,11 @@ impl From<Event> for EventRow {
 impl EventRow {
     /// Formats the event as one self-describing line. Streamed events cannot be aligned in columns.
     pub fn line(&self) -> String {
-        let mut line = format!("{}  {}", self.at.format_utc(), cell(&self.kind));
+        let mut line = format!("{}  {}", self.at.format_exact(), cell(&self.kind));
         let parts = [
             ("region", self.region_id),
-            ("from node", self.from_node_id),
-            ("node", self.node_id),
+            ("from datanode", self.from_node_id),
+            ("datanode", self.node_id),
             ("epoch", self.epoch),
             ("procedure", self.procedure_id),
         ];

@@ -53,7 +53,7 @@ pub struct GroupRow {
 pub fn group_lines(events: &[Event], is_wanted: impl Fn(&Event) -> bool) -> Vec<Vec<String>> {
     let groups = group_events(events).into_iter().filter(|group| group.iter().any(|event| is_wanted(event)));
     let line = |row: GroupRow| {
-        vec![row.at.format_local(), cell(&row.what), format!("by {}", cell(&row.actor)), cell(&row.why)]
+        vec![row.at.format_exact(), cell(&row.what), format!("by {}", cell(&row.actor)), cell(&row.why)]
     };
     groups.filter_map(|group| summarize_group(&group)).map(line).collect()
 }
@@ -175,7 +175,7 @@ pub fn summarize_group(group: &[&Event]) -> Option<GroupRow> {
         details.push(format!("{} moved to {to} {took}", format_count(moved.len(), "region")));
     }
     details.extend(
-        undone.last().map(|last| format!("{} undone: {}", format_count(undone.len(), "move"), last.why)),
+        undone.last().map(|last| format!("{} rolled back: {}", format_count(undone.len(), "move"), last.why)),
     );
     let actor = if head.actor.is_empty() { "unknown" } else { &head.actor };
     let touched: BTreeSet<u64> = group.iter().map(|it| it.region_id).filter(|id| *id != 0).collect();
@@ -211,19 +211,25 @@ fn headline<'a>(head: &'a Event, group: &[&Event]) -> (String, &'a str) {
             why = "started for the first time";
             format!("{nodes} joined")
         }
-        EventKind::DrainBegun if head.actor == METASRV => format!("{nodes} stopped in order"),
+        EventKind::DrainBegun if head.actor == METASRV => format!("{nodes} shut down gracefully"),
         EventKind::DrainBegun if has(EventKind::DrainDone) => format!("{nodes} drained"),
         EventKind::DrainBegun if has(EventKind::DrainCancelled) => format!("drain of {nodes} cancelled"),
         EventKind::DrainBegun => format!("{nodes} is being drained"),
         EventKind::MigrationBegun => format!("move of {regions}"),
-        EventKind::TakeOverUndone => format!("split or merge of {regions} undone"),
+        EventKind::TakeOverUndone => format!("split or merge of {regions} rolled back"),
         EventKind::RegionOpenFailed => format!("{nodes} cannot open {regions}"),
         EventKind::NodeImpaired => format!("{nodes} is impaired"),
-        EventKind::NodeRecovered => format!("{nodes} takes regions again"),
-        EventKind::WritesStuck => format!("writes of {nodes} are stuck"),
+        EventKind::NodeRecovered => format!("{nodes} recovered"),
+        EventKind::WritesStuck => format!("writes on {nodes} are stuck"),
         EventKind::PortUnreachable => format!("port of {nodes} is unreachable"),
         EventKind::StorageDown => "a storage is down".to_owned(),
-        EventKind::StorageRecovered => "a storage works again".to_owned(),
+        EventKind::StorageRecovered => "a storage recovered".to_owned(),
+        EventKind::RegionHotKey => format!("hot key in {regions}"),
+        EventKind::ProcessEnded => format!("{nodes} exited"),
+        EventKind::FencingOn => "fencing mode on".to_owned(),
+        EventKind::FencingOff => "fencing mode off".to_owned(),
+        // The brake or maintenance mode may still hold failovers.
+        EventKind::FailoverResumed => "failover pause lifted".to_owned(),
         EventKind::BalanceChanged => {
             let mode;
             (mode, why) = why.split_once([':', ' ', ',']).unwrap_or((why, ""));
@@ -237,7 +243,6 @@ fn headline<'a>(head: &'a Event, group: &[&Event]) -> (String, &'a str) {
         | EventKind::RegionMerged
         | EventKind::RegionRecovered
         | EventKind::RegionHeld
-        | EventKind::RegionHotKey
         | EventKind::RegionFailedOver
         | EventKind::RegionsWritable
         | EventKind::RegionEpochRaised
@@ -257,7 +262,6 @@ fn headline<'a>(head: &'a Event, group: &[&Event]) -> (String, &'a str) {
         | EventKind::NodeReturned
         | EventKind::NodeRefused
         | EventKind::DuplicateNodeId
-        | EventKind::ProcessEnded
         | EventKind::NodeCordoned
         | EventKind::NodeUncordoned
         | EventKind::NodeDecommissioned
@@ -268,11 +272,8 @@ fn headline<'a>(head: &'a Event, group: &[&Event]) -> (String, &'a str) {
         | EventKind::TransferRequested
         | EventKind::CancelRequested
         | EventKind::FailoverPaused
-        | EventKind::FailoverResumed
         | EventKind::MaintenanceOn
         | EventKind::MaintenanceOff
-        | EventKind::FencingOn
-        | EventKind::FencingOff
         | EventKind::BrakeEngaged
         | EventKind::BrakeReleased
         | EventKind::StoreRestored
@@ -287,7 +288,7 @@ fn headline<'a>(head: &'a Event, group: &[&Event]) -> (String, &'a str) {
 fn title_from_name(event: &Event, nodes: &str, regions: &str) -> String {
     let words = event.kind.replace('_', " ");
     match words.split_once(' ') {
-        Some(("node" | "process", done)) => format!("{nodes} {done}"),
+        Some(("node", done)) => format!("{nodes} {done}"),
         Some(("region", done)) => format!("{regions} {done}"),
         Some(("failover", done)) => format!("failovers {done}"),
         _ if event.node_id != 0 => format!("{nodes}: {words}"),
@@ -403,13 +404,14 @@ mod tests {
     fn events_of_balancing_and_gray_failures_have_titles() {
         for (kind, why, expected) in [
             ("node_impaired", "x", "datanode 3 is impaired | x"),
-            ("node_recovered", "x", "datanode 3 takes regions again | x"),
-            ("writes_stuck", "x", "writes of datanode 3 are stuck | x"),
+            ("node_recovered", "x", "datanode 3 recovered | x"),
+            ("writes_stuck", "x", "writes on datanode 3 are stuck | x"),
             ("port_unreachable", "x", "port of datanode 3 is unreachable | x"),
             ("storage_down", "x", "a storage is down | x"),
-            ("storage_recovered", "x", "a storage works again | x"),
+            ("storage_recovered", "x", "a storage recovered | x"),
             ("balance_changed", "off: new rack", "balancing: off | new rack"),
             ("balance_changed", "advise", "balancing: advise | no reason given"),
+            ("failover_resumed", "x", "failover pause lifted | x"),
             ("region_unpinned", "x", "region 7 unpinned | x"),
         ] {
             let event =

@@ -6,8 +6,8 @@ use metasrv_proto::key_text::format_bound;
 use serde::Serialize;
 
 use super::follower::Followers;
-use super::table::{Column, Row, Visibility};
-use super::text::{Timestamp, cell, format_count, unless_zero, yes_or_no};
+use super::table::{Column, Row, Visibility, render_pairs, row_details};
+use super::text::{Timestamp, cell, format_count, format_size, non_empty, unless_zero, yes_or_no};
 
 /// One row of `metactl keyspace list`. JSON fields appear in this order.
 #[derive(Serialize)]
@@ -33,7 +33,8 @@ pub struct KeyspaceRow {
 }
 
 impl Row for KeyspaceRow {
-    const EMPTY_MESSAGE: &'static str = "no keyspaces";
+    const EMPTY_MESSAGE: &'static str =
+        "no keyspaces. To create one, run `metactl keyspace create orders --hash`";
     const COLUMNS: &'static [Column<KeyspaceRow>] = &[
         Column { title: "NAME", visibility: Visibility::Always, cell: |row, _| cell(&row.name) },
         Column { title: "KIND", visibility: Visibility::Always, cell: |row, _| row.kind.to_owned() },
@@ -56,9 +57,13 @@ impl Row for KeyspaceRow {
         Column {
             title: "MAX BYTES",
             visibility: Visibility::Wide,
-            cell: |row, _| format_count(row.max_bytes),
+            cell: |row, _| row.max_bytes.map_or_else(|| "-".to_owned(), format_size),
         },
-        Column { title: "ZONES", visibility: Visibility::Wide, cell: |row, _| cell(&row.zones.join(",")) },
+        Column {
+            title: "ZONES",
+            visibility: Visibility::Wide,
+            cell: |row, _| if row.zones.is_empty() { "any".to_owned() } else { cell(&row.zones.join(",")) },
+        },
         Column {
             title: "FOLLOWERS",
             visibility: Visibility::IfSet,
@@ -67,6 +72,16 @@ impl Row for KeyspaceRow {
         Column { title: "CREATED", visibility: Visibility::Always, cell: |row, now| row.created_at.age(now) },
         Column { title: "REASON", visibility: Visibility::Wide, cell: |row, _| cell(&row.reason) },
     ];
+}
+
+impl KeyspaceRow {
+    /// Renders the keyspace's name and all its settings, one per line.
+    pub fn render_settings(&self, now_ms: u64) -> String {
+        let mut lines = row_details(self, now_ms);
+        lines.retain(|(title, _)| ["NAME", "AUTO", "WEIGHT", "MAX BYTES", "ZONES"].contains(title));
+        lines.push(("FOLLOWERS", format_count(self.wanted_followers.map(u64::from))));
+        render_pairs(&lines)
+    }
 }
 
 impl From<Keyspace> for KeyspaceRow {
@@ -103,6 +118,11 @@ pub struct RangeRow {
     bytes: Option<u64>,
     #[serde(flatten)]
     followers: Followers,
+    /// Whether the region can be written.
+    #[serde(flatten)]
+    pub writer: WriterState,
+    /// The region's most requested key. Null unless the region is among the busiest and one key stands out.
+    pub hot_key: Option<String>,
 }
 
 impl Row for RangeRow {
@@ -119,22 +139,23 @@ impl Row for RangeRow {
         },
         Column { title: "REGION", visibility: Visibility::Always, cell: |row, _| row.region_id.to_string() },
         Column { title: "NODE", visibility: Visibility::Always, cell: |row, _| row.node_id.to_string() },
-        Column { title: "NODE ADDR", visibility: Visibility::Always, cell: |row, _| cell(&row.node_addr) },
-        Column { title: "EPOCH", visibility: Visibility::Always, cell: |row, _| row.epoch.to_string() },
+        Column { title: "WRITER", visibility: Visibility::Always, cell: |row, _| row.writer.describe() },
         Column { title: "LOAD", visibility: Visibility::Always, cell: |row, _| format_count(row.load) },
         Column { title: "BYTES", visibility: Visibility::Always, cell: |row, _| format_count(row.bytes) },
+        Column { title: "NODE ADDR", visibility: Visibility::Always, cell: |row, _| cell(&row.node_addr) },
+        Column { title: "EPOCH", visibility: Visibility::Always, cell: |row, _| row.epoch.to_string() },
         Column { title: "FOLLOWERS", visibility: Visibility::IfSet, cell: |row, _| row.followers.describe() },
     ];
 }
 
 impl RangeRow {
-    /// Builds a row from a route, with load, size and the followers' states taken from `regions`. `regions`
+    /// Builds a row from a route, with load, size, writer and the followers' states taken from `regions`. `regions`
     /// must be sorted by id.
     pub fn with_load(route: Route, regions: &[Region]) -> RangeRow {
-        let at = regions.binary_search_by_key(&route.region_id, |region| region.region_id).ok();
-        let Some(region) = at.and_then(|at| regions.get(at)) else { return RangeRow::from(route) };
+        let Some(region) = find_region(regions, route.region_id) else { return RangeRow::from(route) };
+        let writer = WriterState::from(region);
         let followers = Followers::new(region.wanted_followers, region.followers.clone());
-        RangeRow { load: region.load, bytes: region.bytes, followers, ..RangeRow::from(route) }
+        RangeRow { load: region.load, bytes: region.bytes, followers, writer, ..RangeRow::from(route) }
     }
 }
 
@@ -153,6 +174,49 @@ impl From<Route> for RangeRow {
             load: None,
             bytes: None,
             followers,
+            writer: WriterState::default(),
+            hot_key: None,
+        }
+    }
+}
+
+/// Returns the region with this id from `regions`, which must be sorted by id.
+pub fn find_region(regions: &[Region], id: u64) -> Option<&Region> {
+    regions.get(regions.binary_search_by_key(&id, |region| region.region_id).ok()?)
+}
+
+/// The state of a region's writer, as the leader reports it. Both fields are null without a leader.
+#[derive(Serialize, Default)]
+pub struct WriterState {
+    /// The state's name, as in `metactl region list`. Null also if the leader has an older version.
+    writer: Option<String>,
+    writable: Option<bool>,
+}
+
+impl From<&Region> for WriterState {
+    fn from(region: &Region) -> WriterState {
+        WriterState { writer: non_empty(region.writer.clone()), writable: Some(region.writable) }
+    }
+}
+
+impl WriterState {
+    /// Returns the text of the column `WRITER`.
+    pub fn describe(&self) -> String {
+        cell(self.name())
+    }
+
+    /// Returns whether the region has no writer, or one that may have failed. A region that is being opened or
+    /// moved does not count.
+    pub fn is_down(&self) -> bool {
+        matches!(self.name(), "none" | "in_doubt")
+    }
+
+    fn name(&self) -> &str {
+        match (self.writer.as_deref(), self.writable) {
+            (Some(writer), _) => writer,
+            (None, Some(true)) => "confirmed",
+            (None, Some(false)) => "none",
+            (None, None) => "unknown",
         }
     }
 }
@@ -162,7 +226,7 @@ impl From<Route> for RangeRow {
 #[derive(Serialize)]
 pub struct AdviceRow {
     keyspace: String,
-    /// One of `stands_still`, `split`, `move`, `merge` and `left_alone`.
+    /// One of `stands_still`, `split`, `move`, `merge`, `left_alone`, `hot_key` and `failed`.
     action: String,
     region_id: Option<u64>,
     /// For `merge`, the region that is merged away.
@@ -177,12 +241,17 @@ pub struct AdviceRow {
 }
 
 impl Row for AdviceRow {
+    const EMPTY_MESSAGE: &'static str = "no splits, moves or merges are planned";
     const COLUMNS: &'static [Column<AdviceRow>] = &[
         Column { title: "KEYSPACE", visibility: Visibility::Always, cell: |row, _| cell(&row.keyspace) },
         Column {
             title: "ACTION",
             visibility: Visibility::Always,
-            cell: |row, _| cell(&row.action.replace('_', " ")),
+            cell: |row, _| match row.action.as_str() {
+                "stands_still" => "waiting".to_owned(),
+                "left_alone" => "unchanged".to_owned(),
+                action => cell(&action.replace('_', " ")),
+            },
         },
         Column {
             title: "REGION",
@@ -196,7 +265,11 @@ impl Row for AdviceRow {
         },
         Column { title: "TO", visibility: Visibility::Always, cell: |row, _| format_count(row.to_node_id) },
         Column { title: "LOAD", visibility: Visibility::Always, cell: |row, _| format_count(row.load) },
-        Column { title: "TAKEN", visibility: Visibility::Always, cell: |row, _| yes_or_no(Some(row.taken)) },
+        Column {
+            title: "AUTOMATIC",
+            visibility: Visibility::Always,
+            cell: |row, _| yes_or_no(Some(row.taken)),
+        },
         Column { title: "WHY", visibility: Visibility::Always, cell: |row, _| cell(&row.why) },
     ];
 }

@@ -37,7 +37,7 @@ pub struct ProcedureRow {
 }
 
 impl Row for ProcedureRow {
-    const EMPTY_MESSAGE: &'static str = "no procedures";
+    const EMPTY_MESSAGE: &'static str = "no procedures are running";
     const COLUMNS: &'static [Column<ProcedureRow>] = &[
         Column {
             title: "PROCEDURE",
@@ -60,18 +60,14 @@ impl Row for ProcedureRow {
         Column { title: "STATE", visibility: Visibility::Always, cell: |row, _| cell(&row.state) },
         Column { title: "LEFT", visibility: Visibility::Always, cell: |row, _| format_count(row.left) },
         Column {
-            title: "TAKES",
+            title: "TIME LEFT",
             visibility: Visibility::Always,
             cell: |row, _| row.eta_ms.map_or_else(|| "-".to_owned(), format_estimate),
         },
         Column { title: "STARTED", visibility: Visibility::Always, cell: |row, now| row.started_at.age(now) },
         Column { title: "DONE", visibility: Visibility::Wide, cell: |row, _| format_count(row.done) },
-        Column {
-            title: "ON THEIR WAY",
-            visibility: Visibility::Wide,
-            cell: |row, _| format_count(row.in_flight),
-        },
-        Column { title: "OF DRAIN", visibility: Visibility::Wide, cell: |row, _| format_count(row.drain_id) },
+        Column { title: "MOVING", visibility: Visibility::Wide, cell: |row, _| format_count(row.in_flight) },
+        Column { title: "DRAIN", visibility: Visibility::Wide, cell: |row, _| format_count(row.drain_id) },
         Column { title: "REASON", visibility: Visibility::Wide, cell: |row, _| cell(&row.reason) },
         Column {
             title: "LAST ERROR",
@@ -114,19 +110,17 @@ pub fn describe_progress(view: &ProcedureView) -> String {
             error => format!("{}; last error: {}", cell(&view.state), cell(error)),
         };
     }
-    let all = view.done.saturating_add(view.left);
+    let all = metasrv_base::format::format_count(view.done.saturating_add(view.left), "region");
     if view.state == "replacing_followers" {
-        return format!(
-            "all {all} regions have left; waiting until the replacements of its followers are warm"
-        );
+        return format!("{all} moved; the replacements for the datanode's followers are still loading");
     }
-    let mut text = format!("{} of {all} regions have left, {} are on their way", view.done, view.in_flight);
+    let mut text = format!("{} of {all} moved, {} moving", view.done, view.in_flight);
     if let Some(eta) = view.eta_ms.filter(|_| view.left > 0) {
-        text.push_str(&format!(", {} to go", format_estimate(eta)));
+        text.push_str(&format!(", {} left", format_estimate(eta)));
     }
     if let Some(first) = view.stuck.first() {
         text.push_str(&format!(
-            "; {} wait, region {}: {}",
+            ", {} blocked (region {}: {})",
             view.stuck.len(),
             first.region_id,
             cell(&first.why)
@@ -172,7 +166,10 @@ impl DrainPlan {
             ("REGIONS THAT STAY", self.stuck.len().to_string()),
             (
                 "TAKES",
-                self.eta_ms.map_or_else(|| "not known: nothing was moved yet".to_owned(), format_estimate),
+                self.eta_ms.map_or_else(
+                    || "not known until the first migration has finished".to_owned(),
+                    format_estimate,
+                ),
             ),
         ]);
         // List the moves for a dry run. For a started drain, progress matters more, so only `wide` lists

@@ -4,7 +4,7 @@
 //! a terminal, columns are dropped until the table fits.
 
 use clap::ValueEnum;
-use comfy_table::{ContentArrangement, Table, presets};
+use comfy_table::{ColumnConstraint, ContentArrangement, Table, Width, presets};
 use serde::Serialize;
 
 use super::terminal;
@@ -75,7 +75,7 @@ pub trait Row: Serialize + Sized + 'static {
     const COLUMNS: &'static [Column<Self>];
 
     /// The message printed on stderr when the table is empty.
-    const EMPTY_MESSAGE: &'static str = "nothing to list";
+    const EMPTY_MESSAGE: &'static str = "no results";
 }
 
 /// Returns the title and value of every column of `row`, including those shown only in `wide` output.
@@ -98,7 +98,11 @@ pub fn render_table<R: Row>(rows: &[R], format: Format, now_ms: u64) -> String {
     if left_out.is_empty() {
         return table;
     }
-    table + &render_aligned([vec![format!("Left out to fit: {}. `| cat` shows all.", left_out.join(", "))]])
+    table
+        + &render_aligned([vec![format!(
+            "Columns that do not fit: {}. Add `| cat` to show them.",
+            left_out.join(", ")
+        )]])
 }
 
 /// Width in characters to which a text column may be wrapped before another column is dropped to make room.
@@ -138,8 +142,27 @@ pub fn render_aligned(rows: impl IntoIterator<Item = Vec<String>>) -> String {
     table.load_preset(presets::NOTHING).add_rows(rows);
     if let Some(width) = terminal::width().and_then(|width| u16::try_from(width + 2).ok()) {
         table.set_content_arrangement(ContentArrangement::Dynamic).set_width(width);
+        keep_words_whole(&mut table, width);
     }
     table_to_text(&table)
+}
+
+/// Makes each column as wide as its longest word, if all such widths fit. A key or a time that is broken
+/// across lines cannot be copied.
+fn keep_words_whole(table: &mut Table, width: u16) {
+    const PADDING: usize = 2;
+    let mut needed = vec![0; table.column_count()];
+    for row in table.row_iter() {
+        for (needed, cell) in needed.iter_mut().zip(row.cell_iter()) {
+            let longest = cell.content().split_whitespace().map(|word| word.chars().count()).max();
+            *needed = (longest.unwrap_or(0) + PADDING).max(*needed);
+        }
+    }
+    if needed.iter().sum::<usize>() <= usize::from(width) {
+        let at_least =
+            |needed| ColumnConstraint::LowerBoundary(Width::Fixed(u16::try_from(needed).unwrap_or(width)));
+        table.set_constraints(needed.into_iter().map(at_least));
+    }
 }
 
 /// Converts a table to text, without the padding before the first column and after the last.

@@ -43,11 +43,15 @@ impl Row for Tenure {
             visibility: Visibility::Always,
             cell: |tenure, _| format_count(tenure.epoch),
         },
-        Column { title: "FROM", visibility: Visibility::Always, cell: |tenure, _| tenure.from.format_utc() },
+        Column {
+            title: "FROM",
+            visibility: Visibility::Always,
+            cell: |tenure, _| tenure.from.format_exact(),
+        },
         Column {
             title: "UNTIL",
             visibility: Visibility::Always,
-            cell: |tenure, _| tenure.until.format_utc(),
+            cell: |tenure, _| tenure.until.format_exact(),
         },
         Column {
             title: "BEGAN WITH",
@@ -127,10 +131,10 @@ pub fn tenure_at(tenures: &[Tenure], at_ms: u64) -> Result<Tenure, String> {
     let last = tenures.iter().rev().find(|tenure| tenure.from.0 <= at_ms);
     match last {
         Some(tenure) if tenure.until == Timestamp(0) || at_ms < tenure.until.0 => Ok(tenure.clone()),
-        Some(tenure) => Err(format!("it was dropped at {}", tenure.until.format_utc())),
+        Some(tenure) => Err(format!("the region was dropped at {}", tenure.until.format_exact())),
         None => Err(match tenures.first() {
-            Some(first) => format!("it was created at {}", first.from.format_utc()),
-            None => "nothing is known of it".to_owned(),
+            Some(first) => format!("the region was created at {}", first.from.format_exact()),
+            None => "the event log has no record of the region".to_owned(),
         }),
     }
 }

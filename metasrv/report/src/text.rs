@@ -96,6 +96,22 @@ pub fn format_estimate(millis: u64) -> String {
     }
 }
 
+/// Formats a size in the largest unit that expresses it exactly, such as `10GiB`, `5MB` or `1234`.
+pub fn format_size(bytes: u64) -> String {
+    const UNITS: [(u64, &str); 8] = [
+        (1 << 40, "TiB"),
+        (1_000_000_000_000, "TB"),
+        (1 << 30, "GiB"),
+        (1_000_000_000, "GB"),
+        (1 << 20, "MiB"),
+        (1_000_000, "MB"),
+        (1 << 10, "KiB"),
+        (1_000, "kB"),
+    ];
+    let unit = UNITS.into_iter().find(|(size, _)| bytes > 0 && bytes.is_multiple_of(*size));
+    unit.map_or_else(|| bytes.to_string(), |(size, name)| format!("{}{name}", bytes / size))
+}
+
 /// A random 64-bit id, shown as 16 hexadecimal digits. Most JSON parsers would round it if it were a number.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct HexId(pub u64);

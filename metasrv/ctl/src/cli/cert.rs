@@ -23,15 +23,15 @@ pub struct DevCertArgs {
     pub hosts: Vec<String>,
     /// Ids of the datanodes that get a certificate
     #[arg(long, value_name = "ID,…", value_delimiter = ',', default_value = "1,2,3")]
-    #[arg(value_parser = clap::value_parser!(u64).range(1..))]
+    #[arg(value_parser = super::value::parse_node_id)]
     pub nodes: Vec<u64>,
-    /// Id of the cluster (namespace) that the datanodes belong to
+    /// Id of the cluster (namespace) of the datanodes
     #[arg(long, value_name = "N", default_value_t = 0)]
     pub cluster: u64,
     /// The domain in the names of certificates: spiffe://DOMAIN/metasrv/…
     #[arg(long, value_name = "DOMAIN", default_value = "metasrv.example")]
     pub domain: String,
     /// Validity period of the certificates, from now
-    #[arg(long, value_name = "DURATION", default_value = "90d", value_parser = humantime::parse_duration)]
+    #[arg(long, value_name = "DURATION", default_value = "90d", value_parser = metasrv_settings::value::duration)]
     pub valid_for: Duration,
 }

@@ -3,18 +3,15 @@
 
 use std::time::Duration;
 
-use clap::{Args, Subcommand, ValueEnum};
+use clap::error::ErrorKind;
+use clap::{ArgMatches, Args, FromArgMatches, Subcommand, ValueEnum};
 use metasrv_core::follower::MAX_FOLLOWERS;
+use metasrv_settings::value::{node_in_cluster, procedure_id, region_id};
 
 use super::value;
 
 /// Maximum number of regions per create call. This is the leader's limit, checked before the request is sent.
 const MAX_REGIONS: i64 = 10_000;
-
-/// Returns a parser for region and procedure ids, which start at 1.
-pub(super) fn id_parser() -> clap::builder::RangedU64ValueParser<u64> {
-    clap::value_parser!(u64).range(1..)
-}
 
 /// Returns a parser for the value of `--followers`.
 pub(super) fn followers_parser() -> clap::builder::RangedI64ValueParser<u32> {
@@ -24,20 +21,59 @@ pub(super) fn followers_parser() -> clap::builder::RangedI64ValueParser<u32> {
 /// The `--reason` flag of commands that change the cluster.
 #[derive(Args, Clone, PartialEq, Eq, Debug)]
 pub struct ReasonArg {
-    /// Reason for the change, kept for auditing
+    /// Reason for the change, recorded in the event log
     #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true)]
     pub reason: String,
 }
 
-/// The arguments that identify a datanode.
-#[derive(Args, Clone, Copy, PartialEq, Eq, Debug)]
+/// A datanode that the command line names.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct NodeArg {
-    /// The datanode's id
-    #[arg(value_name = "NODE", value_parser = value::parse_node_id)]
+    /// The datanode's id.
     pub node: u64,
-    /// Id of the cluster (namespace) that the datanode belongs to
-    #[arg(long, value_name = "CLUSTER", default_value_t = 0, hide_default_value = true)]
+    /// Id of the datanode's cluster.
     pub cluster: u64,
+}
+
+/// The arguments from which a [`NodeArg`] is built. Either of them can name the cluster.
+#[derive(Args)]
+struct NodeWords {
+    /// The datanode's id, such as 3, d3 or datanode-3
+    #[arg(value_name = "NODE", value_parser = node_in_cluster)]
+    node: (u64, Option<u64>),
+    /// Id of the datanode's cluster (namespace) [default: 0]
+    #[arg(long, value_name = "CLUSTER")]
+    cluster: Option<u64>,
+}
+
+impl Args for NodeArg {
+    fn augment_args(command: clap::Command) -> clap::Command {
+        NodeWords::augment_args(command)
+    }
+
+    fn augment_args_for_update(command: clap::Command) -> clap::Command {
+        NodeWords::augment_args_for_update(command)
+    }
+}
+
+impl FromArgMatches for NodeArg {
+    fn from_arg_matches(matches: &ArgMatches) -> Result<NodeArg, clap::Error> {
+        let NodeWords { node: (node, in_id), cluster } = NodeWords::from_arg_matches(matches)?;
+        match (in_id, cluster) {
+            (Some(in_id), Some(flag)) if in_id != flag => Err(clap::Error::raw(
+                ErrorKind::ArgumentConflict,
+                format!(
+                    "the datanode's id names cluster {in_id}, but --cluster is {flag}. Remove --cluster\n"
+                ),
+            )),
+            _ => Ok(NodeArg { node, cluster: in_id.or(cluster).unwrap_or(0) }),
+        }
+    }
+
+    fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
+        *self = NodeArg::from_arg_matches(matches)?;
+        Ok(())
+    }
 }
 
 /// Formats the datanode as command-line arguments, such as `3 --cluster 2`.
@@ -72,7 +108,7 @@ pub enum LeaderCommand {
     Show,
     /// Transfer leadership, wait for the new leader, and show it
     Transfer {
-        /// Name of the replica to lead next; without it, the next in the election queue
+        /// Name of the replica to lead next [default: the next standby in the election queue]
         #[arg(long, value_name = "NAME", default_value = "", hide_default_value = true)]
         to: String,
         /// The reason to record in the event log.
@@ -95,7 +131,7 @@ pub enum NodeCommand {
         #[command(flatten)]
         watch: WatchArg,
     },
-    /// Place no more regions on a datanode; its current regions stay
+    /// Stop placing regions on a datanode. Its current regions stay
     Cordon {
         /// The datanode to cordon.
         #[command(flatten)]
@@ -115,7 +151,7 @@ pub enum NodeCommand {
     },
     /// Move all regions away from a datanode
     Drain(DrainArgs),
-    /// Remove a datanode permanently: it must be cordoned, empty and disconnected
+    /// Remove a cordoned, empty and stopped datanode permanently
     Decommission(DecommissionArgs),
     /// Announce a datanode's restart, to delay the failover of its regions
     Restarting(RestartArgs),
@@ -184,7 +220,7 @@ pub enum RegionCommand {
     /// Show one region
     Show {
         /// The region's id
-        #[arg(value_name = "REGION", value_parser = id_parser())]
+        #[arg(value_name = "REGION", value_parser = region_id)]
         region: u64,
         /// Whether to keep printing changes.
         #[command(flatten)]
@@ -194,11 +230,11 @@ pub enum RegionCommand {
     Set(SetRegionsArgs),
     /// Move a live region to another datanode
     Migrate(MigrateArgs),
-    /// Let automatic balancing move regions that were placed by name
+    /// Let automatic balancing move regions that --on or --to has pinned
     Unpin(UnpinArgs),
-    /// Drop a region: its datanode closes it, and its data stays in the storage
+    /// Drop a region. Its data stays in the storage
     Drop(DropRegionArgs),
-    /// Accept the data loss of regions whose storage is gone, to make them writable again
+    /// Reopen regions whose storage is lost, without the lost data. This cannot be undone
     AcceptLoss(AcceptLossArgs),
 }
 
@@ -221,9 +257,9 @@ pub struct RegionFilter {
 #[derive(Args)]
 pub struct AcceptLossArgs {
     /// The regions' ids
-    #[arg(value_name = "REGION", value_parser = id_parser(), required = true)]
+    #[arg(value_name = "REGION", value_parser = region_id, required = true)]
     pub regions: Vec<u64>,
-    /// Reason for permanently giving up the regions' data, kept for auditing
+    /// Reason for permanently giving up the regions' data, recorded in the event log
     #[arg(
         long,
         value_name = "TEXT",
@@ -243,10 +279,10 @@ pub struct CreateRegionsArgs {
     /// Number of regions to create
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=MAX_REGIONS))]
     pub count: u32,
-    /// The datanode for the new regions, which are then pinned to it; without it, placement goes by group, zone, host and weighted load
+    /// Pin the new regions to this datanode [default: spread them by zone, host and load]
     #[arg(long, value_name = "NODE", value_parser = value::parse_node_id)]
     pub on: Option<u64>,
-    /// Group of the new regions, a table for example: a group's regions are spread over zones and hosts
+    /// Group of the new regions, such as a table's name. A group is spread over zones and hosts
     #[arg(long, value_name = "LABEL", default_value = "", hide_default_value = true)]
     pub group: String,
     /// Number of warm read-only copies of each region, on other datanodes: 0 to 4
@@ -260,26 +296,19 @@ pub struct CreateRegionsArgs {
     pub wait: bool,
 }
 
-/// The examples in the help of `metactl region set`.
-const SET_REGIONS_EXAMPLES: &str = "\
-Examples:
-  metactl region set 7 8 --followers 1
-  metactl region set --group logs --followers 0
-  metactl keyspace set orders --followers 1    # for the regions of a keyspace";
-
 /// The arguments of `metactl region set`.
 #[derive(Args)]
-#[command(group = clap::ArgGroup::new("which").required(true), after_help = SET_REGIONS_EXAMPLES)]
+#[command(group = clap::ArgGroup::new("which").required(true))]
 pub struct SetRegionsArgs {
     /// The regions' ids, up to 1000
-    #[arg(value_name = "REGION", value_parser = id_parser(), group = "which")]
+    #[arg(value_name = "REGION", value_parser = region_id, group = "which")]
     pub regions: Vec<u64>,
     /// All regions that are now in this group
     #[arg(long, value_name = "LABEL", group = "which")]
     #[arg(value_parser = clap::builder::NonEmptyStringValueParser::new())]
     pub group: Option<String>,
     /// With --group: id of the cluster (namespace) that the group belongs to
-    #[arg(long, value_name = "CLUSTER", default_value_t = 0, hide_default_value = true)]
+    #[arg(long, value_name = "CLUSTER", default_value_t = 0)]
     #[arg(conflicts_with = "regions")]
     pub cluster: u64,
     /// Number of warm read-only copies of each region, on other datanodes: 0 to 4
@@ -294,15 +323,15 @@ pub struct SetRegionsArgs {
 #[derive(Args)]
 pub struct MigrateArgs {
     /// The region's id
-    #[arg(value_name = "REGION", value_parser = id_parser())]
+    #[arg(value_name = "REGION", value_parser = region_id)]
     pub region: u64,
-    /// The target datanode, to which the region is then pinned; without it, placement chooses one
+    /// Move the region to this datanode, and pin it there [default: the best datanode, without a pin]
     #[arg(long, value_name = "NODE", value_parser = value::parse_node_id)]
     pub to: Option<u64>,
     /// The reason to record in the event log.
     #[command(flatten)]
     pub why: ReasonArg,
-    /// Wait until the region has moved
+    /// Wait until the region is writable on its new datanode
     #[arg(long)]
     pub wait: bool,
 }
@@ -311,7 +340,7 @@ pub struct MigrateArgs {
 #[derive(Args)]
 pub struct UnpinArgs {
     /// The regions' ids
-    #[arg(value_name = "REGION", value_parser = id_parser(), required = true)]
+    #[arg(value_name = "REGION", value_parser = region_id, required = true)]
     pub regions: Vec<u64>,
     /// The reason to record in the event log.
     #[command(flatten)]
@@ -322,7 +351,7 @@ pub struct UnpinArgs {
 #[derive(Args)]
 pub struct DropRegionArgs {
     /// The region's id
-    #[arg(value_name = "REGION", value_parser = id_parser())]
+    #[arg(value_name = "REGION", value_parser = region_id)]
     pub region: u64,
     /// The reason to record in the event log.
     #[command(flatten)]
@@ -338,13 +367,13 @@ pub enum FailoverCommand {
     /// Show whether failovers proceed and, if not, why
     Show {
         /// Id of the cluster (namespace) whose failovers to show
-        #[arg(long, value_name = "CLUSTER", default_value_t = 0, hide_default_value = true)]
+        #[arg(long, value_name = "CLUSTER", default_value_t = 0)]
         cluster: u64,
         /// Whether to keep printing changes.
         #[command(flatten)]
         watch: WatchArg,
     },
-    /// Start no failovers for a given time; the pause ends automatically
+    /// Pause failovers for a limited time
     Pause {
         /// Duration of the pause: 1s to 24h
         #[arg(long = "for", value_name = "DURATION", value_parser = value::parse_failover_duration)]
@@ -353,9 +382,10 @@ pub enum FailoverCommand {
         #[command(flatten)]
         why: ReasonArg,
     },
-    /// Resume paused failovers
+    /// Resume paused failovers, or override the brake
     Resume {
-        /// Also override the brake on mass failovers for this duration: 1s to 24h
+        /// Also override the brake for this duration: 1s to 24h. Use it only if the silent datanodes are really
+        /// down
         #[arg(long = "for", value_name = "DURATION", value_parser = value::parse_failover_duration)]
         time: Option<Duration>,
         /// The reason to record in the event log.
@@ -367,15 +397,17 @@ pub enum FailoverCommand {
 /// The subcommands of `metactl fencing`.
 #[derive(Subcommand)]
 pub enum FencingCommand {
-    /// Show whether writes continue without metasrv, and what prevents that
+    /// Show whether fencing mode is on, and what it would gain
     Show,
-    /// Let datanodes write until their storage rejects them, even while metasrv or etcd is down
+    /// Turn fencing mode on, so that writes continue while metasrv or etcd is down
+    ///
+    /// The storage of every datanode must reject writers with an older epoch.
     On {
         /// The reason to record in the event log.
         #[command(flatten)]
         why: ReasonArg,
     },
-    /// Make datanodes stop writing when their leases expire
+    /// Turn fencing mode off, so that datanodes stop writing when their leases expire
     Off {
         /// The reason to record in the event log.
         #[command(flatten)]
@@ -389,16 +421,22 @@ pub enum BalanceCommand {
     /// Show the mode, and the next moves or why there are none (the default)
     Show {
         /// Id of the cluster (namespace) whose moves to show
-        #[arg(long, value_name = "CLUSTER", default_value_t = 0, hide_default_value = true)]
+        #[arg(long, value_name = "CLUSTER", default_value_t = 0)]
         cluster: u64,
     },
     /// Move regions automatically until the datanodes are even
     On(ReasonArg),
-    /// Only warn if the datanodes are uneven; keyspaces with `--auto on` still move by load
+    /// Warn if the datanodes are uneven, but move no regions
+    ///
+    /// Regions of keyspaces with `--auto on` still move by load.
     Advise(ReasonArg),
-    /// Neither move regions nor warn; keyspaces with `--auto on` still move by load
+    /// Turn off automatic balancing and its warnings
+    ///
+    /// Regions of keyspaces with `--auto on` still move by load.
     Off(ReasonArg),
-    /// Delete the setting: `on` applies, or `advise` if an older version created the installation
+    /// Return to the default mode
+    ///
+    /// The default is `on`, or `advise` if an older version created the installation.
     Reset(ReasonArg),
 }
 
@@ -415,11 +453,14 @@ pub enum Switch {
 #[derive(Args)]
 pub struct RebalanceArgs {
     /// Id of the cluster (namespace) to rebalance
-    #[arg(long, value_name = "CLUSTER", default_value_t = 0, hide_default_value = true)]
+    #[arg(long, value_name = "CLUSTER", default_value_t = 0)]
     pub cluster: u64,
     /// Show which regions would move, and move none
     #[arg(long)]
     pub dry_run: bool,
+    /// Wait until the moved regions are writable
+    #[arg(long)]
+    pub wait: bool,
     /// The reason to record in the event log.
     #[command(flatten)]
     pub why: ReasonArg,
@@ -433,16 +474,16 @@ pub enum ProcedureCommand {
     /// Show one running procedure
     Show {
         /// The procedure's id
-        #[arg(value_name = "PROCEDURE", value_parser = id_parser())]
+        #[arg(value_name = "PROCEDURE", value_parser = procedure_id)]
         id: u64,
         /// Whether to keep printing changes.
         #[command(flatten)]
         watch: WatchArg,
     },
-    /// Cancel a procedure: a migration is rolled back, a drain moves no further regions
+    /// Roll back a running migration, or stop a drain
     Cancel {
         /// The procedure's id
-        #[arg(value_name = "PROCEDURE", value_parser = id_parser())]
+        #[arg(value_name = "PROCEDURE", value_parser = procedure_id)]
         id: u64,
         /// The reason to record in the event log.
         #[command(flatten)]
@@ -478,13 +519,15 @@ pub enum RouteCommand {
     /// List the route of each region, from any replica
     List {
         /// Only the route of this region
-        #[arg(long, value_name = "REGION", value_parser = id_parser())]
+        #[arg(long, value_name = "REGION", value_parser = region_id)]
         region: Option<u64>,
     },
-    /// Show all routes, then every change, until Ctrl-C; --timeout covers only the first listing
+    /// Show all routes, and then every change until Ctrl-C
+    ///
+    /// --timeout covers only the first listing.
     Watch {
         /// Only the route of this region
-        #[arg(long, value_name = "REGION", value_parser = id_parser())]
+        #[arg(long, value_name = "REGION", value_parser = region_id)]
         region: Option<u64>,
     },
 }

@@ -22,8 +22,8 @@ pub struct GlobalArgs {
     /// Format of the data on stdout
     #[arg(short, long, global = true, value_enum, value_name = "FORMAT", default_value_t = Format::Table)]
     pub output: Format,
-    /// Time limit for the whole command, including waits. Default: 15s, but `node drain --wait` waits until
-    /// the drain ends
+    /// Time limit for the whole command, including waits [default: 15s; 24h for `node drain --wait` and
+    /// `rebalance --wait`]
     #[arg(long, global = true, value_name = "DURATION", value_parser = value::parse_timeout)]
     pub timeout: Option<Duration>,
 }

@@ -5,8 +5,9 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
+use metasrv_settings::value::region_id;
 
-use super::commands::{ReasonArg, id_parser};
+use super::commands::ReasonArg;
 use super::value;
 
 /// Maximum number of events per call. This is the leader's limit, checked before the request is sent.
@@ -15,9 +16,9 @@ const MAX_EVENTS: i64 = 10_000;
 /// The subcommands of `metactl debug`.
 #[derive(Subcommand)]
 pub enum DebugCommand {
-    /// Write the state of the cluster and of every replica to a directory, for later analysis
+    /// Save the state, logs and metrics of every replica to a directory
     Bundle {
-        /// The output directory, which must not exist yet [default: metasrv-debug- and the time]
+        /// The output directory, which must not exist yet [default: metasrv-debug-TIME]
         #[arg(long, value_name = "DIR")]
         directory: Option<PathBuf>,
         /// Collect state and metrics twice, with this interval: 1s to 1h
@@ -40,8 +41,8 @@ pub struct TopArgs {
 /// The arguments of `metactl log-level`.
 #[derive(Args, Clone, PartialEq, Eq, Debug)]
 pub struct LogLevelArgs {
-    /// off, error, warn, info, debug, trace; or by module: info,metasrv::election=debug. Without it: show the
-    /// current level
+    /// One of off, error, warn, info, debug and trace, or levels by module, such as
+    /// info,metasrv::election=debug. Omit the level to show the current one
     #[arg(value_name = "LEVEL", value_parser = value::parse_log_filter)]
     pub filter: Option<String>,
     /// Time until the configured level is restored automatically: 1s to 24h
@@ -87,19 +88,19 @@ pub struct EventsArgs {
     /// Only events of these kinds, such as node_lost
     #[arg(long, value_name = "KIND,…", value_delimiter = ',')]
     pub kind: Vec<String>,
-    /// Only events caused by this user; metasrv: automatic decisions
+    /// Only events caused by this user. Automatic decisions have the name metasrv
     #[arg(long, value_name = "NAME")]
     pub actor: Option<String>,
     /// Print one line per event, instead of one per cause
     #[arg(long)]
     pub each: bool,
     /// Only events about this region
-    #[arg(long, value_name = "REGION", value_parser = id_parser())]
+    #[arg(long, value_name = "REGION", value_parser = region_id)]
     pub region: Option<u64>,
     /// Only events about this datanode
     #[arg(long, value_name = "NODE", value_parser = value::parse_node_id)]
     pub node: Option<u64>,
-    /// Maximum number of events, the latest ones: 1,000 by default, 10,000 with --since, 10 with --follow
+    /// Show only the latest N events [default: 1000; 10000 with --since; 10 with --follow]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=MAX_EVENTS))]
     pub limit: Option<u32>,
 }
@@ -110,7 +111,7 @@ pub enum HistoryCommand {
     /// Show which datanodes held a region, and for which periods
     Region {
         /// The region's id
-        #[arg(value_name = "REGION", value_parser = id_parser())]
+        #[arg(value_name = "REGION", value_parser = region_id)]
         region: u64,
         /// Only the datanode that held the region at this time: 14:03, "2026-12-18 14:03", 10m ago, or RFC
         /// 3339
@@ -125,7 +126,7 @@ pub enum WhyCommand {
     /// Explain a region's placement, and show where it would move
     Region {
         /// The region's id
-        #[arg(value_name = "REGION", value_parser = id_parser())]
+        #[arg(value_name = "REGION", value_parser = region_id)]
         region: u64,
     },
 }

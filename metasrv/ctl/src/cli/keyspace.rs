@@ -1,4 +1,4 @@
-//! Subcommands and flags of `metactl keyspace`, and the syntax of keys.
+//! Subcommands and flags of `metactl keyspace`.
 
 use clap::{ArgGroup, Args, Subcommand, ValueEnum};
 
@@ -12,16 +12,12 @@ const MAX_REGIONS: i64 = 10_000;
 /// Maximum weight of a keyspace. This is the leader's limit, checked before the request is sent.
 const MAX_WEIGHT: i64 = 10_000;
 
-/// A key from the command line, written as text or as `0x` and hexadecimal digits.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Key(pub Vec<u8>);
-
-impl std::str::FromStr for Key {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Key, String> {
-        metasrv_settings::value::key(text).map(Key)
-    }
+/// The `--text` flag of commands that take keys.
+#[derive(Args, Clone, Copy, PartialEq, Eq, Debug)]
+pub struct TextArg {
+    /// Take keys as literal text, even if they start with 0x or contain commas
+    #[arg(long)]
+    pub text: bool,
 }
 
 /// The subcommands of `metactl keyspace`.
@@ -31,7 +27,7 @@ pub enum KeyspaceCommand {
     Create(CreateKeyspace),
     /// List the keyspaces
     List(WatchArg),
-    /// Show the key range and datanode of each region of a keyspace
+    /// Show a keyspace's key ranges, their writers and load, and its hottest key
     Show {
         /// The keyspace's name
         #[arg(value_name = "NAME")]
@@ -40,20 +36,13 @@ pub enum KeyspaceCommand {
         #[command(flatten)]
         watch: WatchArg,
     },
-    /// Show the region and datanode that hold a key
-    Locate {
-        /// The keyspace's name
-        #[arg(value_name = "NAME")]
-        name: String,
-        /// Keys, as text or as 0x and hexadecimal digits
-        #[arg(value_name = "KEY", required = true)]
-        keys: Vec<Key>,
-    },
-    /// Split a region in two; its datanode continues to write to both
+    /// Show the region, datanode and writer of keys
+    Locate(LocateKeys),
+    /// Split a region in two. Both parts stay on the same datanode
     Split(SplitRegion),
     /// Merge two neighbouring regions into one
     Merge(MergeRegions),
-    /// Change a keyspace's zones and followers, and how its regions are split, moved and merged by load
+    /// Change a keyspace's zones, followers and automatic sharding
     Set(SetKeyspace),
     /// Show the next load-based splits, moves and merges, and what blocks further ones
     Advise {
@@ -64,7 +53,7 @@ pub enum KeyspaceCommand {
         #[command(flatten)]
         watch: WatchArg,
     },
-    /// Drop a keyspace and its regions; their data stays in the storage
+    /// Drop a keyspace and its regions. Their data stays in the storage
     Drop(DropKeyspace),
 }
 
@@ -72,7 +61,7 @@ pub enum KeyspaceCommand {
 #[derive(Args)]
 #[command(group = ArgGroup::new("kind").required(true))]
 pub struct CreateKeyspace {
-    /// The keyspace's name: letters (a to z), digits and hyphens, a letter first
+    /// The keyspace's name: lowercase letters, digits and hyphens, starting with a letter
     #[arg(value_name = "NAME")]
     pub name: String,
     /// Spread keys evenly over regions, by their hashes
@@ -85,9 +74,13 @@ pub struct CreateKeyspace {
     #[arg(long, value_name = "N", conflicts_with = "range")]
     #[arg(value_parser = clap::value_parser!(u32).range(1..=MAX_REGIONS))]
     pub regions: Option<u32>,
-    /// With --range: the first key of each region except the first, in ascending order
+    /// With --range: split points in ascending order. `--at g --at n` makes three regions: below g, from g
+    /// to n, and from n on
     #[arg(long, value_name = "KEY", num_args = 1.., conflicts_with = "hash")]
-    pub at: Vec<Key>,
+    pub at: Vec<String>,
+    /// Whether keys are literal text.
+    #[command(flatten)]
+    pub literal: TextArg,
     /// The new keyspace's sharding and placement settings.
     #[command(flatten)]
     pub settings: KeyspaceSettingsArgs,
@@ -100,6 +93,23 @@ pub struct CreateKeyspace {
     /// Skip the confirmation prompts
     #[arg(long)]
     pub yes: bool,
+}
+
+/// The arguments of `metactl keyspace locate`.
+#[derive(Args)]
+pub struct LocateKeys {
+    /// The keyspace's name
+    #[arg(value_name = "NAME")]
+    pub name: String,
+    /// Keys, as text or as 0x and hexadecimal digits [default: one key per line of standard input]
+    #[arg(value_name = "KEY")]
+    pub keys: Vec<String>,
+    /// Whether keys are literal text.
+    #[command(flatten)]
+    pub literal: TextArg,
+    /// Take the keys as hashes, such as the bounds that `keyspace show` prints for a hash keyspace
+    #[arg(long, conflicts_with = "text")]
+    pub hash: bool,
 }
 
 /// Whether regions are split, moved and merged by load.
@@ -123,10 +133,10 @@ pub struct KeyspaceSettingsArgs {
     #[arg(long, value_name = "N")]
     #[arg(value_parser = clap::value_parser!(u32).range(1..=MAX_WEIGHT))]
     pub weight: Option<u32>,
-    /// Split regions above this size, such as 10GiB; 0: no limit
+    /// Split regions above this size, such as 10GiB. 0 means no limit
     #[arg(long, value_name = "SIZE", value_parser = value::parse_size)]
     pub max_bytes: Option<u64>,
-    /// Place the keyspace's regions only in these zones; any: in all zones
+    /// Place the keyspace's regions only in these zones. `any` allows all zones
     #[arg(long, value_name = "ZONE,…", value_delimiter = ',')]
     pub zones: Option<Vec<String>>,
     /// Number of warm read-only copies of each region, on other datanodes: 0 to 4
@@ -137,6 +147,7 @@ pub struct KeyspaceSettingsArgs {
 /// The arguments of `metactl keyspace set`.
 #[derive(Args)]
 #[command(group = ArgGroup::new("what").required(true).multiple(true).args(["auto", "weight", "max_bytes", "zones", "followers"]))]
+#[command(override_usage = "metactl keyspace set [OPTIONS] <NAME>")]
 pub struct SetKeyspace {
     /// The keyspace's name
     #[arg(value_name = "NAME")]
@@ -159,12 +170,16 @@ pub struct SplitRegion {
     /// The keyspace's name
     #[arg(value_name = "NAME")]
     pub name: String,
-    /// The first key of the new region; in a hash keyspace, 0x and sixteen digits of a hash
+    /// The first key of the new region. A hash keyspace hashes a text key, and takes 0x and 16 digits as a
+    /// hash
     #[arg(long, value_name = "KEY", group = "where")]
-    pub at: Option<Key>,
+    pub at: Option<String>,
+    /// Whether the key is literal text.
+    #[command(flatten)]
+    pub literal: TextArg,
     /// Split this region at the key that halves its load
     #[arg(long, value_name = "ID", group = "where")]
-    #[arg(value_parser = clap::value_parser!(u64).range(1..))]
+    #[arg(value_parser = metasrv_settings::value::region_id)]
     pub region: Option<u64>,
     /// The reason to record in the event log.
     #[command(flatten)]
@@ -180,9 +195,13 @@ pub struct MergeRegions {
     /// The keyspace's name
     #[arg(value_name = "NAME")]
     pub name: String,
-    /// The first key of the region to merge away: the preceding region takes over its keys
+    /// The bound to remove, from the column FROM of `keyspace show`. The region before it takes over the
+    /// keys
     #[arg(long, value_name = "KEY")]
-    pub at: Key,
+    pub at: String,
+    /// Whether the key is literal text.
+    #[command(flatten)]
+    pub literal: TextArg,
     /// The reason to record in the event log.
     #[command(flatten)]
     pub why: ReasonArg,
@@ -203,20 +222,4 @@ pub struct DropKeyspace {
     /// Skip the confirmation prompt
     #[arg(long)]
     pub yes: bool,
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_key_is_text_or_hexadecimal_digits() {
-        let key = |text: &str| text.parse::<Key>().map(|key| key.0);
-        assert_eq!(key("user-17"), Ok(b"user-17".to_vec()));
-        assert_eq!(key("0x00Ff"), Ok(vec![0, 255]));
-        assert_eq!(key(""), Ok(Vec::new()));
-        for wrong in ["0x", "0x1", "0xzz", "0x+1", "0xää"] {
-            assert!(key(wrong).is_err(), "{wrong}");
-        }
-    }
 }

@@ -6,6 +6,7 @@
 mod cert;
 mod commands;
 mod global;
+mod help;
 mod incident;
 mod keyspace;
 mod parse;
@@ -27,8 +28,8 @@ pub use commands::{
 pub use global::{GlobalArgs, TlsFlags};
 pub use incident::{DebugCommand, EventsArgs, HistoryCommand, LogLevelArgs, LogsArgs, TopArgs, WhyCommand};
 pub use keyspace::{
-    AutoMode, CreateKeyspace, DropKeyspace, Key, KeyspaceCommand, KeyspaceSettingsArgs, MergeRegions,
-    SetKeyspace, SplitRegion,
+    AutoMode, CreateKeyspace, DropKeyspace, KeyspaceCommand, KeyspaceSettingsArgs, LocateKeys, MergeRegions,
+    SetKeyspace, SplitRegion, TextArg,
 };
 use metasrv_base::config::setting::StoreFlags;
 pub use metasrv_report::table::Format;
@@ -36,15 +37,10 @@ pub use parse::{ParsedCli, command, parse};
 pub use snapshot::{Restore, SnapshotCommand};
 pub use value::normalize_globals;
 
-/// The list of exit codes, shown at the end of the help for authors of scripts.
-const EXIT_CODES: &str = "\
-Exit codes: 0 done, 1 failed, 2 wrong usage, 3 no replica reachable, 4 not found, 5 refused by a safety check,
-            6 timed out waiting, 10 unhealthy (regions without a writer, findings of fsck and doctor)";
-
 /// The command line of `metactl`.
 #[derive(Parser)]
 #[command(name = "metactl", version = metasrv_settings::build::version_with_commit())]
-#[command(about = "Inspect and operate a metasrv cluster", after_help = EXIT_CODES)]
+#[command(about = "Inspect and operate a metasrv cluster")]
 #[command(subcommand_required = true, arg_required_else_help = true)]
 pub struct Cli {
     /// Flags that every command accepts.
@@ -58,13 +54,17 @@ pub struct Cli {
 /// The top-level commands of `metactl`.
 #[derive(Subcommand)]
 pub enum Command {
-    /// Show the cluster's health on one screen: exit code 10 if unhealthy
+    /// Show the cluster's health, and the cure if it is unhealthy
+    ///
+    /// Exits with 10 if the cluster is unhealthy.
     Status(WatchArg),
-    /// Show the busiest datanodes, the leader and etcd, live on a terminal
+    /// Show the hottest key and the busiest regions and datanodes
     Top(TopArgs),
-    /// Run all health checks and suggest fixes: exit code 10 on a fault
+    /// Run all health checks, and suggest fixes
+    ///
+    /// Exits with 10 if a check finds a fault.
     Doctor,
-    /// Serve the web console locally with your permissions, and print its link
+    /// Serve the web console on this machine, with your permissions
     Console,
     /// Inspect the replicas of metasrv
     Member {
@@ -78,7 +78,7 @@ pub enum Command {
         #[command(subcommand)]
         command: LeaderCommand,
     },
-    /// Inspect datanodes and frontends, drain a datanode, announce a restart
+    /// Inspect, cordon, drain or remove datanodes
     Node {
         /// The `node` subcommand to run.
         #[command(subcommand)]
@@ -90,7 +90,7 @@ pub enum Command {
         #[command(subcommand)]
         command: RegionCommand,
     },
-    /// Inspect, create, configure or drop keyspaces; split or merge their regions
+    /// Manage keyspaces, locate keys, and split or merge regions
     Keyspace {
         /// The `keyspace` subcommand to run.
         #[command(subcommand)]
@@ -108,7 +108,7 @@ pub enum Command {
         #[command(subcommand)]
         command: FailoverCommand,
     },
-    /// Let writes continue without metasrv, if the storage rejects stale writers
+    /// Switch fencing mode, in which writes continue without metasrv
     Fencing {
         /// The `fencing` subcommand to run.
         #[command(subcommand)]
@@ -157,8 +157,10 @@ pub enum Command {
         #[command(subcommand)]
         command: PlanCommand,
     },
-    /// Check the stored metadata for consistency: exit code 10 on findings. Uses a replica, or reads the
-    /// store directly if one is named
+    /// Check the stored metadata for consistency
+    ///
+    /// Uses a replica, or reads the store directly if a flag names one. Exits with 10 if records are
+    /// inconsistent.
     Fsck(Box<StoreFlags>),
     /// Back up and restore the metadata store
     Snapshot {
@@ -176,7 +178,9 @@ pub enum Command {
     Logs(LogsArgs),
     /// Change the log level of every replica temporarily
     LogLevel(LogLevelArgs),
-    /// Wait for a condition: exit code 6 if it is not met within --timeout
+    /// Wait until the cluster is healthy, has a leader, or is idle
+    ///
+    /// Exits with 6 if the condition is not met within --timeout.
     Wait {
         /// The condition to wait for
         #[arg(long = "for", value_enum, value_name = "CONDITION")]

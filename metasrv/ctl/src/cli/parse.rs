@@ -1,21 +1,11 @@
-//! Parses the command line. Adds shorthands, aliases, `--dry-run` and grouped help to the derived clap
-//! definition.
+//! Parses the command line. Adds shorthands, aliases and `--dry-run` to the derived clap definition.
 
 use std::ffi::OsString;
-use std::fmt::Write as _;
 
 use clap::parser::ValueSource;
 use clap::{Arg, ArgAction, CommandFactory as _, FromArgMatches as _};
 
-use super::{Cli, Command};
-
-/// The headings of the top-level help, with their commands. Every command must appear under exactly one.
-const HELP_GROUPS: [(&str, &str); 4] = [
-    ("Look", "status top console member route events history why plan"),
-    ("Change", "node region keyspace leader balance rebalance procedure fencing"),
-    ("In an incident", "doctor failover maintenance logs log-level debug fsck snapshot"),
-    ("For scripts", "wait cert completions"),
-];
+use super::{Cli, Command, SnapshotCommand, help};
 
 /// Subcommands that get a client-side `--dry-run` flag. Commands such as `rebalance` define their own.
 const DRY_RUN_COMMANDS: [&str; 9] =
@@ -36,7 +26,7 @@ pub struct ParsedCli {
     pub cli: Cli,
     /// Whether to only print what the command would do.
     pub dry_run: bool,
-    /// Whether the command may fall back to a playground: it is read-only, and no replica address was given.
+    /// Whether the command may fall back to a playground: it calls a replica, and no replica address was given.
     pub may_use_playground: bool,
 }
 
@@ -45,26 +35,29 @@ pub struct ParsedCli {
 /// # Errors
 /// Returns the text to print instead of running a command: a usage error, the help or the version.
 pub fn parse(words: Vec<OsString>) -> Result<ParsedCli, clap::Error> {
-    let matches = command().try_get_matches_from(expand_shorthands(words))?;
+    let matches = help::add_to(command()).try_get_matches_from(expand_shorthands(join_node_names(words)))?;
     let path = || std::iter::successors(matches.subcommand(), |(_, matches)| matches.subcommand());
     let cli = Cli::from_arg_matches(&matches)?;
-    let is_read_only = path().any(|(word, _)| READ_ONLY_COMMANDS.contains(&word))
-        || matches!(cli.command, Command::Balance { command: None });
+    let uses_replicas = match &cli.command {
+        Command::Snapshot { command } => matches!(command, SnapshotCommand::Confirm { .. }),
+        Command::Fsck(store) => !store.are_given(),
+        _ => true,
+    };
     Ok(ParsedCli {
         cli,
         dry_run: path().any(|(_, matches)| matches!(matches.try_get_one("dry-run"), Ok(Some(true)))),
-        may_use_playground: is_read_only
+        may_use_playground: uses_replicas
             && matches.value_source("metasrv") == Some(ValueSource::DefaultValue),
     })
 }
 
-/// Builds the complete clap definition, with aliases, `--dry-run` flags and grouped help.
+/// Builds the clap definition, with aliases and `--dry-run` flags.
 pub fn command() -> clap::Command {
     let dry_run = Arg::new("dry-run")
         .long("dry-run")
         .action(ArgAction::SetTrue)
-        .help("Say what it would do, and change nothing");
-    let command = Cli::command().mut_subcommands(|first| {
+        .help("Show what the command would do, and change nothing");
+    Cli::command().mut_subcommands(|first| {
         let changes = !READ_ONLY_COMMANDS.contains(&first.get_name());
         first.mut_subcommands(|second| {
             let has_dry_run = changes && DRY_RUN_COMMANDS.contains(&second.get_name());
@@ -73,16 +66,41 @@ pub fn command() -> clap::Command {
                 .find(|it| it.0 == second.get_name());
             second.aliases(alias.map(|it| it.1)).args(has_dry_run.then(|| dry_run.clone()))
         })
-    });
-    let mut help = "{about-with-newline}\n{usage-heading} {usage}\n\nCommands:\n".to_owned();
-    for (title, names) in HELP_GROUPS {
-        // Writing to a `String` cannot fail.
-        let _ = writeln!(help, " {title}:");
-        for first in names.split(' ').filter_map(|name| command.find_subcommand(name)) {
-            let _ = writeln!(help, "  {:<12} {}", first.get_name(), first.get_about().unwrap_or_default());
+    })
+}
+
+/// Joins `datanode 3`, typed without quotes, into one word where a datanode's id is expected.
+fn join_node_names(mut words: Vec<OsString>) -> Vec<OsString> {
+    const BEFORE_NODE: [&str; 10] = [
+        "show",
+        "describe",
+        "cordon",
+        "uncordon",
+        "drain",
+        "decommission",
+        "restarting",
+        "--node",
+        "--on",
+        "--to",
+    ];
+    let is_split_name = |three: &[OsString]| match three {
+        [before, noun, id] => {
+            BEFORE_NODE.iter().any(|word| before == word)
+                && noun == "datanode"
+                && id.to_str().is_some_and(|id| id.parse::<u64>().is_ok())
+        }
+        _ => false,
+    };
+    // In `keyspace` commands, the same words can be keys.
+    if !words.iter().any(|word| word == "keyspace" || word == "keyspaces")
+        && let Some(at) = words.windows(3).position(is_split_name)
+    {
+        let id = words.remove(at + 2);
+        if let Some(noun) = words.get_mut(at + 1) {
+            noun.push(id);
         }
     }
-    command.help_template(help + "\nFlags of every command:\n{options}{after-help}")
+    words
 }
 
 /// Expands shorthands: `drain 3` becomes `node drain 3`, and `ls nodes` becomes `node ls`.
@@ -149,15 +167,22 @@ mod tests {
     fn a_dry_run_is_told_from_the_command_itself() {
         for line in ["drain 3", "move 7", "region drop 7", "keyspace drop a", "leader transfer"] {
             let [real, dry] = ["", " --dry-run"].map(|flag| parse(words(&format!("{line}{flag}"))).unwrap());
-            assert!(!real.dry_run && !real.may_use_playground && dry.dry_run, "{line}");
+            assert!(!real.dry_run && dry.dry_run, "{line}");
         }
     }
 
     #[test]
-    fn the_help_has_every_command() {
-        let help = command().render_help().to_string();
-        for first in Cli::command().get_subcommands() {
-            assert_eq!(help.matches(&format!("\n  {} ", first.get_name())).count(), 1, "{help}");
+    fn a_datanode_is_named_in_any_printed_form() {
+        let named = |line: &str| match parse(words(line)).ok()?.cli.command {
+            Command::Node { command: crate::cli::NodeCommand::Show { which, .. } } => Some(which.to_string()),
+            _ => None,
+        };
+        for line in ["node show datanode 3", "describe datanode 3", "node show datanode-0/3"] {
+            assert_eq!(named(line).as_deref(), Some("3"), "{line}");
         }
+        for line in ["node show datanode-7/3", "node show 3 --cluster 7", "node show 7/3 --cluster 7"] {
+            assert_eq!(named(line).as_deref(), Some("3 --cluster 7"), "{line}");
+        }
+        assert_eq!(named("node show datanode-7/3 --cluster 8"), None);
     }
 }

@@ -21,15 +21,21 @@ pub enum SnapshotCommand {
         #[command(flatten)]
         store: StoreFlags,
     },
-    /// Show a snapshot's contents: exit code 1 if the file is damaged, 10 if its records are inconsistent
+    /// Verify a snapshot, and show its contents
+    ///
+    /// Exits with 1 if the file is damaged, and with 10 if its records are inconsistent.
     Show {
         /// The snapshot file; `-` is stdin
         #[arg(value_name = "FILE")]
         file: PathBuf,
     },
-    /// Restore the store from a snapshot while no replica runs; run it again to resume an interrupted restore
+    /// Restore the metadata from a snapshot
+    ///
+    /// Stop all replicas first. If the restore is interrupted, run it again.
     Restore(Box<Restore>),
-    /// Confirm a restore: serve held keys with the values that the storage still has, and clear the warnings
+    /// Release the keys that are held after a restore, and clear its warnings
+    ///
+    /// The keys are served with the values that the storage still has.
     Confirm {
         /// List the held keys and the warnings, and change nothing
         #[arg(long = "dry-run")]
@@ -52,7 +58,7 @@ pub struct Restore {
     /// Replace everything that the store holds under this prefix
     #[arg(long)]
     pub replace: bool,
-    /// Replace the data even though it belongs to this other installation, as `metactl status` shows its id
+    /// Replace the data even though it belongs to another installation, which has this id
     #[arg(long, value_name = "HEX", requires = "replace", value_parser = value::parse_installation)]
     pub replace_installation: Option<u64>,
     /// Restore the snapshot even if its records are inconsistent

@@ -81,7 +81,7 @@ const CENTURY: Duration = Duration::from_secs(100 * 365 * 24 * 60 * 60);
 pub fn parse_timeout(text: &str) -> Result<Duration, String> {
     match value::duration(text)? {
         Duration::ZERO => Err("must be more than zero".to_owned()),
-        timeout if timeout > MAX_TIMEOUT => Err("must not be longer than a day".to_owned()),
+        timeout if timeout > MAX_TIMEOUT => Err("must be at most a day".to_owned()),
         timeout => Ok(timeout),
     }
 }

@@ -26,7 +26,7 @@ pub async fn drain(session: Session, drain: DrainArgs) -> Result<(), Failure> {
     let session = if drain.wait { session.with_long_timeout() } else { session };
     let operations = session.operations();
     let begin = operations.drain_node(request(drain.which, drain.why.reason, false));
-    let advice = "`metactl procedure list` tells whether it began; look before you repeat it.";
+    let advice = "Before you retry, run `metactl procedure list` to check whether the drain started.";
     let answer = session.run_change(begin, advice).await?;
     let work = ProcedureRef::Drain { id: answer.procedure_id };
     let planned = answer.moves.iter().map(|planned| planned.region_id);
@@ -41,7 +41,7 @@ pub async fn drain(session: Session, drain: DrainArgs) -> Result<(), Failure> {
     // The datanode is also empty if its regions were failed over, or if a target failed after it got the route.
     wait_for_writers(&session, work, async || poll_writable(&session, &regions).await).await?;
     print_stderr(&format!(
-        "datanode {} is empty, and takes no regions until: metactl node uncordon {}",
+        "datanode {} is empty and cordoned. To place regions on it again, run `metactl node uncordon {}`",
         drain.which.node, drain.which
     ));
     Ok(())

@@ -99,7 +99,7 @@ pub async fn cordon(
     session.run_change(operations.cordon_node(request), &verify_advice(which)).await?;
     if !cordoned && matches!(session.format, Format::Table | Format::Wide) {
         print_stderr(&format!(
-            "datanode {node_id} takes regions again; `metactl balance show` lists the next moves"
+            "datanode {node_id} accepts regions again. `metactl balance show` lists the next moves"
         ));
     }
     print_one(&CordonRow { node_id, cluster_id, cordoned }, session.format)
@@ -110,7 +110,7 @@ pub async fn decommission(session: &Session, decommission: DecommissionArgs) -> 
     let NodeArg { node: node_id, cluster: cluster_id } = decommission.which;
     let request = DecommissionNodeRequest { node_id, cluster_id, reason: decommission.why.reason };
     let operations = session.operations();
-    let advice = "`metactl node list` tells whether it is gone.";
+    let advice = "`metactl node list` shows whether the datanode was removed.";
     session.run_change(operations.decommission_node(request), advice).await?;
     print_one(&DecommissionRow { node_id, cluster_id, decommissioned: true }, session.format)
 }
@@ -137,7 +137,7 @@ pub fn millis(duration: Duration) -> u64 {
 }
 
 fn verify_advice(which: NodeArg) -> String {
-    format!("`metactl node show {which}` tells whether it was done.")
+    format!("`metactl node show {which}` shows whether the change took effect.")
 }
 
 #[cfg(test)]

@@ -58,7 +58,9 @@ impl Row for DropRow {
 pub async fn migrate(session: &Session, migrate: MigrateArgs) -> Result<(), Failure> {
     let MigrateArgs { region, to, why, wait } = migrate;
     let request = MigrateRegionRequest { region_id: region, to_node: to, reason: why.reason };
-    let advice = format!("`metactl region show {region}` tells whether it moves; look before you repeat it.");
+    let advice = format!(
+        "Before you retry, run `metactl region show {region}` to check whether the region is moving."
+    );
     let operations = session.operations();
     let begun = session.run_change(operations.migrate_region(request), &advice).await?;
     let row = MigrationRow {
@@ -70,7 +72,7 @@ pub async fn migrate(session: &Session, migrate: MigrateArgs) -> Result<(), Fail
     // Print before waiting: the user needs the procedure id without `--wait`, and if the wait fails.
     print_one(&row, session.format)?;
     if let Some(node) = to {
-        super::pin::print_pin_note(session, "--to", node);
+        super::pin::print_pin_note_for(session, "--to", node, &[region]);
     }
     let work = ProcedureRef::Migration { id: begun.procedure_id, region };
     if !wait {
@@ -84,16 +86,16 @@ pub async fn migrate(session: &Session, migrate: MigrateArgs) -> Result<(), Fail
             let what =
                 format!("region {region} did not stay on datanode {}: {}", begun.to_node, cell(&problem));
             return Err(Failure::new(Exit::Failed, what)
-                .with_advice(format!("`metactl why region {region}` shows where it is now.")));
+                .with_advice(format!("`metactl why region {region}` shows where the region is now.")));
         }
-        (Some(home), _) => print_stderr(&format!("region {region} is on datanode {home} now")),
-        (None, _) => print_stderr(&format!("region {region} has moved, and was merged or dropped since")),
+        (Some(home), _) => print_stderr(&format!("region {region} is now writable on datanode {home}")),
+        (None, _) => print_stderr(&format!("region {region} moved, and was then merged or dropped")),
     }
     Ok(())
 }
 
 /// Returns the datanode of a region once the region is writable, or `None` if the region no longer exists.
-async fn poll_writer(session: &Session, region: u64) -> Result<PollResult<Option<u64>>, ClientError> {
+pub async fn poll_writer(session: &Session, region: u64) -> Result<PollResult<Option<u64>>, ClientError> {
     let found = match session.operations_for_poll().explain_region(region).await {
         Err(ClientError::NotFound(_)) => return Ok(PollResult::Ready(None)),
         found => found?,
@@ -117,7 +119,7 @@ async fn poll_writer(session: &Session, region: u64) -> Result<PollResult<Option
 /// Drops a region, and prints its last epoch.
 pub async fn drop(session: &Session, drop: DropRegionArgs) -> Result<(), Failure> {
     let request = DropRegionRequest { region_id: drop.region, reason: drop.why.reason };
-    let advice = format!("`metactl region show {}` tells whether it is still there.", drop.region);
+    let advice = format!("`metactl region show {}` shows whether the region still exists.", drop.region);
     let operations = session.operations();
     let dropped = session.run_change(operations.drop_region(request), &advice).await?;
     print_one(&DropRow { region_id: drop.region, epoch: dropped.epoch, dropped: true }, session.format)

@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use metasrv_base::format::format_count as count_of;
 use metasrv_proto::admin::{AcceptLossRequest, RegionLoss};
 use metasrv_report::text::{Timestamp, cell, format_count, unless_zero};
 use serde::Serialize;
@@ -50,7 +51,7 @@ impl Row for LossRow {
             cell: |row, _| row.last_node_id.to_string(),
         },
         Column {
-            title: "HEARD",
+            title: "LAST SEEN",
             visibility: Visibility::Always,
             cell: |row, now| row.last_node_heard.age(now),
         },
@@ -65,12 +66,12 @@ impl Row for LossRow {
             cell: |row, _| row.epoch.to_string(),
         },
         Column {
-            title: "BEGINS ANEW ON",
+            title: "REOPENS ON",
             visibility: Visibility::Always,
             cell: |row, _| format_count(row.to_node_id),
         },
         Column {
-            title: "NOT GIVEN UP, BECAUSE",
+            title: "REFUSAL",
             visibility: Visibility::Always,
             cell: |row, _| cell(row.refusal.as_deref().unwrap_or_default()),
         },
@@ -98,13 +99,13 @@ impl LossRow {
 pub async fn accept(session: &Session, accept: AcceptLossArgs) -> Result<(), Failure> {
     let AcceptLossArgs { regions, reason, dry_run } = accept;
     let request = AcceptLossRequest { region_ids: regions, reason, dry_run };
-    let advice = "`metactl events` tells whether it was done; look before you repeat it.";
+    let advice = "Before you retry, run `metactl events --kind region_loss_accepted` to check whether the loss was accepted.";
     let mut losses =
         session.run_change(session.operations().accept_loss(request.clone()), advice).await?.regions;
     let waits = |loss: &&RegionLoss| loss.retry && !dry_run;
     if let Some(loss) = losses.iter().find(waits) {
         print_stderr(&format!(
-            "waiting, with the failover of region {} held: {}",
+            "waiting: the failover of region {} is on hold: {}",
             loss.region_id, loss.refusal
         ));
     }
@@ -126,11 +127,16 @@ pub async fn accept(session: &Session, accept: AcceptLossArgs) -> Result<(), Fai
     }
     let rows: Vec<LossRow> = losses.into_iter().map(|loss| LossRow::from_loss(loss, dry_run)).collect();
     print_list(&rows, session.format)?;
-    match rows.iter().filter(|row| row.refusal.is_some()).count() {
-        0 => Ok(()),
-        refused => {
-            let what = format!("{refused} of {} regions are not given up", rows.len());
-            Err(Failure::new(Exit::Refused, what).with_advice("The last column says why."))
+    match rows.iter().find_map(|row| Some((row.region_id, row.refusal.as_deref()?))) {
+        None if dry_run => Ok(()),
+        None => {
+            print_stderr(&format!("accepted the data loss of {}", count_of(rows.len(), "region")));
+            Ok(())
+        }
+        Some((region, why)) => {
+            let refused = rows.iter().filter(|row| row.refusal.is_some()).count();
+            let what = format!("the leader refused {refused} of {}", count_of(rows.len(), "region"));
+            Err(Failure::new(Exit::Refused, what).with_advice(format!("Region {region}: {}", cell(why))))
         }
     }
 }

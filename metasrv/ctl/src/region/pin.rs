@@ -63,11 +63,23 @@ pub async fn unpin(session: &Session, unpin: UnpinArgs) -> Result<(), Failure> {
     print_list(&rows, session.format)
 }
 
-/// Prints a note that `flag` pins regions to a datanode. JSON output gets no note.
+/// Prints a note that `flag` pins regions to a datanode, for a caller that has no region ids.
 pub fn print_pin_note(session: &Session, flag: &str, node: u64) {
+    print_pin_note_for(session, flag, node, &[]);
+}
+
+/// Prints a note that `flag` has pinned `regions` to a datanode. JSON output gets no note.
+pub fn print_pin_note_for(session: &Session, flag: &str, node: u64, regions: &[u64]) {
+    /// Number of ids that fit into a command on one line.
+    const MAX_NAMED: usize = 8;
+    let ids = match regions.len() {
+        1..=MAX_NAMED => regions.iter().map(u64::to_string).collect::<Vec<_>>().join(" "),
+        _ => "REGION…".to_owned(),
+    };
+    let subject = if regions.len() == 1 { "the region" } else { "the regions" };
     if matches!(session.format, Format::Table | Format::Wide) {
         print_stderr(&format!(
-            "{flag} pins to datanode {node}: no automatic move by count until `metactl region unpin REGION`"
+            "note: {flag} pins {subject} to datanode {node}. To allow automatic balancing, run `metactl region unpin {ids}`"
         ));
     }
 }
