@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use metasrv_core::time::BootTime;
 use metasrv_proto::admin;
+use metasrv_settings::shell;
 use parking_lot::{Mutex, MutexGuard};
 
 /// Time after which a condition expires unless it is raised again. A rejected datanode retries every few
@@ -43,7 +44,7 @@ impl Severity {
 }
 
 macro_rules! kinds {
-    ($($(#[$meta:meta])* $kind:ident = $name:literal $severity:ident $remedy:literal;)*) => {
+    ($($(#[$meta:meta])* $kind:ident = $name:literal $severity:ident $title:literal $remedy:literal;)*) => {
         /// The kinds of conditions. Their names are stable, and `docs/runbook.md` has a row for each.
         #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
         pub enum Kind {
@@ -64,6 +65,11 @@ macro_rules! kinds {
                 match self { $(Kind::$kind => Severity::$severity),* }
             }
 
+            /// Returns the message with which the condition is logged.
+            pub fn title(self) -> &'static str {
+                match self { $(Kind::$kind => $title),* }
+            }
+
             /// Returns advice for the operator on how to fix the condition.
             pub fn remedy(self) -> &'static str {
                 match self { $(Kind::$kind => $remedy),* }
@@ -75,97 +81,178 @@ macro_rules! kinds {
 kinds! {
     /// Datanodes of another installation are trying to connect.
     OtherInstallation = "other_installation" Bad
-        "Is etcd empty, or another one? Bring its content back: `metactl snapshot restore FILE`, docs/backup.md. A datanode that is to begin anew here needs an empty --data directory.";
+        "node belongs to another installation"
+        "If etcd was emptied or replaced, stop all replicas and restore a snapshot with `metactl snapshot \
+         restore` (docs/backup.md). Otherwise, point the node at its own cluster, or restart it with an empty \
+         --data directory to join this one.";
     /// The store has no installation record, although an installation is known to exist.
     InstallationMissing = "installation_missing" Bad
-        "Does --etcd-endpoints name the right etcd, and --prefix the right prefix? Lost data comes back by `metactl snapshot restore FILE`. To begin anew: `metasrv serve --new-installation`.";
+        "installation is missing from the store"
+        "If --etcd-endpoints or --prefix is wrong, correct it. If etcd lost its data, stop all replicas and \
+         restore a snapshot with `metactl snapshot restore` (docs/backup.md). To discard the old cluster \
+         instead, restart the replicas with --new-installation.";
     /// Two live processes use one node id.
     DuplicateNodeId = "duplicate_node_id" Bad
-        "Give one of the two another --node-id and an empty --data directory of its own.";
+        "two datanodes use the same id"
+        "Stop one of the two processes, or restart it with an unused --node-id and its own empty --data \
+         directory.";
     /// Two replicas use the same name.
     DuplicateReplicaName = "duplicate_replica_name" Warning
-        "Give each replica a --name of its own.";
+        "two replicas use the same name or address"
+        "Restart one of the two replicas with its own --name and --advertise-addr.";
     /// Fencing is on, but a replica of an older version that does not support it could become leader.
     ReplicaTooOld = "replica_too_old" Warning
-        "Upgrade this replica, or run `metactl fencing off` before it leads.";
+        "replica is too old for fencing mode"
+        "Upgrade or stop the older replica, or switch fencing mode off before that replica leads.";
     /// A replica cannot be reached at its advertised address.
     UnreachableAddress = "unreachable_address" Bad
-        "Correct --advertise-addr of this replica: nodes and other replicas must reach it there, and no other process.";
+        "replica is unreachable at its advertised address"
+        "Restart the replica with an --advertise-addr at which datanodes and the other replicas can reach it.";
     /// Datanodes do not report which storage holds their regions.
     StorageNotNamed = "storage_not_named" Warning
-        "Implement RegionServer::storage in the embedder: without it, a region may move to a node that does not have its data.";
+        "datanodes do not report their storage"
+        "Implement RegionServer::storage in the embedder. Without it, a region can move to a datanode that \
+         lacks its data.";
     /// Regions cannot fail over, because no live datanode has their storage.
     StorageMissing = "storage_missing" Bad
-        "Start a datanode that has this storage. Is the data lost for good: `metactl region accept-loss REGION --dry-run`.";
+        "no live datanode has the storage of some regions"
+        "Start a datanode with that storage. If the storage is lost for good, `metactl region accept-loss` \
+         reopens the regions without their data.";
     /// A datanode cannot open regions.
     OpeningsFail = "openings_fail" Bad
-        "The datanode's log says why: a full or failing disk, mostly. `metactl why region REGION` has its last error.";
+        "datanode cannot open regions"
+        "Fix the error that the datanode reports, usually a full or failing disk. The regions then open \
+         automatically.";
     /// The store rejects writes, or is unusable.
     StoreFailed = "store_failed" Bad
-        "Free space on the disk of the store, and look at its log. Writes go on by themselves when the disk does.";
+        "metadata store rejects writes"
+        "Free space on the disk of the embedded store, or repair the disk. Writes then resume automatically.";
     /// etcd denies this replica's requests.
     StoreRefuses = "store_refuses" Bad
-        "etcd's role must allow reading and writing below the prefix: docs/etcd.md, Authentication.";
+        "etcd denies the replica's requests"
+        "Correct the replica's etcd credentials, or grant its etcd role readwrite on the prefix \
+         (docs/etcd.md, Authentication).";
     /// The etcd version has known bugs that affect leader election.
     EtcdVersion = "etcd_version" Warning
-        "Upgrade etcd: docs/etcd.md, Versions.";
+        "etcd version has known bugs"
+        "Upgrade etcd to 3.4.42, 3.5.28, 3.6.9 or a later patch release before production use.";
     /// A stored record is corrupt, so the object that it describes is ignored.
     RecordUnreadable = "record_unreadable" Bad
-        "Something else than metasrv wrote there. Put the record right or delete it, then run `metactl leader transfer`; a single replica is restarted.";
+        "stored record is corrupt"
+        "Repair or delete the record in the store. Then reload the records with `metactl leader transfer`, or \
+         restart the replica if there is only one.";
     /// No more connections can be accepted.
     ConnectionsExhausted = "connections_exhausted" Bad
-        "Raise the limit of open files of this process (ulimit -n, LimitNOFILE), or find who opens so many connections.";
+        "replica cannot accept more connections"
+        "Restart the replica with a higher limit of open files (ulimit -n, LimitNOFILE), or stop the client \
+         that opens the connections.";
     /// The configured endpoints belong to different etcd clusters.
     EtcdClusterMismatch = "etcd_cluster_mismatch" Bad
+        "etcd endpoints belong to different clusters"
         "List only the members of one etcd cluster in --etcd-endpoints, and restart the replica.";
     /// Two live datanodes report one storage id on different file systems.
     StorageCopied = "storage_copied" Warning
-        "Mount the original storage on this datanode and restart it. To use the copy as a separate storage, start with an empty directory.";
+        "datanode runs on a copy of a storage"
+        "Mount the original storage on this datanode and restart it. To use the copy as a separate storage, \
+         start with an empty directory.";
     /// The regions of one keyspace are in several storages.
     KeyspaceSpansStorages = "keyspace_spans_storages" Warning
-        "If the datanodes run different services, let each name its keyspaces (`datanode run --keyspaces NAME`), and create the keyspace again.";
+        "keyspace has regions in several storages"
+        "If the datanodes run different services, start each with --keyspaces and the names of its own \
+         keyspaces. Then create the keyspace again.";
     /// No other datanode could take these regions in a failover.
     NoSuccessor = "no_successor" Warning
-        "Start another datanode with the same storage, or correct the zones: `metactl keyspace set NAME --zones ZONES`.";
+        "regions have no failover target"
+        "Start another datanode with the same storage, in a zone that the regions may use.";
     /// Regions are on datanodes outside their keyspace's zones.
     OutsideZones = "outside_zones" Warning
-        "Correct the zones with `metactl keyspace set NAME --zones ZONES`, or move the regions with `metactl region migrate REGION`.";
+        "regions are outside their keyspace's zones"
+        "Start a datanode in one of the keyspace's zones, and migrate the regions to it. Alternatively, allow \
+         every zone.";
     /// The leader cannot connect to the port of a datanode that sends heartbeats.
     PortUnreachable = "port_unreachable" Warning
-        "Check that the datanode listens on its advertised address, and that clients and every replica may connect to it.";
+        "leader cannot connect to a datanode's port"
+        "Correct the datanode's --advertise-addr, or open that port to clients and to every replica.";
     /// A datanode has failed five storage checks in a row.
     NodeImpaired = "node_impaired" Warning
-        "Restore the datanode's access to its storage. `metactl node show NODE` has the last error.";
+        "datanode is impaired"
+        "Restore the datanode's access to its storage, or stop the datanode so that its regions fail over.";
     /// Writes of a datanode have begun, and none of a region has ended for five seconds.
     WritesStuck = "writes_stuck" Warning
-        "Check the datanode's storage and log. To move its regions, stop the datanode.";
+        "datanode has stuck writes"
+        "Repair the datanode's storage, or stop the datanode so that its regions fail over.";
     /// At least half of a storage's datanodes fail their storage checks.
     StorageDown = "storage_down" Warning
-        "Repair the storage. If the other datanodes can carry the load, move the regions to them: `metactl failover resume --for 10m`.";
+        "storage is down"
+        "Repair the storage, or the network to it. Override the brake only if the other datanodes reach the \
+         storage and can carry the load.";
     /// The planner has moves, but only advises.
     FleetUneven = "fleet_uneven" Warning
-        "Run `metactl balance on`. `metactl balance show` lists the moves, and `metactl balance off` ends this warning.";
+        "regions are spread unevenly over the datanodes"
+        "Switch balancing on to move the regions, or off to keep them in place and end this warning.";
     /// Datanodes stay uneven, because each possible move would take a group out of a zone or host.
     BalanceBlocked = "balance_blocked" Warning
-        "Add datanodes to the zones or hosts that have the fullest ones. `metactl balance show` names them.";
+        "zones or hosts prevent balancing"
+        "Add datanodes to the zones or hosts whose datanodes hold the most regions.";
     /// Regions have fewer warm followers than their settings ask for.
     FollowersMissing = "followers_missing" Warning
-        "Start the absent datanodes, or add one with the same storage. `metactl why region REGION` shows a region's followers and their errors.";
+        "regions have fewer warm followers than wanted"
+        "Start the absent datanodes, or add a datanode with the same storage.";
     /// Followers are wanted, but a replica of an older version that ignores them could become leader.
     FollowersUnsupported = "followers_unsupported" Warning
-        "Upgrade this replica. While it leads, datanodes close their followers.";
+        "replica is too old for followers"
+        "Upgrade or stop the older replica. While that replica leads, datanodes close their followers.";
     /// Fencing is on, but some datanodes stop writing when their leases expire.
     LeaseBoundDatanodes = "lease_bound_datanodes" Warning
-        "Return true from RegionServer::writes_until_refused in the embedder, once its storage passes fencing::test.";
+        "datanodes depend on leases although fencing mode is on"
+        "Return true from RegionServer::writes_until_refused in the embedder, once its storage passes \
+         fencing::test.";
     /// An automatic split, merge or move keeps failing.
     ShardingFails = "sharding_fails" Warning
-        "`metactl keyspace advise` shows the error.";
+        "automatic sharding keeps failing"
+        "Fix the reported error, and the step is retried automatically. If one key causes most of the load, \
+         spread that key in the application.";
     /// After a restore, keys are held because the storage does not show which region has their newest values.
     RestoreHeld = "restore_held" Bad
-        "Put the missing regions back into the storage, or serve the values that are left: `metactl snapshot confirm`.";
+        "keys are held after a restore"
+        "Put the missing regions back into the storage. If they are lost, confirm the restore to serve the \
+         remaining values.";
     /// A restore may have hidden writes that are newer than the snapshot.
     RestoreUnconfirmed = "restore_unconfirmed" Warning
-        "Check the data as docs/backup.md describes, then run `metactl snapshot confirm`.";
+        "restore may have hidden newer writes"
+        "Check the data as docs/backup.md describes, then confirm the restore.";
+}
+
+impl Kind {
+    /// Returns the command that fixes the condition of `subject`. Returns `None` if only a person can fix it.
+    /// The kind's remedy states when the command is appropriate.
+    pub fn command(self, subject: &str) -> Option<String> {
+        match self {
+            Kind::OutsideZones => {
+                let keyspace = shell::quote(subject.strip_prefix("keyspace ")?);
+                Some(format!("metactl keyspace set {keyspace} --zones any"))
+            }
+            Kind::StorageDown => Some("metactl failover resume --for 10m".to_owned()),
+            Kind::FleetUneven => Some("metactl balance on".to_owned()),
+            Kind::RestoreHeld | Kind::RestoreUnconfirmed => Some("metactl snapshot confirm".to_owned()),
+            _ => None,
+        }
+    }
+
+    /// Returns the remedy, followed by the command if there is one. Logs and older tools show only this text.
+    fn full_remedy(self, subject: &str) -> String {
+        let command = self.command(subject).map(|command| command_sentence(&command));
+        format!("{}{}", self.remedy(), command.unwrap_or_default())
+    }
+}
+
+/// Returns a condition's remedy without its command, for output that prints the command on a separate line.
+pub fn advice(condition: &admin::Condition) -> &str {
+    condition.remedy.strip_suffix(&command_sentence(&condition.command)).unwrap_or(&condition.remedy)
+}
+
+fn command_sentence(command: &str) -> String {
+    format!(" Run `{command}`.")
 }
 
 /// An active fault that this replica has observed.
@@ -206,25 +293,10 @@ impl Conditions {
             return;
         }
         let (subject, what) = (subject.to_owned(), what.to_owned());
+        let (condition, remedy) = (kind.name(), kind.full_remedy(&subject));
         match kind.severity() {
-            Severity::Bad => {
-                tracing::error!(
-                    condition = kind.name(),
-                    subject,
-                    what,
-                    remedy = kind.remedy(),
-                    "this is wrong"
-                );
-            }
-            Severity::Warning => {
-                tracing::warn!(
-                    condition = kind.name(),
-                    subject,
-                    what,
-                    remedy = kind.remedy(),
-                    "this will cost"
-                );
-            }
+            Severity::Bad => tracing::error!(condition, subject, what, remedy, "{}", kind.title()),
+            Severity::Warning => tracing::warn!(condition, subject, what, remedy, "{}", kind.title()),
         }
         let key = (kind, subject.clone());
         known.insert(key, Condition { kind, subject, description: what, since: now, last: now, count: 1 });
@@ -234,7 +306,7 @@ impl Conditions {
     pub fn clear(&self, kind: Kind, subject: &str) {
         let over = self.lock().remove(&(kind, truncate(subject).to_owned()));
         if over.is_some() {
-            tracing::info!(condition = kind.name(), subject, "it is over");
+            tracing::info!(condition = kind.name(), subject, "condition cleared");
         }
     }
 
@@ -262,10 +334,10 @@ impl Condition {
             severity: self.kind.severity().name().to_owned(),
             subject: self.subject.clone(),
             what: self.description.clone(),
-            remedy: self.kind.remedy().to_owned(),
+            remedy: self.kind.full_remedy(&self.subject),
             for_ms: u64::try_from(now.since(self.since).as_millis()).unwrap_or(u64::MAX),
             count: self.count,
-            command: Default::default(),
+            command: self.kind.command(&self.subject).unwrap_or_default(),
         }
     }
 }
@@ -312,13 +384,26 @@ mod tests {
         assert!(seen.iter().all(|condition| condition.description.len() <= MAX_TEXT_BYTES + 1));
     }
 
+    #[test]
+    fn a_command_has_real_arguments_and_is_part_of_the_remedy() {
+        let found = Conditions::default();
+        found.raise(Kind::OutsideZones, "keyspace orders", "2 regions are in zone b", at(0));
+        found.raise(Kind::DuplicateNodeId, "datanode-1", "two processes", at(0));
+        let wire: Vec<_> = found.current(at(0)).iter().map(|condition| condition.to_wire(at(0))).collect();
+        assert_eq!((wire[0].command.as_str(), advice(&wire[0])), ("", Kind::DuplicateNodeId.remedy()));
+        assert_eq!(wire[1].command, "metactl keyspace set orders --zones any");
+        assert!(wire[1].remedy.ends_with(" Run `metactl keyspace set orders --zones any`."));
+        assert_eq!(advice(&wire[1]), Kind::OutsideZones.remedy());
+    }
+
     /// Checks that each kind has a unique name, a remedy and a row in the runbook.
     #[test]
     fn each_kind_has_a_name_of_its_own_a_remedy_and_a_line_in_the_runbook() {
         let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/runbook.md");
         let page = std::fs::read_to_string(page).unwrap();
         let names: BTreeSet<&str> = Kind::ALL.iter().map(|kind| kind.name()).collect();
-        assert_eq!(names.len(), Kind::ALL.len());
+        let titles: BTreeSet<&str> = Kind::ALL.iter().map(|kind| kind.title()).collect();
+        assert_eq!((names.len(), titles.len()), (Kind::ALL.len(), Kind::ALL.len()));
         for kind in Kind::ALL {
             let row = format!("| `{}` | {} |", kind.name(), kind.severity().name());
             assert!(page.contains(&row), "docs/runbook.md has no row that begins with {row}");
