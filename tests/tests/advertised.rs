@@ -39,14 +39,18 @@ async fn a_replica_whose_address_leads_elsewhere_does_not_lead_beside_others() {
     cluster.all_writable(2, LONG).await;
     let addr = cluster.replicas[0].addr();
     join(&mut cluster, "astray", &["--advertise-addr", &addr]).await;
-    let code = status_says(&cluster, &["unreachable_address", "another process answers there", &addr]).await;
+    let code =
+        status_says(&cluster, &["unreachable_address", "another process responds at that address", &addr])
+            .await;
     assert_eq!(code, 10);
     eventually(LONG, "it leaves the queue", async || {
         let role = cluster.replicas[1].status().await.map_err(|status| status.to_string())?.role;
         if role == "candidate" { Ok(()) } else { Err(role) }
     })
     .await;
-    metactl::on(&cluster, "leader transfer --to astray").await.fails(1, &["no other replica in the queue"]);
+    metactl::on(&cluster, "leader transfer --to astray")
+        .await
+        .fails(1, &["no other replica is in the election"]);
     assert_eq!(cluster.leader().await.replica, 0);
 
     cluster.replicas[0].kill();

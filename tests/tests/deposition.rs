@@ -176,10 +176,14 @@ async fn leadership_is_transferred_to_the_replica_that_is_named() {
         let request = TransferLeadershipRequest { to: to.to_owned(), ..TransferLeadershipRequest::default() };
         async move { admin.transfer_leadership(request).await }
     };
-    for (to, code) in [("nobody", Code::NotFound), (&names[0], Code::InvalidArgument)] {
+    let cases = [
+        ("nobody", Code::NotFound, "The replicas are"),
+        (&names[0], Code::InvalidArgument, "already the leader"),
+    ];
+    for (to, code, why) in cases {
         let refused = transfer(to).await.expect_err("refused");
         assert_eq!(refused.code(), code);
-        assert!(refused.message().contains("to: "), "{refused}");
+        assert!(refused.message().contains(to) && refused.message().contains(why), "{refused}");
     }
     transfer(&names[2]).await.unwrap();
     let next = cluster.leader_after(leader.term).await;

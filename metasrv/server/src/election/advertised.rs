@@ -123,13 +123,13 @@ impl AdvertisedAddress {
             let members = view.borrow().members.clone();
             let verdict = match (called, leading) {
                 (SelfCheckResult::OtherProcess, _) => {
-                    Reachability::Unreachable("another process answers there".to_owned())
+                    Reachability::Unreachable("another process responds at that address".to_owned())
                 }
                 (SelfCheckResult::NoResponse(why), Some(leader)) if !hears_nodes => {
                     self.check_via_standbys(&peers, &members, leader.term(), why).await
                 }
                 (SelfCheckResult::NoResponse(why), None) if !self.is_reachable() => {
-                    Reachability::Unreachable(format!("nobody answers there now: {why}"))
+                    Reachability::Unreachable(format!("no process responds at that address: {why}"))
                 }
                 (SelfCheckResult::ThisProcess | SelfCheckResult::NoResponse(_), _) => Reachability::Reachable,
             };
@@ -137,7 +137,7 @@ impl AdvertisedAddress {
             match verdict {
                 Reachability::Reachable => self.metrics.found.clear(Kind::UnreachableAddress, ""),
                 Reachability::Unreachable(why) | Reachability::Unknown(why) => {
-                    let what = format!("--advertise-addr {} does not lead here: {why}", self.addr);
+                    let what = format!("--advertise-addr {} does not reach this replica: {why}", self.addr);
                     self.metrics.found.raise(Kind::UnreachableAddress, "", &what, self.clock.now());
                 }
             }
@@ -164,9 +164,9 @@ impl AdvertisedAddress {
             }
         }
         match is_missed {
-            true => Reachability::Unreachable(format!("other replicas are not answered there either: {why}")),
+            true => Reachability::Unreachable(format!("the other replicas get no response either: {why}")),
             false => Reachability::Unknown(format!(
-                "no node has come, and there is no other replica to ask: {why}"
+                "no node has connected, and no other replica can check the address: {why}"
             )),
         }
     }
@@ -194,7 +194,7 @@ impl AdvertisedAddress {
             _ if self.token_received.load(Ordering::Acquire) => SelfCheckResult::ThisProcess,
             Ok(Ok(())) => SelfCheckResult::OtherProcess,
             Ok(Err(why)) => SelfCheckResult::NoResponse(why),
-            Err(_) => SelfCheckResult::NoResponse(format!("no answer within {CALL_TIMEOUT:?}")),
+            Err(_) => SelfCheckResult::NoResponse(format!("no response within {CALL_TIMEOUT:?}")),
         }
     }
 
@@ -249,10 +249,7 @@ fn find_duplicates(members: &[CandidateRecord]) -> Vec<DuplicateReplica> {
                 });
             }
             if one.addr == other.addr {
-                let what = format!(
-                    "{} and {} both advertise this address: correct --advertise-addr of the one that is not there",
-                    one.name, other.name
-                );
+                let what = format!("{} and {} both advertise this address", one.name, other.name);
                 found.push(DuplicateReplica {
                     subject: one.addr.clone(),
                     message: what,

@@ -85,7 +85,7 @@ impl ElectionHandle {
         if still < bound {
             return Ok(());
         }
-        Err(format!("the election's loop has not turned for {still:.1?}, where {bound:?} are too long"))
+        Err(format!("the election loop has been stalled for {still:.1?} (limit: {bound:?})"))
     }
 }
 

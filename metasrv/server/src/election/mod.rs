@@ -5,6 +5,7 @@
 
 pub mod advertised;
 mod handle;
+mod missing;
 pub mod observer;
 pub mod older_replicas;
 pub mod out_of_space;
@@ -175,7 +176,7 @@ impl Elector {
     async fn finish(mut self) {
         let released = async { while self.calls.join_next().await.is_some() {} };
         if tokio::time::timeout(DRAIN_TIMEOUT, released).await.is_err() {
-            tracing::warn!("the election lease could not be released in time; it will expire");
+            tracing::warn!("timed out releasing the election lease; it will expire");
         }
     }
 
@@ -196,13 +197,13 @@ impl Elector {
                         }
                         // Debug level only: the assessor already logs an etcd outage.
                         Err(error) if error.is_unanswered() => {
-                            tracing::debug!(%error, "no election lease");
+                            tracing::debug!(%error, "cannot obtain an election lease");
                         }
                         Err(error) => {
                             if matches!(error, StoreError::OutOfSpace) {
                                 is_full.set(1);
                             }
-                            tracing::warn!(%error, "no election lease");
+                            tracing::warn!(%error, "cannot obtain an election lease");
                         }
                     }
                     Some(Event::GrantFailed(attempt))
@@ -220,7 +221,7 @@ impl Elector {
                             Some(Event::KeptAlive(attempt, sent_at, LeaseSeen::Gone))
                         }
                         Err(error) => {
-                            tracing::debug!(%error, "a keep-alive was not confirmed");
+                            tracing::debug!(%error, "keep-alive of the election lease failed");
                             None
                         }
                     }
@@ -229,7 +230,7 @@ impl Elector {
             Effect::SkipKeepAlive(_) => {
                 self.candidate.metrics.renewals_withheld.inc();
                 tracing::warn!(
-                    "no probe heartbeat came back through the own listener: the lease is not renewed"
+                    "not renewing the election lease: the replica did not respond to its own probes"
                 );
             }
             Effect::ReadQueue(attempt, lease) => {
@@ -311,7 +312,7 @@ impl Elector {
                         drop(answer.send(ground));
                         return Some(Event::Read(attempt, sent_at, seen));
                     }
-                    Err(error) => tracing::debug!(%error, "what a term is begun on is read again"),
+                    Err(error) => tracing::debug!(%error, "cannot read the state for the takeover; retrying"),
                 }
             }
             let sent_at = candidate.clock.now();
@@ -321,7 +322,7 @@ impl Elector {
                     Some(Event::Read(attempt, sent_at, seen))
                 }
                 Err(error) => {
-                    tracing::debug!(%error, "the election key could not be read");
+                    tracing::debug!(%error, "cannot read the election key");
                     None
                 }
             }
@@ -344,7 +345,7 @@ impl Elector {
             let event = match api.campaign(&name, lease.0, value).await {
                 Ok(fence) => Event::Campaigned(attempt, fence),
                 Err(error) => {
-                    tracing::warn!(%error, "the campaign failed; it may have been won all the same");
+                    tracing::warn!(%error, "campaign request failed; its outcome is unknown");
                     Event::CampaignFailed(attempt)
                 }
             };
@@ -368,7 +369,7 @@ impl Elector {
 
     fn lead(&mut self, attempt: Attempt, term: u64, read_back: BootTime) {
         let Some((_, prepared)) = self.prepared.take().filter(|(prepared, _)| *prepared == attempt) else {
-            return tracing::error!(term, "the state of this term was not loaded");
+            return tracing::error!(term, "cannot lead: the state of this term was not loaded");
         };
         let (leader, tasks) = metasrv_control::lead(*prepared, read_back);
         self.candidate.metrics.elections.with_label_values(&["won"]).inc();
@@ -403,7 +404,7 @@ async fn wait_for_leader_failure(
 /// `None` if the task finished or was cancelled.
 fn event_for_panic(ended: Result<(), JoinError>, attempt: Attempt) -> Option<Event> {
     let error = ended.err().filter(JoinError::is_panic)?;
-    tracing::error!(%error, "a task of the election or of the leader died");
+    tracing::error!(%error, "election or leader task panicked");
     Some(Event::TaskDied(attempt))
 }
 
@@ -490,7 +491,7 @@ impl Elector {
             let next = view.wait_for(|view| view.leader_after(term).is_some());
             let next = tokio::time::timeout(SUCCESSOR_TIMEOUT, next).await.is_ok();
             tokio::time::sleep(SUCCESSOR_STARTUP_DELAY).await;
-            tracing::debug!(%term, next, "the streams are told");
+            tracing::debug!(%term, next, "closing heartbeat streams after the handover");
             leader.end();
             // Clear the published leader only if it belongs to this term. A later term may have begun.
             seen.send_if_modified(|seen| seen.take_if(|seen| Arc::ptr_eq(seen, &leader)).is_some());
@@ -516,7 +517,7 @@ impl Elector {
             loop {
                 match api.revoke(lease.0).await {
                     Ok(RevokeResult::Revoked | RevokeResult::NotFound) => break,
-                    Err(error) => tracing::debug!(%error, "an election lease could not be revoked yet"),
+                    Err(error) => tracing::debug!(%error, "cannot revoke the election lease; retrying"),
                 }
                 tokio::time::sleep(REVOKE_RETRY_INTERVAL).await;
             }
@@ -532,9 +533,9 @@ async fn prepare_next_term(candidate: &Candidate, leader: &Leader) -> Option<Nex
     let why = match tokio::time::timeout(PREPARE_TIMEOUT, preparing).await {
         Ok(Ok(next)) => return Some(next),
         Ok(Err(why)) => why.to_string(),
-        Err(_) => format!("the store has not answered within {PREPARE_TIMEOUT:?}"),
+        Err(_) => format!("the store did not respond within {PREPARE_TIMEOUT:?}"),
     };
-    tracing::info!(term = %leader.term(), why, "whoever leads next begins its term itself");
+    tracing::info!(term = %leader.term(), why, "cannot prepare the next term; the successor will begin it");
     None
 }
 
@@ -559,13 +560,13 @@ async fn resign_and_log(
             term,
             key = fence.key,
             create_revision = fence.create_revision,
-            "fenced write refused: the key is gone, this term is over"
+            "fenced write refused: the election key is gone, so the term has ended"
         ),
         Resignation::Conflict => {
-            tracing::warn!(term, "the record of this term was changed; it ends without one")
+            tracing::warn!(term, "resignation not recorded: the term record was changed concurrently")
         }
         Resignation::Unknown(error) => {
-            tracing::warn!(term, %error, "whether this term is recorded as resigned is unknown");
+            tracing::warn!(term, %error, "resignation request failed; its outcome is unknown");
         }
     }
 }

@@ -9,15 +9,19 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use metasrv_base::clock::wall_clock_ms;
+use metasrv_base::format::format_duration;
 use metasrv_core::election::LeaseId;
 use metasrv_core::id::Term;
 use metasrv_core::time::{BootTime, Clock};
-use metasrv_proto::admin::CandidateRecord;
+use metasrv_proto::admin::{CandidateRecord, MissingMember};
 use metasrv_store::etcd::election::EtcdElection;
 use metasrv_store::schema::keys::Keys;
 use metasrv_store::schema::{record, terms};
 use metasrv_store::store::{Record, Store};
 use tokio::sync::watch;
+
+use super::missing::MissingReplicas;
 
 /// Interval between reads of the election queue while the watch reports no change.
 const READ_INTERVAL: Duration = Duration::from_millis(500);
@@ -60,6 +64,8 @@ pub struct ElectionView {
     pub own: Option<QueuePosition>,
     /// All candidates whose records could be decoded, oldest first.
     pub members: Vec<CandidateRecord>,
+    /// The replicas that have left the election without being replaced, oldest first.
+    pub missing: Vec<MissingMember>,
     /// Start time of the last successful read of the election queue.
     pub read_at: Option<BootTime>,
     /// Duration of the last successful read of the election queue.
@@ -72,12 +78,19 @@ impl ElectionView {
     /// Checks that the election queue was read recently.
     ///
     /// # Errors
-    /// Returns the last read error, or "not read yet", if no recent read succeeded.
+    /// Returns a message with the age of the view and the last read error, if no recent read succeeded.
     pub fn check_fresh(&self, now: BootTime) -> Result<(), String> {
-        match self.read_at {
-            Some(read_at) if now.since(read_at) < MAX_READ_AGE => Ok(()),
-            _ => Err(self.failure.clone().unwrap_or_else(|| "not read yet".to_owned())),
-        }
+        let problem = match self.stale_age(now) {
+            Some(age) => format!("no successful read from etcd for {}", format_duration(age)),
+            None if self.read_at.is_none() => "no successful read from etcd yet".to_owned(),
+            None => return Ok(()),
+        };
+        Err(self.failure.as_ref().map_or_else(|| problem.clone(), |error| format!("{problem}: {error}")))
+    }
+
+    /// Returns the time since the last successful read, if the view is too old to describe the present.
+    pub fn stale_age(&self, now: BootTime) -> Option<Duration> {
+        self.read_at.map(|read_at| now.since(read_at)).filter(|age| *age >= MAX_READ_AGE)
     }
 
     /// Returns the address of the next leader: the first replica in the queue other than the current leader.
@@ -134,6 +147,7 @@ pub async fn observe(
     let election_name = keys.election();
     let mut changes = None;
     let mut unpublished = None;
+    let mut missing = MissingReplicas::default();
     loop {
         let asked_at = clock.now();
         match election.candidates(&election_name).await {
@@ -143,10 +157,12 @@ pub async fn observe(
                     fill_reserved_term(store.as_ref(), &keys, key, member, &mut unpublished).await;
                 }
                 let first = queue.first().and_then(|first| parse_lease_id(&first.key));
+                missing.update(&members, &own, asked_at, wall_clock_ms());
                 view.send_modify(|view| {
                     let before = view.leader.take();
                     let own = members.iter().rposition(is_own);
                     *view = std::mem::take(view).with_members(members, first, asked_at);
+                    view.missing = missing.list();
                     view.read_latency = clock.now().since(asked_at);
                     view.own = own.map(|place| {
                         let Record { key, create_revision, .. } = queue.swap_remove(place);
@@ -179,7 +195,7 @@ fn decode_candidates(queue: &[Record]) -> (Vec<Record>, Vec<CandidateRecord>) {
     let decoded = queue.iter().filter_map(|stored| match record::decode::<CandidateRecord>(stored) {
         Ok(member) => Some((stored.clone(), member)),
         Err(error) => {
-            tracing::warn!(%error, "a candidate's record cannot be read");
+            tracing::warn!(%error, "cannot decode an election key; ignoring it");
             None
         }
     });
@@ -203,7 +219,7 @@ async fn fill_reserved_term(
         match terms::is_led_by_reservation(store, keys, Term(member.reserved_term)).await {
             Ok(true) => *unpublished = Some(now),
             Ok(false) => return,
-            Err(error) => return tracing::debug!(%error, "whether a reserved term is led cannot be told"),
+            Err(error) => return tracing::debug!(%error, "cannot check whether a reserved term has begun"),
         }
     }
     member.term = member.reserved_term;
@@ -218,9 +234,9 @@ fn parse_lease_id(key: &str) -> Option<LeaseId> {
 fn log_leader(leader: Option<&KnownLeader>) {
     match leader {
         Some(leader) => {
-            tracing::info!(term = %leader.term, leader = leader.name, addr = leader.addr, "leader seen")
+            tracing::info!(term = %leader.term, leader = leader.name, addr = leader.addr, "observed a new leader")
         }
-        None => tracing::info!("no leader seen"),
+        None => tracing::info!("the election has no leader"),
     }
 }
 

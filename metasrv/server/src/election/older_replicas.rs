@@ -32,7 +32,7 @@ pub async fn watch(
         let members = if is_demanded { view.borrow().members.clone() } else { Vec::new() };
         for older in members.iter().filter(|member| !member.knows_fencing) {
             let what = format!(
-                "version {} would lead without `metactl fencing`: it admits datanodes that the others refuse",
+                "version {} does not support fencing mode; as leader, it would admit datanodes whose storage does not fence",
                 older.version
             );
             metrics.found.raise(Kind::ReplicaTooOld, &older.name, &what, clock.now());
@@ -41,7 +41,7 @@ pub async fn watch(
         let members = if wants_followers { view.borrow().members.clone() } else { Vec::new() };
         for older in members.iter().filter(|member| !member.knows_followers) {
             let what = format!(
-                "version {} does not support followers: under its lead, failovers are cold",
+                "version {} does not support followers; while it leads, failovers are cold",
                 older.version
             );
             metrics.found.raise(Kind::FollowersUnsupported, &older.name, &what, clock.now());

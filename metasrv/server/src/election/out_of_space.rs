@@ -64,7 +64,7 @@ enum ReserveError {
     Store(#[from] StoreError),
     #[error("{0}")]
     Record(#[from] RecordError),
-    #[error("a restore of the store is at work")]
+    #[error("a snapshot restore is in progress")]
     Restoring,
 }
 
@@ -100,17 +100,17 @@ pub async fn keep_term_reserved(candidate: Candidate, mut view: watch::Receiver<
             }
             Ok(ReserveOutcome::Reserved(term)) => {
                 candidate.metrics.store_out_of_space.set(0);
-                tracing::info!(%term, leader = %standing.leader, "reserved, to be led where the store is out of space");
+                tracing::info!(%term, leader = %standing.leader, "reserved a term, for a takeover while the store is out of space");
                 Duration::ZERO
             }
             Ok(ReserveOutcome::NotNeeded) => Duration::ZERO,
             Err(ReserveError::Store(StoreError::OutOfSpace)) => {
                 candidate.metrics.store_out_of_space.set(1);
-                tracing::warn!("no term can be reserved: the store is out of space");
+                tracing::warn!("cannot reserve a term: the store is out of space");
                 OUT_OF_SPACE_RETRY_INTERVAL
             }
             Err(error) => {
-                tracing::debug!(%error, "no term could be reserved yet");
+                tracing::debug!(%error, "cannot reserve a term; retrying");
                 RETRY_INTERVAL
             }
         };

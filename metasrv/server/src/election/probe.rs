@@ -67,7 +67,7 @@ async fn run_streams(
             () = answers.closed() => return,
             ended = run_stream(peers, addr, clock, answers) => ended,
         };
-        tracing::trace!(addr, why = ended, "the probes' stream ended; another one follows");
+        tracing::trace!(addr, why = ended, "probe stream ended; reconnecting");
         tokio::time::sleep(PROBE_INTERVAL).await;
     }
 }
@@ -109,17 +109,17 @@ async fn run_stream(
                         answers.send_replace(Some(answer));
                     }
                 }
-                Ok(None) => return "it ended the stream".to_owned(),
+                Ok(None) => return "the replica closed the stream".to_owned(),
                 Err(status) => return status.message().to_owned(),
             },
             _ = ticks.tick() => {
                 let now = clock.now();
                 if under_way.front().is_some_and(|(_, sent_at)| now.since(*sent_at) >= REPLY_TIMEOUT) {
-                    return format!("no answer within {REPLY_TIMEOUT:?}");
+                    return format!("no response within {REPLY_TIMEOUT:?}");
                 }
                 sequence = sequence.saturating_add(1);
                 if sender.try_send(request(sequence)).is_err() {
-                    return "it does not read".to_owned();
+                    return "the replica does not read its probes".to_owned();
                 }
                 under_way.push_back((sequence, now));
             }

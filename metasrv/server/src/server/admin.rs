@@ -10,17 +10,20 @@ use std::time::Duration;
 
 use metasrv_base::actor;
 use metasrv_base::clock::wall_clock_ms;
+use metasrv_base::conditions::Kind;
+use metasrv_base::format::format_list;
 use metasrv_base::peer::PeerConnector;
 use metasrv_control::ActiveLeader;
 use metasrv_core::election::Leave;
-use metasrv_core::id::{ClusterId, NodeId};
-use metasrv_leader::{CreateError, NewRegions};
+use metasrv_core::id::{ClusterId, NodeId, Role};
+use metasrv_leader::{CreateError, FencingMode, NewRegions};
 use metasrv_proto::admin::admin_server::Admin;
 use metasrv_proto::admin::replica_client::ReplicaClient;
 use metasrv_proto::admin::{
-    CandidateRecord, CreateRegionsRequest, CreateRegionsResponse, GetStatusRequest, GetStatusResponse,
-    ListMembersRequest, ListMembersResponse, ListNodesRequest, ListNodesResponse, ListRegionsRequest,
-    ListRegionsResponse, Member, TransferLeadershipRequest, TransferLeadershipResponse, YieldRequest,
+    CandidateRecord, CreateRegionsRequest, CreateRegionsResponse, FencingSummary, GetStatusRequest,
+    GetStatusResponse, ListMembersRequest, ListMembersResponse, ListNodesRequest, ListNodesResponse,
+    ListRegionsRequest, ListRegionsResponse, Member, TransferLeadershipRequest, TransferLeadershipResponse,
+    YieldRequest,
 };
 use metasrv_store::mirror::Mirror;
 use metasrv_store::schema::event;
@@ -105,38 +108,42 @@ impl AdminService {
     async fn create(&self, request: CreateRegionsRequest) -> Result<CreateRegionsResponse, Status> {
         if request.count == 0 || request.count > MAX_CREATED_REGIONS {
             return Err(Status::invalid_argument(format!(
-                "count: {} is not in 1..={MAX_CREATED_REGIONS}",
+                "count: must be between 1 and {MAX_CREATED_REGIONS}, not {}",
                 request.count
             )));
         }
         if request.node_id == Some(0) {
-            return Err(Status::invalid_argument("node_id: 0 is no node"));
+            return Err(Status::invalid_argument("node_id: must be at least 1"));
         }
         grpc_status::check_reason(&request.reason)?;
         if request.group.len() > MAX_GROUP_BYTES {
             return Err(Status::resource_exhausted(format!(
-                "group (bytes): at most {MAX_GROUP_BYTES} are accepted"
+                "group: must be at most {MAX_GROUP_BYTES} bytes long"
             )));
         }
         grpc_status::check_followers(&self.shared, request.followers)?;
         let leader = self.leader()?;
         if let Some(dispute) = self.shared.installations.dispute() {
             return Err(Status::failed_precondition(format!(
-                "{dispute}. `metactl snapshot restore FILE` brings lost content back; `metasrv serve --new-installation` begins anew"
+                "{dispute}. {}",
+                Kind::InstallationMissing.remedy()
             )));
         }
         // Spawn a task, so that the leader learns the outcome of each transaction even if the caller
         // disconnects. The task ends with its last transaction, at the latest when the term ends.
         let creating = create_and_announce(Arc::clone(&self.shared), leader, request);
         let creating = tokio::spawn(actor::inherit(creating).in_current_span());
-        creating.await.map_err(|error| Status::internal(format!("creating regions ended badly: {error}")))?
+        creating
+            .await
+            .map_err(|error| Status::internal(format!("the task that creates regions failed: {error}")))?
     }
 
-    /// Returns the replicas in election queue order, leader first.
+    /// Returns the replicas in election queue order, leader first. No replica has the role `leader` unless it is
+    /// known to lead now.
     pub fn members(&self) -> Vec<Member> {
         let view = self.shared.view.borrow().clone();
         // Identify the leader by position, because names may be duplicated. The oldest key leads.
-        let leader = view.leader.map(|_| 0);
+        let leader = view.leader.filter(|_| self.is_leader_current()).map(|_| 0);
         view.members
             .into_iter()
             .enumerate()
@@ -150,10 +157,46 @@ impl AdminService {
                     version: member.version,
                     started_at_ms: member.started_at_ms,
                     knows_followers: Some(member.knows_followers),
-                    commit: Default::default(),
+                    commit: member.commit,
                 }
             })
             .collect()
+    }
+
+    /// Returns whether the first replica in the view of the election is known to lead now.
+    fn is_leader_current(&self) -> bool {
+        self.shared.leading().is_some() || grpc_status::current_other_leader(&self.shared).is_some()
+    }
+
+    fn membership(&self) -> ListMembersResponse {
+        let members = self.members();
+        let view = self.shared.view.borrow();
+        // Embedded mode never reads an election, so its view does not age.
+        let age = view.stale_age(self.shared.clock.now()).filter(|_| self.shared.election.is_some());
+        ListMembersResponse { members, age_ms: age.map_or(0, millis), missing: view.missing.clone() }
+    }
+
+    fn fencing_summary(&self, leader: &ActiveLeader) -> FencingSummary {
+        let state = leader.leadership().fencing().state();
+        FencingSummary {
+            state: state.name().to_owned(),
+            available: state == FencingMode::Off && self.do_all_datanodes_fence(leader),
+            lease_ms: millis(leader.timing().region_lease),
+        }
+    }
+
+    /// Returns whether datanodes are connected, and `metactl fencing on` would accept all datanodes. A
+    /// disconnected datanode counts only if it has regions.
+    fn do_all_datanodes_fence(&self, leader: &ActiveLeader) -> bool {
+        let mut has_datanodes = false;
+        for node in leader.nodes().iter().filter(|node| node.key().role == Role::Datanode) {
+            match self.shared.group.pushers().is_connected(node.key()) {
+                true if node.fences => has_datanodes = true,
+                false if node.regions.is_empty() => {}
+                _ => return false,
+            }
+        }
+        has_datanodes
     }
 
     /// Returns this replica's status, with its assessment of the cluster.
@@ -182,7 +225,7 @@ impl AdminService {
             prefix: self.keys.prefix().to_owned(),
             wall_clock_ms: wall_clock_ms(),
             advertise_addr: view.own_addr.clone().unwrap_or_default(),
-            seen_ms_ago: view.read_at.map(|at| u64::try_from(now.since(at).as_millis()).unwrap_or(u64::MAX)),
+            seen_ms_ago: view.read_at.map(|at| millis(now.since(at))),
             ..GetStatusResponse::default()
         };
         if self.shared.leading().is_none() {
@@ -203,8 +246,7 @@ impl AdminService {
             status.leader_name.clone_from(&self.name);
             status.installation = leader.installation();
             status.heartbeats = leader.heartbeat_count();
-            let millis =
-                |interval: std::time::Duration| u64::try_from(interval.as_millis()).unwrap_or(u64::MAX);
+            status.fencing = Some(self.fencing_summary(&leader));
             status.heartbeat_interval_ms = millis(leader.nodes().heartbeat_interval());
             status.configured_interval_ms = millis(leader.timing().heartbeat_interval);
             status.nodes_on_lane =
@@ -222,6 +264,10 @@ impl AdminService {
         }
         status
     }
+}
+
+fn millis(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
 /// Creates regions and instructs their datanodes to open them. Heartbeat responses repeat a lost instruction.
@@ -305,15 +351,7 @@ impl Admin for AdminService {
         &self,
         _: Request<ListMembersRequest>,
     ) -> Result<Response<ListMembersResponse>, Status> {
-        grpc_status::count_and_respond(
-            &self.shared,
-            "list_members",
-            Ok(ListMembersResponse {
-                members: self.members(),
-                age_ms: Default::default(),
-                missing: Default::default(),
-            }),
-        )
+        grpc_status::count_and_respond(&self.shared, "list_members", Ok(self.membership()))
     }
 
     async fn transfer_leadership(
@@ -362,14 +400,16 @@ pub async fn transfer(
     request: &TransferLeadershipRequest,
 ) -> Result<TransferLeadershipResponse, Status> {
     let election = shared.election.as_ref().ok_or_else(|| {
-        Status::unimplemented("embedded mode has one replica: there is nobody to hand over to")
+        Status::unimplemented("cannot transfer leadership: embedded mode has only one replica")
     })?;
     let members = election_queue(shared);
     // The first member of the queue is this replica.
     if members.len() < 2 {
-        return Err(Status::unavailable("there is no other replica in the queue to hand over to"));
+        return Err(Status::unavailable(
+            "cannot transfer leadership: no other replica is in the election. Start one first",
+        ));
     }
-    tracing::info!(term = %leader.term(), to = request.to, reason = request.reason, "asked to transfer leadership");
+    tracing::info!(term = %leader.term(), to = request.to, reason = request.reason, "leadership transfer requested");
     if !request.to.is_empty() {
         make_next_in_queue(shared, &members, request).await?;
     }
@@ -381,7 +421,7 @@ pub async fn transfer(
     election.leave(Leave::Transfer).await;
     match tokio::time::timeout(TRANSFER_TIMEOUT, ended).await {
         Ok(()) => Ok(TransferLeadershipResponse { term: leader.term().0 }),
-        Err(_) => Err(Status::deadline_exceeded("the leader has not given up in time; it goes on trying")),
+        Err(_) => Err(Status::deadline_exceeded("the leader did not step down in time, and is still trying")),
     }
 }
 
@@ -399,8 +439,8 @@ async fn make_next_in_queue(
 ) -> Result<(), Status> {
     let to = &request.to;
     let Some(position) = members.iter().position(|member| member.name == *to) else {
-        let names: Vec<&str> = members.iter().map(|member| member.name.as_str()).collect();
-        let why = format!("to: no replica named {to:?} stands in the queue; there are {}", names.join(", "));
+        let names = format_list(members.iter().map(|member| &member.name));
+        let why = format!("no replica in the election is named {to:?}. The replicas are {names}");
         return Err(Status::not_found(why));
     };
     let of_name: BTreeSet<&str> =
@@ -408,22 +448,22 @@ async fn make_next_in_queue(
     if of_name.len() > 1 {
         let addrs = Vec::from_iter(of_name).join(" and at ");
         return Err(Status::failed_precondition(format!(
-            "to: {to:?} is the name of several replicas, at {addrs}: give each a --name of its own; the leader stays"
+            "cannot transfer leadership: several replicas are named {to:?}, at {addrs}. Give each its own --name"
         )));
     }
     if position == 0 {
-        return Err(Status::invalid_argument(format!("to: {to:?} leads already")));
+        return Err(Status::invalid_argument(format!("{to} is already the leader")));
     }
     for before in members.get(1..position).unwrap_or_default() {
         let asked = tokio::time::timeout(
             CALL_TIMEOUT,
-            request_yield(&shared.peers, &before.addr, format!("{to} shall lead next")),
+            request_yield(&shared.peers, &before.addr, format!("leadership is being transferred to {to}")),
         )
         .await;
         match asked {
             Ok(Ok(())) => {}
             Ok(Err(why)) => return Err(cannot_yield(before, &why)),
-            Err(_) => return Err(cannot_yield(before, "no answer")),
+            Err(_) => return Err(cannot_yield(before, "no response")),
         }
     }
     let mut view = shared.view.clone();
@@ -433,15 +473,17 @@ async fn make_next_in_queue(
         return Ok(());
     }
     let next =
-        election_queue(shared).get(1).map_or_else(|| "nobody".to_owned(), |member| member.name.clone());
-    let why = format!("{to} is not next in the queue after {REQUEUE_TIMEOUT:?}, {next} is; the leader stays");
+        election_queue(shared).get(1).map_or_else(|| "no replica".to_owned(), |member| member.name.clone());
+    let why = format!(
+        "cannot transfer leadership: after {REQUEUE_TIMEOUT:?}, {next} is next in the election instead of {to}"
+    );
     Err(Status::unavailable(why))
 }
 
 fn cannot_yield(before: &CandidateRecord, why: &str) -> Status {
     let name = &before.name;
     Status::unavailable(format!(
-        "{name} stands before it in the queue and does not stand back ({why}); the leader stays"
+        "cannot transfer leadership: {name} is ahead in the election, and did not yield its place ({why})"
     ))
 }
 

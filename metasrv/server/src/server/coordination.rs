@@ -64,9 +64,9 @@ impl Coordination {
         match self {
             Coordination::Elected { running, .. } => {
                 if let Err(error) = running.await {
-                    tracing::error!(%error, "the election died");
+                    tracing::error!(%error, "election loop panicked");
                 }
-                ServeError::Task("the election")
+                ServeError::Task("election loop")
             }
             // Only a failed task is fatal. The task that waits out the leases of earlier terms ends normally.
             Coordination::Embedded { leader, leading, keeper, .. } => loop {
@@ -76,8 +76,8 @@ impl Coordination {
                     () = leader.writer().fence_lost() => return ServeError::Takeover(TakeoverError::KeyGone),
                     error = keeper.wait_for_failure() => return error,
                     Some(ended) = leading.join_next() => if let Err(error) = ended {
-                        tracing::error!(%error, "a task of the leader died");
-                        return ServeError::Task("a task of the leader");
+                        tracing::error!(%error, "leader task panicked");
+                        return ServeError::Task("leader");
                     },
                 }
             },
@@ -91,7 +91,7 @@ impl Coordination {
             Coordination::Elected { handle, running } => {
                 handle.leave(Leave::Shutdown).await;
                 if let Err(error) = running.await {
-                    tracing::error!(%error, "the election ended badly; its lease will expire");
+                    tracing::error!(%error, "election loop failed during shutdown; its lease will expire");
                 }
             }
             Coordination::Embedded { leader, leading, store, keys, seen, .. } => {
@@ -122,8 +122,8 @@ impl StoreKeeper {
         match self.task.join_next().await {
             Some(Ok(source)) => ServeError::Open { dir: self.dir.clone(), source },
             Some(Err(error)) => {
-                tracing::error!(%error, "what opens the embedded store again died");
-                ServeError::Task("what opens the embedded store again")
+                tracing::error!(%error, "recovery task of the embedded store panicked");
+                ServeError::Task("embedded store recovery")
             }
             None => std::future::pending().await,
         }
@@ -159,7 +159,10 @@ pub async fn open_store(
         dir: dir.to_owned(),
         source: match source {
             StoreError::OutOfSpace => {
-                let why = format!("{}: free some, and start again", recovery::describe_disk_error(&source));
+                let why = format!(
+                    "{}; free space on that disk, and restart the replica",
+                    recovery::describe_disk_error(&source)
+                );
                 StoreError::Unavailable { operation: "write", why }
             }
             source => source,
@@ -224,7 +227,7 @@ pub async fn resign_for_predecessor(candidate: &Candidate) {
     let Ok(Some(own)) = terms.record(terms.last()) else { return };
     let fence = Fence { key, create_revision: fence.create_revision };
     let outcome = resign(store.as_ref(), keys, &fence, Some(own), None).await;
-    tracing::info!(term = %terms.last(), ?outcome, "the process that led before has ended without resigning");
+    tracing::info!(term = %terms.last(), ?outcome, "the previous process exited without resigning");
 }
 
 #[cfg(test)]

@@ -95,9 +95,9 @@ pub async fn serve_with_wrapper(
     let http = Some(HttpPort { listener: http, tls: secure.http.take() });
     let lanes = if config.renewal_lane { grpc.local_addr().and_then(udp::bind) } else { Ok(Vec::new()) };
     let lanes = lanes.unwrap_or_else(|error| {
-tracing::warn!(addr = %config.grpc_addr, %error, "no renewal lane: free this UDP port, or set --renewal-lane off");
-Vec::new()
-});
+        tracing::warn!(addr = %config.grpc_addr, %error, "renewal lane disabled: cannot bind its UDP port; free the port, or set --renewal-lane off");
+        Vec::new()
+    });
     let dialer = Dialer::default();
     let door = ListenerOptions {
         tls: secure.grpc.clone(),
@@ -139,7 +139,7 @@ fn rejection_callback(
         if unserved == Unserved::Exhausted {
             metrics.found.raise(Kind::ConnectionsExhausted, "gRPC port", why, clock.now());
         } else {
-            tracing::debug!(peer = whom, why, "a gRPC connection is not served");
+            tracing::debug!(peer = whom, why, "closed a gRPC connection without serving it");
         }
     })
 }

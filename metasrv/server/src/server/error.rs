@@ -12,7 +12,7 @@ use metasrv_store::store::StoreError;
 #[derive(Debug, thiserror::Error)]
 pub enum ServeError {
     /// A listen address could not be bound.
-    #[error("cannot listen on {addr} ({flag}): {source}; is another process using it?")]
+    #[error("cannot listen on {addr}: {source}. Choose a free local address with --{flag}")]
     Listen {
         /// The command-line flag that set the address.
         flag: &'static str,
@@ -45,18 +45,18 @@ pub enum ServeError {
     #[error("cannot use the certificates: {0}")]
     Tls(#[from] metasrv_tls::TlsError),
     /// The signal handlers could not be installed.
-    #[error("cannot receive signals: {0}")]
+    #[error("cannot install signal handlers: {0}")]
     Signals(std::io::Error),
     /// The named background task ended unexpectedly. The replica cannot work correctly without it.
-    #[error("{0} ended by itself")]
+    #[error("background task \"{0}\" exited unexpectedly")]
     Task(&'static str),
     /// The embedded store was rolled back: a node has seen a higher term. The term counter has been raised,
     /// so a restart leads with a high enough term.
     #[error(
-        "a node has seen a higher term than {0}: the embedded store was set back; start again, to lead above it"
+        "the embedded store was rolled back: a node has seen a higher term than {0}. Restart the replica to lead with a higher term"
     )]
     Outranked(Term),
     /// The named shutdown step did not finish within the given time.
-    #[error("not everything ended within {0:?}: {1}")]
+    #[error("shutdown timed out: {1} did not finish within {0:?}")]
     Hung(Duration, &'static str),
 }

@@ -21,6 +21,7 @@ use metasrv_proto::admin::CandidateRecord;
 use tonic::metadata::MetadataValue;
 use tonic::{Code, Response, Status};
 
+use crate::election::observer::KnownLeader;
 use crate::heartbeat::service::ReplicaState;
 
 /// Returns this replica's leader state.
@@ -31,11 +32,18 @@ pub fn require_leader(shared: &ReplicaState) -> Result<Arc<ActiveLeader>, Status
     shared.leading().ok_or_else(|| not_leader(shared))
 }
 
+/// Returns the leader if it is another replica, unless the view of the election is stale.
+pub fn current_other_leader(shared: &ReplicaState) -> Option<KnownLeader> {
+    let is_stale = shared.view.borrow().stale_age(shared.clock.now()).is_some();
+    shared.other_leader().filter(|_| !is_stale)
+}
+
+// Released clients recognize this status by the words "does not lead".
 fn not_leader(shared: &ReplicaState) -> Status {
-    let known = shared.other_leader();
+    let known = current_other_leader(shared);
     let mut status = not_leader_status(match &known {
-        Some(known) => format!("this replica does not lead; {} at {} does", known.name, known.addr),
-        None => "this replica does not lead, and knows of no leader".to_owned(),
+        Some(known) => format!("this replica does not lead; the leader is {} at {}", known.name, known.addr),
+        None => "this replica does not lead, and no leader is known".to_owned(),
     });
     if let Some(Ok(addr)) = known.map(|known| MetadataValue::try_from(known.addr)) {
         status.metadata_mut().insert("metasrv-leader", addr);
@@ -57,7 +65,7 @@ pub fn require_support(
     let older = view.members.iter().find(|member| !knows(member) && shared.election.is_some());
     older.map_or(Ok(()), |older| {
         let CandidateRecord { name, version, .. } = older;
-        let why = format!("replica {name} of version {version} {without}: upgrade all replicas first");
+        let why = format!("replica {name} (version {version}) {without}: upgrade all replicas first");
         Err(Status::failed_precondition(why))
     })
 }
@@ -73,7 +81,7 @@ pub fn check_followers(shared: &ReplicaState, followers: u32) -> Result<(), Stat
             require_support(shared, |member| member.knows_followers, "does not support followers")
         }
         _ => Err(Status::invalid_argument(format!(
-            "followers: 0 to {MAX_FOLLOWERS} are accepted, not {followers}"
+            "followers: must be between 0 and {MAX_FOLLOWERS}, not {followers}"
         ))),
     }
 }
@@ -85,7 +93,7 @@ pub fn check_followers(shared: &ReplicaState, followers: u32) -> Result<(), Stat
 pub fn check_reason(reason: &str) -> Result<(), Status> {
     if reason.len() > MAX_REASON_BYTES {
         return Err(Status::resource_exhausted(format!(
-            "reason (bytes): at most {MAX_REASON_BYTES} are accepted"
+            "reason: must be at most {MAX_REASON_BYTES} bytes long"
         )));
     }
     Ok(())
@@ -103,7 +111,7 @@ pub fn count_and_respond<T>(
     let code = result.as_ref().err().map_or(Code::Ok, Status::code);
     shared.metrics.admin_requests.with_label_values(&[method, &format!("{code:?}")]).inc();
     if !tracing::Span::current().is_none() {
-        tracing::info!(method, ?code, "answered");
+        tracing::info!(method, ?code, "handled a request");
     }
     result.map(Response::new)
 }

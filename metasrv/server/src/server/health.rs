@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use metasrv_base::conditions::Kind;
+use metasrv_base::format::format_duration;
 use metasrv_base::http::{HealthSource, ReadinessCheck};
 use metasrv_base::metrics::Metrics;
 use metasrv_core::time::BootTime;
@@ -14,6 +15,7 @@ use tonic_health::server::HealthReporter;
 
 use super::admin::AdminService;
 use crate::election::ElectionHandle;
+use crate::election::observer::ElectionView;
 use crate::heartbeat::service::{HeartbeatService, ReplicaState};
 
 /// Time between two updates of the gRPC health service.
@@ -35,6 +37,24 @@ impl ReplicaHealth {
         self.shared.leading().is_some()
     }
 
+    /// Checks that a leader is known. A stale view of the election does not count.
+    fn check_leader(&self, view: &ElectionView) -> Result<String, String> {
+        if self.leads() {
+            return Ok("this replica leads".to_owned());
+        }
+        let Some(leader) = &view.leader else { return Err("no leader is known".to_owned()) };
+        match view.stale_age(self.shared.clock.now()) {
+            Some(age) => {
+                Err(format!("no leader is known: the election was last read {} ago", format_duration(age)))
+            }
+            None if view.own_addr.as_ref() == Some(&leader.addr) => Ok(format!(
+                "this replica has the election key of term {}, but does not lead now",
+                leader.term
+            )),
+            None => Ok(format!("{} at {} leads term {}", leader.name, leader.addr, leader.term)),
+        }
+    }
+
     /// Checks that this replica has loaded the stored state. A standby without it would have to read it
     /// before leading.
     fn check_mirror(&self) -> Result<String, String> {
@@ -44,7 +64,7 @@ impl ReplicaHealth {
             Some(standing) => {
                 Ok(format!("at revision {}, as of {} ms ago", standing.revision, standing.as_of_ms_ago))
             }
-            None => Err("the state is not read yet".to_owned()),
+            None => Err("the stored state has not been loaded yet".to_owned()),
         }
     }
 }
@@ -63,24 +83,17 @@ impl HealthSource for ReplicaHealth {
             let failed = found.into_iter().find(|condition| condition.kind == Kind::StoreFailed);
             failed.map_or(Ok("embedded".to_owned()), |condition| Err(condition.description))
         } else {
-            view.check_fresh(self.shared.clock.now()).map(|()| "etcd answers".to_owned())
-        };
-        let leader = match (&view.leader, self.leads()) {
-            (_, true) => Ok("this replica leads".to_owned()),
-            (Some(leader), false) => {
-                Ok(format!("{} at {} leads term {}", leader.name, leader.addr, leader.term))
-            }
-            (None, false) => Err("no leader is known".to_owned()),
+            view.check_fresh(self.shared.clock.now()).map(|()| "etcd responds".to_owned())
         };
         let leaving = if *self.shutdown.borrow() {
-            Err("this replica is ending".to_owned())
+            Err("this replica is shutting down".to_owned())
         } else {
             Ok("no".to_owned())
         };
         vec![
             ReadinessCheck { name: "store", outcome: store },
             ReadinessCheck { name: "mirror", outcome: self.check_mirror() },
-            ReadinessCheck { name: "leader", outcome: leader },
+            ReadinessCheck { name: "leader", outcome: self.check_leader(&view) },
             ReadinessCheck { name: "installation", outcome: self.shared.installations.check_health() },
             ReadinessCheck { name: "leaving", outcome: leaving },
         ]

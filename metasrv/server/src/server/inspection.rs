@@ -61,7 +61,7 @@ impl InspectionService {
         });
         let metrics = self.shared.metrics.render();
         let metrics =
-            metrics.map_err(|error| Status::internal(format!("metrics cannot be rendered: {error}")))?;
+            metrics.map_err(|error| Status::internal(format!("cannot render the metrics: {error}")))?;
         Ok(InspectReplicaResponse {
             name: self.name.clone(),
             checks: self.health.checks().into_iter().map(check).collect(),
@@ -78,7 +78,7 @@ impl InspectionService {
             self.process.logs.clear_override().map_err(Status::internal)?;
         } else {
             if filter.len() > MAX_FILTER_BYTES {
-                let what = format!("filter (bytes): at most {MAX_FILTER_BYTES} are accepted");
+                let what = format!("filter: must be at most {MAX_FILTER_BYTES} bytes long");
                 return Err(Status::resource_exhausted(what));
             }
             if let Some(rule) = log_filter_error(filter) {
@@ -86,7 +86,9 @@ impl InspectionService {
             }
             let lasts = Duration::from_millis(*for_ms);
             if !(MIN_FILTER_DURATION..=MAX_FILTER_DURATION).contains(&lasts) {
-                return Err(Status::invalid_argument(format!("for_ms: {for_ms} is not from 1 s to 24 h")));
+                return Err(Status::invalid_argument(format!(
+                    "for_ms: must be between 1s and 24h, not {for_ms}ms"
+                )));
             }
             let set = self.process.logs.set_override(filter, lasts, self.shared.clock.now());
             set.map_err(|error| Status::invalid_argument(format!("filter: {error}")))?;

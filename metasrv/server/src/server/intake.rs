@@ -164,7 +164,9 @@ impl FirstMessageTimer {
         let FirstMessageTimer::Running(end) = self else { return Poll::Pending };
         ready!(end.as_mut().poll(context));
         *self = FirstMessageTimer::Stopped;
-        Poll::Ready(Status::deadline_exceeded(format!("no message came within {FIRST_MESSAGE_TIMEOUT:?}")))
+        Poll::Ready(Status::deadline_exceeded(format!(
+            "the client sent no message within {FIRST_MESSAGE_TIMEOUT:?}"
+        )))
     }
 }
 

@@ -138,13 +138,13 @@ where
     let (close, closed) = watch::channel(false);
     let tasks = &mut parts.tasks;
     for serve in lanes {
-        tasks.spawn("the renewal lane", serve(udp_renewal::responder(Arc::clone(&shared), secret)));
+        tasks.spawn("renewal lane", serve(udp_renewal::responder(Arc::clone(&shared), secret)));
     }
-    tasks.spawn("the watch over readers", Arc::clone(&shared.slow_consumers).watch(Arc::clone(&metrics)));
-    tasks.spawn("the keeper of the log filter", process.logs.clone().expire_overrides(clock));
-    tasks.spawn("the health report", health::report(Arc::clone(&health), reporter));
+    tasks.spawn("slow consumer monitor", Arc::clone(&shared.slow_consumers).watch(Arc::clone(&metrics)));
+    tasks.spawn("log filter expiry", process.logs.clone().expire_overrides(clock));
+    tasks.spawn("health report", health::report(Arc::clone(&health), reporter));
     if let Some(tls) = secure.grpc {
-        tasks.spawn("what accepts connections", tls::watch_certificates(tls, Arc::clone(&metrics)));
+        tasks.spawn("certificate reload", tls::watch_certificates(tls, Arc::clone(&metrics)));
     }
     let services =
         build_services(&mut parts, shared, (store, replica), (Arc::clone(&health), process), closed.clone());
@@ -152,12 +152,12 @@ where
         let console = console::start(&mut parts, &services, closed.clone());
         let served =
             metasrv_base::http::serve(http, health, metrics, faults, console, wait_for(closed.clone()));
-        parts.tasks.spawn("the HTTP server", served);
+        parts.tasks.spawn("HTTP server", served);
     }
     let Config { name, grpc_addr, http_addr, advertise_addr, prefix, .. } = &parts.config;
     tracing::info!(
         name, grpc = %grpc_addr, http = %http_addr, advertised = advertise_addr, prefix,
-        version = parts.record.version, "serving"
+        version = parts.record.version, commit = parts.record.commit, "serving"
     );
     let server = transport()
         .layer(ActorService(()))
@@ -190,10 +190,10 @@ where
         Ok(Ok(result)) => result?,
         // A long-lived call, such as a health watch, is still open. Its client will reconnect to another
         // replica.
-        Ok(Err(_)) => tracing::warn!(after = ?CLOSE_TIMEOUT, "calls are still open; ending without them"),
-        Err(_) => return Err(ServeError::Hung(SHUTDOWN_TIMEOUT, "handing over")),
+        Ok(Err(_)) => tracing::warn!(after = ?CLOSE_TIMEOUT, "exiting although calls are still open"),
+        Err(_) => return Err(ServeError::Hung(SHUTDOWN_TIMEOUT, "the leadership handover")),
     }
-    tracing::info!("ended");
+    tracing::info!("shutdown complete");
     Ok(())
 }
 
@@ -207,7 +207,7 @@ fn build_services(
     closed: watch::Receiver<bool>,
 ) -> Routes {
     let assessor = Arc::new(Assessor::new(Arc::clone(&shared), Arc::clone(&store), &parts.config));
-    parts.tasks.spawn("the keeper of the verdict", Arc::clone(&assessor).watch());
+    parts.tasks.spawn("health assessment", Arc::clone(&assessor).watch());
     let (name, keys) = (&parts.config.name, &parts.keys);
     let (admins, replicas) = (shared.admission.admins(), shared.admission.replicas());
     let admin =
@@ -215,12 +215,12 @@ fn build_services(
     let admin = Arc::new(admin);
     let overview =
         OverviewService::new(Arc::clone(&shared), Arc::clone(&store), keys.clone(), closed.clone());
-    parts.tasks.spawn("the maker of the overview", overview.publish(Arc::clone(&admin)));
+    parts.tasks.spawn("overview publisher", overview.publish(Arc::clone(&admin)));
     let overview = OverviewServer::with_interceptor(overview, shared.admission.admins_and_replicas());
     let operations = OperationsService::new(Arc::clone(&shared), store, keys.clone());
     let inspection = InspectionService::new(name.clone(), Arc::clone(&shared), health, process);
     let supervisor = SupervisorService::new(Arc::clone(&shared));
-    parts.tasks.spawn("the relay of datanodes' notices", supervisor.relay());
+    parts.tasks.spawn("stop notice relay", supervisor.relay());
     let keyspaces = KeyspacesService::new(Arc::clone(&shared), parts.routes.clone());
     let services = Routes::new(HeartbeatService::new(shared))
         .add_service(InterceptedService::new(AdminServer::from_arc(admin), admins.clone()))

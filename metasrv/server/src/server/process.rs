@@ -61,7 +61,7 @@ pub async fn run(config: Config, faults: Option<Faults>, process: ProcessContext
             tracing::warn!("second signal: exiting immediately");
             return Ok(());
         }
-        tracing::info!("asked to end: handing over, closing streams");
+        tracing::info!("shutting down: handing leadership over and closing streams");
     }
 }
 
@@ -73,18 +73,21 @@ impl ProcessContext {
             Ok(config) => config,
             Err(problems) => {
                 for problem in &problems.0 {
-                    tracing::error!(%problem, "the configuration was read again and is wrong: nothing is changed");
+                    tracing::error!(%problem, "configuration reload failed; keeping the current settings");
                 }
                 return;
             }
         };
         if let Err(error) = self.logs.configure(&config.log.level) {
-            return tracing::error!(error, "log-level cannot be used: nothing is changed");
+            return tracing::error!(error, "cannot apply log-level; keeping the current filter");
         }
-        tracing::info!(log_level = config.log.level, "the configuration was read again");
+        tracing::info!(log_level = config.log.level, "configuration reloaded");
         let waiting = settings_needing_restart(&self.settings, &loaded.settings);
         if !waiting.is_empty() {
-            tracing::warn!(settings = waiting.join(", "), "these settings have changed and take a restart");
+            tracing::warn!(
+                settings = waiting.join(", "),
+                "changed settings take effect only after a restart"
+            );
         }
     }
 }

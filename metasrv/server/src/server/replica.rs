@@ -40,7 +40,10 @@ impl Replica for ReplicaService {
     }
 
     async fn r#yield(&self, request: Request<YieldRequest>) -> Result<Response<YieldResponse>, Status> {
-        tracing::info!(reason = request.get_ref().reason, "asked to stand back in the queue");
+        tracing::info!(
+            reason = request.get_ref().reason,
+            "moving to the back of the election queue on request"
+        );
         self.election.leave(Leave::Yield).await;
         Ok(Response::new(YieldResponse {}))
     }

@@ -54,7 +54,7 @@ fn count_watch(board: &RouteTable, began: &str) {
 fn stale_status(age: Duration) -> Status {
     let age = format_duration(age);
     Status::unavailable(format!(
-        "this replica has lost its watch on the store, and its routes are {age} old; try another one"
+        "this replica has lost its watch on the store, and its routes are {age} old; use another replica"
     ))
 }
 
@@ -69,7 +69,7 @@ impl Routes for RoutesService {
         let Ok(place) = Arc::clone(&self.permits).try_acquire_owned() else {
             count_watch(&self.table, "refused");
             return Err(Status::resource_exhausted(format!(
-                "{MAX_WATCHERS} watchers are here already; ask another replica"
+                "this replica already serves {MAX_WATCHERS} route watchers; use another replica"
             )));
         };
         let (updates, receiver) = mpsc::channel(1);
@@ -95,7 +95,7 @@ impl RouteWatcher {
         let end = tokio::select! {
             biased;
             // The sender is dropped only at shutdown, so an error also ends the stream.
-            _ = closing.wait_for(|closing| *closing) => Some(Status::unavailable("this replica ends")),
+            _ = closing.wait_for(|closing| *closing) => Some(Status::unavailable("this replica is shutting down")),
             () = self.updates.closed() => None,
             end = self.serve(request) => end,
         };
@@ -177,7 +177,7 @@ impl RouteWatcher {
             NextMessage::Nothing => return Ok(false),
             NextMessage::FellBehind => {
                 return Err(Some(Status::aborted(
-                    "more has changed than is kept for a snapshot; begin again",
+                    "too many routes changed while the snapshot was sent; restart the watch",
                 )));
             }
         };
@@ -188,7 +188,7 @@ impl RouteWatcher {
             Ok(Ok(())) => Ok(true),
             Ok(Err(_)) => Err(None),
             Err(_) => {
-                tracing::debug!("a watcher of routes does not read; its stream ends");
+                tracing::debug!("closing a route stream whose client does not read");
                 Err(None)
             }
         }

@@ -46,7 +46,7 @@ impl StandbyReader {
         decode_state(keys, unreadable)?;
         let Some(place) = mirror.try_acquire_list_permit() else {
             return Err(Status::resource_exhausted(format!(
-                "{MAX_CONCURRENT_LISTS} lists are read from this replica already; ask another one, or the leader"
+                "this standby is already serving {MAX_CONCURRENT_LISTS} lists; retry, or use another replica"
             )));
         };
         Ok(Some(StandbyReader { view, mirror: mirror.clone(), _permit: place }))
@@ -80,7 +80,7 @@ impl StandbyReader {
 }
 
 fn became_leader_status() -> Status {
-    Status::unavailable("this replica begins to lead; the list has not come to its end")
+    Status::unavailable("the list is incomplete because this standby became the leader; retry the request")
 }
 
 fn decode_state(keys: &Keys, state: MirroredState) -> Result<LoadedState, Status> {
@@ -121,6 +121,7 @@ fn region_page(state: &MirroredState, on: Option<u64>, after: Option<RegionId>) 
             pinned: region.attributes.pinned,
             group: region.group().map(|group| (**group).to_owned()).unwrap_or_default(),
             storage: region.attributes.storage.as_deref().unwrap_or(state.storage(&key)).to_owned(),
+            range: region.range().map(|range| range.unpack()),
             wanted_followers: wanted_followers.unwrap_or(0),
             followers: followers.map(unknown).collect(),
             ..admin::Region::default()

@@ -51,8 +51,8 @@ impl SupervisorService {
         let leader = leader_for_installation(&self.shared, request.installation)?;
         let node = NodeKey::datanode(ClusterId(request.cluster_id), NodeId(request.node_id));
         let how = match how {
-            How::ExitCode(code) => format!("exit code {code}: its supervisor has reaped it"),
-            How::Signal(signal) => format!("signal {signal}: its supervisor has reaped it"),
+            How::ExitCode(code) => format!("exit code {code}, reported by its supervisor"),
+            How::Signal(signal) => format!("signal {signal}, reported by its supervisor"),
         };
         let ended = leader
             .confirm_exit(&node, request.incarnation_nonce, &how)
@@ -83,7 +83,7 @@ async fn apply_leave(shared: &ReplicaState, request: &LeaveRequest) -> Result<Le
         entry.is_leaving |= entry.holder.current().is_some_and(|it| it.nonce == request.incarnation_nonce);
     }
     if request.writes_ended {
-        let how = "it was told to end, and writes nothing any more";
+        let how = "graceful shutdown, with all writes finished";
         let ended = leader.confirm_exit(&node, request.incarnation_nonce, how).await;
         ended.map_err(|error| Status::unavailable(error.to_string()))?;
         return Ok(LeaveResponse { term, why: String::new() });
@@ -103,7 +103,7 @@ fn leader_for_installation(shared: &ReplicaState, installation: u64) -> Result<A
     let leader = grpc_status::require_leader(shared)?;
     if installation != 0 && installation != leader.installation() {
         return Err(Status::invalid_argument(format!(
-            "installation: the node belongs to {installation:016x}, this is {:016x}",
+            "installation: the datanode belongs to {installation:016x}, but this cluster is {:016x}",
             leader.installation()
         )));
     }
@@ -113,10 +113,10 @@ fn leader_for_installation(shared: &ReplicaState, installation: u64) -> Result<A
 /// Checks that a request identifies a process: the node id and the nonce must be nonzero.
 fn check_process_id(node_id: u64, nonce: u64) -> Result<(), Status> {
     if node_id == 0 {
-        return Err(Status::invalid_argument("node_id: 0 is no node"));
+        return Err(Status::invalid_argument("node_id: must be at least 1"));
     }
     if nonce == 0 {
-        return Err(Status::invalid_argument("incarnation_nonce: 0 names no process"));
+        return Err(Status::invalid_argument("incarnation_nonce: must not be 0"));
     }
     Ok(())
 }

@@ -14,7 +14,7 @@ pub struct BackgroundTasks {
 }
 
 impl BackgroundTasks {
-    /// Spawns a background task. `name` appears in the error message "NAME ended by itself".
+    /// Spawns a background task. `name` appears in the error message if the task exits.
     pub fn spawn(
         &mut self,
         name: &'static str,
@@ -30,12 +30,12 @@ impl BackgroundTasks {
         let id = match self.running.join_next_with_id().await {
             Some(Ok((id, ()))) => id,
             Some(Err(error)) => {
-                tracing::error!(%error, "a task of the replica died");
+                tracing::error!(%error, "background task panicked");
                 error.id()
             }
             None => return std::future::pending().await,
         };
-        self.names.get(&id).copied().unwrap_or("a task")
+        self.names.get(&id).copied().unwrap_or("unnamed")
     }
 
     /// Aborts all tasks and waits for them to finish.

@@ -170,7 +170,7 @@ impl LeaderMonitor {
         let preparing = NextTerm::prepare(self.store.as_ref(), &self.keys, &key);
         match tokio::time::timeout(PREPARE_TIMEOUT, preparing).await {
             Ok(next) => next.map_err(|why| why.to_string()),
-            Err(_) => Err(format!("the store has not answered within {PREPARE_TIMEOUT:?}")),
+            Err(_) => Err(format!("the store did not respond within {PREPARE_TIMEOUT:?}")),
         }
     }
 
@@ -179,14 +179,14 @@ impl LeaderMonitor {
             term = %leader.term, leader = leader.name, addr = leader.addr, evidence,
             "{}; deposing it",
             match evidence {
-                "gone" => "the leader's process is gone: its connection ended and its port refuses",
-                _ => "a majority of the replicas hears nothing of the leader",
+                "gone" => "the leader's process is gone: its port refuses connections",
+                _ => "the leader does not respond to a majority of the replicas",
             }
         );
         self.begin_next_term(lease).await;
         match self.election.revoke(lease.0).await {
             Ok(_) => self.metrics.depositions.with_label_values(&[evidence]).inc(),
-            Err(error) => tracing::warn!(%error, "the lease could not be revoked; it expires by itself"),
+            Err(error) => tracing::warn!(%error, "cannot revoke the deposed leader's lease; it will expire"),
         }
     }
 
@@ -196,13 +196,13 @@ impl LeaderMonitor {
         let store = self.store.as_ref();
         if let Some(next) = self.take_prepared_term(lease) {
             match hand_over(store, &self.keys, &next.ends, None, &next).await {
-                Resignation::Conflict => tracing::debug!("what was made ready does not fit any more"),
+                Resignation::Conflict => tracing::debug!("the prepared term is stale; preparing it again"),
                 outcome => return log_outcome(&outcome, &next),
             }
         }
         match self.prepare(lease).await {
             Ok(next) => log_outcome(&resign(store, &self.keys, &next.ends, None, Some(&next)).await, &next),
-            Err(why) => tracing::info!(why, "whoever leads next begins its term itself"),
+            Err(why) => tracing::info!(why, "cannot prepare the next term; the successor will begin it"),
         }
     }
 
@@ -215,9 +215,9 @@ impl LeaderMonitor {
 fn log_outcome(outcome: &Resignation, next: &NextTerm) {
     match outcome {
         Resignation::HandedOver => {
-            tracing::info!(next = next.name, term = %next.term, "deposed, and began the next term");
+            tracing::info!(next = next.name, term = %next.term, "deposed the leader, and began the next term");
         }
-        other => tracing::info!(outcome = ?other, "the next term is left to whoever leads it"),
+        other => tracing::info!(outcome = ?other, "did not begin the next term; the successor will begin it"),
     }
 }
 

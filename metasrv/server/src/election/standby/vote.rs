@@ -71,7 +71,7 @@ async fn poll_votes(
             said = true;
             tracing::warn!(
                 term = %leader.term, leader = leader.name, silence = ?opinion.silence, votes, replicas, decided,
-                "nothing was heard of the leader for too long"
+                "the leader does not respond to probes"
             );
         }
         // Check again: the leader may have replied while the votes were collected.

@@ -156,5 +156,5 @@ async fn connect(shared: &ReplicaState, addr: &str) -> Result<SupervisorClient<C
 }
 
 fn timed_out() -> Status {
-    Status::deadline_exceeded(format!("the leader did not answer within {DELIVERY_TIMEOUT:?}"))
+    Status::deadline_exceeded(format!("the leader did not respond within {DELIVERY_TIMEOUT:?}"))
 }
