@@ -97,7 +97,7 @@ async fn query_replicas(session: &Session, addrs: Vec<String>) -> Vec<Replica> {
             (clock_offset_bounds(status.as_ref().ok(), asked_ms, wall_clock_ms()), status)
         };
         let ((ahead_ms, status), members) = join(status, admin.members_of(&addr)).await;
-        Replica { members: members.unwrap_or_default(), status, addr, ahead_ms }
+        Replica { members: members.unwrap_or_default(), missing: Vec::new(), status, addr, ahead_ms }
     });
     join_all(asked).await
 }
@@ -132,7 +132,13 @@ pub mod tests {
             leader_addr: addr(leader),
             ..GetStatusResponse::default()
         };
-        Replica { addr: addr(name), status: Ok(status), members: Vec::new(), ahead_ms: None }
+        Replica {
+            addr: addr(name),
+            status: Ok(status),
+            members: Vec::new(),
+            missing: Vec::new(),
+            ahead_ms: None,
+        }
     }
 
     /// Returns the survey entry of an unreachable replica.
@@ -140,7 +146,7 @@ pub mod tests {
         let addr = format!("{name}:3002");
         let why = "connection refused".to_owned();
         let status = Err(ClientError::Transport { addr: addr.clone(), why }.to_string());
-        Replica { status, addr, members: Vec::new(), ahead_ms: None }
+        Replica { status, addr, members: Vec::new(), missing: Vec::new(), ahead_ms: None }
     }
 
     /// Returns a survey of the leader `m1` and the standby `m2`. The arguments are whether each knows followers.

@@ -35,9 +35,11 @@ impl Row for LeaderRow {
 
 impl LeaderRow {
     /// Returns the replica that reports itself as leader, or else the leader that the standbys report.
+    /// Returns `None` if their reports are stale.
     pub fn from_survey(survey: &Survey) -> Option<LeaderRow> {
         let named = |ReportedLeader { name, addr, term }| LeaderRow { name, addr, term, confirmed: false };
-        survey.leader().map(LeaderRow::confirmed).or_else(|| survey.reported_leader().map(named))
+        let reported = || survey.reported_leader().filter(|_| survey.stale_election_ms().is_none());
+        survey.leader().map(LeaderRow::confirmed).or_else(|| reported().map(named))
     }
 
     /// Builds a confirmed row from the leader's own status.

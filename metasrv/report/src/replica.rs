@@ -2,7 +2,7 @@
 
 use serde::Serialize;
 
-use super::survey::Replica;
+use super::survey::{Replica, STALE_AFTER_MS};
 use super::table::{Column, Row, Visibility};
 use super::text::{cell, format_ago, format_count};
 
@@ -38,15 +38,18 @@ impl Row for ReplicaRow {
         Column {
             title: "ROLE",
             visibility: Visibility::Always,
-            cell: |replica, _| replica.role.as_deref().map_or_else(|| "no answer".to_owned(), cell),
+            cell: |replica, _| replica.role.as_deref().map_or_else(|| "unreachable".to_owned(), format_role),
         },
         Column {
-            title: "SEES LEADER",
+            title: "KNOWN LEADER",
             visibility: Visibility::Always,
-            cell: |replica, _| or_dash(&replica.leader_name),
+            cell: |replica, _| match (&replica.leader_name, replica.seen_ms_ago) {
+                (Some(name), Some(STALE_AFTER_MS..)) => format!("{} (stale)", cell(name)),
+                (name, _) => or_dash(name),
+            },
         },
         Column {
-            title: "OF TERM",
+            title: "TERM",
             visibility: Visibility::Always,
             cell: |replica, _| replica.term.map_or_else(|| "-".to_owned(), |term| term.to_string()),
         },
@@ -106,6 +109,11 @@ impl From<&Replica> for ReplicaRow {
             },
         }
     }
+}
+
+/// Formats a replica's role for people. The API and JSON call a standby `follower`.
+pub fn format_role(role: &str) -> String {
+    if role == "follower" { "standby".to_owned() } else { cell(role) }
 }
 
 fn or_dash(text: &Option<String>) -> String {

@@ -3,10 +3,21 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use metasrv_proto::admin::{Condition, FollowerView, GetStatusResponse, ListMembersResponse, Member};
+use metasrv_base::conditions::Kind;
+use metasrv_proto::admin::{
+    Condition, FollowerView, GetStatusResponse, ListMembersResponse, Member, MissingMember,
+};
 
 /// Upper bound on the time to replace a dead leader, including the expiry of its etcd lease.
 pub const MAX_ELECTION_TIME: Duration = Duration::from_secs(6);
+
+/// Age at which a standby's information about the leader no longer describes the present. Standbys read the
+/// election twice a second.
+pub const STALE_AFTER_MS: u64 = 3_000;
+
+/// The conditions that cause other conditions, most fundamental first.
+const ROOT_CONDITIONS: [Kind; 4] =
+    [Kind::EtcdClusterMismatch, Kind::StoreRefuses, Kind::StoreFailed, Kind::InstallationMissing];
 
 /// The result of querying every replica for its status.
 pub struct Survey {
@@ -22,6 +33,8 @@ pub struct Replica {
     pub status: Result<GetStatusResponse, String>,
     /// The cluster members known to this replica, including itself.
     pub members: Vec<Member>,
+    /// The replicas that this replica has seen leave the election without a replacement.
+    pub missing: Vec<MissingMember>,
     /// Lower and upper bound on how far the replica's wall clock is ahead of the local one, in milliseconds.
     /// `None` if the replica did not report its time.
     pub ahead_ms: Option<(i64, i64)>,
@@ -34,7 +47,11 @@ impl Replica {
         status: Result<GetStatusResponse, String>,
         membership: ListMembersResponse,
     ) -> Replica {
-        Replica { addr, status, members: membership.members, ahead_ms: None }
+        Replica { addr, status, members: membership.members, missing: membership.missing, ahead_ms: None }
+    }
+
+    fn is_stale(&self) -> bool {
+        self.status.as_ref().is_ok_and(is_stale)
     }
 }
 
@@ -78,6 +95,29 @@ impl Survey {
             })
     }
 
+    /// Returns the time since any responding replica read the election, if no replica leads and that time
+    /// exceeds [`STALE_AFTER_MS`]. The member list and the reported leader then describe the past.
+    pub fn stale_election_ms(&self) -> Option<u64> {
+        let age = self.statuses().filter_map(|status| status.seen_ms_ago).min();
+        age.filter(|age| *age >= STALE_AFTER_MS && self.leader().is_none())
+    }
+
+    /// Returns the replicas that have left the election without a replacement and do not respond, by name.
+    /// A replica that restarted recently has not seen them leave, so the lists of all replicas are merged.
+    pub fn missing_replicas(&self) -> Vec<&MissingMember> {
+        let is_back = |gone: &&MissingMember| {
+            self.statuses().any(|status| status.name == gone.name)
+                || self.members().iter().any(|member| member.name == gone.name)
+        };
+        // A replica that is cut off from etcd would miss the arrival of a replacement.
+        let current = self.replicas.iter().filter(|it| !it.is_stale() || self.stale_election_ms().is_some());
+        let mut missing: Vec<_> =
+            current.flat_map(|replica| &replica.missing).filter(|gone| !is_back(gone)).collect();
+        missing.sort_by_key(|gone| (&gone.name, gone.since_ms));
+        missing.dedup_by(|later, first| later.name == first.name);
+        missing
+    }
+
     /// Returns the standby with the highest store revision, and that standby's revision and age.
     pub fn most_current_standby(&self) -> Option<(&GetStatusResponse, FollowerView)> {
         self.statuses()
@@ -85,11 +125,12 @@ impl Survey {
             .max_by_key(|(_, view)| view.revision)
     }
 
-    /// Returns the most current member list: the one with the highest term, and then the most members.
+    /// Returns the most current member list: one that is not stale, with the highest term, and then the most
+    /// members.
     pub fn members(&self) -> &[Member] {
         let furthest = self.replicas.iter().max_by_key(|replica| {
             let term = replica.members.iter().map(|member| member.term).max();
-            (term, replica.members.len())
+            (!replica.members.is_empty(), !replica.is_stale(), term, replica.members.len())
         });
         furthest.map(|replica| replica.members.as_slice()).unwrap_or_default()
     }
@@ -113,7 +154,8 @@ impl Survey {
         older
     }
 
-    /// Returns each distinct problem that replicas report, with the name of one reporting replica.
+    /// Returns each distinct problem that replicas report, with the name of one reporting replica. Root
+    /// causes come first, and warnings last.
     pub fn conditions(&self) -> Vec<(&str, &Condition)> {
         let mut found: Vec<(&str, &Condition)> = Vec::new();
         // Sort by name, so that every tool names the same reporting replica regardless of query order.
@@ -130,6 +172,10 @@ impl Survey {
                 found.push((name, condition));
             }
         }
+        found.sort_by_key(|(_, condition)| {
+            let root = ROOT_CONDITIONS.iter().position(|kind| kind.name() == condition.name);
+            (condition.severity == "warning", root.unwrap_or(ROOT_CONDITIONS.len()))
+        });
         found
     }
 
@@ -147,7 +193,7 @@ impl Survey {
             prefixes.iter().map(|(name, prefix)| format!("{name} has {prefix}")).collect();
         differ.then(|| {
             format!(
-                "replicas have different prefixes and share nothing: {}. Correct --prefix of the wrong one",
+                "replicas have different prefixes, so they form separate clusters: {}. All need the same --prefix",
                 each.join(", ")
             )
         })
@@ -156,5 +202,32 @@ impl Survey {
     /// Returns the statuses of the replicas that responded.
     pub fn statuses(&self) -> impl Iterator<Item = &GetStatusResponse> {
         self.replicas.iter().filter_map(|replica| replica.status.as_ref().ok())
+    }
+}
+
+/// Returns whether a standby's information about the leader is too old to describe the present.
+pub fn is_stale(status: &GetStatusResponse) -> bool {
+    status.seen_ms_ago.is_some_and(|age| age >= STALE_AFTER_MS)
+}
+
+/// Formats a condition as one line, with the name of the replica that reports it.
+pub fn describe_condition(replica: &str, condition: &Condition) -> String {
+    let Condition { name, subject, what, .. } = condition;
+    match subject.is_empty() {
+        true => format!("{name}: {what} (reported by {replica})"),
+        false => format!("{name}: {}: {what} (reported by {replica})", describe_subject(subject)),
+    }
+}
+
+/// Formats a condition's subject for a sentence: `datanode-7/3` becomes `datanode 3 of cluster 7`.
+pub fn describe_subject(subject: &str) -> String {
+    let is_number = |text: &str| text.parse::<u64>().is_ok();
+    let Some(id) = subject.strip_prefix("datanode-") else { return subject.to_owned() };
+    match id.split_once('/') {
+        Some((cluster, id)) if is_number(cluster) && is_number(id) => {
+            format!("datanode {id} of cluster {cluster}")
+        }
+        None if is_number(id) => format!("datanode {id}"),
+        _ => subject.to_owned(),
     }
 }
