@@ -1,6 +1,7 @@
 //! The row for a datanode or frontend.
 
 use metasrv_proto::admin::{FollowerView, Node};
+use metasrv_settings::build::format_version;
 use serde::Serialize;
 
 use super::follower::format_lag;
@@ -61,6 +62,63 @@ pub struct NodeRow {
     follower_lag_ms: Option<u64>,
     /// Whether the datanode's process supports followers. Null if a standby served the list.
     takes_followers: Option<bool>,
+    /// The commit that the node was built from. Null if unknown.
+    commit: Option<String>,
+    /// The state of the leader's probe of the datanode's port: see [`describe_port_probe`]. Null if unknown.
+    pub port_probe: Option<String>,
+}
+
+/// The meaning of a value of `port_probe`.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct PortProbe {
+    /// Sentences that explain the state, and its effect on failovers.
+    pub meaning: &'static str,
+    /// A sentence on how to get faster failovers, if the operator can do something.
+    pub advice: Option<&'static str>,
+    /// Whether the port keeps fencing mode from detecting a crash before the lease expires.
+    pub slows_failover: bool,
+}
+
+/// Explains a value of `port_probe`. Returns `None` for an empty value, or one from a later version.
+pub fn describe_port_probe(value: &str) -> Option<PortProbe> {
+    let (meaning, advice) = match value {
+        "unknown" => ("The leader has not reached the port yet.", None),
+        "fencing_off" => (
+            "Fencing mode is off, so a failover waits for the lease unless a supervisor reports the exit.",
+            Some("`metactl fencing show` shows whether fencing mode can be switched on."),
+        ),
+        "responding" => (
+            "The port responds. A crash is detected at once unless a proxy keeps the port open, which shows \
+             only after the datanode has stopped once.",
+            None,
+        ),
+        "verified" => {
+            ("The port closed when the datanode last stopped, so a crash is detected at once.", None)
+        }
+        "silent" => (
+            "The port accepts connections but never responds to the probe, so a hung process is detected \
+             only when its lease expires.",
+            Some(
+                "Make the datanode reply to an HTTP/2 preface on its advertised port, or close the connection.",
+            ),
+        ),
+        "proxied" => (
+            "The port stayed open after the datanode had stopped, as it does behind a proxy or a service \
+             mesh. Fast failover is off: detecting a crash can take a whole lease.",
+            Some(
+                "Advertise an address that reaches the datanode directly, exclude its port from the mesh, or \
+                 run the datanode with --supervised.",
+            ),
+        ),
+        "unreachable" => (
+            "The leader cannot connect to the port. Fast failover is off: a crash is detected only when the \
+             lease expires.",
+            Some("Check the datanode's advertised address, and allow every replica to connect to it."),
+        ),
+        _ => return None,
+    };
+    Some(PortProbe { meaning, advice, slows_failover: matches!(value, "proxied" | "unreachable") })
 }
 
 /// A datanode's capacity, and the evidence of whether it can write. `metactl node list` and `metactl top`
@@ -142,6 +200,21 @@ impl Row for NodeRow {
             cell: |node, _| node.follower_lag_ms.map(format_lag).unwrap_or_default(),
         },
         Column {
+            title: "READS/S",
+            visibility: Visibility::Wide,
+            cell: |node, _| format_count(node.rcus_per_second),
+        },
+        Column {
+            title: "WRITES/S",
+            visibility: Visibility::Wide,
+            cell: |node, _| format_count(node.wcus_per_second),
+        },
+        Column {
+            title: "PORT PROBE",
+            visibility: Visibility::Wide,
+            cell: |node, _| or_dash(&node.port_probe),
+        },
+        Column {
             title: "MAX REGIONS",
             visibility: Visibility::Wide,
             cell: |node, _| format_count(node.fitness.max_regions.map(u64::from)),
@@ -183,14 +256,22 @@ impl Row for NodeRow {
             visibility: Visibility::Wide,
             cell: |node, _| format_count(node.persisted_stats),
         },
-        Column { title: "EPOCH", visibility: Visibility::Wide, cell: |node, _| node.node_epoch.to_string() },
+        Column {
+            title: "STARTED",
+            visibility: Visibility::Wide,
+            cell: |node, now| Timestamp(node.node_epoch).age(now),
+        },
         Column {
             title: "NONCE",
             visibility: Visibility::Wide,
             cell: |node, _| node.incarnation_nonce.to_string(),
         },
         Column { title: "HOSTNAME", visibility: Visibility::Wide, cell: |node, _| cell(&node.hostname) },
-        Column { title: "VERSION", visibility: Visibility::Wide, cell: |node, _| cell(&node.version) },
+        Column {
+            title: "VERSION",
+            visibility: Visibility::Wide,
+            cell: |node, _| cell(&format_version(&node.version, node.commit.as_deref().unwrap_or_default())),
+        },
         Column { title: "STORAGE", visibility: Visibility::Wide, cell: |node, _| or_dash(&node.storage) },
         Column {
             title: "PROBLEM",
@@ -236,6 +317,8 @@ impl NodeRow {
             followers_warm: leads.then_some(node.followers_warm),
             follower_lag_ms: node.follower_lag_ms.filter(|_| leads && node.followers > 0),
             takes_followers: leads.then_some(node.takes_followers),
+            commit: non_empty(node.commit),
+            port_probe: non_empty(node.port_probe),
         }
     }
 
@@ -266,5 +349,5 @@ fn or_dash(text: &Option<String>) -> String {
 }
 
 fn format_restart(left_ms: Option<u64>) -> String {
-    left_ms.map_or_else(|| "-".to_owned(), |left| format!("{} more", format_span(left)))
+    left_ms.map_or_else(|| "-".to_owned(), |left| format!("{} left", format_span(left)))
 }

@@ -1,6 +1,8 @@
 //! The row for a region, and the explanation of a region's placement.
 
-use metasrv_proto::admin::{ExplainRegionResponse, FollowerView, PlacementOpinion, Region};
+use metasrv_proto::admin::{ExplainRegionResponse, FollowerView, KeyRange, PlacementOpinion, Region};
+use metasrv_proto::key_text::format_bound;
+use metasrv_settings::shell::quote;
 use serde::Serialize;
 
 use super::event::EventRow;
@@ -37,6 +39,63 @@ pub struct RegionRow {
     pinned: bool,
     #[serde(flatten)]
     followers: Followers,
+    #[serde(flatten)]
+    bounds: KeyBounds,
+    /// Null, like `writes_per_second`, if the leader does not know the region's current load.
+    reads_per_second: Option<u64>,
+    writes_per_second: Option<u64>,
+}
+
+/// The keyspace and the key range of a region. Rows include these JSON fields.
+#[derive(Serialize)]
+pub struct KeyBounds {
+    /// Null if the region belongs to no keyspace, or an older replica served the list.
+    keyspace: Option<String>,
+    /// The first key or hash of the range. Null if there is no lower bound.
+    start: Option<String>,
+    /// The first key or hash of the next region. Null if there is no upper bound.
+    end: Option<String>,
+}
+
+impl KeyBounds {
+    /// Extracts the fields from a listed region.
+    pub fn from_region(region: &Region) -> KeyBounds {
+        let Some(range) = &region.range else { return KeyBounds { keyspace: None, start: None, end: None } };
+        let bound = |bound: &[u8]| (!bound.is_empty()).then(|| format_bound(bound, range.hashed));
+        KeyBounds { keyspace: Some(region.group.clone()), start: bound(&range.start), end: bound(&range.end) }
+    }
+
+    /// Returns the keyspace's name, or an empty string outside keyspaces.
+    pub fn keyspace_cell(&self) -> String {
+        self.keyspace.as_deref().map(cell).unwrap_or_default()
+    }
+
+    /// Returns the lower bound, `-` if there is none, or an empty string outside keyspaces.
+    pub fn start_cell(&self) -> String {
+        self.bound_cell(self.start.as_deref())
+    }
+
+    /// Returns the upper bound, `-` if there is none, or an empty string outside keyspaces.
+    pub fn end_cell(&self) -> String {
+        self.bound_cell(self.end.as_deref())
+    }
+
+    fn bound_cell(&self, bound: Option<&str>) -> String {
+        self.keyspace.as_ref().map(|_| cell(bound.unwrap_or_default())).unwrap_or_default()
+    }
+}
+
+/// Describes a key range in words, such as `keys from g to n` or `hashes below 0x8000000000000000`. The upper
+/// bound is exclusive.
+pub fn format_range(range: &KeyRange) -> String {
+    let noun = if range.hashed { "hashes" } else { "keys" };
+    let [start, end] = [&range.start, &range.end].map(|bound| quote(&format_bound(bound, range.hashed)));
+    match (range.start.is_empty(), range.end.is_empty()) {
+        (true, true) => "all keys".to_owned(),
+        (true, false) => format!("{noun} below {end}"),
+        (false, true) => format!("{noun} from {start} on"),
+        (false, false) => format!("{noun} from {start} to {end}"),
+    }
 }
 
 impl Row for RegionRow {
@@ -73,13 +132,15 @@ impl Row for RegionRow {
             visibility: Visibility::Always,
             cell: |region, _| cell(region.writer.as_deref().unwrap_or_default()),
         },
+        Column { title: "GROUP", visibility: Visibility::Always, cell: |region, _| cell(&region.group) },
+        Column { title: "FROM", visibility: Visibility::IfSet, cell: |region, _| region.bounds.start_cell() },
+        Column { title: "TO", visibility: Visibility::IfSet, cell: |region, _| region.bounds.end_cell() },
         Column { title: "STATE", visibility: Visibility::Always, cell: |region, _| cell(&region.state) },
         Column {
             title: "FOLLOWERS",
             visibility: Visibility::IfSet,
             cell: |region, _| region.followers.describe(),
         },
-        Column { title: "GROUP", visibility: Visibility::Always, cell: |region, _| cell(&region.group) },
         Column {
             title: "PINNED",
             visibility: Visibility::Always,
@@ -89,6 +150,16 @@ impl Row for RegionRow {
             title: "CREATED",
             visibility: Visibility::Always,
             cell: |region, now| region.created_at.age(now),
+        },
+        Column {
+            title: "READS/S",
+            visibility: Visibility::WideIfSet,
+            cell: |region, _| format_rate(region.reads_per_second),
+        },
+        Column {
+            title: "WRITES/S",
+            visibility: Visibility::WideIfSet,
+            cell: |region, _| format_rate(region.writes_per_second),
         },
         Column { title: "REASON", visibility: Visibility::Wide, cell: |region, _| cell(&region.reason) },
         Column { title: "STORAGE", visibility: Visibility::Wide, cell: |region, _| cell(&region.storage) },
@@ -105,6 +176,9 @@ impl RegionRow {
     /// Builds a row from a listed region. `follower` is set if a standby served the list.
     pub fn from_region(region: Region, follower: Option<FollowerView>) -> RegionRow {
         RegionRow {
+            bounds: KeyBounds::from_region(&region),
+            reads_per_second: region.reads_per_second,
+            writes_per_second: region.writes_per_second,
             region_id: region.region_id,
             cluster_id: region.cluster_id,
             node_id: region.node_id,
@@ -124,6 +198,10 @@ impl RegionRow {
             as_of_ms_ago: follower.map(|view| view.as_of_ms_ago),
         }
     }
+}
+
+fn format_rate(per_second: Option<u64>) -> String {
+    per_second.map(|rate| rate.to_string()).unwrap_or_default()
 }
 
 /// The output of `metactl why region`: a region's state, placement candidates and recent events.
@@ -239,5 +317,23 @@ impl RegionExplanation {
             page.push_str(&render_table(&self.events, format, now_ms));
         }
         page
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_range_is_described_with_bounds_that_can_be_typed() {
+        for (start, end, hashed, expected) in [
+            ("", "", true, "all keys"),
+            ("", "g", false, "keys below g"),
+            ("g", "new york", false, "keys from g to 'new york'"),
+            ("customer", "", true, "hashes from 0x637573746f6d6572 on"),
+        ] {
+            let range = KeyRange { start: start.into(), end: end.into(), hashed, keyspace_id: 1 };
+            assert_eq!(format_range(&range), expected);
+        }
     }
 }

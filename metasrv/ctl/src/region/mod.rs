@@ -64,7 +64,7 @@ pub async fn create(session: &Session, create: CreateRegionsArgs) -> Result<(), 
 
 /// Renders the list of regions that match `filter`.
 pub async fn list(session: &Session, filter: &RegionFilter) -> Result<String, Failure> {
-    let RegionFilter { node, writer, group } = filter;
+    let RegionFilter { node, writer, group, .. } = filter;
     let mut list = standby_fallback::regions(session, *node).await?;
     if let Some(node) = node.filter(|_| list.regions.is_empty()) {
         check_node_exists(session, node).await?;
