@@ -9,6 +9,7 @@ pub mod event;
 pub mod failover;
 pub mod follower;
 pub mod groups;
+pub mod hot_keys;
 pub mod keyspace;
 pub mod leader;
 pub mod node;
