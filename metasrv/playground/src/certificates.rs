@@ -16,7 +16,8 @@ pub struct Certificates {
 }
 
 impl Certificates {
-    /// Generates certificates in a subdirectory of `data`, including one for each datanode.
+    /// Generates certificates in a subdirectory of `data`, including one for each datanode id up to
+    /// `datanodes`.
     ///
     /// # Errors
     /// Fails if the certificates cannot be generated or written.
@@ -31,7 +32,8 @@ impl Certificates {
             domain: "playground",
             valid_for: VALIDITY_PERIOD,
         };
-        write(&directory, &set).map_err(|error| format!("no certificates: {error}"))?;
+        write(&directory, &set)
+            .map_err(|error| format!("cannot create certificates in {}: {error}", directory.display()))?;
         Ok(Certificates { directory })
     }
 

@@ -133,6 +133,15 @@ impl Child {
         Child { name, kind, grpc_port, http_port, recipe, state: ChildState::Waiting, process: None }
     }
 
+    /// Returns the name of the process in prose: `etcd`, `m1` or `datanode 1`.
+    pub fn label(&self) -> String {
+        match self.kind {
+            ChildKind::Etcd => "etcd".to_owned(),
+            ChildKind::Metasrv => self.name.clone(),
+            ChildKind::Datanode => format!("datanode {}", self.name.trim_start_matches('d')),
+        }
+    }
+
     /// Returns the state of the process as of the last poll.
     pub fn state(&self) -> &ChildState {
         &self.state
@@ -160,9 +169,10 @@ impl Child {
     /// Fails if the process is already running, its log cannot be opened, or it cannot be spawned.
     pub fn start(&mut self, metasrv: &Path) -> Result<(), String> {
         if self.is_alive() {
-            return Err(format!("{} runs already ({})", self.name, self.state.name()));
+            return Err(format!("{} is already running", self.label()));
         }
-        let failed = |error: std::io::Error| format!("{} cannot be started: {error}", self.name);
+        let label = self.label();
+        let failed = |error: std::io::Error| format!("cannot start {label}: {error}");
         let log = File::options().create(true).append(true).open(&self.recipe.log).map_err(failed)?;
         let mut command = command(metasrv, &self.recipe.program, &self.recipe.arguments);
         command.current_dir(&self.recipe.directory);
@@ -219,7 +229,7 @@ impl Child {
     /// Fails if the process is not running or is already paused.
     pub async fn pause(&mut self) -> Result<(), String> {
         if self.state == ChildState::Paused {
-            return Err(format!("{} is paused already", self.name));
+            return Err(format!("{} is already paused", self.label()));
         }
         self.signal(Signal::STOP)?;
         self.wait_for_state(&ChildState::Paused).await
@@ -231,7 +241,7 @@ impl Child {
     /// Fails if the process is not paused.
     pub async fn resume(&mut self) -> Result<(), String> {
         if self.is_alive() && self.state != ChildState::Paused {
-            return Err(format!("{} is not paused", self.name));
+            return Err(format!("{} is not paused", self.label()));
         }
         self.signal(Signal::CONT)?;
         self.wait_for_state(&ChildState::Up).await
@@ -268,8 +278,9 @@ impl Child {
     /// this parent has reaped the child.
     fn signal(&self, signal: Signal) -> Result<(), String> {
         let pid = self.pid().and_then(|pid| i32::try_from(pid).ok()).and_then(Pid::from_raw);
-        let pid = pid.ok_or_else(|| format!("{} does not run ({})", self.name, self.state.name()))?;
-        kill_process(pid, signal).map_err(|error| format!("{} cannot be signalled: {error}", self.name))
+        let pid = pid.ok_or_else(|| format!("{} is not running", self.label()))?;
+        kill_process(pid, signal)
+            .map_err(|error| format!("cannot send a signal to {}: {error}", self.label()))
     }
 
     async fn wait_for_state(&mut self, wanted: &ChildState) -> Result<(), String> {
@@ -280,7 +291,9 @@ impl Child {
             }
         };
         let became = tokio::time::timeout(SIGNAL_TIMEOUT, looking).await;
-        became.map_err(|_| format!("{} did not become {} in time", self.name, wanted.name()))
+        became.map_err(|_| {
+            format!("{} is not {} after {} s", self.label(), wanted.name(), SIGNAL_TIMEOUT.as_secs())
+        })
     }
 }
 
@@ -292,9 +305,9 @@ fn is_stopped(stat: &str) -> bool {
 
 fn describe_exit(status: ExitStatus) -> String {
     match (status.code(), status.signal()) {
-        (Some(code), _) => format!("ended by itself with exit code {code}"),
-        (None, Some(signal)) => format!("was ended by signal {signal}"),
-        (None, None) => "ended by itself".to_owned(),
+        (Some(code), _) => format!("exited with code {code}"),
+        (None, Some(signal)) => format!("was terminated by signal {signal}"),
+        (None, None) => "exited".to_owned(),
     }
 }
 
@@ -351,17 +364,17 @@ pub fn exec_tethered(tethered: &TetherArguments) -> ExitCode {
         ExitCode::FAILURE
     };
     if let Err(error) = set_parent_process_death_signal(Some(Signal::KILL)) {
-        return fail(format!("the kernel does not tie this process to its parent: {error}"));
+        return fail(format!("cannot set the parent-death signal: {error}"));
     }
     // If the parent exited before the parent-death signal was set, that signal will never be sent.
     if getppid().map(Pid::as_raw_nonzero).is_none_or(|parent| parent.get() != tethered.parent) {
-        return fail("the playground ended while this process was started".to_owned());
+        return fail("the playground exited while this process was starting".to_owned());
     }
     let Some((program, arguments)) = tethered.command.split_first() else {
-        return fail("there is nothing to become".to_owned());
+        return fail("no program to run was given".to_owned());
     };
     let error = std::process::Command::new(program).args(arguments).exec();
-    fail(format!("{} cannot be started: {error}", Path::new(program).display()))
+    fail(format!("cannot start {}: {error}", Path::new(program).display()))
 }
 
 #[cfg(test)]
@@ -397,7 +410,7 @@ mod tests {
             log: PathBuf::from("/dev/null"),
         };
         let child = Child::new("m1".to_owned(), ChildKind::Metasrv, 1, None, recipe);
-        assert_eq!(child.signal(Signal::TERM).unwrap_err(), "m1 does not run (waiting)");
+        assert_eq!(child.signal(Signal::TERM).unwrap_err(), "m1 is not running");
         assert_eq!(child.pid(), None);
     }
 

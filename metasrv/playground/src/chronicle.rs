@@ -7,10 +7,11 @@
 //! | a different leader, or a later term | the change, and the time since a leader was last observed |
 //! | a datanode connects or disconnects within one term | the datanode's name |
 //! | a lost datanode has no regions left | which datanodes received them |
-//! | that datanode reconnects | that balancing gives it regions again |
+//! | that datanode reconnects | that it has no regions |
+//! | a datanode that was empty has received regions, and no more for a moment | the datanode's region count |
 //! | a datanode that sends heartbeats cannot write, or can again | the datanode's name and its fault |
 //! | all datanodes have connected to a new leader | one message for all of them |
-//! | all regions are writable, for the first time or again | the count, and the length of the outage |
+//! | all regions are writable, for the first time or again | the count |
 //! | some regions are not writable in two consecutive observations | the number of writable regions |
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -30,6 +31,9 @@ const RATE_WINDOW: Duration = Duration::from_secs(5);
 /// Minimum time span for computing the heartbeat rate. A shorter span gives an unreliable rate.
 const MIN_RATE_WINDOW: Duration = Duration::from_millis(900);
 
+/// Time without a further region after which a datanode counts as filled. Spans two lists of the datanodes.
+const FILL_QUIET_TIME: Duration = Duration::from_millis(1_100);
+
 /// An entry in the playground's event log.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Event {
@@ -42,6 +46,7 @@ pub struct Event {
 /// The playground's event log, and the cluster state from which its events are derived.
 pub struct Chronicle {
     regions: u64,
+    /// Number of datanodes that are expected to connect to a new leader.
     datanodes: usize,
     events: VecDeque<Event>,
     /// Events that `take_fresh` has not returned yet.
@@ -55,6 +60,8 @@ pub struct Chronicle {
     region_counts: BTreeMap<u64, u64>,
     /// Lost datanodes whose regions have failed over and that have not reconnected yet.
     emptied: BTreeSet<u64>,
+    /// Datanodes that had no regions while others had: their latest region count, and the time of its change.
+    filling: BTreeMap<u64, (u64, Duration)>,
     /// The last reported fault of each datanode that has one.
     faults: BTreeMap<u64, &'static str>,
 }
@@ -101,8 +108,14 @@ impl Chronicle {
             leader_changes: 0,
             region_counts: BTreeMap::new(),
             emptied: BTreeSet::new(),
+            filling: BTreeMap::new(),
             faults: BTreeMap::new(),
         }
+    }
+
+    /// Sets the number of datanodes that are running, and are thus expected to connect to a new leader.
+    pub fn set_running_datanodes(&mut self, datanodes: usize) {
+        self.datanodes = datanodes;
     }
 
     /// Appends an event, and drops the oldest events beyond `MAX_EVENTS`.
@@ -124,6 +137,7 @@ impl Chronicle {
         self.observe_nodes(at, seen);
         if let Some(nodes) = seen.current_nodes() {
             self.observe_failovers(at, nodes);
+            self.observe_filling(at, nodes);
             self.observe_faults(at, nodes);
         }
         self.observe_regions(at, seen.leader.as_ref());
@@ -177,7 +191,7 @@ impl Chronicle {
             // Ignore a late response from an earlier term.
             Some(last) if term < last.term => return,
             Some(last) if term == last.term && last.missed >= FAILURE_THRESHOLD => {
-                Some(format!("{name} leads still (term {term})"))
+                Some(format!("{name} still leads (term {term})"))
             }
             Some(last) if term == last.term => None,
             Some(last) => {
@@ -212,8 +226,8 @@ impl Chronicle {
         last.missed += 1;
         if last.missed == FAILURE_THRESHOLD {
             let told = match cause {
-                Some(cause) => format!("no leader, because {cause}"),
-                None => format!("no leader: {} (term {}) does not answer", last.name, last.term),
+                Some(cause) => format!("no leader: {cause}"),
+                None => format!("no leader: {} (term {}) does not respond", last.name, last.term),
             };
             self.record(at, told);
         }
@@ -225,21 +239,24 @@ impl Chronicle {
         let connected = now.values().filter(|connected| **connected).count();
         let mut told = Vec::new();
         match &self.connections {
-            NodeConnections::WaitingSince(since) if connected >= self.datanodes => {
+            NodeConnections::WaitingSince(since) if connected >= self.datanodes.max(1) => {
                 let after = format_seconds(at.saturating_sub(*since));
-                told.push(match self.datanodes {
-                    1 => format!("the datanode is connected to {} after {after}", leader.name),
-                    many => format!("all {many} datanodes are connected to {} after {after}", leader.name),
-                });
+                told.push(format!(
+                    "{} connected to {} after {after}",
+                    format_count(connected, "datanode"),
+                    leader.name
+                ));
             }
             NodeConnections::WaitingSince(_) => return,
             NodeConnections::Tracking(before) => {
                 for (id, connected) in &now {
-                    if before.get(id) != Some(connected) {
-                        let what =
-                            if *connected { "is connected again" } else { "is not connected any more" };
-                        told.push(format!("d{id} {what}"));
-                    }
+                    let what = match (before.get(id), connected) {
+                        (None, true) => "joined",
+                        (Some(false), true) => "reconnected",
+                        (Some(true), false) => "disconnected",
+                        _ => continue,
+                    };
+                    told.push(format!("datanode {id} {what}"));
                 }
             }
         }
@@ -259,15 +276,36 @@ impl Chronicle {
         for node in nodes {
             if node.is_lost && had(node) > 0 {
                 self.emptied.insert(node.id);
-                let to = format_list(
-                    nodes.iter().filter(|it| it.regions > had(it)).map(|it| format!("d{}", it.id)),
-                );
+                let targets: Vec<u64> =
+                    nodes.iter().filter(|it| it.regions > had(it)).map(|it| it.id).collect();
+                let noun = if targets.len() == 1 { "datanode" } else { "datanodes" };
+                let (regions, targets) = (format_count(had(node), "region"), format_list(targets));
                 self.record(
                     at,
-                    format!("d{} is lost: its {} went to {to}", node.id, format_count(had(node), "region")),
+                    format!("datanode {} is lost: its {regions} moved to {noun} {targets}", node.id),
                 );
             } else if !node.is_lost && node.connected && self.emptied.remove(&node.id) {
-                self.record(at, format!("d{} is back, without regions: balancing refills it soon", node.id));
+                self.record(at, format!("datanode {} is back, without regions", node.id));
+            }
+        }
+    }
+
+    fn observe_filling(&mut self, at: Duration, nodes: &[ObservedDatanode]) {
+        let total: u64 = nodes.iter().map(|node| node.regions).sum();
+        for node in nodes {
+            let (id, regions) = (node.id, node.regions);
+            match self.filling.get(&id) {
+                None if regions > 0 || total < self.regions => {}
+                Some((count, since)) if *count == regions => {
+                    if regions > 0 && at.saturating_sub(*since) >= FILL_QUIET_TIME {
+                        self.filling.remove(&id);
+                        self.record(
+                            at,
+                            format!("datanode {id} now has {regions} of {}", format_count(total, "region")),
+                        );
+                    }
+                }
+                _ => drop(self.filling.insert(id, (regions, at))),
             }
         }
     }
@@ -280,15 +318,15 @@ impl Chronicle {
             };
             let what = match node.fault {
                 fault if fault == before => continue,
-                None => "has no fault any more".to_owned(),
+                None => "has recovered".to_owned(),
                 Some("probation") => "passes its checks again, and is on probation".to_owned(),
                 Some("impaired") => {
-                    format!("is impaired, and gets no regions: metactl node show {}", node.id)
+                    format!("is impaired. See: metactl node show {}", node.id)
                 }
-                Some("writes_stuck") => format!("has stuck writes: metactl node show {}", node.id),
-                Some(_) => format!("fails a check: metactl node show {}", node.id),
+                Some("writes_stuck") => format!("has stuck writes. See: metactl node show {}", node.id),
+                Some(_) => format!("fails a check. See: metactl node show {}", node.id),
             };
-            self.record(at, format!("d{} {what}", node.id));
+            self.record(at, format!("datanode {} {what}", node.id));
         }
     }
 
@@ -299,15 +337,15 @@ impl Chronicle {
         if regions < self.regions || writable < regions {
             self.writable.missed += 1;
             if self.writable.missed == FAILURE_THRESHOLD && self.writable.all_writable_at.is_some() {
-                self.record(at, format!("{} sees {writable} of {regions} regions writable", leader.name));
+                self.record(at, format!("{} reports {writable} of {regions} regions writable", leader.name));
             }
             return;
         }
         let told = match self.writable.all_writable_at {
             None => Some(format!("every region is writable ({writable} of {regions})")),
-            Some(last) if self.writable.missed >= FAILURE_THRESHOLD => {
-                let after = format_seconds(at.saturating_sub(last));
-                Some(format!("every region is writable again ({writable} of {regions}) after {after}"))
+            // Only the writer can measure the pause: in fencing mode, writes continue without a leader.
+            Some(_) if self.writable.missed >= FAILURE_THRESHOLD => {
+                Some(format!("{} reports every region writable again ({writable} of {regions})", leader.name))
             }
             Some(_) => None,
         };

@@ -31,6 +31,14 @@ const KILL_TIMEOUT: Duration = Duration::from_secs(2);
 /// Interval at which processes are polled during shutdown.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
+/// Time after a datanode's start before the leader fills it. The default of a minute is too long to watch.
+pub const BALANCE_DELAY: Duration = Duration::from_secs(2);
+/// Interval between two plans of the leader. A new leader moves no region for four such rounds, which is two
+/// minutes by default.
+const PLANNER_ROUND: Duration = Duration::from_secs(1);
+/// Number of datanodes that can be added to a running playground. Their certificates are issued at startup.
+const MAX_ADDED_DATANODES: u16 = 10;
+
 /// Numbers of replicas and datanodes in a playground.
 #[derive(Clone, Copy, Debug)]
 pub struct PlaygroundSize {
@@ -40,15 +48,26 @@ pub struct PlaygroundSize {
     pub datanodes: u16,
 }
 
+impl PlaygroundSize {
+    /// Returns the highest number of datanodes that the playground can grow to.
+    pub fn max_datanodes(self) -> u16 {
+        self.datanodes + MAX_ADDED_DATANODES
+    }
+}
+
 /// The processes of a playground.
 pub struct Cluster {
     /// The processes in startup order: etcd, replicas, datanodes.
     pub children: Vec<Child>,
     /// The certificates of the processes, if TLS is enabled.
     pub certificates: Option<Certificates>,
-    metasrv: PathBuf,
+    programs: Programs,
+    /// Directory for the logs and data of all processes.
+    data: PathBuf,
+    /// Number of datanodes beyond which no more can be added.
+    max_datanodes: usize,
     /// Keeps the ports reserved, because a killed child may be restarted.
-    _ports: PortReservations,
+    ports: PortReservations,
 }
 
 impl Cluster {
@@ -59,66 +78,100 @@ impl Cluster {
     pub fn plan(
         programs: &Programs,
         size: PlaygroundSize,
+        fencing: bool,
         data: &Path,
         certificates: Option<&Certificates>,
     ) -> Result<Cluster, String> {
-        let mut ports = PortReservations::new();
-        let mut children = Vec::new();
-        let recipe = |name: &str, program: &Path, arguments: Vec<String>| LaunchSpec {
-            program: program.to_owned(),
-            arguments,
-            directory: data.to_owned(),
-            log: data.join(format!("{name}.log")),
+        let mut cluster = Cluster {
+            children: Vec::new(),
+            certificates: certificates.cloned(),
+            programs: programs.clone(),
+            data: data.to_owned(),
+            max_datanodes: usize::from(size.max_datanodes()),
+            ports: PortReservations::new(),
         };
-        let directory = |name: &str| data.join(name).display().to_string();
-        let secured = |between: &str, holder: &str| {
-            certificates.map(|certificates| certificates.flags(between, holder)).unwrap_or_default()
+        let store = match &programs.etcd {
+            Some(program) => cluster.plan_etcd(program)?,
+            None => vec!["--embedded".to_owned(), cluster.directory("m1")],
         };
-        let mut store = vec!["--embedded".to_owned(), directory("m1")];
-        if let Some(program) = &programs.etcd {
-            let (client, peer) = (ports.take()?, ports.take()?);
-            let scheme = if certificates.is_some() { "https" } else { "http" };
-            store = vec!["--etcd-endpoints".to_owned(), format!("{scheme}://127.0.0.1:{client}")];
-            store.extend(secured("etcd-", "replica"));
-            let mut arguments = etcd_arguments(&directory("e1"), scheme, client, peer);
-            arguments.extend(certificates.into_iter().flat_map(Certificates::etcd_flags));
-            let recipe = recipe("e1", program, arguments);
-            children.push(Child::new("e1".to_owned(), ChildKind::Etcd, client, None, recipe));
-        }
-        let mut addrs = Vec::new();
         for index in 1..=size.replicas {
-            let name = format!("m{index}");
-            let (grpc, http) = (ports.take()?, ports.take()?);
-            addrs.push(format!("127.0.0.1:{grpc}"));
-            let mut arguments = flags(&[
-                ("--name", name.clone()),
-                ("--grpc-addr", format!("127.0.0.1:{grpc}")),
-                ("--http-addr", format!("127.0.0.1:{http}")),
-            ]);
-            arguments.insert(0, "serve".to_owned());
-            arguments.extend(store.iter().cloned());
-            arguments.extend(secured("", "replica"));
-            let recipe = recipe(&name, &programs.metasrv, arguments);
-            children.push(Child::new(name, ChildKind::Metasrv, grpc, Some(http), recipe));
+            cluster.plan_replica(format!("m{index}"), fencing, &store)?;
         }
-        for id in 1..=size.datanodes {
-            let name = format!("d{id}");
-            let port = ports.take()?;
-            let mut arguments = flags(&[
-                ("--node-id", id.to_string()),
-                ("--metasrv", addrs.join(",")),
-                ("--grpc-addr", format!("127.0.0.1:{port}")),
-                ("--data", directory(&name)),
-                // Shared storage lets the next owner of a region read its data.
-                ("--shared", directory("regions")),
-            ]);
-            arguments.insert(0, "run".to_owned());
-            arguments.extend(secured("", &format!("datanode-{id}")));
-            let recipe = recipe(&name, &programs.datanode, arguments);
-            children.push(Child::new(name, ChildKind::Datanode, port, None, recipe));
+        for _ in 0..size.datanodes {
+            cluster.plan_datanode()?;
         }
-        let certificates = certificates.cloned();
-        Ok(Cluster { children, certificates, metasrv: programs.metasrv.clone(), _ports: ports })
+        Ok(cluster)
+    }
+
+    /// Plans etcd. Returns the flags with which a replica uses it.
+    fn plan_etcd(&mut self, program: &Path) -> Result<Vec<String>, String> {
+        let (client, peer) = (self.ports.take()?, self.ports.take()?);
+        let scheme = if self.certificates.is_some() { "https" } else { "http" };
+        let mut arguments = etcd_arguments(&self.directory("e1"), scheme, client, peer);
+        arguments.extend(self.certificates.iter().flat_map(Certificates::etcd_flags));
+        let recipe = self.recipe("e1", program, arguments);
+        self.children.push(Child::new("e1".to_owned(), ChildKind::Etcd, client, None, recipe));
+        let mut store = vec!["--etcd-endpoints".to_owned(), format!("{scheme}://127.0.0.1:{client}")];
+        store.extend(self.tls_flags("etcd-", "replica"));
+        Ok(store)
+    }
+
+    fn plan_replica(&mut self, name: String, fencing: bool, store: &[String]) -> Result<(), String> {
+        let (grpc, http) = (self.ports.take()?, self.ports.take()?);
+        let mut arguments = vec!["serve".to_owned()];
+        arguments.extend(flags(&[
+            ("--name", name.clone()),
+            ("--grpc-addr", format!("127.0.0.1:{grpc}")),
+            ("--http-addr", format!("127.0.0.1:{http}")),
+            ("--initial-fencing", if fencing { "on" } else { "off" }.to_owned()),
+            ("--balance-delay", humantime::format_duration(BALANCE_DELAY).to_string()),
+            ("--sharding-round", humantime::format_duration(PLANNER_ROUND).to_string()),
+        ]));
+        arguments.extend_from_slice(store);
+        arguments.extend(self.tls_flags("", "replica"));
+        let recipe = self.recipe(&name, &self.programs.metasrv, arguments);
+        self.children.push(Child::new(name, ChildKind::Metasrv, grpc, Some(http), recipe));
+        Ok(())
+    }
+
+    /// Plans a datanode with the next free id, without starting it. Returns its name.
+    ///
+    /// # Errors
+    /// Fails if the limit of datanodes is reached, or no port is free.
+    pub fn plan_datanode(&mut self) -> Result<String, String> {
+        let id = self.children_of_kind(ChildKind::Datanode).count() + 1;
+        if id > self.max_datanodes {
+            return Err(format!(
+                "a playground accepts at most {MAX_ADDED_DATANODES} additional datanodes. Restart it with a larger --datanodes"
+            ));
+        }
+        let (name, port) = (format!("d{id}"), self.ports.take()?);
+        let mut arguments = vec!["run".to_owned()];
+        arguments.extend(flags(&[
+            ("--node-id", id.to_string()),
+            ("--metasrv", self.metasrv_addrs().join(",")),
+            ("--grpc-addr", format!("127.0.0.1:{port}")),
+            ("--data", self.directory(&name)),
+            // Shared storage lets the next owner of a region read its data.
+            ("--shared", self.directory("regions")),
+        ]));
+        arguments.extend(self.tls_flags("", &format!("datanode-{id}")));
+        let recipe = self.recipe(&name, &self.programs.datanode, arguments);
+        self.children.push(Child::new(name.clone(), ChildKind::Datanode, port, None, recipe));
+        Ok(name)
+    }
+
+    fn recipe(&self, name: &str, program: &Path, arguments: Vec<String>) -> LaunchSpec {
+        let log = self.data.join(format!("{name}.log"));
+        LaunchSpec { program: program.to_owned(), arguments, directory: self.data.clone(), log }
+    }
+
+    fn directory(&self, name: &str) -> String {
+        self.data.join(name).display().to_string()
+    }
+
+    fn tls_flags(&self, between: &str, holder: &str) -> Vec<String> {
+        self.certificates.as_ref().map(|it| it.flags(between, holder)).unwrap_or_default()
     }
 
     /// Returns the child processes of the given kind.
@@ -138,7 +191,7 @@ impl Cluster {
     pub fn start(&mut self, kind: ChildKind) -> Result<(), String> {
         let new = |child: &&mut Child| child.kind == kind && *child.state() == ChildState::Waiting;
         for child in self.children.iter_mut().filter(new) {
-            child.start(&self.metasrv)?;
+            child.start(&self.programs.metasrv)?;
         }
         Ok(())
     }
@@ -149,31 +202,34 @@ impl Cluster {
     /// Fails if the name is unknown, or the child is already running or cannot be started.
     pub fn start_one(&mut self, name: &str) -> Result<(), String> {
         let at = self.position(name)?;
-        self.children[at].start(&self.metasrv)
+        self.children[at].start(&self.programs.metasrv)
     }
 
     /// Returns the child with the given name.
     ///
     /// # Errors
-    /// Fails if the name is unknown. The message lists the valid names.
+    /// Fails if the name is unknown.
     pub fn child(&mut self, name: &str) -> Result<&mut Child, String> {
         let at = self.position(name)?;
         Ok(&mut self.children[at])
     }
 
     fn position(&self, name: &str) -> Result<usize, String> {
-        self.children.iter().position(|child| child.name == name).ok_or_else(|| {
-            let names: Vec<_> = self.children.iter().map(|child| child.name.as_str()).collect();
-            format!("there is no {name} here; there are {}", names.join(", "))
-        })
+        self.children
+            .iter()
+            .position(|child| child.name == name)
+            .ok_or_else(|| format!("the playground has no process {name:?}"))
     }
 
-    /// Polls all children. Returns the name and the change of each child whose state changed.
+    /// Polls all children. Returns the label and the change of each child whose state changed.
     pub fn poll_children(&mut self) -> Vec<(String, ChildChange)> {
-        self.children.iter_mut().filter_map(|child| Some((child.name.clone(), child.poll_state()?))).collect()
+        self.children
+            .iter_mut()
+            .filter_map(|child| child.poll_state().map(|change| (child.label(), change)))
+            .collect()
     }
 
-    /// Shuts down all children gracefully. Returns the names of the children that timed out and were killed.
+    /// Shuts down all children gracefully. Returns the labels of the children that timed out and were killed.
     pub async fn shut_down(&mut self) -> Vec<String> {
         // A paused process handles no signals, and would block the shutdown of processes that call it.
         self.children.iter().for_each(Child::unpause);
@@ -193,11 +249,8 @@ impl Cluster {
         if tokio::time::timeout(patience, self.wait_for_exit(Some(kind))).await.is_ok() {
             return Vec::new();
         }
-        let late: Vec<_> = self
-            .children_of_kind(kind)
-            .filter(|child| child.is_alive())
-            .map(|child| child.name.clone())
-            .collect();
+        let late: Vec<_> =
+            self.children_of_kind(kind).filter(|child| child.is_alive()).map(Child::label).collect();
         self.children_of_kind(kind).for_each(Child::kill_now);
         // A process that survives SIGKILL is stuck in the kernel, and nothing more can be done.
         let _ = tokio::time::timeout(KILL_TIMEOUT, self.wait_for_exit(Some(kind))).await;
@@ -297,7 +350,7 @@ fn claim(port: u16) -> Option<UnixDatagram> {
 
 /// Hint on how to install etcd, shown when it is missing.
 pub const ETCD_INSTALL_HINT: &str =
-    "To get it: apt-get install etcd-server, or name the binary by --etcd PATH or METASRV_ETCD";
+    "Pass the path of etcd with --etcd, or install it: sudo apt-get install etcd-server";
 
 /// Paths of the binaries that a playground starts.
 #[derive(Clone, Debug)]
@@ -326,11 +379,11 @@ impl Programs {
     /// Returns a message that names the missing binary and explains how to get it.
     pub fn find(wanted: &RequestedStore) -> Result<Programs, String> {
         let metasrv = std::env::current_exe()
-            .map_err(|error| format!("the path of this program cannot be read from /proc: {error}"))?;
+            .map_err(|error| format!("cannot read the path of this program from /proc: {error}"))?;
         let datanode = metasrv.with_file_name("datanode");
         if !is_program(&datanode) {
             return Err(format!(
-                "there is no program {}; it is built by: cargo build -p datanode-reference, or cargo install --git URL datanode-reference",
+                "the program {} is missing. Install the crate datanode-reference in the same way as metasrv, or in a checkout run: cargo build -p datanode-reference",
                 datanode.display()
             ));
         }
@@ -338,13 +391,13 @@ impl Programs {
             RequestedStore::Embedded => None,
             RequestedStore::Etcd(Some(named)) if is_program(named) => {
                 // Make the path absolute, because children run in a different working directory.
-                Some(std::path::absolute(named).map_err(|error| format!("{}: {error}", named.display()))?)
+                Some(
+                    std::path::absolute(named)
+                        .map_err(|error| format!("cannot resolve {}: {error}", named.display()))?,
+                )
             }
             RequestedStore::Etcd(Some(named)) => {
-                return Err(format!(
-                    "{} is no program that can be started. {ETCD_INSTALL_HINT}",
-                    named.display()
-                ));
+                return Err(format!("{} is not an executable file. {ETCD_INSTALL_HINT}", named.display()));
             }
             RequestedStore::Etcd(None) => find_in_path("etcd", std::env::var_os("PATH")),
         };
@@ -353,7 +406,7 @@ impl Programs {
 }
 
 /// Returns the first executable called `name` in the absolute directories of the search path `path`.
-fn find_in_path(name: &str, path: Option<OsString>) -> Option<PathBuf> {
+pub fn find_in_path(name: &str, path: Option<OsString>) -> Option<PathBuf> {
     let path = path?;
     std::env::split_paths(&path)
         .filter(|directory| directory.is_absolute())
@@ -372,7 +425,8 @@ mod tests {
 
     fn planned(etcd: Option<PathBuf>, replicas: u16) -> Cluster {
         let programs = Programs { metasrv: "/bin/metasrv".into(), datanode: "/bin/datanode".into(), etcd };
-        Cluster::plan(&programs, PlaygroundSize { replicas, datanodes: 2 }, Path::new("/data"), None).unwrap()
+        Cluster::plan(&programs, PlaygroundSize { replicas, datanodes: 2 }, true, Path::new("/data"), None)
+            .unwrap()
     }
 
     fn names(cluster: &Cluster) -> Vec<&str> {
@@ -386,6 +440,7 @@ mod tests {
         let etcd = format!("http://{}", cluster.children[0].addr());
         let m3 = cluster.children[3].recipe.arguments.join(" ");
         assert!(m3.starts_with("serve --name m3 --grpc-addr 127.0.0.1:"), "{m3}");
+        assert!(m3.contains(" --initial-fencing on "), "{m3}");
         assert!(m3.ends_with(&format!("--etcd-endpoints {etcd}")), "{m3}");
         let d2 = cluster.children[5].recipe.arguments.join(" ");
         let addrs = cluster.metasrv_addrs().join(",");
@@ -402,7 +457,7 @@ mod tests {
         };
         let size = PlaygroundSize { replicas: 1, datanodes: 2 };
         let certificates = Certificates::from_directory(Path::new("/c"));
-        let cluster = Cluster::plan(&programs, size, Path::new("/data"), Some(&certificates)).unwrap();
+        let cluster = Cluster::plan(&programs, size, true, Path::new("/data"), Some(&certificates)).unwrap();
         let line = |at: usize| cluster.children[at].recipe.arguments.join(" ");
         assert!(line(0).contains("--listen-client-urls=https://") && line(0).contains("--client-cert-auth"));
         assert!(line(1).contains("--etcd-endpoints https://"), "{}", line(1));
@@ -419,9 +474,11 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_name_is_answered_with_the_known_ones() {
+    fn added_datanodes_get_the_next_ids_up_to_a_limit() {
         let mut cluster = planned(None, 1);
-        assert_eq!(cluster.child("m9").err().unwrap(), "there is no m9 here; there are m1, d1, d2");
+        assert_eq!(cluster.plan_datanode().unwrap(), "d3");
+        assert!((1..MAX_ADDED_DATANODES).all(|_| cluster.plan_datanode().is_ok()));
+        assert!(cluster.plan_datanode().unwrap_err().contains("at most 10 additional datanodes"));
         assert!(cluster.start_one("e1").is_err());
     }
 

@@ -31,6 +31,8 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 pub enum Request {
     /// List the processes.
     List,
+    /// Start an additional datanode.
+    Add,
     /// Kill a process with SIGKILL.
     Kill {
         /// Name of the process, or `leader`.
@@ -100,6 +102,30 @@ pub struct ListedProcess {
     pub log: PathBuf,
 }
 
+impl Listing {
+    /// Returns the process that the user calls `name`. Accepts `leader`, `etcd`, `1` and `datanode-1` beside
+    /// names such as `m1` and `d1`.
+    ///
+    /// # Errors
+    /// Fails if there is no such process. The message lists the valid names.
+    pub fn find(&self, name: &str) -> Result<&ListedProcess, String> {
+        let typed = name.trim().to_lowercase();
+        let id = typed.trim_start_matches("datanode").trim_start_matches(['-', ' ']).parse::<u16>();
+        let meant = match (typed.as_str(), id) {
+            ("leader", _) => {
+                self.leader.clone().ok_or("there is no leader now. Name a replica, such as m1")?
+            }
+            ("etcd", _) => "e1".to_owned(),
+            (_, Ok(id)) => format!("d{id}"),
+            _ => typed,
+        };
+        self.processes.iter().find(|process| process.name == meant).ok_or_else(|| {
+            let names: Vec<&str> = self.processes.iter().map(|process| process.name.as_str()).collect();
+            format!("the playground has no process {name:?}. Its processes are {}", names.join(", "))
+        })
+    }
+}
+
 /// A control request together with the channel for its response.
 pub struct PendingControlRequest {
     /// The request to carry out.
@@ -140,13 +166,15 @@ async fn handle_connection(
         Ok(Some(request)) => {
             let (sender, receiver) = oneshot::channel();
             let sent = playground.send(PendingControlRequest { request, answer: sender }).await;
-            let ending = || Answer::Refused("the playground is ending".to_owned());
+            let ending = || Answer::Refused("the playground is shutting down".to_owned());
             match sent {
                 Ok(()) => receiver.await.unwrap_or_else(|_| ending()),
                 Err(_) => ending(),
             }
         }
-        Err(error) => Answer::Refused(format!("not a request of this version's: {error}")),
+        Err(error) => Answer::Refused(format!(
+            "the running playground is of another version, and cannot parse the request: {error}"
+        )),
     };
     write_line(&mut stream, &answer).await
 }
@@ -159,13 +187,13 @@ pub async fn send_local(
     playground: &mpsc::Sender<PendingControlRequest>,
     request: Request,
 ) -> Result<String, String> {
-    const ENDING: &str = "the playground is ending";
+    const ENDING: &str = "the playground is shutting down";
     let (answer, answered) = oneshot::channel();
     playground.send(PendingControlRequest { request, answer }).await.map_err(|_| ENDING)?;
     match answered.await.map_err(|_| ENDING)? {
         Answer::Done(what) => Ok(what),
         Answer::Refused(why) => Err(why),
-        Answer::List(_) => Err("a list changes nothing".to_owned()),
+        Answer::List(_) => Err("list is not an action".to_owned()),
     }
 }
 
@@ -178,13 +206,14 @@ pub async fn send_request(socket: &Path, request: &Request) -> Result<Answer, St
         let stream = UnixStream::connect(socket).await.map_err(|error| error.to_string())?;
         let mut stream = BufReader::new(stream);
         write_line(&mut stream, request).await?;
-        read_line(&mut stream).await?.ok_or_else(|| "it ended without an answer".to_owned())
+        read_line(&mut stream).await?.ok_or_else(|| "the connection was closed".to_owned())
     };
     match tokio::time::timeout(REQUEST_TIMEOUT, asking).await {
-        Ok(answered) => answered.map_err(|error| format!("the playground does not answer: {error}")),
-        Err(_) => {
-            Err(format!("the playground does not answer within {REQUEST_TIMEOUT:?}; is it paused itself?"))
-        }
+        Ok(answered) => answered.map_err(|error| format!("the playground did not respond: {error}")),
+        Err(_) => Err(format!(
+            "the playground did not respond within {} s. If it was suspended with Ctrl-Z, run fg in its terminal",
+            REQUEST_TIMEOUT.as_secs()
+        )),
     }
 }
 
@@ -231,10 +260,10 @@ mod tests {
         assert!(matches!(answer, Some(Answer::Refused(_))), "{answer:?}");
 
         drop(playing.await.unwrap());
-        let ending = Answer::Refused("the playground is ending".to_owned());
+        let ending = Answer::Refused("the playground is shutting down".to_owned());
         assert_eq!(send_request(&socket, &Request::List).await, Ok(ending));
         serving.abort();
         let _ = serving.await;
-        assert!(send_request(&socket, &Request::List).await.unwrap_err().contains("does not answer"));
+        assert!(send_request(&socket, &Request::List).await.unwrap_err().contains("did not respond"));
     }
 }

@@ -7,12 +7,14 @@ mod child;
 mod chronicle;
 mod cluster;
 mod control;
+mod hints;
 mod output;
 mod page;
 mod registry;
 mod run;
 mod screen;
 mod second_terminal;
+mod signals;
 mod start;
 mod tour;
 mod watch;
@@ -22,18 +24,21 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use clap::{Args, Subcommand};
+use clap::{ArgAction, Args, Subcommand};
+use metasrv_settings::value;
 
 use cluster::{PlaygroundSize, RequestedStore};
+use hints::Hints;
 use registry::DataRetention;
 use run::Options;
 
 /// Environment variable that sets `--dir`.
 pub const DIR_ENV_VAR: &str = "METASRV_PLAYGROUND_DIR";
 
-/// Run a complete cluster locally, or control one that is running.
+/// Run a whole cluster on this machine, to explore it and inject faults
 #[derive(Args)]
 #[command(args_conflicts_with_subcommands = true)]
+#[command(after_help = "Example:\n  metasrv playground --datanodes 5 --regions 40")]
 pub struct Arguments {
     #[command(subcommand)]
     command: Option<Command>,
@@ -45,10 +50,16 @@ pub struct Arguments {
 enum Command {
     #[command(flatten)]
     SecondTerminal(second_terminal::Command),
-    /// Run a cluster, kill its leader, pause and drain a datanode; exit code 1 if a write is lost
+    /// Run a cluster through five faults, and measure pauses and lost writes
+    ///
+    /// The tour kills the leader, a datanode and etcd, adds a datanode, and splits a region. It takes about a
+    /// minute, and exits with code 1 if an acknowledged write is lost.
+    #[command(after_help = "Example:\n  metasrv playground tour --fencing off")]
+    #[command(mut_arg("limit", |limit| limit.hide(true)))]
     Tour(RunArguments),
     /// Run a program as a child process that dies with the playground
     #[command(hide = true, name = child::TETHER_SUBCOMMAND)]
+    #[command(after_help = "Example:\n  metasrv playground tethered --parent 4242 -- sleep 60")]
     Tethered(child::TetherArguments),
 }
 
@@ -67,16 +78,19 @@ struct RunArguments {
     /// Run without etcd: one replica with an embedded store
     #[arg(long, conflicts_with = "replicas")]
     embedded: bool,
+    /// Start with fencing mode on or off. With off, failovers wait for leases to expire
+    #[arg(long, value_name = "on|off", default_value = "on", action = ArgAction::Set, value_parser = parse_switch)]
+    fencing: bool,
     /// Use mutual TLS on every connection
     #[arg(long)]
     tls: bool,
-    /// Stop this long after the regions were created, with exit code 0 if every region was writable
-    #[arg(long = "for", value_name = "DURATION", value_parser = humantime::parse_duration)]
+    /// Exit this long after startup, with code 0 if every region is writable and no write was lost
+    #[arg(long = "for", value_name = "DURATION", value_parser = value::duration)]
     limit: Option<Duration>,
     /// Keep logs and data after exit
     #[arg(long)]
     keep: bool,
-    /// The etcd binary to start [default: etcd in PATH]
+    /// Path of the etcd program [default: etcd in PATH]
     #[arg(long, value_name = "PATH", env = "METASRV_ETCD", hide_env_values = true)]
     etcd: Option<PathBuf>,
     #[command(flatten)]
@@ -98,7 +112,11 @@ pub fn main(arguments: Arguments) -> ExitCode {
         Some(Command::Tethered(tethered)) => return child::exec_tethered(&tethered),
         Some(Command::SecondTerminal(command)) => (Some(command), options(arguments.run)),
         Some(Command::Tour(run)) if run.datanodes < 2 || run.limit.is_some() => {
-            return fail("a tour needs --datanodes 2 or more, and ends by itself: leave out --for");
+            let why = match run.limit {
+                Some(_) => "--for does not apply to the tour, which exits after its last step",
+                None => "the tour needs at least 2 datanodes, because it kills one",
+            };
+            return fail(&format!("{why}. Run: {}", Hints::new(run.place.dir.as_deref()).command("tour")));
         }
         Some(Command::Tour(run)) => (None, Options { tour: true, ..options(run) }),
         None => (None, options(arguments.run)),
@@ -107,7 +125,7 @@ pub fn main(arguments: Arguments) -> ExitCode {
     // `child::command`).
     let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
         Ok(runtime) => runtime,
-        Err(error) => return fail(&format!("no runtime: {error}")),
+        Err(error) => return fail(&format!("cannot start the async runtime: {error}")),
     };
     let code = runtime.block_on(async {
         match command {
@@ -137,12 +155,17 @@ fn options(run: RunArguments) -> Options {
         size: PlaygroundSize { replicas: run.replicas, datanodes: run.datanodes },
         regions: run.regions,
         store: if run.embedded { RequestedStore::Embedded } else { RequestedStore::Etcd(run.etcd) },
+        fencing: run.fencing,
         tls: run.tls,
         limit: run.limit,
         tour: false,
         data: if run.keep { DataRetention::Kept } else { DataRetention::Removed },
         dir: run.place.dir,
     }
+}
+
+fn parse_switch(text: &str) -> Result<bool, String> {
+    value::boolean(text).map_err(|_| "must be on or off".to_owned())
 }
 
 /// Prints the error to stderr and returns the failure exit code.
@@ -173,6 +196,7 @@ mod tests {
         let options = options(parse("").unwrap().run);
         assert_eq!((options.size.replicas, options.size.datanodes, options.regions), (3, 3, 12));
         assert_eq!(options.limit, None);
+        assert!(options.fencing && !super::options(parse("--fencing off").unwrap().run).fencing);
         assert_eq!(options.data, DataRetention::Removed);
         let embedded = super::options(parse("--embedded --for 20s --keep").unwrap().run);
         assert_eq!(embedded.store, RequestedStore::Embedded);
@@ -191,9 +215,16 @@ mod tests {
 
     #[test]
     fn commands_for_a_second_terminal_take_names() {
-        for right in
-            ["ls", "kill m1", "start m1", "pause d2 --playground 7", "resume d2", "logs e1 --follow --dir /x"]
-        {
+        for right in [
+            "ls",
+            "env",
+            "add",
+            "kill m1",
+            "start m1",
+            "pause d2 --playground 7",
+            "resume d2",
+            "logs e1 --follow --dir /x",
+        ] {
             assert!(parse(right).unwrap().command.is_some(), "{right}");
         }
         let tethered = parse("tethered --parent 7 -- /bin/etcd --name=e1").unwrap();

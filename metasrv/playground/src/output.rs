@@ -13,10 +13,13 @@ use metasrv_core::time::{BootTime, Clock as _};
 use tokio::task::JoinHandle;
 
 use super::chronicle::Event;
-use super::screen::{self, Colours, Snapshot};
+use super::screen::{self, Colours, Snapshot, TerminalSize};
 
 /// Interval between redraws on a terminal, unless a new event forces one.
 const FRAME_INTERVAL: Duration = Duration::from_millis(250);
+/// Interval at which a frame is drawn completely, to repair it after keystrokes. Other redraws skip unchanged
+/// lines, because many terminals drop a selection whose text is overwritten.
+const REPAIR_INTERVAL: Duration = Duration::from_secs(10);
 /// Minimum interval between status lines when output is line by line.
 const MIN_LINE_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum interval between status lines, so that a log shows that the playground is still running.
@@ -26,8 +29,8 @@ const MAX_PENDING_BYTES: usize = 1 << 20;
 /// Maximum time to wait for buffered output to be written at exit.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Number of rows assumed for a terminal that does not report its size.
-const DEFAULT_HEIGHT: usize = 24;
+/// Size assumed for a terminal that does not report one.
+const DEFAULT_SIZE: TerminalSize = TerminalSize { width: 80, height: 24 };
 /// Escape sequence that moves the cursor to the start of the line and disables line wrapping.
 const DISABLE_WRAP: &str = "\r\u{1b}[?7l";
 /// Escape sequence that enables line wrapping.
@@ -44,6 +47,8 @@ enum OutputStyle {
     Frames(Colours),
     /// Each update is appended as a new line.
     Lines,
+    /// Only events are appended.
+    Events,
 }
 
 /// Non-blocking writer of the playground's status to stdout.
@@ -52,24 +57,26 @@ pub struct Output {
     pending: String,
     writing: Option<JoinHandle<std::io::Result<()>>>,
     broken: bool,
-    /// Number of lines of the previous frame, which the next frame overwrites.
-    drawn_lines: usize,
-    /// Height of the terminal in rows.
-    height: usize,
+    /// The lines of the previous frame, which the next frame overwrites.
+    drawn: Vec<String>,
+    /// Time at which a frame was last drawn completely. `None` if the next frame must be.
+    repaired_at: Option<BootTime>,
+    size: TerminalSize,
     shown_at: Option<BootTime>,
     shown_change_key: String,
 }
 
 impl Output {
-    /// Creates an output that draws frames if stdout is a capable terminal and `keeps_lines` is false.
-    /// Otherwise the output appends lines.
-    pub fn new(keeps_lines: bool) -> Output {
-        let draws = !keeps_lines
+    /// Creates an output that draws frames if stdout is a capable terminal, and otherwise appends events and
+    /// status lines. With `only_events`, the output appends events on any stdout.
+    pub fn new(only_events: bool) -> Output {
+        let draws = !only_events
             && std::io::stdout().is_terminal()
             && std::env::var_os("TERM").is_none_or(|term| term != "dumb");
         let style = match (draws, logging::use_colours(draws)) {
             (true, true) => OutputStyle::Frames(Colours::On),
             (true, false) => OutputStyle::Frames(Colours::Off),
+            (false, _) if only_events => OutputStyle::Events,
             (false, _) => OutputStyle::Lines,
         };
         Output {
@@ -77,20 +84,21 @@ impl Output {
             pending: String::new(),
             writing: None,
             broken: false,
-            drawn_lines: 0,
-            height: DEFAULT_HEIGHT,
+            drawn: Vec::new(),
+            repaired_at: None,
+            size: DEFAULT_SIZE,
             shown_at: None,
             shown_change_key: String::new(),
         }
     }
 
-    /// Reads the height of the terminal. Call at startup and after every resize: a frame that is taller than
+    /// Reads the size of the terminal. Call at startup and after every resize: a frame that is taller than
     /// the terminal cannot be overwritten.
-    pub fn update_height(&mut self) {
+    pub fn update_size(&mut self) {
         if matches!(self.style, OutputStyle::Frames(_)) {
-            self.height = terminal_height().unwrap_or(DEFAULT_HEIGHT);
+            (self.size, self.repaired_at) = (terminal_size().unwrap_or(DEFAULT_SIZE), None);
             // Lines that scrolled out when the terminal shrank cannot be overwritten.
-            self.drawn_lines = self.drawn_lines.min(self.height.saturating_sub(1));
+            self.drawn.truncate(self.size.height.saturating_sub(1));
         }
     }
 
@@ -102,14 +110,13 @@ impl Output {
         match self.style {
             OutputStyle::Frames(colours) => {
                 if (since >= FRAME_INTERVAL || !fresh.is_empty()) && !self.is_busy() {
-                    self.draw(&screen::frame(snapshot, colours, self.height));
+                    self.draw(screen::frame(snapshot, colours, self.size), now);
                     self.shown_at = Some(now);
                 }
             }
+            OutputStyle::Events => fresh.iter().for_each(|event| self.push(&screen::event_line(event))),
             OutputStyle::Lines => {
-                for event in fresh {
-                    self.push(&screen::event_line(event));
-                }
+                fresh.iter().for_each(|event| self.push(&screen::event_line(event)));
                 let gist = screen::change_key(snapshot);
                 let changed = gist != self.shown_change_key;
                 if (changed && since >= MIN_LINE_INTERVAL) || since >= MAX_LINE_INTERVAL {
@@ -117,9 +124,6 @@ impl Output {
                     self.push(
                         &(screen::line(snapshot) + &writes.map(|it| format!("; {it}")).unwrap_or_default()),
                     );
-                    if self.shown_at.is_none() {
-                        self.push(&snapshot.console);
-                    }
                     (self.shown_at, self.shown_change_key) = (Some(now), gist);
                 }
             }
@@ -129,7 +133,7 @@ impl Output {
 
     /// Prints a line below all earlier output. The next frame starts below that line.
     pub fn print_line(&mut self, text: &str) {
-        self.drawn_lines = 0;
+        self.drawn.clear();
         if matches!(self.style, OutputStyle::Frames(_)) {
             // Erase the `^C` that the terminal echoed.
             self.pending.push('\r');
@@ -137,6 +141,13 @@ impl Output {
         }
         self.push(text);
         self.poll_write();
+    }
+
+    /// Prints lines that a frame would contain anyway. Does nothing if the output draws frames.
+    pub fn print_unless_framed(&mut self, lines: &[String]) {
+        if !matches!(self.style, OutputStyle::Frames(_)) {
+            lines.iter().for_each(|line| self.print_line(line));
+        }
     }
 
     /// Returns whether a write to stdout has failed, usually because the pipe was closed.
@@ -168,19 +179,26 @@ impl Output {
         }
     }
 
-    fn draw(&mut self, lines: &[String]) {
-        self.pending.push_str(DISABLE_WRAP);
-        if self.drawn_lines > 0 {
-            self.pending.push_str(&format!("\u{1b}[{}A", self.drawn_lines));
+    fn draw(&mut self, lines: Vec<String>, now: BootTime) {
+        let is_complete = self.repaired_at.is_none_or(|at| now.since(at) >= REPAIR_INTERVAL);
+        if is_complete {
+            self.repaired_at = Some(now);
         }
-        for line in lines {
-            self.pending.push_str(line);
-            self.pending.push_str(CLEAR_LINE);
+        self.pending.push_str(DISABLE_WRAP);
+        if !self.drawn.is_empty() {
+            self.pending.push_str(&format!("\u{1b}[{}A", self.drawn.len()));
+        }
+        for (index, line) in lines.iter().enumerate() {
+            if is_complete || self.drawn.get(index) != Some(line) {
+                // Clear first: after a line that fills its row, clearing would erase the last character.
+                self.pending.push_str(CLEAR_LINE);
+                self.pending.push_str(line);
+            }
             self.pending.push('\n');
         }
         self.pending.push_str(CLEAR_BELOW);
         self.pending.push_str(ENABLE_WRAP);
-        self.drawn_lines = lines.len();
+        self.drawn = lines;
     }
 
     /// Collects the result of the previous write, if it has finished, and starts writing the buffered text.
@@ -204,7 +222,8 @@ impl Output {
     }
 }
 
-fn terminal_height() -> Option<usize> {
-    Some(usize::from(rustix::termios::tcgetwinsize(std::io::stdout()).ok()?.ws_row))
-        .filter(|height| *height > 0)
+fn terminal_size() -> Option<TerminalSize> {
+    let size = rustix::termios::tcgetwinsize(std::io::stdout()).ok()?;
+    let (width, height) = (usize::from(size.ws_col), usize::from(size.ws_row));
+    (width > 0 && height > 0).then_some(TerminalSize { width, height })
 }

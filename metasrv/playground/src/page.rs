@@ -1,5 +1,5 @@
 //! The playground's section of the web console: its processes with their buttons, a chart of the writer's
-//! rate, and the tour.
+//! rate, and suggested commands.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -10,7 +10,6 @@ use tokio::sync::{mpsc, watch};
 
 use super::control::{self, Listing, PendingControlRequest, Request};
 use super::screen::Snapshot;
-use super::tour::STEPS;
 
 /// Number of seconds covered by the chart of the write rate.
 const CHART_SECONDS: usize = 120;
@@ -18,6 +17,15 @@ const CHART_SECONDS: usize = 120;
 /// A write gap is attributed to a fault only if it began at most this long after the fault: one lease plus a
 /// margin.
 const FAULT_WINDOW: Duration = Duration::from_secs(8);
+
+/// Experiments that the console suggests to the user.
+const SUGGESTIONS: [&str; 5] = [
+    "Kill the leader. A standby takes over, and writes continue",
+    "Kill a datanode. Its regions move to the others",
+    "Kill etcd. In fencing mode, writes continue without a leader",
+    "Start the killed processes again. The leader refills the datanode",
+    "Open the keyspace to find its hottest key",
+];
 
 /// Maintains the JSON state of the playground's section of the web console.
 #[derive(Default)]
@@ -52,7 +60,7 @@ impl ConsoleSection {
     /// Publishes the current state. `command` is the template of a playground command line, with `{}` in
     /// place of the subcommand.
     pub fn publish(&mut self, snapshot: &Snapshot, listing: &Listing, command: &str) {
-        let Snapshot { elapsed, writes, events, .. } = snapshot;
+        let Snapshot { elapsed, writes, events, commands, .. } = snapshot;
         if let seconds @ 1.. = elapsed.as_secs() - self.counted.0 {
             let rate = (writes.acknowledged - self.counted.1) / seconds;
             self.writes.extend((0..seconds).take(CHART_SECONDS).map(|_| rate));
@@ -72,6 +80,8 @@ impl ConsoleSection {
             listing.processes.iter().map(|it| json!({ "name": it.name, "what": it.what, "state": it.state }));
         self.state.send_replace(json!({
             "command": command,
+            "metactl": commands.metactl,
+            "try": [commands.export, commands.put_and_get[0], commands.put_and_get[1]],
             "processes": processes.collect::<Value>(),
             "acknowledged": writes.acknowledged,
             "lost": writes.lost,
@@ -83,7 +93,7 @@ impl ConsoleSection {
             "second": elapsed.as_secs(),
             "writes": self.writes,
             "marks": marks.collect::<Value>(),
-            "tour": STEPS,
+            "tour": SUGGESTIONS,
             "latest": events.last().map(|event| &event.text),
         }));
     }
@@ -101,11 +111,14 @@ impl console::Playground for ConsoleHandle {
     }
 
     async fn act(&self, request: Value) -> Result<String, String> {
+        const EXPECTED: &str = "expected exactly the fields do (kill, start, pause or resume) and name";
         // Reject extra fields: silently ignoring `dry_run` would really kill the process.
         if request.as_object().is_none_or(|fields| fields.len() != 2) {
-            return Err("give do (kill, start, pause or resume) and name, and nothing else".to_owned());
+            return Err(EXPECTED.to_owned());
         }
-        let request: Request = serde_json::from_value(request).map_err(|error| error.to_string())?;
-        control::send_local(&self.playground, request).await
+        match serde_json::from_value(request) {
+            Ok(Request::List | Request::Add) | Err(_) => Err(EXPECTED.to_owned()),
+            Ok(request) => control::send_local(&self.playground, request).await,
+        }
     }
 }

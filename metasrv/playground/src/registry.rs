@@ -76,7 +76,8 @@ impl Registry {
     /// Fails if `dir` is relative and the working directory cannot be determined.
     pub fn new(dir: Option<&Path>) -> Result<Registry, String> {
         let dir = match dir {
-            Some(dir) => std::path::absolute(dir).map_err(|error| format!("{}: {error}", dir.display()))?,
+            Some(dir) => std::path::absolute(dir)
+                .map_err(|error| format!("cannot resolve the directory {}: {error}", dir.display()))?,
             None => std::env::temp_dir()
                 .join(format!("metasrv-playground-{}", rustix::process::getuid().as_raw())),
         };
@@ -93,7 +94,7 @@ impl Registry {
         let socket = own.join(SOCKET);
         if socket.as_os_str().len() > MAX_SOCKET_PATH_BYTES {
             return Err(format!(
-                "{} is too long for the path of a socket; name a shorter directory by --dir",
+                "the socket path {} is longer than {MAX_SOCKET_PATH_BYTES} bytes. Choose a shorter directory with --dir",
                 socket.display()
             ));
         }
@@ -104,10 +105,10 @@ impl Registry {
             match DirBuilder::new().mode(0o700).create(&own) {
                 // The registry directory was removed before the lock was acquired.
                 Err(error) if error.kind() == ErrorKind::NotFound => continue,
-                Err(error) => return Err(format!("{} cannot be made: {error}", own.display())),
+                Err(error) => return Err(format!("cannot create {}: {error}", own.display())),
                 Ok(()) => {}
             }
-            let cannot = |error: std::io::Error| format!("{} cannot be used: {error}", own.display());
+            let cannot = |error: std::io::Error| format!("cannot use {}: {error}", own.display());
             let listener = UnixListener::bind(&socket).map_err(cannot)?;
             let data = match data {
                 DataRetention::Removed => own.join("data"),
@@ -119,7 +120,10 @@ impl Registry {
             DirBuilder::new().mode(0o700).create(&data).map_err(cannot)?;
             return Ok(PlaygroundHome { registry: self, own, data, listener: Some(listener) });
         }
-        Err(format!("{} is removed again and again by somebody else", self.dir.display()))
+        Err(format!(
+            "another process keeps removing {}. Choose another directory with --dir",
+            self.dir.display()
+        ))
     }
 
     /// Returns the running playgrounds, newest first. Removes the directories of killed playgrounds.
@@ -136,7 +140,7 @@ impl Registry {
     /// Locks the registry directory. Returns `None` if it does not exist. Locking the directory itself avoids
     /// a lock file that would need cleanup.
     async fn lock(&self) -> Result<Option<File>, String> {
-        let failed = |error: std::io::Error| format!("{} cannot be used: {error}", self.dir.display());
+        let failed = |error: std::io::Error| format!("cannot use {}: {error}", self.dir.display());
         let dir = match File::open(&self.dir) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
             opened => opened.map_err(failed)?,
@@ -151,7 +155,12 @@ impl Registry {
             }
         };
         let taken = tokio::time::timeout(LOCK_TIMEOUT, taking).await;
-        taken.map_err(|_| format!("{} stays locked by another playground", self.dir.display()))??;
+        taken.map_err(|_| {
+            format!(
+                "{} is locked by another playground. Retry, or choose another directory with --dir",
+                self.dir.display()
+            )
+        })??;
         Ok(Some(dir))
     }
 
@@ -196,7 +205,7 @@ impl PlaygroundHome {
             // The control socket is already closed, so another process may have removed the directory as
             // stale.
             Err(error) if error.kind() != ErrorKind::NotFound => {
-                Err(format!("{} cannot be removed: {error}", self.own.display()))
+                Err(format!("cannot remove {}: {error}", self.own.display()))
             }
             _ => Ok(()),
         }
@@ -215,7 +224,7 @@ async fn has_listener(socket: &Path) -> bool {
 /// Creates a directory with mode 0700, or checks that the existing one belongs to this user. In a shared
 /// temporary directory, another user could have created it first to intercept control requests.
 fn make_private(dir: &Path) -> Result<(), String> {
-    let failed = |error: std::io::Error| format!("{} cannot be used: {error}", dir.display());
+    let failed = |error: std::io::Error| format!("cannot use {}: {error}", dir.display());
     if let Some(parent) = dir.parent() {
         std::fs::create_dir_all(parent).map_err(failed)?;
     }
@@ -230,7 +239,10 @@ fn make_private(dir: &Path) -> Result<(), String> {
     };
     let ours = metadata.uid() == rustix::process::getuid().as_raw();
     if !metadata.is_dir() || !ours {
-        return Err(format!("{} is not a directory of this user; name another one by --dir", dir.display()));
+        return Err(format!(
+            "{} is not a directory that you own. Choose another one with --dir",
+            dir.display()
+        ));
     }
     Ok(())
 }

@@ -3,13 +3,14 @@
 //! The loop runs on the main thread and ticks every 100 ms. Slower work either runs in a background task
 //! (`watch.rs`, `control.rs`, the creation of regions) or has a timeout of a few seconds.
 
+use std::io::Write as _;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use metasrv_base::clock::SystemClock;
+use metasrv_base::format::{format_count, format_list};
 use metasrv_console as console;
 use metasrv_core::time::{BootTime, Clock as _};
-use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::{mpsc, watch as watching};
 use tokio::task::JoinSet;
 use tokio::time::MissedTickBehavior;
@@ -19,14 +20,16 @@ use super::child::{Child, ChildChange, ChildKind};
 use super::chronicle::{Chronicle, format_seconds};
 use super::cluster::{Cluster, ETCD_INSTALL_HINT, PlaygroundSize, Programs, RequestedStore};
 use super::control::{Answer, PendingControlRequest, Request};
+use super::hints::{ClusterCommands, Hints};
 use super::output::Output;
 use super::page::ConsoleSection;
 use super::registry::{DataRetention, PlaygroundHome, Registry};
-use super::screen::{Hints, Snapshot};
+use super::screen::Snapshot;
+use super::signals::{SignalEvent, Signals};
 use super::start::{StartupStep, StartupTarget};
-use super::tour::Tour;
+use super::tour::{Summary, Tour, TourMessage, TourSetup};
 use super::watch::Observation;
-use super::writer::WriterStats;
+use super::writer::{Workload, WriterStats};
 use super::{control, screen, watch, writer};
 
 /// Interval at which the main loop polls the child processes.
@@ -39,6 +42,9 @@ const QUEUE_CAPACITY: usize = 4;
 /// Maximum number of events shown on the screen.
 const MAX_SHOWN_EVENTS: usize = 12;
 
+/// Advice that ends the message of a failure.
+const KEEP_ADVICE: &str = "To keep the logs, run the playground again with --keep";
+
 /// Configuration of one playground run.
 pub struct Options {
     /// Numbers of replicas and datanodes.
@@ -47,6 +53,8 @@ pub struct Options {
     pub regions: u32,
     /// The metadata store that the replicas use.
     pub store: RequestedStore,
+    /// Whether the cluster starts with fencing mode on.
+    pub fencing: bool,
     /// Whether every connection uses mutual TLS.
     pub tls: bool,
     /// How long to run after startup has finished. `None` runs until a signal arrives.
@@ -60,12 +68,12 @@ pub struct Options {
 }
 
 /// Reason why a playground stopped without an error.
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq)]
 enum PlaygroundExit {
     /// The time limit set by `--for` has passed.
     TimeLimit,
-    /// The tour has finished.
-    TourFinished,
+    /// The tour has finished with these results.
+    TourFinished(Summary),
     /// The signal with this name was received.
     Signal(&'static str),
     /// The reader of stdout closed the pipe.
@@ -90,7 +98,8 @@ pub async fn run(options: Options) -> Result<(), String> {
     let data = home.data.clone();
     let left = home.deregister().await;
     if options.data == DataRetention::Kept {
-        println!("Logs and data are kept in {}", data.display());
+        // The reader of stdout may be gone.
+        let _ = writeln!(std::io::stdout(), "Logs and data are kept in {}", data.display());
     }
     result.and(left)
 }
@@ -103,10 +112,10 @@ async fn run_cluster(
     signals: &mut Signals,
 ) -> Result<(), String> {
     let certificates = match options.tls {
-        true => Some(Certificates::generate(&home.data, size.datanodes)?),
+        true => Some(Certificates::generate(&home.data, size.max_datanodes())?),
         false => None,
     };
-    let cluster = Cluster::plan(programs, size, &home.data, certificates.as_ref())?;
+    let cluster = Cluster::plan(programs, size, options.fencing, &home.data, certificates.as_ref())?;
     let client = watch::client(cluster.metasrv_addrs(), certificates.as_ref())?;
     let (seen_sender, seen) = watching::channel(Observation::default());
     let (asked_sender, asked) = mpsc::channel(QUEUE_CAPACITY);
@@ -128,7 +137,19 @@ async fn run_cluster(
     tasks.spawn(serving);
     let datanodes = usize::from(size.datanodes);
     let (tally, (tell, told)) = (watching::Sender::default(), mpsc::channel(QUEUE_CAPACITY));
+    let why_no_etcd = programs.etcd.is_none().then_some(match options.store {
+        RequestedStore::Embedded => "with --embedded, the cluster has no etcd",
+        RequestedStore::Etcd(_) => "etcd is not in PATH, so the cluster runs without it",
+    });
+    let hints = Hints::new(options.dir.as_deref());
     let tour = Tour {
+        setup: TourSetup {
+            fencing: options.fencing,
+            replicas: size.replicas,
+            datanodes: size.datanodes,
+            regions: options.regions,
+            why_no_etcd,
+        },
         client: client.clone(),
         playground: asked_sender,
         observations: seen.clone(),
@@ -136,6 +157,8 @@ async fn run_cluster(
         messages: tell,
     };
     let mut playground = Playground {
+        commands: hints
+            .for_cluster(&cluster.metasrv_addrs(), certificates.as_ref().map(Certificates::directory)),
         cluster,
         chronicle: Chronicle::new(u64::from(options.regions), datanodes),
         goal: StartupTarget { datanodes, regions: options.regions, client },
@@ -145,23 +168,32 @@ async fn run_cluster(
         step: StartupStep::Etcd,
         observation: Observation::default(),
         output: Output::new(options.tour),
-        hints: Hints::new(options.dir.as_deref()),
+        hints,
         page,
         link,
         limit: options.limit,
         began: SystemClock.now(),
     };
     if programs.etcd.is_none() && options.store != RequestedStore::Embedded {
-        playground.output.print_line(&format!(
-            "There is no etcd in PATH: going on with one replica on a store of its own. {ETCD_INSTALL_HINT}."
-        ));
+        playground
+            .output
+            .print_line("etcd is not in PATH, so the playground runs one replica with an embedded store.");
+        playground.output.print_line(ETCD_INSTALL_HINT);
     }
     let ended = playground.run_loop(seen, asked, tour, signals).await;
     playground.shut_down(signals).await;
     // Close the control socket only after all children have exited. Otherwise another process could treat
     // this playground's directory as stale and remove it.
     tasks.shutdown().await;
-    playground.print_summary(ended).await
+    let outcome = playground.print_summary(&ended).await;
+    match options.data {
+        DataRetention::Removed
+            if !matches!(ended, Ok(PlaygroundExit::Signal(_) | PlaygroundExit::OutputClosed)) =>
+        {
+            outcome.map_err(|error| format!("{error}\n{KEEP_ADVICE}."))
+        }
+        _ => outcome,
+    }
 }
 
 struct Playground {
@@ -170,13 +202,14 @@ struct Playground {
     goal: StartupTarget,
     tally: watching::Sender<WriterStats>,
     /// Progress messages from the tour.
-    tour_messages: mpsc::Receiver<String>,
+    tour_messages: mpsc::Receiver<TourMessage>,
     is_tour: bool,
     step: StartupStep,
     /// The latest observation of the cluster.
     observation: Observation,
     output: Output,
     hints: Hints,
+    commands: ClusterCommands,
     page: ConsoleSection,
     /// URL of the web console.
     link: String,
@@ -192,31 +225,40 @@ impl Playground {
         tour: Tour,
         signals: &mut Signals,
     ) -> Result<PlaygroundExit, String> {
-        self.output.update_height();
+        self.output.update_size();
+        self.output.print_unless_framed(&[format!("console {}", self.link)]);
         self.cluster.start(ChildKind::Etcd)?;
         let mut turns = tokio::time::interval(TICK_INTERVAL);
         turns.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let regions = usize::try_from(self.goal.regions).unwrap_or(usize::MAX);
-        let mut writer = Some(writer::write(self.goal.client.clone(), regions, self.tally.clone()));
+        let workload = if self.is_tour { Workload::Tour } else { Workload::Background };
+        let mut writer = Some(writer::write(self.goal.client.clone(), regions, workload, self.tally.clone()));
         let (mut writing, mut touring) = (JoinSet::new(), std::pin::pin!(tour.run()));
         loop {
             tokio::select! {
-                            biased;
-                            heard = signals.next() => match heard {
-                                SignalEvent::Shutdown(name) => return Ok(PlaygroundExit::Signal(name)),
-                                SignalEvent::Resize => self.output.update_height(),
-                            },
-                            Some(PendingControlRequest { request, answer }) = asked.recv() => {
-                                let done = self.handle_request(request).await.unwrap_or_else(Answer::Refused);
-                                // The requester may have disconnected.
-                                let _ = answer.send(done);
-                            }
-            Some(line) = self.tour_messages.recv() => self.chronicle.record(self.elapsed(), line),
-            toured = &mut touring, if self.is_tour && writer.is_none() => return toured.map(|()| PlaygroundExit::TourFinished),
-                            _ = turns.tick() => {}
-                        }
+                biased;
+                heard = signals.next() => match heard {
+                    SignalEvent::Shutdown(name) => return Ok(PlaygroundExit::Signal(name)),
+                    SignalEvent::Resize => self.output.update_size(),
+                },
+                // Messages come before requests, so that the tour's announcement precedes its fault.
+                Some(message) = self.tour_messages.recv() => self.show_tour_message(message),
+                Some(PendingControlRequest { request, answer }) = asked.recv() => {
+                    let done = self.handle_request(request).await.unwrap_or_else(Answer::Refused);
+                    // The requester may have disconnected.
+                    let _ = answer.send(done);
+                }
+                toured = &mut touring, if self.is_tour && writer.is_none() => {
+                    while let Ok(message) = self.tour_messages.try_recv() {
+                        self.show_tour_message(message);
+                    }
+                    return toured.map(PlaygroundExit::TourFinished);
+                }
+                _ = turns.tick() => {}
+            }
             if let Some(writer) = writer.take_if(|_| self.chronicle.was_writable()) {
                 writing.spawn(writer);
+                self.print_commands();
             }
             // Tick after every branch of the `select!`, so that the effect of a request shows immediately.
             let latest = seen.borrow_and_update().clone();
@@ -230,12 +272,12 @@ impl Playground {
     /// Returns a reason if the playground should stop.
     async fn tick(&mut self, latest: Observation) -> Result<Option<PlaygroundExit>, String> {
         let at = self.elapsed();
-        for (name, change) in self.cluster.poll_children() {
+        for (label, change) in self.cluster.poll_children() {
             let ended = matches!(change, ChildChange::Ended { .. });
-            let text = screen::describe_change(&name, &change);
+            let text = screen::describe_change(&label, &change);
             self.chronicle.record(at, text.clone());
             if ended && !self.step.is_running() {
-                return Err(format!("the start failed: {text}"));
+                return Err(format!("startup failed: {text}"));
             }
         }
         let is_new = latest.rounds > self.observation.rounds;
@@ -245,6 +287,7 @@ impl Playground {
         }
         // Observe after advancing startup, so that the log lists a step before its effects.
         if is_new {
+            self.chronicle.set_running_datanodes(self.cluster.count_up(ChildKind::Datanode).0);
             self.chronicle.observe(at, &self.observation);
         }
         let fresh = self.chronicle.take_fresh();
@@ -261,65 +304,67 @@ impl Playground {
                 Ok(Some(PlaygroundExit::TimeLimit))
             }
             (StartupStep::Running(_), _) => Ok(None),
-            (step, _) if at >= START_TIMEOUT => Err(format!(
-                "the start did not succeed within {START_TIMEOUT:?}; it stands at: {}; --keep keeps the logs",
-                step.name()
-            )),
+            (step, _) if at >= START_TIMEOUT => {
+                Err(format!("startup timed out after {} s while {}", START_TIMEOUT.as_secs(), step.name()))
+            }
             _ => Ok(None),
+        }
+    }
+
+    /// Prints the commands for a second terminal, unless the frames show them.
+    fn print_commands(&mut self) {
+        let ClusterCommands { export, put_and_get, status_and_fault, .. } = &self.commands;
+        let mut lines = vec![String::new(), "Try in a second terminal:".to_owned(), export.clone()];
+        if self.is_tour {
+            lines.push(status_and_fault[0].clone());
+        } else {
+            lines.extend(put_and_get.iter().chain(status_and_fault).cloned().chain([String::new()]));
+        }
+        self.output.print_unless_framed(&lines);
+    }
+
+    fn show_tour_message(&mut self, message: TourMessage) {
+        let at = self.elapsed();
+        match message {
+            TourMessage::Announcement(heading, explanation) => {
+                let lines = [vec![String::new(), heading], screen::wrap_prose(&explanation)].concat();
+                self.output.print_unless_framed(&lines);
+            }
+            TourMessage::Event(text) => {
+                self.chronicle.record(at, text);
+                self.output.show(&self.snapshot(at), &self.chronicle.take_fresh());
+            }
         }
     }
 
     /// Carries out a control request.
     async fn handle_request(&mut self, request: Request) -> Result<Answer, String> {
         let at = self.elapsed();
-        let (name, told, answer) = match request {
-            Request::List => return Ok(Answer::List(screen::listing(&self.cluster, &self.observation))),
-            Request::Kill { name } => {
-                let name = self.resolve(name)?;
-                self.cluster.child(&name)?.kill().await?;
-                let answer = format!(
-                    "{name} is killed, and stays dead until: {}",
-                    self.hints.command(&format!("start {name}"))
-                );
-                (name, "was killed", answer)
-            }
-            Request::Start { name } => {
-                let name = self.resolve(name)?;
-                self.cluster.start_one(&name)?;
-                let answer = format!("{name} is started");
-                (name, "was started again", answer)
-            }
-            Request::Pause { name } => {
-                let name = self.resolve(name)?;
-                self.cluster.child(&name)?.pause().await?;
-                let answer =
-                    format!("{name} is paused until: {}", self.hints.command(&format!("resume {name}")));
-                (name, "was paused", answer)
-            }
-            Request::Resume { name } => {
-                let name = self.resolve(name)?;
-                self.cluster.child(&name)?.resume().await?;
-                let answer = format!("{name} goes on");
-                (name, "goes on after it was paused", answer)
-            }
+        let listing = screen::listing(&self.cluster, &self.observation);
+        let name = match &request {
+            Request::List => return Ok(Answer::List(listing)),
+            Request::Add => self.cluster.plan_datanode()?,
+            Request::Kill { name }
+            | Request::Start { name }
+            | Request::Pause { name }
+            | Request::Resume { name } => listing.find(name)?.name.clone(),
         };
-        self.page.record_fault(at, format!("{name} {told}"));
-        let leads = self.observation.leader.as_ref().is_some_and(|leader| leader.name == name);
-        let who = if leads { format!("{name}, the leader,") } else { name };
-        self.chronicle.record(at, format!("{who} {told}"));
-        Ok(Answer::Done(answer))
-    }
-
-    /// Resolves the aliases `leader` and `etcd` to process names.
-    fn resolve(&self, name: String) -> Result<String, String> {
-        match name.as_str() {
-            "leader" => {
-                let leader = self.observation.leader.as_ref().ok_or("nobody leads at the moment")?;
-                Ok(leader.name.clone())
-            }
-            "etcd" => Ok("e1".to_owned()),
-            _ => Ok(name),
-        }
+        let offer =
+            |verb: &str| format!(". To {verb} it, run: {}", self.hints.command(&format!("{verb} {name}")));
+        let child = self.cluster.child(&name)?;
+        let (label, was_alive) = (child.label(), child.is_alive());
+        let (done, verb, advice) = match request {
+            Request::Kill { .. } => (child.kill().await, "killed", offer("start")),
+            Request::Pause { .. } => (child.pause().await, "paused", offer("resume")),
+            Request::Resume { .. } => (child.resume().await, "resumed", String::new()),
+            _ => (self.cluster.start_one(&name), "started", String::new()),
+        };
+        let needs_start = !was_alive && verb != "started";
+        done.map_err(|error| if needs_start { error + &offer("start") } else { error })?;
+        self.page.record_fault(at, format!("{label} was {verb}"));
+        let role = if listing.leader.as_ref() == Some(&name) && was_alive { ", the leader," } else { "" };
+        self.chronicle.record(at, format!("{label}{role} was {verb}"));
+        Ok(Answer::Done(format!("{label} was {verb}{advice}")))
     }
 
     fn snapshot(&self, at: Duration) -> Snapshot {
@@ -329,22 +374,25 @@ impl Playground {
             console: format!("console {}", self.link),
             doing: self.step.name().to_owned(),
             leader: self.observation.leader.as_ref().map(|leader| (leader.name.clone(), leader.term)),
+            fencing: self.observation.leader.as_ref().map(|leader| leader.is_fencing),
             heartbeats: self.chronicle.heartbeats_per_second(),
             regions: self.observation.leader.as_ref().map(|leader| (leader.writable, leader.regions)),
             writes: *self.tally.borrow(),
             replicas_up: self.cluster.count_up(ChildKind::Metasrv),
-            datanodes_connected: (nodes.iter().filter(|node| node.connected).count(), self.goal.datanodes),
+            datanodes_connected: (
+                nodes.iter().filter(|node| node.connected).count(),
+                self.cluster.count_up(ChildKind::Datanode).1,
+            ),
             rows: screen::rows(&self.cluster, &self.observation),
             events: self.chronicle.last(MAX_SHOWN_EVENTS).cloned().collect(),
-            hints: self.hints.on_screen(),
+            commands: self.commands.clone(),
         }
     }
 
     /// Shuts down all processes gracefully. A second signal kills them immediately.
     async fn shut_down(&mut self, signals: &mut Signals) {
-        let last =
-            if self.cluster.children_of_kind(ChildKind::Etcd).count() > 0 { ", then etcd" } else { "" };
-        self.output.print_line(&format!("Ending datanodes, then metasrv{last}; Ctrl-C again kills them."));
+        self.output.print_line("");
+        self.output.print_line("Stopping the cluster. Press Ctrl-C to kill it instead.");
         let told = tokio::select! {
             biased;
             _ = signals.wait_for_shutdown() => None,
@@ -353,47 +401,47 @@ impl Playground {
         match told {
             None => {
                 self.cluster.kill().await;
-                self.output.print_line("Killed them all.");
+                self.output.print_line("Killed all processes.");
             }
             Some(late) if !late.is_empty() => {
-                self.output
-                    .print_line(&format!("{} did not end in time and had to be killed.", late.join(", ")));
+                self.output.print_line(&format!("Killed {}, which did not exit in time.", format_list(late)));
             }
             Some(_) => {}
         }
     }
 
     /// Prints the final summary and returns whether the run succeeded.
-    async fn print_summary(&mut self, ended: Result<PlaygroundExit, String>) -> Result<(), String> {
-        let verdict = self.check_outcome(&ended);
-        let why = match &ended {
-            Ok(PlaygroundExit::TimeLimit) => "its time is over".to_owned(),
-            Ok(PlaygroundExit::TourFinished) => "the tour is over".to_owned(),
-            Ok(PlaygroundExit::Signal(signal)) => format!("told to end by {signal}"),
-            Ok(PlaygroundExit::OutputClosed) => "nobody reads its output any more".to_owned(),
-            Err(_) => "it failed".to_owned(),
+    async fn print_summary(&mut self, ended: &Result<PlaygroundExit, String>) -> Result<(), String> {
+        let verdict = self.check_outcome(ended);
+        let why = match ended {
+            Ok(PlaygroundExit::TimeLimit) => "the time limit was reached".to_owned(),
+            Ok(PlaygroundExit::TourFinished(_)) => "the tour is complete".to_owned(),
+            Ok(PlaygroundExit::Signal(signal)) => format!("received {signal}"),
+            Ok(PlaygroundExit::OutputClosed) => "stdout was closed".to_owned(),
+            Err(_) => "an error occurred".to_owned(),
         };
-        self.output.print_line(&format!("Ended after {}: {why}.", format_seconds(self.elapsed())));
-        if verdict.is_ok() {
-            let changes = match self.chronicle.leader_changes() {
-                0 => "the leader never changed".to_owned(),
-                1 => "the leader changed once".to_owned(),
-                many => format!("the leader changed {many} times"),
-            };
-            self.output.print_line(&format!(
-                "Every region was writable ({} of {}); {changes}.",
-                self.goal.regions, self.goal.regions
-            ));
-            self.output.print_line("Try next:");
-            for hint in self.hints.on_exit(self.cluster.children_of_kind(ChildKind::Metasrv).count()) {
-                self.output.print_line(&hint);
-            }
-        }
+        let mut lines = vec![format!("Stopped after {}: {why}.", format_seconds(self.elapsed()))];
         let writes = *self.tally.borrow();
-        // An aborted tour has not read all keys back, so its count of lost writes would mislead.
-        if writes.acknowledged > 0 && (!self.is_tour || ended == Ok(PlaygroundExit::TourFinished)) {
-            self.output.print_line(&writes.to_string());
+        if let Ok(PlaygroundExit::TourFinished(summary)) = ended {
+            lines.push(format!("To inject faults yourself, run: {}", self.hints.playground()));
+            lines.extend(
+                [vec![String::new()], summary.lines(), vec![String::new(), writes.to_string()]].concat(),
+            );
+        } else if !self.is_tour {
+            // An aborted tour prints no count of lost writes, because it has not read all keys back.
+            if verdict.is_ok() {
+                let changes = match self.chronicle.leader_changes() {
+                    0 => "the leader never changed".to_owned(),
+                    1 => "the leader changed once".to_owned(),
+                    many => format!("the leader changed {many} times"),
+                };
+                lines.push(format!("Every region was writable ({0} of {0}); {changes}.", self.goal.regions));
+                lines.push("Try next:".to_owned());
+                lines.extend(self.hints.on_exit());
+            }
+            lines.extend((writes.acknowledged > 0).then(|| writes.to_string()));
         }
+        lines.iter().for_each(|line| self.output.print_line(line));
         self.output.flush().await;
         verdict
     }
@@ -402,111 +450,34 @@ impl Playground {
         let end = ended.clone()?;
         if let lost @ 1.. = self.tally.borrow().lost {
             return Err(format!(
-                "{lost} acknowledged writes were not there when they were read back; --keep keeps the logs"
+                "the writer could not read back {}. The data was lost, or another client changed one of the \
+                 writer's keys (key-0, key-1 and so on)",
+                format_count(lost, "acknowledged write")
             ));
         }
-        if self.is_tour && end != PlaygroundExit::TourFinished {
-            return Err("the tour has not come to its end".to_owned());
+        if self.is_tour && !matches!(end, PlaygroundExit::TourFinished(_)) {
+            return Err("the tour was interrupted".to_owned());
         }
         let wanted = self.goal.regions;
         if !self.chronicle.was_writable() {
             let most = self.chronicle.max_writable();
             return Err(format!(
-                "not every region was writable: {most} of {wanted} at best; it ended while {}",
+                "at most {most} of {wanted} regions were writable when the playground stopped while {}",
                 self.step.name()
             ));
         }
         if end == PlaygroundExit::TimeLimit && !self.chronicle.is_writable() {
-            let writable = self.observation.leader.as_ref().map_or("nobody leads".to_owned(), |leader| {
-                format!("{} of {wanted} are, as {} sees it", leader.writable, leader.name)
+            return Err(match &self.observation.leader {
+                Some(it) => {
+                    format!("only {} of {} regions were writable at the end", it.writable, it.regions)
+                }
+                None => "the cluster had no leader at the end".to_owned(),
             });
-            return Err(format!("every region was writable, but at the end not every one is: {writable}"));
         }
         Ok(())
     }
 
     fn elapsed(&self) -> Duration {
         SystemClock.now().since(self.began)
-    }
-}
-
-/// The meaning of a received signal.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum SignalEvent {
-    /// The playground must shut down. Holds the name of the signal.
-    Shutdown(&'static str),
-    /// The terminal was resized.
-    Resize,
-}
-
-/// Listeners for the signals that a playground handles.
-///
-/// Once these are installed, the signals no longer terminate the process directly. The playground shuts down
-/// its children first.
-pub struct Signals {
-    interrupt: Signal,
-    terminate: Signal,
-    hangup: Signal,
-    resize: Signal,
-}
-
-impl Signals {
-    /// Installs the signal handlers.
-    ///
-    /// # Errors
-    /// Fails if a handler cannot be registered.
-    pub fn new() -> Result<Signals, String> {
-        let receive = |kind| signal(kind).map_err(|error| format!("signals cannot be received: {error}"));
-        Ok(Signals {
-            interrupt: receive(SignalKind::interrupt())?,
-            terminate: receive(SignalKind::terminate())?,
-            hangup: receive(SignalKind::hangup())?,
-            resize: receive(SignalKind::window_change())?,
-        })
-    }
-
-    /// Waits for the next signal.
-    pub async fn next(&mut self) -> SignalEvent {
-        tokio::select! {
-            biased;
-            _ = self.interrupt.recv() => SignalEvent::Shutdown("SIGINT"),
-            _ = self.terminate.recv() => SignalEvent::Shutdown("SIGTERM"),
-            // SIGHUP means that the terminal was closed.
-            _ = self.hangup.recv() => SignalEvent::Shutdown("SIGHUP"),
-            _ = self.resize.recv() => SignalEvent::Resize,
-        }
-    }
-
-    /// Waits for the next shutdown signal and returns its name.
-    pub async fn wait_for_shutdown(&mut self) -> &'static str {
-        loop {
-            if let SignalEvent::Shutdown(name) = self.next().await {
-                return name;
-            }
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// Sends each signal to the test process and checks the resulting event.
-    #[tokio::test]
-    async fn signals_are_heard_as_what_they_mean() {
-        use rustix::process::{Signal as Kind, getpid, kill_process};
-        let mut signals = Signals::new().unwrap();
-        for (kind, meant) in [
-            (Kind::INT, SignalEvent::Shutdown("SIGINT")),
-            (Kind::TERM, SignalEvent::Shutdown("SIGTERM")),
-            (Kind::HUP, SignalEvent::Shutdown("SIGHUP")),
-            (Kind::WINCH, SignalEvent::Resize),
-        ] {
-            kill_process(getpid(), kind).unwrap();
-            assert_eq!(signals.next().await, meant);
-        }
-        kill_process(getpid(), Kind::WINCH).unwrap();
-        kill_process(getpid(), Kind::TERM).unwrap();
-        assert_eq!(signals.wait_for_shutdown().await, "SIGTERM");
     }
 }

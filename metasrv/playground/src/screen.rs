@@ -5,22 +5,33 @@
 //! one row per line at any width. On other outputs, a snapshot is rendered as a single line.
 
 use std::fmt::Write as _;
-use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use super::DIR_ENV_VAR;
-use super::certificates::Certificates;
 use super::child::{Child, ChildChange, ChildKind, ChildState};
 use super::chronicle::{Event, format_seconds};
 use super::cluster::Cluster;
 use super::control::{ListedProcess, Listing};
+use super::hints::{ClusterCommands, wrap_command};
 use super::watch::Observation;
 use super::writer::WriterStats;
 
-/// Number of lines in a frame other than process rows and events.
-const FIXED_LINES: usize = 12;
+/// Number of lines in a frame other than process rows, commands, events and blank lines.
+const FIXED_LINES: usize = 7;
 /// Number of events shown even if datanode rows must be summarized to make room. More are shown if they fit.
 const MIN_EVENTS: usize = 3;
+/// Number of lines that the `export` command may take even if datanode rows must be summarized to make room.
+const MIN_EXPORT_LINES: usize = 2;
+/// Number of columns at which prose is wrapped.
+const PROSE_WIDTH: usize = 79;
+
+/// The size of a terminal in characters.
+#[derive(Clone, Copy, Debug)]
+pub struct TerminalSize {
+    /// Number of columns.
+    pub width: usize,
+    /// Number of rows.
+    pub height: usize,
+}
 
 /// Whether output uses ANSI colours.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -42,6 +53,8 @@ pub struct Snapshot {
     pub doing: String,
     /// Name and term of the leader, if any.
     pub leader: Option<(String, u64)>,
+    /// Whether fencing mode is on. `None` if there is no leader to report that.
+    pub fencing: Option<bool>,
     /// Heartbeats that the leader handles per second.
     pub heartbeats: Option<f64>,
     /// Numbers of writable regions and of all regions, as reported by the leader.
@@ -57,7 +70,7 @@ pub struct Snapshot {
     /// The latest events, oldest first.
     pub events: Vec<Event>,
     /// Suggested commands for a second terminal.
-    pub hints: Vec<String>,
+    pub commands: ClusterCommands,
 }
 
 /// One row of the process table.
@@ -69,7 +82,7 @@ pub struct Row {
     pub what: &'static str,
     /// Run state of the process.
     pub state: ChildState,
-    /// Role of the process in the cluster, such as `leader`, `follower` or `connected`.
+    /// Role of the process in the cluster, such as `leader`, `standby` or `connected`.
     pub role: String,
     /// Whether the process is a running replica that leads.
     pub is_leader: bool,
@@ -79,13 +92,14 @@ pub struct Row {
     pub addr: String,
 }
 
-/// Renders a snapshot as the lines of a frame for a terminal of `height` rows. Leaves one row for the cursor.
-pub fn frame(snapshot: &Snapshot, colours: Colours, height: usize) -> Vec<String> {
+/// Renders a snapshot as the lines of a frame. Leaves one row of the terminal for the cursor.
+pub fn frame(snapshot: &Snapshot, colours: Colours, size: TerminalSize) -> Vec<String> {
     let paint = Painter(colours);
-    let room = height.saturating_sub(FIXED_LINES + 1);
     let (datanodes, others): (Vec<&Row>, Vec<&Row>) =
         snapshot.rows.iter().partition(|row| row.what == "datanode");
-    let datanode_room = room.saturating_sub(others.len() + MIN_EVENTS.min(snapshot.events.len()));
+    let room = size.height.saturating_sub(1 + FIXED_LINES + others.len() + MIN_EVENTS);
+    let commands = command_lines(&snapshot.commands, size.width, room.saturating_sub(datanodes.len()));
+    let room = room.saturating_sub(commands.len());
     let mut lines = vec![
         format!("{}  {}", paint.bold("metasrv playground"), headline(snapshot)),
         snapshot.console.clone(),
@@ -96,23 +110,46 @@ pub fn frame(snapshot: &Snapshot, colours: Colours, height: usize) -> Vec<String
         },
         paint.dim(&format!(
             "{:<5}{:<10}{:<9}{:<18}{:<18}{}",
-            "NAME", "WHAT", "STATE", "ROLE", "REGIONS WRITABLE", "GRPC"
+            "NAME", "PROGRAM", "STATE", "ROLE", "REGIONS WRITABLE", "GRPC"
         )),
     ];
     lines.extend(others.iter().map(|row| table_row(row, &paint)));
-    let shown =
-        if datanodes.len() <= datanode_room { datanodes.len() } else { datanode_room.saturating_sub(1) };
+    let shown = if datanodes.len() <= room { datanodes.len() } else { room.saturating_sub(1) };
     lines.extend(datanodes.iter().take(shown).map(|row| table_row(row, &paint)));
     lines.extend(summarize_datanodes(&datanodes[shown..]));
-    let event_room = room.saturating_sub(lines.len().saturating_sub(5));
-    lines.push(String::new());
-    lines.push(paint.dim("WHAT JUST HAPPENED"));
+    let separator = (room >= datanodes.len() + 2).then(String::new);
+    lines.extend(separator.clone());
+    lines.push(paint.dim("TRY IN A SECOND TERMINAL"));
+    lines.extend(commands);
+    lines.extend(separator);
+    lines.push(paint.dim("EVENTS"));
+    let event_room = size.height.saturating_sub(1 + lines.len());
     let events = snapshot.events.iter().skip(snapshot.events.len().saturating_sub(event_room));
     lines.extend(events.map(|event| format!("{}  {}", paint.dim(&format_timestamp(event.at)), event.text)));
-    lines.push(String::new());
-    lines.push(paint.dim("FROM A SECOND TERMINAL"));
-    lines.extend(snapshot.hints.iter().cloned());
-    lines.truncate(height.saturating_sub(1));
+    lines.truncate(size.height.saturating_sub(1));
+    lines
+}
+
+/// Renders the suggested commands so that each can be copied from a terminal of `width` columns. If they would
+/// take more than `room` lines, as with TLS, a long `export` command is replaced by its short equivalent.
+fn command_lines(commands: &ClusterCommands, width: usize, room: usize) -> Vec<String> {
+    let wrap = |command: &String| wrap_command(command, width).unwrap_or_else(|| vec![command.clone()]);
+    let others: Vec<String> =
+        commands.put_and_get.iter().chain(&commands.status_and_fault).flat_map(wrap).collect();
+    let export = wrap_command(&commands.export, width)
+        .filter(|lines| lines.len() <= MIN_EXPORT_LINES.max(room.saturating_sub(others.len())));
+    [export.unwrap_or_else(|| wrap(&commands.eval)), others].concat()
+}
+
+/// Breaks prose into lines between words.
+pub fn wrap_prose(text: &str) -> Vec<String> {
+    let mut lines: Vec<String> = Vec::new();
+    for word in text.split_whitespace() {
+        match lines.last_mut() {
+            Some(line) if line.len() + 1 + word.len() <= PROSE_WIDTH => *line += &format!(" {word}"),
+            _ => lines.push(word.to_owned()),
+        }
+    }
     lines
 }
 
@@ -125,7 +162,8 @@ fn summarize_datanodes(datanodes: &[&Row]) -> Option<String> {
         writable += its_writable;
         regions += its_regions;
     }
-    Some(format!("{} to {}: {up} up, {writable} of {regions} regions writable", first.name, last.name))
+    let names = if first == last { first.name.clone() } else { format!("{} to {}", first.name, last.name) };
+    Some(format!("{names}: {up} up, {writable} of {regions} regions writable"))
 }
 
 /// Renders a snapshot as a single status line.
@@ -158,7 +196,7 @@ fn format_timestamp(at: Duration) -> String {
 }
 
 fn headline(snapshot: &Snapshot) -> String {
-    format!("{}, for {}; Ctrl-C ends it", snapshot.doing, format_seconds(snapshot.elapsed))
+    format!("{} ({}). Press Ctrl-C to stop.", snapshot.doing, format_seconds(snapshot.elapsed))
 }
 
 fn leader(snapshot: &Snapshot) -> String {
@@ -192,7 +230,12 @@ fn stats_line(snapshot: &Snapshot, paint: &Painter) -> String {
         Some(_) => paint.bad(&regions(snapshot)),
         None => regions(snapshot),
     };
-    format!("{leader}   {regions}   {}", heartbeats(snapshot))
+    let fencing = match snapshot.fencing {
+        Some(true) => "fencing mode on  ",
+        Some(false) => "fencing mode off  ",
+        None => "",
+    };
+    format!("{leader}  {regions}  {fencing}{}", heartbeats(snapshot))
 }
 
 fn table_row(row: &Row, paint: &Painter) -> String {
@@ -255,6 +298,7 @@ pub fn rows(cluster: &Cluster, seen: &Observation) -> Vec<Row> {
         let is_leader = child.is_alive() && replica.is_some_and(|replica| replica.role == "leader");
         let role = match replica {
             Some(replica) if is_leader => format!("leader (term {})", replica.term),
+            Some(replica) if replica.role == "follower" => "standby".to_owned(),
             Some(replica) => replica.role.clone(),
             None => String::new(),
         };
@@ -309,277 +353,16 @@ pub fn listing(cluster: &Cluster, seen: &Observation) -> Listing {
 }
 
 /// Describes a change of a process's state that the playground did not cause.
-pub fn describe_change(name: &str, change: &ChildChange) -> String {
+pub fn describe_change(label: &str, change: &ChildChange) -> String {
     match change {
-        ChildChange::Paused => format!("{name} was paused by somebody else"),
-        ChildChange::Resumed => format!("{name} goes on"),
+        ChildChange::Paused => format!("{label} was paused by another process"),
+        ChildChange::Resumed => format!("{label} was resumed by another process"),
         ChildChange::Ended { how, last_line } if last_line.is_empty() => {
-            format!("{name} {how} and had logged nothing")
+            format!("{label} {how}; its log is empty")
         }
-        ChildChange::Ended { how, last_line } => format!("{name} {how}; its last words: {last_line}"),
+        ChildChange::Ended { how, last_line } => format!("{label} {how}; its last log line: {last_line}"),
     }
-}
-
-/// Builds suggested commands that the user can copy and paste.
-///
-/// The commands use the path by which this program was started, and the flags needed to find this playground.
-pub struct Hints {
-    metasrv: String,
-    metactl: String,
-    flags: String,
-}
-
-impl Hints {
-    /// Creates hints for a playground in `dir`, or in the default directory if `dir` is `None`.
-    pub fn new(dir: Option<&Path>) -> Hints {
-        let program = std::env::args_os().next().map_or_else(|| PathBuf::from("metasrv"), PathBuf::from);
-        // Assume that a second terminal has the same environment, so only a directory given by flag needs
-        // repeating.
-        let flags = match dir {
-            Some(dir) if std::env::var_os(DIR_ENV_VAR).is_none() => {
-                format!(" --dir {}", std::path::absolute(dir).unwrap_or_else(|_| dir.to_owned()).display())
-            }
-            _ => String::new(),
-        };
-        Hints {
-            metactl: program.with_file_name("metactl").display().to_string(),
-            metasrv: program.display().to_string(),
-            flags,
-        }
-    }
-
-    /// Returns the command line that starts a playground.
-    pub fn playground(&self) -> String {
-        format!("{} playground{}", self.metasrv, self.flags)
-    }
-
-    /// Returns the command line that runs the subcommand `command` against this playground.
-    pub fn command(&self, command: &str) -> String {
-        format!("{} playground {command}{}", self.metasrv, self.flags)
-    }
-
-    /// Returns the `metactl status` command line for this cluster.
-    pub fn metactl(&self, addrs: &[String], certificates: Option<&Path>) -> String {
-        let tls = certificates
-            .map(|directory| Certificates::from_directory(directory).flags("", "admin").join(" "));
-        let tls = tls.map_or(String::new(), |flags| format!(" {flags}"));
-        format!("{} --metasrv {}{tls} status", self.metactl, addrs.join(","))
-    }
-
-    /// Returns the hints at the bottom of a frame, which fit in 80 columns. The `metactl` command is too long
-    /// for that, so `ls` prints it instead.
-    pub fn on_screen(&self) -> Vec<String> {
-        align_hints(&[
-            (self.command("ls"), "addresses, logs, metactl"),
-            (self.command("kill leader"), "and m1, d1, e1; start m1"),
-            (self.command("pause d1"), "resume d1; logs d1 --follow"),
-        ])
-    }
-
-    /// Returns the hints printed when a playground with `replicas` replicas exits.
-    pub fn on_exit(&self, replicas: usize) -> Vec<String> {
-        let death = match replicas {
-            1 => "regions turn read-only when their lease ends, until: start m1",
-            _ => "another replica takes over, and regions stay where they are",
-        };
-        let hints = [
-            (self.playground(), "again, and from a second terminal:"),
-            (self.command("kill leader"), death),
-            (self.command("pause d1"), "its regions move to the others when their leases end; resume d1"),
-            (self.command("tour"), "three faults in half a minute, and no write lost"),
-            (format!("{} --datanodes 9 --regions 900", self.playground()), "a larger one"),
-            (format!("{} --keep", self.playground()), "logs and data stay"),
-        ];
-        align_hints(&hints).into_iter().map(|hint| format!("  {hint}")).collect()
-    }
-}
-
-/// Formats each command with its explanation as an aligned shell comment.
-fn align_hints(hints: &[(String, &str)]) -> Vec<String> {
-    let width = hints.iter().map(|(command, _)| command.len()).max().unwrap_or_default();
-    hints.iter().map(|(command, why)| format!("{command:<width$}  # {why}")).collect()
 }
 
 #[cfg(test)]
-mod tests {
-    use std::path::Path;
-
-    use super::super::cluster::{PlaygroundSize, Programs};
-    use super::super::watch::{ObservedDatanode, ObservedLeader, ObservedReplica};
-    use super::*;
-
-    fn row(
-        name: &str,
-        what: &'static str,
-        state: ChildState,
-        role: &str,
-        regions: Option<(u64, u64)>,
-    ) -> Row {
-        let addr = "127.0.0.1:61000".to_owned();
-        Row { name: name.to_owned(), what, state, role: role.to_owned(), is_leader: false, regions, addr }
-    }
-
-    fn snapshot() -> Snapshot {
-        Snapshot {
-            console: "console http://127.0.0.1:1/#key=2".to_owned(),
-            writes: WriterStats::default(),
-            elapsed: Duration::from_millis(12_340),
-            doing: "running".to_owned(),
-            leader: Some(("m2".to_owned(), 3)),
-            heartbeats: Some(3.02),
-            regions: Some((8, 12)),
-            replicas_up: (2, 3),
-            datanodes_connected: (2, 3),
-            rows: vec![
-                row("e1", "etcd", ChildState::Up, "", None),
-                row("m1", "metasrv", ChildState::Killed, "", None),
-                Row { is_leader: true, ..row("m2", "metasrv", ChildState::Up, "leader (term 3)", None) },
-                row("d1", "datanode", ChildState::Up, "connected", Some((4, 4))),
-                row("d2", "datanode", ChildState::Paused, "not connected", Some((0, 4))),
-            ],
-            events: vec![Event { at: Duration::from_secs(9), text: "m1 was killed".to_owned() }],
-            hints: vec!["metasrv playground ls".to_owned()],
-        }
-    }
-
-    #[test]
-    fn without_colours_a_frame_is_plain_text() {
-        let lines = frame(&snapshot(), Colours::Off, 24);
-        let expected = "\
-metasrv playground  running, for 12.3 s; Ctrl-C ends it
-console http://127.0.0.1:1/#key=2
-leader m2 (term 3)   regions writable 8/12   3.0 heartbeats/s
-writes  0 acknowledged, longest gap 0 ms, 0 lost
-NAME WHAT      STATE    ROLE              REGIONS WRITABLE  GRPC
-e1   etcd      up                                           127.0.0.1:61000
-m1   metasrv   killed                                       127.0.0.1:61000
-m2   metasrv   up       leader (term 3)                     127.0.0.1:61000
-d1   datanode  up       connected         4 of 4            127.0.0.1:61000
-d2   datanode  paused   not connected     0 of 4            127.0.0.1:61000
-
-WHAT JUST HAPPENED
-   +9.0s  m1 was killed
-
-FROM A SECOND TERMINAL
-metasrv playground ls";
-        assert_eq!(lines.join("\n"), expected);
-    }
-
-    #[test]
-    fn colours_change_nothing_but_the_colour() {
-        let plain = frame(&snapshot(), Colours::Off, 24).join("\n");
-        let mut coloured = frame(&snapshot(), Colours::On, 24).join("\n");
-        assert!(coloured.contains("\u{1b}[31mkilled"), "{coloured}");
-        for code in ["0", "1", "2", "31", "32", "33"] {
-            coloured = coloured.replace(&format!("\u{1b}[{code}m"), "");
-        }
-        assert_eq!(coloured, plain);
-    }
-
-    #[test]
-    fn a_frame_fits_on_its_terminal_whatever_there_is_to_show() {
-        let mut snapshot = snapshot();
-        let datanode =
-            |id: u32| row(&format!("d{id}"), "datanode", ChildState::Up, "connected", Some((1, 2)));
-        snapshot.rows = (1..=30).map(datanode).collect();
-        snapshot.hints = vec!["metasrv playground ls".to_owned(); 3];
-        let event = |second| Event { at: Duration::from_secs(second), text: "m1 was killed".to_owned() };
-        snapshot.events = (1..=12).map(event).collect();
-        let lines = frame(&snapshot, Colours::Off, 24);
-        assert_eq!(lines.len(), 23, "{lines:#?}");
-        assert!(lines.contains(&"d8 to d30: 23 up, 23 of 46 regions writable".to_owned()), "{lines:#?}");
-        assert_eq!(lines.iter().filter(|line| line.contains("was killed")).count(), MIN_EVENTS);
-        assert!(lines.iter().any(|line| line.contains("+12.0s")), "the last events are shown");
-        let tall = frame(&snapshot, Colours::Off, 60);
-        assert_eq!(tall.len(), FIXED_LINES + 30 + 12, "there is room for everything");
-        for height in 0..60 {
-            assert!(frame(&snapshot, Colours::Off, height).len() < height.max(1), "{height}");
-        }
-    }
-
-    #[test]
-    fn elsewhere_it_is_one_line() {
-        let mut snapshot = snapshot();
-        assert_eq!(
-            line(&snapshot),
-            "  +12.3s  leader m2 (term 3), 2/3 replicas up, 2/3 datanodes connected, regions writable 8/12, \
-             3.0 heartbeats/s"
-        );
-        let before = change_key(&snapshot);
-        snapshot.elapsed += Duration::from_secs(1);
-        snapshot.heartbeats = None;
-        assert_eq!(change_key(&snapshot), before, "time and rate alone are no change");
-        (snapshot.leader, snapshot.regions) = (None, None);
-        assert_ne!(change_key(&snapshot), before);
-        assert!(line(&snapshot).contains("no leader"), "{}", line(&snapshot));
-    }
-
-    #[test]
-    fn each_process_is_shown_with_what_its_parent_and_the_leader_know() {
-        let programs = Programs { metasrv: "/m".into(), datanode: "/d".into(), etcd: Some("/e".into()) };
-        let size = PlaygroundSize { replicas: 2, datanodes: 2 };
-        let cluster = Cluster::plan(&programs, size, Path::new("/data"), None).unwrap();
-        let seen = Observation {
-            replicas: vec![None, Some(ObservedReplica { role: "leader".to_owned(), term: 3 })],
-            leader: Some(ObservedLeader { name: "m2".to_owned(), term: 3, ..ObservedLeader::default() }),
-            nodes: vec![ObservedDatanode {
-                id: 2,
-                connected: false,
-                is_lost: false,
-                fault: None,
-                regions: 4,
-                writable: 1,
-            }],
-            nodes_term: 3,
-            ..Observation::default()
-        };
-        let rows = rows(&cluster, &seen);
-        let names: Vec<_> = rows.iter().map(|row| row.name.as_str()).collect();
-        assert_eq!(names, ["e1", "m1", "m2", "d1", "d2"]);
-        assert_eq!(rows[2].role, "", "it does not run, whatever it said before");
-        assert_eq!((rows[4].role.as_str(), rows[4].regions), ("not connected", Some((1, 4))));
-        assert_eq!(rows[3].regions, None);
-        let listing = listing(&cluster, &seen);
-        assert_eq!(listing.leader.as_deref(), Some("m2"));
-        assert_eq!(listing.processes.len(), 5);
-        assert_eq!(listing.processes[1].state, "waiting");
-    }
-
-    #[test]
-    fn an_end_is_told_with_the_last_words() {
-        let ended = |last_line: &str| ChildChange::Ended {
-            how: "ended by itself with exit code 1".to_owned(),
-            last_line: last_line.to_owned(),
-        };
-        assert_eq!(
-            describe_change("d2", &ended("error: no disk")),
-            "d2 ended by itself with exit code 1; its last words: error: no disk"
-        );
-        assert_eq!(
-            describe_change("d2", &ended("")),
-            "d2 ended by itself with exit code 1 and had logged nothing"
-        );
-    }
-
-    #[test]
-    fn hints_can_be_copied() {
-        let hints = Hints {
-            metasrv: "target/debug/metasrv".to_owned(),
-            metactl: "target/debug/metactl".to_owned(),
-            flags: " --dir /tmp/p".to_owned(),
-        };
-        assert_eq!(hints.command("ls"), "target/debug/metasrv playground ls --dir /tmp/p");
-        assert_eq!(
-            hints.metactl(&["a:1".to_owned(), "b:2".to_owned()], None),
-            "target/debug/metactl --metasrv a:1,b:2 status"
-        );
-        assert_eq!(
-            hints.metactl(&["a:1".to_owned()], Some(Path::new("/c"))),
-            "target/debug/metactl --metasrv a:1 --tls-ca /c/ca.pem --tls-certificate /c/admin.pem --tls-key /c/admin.key status"
-        );
-        let here = Hints { flags: String::new(), ..hints };
-        assert!(here.on_screen().iter().all(|line| line.len() < 80), "{:#?}", here.on_screen());
-        let hints = Hints { flags: " --dir /tmp/p".to_owned(), ..here };
-        assert!(hints.on_exit(3).iter().any(|hint| hint.contains("playground --dir /tmp/p --keep")));
-    }
-}
+mod tests;

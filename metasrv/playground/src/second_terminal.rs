@@ -12,8 +12,8 @@ use comfy_table::{Table, presets};
 
 use super::RegistryArgs;
 use super::control::{self, Answer, Listing, Request};
+use super::hints::{ClusterCommands, Hints};
 use super::registry::{Registry, RunningPlayground};
-use super::screen::Hints;
 
 /// Interval at which `logs --follow` polls the log file.
 const LOG_POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -24,17 +24,31 @@ const MAX_IDLE_POLLS: u32 = 5;
 /// A subcommand that acts on a running playground.
 #[derive(Subcommand)]
 pub enum Command {
-    /// List the processes: names, states, addresses, logs
+    /// List the processes with their states, addresses and log files
+    #[command(after_help = "Example:\n  metasrv playground ls")]
     Ls(PlaygroundSelector),
-    /// Kill a process with SIGKILL; it stays down until it is started again
+    /// Print the export command that points metactl and datanode at the playground
+    ///
+    /// To apply it to the current shell, run: eval "$(metasrv playground env)"
+    #[command(after_help = "Example:\n  metasrv playground env")]
+    Env(PlaygroundSelector),
+    /// Kill a process with SIGKILL. It stays down until you start it again
+    #[command(after_help = "Example:\n  metasrv playground kill leader")]
     Kill(ProcessSelector),
-    /// Start a process that was killed or has exited
+    /// Restart a process that was killed or has exited
+    #[command(after_help = "Example:\n  metasrv playground start d1")]
     Start(ProcessSelector),
-    /// Pause a process with SIGSTOP: its connections stay open, but it does not respond
+    /// Pause a process with SIGSTOP, so that it hangs with its connections open
+    #[command(after_help = "Example:\n  metasrv playground pause d1")]
     Pause(ProcessSelector),
     /// Resume a paused process
+    #[command(after_help = "Example:\n  metasrv playground resume d1")]
     Resume(ProcessSelector),
+    /// Add a datanode, which the leader fills within seconds
+    #[command(after_help = "Example:\n  metasrv playground add")]
+    Add(PlaygroundSelector),
     /// Print the log of a process
+    #[command(after_help = "Example:\n  metasrv playground logs leader --follow")]
     Logs(LogsArguments),
 }
 
@@ -51,7 +65,7 @@ pub struct PlaygroundSelector {
 /// Arguments that select one process of a playground by name.
 #[derive(Args)]
 pub struct ProcessSelector {
-    /// e1, m1, m2, …, d1, d2, …, or leader: the replica that currently leads
+    /// The process: etcd, leader, a replica such as m1, or a datanode such as d1
     name: String,
     #[command(flatten)]
     which: PlaygroundSelector,
@@ -71,10 +85,14 @@ pub struct LogsArguments {
 pub async fn run(command: Command) -> ExitCode {
     let done = match command {
         Command::Ls(which) => list(&which).await,
-        Command::Kill(named) => send_action(&named, |name| Request::Kill { name }).await,
-        Command::Start(named) => send_action(&named, |name| Request::Start { name }).await,
-        Command::Pause(named) => send_action(&named, |name| Request::Pause { name }).await,
-        Command::Resume(named) => send_action(&named, |name| Request::Resume { name }).await,
+        Command::Env(which) => print_export(&which).await,
+        Command::Kill(ProcessSelector { name, which }) => send_action(&which, Request::Kill { name }).await,
+        Command::Start(ProcessSelector { name, which }) => send_action(&which, Request::Start { name }).await,
+        Command::Pause(ProcessSelector { name, which }) => send_action(&which, Request::Pause { name }).await,
+        Command::Resume(ProcessSelector { name, which }) => {
+            send_action(&which, Request::Resume { name }).await
+        }
+        Command::Add(which) => send_action(&which, Request::Add).await,
         Command::Logs(logs) => print_log(&logs).await,
     };
     match done {
@@ -106,15 +124,18 @@ async fn list(which: &PlaygroundSelector) -> Result<(), CommandError> {
     print(&table(&listing, &Hints::new(which.place.dir.as_deref())))
 }
 
-async fn send_action(
-    named: &ProcessSelector,
-    request: impl Fn(String) -> Request,
-) -> Result<(), CommandError> {
-    let found = select_playground(&named.which).await?;
-    match control::send_request(&found.socket, &request(named.name.clone())).await? {
+async fn print_export(which: &PlaygroundSelector) -> Result<(), CommandError> {
+    let listing = fetch_listing(&select_playground(which).await?).await?;
+    let hints = Hints::new(which.place.dir.as_deref());
+    print(&hints.for_cluster(&listing.metasrv, listing.certificates.as_deref()).export)
+}
+
+async fn send_action(which: &PlaygroundSelector, request: Request) -> Result<(), CommandError> {
+    let found = select_playground(which).await?;
+    match control::send_request(&found.socket, &request).await? {
         Answer::Done(text) => print(&text),
         Answer::Refused(why) => Err(CommandError::Failed(why)),
-        Answer::List(_) => Err(CommandError::Failed("the playground answered something else".to_owned())),
+        Answer::List(_) => Err(CommandError::Failed("the playground sent an unexpected response".to_owned())),
     }
 }
 
@@ -132,19 +153,17 @@ async fn select_playground(which: &PlaygroundSelector) -> Result<RunningPlaygrou
     let pids: Vec<String> = running.iter().map(|found| found.pid.to_string()).collect();
     let Some(newest) = running.first() else {
         let start = Hints::new(which.place.dir.as_deref()).playground();
-        return Err(format!("no playground runs; start one by: {start}"));
+        return Err(format!("no playground is running. Start one in another terminal: {start}"));
     };
     match which.playground {
-        Some(pid) => running
-            .iter()
-            .find(|found| found.pid == pid)
-            .cloned()
-            .ok_or_else(|| format!("there is no playground {pid}; there are: {}", pids.join(", "))),
+        Some(pid) => running.iter().find(|found| found.pid == pid).cloned().ok_or_else(|| {
+            format!("no playground has process id {pid}. Running playgrounds: {}", pids.join(", "))
+        }),
         None => {
             if running.len() > 1 {
                 let all = pids.join(", ");
                 eprintln!(
-                    "note: playgrounds {all} run; this is {}, the newest; --playground PID chooses",
+                    "note: playgrounds {all} are running; using the newest, {}. Choose another with --playground",
                     newest.pid
                 );
             }
@@ -155,7 +174,9 @@ async fn select_playground(which: &PlaygroundSelector) -> Result<RunningPlaygrou
 
 fn table(listing: &Listing, hints: &Hints) -> String {
     let mut table = Table::new();
-    table.load_preset(presets::NOTHING).set_header(["NAME", "WHAT", "PID", "STATE", "GRPC", "HTTP", "LOG"]);
+    table
+        .load_preset(presets::NOTHING)
+        .set_header(["NAME", "PROGRAM", "PID", "STATE", "GRPC", "HTTP", "LOG"]);
     for process in &listing.processes {
         table.add_row([
             process.name.clone(),
@@ -169,26 +190,21 @@ fn table(listing: &Listing, hints: &Hints) -> String {
     }
     let leader = match &listing.leader {
         Some(name) => format!("{name} leads."),
-        None => "Nobody leads at the moment.".to_owned(),
+        None => "There is no leader.".to_owned(),
     };
+    let ClusterCommands { export, metactl, .. } =
+        hints.for_cluster(&listing.metasrv, listing.certificates.as_deref());
     format!(
-        "{}\n\n{leader} What metasrv itself says:\n{}",
-        table.trim_fmt(),
-        hints.metactl(&listing.metasrv, listing.certificates.as_deref())
+        "{}\n\n{leader}\n\nTo point metactl and datanode at this playground:\n{export}\n\n\
+         To check its health:\n{metactl} status",
+        table.trim_fmt()
     )
 }
 
 async fn print_log(logs: &LogsArguments) -> Result<(), CommandError> {
     let found = select_playground(&logs.named.which).await?;
     let listing = fetch_listing(&found).await?;
-    let name = match (logs.named.name.as_str(), &listing.leader) {
-        ("leader", Some(leader)) => leader,
-        (name, _) => name,
-    };
-    let names: Vec<&str> = listing.processes.iter().map(|process| process.name.as_str()).collect();
-    let process = listing.processes.iter().find(|process| process.name == name);
-    let process =
-        process.ok_or_else(|| format!("there is no {name} here; there are {}", names.join(", ")))?;
+    let process = listing.find(&logs.named.name)?;
     let mut offset = print_from(&process.log, 0)?;
     let mut quiet = 0;
     while logs.follow && quiet < MAX_IDLE_POLLS {
@@ -209,7 +225,7 @@ async fn print_log(logs: &LogsArguments) -> Result<(), CommandError> {
 
 /// Prints a log file from `offset` to its end. Returns the end offset.
 fn print_from(log: &Path, offset: u64) -> Result<u64, CommandError> {
-    let cannot = |error: std::io::Error| format!("{} cannot be read: {error}", log.display());
+    let cannot = |error: std::io::Error| format!("cannot read {}: {error}", log.display());
     let mut file = match std::fs::File::open(log) {
         // A process that has not started yet has no log file.
         Err(error) if error.kind() == std::io::ErrorKind::NotFound && offset == 0 => return Ok(0),
@@ -267,7 +283,7 @@ mod tests {
         };
         let text = table(&listing, &Hints::new(None));
         let lines: Vec<Vec<&str>> = text.lines().map(|line| line.split_whitespace().collect()).collect();
-        assert_eq!(lines[0], ["NAME", "WHAT", "PID", "STATE", "GRPC", "HTTP", "LOG"]);
+        assert_eq!(lines[0], ["NAME", "PROGRAM", "PID", "STATE", "GRPC", "HTTP", "LOG"]);
         assert_eq!(
             lines[1],
             ["m1", "metasrv", "17", "up", "127.0.0.1:61000", "127.0.0.1:61009", "/data/m1.log"]

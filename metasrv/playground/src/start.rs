@@ -12,6 +12,7 @@
 
 use std::time::Duration;
 
+use metasrv_base::format::format_count;
 use metasrv_client::MetaClient;
 use tokio::task::JoinHandle;
 
@@ -98,14 +99,18 @@ impl StartupStep {
                 match created {
                     Ok(()) => {
                         *self = StartupStep::Running(at);
-                        return Ok(Some(format!("{} regions created", wanted.regions)));
+                        return Ok(Some(format!(
+                            "keyspace {} was created with {}",
+                            watch::KEYSPACE,
+                            format_count(wanted.regions, "region")
+                        )));
                     }
                     Err(error) => {
                         *self = StartupStep::Regions {
                             call: None,
                             not_before: seen.rounds + ROUNDS_BEFORE_RETRY,
                         };
-                        return Ok(Some(format!("regions could not be created: {error}")));
+                        return Ok(Some(format!("cannot create the keyspace, retrying: {error}")));
                     }
                 }
             }
@@ -140,7 +145,7 @@ mod tests {
         let programs = Programs { metasrv: "/bin/true".into(), datanode: "/bin/true".into(), etcd: None };
         let data = tempfile::tempdir().unwrap();
         let mut cluster =
-            Cluster::plan(&programs, PlaygroundSize { replicas: 1, datanodes: 1 }, data.path(), None)
+            Cluster::plan(&programs, PlaygroundSize { replicas: 1, datanodes: 1 }, true, data.path(), None)
                 .unwrap();
         assert!(Path::new("/bin/true").exists(), "it stands for every program");
         let client = watch::client(cluster.metasrv_addrs(), None).unwrap();

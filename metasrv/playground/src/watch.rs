@@ -52,7 +52,7 @@ pub struct Observation {
 /// Role and term that a replica reports for itself.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ObservedReplica {
-    /// The replica's role: `leader`, `follower` or `candidate`.
+    /// The replica's role as the API reports it: `leader`, `follower` (a standby) or `candidate`.
     pub role: String,
     /// The latest term known to the replica.
     pub term: u64,
@@ -71,6 +71,8 @@ pub struct ObservedLeader {
     pub regions: u64,
     /// Number of regions whose writer is neither missing nor in doubt.
     pub writable: u64,
+    /// Whether fencing mode is in effect.
+    pub is_fencing: bool,
 }
 
 /// Status of a datanode, as reported by the leader.
@@ -105,6 +107,7 @@ impl Observation {
             term: status.term,
             heartbeats: status.heartbeats,
             regions: status.regions,
+            is_fencing: status.fencing.as_ref().is_some_and(|it| matches!(it.state.as_str(), "on" | "ends")),
             writable: status.assessment.as_ref().map_or(0, |it| {
                 match it.regions_confirmed + it.regions_unconfirmed {
                     // All regions are still being opened.

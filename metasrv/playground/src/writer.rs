@@ -1,5 +1,7 @@
 //! A sample client that writes numbers to keys in every region through a [`Router`], and reads each key back
 //! before overwriting it. Every acknowledged write is thus verified a few seconds after it was made.
+//!
+//! Outside the tour, the client also reads one key often, so that the tools have a hot key to show.
 
 use std::collections::{BTreeMap, HashMap};
 use std::fmt;
@@ -14,7 +16,7 @@ use metasrv_proto::admin::key_value_client::KeyValueClient;
 use metasrv_proto::admin::{GetRequest, PutRequest};
 use metasrv_tls::Dialer;
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, MissedTickBehavior, sleep, timeout};
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
@@ -23,13 +25,24 @@ use super::watch::KEYSPACE;
 /// Number of concurrent write workers. Each has one request in flight.
 const WORKERS: usize = 12;
 
-/// Minimum number of keys per worker. With this many, a put that got no response has long settled before its
-/// key is written again.
-const MIN_KEYS_PER_WORKER: usize = 16;
+/// Average time between two writes to one key. After this long, a put that got no response has settled, and
+/// cannot overwrite the next one.
+const REWRITE_INTERVAL: Duration = Duration::from_millis(3_200);
 
 /// Average delay between two writes of a worker. The delay keeps a forgotten playground from filling the
 /// disk.
 const WRITE_INTERVAL: Duration = Duration::from_millis(200);
+
+/// Average delay between two writes of a worker in the tour. A pause is measured from the first write that
+/// waits, so the result can be too short by about this much.
+const TOUR_WRITE_INTERVAL: Duration = Duration::from_millis(50);
+
+/// The key that is read far more often than all others.
+const HOT_KEY: &[u8] = b"popular";
+
+/// Interval between two reads of the hot key. A datanode samples one request in 64, and needs 16 samples to
+/// name a key: about ten seconds at this rate.
+const HOT_READ_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Timeout of one request to a datanode. A slower datanode is presumed paused, and the request is retried on
 /// the key's current route.
@@ -68,13 +81,24 @@ impl fmt::Display for WriterStats {
         let WriterStats { acknowledged, lost, longest_gap, .. } = self;
         write!(
             f,
-            "writes  {acknowledged} acknowledged, longest gap {} ms, {lost} lost",
+            "writes  {acknowledged} acknowledged, longest pause {} ms, {lost} lost",
             longest_gap.as_millis()
         )
     }
 }
 
+/// The requests that the writer sends.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Workload {
+    /// Light writes, and reads of a hot key.
+    Background,
+    /// Frequent writes, for measuring pauses.
+    Tour,
+}
+
 struct Writer {
+    /// Average delay between two writes of a worker.
+    interval: Duration,
     router: Router,
     peers: PeerConnector,
     channels: DashMap<Arc<str>, Channel>,
@@ -83,27 +107,37 @@ struct Writer {
 
 /// Writes to the playground's keyspace, which has `regions` regions. Runs until dropped, or until the final
 /// read-back.
-pub async fn write(client: MetaClient, regions: usize, tally: watch::Sender<WriterStats>) {
+pub async fn write(
+    client: MetaClient,
+    regions: usize,
+    workload: Workload,
+    tally: watch::Sender<WriterStats>,
+) {
+    let interval = if workload == Workload::Tour { TOUR_WRITE_INTERVAL } else { WRITE_INTERVAL };
+    let keys_per_worker = usize::try_from(REWRITE_INTERVAL.as_millis() / interval.as_millis()).unwrap_or(1);
     let (router, keys) = loop {
         if let Ok(router) = client.keyspace(KEYSPACE, CALL_TIMEOUT * 10).await
-            && let Some(keys) = generate_keys(&router, regions)
+            && let Some(keys) = generate_keys(&router, regions, WORKERS * keys_per_worker)
         {
             break (router, keys);
         }
         sleep(WRITE_INTERVAL).await;
     };
     let peers = PeerConnector::new(Dialer::default().secured(client.config().tls.clone()));
-    let writer = Writer { router, peers, channels: DashMap::new(), tally };
+    let writer = Writer { interval, router, peers, channels: DashMap::new(), tally };
     let share = |lane: usize| {
         keys.get(lane * keys.len() / WORKERS..(lane + 1) * keys.len() / WORKERS).unwrap_or_default()
     };
-    join_all((0..WORKERS).map(|lane| writer.run_worker(lane, share(lane)))).await;
+    tokio::select! {
+        _ = join_all((0..WORKERS).map(|lane| writer.run_worker(lane, share(lane)))) => {}
+        () = writer.read_hot_key(), if workload == Workload::Background => {}
+    }
 }
 
-/// Generates up to the same number of keys for each region, ordered by region. Returns `None` if some routes
-/// are not known yet.
-fn generate_keys(router: &Router, regions: usize) -> Option<Vec<Vec<u8>>> {
-    let each = (WORKERS * MIN_KEYS_PER_WORKER).div_ceil(regions);
+/// Generates about `total` keys, evenly divided among the regions and ordered by region. Returns `None` if some
+/// routes are not known yet.
+fn generate_keys(router: &Router, regions: usize, total: usize) -> Option<Vec<Vec<u8>>> {
+    let each = total.div_ceil(regions);
     let mut found: BTreeMap<u64, Vec<Vec<u8>>> = BTreeMap::new();
     // Hashes are distributed evenly, so the chance that a region gets no key is below one in a million.
     for key in (0..regions * (each * 2 + 14)).map(|number| format!("key-{number}").into_bytes()) {
@@ -142,7 +176,18 @@ impl Writer {
                     tally.longest_gap_region = self.router.locate(key).map(|route| route.region_id);
                 }
             });
-            sleep(WRITE_INTERVAL.mul_f64(rand::random_range(0.5..1.5))).await;
+            sleep(self.interval.mul_f64(rand::random_range(0.5..1.5))).await;
+        }
+    }
+
+    /// Stores the hot key, and then reads it until dropped. Its value is not verified, so users may change it.
+    async fn read_hot_key(&self) {
+        self.send_with_retry(HOT_KEY, Some(b"the playground reads this key all the time")).await;
+        let mut ticks = tokio::time::interval(HOT_READ_INTERVAL);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        loop {
+            ticks.tick().await;
+            self.send_with_retry(HOT_KEY, None).await;
         }
     }
 
@@ -156,9 +201,12 @@ impl Writer {
     async fn send_with_retry(&self, key: &[u8], put: Option<&[u8]>) -> Option<Vec<u8>> {
         let call = |route: Route| async move {
             let answer = timeout(CALL_TIMEOUT, self.send(&route, key.to_vec(), put)).await;
-            answer.unwrap_or_else(|_| Err(Status::unavailable("no answer"))).inspect_err(|status| {
-                self.channels.remove_if(&route.node_addr, |_, _| status.code() != Code::FailedPrecondition);
-            })
+            answer.unwrap_or_else(|_| Err(Status::unavailable("the request timed out"))).inspect_err(
+                |status| {
+                    self.channels
+                        .remove_if(&route.node_addr, |_, _| status.code() != Code::FailedPrecondition);
+                },
+            )
         };
         loop {
             match self.router.call_idempotent(key, CALL_TIMEOUT * 20, call).await {

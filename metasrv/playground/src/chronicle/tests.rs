@@ -37,6 +37,7 @@ fn observation(leader: Option<(&str, u64)>, writable: u64, connected: [bool; 2])
             heartbeats: 0,
             regions: 4,
             writable,
+            is_fencing: true,
         }),
         nodes: connected.into_iter().enumerate().map(node).collect(),
         nodes_term: leader.map_or(0, |(_, term)| term),
@@ -50,7 +51,7 @@ fn a_start_is_told_step_by_step_and_nothing_twice() {
     assert_eq!(story.observe(&Observation::default()), Vec::<String>::new());
     assert_eq!(story.observe(&observation(Some(("m1", 1)), 0, [true, false])), ["m1 leads (term 1)"]);
     let connected = story.observe(&observation(Some(("m1", 1)), 0, [true, true]));
-    assert_eq!(connected, ["all 2 datanodes are connected to m1 after 0.5 s"]);
+    assert_eq!(connected, ["2 datanodes connected to m1 after 0.5 s"]);
     assert!(!story.chronicle.was_writable());
     let writable = story.observe(&observation(Some(("m1", 1)), 4, [true, true]));
     assert_eq!(writable, ["every region is writable (4 of 4)"]);
@@ -64,19 +65,16 @@ fn a_change_of_leader_is_told_with_how_long_it_took() {
     story.observe(&observation(Some(("m1", 1)), 4, [true, true]));
     let nobody = observation(None, 0, [true, true]);
     assert_eq!(story.observe(&nobody), Vec::<String>::new(), "one late answer is no news");
-    assert_eq!(story.observe(&nobody), ["no leader: m1 (term 1) does not answer"]);
+    assert_eq!(story.observe(&nobody), ["no leader: m1 (term 1) does not respond"]);
     assert!(!story.chronicle.is_writable(), "nobody says so");
     let changed = story.observe(&observation(Some(("m2", 2)), 0, [false, false]));
     assert_eq!(changed, ["leader changed from m1 to m2 (term 2) after 1.5 s"]);
     let dip = story.observe(&observation(Some(("m2", 2)), 2, [true, false]));
-    assert_eq!(dip, ["m2 sees 2 of 4 regions writable"], "datanodes are told of when all are back");
+    assert_eq!(dip, ["m2 reports 2 of 4 regions writable"], "datanodes are told of when all are back");
     let back = story.observe(&observation(Some(("m2", 2)), 4, [true, true]));
     assert_eq!(
         back,
-        [
-            "all 2 datanodes are connected to m2 after 1.0 s",
-            "every region is writable again (4 of 4) after 2.5 s"
-        ]
+        ["2 datanodes connected to m2 after 1.0 s", "m2 reports every region writable again (4 of 4)"]
     );
     assert_eq!(story.chronicle.leader_changes(), 1);
     assert_eq!(
@@ -95,7 +93,7 @@ fn a_leader_that_was_silent_and_leads_still_is_no_change() {
     let nobody = observation(None, 0, [true, true]);
     story.observe(&nobody);
     story.observe(&nobody);
-    assert_eq!(story.observe(&observation(Some(("m1", 1)), 4, [true, true])), ["m1 leads still (term 1)"]);
+    assert_eq!(story.observe(&observation(Some(("m1", 1)), 4, [true, true])), ["m1 still leads (term 1)"]);
     assert_eq!(story.chronicle.leader_changes(), 0);
 }
 
@@ -103,15 +101,12 @@ fn a_leader_that_was_silent_and_leads_still_is_no_change() {
 fn a_datanode_that_goes_and_comes_back_is_told_by_name() {
     let mut story = ChronicleFixture::new();
     story.observe(&observation(Some(("m1", 1)), 4, [true, true]));
-    assert_eq!(
-        story.observe(&observation(Some(("m1", 1)), 4, [true, false])),
-        ["d2 is not connected any more"]
-    );
+    assert_eq!(story.observe(&observation(Some(("m1", 1)), 4, [true, false])), ["datanode 2 disconnected"]);
     assert_eq!(story.observe(&observation(Some(("m1", 1)), 2, [true, false])), Vec::<String>::new());
     let dip = story.observe(&observation(Some(("m1", 1)), 2, [true, false]));
-    assert_eq!(dip, ["m1 sees 2 of 4 regions writable"]);
+    assert_eq!(dip, ["m1 reports 2 of 4 regions writable"]);
     let back = story.observe(&observation(Some(("m1", 1)), 4, [true, true]));
-    assert_eq!(back, ["d2 is connected again", "every region is writable again (4 of 4) after 1.5 s"]);
+    assert_eq!(back, ["datanode 2 reconnected", "m1 reports every region writable again (4 of 4)"]);
 }
 
 #[test]
@@ -158,13 +153,25 @@ fn each_change_of_a_fault_is_reported_once() {
     let mut seen = observation(Some(("m1", 1)), 4, [true, true]);
     story.observe(&seen);
     for (fault, expected) in [
-        (Some("writes_stuck"), "d2 has stuck writes: metactl node show 2"),
-        (Some("impaired"), "d2 is impaired, and gets no regions: metactl node show 2"),
-        (Some("probation"), "d2 passes its checks again, and is on probation"),
-        (None, "d2 has no fault any more"),
+        (Some("writes_stuck"), "datanode 2 has stuck writes. See: metactl node show 2"),
+        (Some("impaired"), "datanode 2 is impaired. See: metactl node show 2"),
+        (Some("probation"), "datanode 2 passes its checks again, and is on probation"),
+        (None, "datanode 2 has recovered"),
     ] {
         seen.nodes[1].fault = fault;
         assert_eq!(story.observe(&seen), [expected]);
         assert_eq!(story.observe(&seen), Vec::<String>::new());
     }
+}
+
+#[test]
+fn filling_a_new_datanode_is_reported_once() {
+    let mut story = ChronicleFixture::new();
+    let mut seen = observation(Some(("m1", 1)), 4, [true, true]);
+    story.observe(&seen);
+    seen.nodes.push(ObservedDatanode { id: 3, regions: 0, writable: 0, ..seen.nodes[0].clone() });
+    assert_eq!(story.observe(&seen), ["datanode 3 joined"]);
+    (seen.nodes[0].regions, seen.nodes[2].regions) = (1, 1);
+    let events: Vec<String> = (0..10).flat_map(|_| story.observe(&seen)).collect();
+    assert_eq!(events, ["datanode 3 now has 1 of 4 regions"]);
 }
