@@ -100,11 +100,6 @@ pub fn unknown_zones_warning(
     Some(format!("no datanode is in zone {}{effect} ({existing})", unknown.join(", ")))
 }
 
-/// Formats bytes in the hexadecimal form that `metactl` accepts for keys, for example `0x00ff`.
-pub fn format_hex(bytes: &[u8]) -> String {
-    metasrv_proto::key_text::format_hex(bytes)
-}
-
 /// Returns the name of a sharding mode, as `metactl` accepts and prints it.
 pub fn sharding_mode_name(auto: AutoSharding) -> &'static str {
     match auto {

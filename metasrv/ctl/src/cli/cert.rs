@@ -16,7 +16,7 @@ pub enum CertCommand {
 #[derive(Args)]
 pub struct DevCertArgs {
     /// The output directory. An existing CA in it is reused; all other files are recreated
-    #[arg(long, value_name = "DIR")]
+    #[arg(long, value_name = "DIR", value_parser = super::value::path_parser())]
     pub directory: PathBuf,
     /// Host names and addresses of replicas, etcd and datanodes
     #[arg(long, value_name = "HOST,…", value_delimiter = ',', default_value = "localhost,127.0.0.1")]

@@ -248,6 +248,9 @@ pub struct RegionFilter {
     #[arg(long, value_name = "WRITER,…", value_delimiter = ',')]
     #[arg(value_parser = ["confirmed", "unconfirmed", "in_doubt", "opening", "moving", "none"])]
     pub writer: Vec<String>,
+    /// Only regions that cannot be written now, with their key ranges
+    #[arg(long, conflicts_with = "writer")]
+    pub no_writer: bool,
     /// Only regions of this group or keyspace
     #[arg(long, value_name = "LABEL")]
     pub group: Option<String>,

@@ -59,7 +59,7 @@ node decommission 3 --yes
 node restarting 3 --for 60s
 node restarting 3 --cancel
 region list --node 3
-region list --writer none,in_doubt
+region list --no-writer
 region show 7
 region migrate 7 --to 3 --wait
 region create --count 12 --group logs --wait
@@ -90,6 +90,7 @@ failover pause --for 30m --reason 'switch upgrade'
 failover resume
 failover resume --for 10m
 fencing show
+fencing on --dry-run
 fencing on
 fencing off
 maintenance on --reason 'network work'
@@ -182,6 +183,21 @@ mod tests {
             );
             let parsed = parse(std::iter::once("metactl").chain(words).map(OsString::from).collect());
             assert!(parsed.is_ok(), "{line}: {}", parsed.err().unwrap());
+        }
+    }
+
+    #[test]
+    fn every_command_reads_the_shared_variables() {
+        let mut top = add_to(command());
+        top.build();
+        let mut pending = vec![&top];
+        while let Some(command) = pending.pop() {
+            let variables: Vec<_> =
+                command.get_arguments().filter_map(|flag| flag.get_env()?.to_str()).collect();
+            for name in ["METACTL_METASRV", "METACTL_TLS_CA", "METACTL_TLS_CERTIFICATE", "METACTL_TLS_KEY"] {
+                assert!(variables.contains(&name), "{} lacks {name}", command.get_name());
+            }
+            pending.extend(command.get_subcommands().filter(|below| below.get_name() != "help"));
         }
     }
 

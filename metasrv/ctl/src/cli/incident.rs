@@ -19,7 +19,7 @@ pub enum DebugCommand {
     /// Save the state, logs and metrics of every replica to a directory
     Bundle {
         /// The output directory, which must not exist yet [default: metasrv-debug-TIME]
-        #[arg(long, value_name = "DIR")]
+        #[arg(long, value_name = "DIR", value_parser = value::path_parser())]
         directory: Option<PathBuf>,
         /// Collect state and metrics twice, with this interval: 1s to 1h
         #[arg(long = "for", value_name = "DURATION", value_parser = value::parse_restart_duration)]

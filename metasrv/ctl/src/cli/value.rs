@@ -9,6 +9,7 @@ use std::time::{Duration, SystemTime};
 use chrono::Local;
 use clap::builder::{OsStringValueParser, TypedValueParser};
 use metasrv_client::parse_address;
+use metasrv_settings::path::expand_home;
 pub use metasrv_settings::value::node_id as parse_node_id;
 use metasrv_settings::{Environment, Program, address, clean, log_filter, setting, value};
 use metasrv_tls::{CertificateUsage, FaultKind, TlsFiles};
@@ -59,10 +60,10 @@ pub fn normalize_globals(global: &mut GlobalArgs) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Returns a parser for file paths that strips surrounding whitespace and quotes.
+/// Returns a parser for file paths that strips surrounding whitespace and quotes, and expands `~`.
 pub fn path_parser() -> impl TypedValueParser<Value = PathBuf> {
     OsStringValueParser::new().map(|name: OsString| match name.to_str() {
-        Some(text) => PathBuf::from(clean(text)),
+        Some(text) => PathBuf::from(expand_home(clean(text))),
         None => PathBuf::from(name),
     })
 }
