@@ -10,8 +10,8 @@ use futures_util::stream::FuturesUnordered;
 use metasrv_proto::admin::admin_client::AdminClient as Stub;
 use metasrv_proto::admin::{
     CreateRegionsRequest, FollowerView, GetStatusRequest, GetStatusResponse, ListMembersRequest,
-    ListNodesRequest, ListNodesResponse, ListRegionsRequest, ListRegionsResponse, Member, Node, Region,
-    TransferLeadershipRequest,
+    ListMembersResponse, ListNodesRequest, ListNodesResponse, ListRegionsRequest, ListRegionsResponse,
+    Member, Node, Region, TransferLeadershipRequest,
 };
 use tokio::time::Instant;
 use tonic::transport::Channel;
@@ -198,9 +198,14 @@ impl AdminClient {
 
     /// Lists the metasrv replicas, as reported by the replica at `addr`.
     pub async fn members_of(&self, addr: &str) -> Result<Vec<Member>, ClientError> {
+        Ok(self.membership_of(addr).await?.members)
+    }
+
+    /// Returns the full member list of the replica at `addr`, with its age and the replicas that are missing.
+    pub async fn membership_of(&self, addr: &str) -> Result<ListMembersResponse, ClientError> {
         let call = |channel| {
             let mut stub = self.stub(channel);
-            async move { Ok(stub.list_members(ListMembersRequest {}).await?.into_inner().members) }
+            async move { Ok(stub.list_members(ListMembersRequest {}).await?.into_inner()) }
         };
         self.caller.call_replica("list members", addr, call).await
     }
