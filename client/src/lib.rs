@@ -12,6 +12,7 @@
 //! | register a frontend with metasrv | [`FrontendTask`] |
 //! | open a raw heartbeat stream | [`MetaClient::heartbeat`] |
 //! | manage regions, nodes and keyspaces | [`AdminClient`], [`OperationsClient`], [`KeyspacesClient`] |
+//! | find the busiest regions and their hottest keys | [`OverviewClient`] |
 //!
 //! # Routing a request
 //!
@@ -59,6 +60,7 @@ mod error;
 mod find_leader;
 mod heartbeat;
 mod heartbeat_schedule;
+mod hot_regions;
 mod inspection;
 mod keyspaces;
 mod operations;
@@ -87,6 +89,7 @@ pub use client::{Leader, MetaClient};
 pub use config::{ConfigError, KeepAlive, MetaClientConfig, Timeouts, Violation};
 pub use error::ClientError;
 pub use heartbeat::{HeartbeatSender, HeartbeatStream};
+pub use hot_regions::OverviewClient;
 pub use inspection::InspectionClient;
 pub use keyspaces::KeyspacesClient;
 pub use metasrv_core::id::{Epoch, RegionId};
