@@ -68,5 +68,9 @@ pub mod code {
 /// certificate takes precedence.
 pub const ACTOR_KEY: &str = "metasrv-actor";
 
+/// Binary metadata key with the actor's name in UTF-8. Callers send it in addition to [`ACTOR_KEY`] if the name
+/// is not ASCII, because older replicas read only that key.
+pub const ACTOR_UTF8_KEY: &str = "metasrv-actor-bin";
+
 /// The gRPC metadata key for the interface through which the actor made a call. The only value is `console`.
 pub const VIA_KEY: &str = "metasrv-via";
