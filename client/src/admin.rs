@@ -124,8 +124,8 @@ impl AdminClient {
         let writable = tokio::time::timeout_at(ends, writable).await;
         writable.map_err(|_| {
             ClientError::Failed(format!(
-                "the regions were created, but region {waited_for} is not writable after {limit:?}; \
-                 do not create them again, and see `metactl why region {waited_for}`"
+                "the regions were created, but region {waited_for} is still not writable after {limit:?}. \
+                 Do not create them again. To find the cause, run `metactl why region {waited_for}`"
             ))
         })
     }
@@ -158,7 +158,7 @@ impl AdminClient {
 
     async fn nodes(&self, request: ListNodesRequest) -> Result<NodeList, ClientError> {
         let call = |channel| collect_nodes(self.stub(channel), request, self.caller.limit);
-        self.caller.call_leader("list nodes", Idempotency::Idempotent, call).await
+        self.caller.call_leader("list datanodes", Idempotency::Idempotent, call).await
     }
 
     /// Like [`AdminClient::list_nodes`], but queries the replica at `addr`. A standby responds from its own
@@ -166,7 +166,7 @@ impl AdminClient {
     pub async fn nodes_seen_by(&self, addr: &str) -> Result<NodeList, ClientError> {
         let request = ListNodesRequest { allow_follower: true, ..ListNodesRequest::default() };
         let call = |channel| collect_nodes(self.stub(channel), request, self.caller.replica_timeout());
-        self.caller.call_replica_within(self.caller.limit, "list nodes", addr, call).await
+        self.caller.call_replica_within(self.caller.limit, "list datanodes", addr, call).await
     }
 
     /// Makes the leader step down, in favour of the replica named `to` unless that is empty. Returns the term
@@ -216,7 +216,7 @@ impl AdminClient {
             let mut stub = self.stub(channel);
             async move { Ok(stub.get_status(GetStatusRequest { allow_follower: true }).await?.into_inner()) }
         };
-        self.caller.call_replica("get status", addr, call).await
+        self.caller.call_replica("read the status", addr, call).await
     }
 
     /// Queries all configured replicas concurrently. Returns each address with its status, in the configured
@@ -276,12 +276,14 @@ async fn collect<P, I>(
 }
 
 fn first_response_timeout() -> Status {
-    Status::deadline_exceeded("it does not begin to answer")
+    Status::deadline_exceeded("the replica did not start to respond in time")
 }
 
 fn check_length(length: usize) -> Result<(), Status> {
     if length > MAX_LIST_ITEMS {
-        return Err(Status::resource_exhausted(format!("the list is longer than {MAX_LIST_ITEMS}")));
+        return Err(Status::resource_exhausted(format!(
+            "the list has more than {MAX_LIST_ITEMS} entries, which is the client's limit"
+        )));
     }
     Ok(())
 }

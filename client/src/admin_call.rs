@@ -22,7 +22,7 @@ use tonic::transport::Channel;
 use tonic::{Code, Status};
 
 use crate::client::{Leader, MetaClient};
-use crate::error::{ClientError, describe, never_sent, sent_by_peer};
+use crate::error::{ClientError, describe, group_by_reason, never_sent, sent_by_peer};
 
 /// Metadata key in which a standby returns the leader's address.
 const LEADER_KEY: &str = "metasrv-leader";
@@ -124,10 +124,17 @@ impl AdminCaller {
                 Ok(Some((addr, Err(ReplicaCallError::Rejected(status))))) => {
                     match definitive_error(&status) {
                         Some(word) => return Err(word),
-                        None => said.push(format!("{addr}: {}", describe(&status))),
+                        None => said.push((addr.to_owned(), describe(&status))),
                     }
                 }
-                Ok(Some((_, Err(ReplicaCallError::NoResponse(error))))) => lost.push(error.to_string()),
+                Ok(Some((addr, Err(ReplicaCallError::NoResponse(error))))) => {
+                    let why = match error {
+                        ClientError::Transport { why, .. } => why,
+                        ClientError::TimedOut { .. } => format!("no response within {:.1?}", self.limit),
+                        other => other.to_string(),
+                    };
+                    lost.push((addr.to_owned(), why));
+                }
                 Ok(None) if next.is_none() => break,
                 Err(_) if next.is_none() && stale.is_some() => break,
                 Ok(None) | Err(_) => {}
@@ -138,8 +145,8 @@ impl AdminCaller {
         }
         // An error from a replica is more informative than a connection failure, so prefer it.
         Err(match said.is_empty() {
-            true => ClientError::NobodyReachable { why: lost.join("; ") },
-            false => ClientError::Failed(format!("{what}: {}", said.join("; "))),
+            true => ClientError::nobody_reachable(lost),
+            false => ClientError::Failed(format!("could not {what}: {}", group_by_reason(said))),
         })
     }
 
@@ -196,9 +203,12 @@ impl AdminCaller {
         match answer {
             Ok(Ok(value)) => Ok(value),
             Ok(Err(status)) if sent_by_peer(&status) => Err(ReplicaCallError::Rejected(status)),
-            Ok(Err(status)) => Err(ReplicaCallError::NoResponse(ClientError::transport(addr, &status))),
+            Ok(Err(status)) => {
+                let why = self.client.channels().diagnose(addr, &status).await;
+                Err(ReplicaCallError::NoResponse(ClientError::Transport { addr: addr.to_owned(), why }))
+            }
             Err(_) => {
-                let why = format!("{addr} does not answer");
+                let why = format!("{addr} did not respond");
                 Err(ReplicaCallError::NoResponse(ClientError::TimedOut { what, after: limit, why }))
             }
         }
@@ -280,7 +290,7 @@ impl AdminCaller {
             }
             Err(_) => {
                 self.client.forget_leader(&leader);
-                let why = format!("{} did not answer in time", leader.addr);
+                let why = format!("{} did not respond in time", leader.addr);
                 Err(LeaderCallError::Final(match repeat {
                     Idempotency::Idempotent => ClientError::TimedOut { what, after: self.limit, why },
                     Idempotency::NonIdempotent => ClientError::Unknown { what, why },
@@ -299,7 +309,7 @@ impl AdminCaller {
             Ok(Ok(_)) => Ok(()),
             Ok(Err(status)) if sent_by_peer(&status) => Ok(()),
             Ok(Err(status)) => Err(ClientError::transport(&leader.addr, &status)),
-            Err(_) => Err(failed(format!("no answer within {limit:?}"))),
+            Err(_) => Err(failed(format!("no response within {limit:?}"))),
         }
     }
 

@@ -6,14 +6,20 @@ use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use metasrv_tls::{DeferredClose, Dialer};
+use tokio::time::Instant;
+use tonic::Status;
 use tonic::transport::{Channel, Endpoint};
 
 use crate::config::{KeepAlive, Timeouts, parse_address};
-use crate::error::ClientError;
+use crate::error::{ClientError, TransportFailure, describe, sent_by_peer};
+use crate::probe::ConnectionFault;
 
 /// Maximum number of cached connections. A cluster has only a few replicas, so more addresses can come only
 /// from bad leader hints.
 const MAX_POOLED_CHANNELS: usize = 64;
+
+/// Time for which the result of a probe is reused, so that retries do not each open a second connection.
+const PROBE_LIFETIME: Duration = Duration::from_secs(2);
 
 /// A pool of connections to metasrv replicas, keyed by address.
 pub(crate) struct ChannelPool {
@@ -21,6 +27,8 @@ pub(crate) struct ChannelPool {
     keep_alive: KeepAlive,
     dialer: Dialer,
     cached: Mutex<ChannelMap>,
+    /// The faults that probes have found within [`PROBE_LIFETIME`], by address.
+    faults: Mutex<HashMap<String, (Instant, ConnectionFault)>>,
 }
 
 #[derive(Default)]
@@ -42,7 +50,37 @@ pub(crate) struct PooledChannel {
 
 impl ChannelPool {
     pub(crate) fn new(timeouts: Timeouts, keep_alive: KeepAlive, dialer: Dialer) -> ChannelPool {
-        ChannelPool { connect_timeout: timeouts.connect, keep_alive, dialer, cached: Mutex::default() }
+        let (cached, faults) = (Mutex::default(), Mutex::default());
+        ChannelPool { connect_timeout: timeouts.connect, keep_alive, dialer, cached, faults }
+    }
+
+    /// Describes why a call to `addr` failed. Probes the address if the status shows only a symptom.
+    pub(crate) async fn diagnose(&self, addr: &str, status: &Status) -> String {
+        if sent_by_peer(status) {
+            return describe(status);
+        }
+        self.find_cause(addr, TransportFailure::of(status)).await
+    }
+
+    async fn find_cause(&self, addr: &str, failure: TransportFailure) -> String {
+        let symptom = match failure {
+            TransportFailure::Cause(cause) => return cause,
+            TransportFailure::Symptom(symptom) => symptom,
+        };
+        {
+            let mut faults = self.faults.lock().unwrap_or_else(PoisonError::into_inner);
+            faults.retain(|_, (probed_at, _)| probed_at.elapsed() < PROBE_LIFETIME);
+            if let Some((_, fault)) = faults.get(addr) {
+                return fault.with_advice();
+            }
+        }
+        let Some(fault) = ConnectionFault::probe(&self.dialer, addr).await else { return symptom };
+        let mut faults = self.faults.lock().unwrap_or_else(PoisonError::into_inner);
+        // A refusal is not reused: the replica may restart, and the next symptom would have another cause.
+        if fault != ConnectionFault::Refused && faults.len() < MAX_POOLED_CHANNELS {
+            faults.insert(addr.to_owned(), (Instant::now(), fault.clone()));
+        }
+        fault.with_advice()
     }
 
     /// Returns whether the pool has a connection to `addr`.
@@ -87,8 +125,11 @@ impl ChannelPool {
         let failed = |why: String| ClientError::Transport { addr: addr.to_owned(), why };
         match tokio::time::timeout(self.connect_timeout, self.dialer.connected(&endpoint, rest)).await {
             Ok(Ok(channel)) => Ok(channel),
-            Ok(Err(error)) => Err(failed(root_cause(&error))),
-            Err(_) => Err(failed(format!("no connection within {:?}", self.connect_timeout))),
+            Ok(Err(error)) => {
+                let failure = TransportFailure::of(&error);
+                Err(failed(self.find_cause(addr, failure).await))
+            }
+            Err(_) => Err(failed(format!("the connection timed out after {:?}", self.connect_timeout))),
         }
     }
 

@@ -174,7 +174,7 @@ impl MetaClient {
     #[doc(hidden)]
     pub fn hint(&self, addr: &str, term: u64) -> bool {
         let Ok(addr) = crate::config::parse_address(addr) else {
-            warn!(hint = addr, "a replica names a leader whose address does not parse");
+            warn!(hint = addr, "ignoring a redirect to an invalid leader address");
             return false;
         };
         self.with_discovery(|known| {
@@ -192,7 +192,7 @@ impl MetaClient {
     pub fn forget_leader(&self, failed: &Leader) {
         self.with_discovery(|known| {
             if known.leader.as_ref() == Some(failed) {
-                debug!(leader = failed.addr, term = failed.term, "leader forgotten");
+                debug!(leader = failed.addr, term = failed.term, "dropped the cached leader after a failure");
                 known.leader = None;
             }
             known.failed = Some(failed.clone());
@@ -297,7 +297,7 @@ impl MetaClient {
         });
         if header.term < highest {
             self.inner.lower_terms_refused.fetch_add(1, Ordering::Relaxed);
-            warn!(peer = addr, term = header.term, highest, "answer of a lower term refused");
+            warn!(peer = addr, term = header.term, highest, "rejected a response from a deposed leader");
             return Err(ClientError::LowerTerm { addr: addr.to_owned(), term: header.term, highest });
         }
         if self.inner.config.role == meta::Role::Frontend && header.member_id != 0 {
@@ -360,7 +360,7 @@ impl DiscoveryState {
     fn set_leader(&mut self, leader: Leader) {
         self.highest_term = self.highest_term.max(leader.term);
         if self.leader.as_ref() != Some(&leader) {
-            info!(leader = leader.addr, term = leader.term, "following leader");
+            info!(leader = leader.addr, term = leader.term, "found the metasrv leader");
             self.leader = Some(leader);
         }
     }

@@ -76,7 +76,8 @@ impl MetaClientConfig {
         let mut violations = Vec::new();
         let mut peers = Vec::new();
         if self.peers.is_empty() {
-            violations.push(Violation { field: "peers", rule: "at least one address is needed".to_owned() });
+            violations
+                .push(Violation { field: "peers", rule: "must contain at least one address".to_owned() });
         }
         for peer in &self.peers {
             match parse_address(peer) {
@@ -88,7 +89,7 @@ impl MetaClientConfig {
         if self.role != Role::Frontend && self.member_id == 0 {
             violations.push(Violation {
                 field: "member_id",
-                rule: "0 is no id of a node: number them from 1".to_owned(),
+                rule: "must be at least 1, because node ids start at 1".to_owned(),
             });
         }
         let durations = [
@@ -103,7 +104,7 @@ impl MetaClientConfig {
         ];
         for (field, duration) in durations {
             if duration.is_zero() {
-                violations.push(Violation { field, rule: "must be more than zero".to_owned() });
+                violations.push(Violation { field, rule: "must be greater than zero".to_owned() });
             }
         }
         if self.max_message_bytes < 1 << 16 {
@@ -211,13 +212,14 @@ pub fn parse_address(address: &str) -> Result<String, String> {
     let bare = address.trim().strip_prefix("http://").unwrap_or(address.trim());
     if bare.contains("://") {
         return Err(
-            "is not host:port: write it without a scheme; the TLS settings say whether connections are encrypted".to_owned()
+            "is not host:port: remove the scheme. The TLS settings decide whether connections are encrypted"
+                .to_owned(),
         );
     }
     let uri: Uri = format!("http://{}", bare.trim_end_matches('/'))
         .parse()
         .map_err(|error| format!("is not host:port: {error}"))?;
-    let authority = uri.authority().ok_or("is not host:port: there is no host")?;
+    let authority = uri.authority().ok_or("is not host:port: the host is missing")?;
     if authority.host().is_empty()
         || metasrv_tls::dial::dialed(authority.as_str()).contains('@')
         || uri.path() != "/"
@@ -226,8 +228,8 @@ pub fn parse_address(address: &str) -> Result<String, String> {
         return Err("is not host:port".to_owned());
     }
     match authority.port_u16() {
-        None => Err("is not host:port: there is no port".to_owned()),
-        Some(0) => Err("is not host:port: nobody listens on port 0".to_owned()),
+        None => Err("is not host:port: the port is missing".to_owned()),
+        Some(0) => Err("is not host:port: the port must not be 0".to_owned()),
         Some(_) => Ok(authority.as_str().to_owned()),
     }
 }

@@ -1,10 +1,13 @@
 //! [`ClientError`], the error of calls to metasrv, and helpers that classify gRPC statuses.
 
+use std::collections::BTreeMap;
+use std::io::{self, ErrorKind};
 use std::time::Duration;
 
 use tonic::{Code, Status};
 
 use crate::config::ConfigError;
+use crate::probe::ConnectionFault;
 
 /// The error of a call or stream to metasrv.
 ///
@@ -13,7 +16,7 @@ use crate::config::ConfigError;
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum ClientError {
     /// The client's configuration is invalid.
-    #[error("bad configuration: {0}")]
+    #[error("invalid client configuration: {0}")]
     Config(#[from] ConfigError),
 
     /// None of the configured replicas responded.
@@ -31,7 +34,7 @@ pub enum ClientError {
     },
 
     /// The request reached a replica that is not the leader.
-    #[error("{addr} does not lead{}", leader.as_deref().map(|leader| format!("; {leader} does")).unwrap_or_default())]
+    #[error("{addr} is not the leader{}", leader.as_deref().map(|leader| format!("; the leader is {leader}")).unwrap_or_default())]
     NotLeader {
         /// Address of the replica that received the request.
         addr: String,
@@ -42,7 +45,7 @@ pub enum ClientError {
     },
 
     /// Another replica became leader while the client was waiting for a response.
-    #[error("{addr} leads now, in term {term}")]
+    #[error("{addr} became the leader in term {term}")]
     LeaderChanged {
         /// Address of the new leader.
         addr: String,
@@ -51,7 +54,7 @@ pub enum ClientError {
     },
 
     /// A response came from a deposed leader: its term is lower than the highest term seen.
-    #[error("{addr} speaks for term {term}, but term {highest} has been seen")]
+    #[error("{addr} responded as the leader of term {term}, but term {highest} has already started")]
     LowerTerm {
         /// Address of the replica that responded.
         addr: String,
@@ -62,7 +65,7 @@ pub enum ClientError {
     },
 
     /// metasrv already knows a process of this node with a higher `node_epoch`.
-    #[error("a newer process of this node is known, with node epoch {known}: {message}")]
+    #[error("metasrv knows a newer process with this node id (node epoch {known}): {message}")]
     StaleIncarnation {
         /// The `node_epoch` of the newer process.
         known: u64,
@@ -71,14 +74,17 @@ pub enum ClientError {
     },
 
     /// A newer process of this node took over.
-    #[error("this process was superseded by a newer one of the same node: {message}")]
+    #[error("this process was superseded by a newer process with the same node id: {message}")]
     Superseded {
         /// The error message from metasrv.
         message: String,
     },
 
     /// The replica belongs to a different metasrv installation than this node.
-    #[error("{addr} belongs to another metasrv installation ({theirs:#018x}) than this node ({ours:#018x})")]
+    #[error(
+        "{addr} belongs to another metasrv installation ({theirs:#018x}), not to this node's \
+         ({ours:#018x}). Check the address. If etcd was emptied, restore a snapshot"
+    )]
     OtherInstallation {
         /// Address of the replica that responded.
         addr: String,
@@ -89,7 +95,7 @@ pub enum ClientError {
     },
 
     /// The replica closed the stream without an error.
-    #[error("{addr} ended the stream")]
+    #[error("{addr} closed the stream")]
     Ended {
         /// Address of the replica that closed the stream.
         addr: String,
@@ -124,7 +130,8 @@ pub enum ClientError {
     /// The response to a non-idempotent call was lost. The change may have been applied, or may still be
     /// applied. Check the cluster's state before retrying.
     #[error(
-        "{what}: the answer was lost, so it may or may not have been done; look before you repeat it ({why})"
+        "the request to {what} may or may not have been applied, because its response was lost ({why}). \
+         Run `metactl events` before you retry"
     )]
     Unknown {
         /// Name of the operation whose outcome is unknown.
@@ -134,7 +141,7 @@ pub enum ClientError {
     },
 
     /// The deadline passed. The request was not executed, or is safe to repeat.
-    #[error("{what}: no success within {after:?} ({why})")]
+    #[error("could not {what} within {after:?}: {why}")]
     TimedOut {
         /// Name of the operation that timed out.
         what: &'static str,
@@ -152,21 +159,25 @@ impl ClientError {
         match self {
             Config(_) => "Correct the named fields of MetaClientConfig.",
             NobodyReachable { .. } | Transport { .. } => {
-                "Check that metasrv runs, and that addresses and TLS settings are those of its gRPC port."
+                "Check that metasrv is running, and that the addresses and TLS settings match its gRPC port."
             }
-            NoLeader { .. } | TimedOut { .. } | Failed(_) => "Run `metactl status`: it names the cause.",
+            NoLeader { .. } | TimedOut { .. } | Failed(_) => "Run `metactl status` to find the cause.",
             NotLeader { .. } | LeaderChanged { .. } | LowerTerm { .. } | Ended { .. } => {
-                "Try again: the client follows the leader."
+                "Retry the call. The client finds the new leader automatically."
             }
             StaleIncarnation { .. } | Superseded { .. } => {
-                "End this process, and give each datanode its own id."
+                "Stop this process, and give each datanode its own id."
             }
             OtherInstallation { .. } => "Check the addresses. If etcd was emptied, restore a snapshot.",
             NotFound(_) => {
-                "Check the name, or create it: `metactl keyspace create`, `metactl region create`."
+                "Check the name with `metactl keyspace list`, `metactl region list` or `metactl node list`."
             }
-            InvalidArgument(_) | Refused(_) => "Nothing was changed. Remove the named cause, then try again.",
-            Unknown { .. } => "Look at `metactl events` before you repeat it.",
+            InvalidArgument(_) | Refused(_) => {
+                "Nothing was changed. Fix the cause that the error names, then retry."
+            }
+            Unknown { .. } => {
+                "Run `metactl events` to check whether the change was applied before you retry."
+            }
         }
     }
 
@@ -202,6 +213,11 @@ impl ClientError {
     pub(crate) fn transport(addr: &str, status: &Status) -> ClientError {
         ClientError::Transport { addr: addr.to_owned(), why: describe(status) }
     }
+
+    /// Creates [`ClientError::NobodyReachable`] from each replica's address and failure.
+    pub(crate) fn nobody_reachable(failures: Vec<(String, String)>) -> ClientError {
+        ClientError::NobodyReachable { why: group_by_reason(failures) }
+    }
 }
 
 /// Returns whether the peer sent this status. A status caused by a local connection failure has an error
@@ -220,22 +236,81 @@ pub(crate) fn never_sent(status: &Status) -> bool {
     })
 }
 
-/// Formats a status and its chain of causes as one line.
+/// Describes a failed call in one line: the peer's message, or the cause of the connection failure.
 pub(crate) fn describe(status: &Status) -> String {
-    let mut text = status.message().to_owned();
-    let mut cause = std::error::Error::source(status);
-    while let Some(inner) = cause {
-        let inner_text = inner.to_string();
-        if !text.contains(&inner_text) {
-            if !text.is_empty() {
-                text.push_str(": ");
-            }
-            text.push_str(&inner_text);
+    if !sent_by_peer(status) {
+        return TransportFailure::of(status).into_message();
+    }
+    match (status.code(), status.message()) {
+        (Code::Unimplemented, "") => {
+            "Unimplemented: the server is an older metasrv, or another gRPC service".to_owned()
         }
-        cause = inner.source();
+        // metactl relies on these prefixes, because the released `ClientError` cannot gain variants for them.
+        (code @ (Code::Unimplemented | Code::PermissionDenied | Code::Unauthenticated), message) => {
+            format!("{code:?}: {message}")
+        }
+        (code, "") => format!("the server returned the gRPC status {code:?}"),
+        (_, message) => message.to_owned(),
     }
-    if text.is_empty() || status.code() != Code::Unknown {
-        text = format!("{:?}: {text}", status.code());
+}
+
+/// Formats pairs of address and reason as `a, b: reason; c: reason`. The text does not depend on their order.
+pub(crate) fn group_by_reason(mut failures: Vec<(String, String)>) -> String {
+    failures.sort_unstable();
+    let mut by_reason = BTreeMap::<_, Vec<_>>::new();
+    failures.into_iter().for_each(|(addr, why)| by_reason.entry(why).or_default().push(addr));
+    let mut groups: Vec<_> =
+        by_reason.into_iter().map(|(why, addrs)| format!("{}: {why}", addrs.join(", "))).collect();
+    groups.sort_unstable();
+    groups.join("; ")
+}
+
+/// The description of a connection failure, derived from the types in its chain of causes.
+pub(crate) enum TransportFailure {
+    /// The error identifies the cause.
+    Cause(String),
+    /// The error is only a symptom. A probe may find the cause.
+    Symptom(String),
+}
+
+impl TransportFailure {
+    pub(crate) fn of(error: &(dyn std::error::Error + 'static)) -> TransportFailure {
+        let causes = || std::iter::successors(Some(error), |cause| cause.source());
+        let any_hyper =
+            |test: fn(&hyper::Error) -> bool| causes().filter_map(|cause| cause.downcast_ref()).any(test);
+        let kind = causes().filter_map(|cause| cause.downcast_ref()).map(io::Error::kind).last();
+        let is_closed = any_hyper(|error| error.is_canceled() || error.is_closed())
+            || matches!(
+                kind,
+                Some(ErrorKind::BrokenPipe | ErrorKind::ConnectionReset | ErrorKind::UnexpectedEof)
+            );
+        match kind {
+            Some(ErrorKind::ConnectionRefused) => Self::Cause(ConnectionFault::Refused.with_advice()),
+            Some(ErrorKind::HostUnreachable | ErrorKind::NetworkUnreachable) => {
+                Self::Cause("the host is unreachable (check the address and the network)".to_owned())
+            }
+            _ if kind == Some(ErrorKind::TimedOut) || any_hyper(hyper::Error::is_timeout) => {
+                Self::Cause("the connection timed out (check the address and the network)".to_owned())
+            }
+            _ if is_closed => Self::Symptom("the connection was closed".to_owned()),
+            _ => Self::Symptom(format!("the connection failed: {}", causes().last().unwrap_or(error))),
+        }
     }
-    text.trim_end_matches(": ").to_owned()
+
+    pub(crate) fn into_message(self) -> String {
+        let (Self::Cause(message) | Self::Symptom(message)) = self;
+        message
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn replicas_with_the_same_failure_are_listed_together() {
+        let failures = [("c:1", "down"), ("b:1", "slow"), ("a:1", "down")];
+        let failures = failures.map(|(addr, why)| (addr.to_owned(), why.to_owned()));
+        assert_eq!(group_by_reason(failures.into()), "a:1, c:1: down; b:1: slow");
+    }
 }

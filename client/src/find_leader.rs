@@ -13,7 +13,6 @@
 //! responds once it leads or knows the leader. If the connection could not be opened, or the prediction was
 //! wrong, the node falls back to `ask_leader`.
 
-use std::fmt::Write as _;
 use std::ops::Range;
 use std::time::Duration;
 
@@ -23,12 +22,13 @@ use metasrv_proto::meta::heartbeat_client::HeartbeatClient;
 use metasrv_proto::meta::{AskLeaderRequest, AskLeaderResponse, HeartbeatResponse};
 use rand::seq::SliceRandom as _;
 use tokio::time::Instant;
+use tonic::Code;
 use tracing::debug;
 
 use crate::back_off::BackOff;
 use crate::client::{Leader, MetaClient};
 use crate::config::parse_address;
-use crate::error::{ClientError, describe};
+use crate::error::{ClientError, group_by_reason};
 
 /// Backoff for polling the other replicas while the leader is unresponsive. If a thousand nodes poll at once,
 /// each of three replicas gets 2,200 queries per second at first and 1,300 later. A replica can serve 10,000.
@@ -95,8 +95,9 @@ impl MetaClient {
             }
         };
         let found = tokio::time::timeout(limit, search).await;
-        found
-            .map_err(|_| last.unwrap_or(ClientError::NobodyReachable { why: "no answer in time".to_owned() }))
+        found.map_err(|_| {
+            last.unwrap_or(ClientError::NobodyReachable { why: "no replica responded in time".to_owned() })
+        })
     }
 
     /// Waits until a leader other than `present` is found, and caches it. Polling starts only after the
@@ -205,7 +206,7 @@ impl MetaClient {
                 if let Ok(lent) = self.channels().get(&peer) {
                     self.channels().evict(&lent);
                 }
-                DiscoveryReply::Unreachable(format!("no answer within {limit:?}"))
+                DiscoveryReply::Unreachable(format!("no response within {limit:?}"))
             }
         };
         (peer, answer)
@@ -215,7 +216,7 @@ impl MetaClient {
     /// a failure evicts the connection.
     pub(crate) async fn warm_connection(&self, peer: &str) {
         if let (_, DiscoveryReply::Unreachable(why)) = self.query_with_timeout(peer.to_owned(), 0).await {
-            debug!(peer, why, "no connection to the replica that is next to lead");
+            debug!(peer, why, "could not connect to the standby that is next in line");
         }
     }
 
@@ -231,7 +232,13 @@ impl MetaClient {
             Ok(response) => self.validate_reply(peer, response.into_inner()),
             Err(status) => {
                 self.channels().evict(&lent);
-                DiscoveryReply::Unreachable(describe(&status))
+                DiscoveryReply::Unreachable(match status.code() {
+                    // Every version of metasrv implements this call.
+                    Code::Unimplemented => {
+                        "the server is not a metasrv replica (correct the address)".to_owned()
+                    }
+                    _ => self.channels().diagnose(peer, &status).await,
+                })
             }
         }
     }
@@ -242,7 +249,7 @@ impl MetaClient {
             let installation = response.header.map_or(0, |header| header.installation);
             return DiscoveryReply::NoLeader(match self.check_installation(peer, installation) {
                 Err(error) => error.to_string(),
-                Ok(()) => "knows of no leader".to_owned(),
+                Ok(()) => "the replica knows no leader".to_owned(),
             });
         };
         if let Err(error) = self.check_header(peer, response.header.as_ref()) {
@@ -252,7 +259,9 @@ impl MetaClient {
             Ok(addr) => {
                 DiscoveryReply::Leader(Leader { addr, term: response.header.map_or(0, |header| header.term) })
             }
-            Err(why) => DiscoveryReply::NoLeader(format!("names the leader {:?}, which {why}", named.addr)),
+            Err(why) => {
+                DiscoveryReply::NoLeader(format!("the reported leader address {:?} {why}", named.addr))
+            }
         }
     }
 }
@@ -265,7 +274,8 @@ struct DiscoveryRound {
     denied: bool,
     fallback: Option<Leader>,
     any_reply: bool,
-    reasons: String,
+    /// Each replica that reported no leader, and the reason.
+    reasons: Vec<(String, String)>,
 }
 
 impl DiscoveryRound {
@@ -287,9 +297,8 @@ impl DiscoveryRound {
             }
             DiscoveryReply::Unreachable(why) => why,
         };
-        debug!(peer, why, "replica named no leader");
-        let separator = if self.reasons.is_empty() { "" } else { "; " };
-        let _ = write!(self.reasons, "{separator}{peer}: {why}");
+        debug!(peer, why, "replica reported no leader");
+        self.reasons.push((peer, why));
         None
     }
 
@@ -299,8 +308,8 @@ impl DiscoveryRound {
         // store keep reporting the last leader they saw.
         match self.fallback.filter(|_| !self.denied) {
             Some(leader) => Ok(leader),
-            None if self.any_reply => Err(ClientError::NoLeader { why: self.reasons }),
-            None => Err(ClientError::NobodyReachable { why: self.reasons }),
+            None if self.any_reply => Err(ClientError::NoLeader { why: group_by_reason(self.reasons) }),
+            None => Err(ClientError::nobody_reachable(self.reasons)),
         }
     }
 }

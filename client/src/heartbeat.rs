@@ -172,7 +172,10 @@ impl HeartbeatSender {
             }
             Ok(Err(_)) => Err(ClientError::Ended { addr: self.addr.clone() }),
             Err(_) => {
-                let why = format!("does not read: a request waited for {:?}", self.send_timeout);
+                let why = format!(
+                    "the leader stopped reading the stream: a request was blocked for {:?}",
+                    self.send_timeout
+                );
                 Err(ClientError::Transport { addr: self.addr.clone(), why })
             }
         }

@@ -15,7 +15,7 @@ const INTERVALS_MS: RangeInclusive<u64> = 50..=600_000;
 
 /// The error for a heartbeat interval from metasrv that is out of range. Holds the interval in milliseconds.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("heartbeat_config.heartbeat_interval_ms: {0} is not in {INTERVALS_MS:?}")]
+#[error("heartbeat_config.heartbeat_interval_ms: {0} is outside the range {INTERVALS_MS:?}")]
 pub struct BadInterval(pub u64);
 
 /// Returns the heartbeat interval that a response sets, if any.

@@ -123,7 +123,7 @@ impl KeyspacesClient {
             let request = AdviseRequest { keyspace: keyspace.to_owned() };
             async move { Ok(stub.advise(request).await?.into_inner()) }
         };
-        self.caller.call_leader("ask for advice", Idempotency::Idempotent, call).await
+        self.caller.call_leader("get sharding advice", Idempotency::Idempotent, call).await
     }
 
     /// Splits a region in two. Not retried once the request has been sent.

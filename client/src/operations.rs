@@ -81,7 +81,7 @@ impl OperationsClient {
     /// Cordons a node so that it gets no new regions, or uncordons it.
     pub async fn cordon_node(&self, request: CordonNodeRequest) -> Result<(), ClientError> {
         let call = async |mut stub: Stub<TracedChannel>| stub.cordon_node(request.clone()).await;
-        self.call_leader("cordon a node", Idempotency::Idempotent, call).await.map(|_| ())
+        self.call_leader("cordon a datanode", Idempotency::Idempotent, call).await.map(|_| ())
     }
 
     /// Starts moving all regions off a node. A dry run only returns the plan. Except for a dry run, not
@@ -89,13 +89,13 @@ impl OperationsClient {
     pub async fn drain_node(&self, request: DrainNodeRequest) -> Result<DrainNodeResponse, ClientError> {
         let repeat = idempotent_if_dry_run(request.dry_run);
         let call = async |mut stub: Stub<TracedChannel>| stub.drain_node(request.clone()).await;
-        self.call_leader("drain a node", repeat, call).await
+        self.call_leader("drain a datanode", repeat, call).await
     }
 
     /// Removes a node permanently. Not retried once the request has been sent.
     pub async fn decommission_node(&self, request: DecommissionNodeRequest) -> Result<(), ClientError> {
         let call = async |mut stub: Stub<TracedChannel>| stub.decommission_node(request.clone()).await;
-        self.call_leader("decommission a node", Idempotency::NonIdempotent, call).await.map(|_| ())
+        self.call_leader("decommission a datanode", Idempotency::NonIdempotent, call).await.map(|_| ())
     }
 
     /// Announces a node's restart, or withdraws the announcement. If the call is retried, the announced
@@ -112,7 +112,7 @@ impl OperationsClient {
     pub async fn failover(&self, cluster_id: u64) -> Result<GetFailoverResponse, ClientError> {
         let request = GetFailoverRequest { cluster_id };
         let call = async |mut stub: Stub<TracedChannel>| stub.get_failover(request).await;
-        self.call_leader("get failover", Idempotency::Idempotent, call).await
+        self.call_leader("read the failover state", Idempotency::Idempotent, call).await
     }
 
     /// Pauses or resumes automatic failover.
@@ -121,13 +121,13 @@ impl OperationsClient {
         request: SetFailoverRequest,
     ) -> Result<GetFailoverResponse, ClientError> {
         let call = async |mut stub: Stub<TracedChannel>| stub.set_failover(request.clone()).await;
-        self.call_leader("set failover", Idempotency::Idempotent, call).await
+        self.call_leader("change the failover settings", Idempotency::Idempotent, call).await
     }
 
     /// Reads or sets the fencing mode, in which datanodes keep writing while metasrv is unavailable.
     pub async fn fencing(&self, request: FencingRequest) -> Result<FencingResponse, ClientError> {
         let call = async |mut stub: Stub<TracedChannel>| stub.fencing(request.clone()).await;
-        self.call_leader("set fencing", Idempotency::Idempotent, call).await
+        self.call_leader("set the fencing mode", Idempotency::Idempotent, call).await
     }
 
     /// Confirms a restore from a snapshot: releases the keys that the leader is holding back, and clears the
@@ -137,7 +137,7 @@ impl OperationsClient {
         request: ConfirmRestoreRequest,
     ) -> Result<ConfirmRestoreResponse, ClientError> {
         let call = async |mut stub: Stub<TracedChannel>| stub.confirm_restore(request.clone()).await;
-        self.call_leader("confirm restore", Idempotency::Idempotent, call).await
+        self.call_leader("confirm a restore", Idempotency::Idempotent, call).await
     }
 
     /// Turns maintenance mode on or off.
@@ -146,7 +146,7 @@ impl OperationsClient {
         request: SetMaintenanceRequest,
     ) -> Result<GetFailoverResponse, ClientError> {
         let call = async |mut stub: Stub<TracedChannel>| stub.set_maintenance(request.clone()).await;
-        self.call_leader("set maintenance", Idempotency::Idempotent, call).await
+        self.call_leader("set maintenance mode", Idempotency::Idempotent, call).await
     }
 
     /// Starts rebalancing regions across datanodes. A dry run only returns the planned moves. Except for a
@@ -161,13 +161,13 @@ impl OperationsClient {
     pub async fn balance(&self, cluster_id: u64) -> Result<GetBalanceResponse, ClientError> {
         let request = GetBalanceRequest { cluster_id };
         let call = async |mut stub: Stub<TracedChannel>| stub.get_balance(request).await;
-        self.call_leader("get balance", Idempotency::Idempotent, call).await
+        self.call_leader("read the balancer's state", Idempotency::Idempotent, call).await
     }
 
     /// Sets the mode of automatic balancing, or resets it to the installation's default.
     pub async fn set_balance(&self, request: SetBalanceRequest) -> Result<GetBalanceResponse, ClientError> {
         let call = async |mut stub: Stub<TracedChannel>| stub.set_balance(request.clone()).await;
-        self.call_leader("set balance", Idempotency::Idempotent, call).await
+        self.call_leader("change the balancer's settings", Idempotency::Idempotent, call).await
     }
 
     /// Lets automatic balancing move regions that were placed by name.
@@ -186,7 +186,7 @@ impl OperationsClient {
         request: SetFollowersRequest,
     ) -> Result<SetFollowersResponse, ClientError> {
         let call = async |mut stub: Stub<TracedChannel>| stub.set_followers(request.clone()).await;
-        self.call_leader("set followers", Idempotency::Idempotent, call).await
+        self.call_leader("set the number of followers", Idempotency::Idempotent, call).await
     }
 
     /// Lists the running procedures, such as migrations and drains.

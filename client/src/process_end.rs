@@ -53,7 +53,7 @@ impl MetaClient {
     ) -> Result<CertifyEndResponse, ClientError> {
         let request = *request;
         let send = move |mut stub: SupervisorClient<Channel>| async move { stub.certify_end(request).await };
-        let call = ExitReport { what: "certify the end of a process", limit, send, relayed: false };
+        let call = ExitReport { what: "certify the exit of a process", limit, send, relayed: false };
         self.send_until_accepted(&call, |response| response.term).await
     }
 
@@ -68,7 +68,7 @@ impl MetaClient {
     pub async fn leave(&self, request: &LeaveRequest, limit: Duration) -> Result<LeaveResponse, ClientError> {
         let request = *request;
         let send = move |mut stub: SupervisorClient<Channel>| async move { stub.leave(request).await };
-        let call = ExitReport { what: "say that a process is about to end", limit, send, relayed: true };
+        let call = ExitReport { what: "announce the shutdown of a process", limit, send, relayed: true };
         self.send_until_accepted(&call, |response| response.term).await
     }
 
@@ -99,7 +99,8 @@ impl MetaClient {
         };
         let done = tokio::time::timeout(call.limit, attempts).await;
         done.unwrap_or_else(|_| {
-            let why = last.map_or_else(|| "no answer in time".to_owned(), |error| error.to_string());
+            let why =
+                last.map_or_else(|| "no replica responded in time".to_owned(), |error| error.to_string());
             Err(ClientError::TimedOut { what: call.what, after: call.limit, why })
         })
     }
@@ -157,7 +158,7 @@ impl MetaClient {
             Err(_) => {
                 self.forget_leader(&leader);
                 self.channels().evict(&lent);
-                let why = format!("{} does not answer", leader.addr);
+                let why = format!("{} did not respond", leader.addr);
                 Err(ExitReportError::Retryable(ClientError::TimedOut { what: call.what, after, why }))
             }
         }

@@ -59,14 +59,14 @@ impl FrontendTask {
         if client.config().role != Role::Frontend {
             violations.push(Violation {
                 field: "role",
-                rule: "the client of a frontend has the role FRONTEND".to_owned(),
+                rule: "must be FRONTEND; create the client with MetaClient::frontend".to_owned(),
             });
         }
         if let Err(why) = parse_address(&options.addr) {
             violations.push(Violation { field: "addr", rule: format!("{:?} {why}", options.addr) });
         }
         if options.interval.is_zero() {
-            violations.push(Violation { field: "interval", rule: "must be more than zero".to_owned() });
+            violations.push(Violation { field: "interval", rule: "must be greater than zero".to_owned() });
         }
         if !violations.is_empty() {
             return Err(ConfigError { violations });
@@ -82,6 +82,7 @@ impl FrontendTask {
             nonce: rand::random::<u64>().max(1),
             interval,
             registered: registered_sender.clone(),
+            logged_unreachable: None,
         };
         let mut session = NodeSession::new(client, own, dictated);
         let task = tokio::spawn(async move {
@@ -112,7 +113,7 @@ impl FrontendTask {
     pub async fn stop(mut self) {
         let _ = self.stop.send(true);
         if (&mut self.task).await.is_err() {
-            warn!("the frontend's heartbeat task did not end by itself");
+            warn!("the frontend's heartbeat task did not stop cleanly");
         }
     }
 }
@@ -132,6 +133,8 @@ struct FrontendNode {
     nonce: u64,
     interval: watch::Sender<Duration>,
     registered: watch::Sender<Option<u64>>,
+    /// The reason why no replica was reachable, as last logged. `None` once a stream has opened.
+    logged_unreachable: Option<String>,
 }
 
 impl SessionNode for FrontendNode {
@@ -153,6 +156,7 @@ impl SessionNode for FrontendNode {
     }
 
     fn opened(&mut self, stream: &HeartbeatStream) -> impl FnMut(HeartbeatResponse) + Send + 'static {
+        self.logged_unreachable = None;
         let (client, term) = (self.client.clone(), stream.leader().term);
         let (interval, registered) = (self.interval.clone(), self.registered.clone());
         move |response| {
@@ -166,7 +170,7 @@ impl SessionNode for FrontendNode {
                 changed
             });
             if let Err(error) = take_dictated_interval(&response, &interval) {
-                warn!(%error, "the interval stays as it is");
+                warn!(%error, "ignoring an invalid heartbeat interval from metasrv");
             }
         }
     }
@@ -176,7 +180,13 @@ impl SessionNode for FrontendNode {
         if !matches!(error, ClientError::LeaderChanged { .. }) {
             self.registered.send_replace(None);
         }
-        debug!(%error, ?next_after, "the frontend has no stream; opening another one");
+        if let ClientError::NobodyReachable { why } = error
+            && self.logged_unreachable.as_ref() != Some(why)
+        {
+            self.logged_unreachable = Some(why.clone());
+            warn!(%error, "the frontend cannot connect to metasrv; retrying");
+        }
+        debug!(%error, ?next_after, "the frontend has no heartbeat stream; reconnecting");
         ControlFlow::Continue(())
     }
 }

@@ -79,11 +79,15 @@ impl CallTarget<'_> {
             CallTarget::Keys(router, _) => {
                 let name = router.name();
                 format!(
-                    "no region of keyspace {name} has this key, as far as is known; see `metactl keyspace show {name}`"
+                    "no known region of keyspace {name} contains this key. Run `metactl keyspace show \
+                     {name}` to list its regions"
                 )
             }
             CallTarget::Region(routes, id) => {
-                format!("region {id} has no route ({}); see `metactl region list`", routes.describe_state())
+                format!(
+                    "region {id} has no route ({}). Run `metactl region list` to list the regions",
+                    routes.describe_state()
+                )
             }
         }
     }
@@ -187,7 +191,7 @@ impl RetryState {
 
     /// Returns the error for a deadline that passed during an attempt.
     pub(crate) fn no_response_error(&self, region: u64) -> CallError {
-        let why = format!("the datanode of region {region} did not answer within {:?}", self.limit);
+        let why = format!("the datanode of region {region} did not respond within {:?}", self.limit);
         CallError::Failed(Status::deadline_exceeded(why))
     }
 
@@ -200,7 +204,9 @@ impl RetryState {
             return Ok(());
         }
         let (name, standing) = (router.name(), router.routes.describe_state());
-        let why = format!("there is no keyspace {name} ({standing}); see `metactl keyspace list`");
+        let why = format!(
+            "keyspace {name} does not exist ({standing}). Run `metactl keyspace list` to list the keyspaces"
+        );
         let limit = self.limit.saturating_sub(self.deadline.saturating_duration_since(Instant::now()));
         Err(self.final_error(CallError::TimedOut { limit, why }))
     }

@@ -334,8 +334,12 @@ impl RouteCache {
         let known = self.read_state();
         let revision = known.table.revision();
         match &known.replica {
-            Some(replica) => format!("revision {revision} is known, from {replica}"),
-            None => format!("revision {revision} is known; last {}", known.last_stream_end),
+            Some(replica) => format!("the routes are at revision {revision}, from {replica}"),
+            None if known.last_stream_end.is_empty() => "no replica has sent routes yet".to_owned(),
+            None => format!(
+                "the routes are at revision {revision}; the last watch failed: {}",
+                known.last_stream_end
+            ),
         }
     }
 

@@ -101,13 +101,16 @@ pub enum RouteChange {
 /// The reason why a watch message was rejected.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub(crate) enum RouteUpdateError {
-    #[error("revision {theirs} after {ours}")]
+    #[error("received revision {theirs}, which is older than the cached revision {ours}")]
     LowerRevision { ours: u64, theirs: u64 },
-    #[error("a snapshot of revision {theirs} after {ours}, of a replica that was not told of the latter")]
+    #[error(
+        "received a snapshot at revision {theirs} from a replica that has not seen the cached revision \
+         {ours}"
+    )]
     LowerSnapshot { ours: u64, theirs: u64 },
-    #[error("region {region_id}: epoch {theirs} after {ours}")]
+    #[error("received epoch {theirs} for region {region_id}, which is older than the cached epoch {ours}")]
     LowerEpoch { region_id: u64, ours: u64, theirs: u64 },
-    #[error("changes in the middle of a snapshot")]
+    #[error("received route changes in the middle of a snapshot")]
     IncompleteSnapshot,
 }
 

@@ -82,7 +82,7 @@ impl RouteCacheWatcher {
                 RouteWatchEnd::Refused(RouteUpdateError::LowerSnapshot { .. }) => ResumePolicy::Always,
                 RouteWatchEnd::Refused(_) | RouteWatchEnd::Outdated => ResumePolicy::Never,
             };
-            debug!(peer, %end, "a stream of routes ended; asking another replica");
+            debug!(peer, %end, "route watch ended; trying another replica");
             if began.elapsed() >= STABLE_STREAM_TIME {
                 waits.reset();
                 // Try the other replicas first, and the one that just ended last.
@@ -125,7 +125,10 @@ impl RouteCacheWatcher {
         let limit = self.client.config().timeouts.handshake;
         let mut stream = match tokio::time::timeout(limit, stub.watch(request)).await {
             Ok(Ok(response)) => response.into_inner(),
-            Ok(Err(status)) => return RouteWatchEnd::Failed(ClientError::transport(peer, &status)),
+            Ok(Err(status)) => {
+                let why = self.client.channels().diagnose(peer, &status).await;
+                return RouteWatchEnd::Failed(ClientError::Transport { addr: peer.to_owned(), why });
+            }
             Err(_) => return RouteWatchEnd::idle(limit),
         };
         let mut first = true;
@@ -149,7 +152,7 @@ impl RouteCacheWatcher {
                 });
             }
             if let Err(refusal) = self.shared.apply(message) {
-                warn!(peer, %refusal, "a message of routes was refused");
+                warn!(peer, %refusal, "rejected a route update");
                 return RouteWatchEnd::Refused(refusal);
             }
         }
@@ -189,7 +192,7 @@ async fn next_message(
 }
 
 fn idle_error(limit: Duration) -> ClientError {
-    let why = "it says nothing".to_owned();
+    let why = "the replica sent no message".to_owned();
     ClientError::TimedOut { what: "watch routes", after: limit, why }
 }
 
@@ -200,7 +203,7 @@ enum RouteWatchEnd {
     Failed(ClientError),
     #[error("{0}")]
     Refused(RouteUpdateError),
-    #[error("the routes are too old to resume from")]
+    #[error("the cached routes are too old to resume the watch")]
     Outdated,
 }
 

@@ -78,7 +78,7 @@ pub enum CallError {
     Failed(Status),
     /// No datanode accepted the request before the deadline, or the keyspace does not exist. The request was
     /// not executed.
-    #[error("no datanode took it within {limit:?}: {why}")]
+    #[error("no datanode accepted the request within {limit:?}: {why}")]
     TimedOut {
         /// Time for which the request was retried.
         limit: Duration,
@@ -88,7 +88,8 @@ pub enum CallError {
     /// Too many calls are already waiting to retry for the region. The request was not executed. Back off
     /// before retrying.
     #[error(
-        "{MAX_WAITING_CALLS} calls wait for region {region_id} already; back off, and see `metactl why region {region_id}`"
+        "{MAX_WAITING_CALLS} requests are already waiting for region {region_id}. Retry later, or run \
+         `metactl why region {region_id}` to find the cause"
     )]
     Busy {
         /// Id of the region that the calls are waiting for.
@@ -201,7 +202,7 @@ impl MetaClient {
             None => {
                 let found = self.keyspaces().with_deadline(left()).show(name).await?;
                 let Some(keyspace) = found.keyspaces.into_iter().next() else {
-                    return Err(ClientError::NotFound(format!("there is no keyspace {name}")));
+                    return Err(ClientError::NotFound(format!("keyspace {name} does not exist")));
                 };
                 (found.revision, keyspace.id, keyspace.hashed)
             }

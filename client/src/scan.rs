@@ -115,7 +115,7 @@ fn follow_keyspace(router: &Router, rest: &mut KeyRange) -> Result<KeyspaceIdent
     let now = router.keyspace().unwrap_or(KeyspaceIdentity { id: rest.keyspace_id, hashed: rest.hashed });
     if now.hashed != rest.hashed && !(rest.start.is_empty() && rest.end.is_empty()) {
         let name = router.name();
-        let why = format!("keyspace {name} was created again with another order of keys; start a new scan");
+        let why = format!("keyspace {name} was recreated with a different key order. Start a new scan");
         return Err(CallError::Failed(Status::aborted(why)));
     }
     (rest.keyspace_id, rest.hashed) = (now.id, now.hashed);
@@ -133,5 +133,7 @@ async fn require_progress<T>(
     if served.end.is_empty() || served.end > rest.start {
         return Ok(served);
     }
-    Err(Status::failed_precondition(format!("region {region_id} has served nothing of what follows")))
+    Err(Status::failed_precondition(format!(
+        "region {region_id} returned no part of the remaining key range"
+    )))
 }

@@ -156,7 +156,7 @@ impl<N: SessionNode> NodeSession<N> {
                 request = self.node.unscheduled() => request,
                 Ok(()) = self.interval.changed() => {
                     let period = *self.interval.borrow_and_update();
-                    tracing::info!(interval = ?period, "metasrv dictates the heartbeat interval");
+                    tracing::info!(interval = ?period, "metasrv changed the heartbeat interval");
                     self.schedule.change(period);
                     leave.set(suspicion.confirmed(period));
                     continue;

@@ -69,19 +69,19 @@ impl Suspicion {
                 continue;
             }
             let Leader { addr, term } = &self.leader;
-            info!(leader = addr, term, after = ?patience.deadline, "leader suspected: it does not answer");
+            info!(leader = addr, term, after = ?patience.deadline, "metasrv leader is not responding; probing the other replicas");
             self.client.count_suspicion();
             tokio::select! {
                 biased;
                 () = self.unanswered.wait_until_answered(sent) => {
-                    info!(leader = addr, term, after = ?sent.elapsed(), "leader trusted again: it answered");
+                    info!(leader = addr, term, after = ?sent.elapsed(), "metasrv leader is responding again");
                 }
                 higher = self.client.wait_for_higher_term(&self.leader) => {
                     return ClientError::LeaderChanged { addr: higher.addr, term: higher.term };
                 }
                 () = sleep_until(sent + patience.limit) => {
-                    debug!(leader = addr, term, limit = ?patience.limit, "leader left: it does not answer");
-                    let why = format!("has not answered for {:.1?}", sent.elapsed());
+                    debug!(leader = addr, term, limit = ?patience.limit, "disconnecting from an unresponsive metasrv leader");
+                    let why = format!("the leader has not responded for {:.1?}", sent.elapsed());
                     let error = ClientError::Transport { addr: addr.clone(), why };
                     self.client.handle_stream_error(&error, &self.leader, &self.connection);
                     return error;

@@ -255,7 +255,7 @@ async fn sending_to_a_peer_that_does_not_read_fails_by_the_deadline() {
         }
     })
     .await;
-    assert!(error.to_string().contains("does not read"), "{error}");
+    assert!(error.to_string().contains("stopped reading the stream"), "{error}");
 }
 
 /// Checks that messages above 4 MiB pass in both directions.
