@@ -62,7 +62,8 @@ impl DataDirectory {
         flock(&lock, FlockOperation::NonBlockingLockExclusive).map_err(|_| {
             named(Error::new(
                 ErrorKind::ResourceBusy,
-                "another datanode uses this directory: stop it, or give each its own",
+                "another datanode is using this directory. Stop that datanode, or give each datanode its \
+                 own directory",
             ))
         })?;
         let mut directory = DataDirectory { path: path.to_owned(), lock, identity: 0 };
@@ -213,7 +214,11 @@ fn read_hex_id(directory: &Path, name: &str) -> Result<u64> {
     };
     let parsed = u64::from_str_radix(text.trim(), 16).ok().filter(|_| text.trim().len() == 16);
     parsed.filter(|number| *number != 0).ok_or_else(|| {
-        let why = format!("{}: {:?} is not sixteen hexadecimal digits", path.display(), text.trim());
+        let why = format!(
+            "{} is damaged: expected 16 hexadecimal digits, but found {:?}",
+            path.display(),
+            text.trim()
+        );
         Error::new(ErrorKind::InvalidData, why)
     })
 }

@@ -107,7 +107,7 @@ impl RegionError {
     /// under `newest`.
     pub fn fenced(newest: Epoch) -> RegionError {
         RegionError {
-            message: format!("another process has opened it under epoch {newest}"),
+            message: format!("another process has opened the region under epoch {newest}"),
             storage_epoch: Some(newest),
         }
     }

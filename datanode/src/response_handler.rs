@@ -90,7 +90,7 @@ impl HandlerGroupExecutor {
                 Ok(HandleControl::Continue) => {}
                 Ok(HandleControl::Done) => break,
                 Err(error) => {
-                    tracing::warn!(%error, sequence = response.sequence, "a response could not be used");
+                    tracing::warn!(%error, sequence = response.sequence, "could not handle a heartbeat response");
                     break;
                 }
             }

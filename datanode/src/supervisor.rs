@@ -55,14 +55,14 @@ const MAX_PENDING_CERTIFICATES: usize = 8;
 /// Fails if the parent has already exited, or the kernel rejects the request.
 pub fn end_with_parent(parent: u32) -> Result<()> {
     set_parent_process_death_signal(Some(Signal::KILL)).map_err(|error| {
-        Error::other(format!("the kernel does not tie this process to its parent: {error}"))
+        Error::other(format!("cannot make the worker exit together with its supervisor: {error}"))
     })?;
     // The kernel sends no signal for a parent that exited before the death signal was set.
     let is_parent_alive = getppid().is_some_and(|it| u32::try_from(it.as_raw_nonzero().get()) == Ok(parent));
     if is_parent_alive {
         Ok(())
     } else {
-        Err(Error::other("the supervisor ended while this process was started"))
+        Err(Error::other("the supervisor exited while this worker was starting"))
     }
 }
 
@@ -134,7 +134,7 @@ impl Supervisor {
             tracing::info!(pid = worker.id(), node_epoch = incarnation.epoch, "worker started");
             let (status, stopped) = wait_for_worker(&mut worker, &mut stop).await?;
             let ran = SystemClock.now().since(started);
-            tracing::warn!(%status, ?ran, node_epoch = incarnation.epoch, "worker ended");
+            tracing::warn!(%status, ?ran, node_epoch = incarnation.epoch, "worker exited");
 
             while certificates.len() >= MAX_PENDING_CERTIFICATES {
                 certificates.join_next().await;
@@ -149,7 +149,7 @@ impl Supervisor {
                 waits = RESTART_BACKOFF.start();
             }
             let wait = waits.next_wait();
-            tracing::info!(?wait, "the worker is started again");
+            tracing::info!(?wait, "restarting the worker");
             tokio::select! {
                 biased;
                 _ = stop.recv() => {
@@ -198,7 +198,9 @@ impl StopSignals {
 async fn flush_certificates(mut certificates: JoinSet<()>) {
     let delivered = async { while certificates.join_next().await.is_some() {} };
     if tokio::time::timeout(FINAL_CERTIFY_TIMEOUT, delivered).await.is_err() {
-        tracing::warn!("metasrv was not told that the worker has ended; its lease decides");
+        tracing::warn!(
+            "could not report the worker's exit to metasrv; its regions fail over when their leases expire"
+        );
     }
 }
 
@@ -209,7 +211,7 @@ fn spawn_worker(command: Command) -> Result<Child> {
         .process_group(0)
         .kill_on_drop(true)
         .spawn()
-        .map_err(|error| Error::new(error.kind(), format!("the worker cannot be started: {error}")))
+        .map_err(|error| Error::new(error.kind(), format!("cannot start the worker: {error}")))
 }
 
 /// Waits for the worker to exit, and forwards stop signals to it. Returns its exit status and whether a
@@ -222,7 +224,7 @@ async fn wait_for_worker(worker: &mut Child, stop: &mut StopSignals) -> Result<(
         tokio::select! {
             biased;
             ended = worker.wait() => {
-                let status = ended.map_err(|error| Error::new(error.kind(), format!("the worker: {error}")))?;
+                let status = ended.map_err(|error| Error::new(error.kind(), format!("cannot wait for the worker: {error}")))?;
                 return Ok((status, stopped));
             }
             signal = stop.recv() => {
@@ -243,10 +245,10 @@ async fn certify_exit(client: MetaClient, certificate: CertifyEndRequest) {
             node_epoch,
             term = response.term,
             newer_is_known = response.newer_is_known,
-            "the worker's end is certified"
+            "certified the worker's exit to metasrv"
         ),
         Err(error) => {
-            tracing::warn!(node_epoch, %error, "the worker's end is not certified; its lease decides")
+            tracing::warn!(node_epoch, %error, "could not certify the worker's exit; its regions fail over when their leases expire")
         }
     }
 }

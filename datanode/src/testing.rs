@@ -155,8 +155,11 @@ impl TestMetasrv {
 
     /// Splits a region of a keyspace, and returns the new one, which begins with the key `at`.
     ///
+    /// `at` is always a key, never a bound. In a hash keyspace this method hashes `at`, and the new region
+    /// begins at that hash.
+    ///
     /// # Errors
-    /// The region is not writable, `at` is not inside it, or a part does not open.
+    /// The region is not writable, `at` (or its hash) is not inside it, or a part does not open.
     pub async fn split(&self, region: RegionId, at: &[u8]) -> Result<RegionId, TestError> {
         let right = self.shared.with(|leader| leader.split(region, at)).map_err(TestError)?;
         self.writable(&[region, right]).await.map(|()| right)
@@ -296,7 +299,7 @@ impl TestMetasrv {
             }
             sleep(TICK_INTERVAL).await;
         }
-        Err(self.failure(format!("waited {STEP_TIMEOUT:?} for {what}")))
+        Err(self.failure(format!("timed out after {STEP_TIMEOUT:?} waiting for {what}")))
     }
 
     fn failure(&self, what: String) -> TestError {

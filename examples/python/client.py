@@ -64,7 +64,7 @@ class Routes:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("metasrv", help="replicas, separated by commas")
+    parser.add_argument("metasrv", help="addresses of metasrv replicas, separated by commas")
     parser.add_argument("region", type=int)
     parser.add_argument("key", type=str.encode)
     parser.add_argument("value", type=str.encode, nargs="?")

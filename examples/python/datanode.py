@@ -56,7 +56,7 @@ class Regions(key_value_pb2_grpc.KeyValueServicer):
                 with contextlib.suppress(FencedError):
                     yield region.log, Owner(region.epoch, self.nonce)
                     return
-        context.abort(grpc.StatusCode.FAILED_PRECONDITION, f"region {region_id} is not led here")
+        context.abort(grpc.StatusCode.FAILED_PRECONDITION, f"region {region_id} is not writable on this datanode")
 
     def Put(self, request: key_value_pb2.PutRequest, context: grpc.ServicerContext) -> key_value_pb2.PutResponse:
         with self.leading(request.region_id, context) as (log, owner):
@@ -173,7 +173,7 @@ class Heartbeats:
         if theirs.error.code in (STALE_INCARNATION, SUPERSEDED):
             sys.exit(f"error: {theirs.error.err_msg}")
         if theirs.error.code or theirs.term < ours.term or ours.installation not in (0, theirs.installation):
-            raise ConnectionError(theirs.error.err_msg or "an old leader, or another installation")
+            raise ConnectionError(theirs.error.err_msg or "the response came from a deposed leader or another installation")
         ours.term, ours.installation = theirs.term, theirs.installation
 
 
@@ -181,8 +181,8 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("id", type=int)
     parser.add_argument("addr", help="HOST:PORT to listen on")
-    parser.add_argument("metasrv", help="replicas, separated by commas")
-    parser.add_argument("directory", type=Path, help="shared by all datanodes")
+    parser.add_argument("metasrv", help="addresses of metasrv replicas, separated by commas")
+    parser.add_argument("directory", type=Path, help="directory that all datanodes share")
     arguments = parser.parse_args()
     try:
         regions = Regions(arguments.directory)

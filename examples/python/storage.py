@@ -55,7 +55,7 @@ def storage_id(directory: Path) -> str:
     A path is no id: two machines can have different disks at one path.
     """
     if directory.is_file():
-        raise OSError(f"{directory} is a file, perhaps of an earlier version of this example: name a directory")
+        raise OSError(f"{directory} is a file, perhaps from an earlier version of this example. Use a directory")
     (directory / "regions").mkdir(parents=True, exist_ok=True)
     file = directory / "storage"
     with draft_in(directory) as draft, contextlib.suppress(FileExistsError):
@@ -89,7 +89,7 @@ class Log:
                 epoch, process, pairs = json.loads(path.read_bytes())
                 self.pairs.update((bytes.fromhex(key), bytes.fromhex(value)) for key, value in pairs)
             except (ValueError, TypeError) as error:
-                raise OSError(f"{path} is damaged: restore it") from error
+                raise OSError(f"{path} is damaged. Restore it from a backup") from error
             self.entries, self.owner = self.entries + 1, Owner(epoch, process)
 
     def lead(self, owner: Owner) -> None:
@@ -102,7 +102,7 @@ class Log:
         last = max((int(file.name) for file in self.folder.iterdir() if file.name.isdigit()), default=0)
         self.catch_up()
         if self.entries < last:
-            raise OSError(f"{self.next_path()} is missing: restore it")
+            raise OSError(f"{self.next_path()} is missing. Restore it from a backup")
         self.append(owner, [], opens=True)
 
     def put(self, owner: Owner, key: bytes, value: bytes) -> None:
@@ -130,7 +130,7 @@ class Log:
                     os.link(draft, self.next_path())
                     sync(self.folder)
                     return
-        raise OSError("other processes keep appending first")
+        raise OSError("could not append, because other processes keep appending first")
 
     def next_path(self) -> Path:
         return self.folder / str(self.entries + 1)

@@ -108,7 +108,8 @@ pub fn make_room<M: Weighed>(message: &mut M, encoded: &[u8]) -> Result<(), Stat
             WeighError::TooHeavy(path) => {
                 let path: Vec<&str> = path.into_iter().rev().collect();
                 Status::resource_exhausted(format!(
-                    "{}: too much for one message, which may take {} MiB in memory; send less of this field",
+                    "{}: the message would exceed the memory limit of {} MiB. Send fewer or smaller values \
+                     in this field",
                     path.join("."),
                     MAX_DECODED_BYTES >> 20
                 ))

@@ -45,7 +45,9 @@ pub async fn check(location: &Location) -> Result<CheckReport, Error> {
     check_races(&bucket).await?;
     if accepts_update_of_missing_object(&bucket).await {
         report.warnings.push(
-            "the server accepts If-Match for a missing object. This is harmless as long as nobody deletes objects below regions/".to_owned(),
+            "the server accepts If-Match for a missing object. This is harmless unless objects below \
+             regions/ are deleted"
+                .to_owned(),
         );
     }
     Ok(report)
@@ -81,8 +83,8 @@ pub(crate) async fn check_sequentially(bucket: &Bucket, location: &Location) -> 
     let path = scratch();
     let before = DateTime::<Utc>::from(SystemTime::now());
     let created = put(bucket, &path, "1".to_owned(), PutMode::Create.into()).await?;
-    let created =
-        created.ok_or_else(|| unsafe_server("it refused to create a new object with If-None-Match"))?;
+    let created = created
+        .ok_or_else(|| unsafe_server("the server refused to create a new object with If-None-Match"))?;
     let checked = check_object(bucket, &path, created.into(), !location.is_directory()).await;
     let after = DateTime::<Utc>::from(SystemTime::now());
     let deleted = bucket.delete(&path).await;
@@ -112,16 +114,16 @@ async fn check_object(
     has_metadata: bool,
 ) -> Result<DateTime<Utc>, Error> {
     if put(bucket, path, "2".to_owned(), PutMode::Create.into()).await?.is_some() {
-        return Err(unsafe_server("it ignored If-None-Match and overwrote an object"));
+        return Err(unsafe_server("the server ignored If-None-Match and overwrote an object"));
     }
     let name = Attribute::Metadata("check".into());
     let attributes = Attributes::from_iter([(name.clone(), "3")]);
     let options = PutOptions { mode: PutMode::Update(first.clone()), attributes, ..PutOptions::default() };
     if put(bucket, path, "3".to_owned(), options).await?.is_none() {
-        return Err(unsafe_server("it refused If-Match with the current ETag"));
+        return Err(unsafe_server("the server refused If-Match with the current ETag"));
     }
     if put(bucket, path, "4".to_owned(), PutMode::Update(first).into()).await?.is_some() {
-        return Err(unsafe_server("it ignored If-Match and accepted an outdated ETag"));
+        return Err(unsafe_server("the server ignored If-Match and accepted an outdated ETag"));
     }
     let found = bucket.get(path).await?;
     let (meta, attributes) = (found.meta.clone(), found.attributes.clone());

@@ -67,8 +67,8 @@ pub(crate) fn message(error: &Error) -> String {
                 format!("the S3 server is failing or overloaded (HTTP status {status})")
             }
             _ => format!(
-                "the server answered with HTTP status {status} and no S3 error code. Check that --storage-endpoint is the S3 API of the \
-                 server, with the right scheme and port"
+                "the server responded with HTTP status {status} and no S3 error code. Check that \
+                 --storage-endpoint is the S3 API of the server, with the right scheme and port"
             ),
         };
     }
@@ -77,11 +77,12 @@ pub(crate) fn message(error: &Error) -> String {
     if text.contains("redirect") {
         explain("PermanentRedirect").to_owned()
     } else if text.contains("ETag") && text.contains("missing") {
-        "the server's answer has no ETag. Check that --storage-endpoint is the S3 API of the server"
+        "the server's response has no ETag. Check that --storage-endpoint is the S3 API of the server"
             .to_owned()
     } else if chain().any(|error| error.is::<object_store::client::HttpError>()) {
         format!(
-            "the S3 server cannot be reached: {cause}. Check --storage-endpoint, its scheme and port, and that the server runs"
+            "the S3 server cannot be reached: {cause}. Check the scheme and port of --storage-endpoint, \
+             and that the server is running"
         )
     } else {
         format!("a request to the storage failed: {cause}")

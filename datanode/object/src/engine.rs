@@ -157,10 +157,10 @@ impl Engines {
                 return Ok(manifest.writer_epoch());
             };
             if listed.replace((newest, gap)) == Some((newest, gap)) {
-                return Err(missing(format!("{path}/wal/{gap:020}.sst is gone")));
+                return Err(missing(format!("{path}/wal/{gap:020}.sst is missing")));
             }
         }
-        Err(Error::Unavailable(format!("{path} keeps changing")))
+        Err(Error::Unavailable(format!("another process keeps changing {path}")))
     }
 
     /// Returns the numbers above `after` of the objects in one folder of a database, in ascending order.

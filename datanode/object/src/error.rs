@@ -12,7 +12,8 @@ pub enum Error {
     NotWritable(#[from] NotWritable),
     /// Another process has opened the region.
     #[error(
-        "region {region} has another writer: its record in the bucket has epoch {stored}; look up its route again"
+        "region {region} has a newer writer: its record in the bucket is at epoch {stored}. Refresh the \
+         route and retry"
     )]
     Fenced {
         /// Id of the region that this process has lost.
@@ -21,7 +22,7 @@ pub enum Error {
         stored: Epoch,
     },
     /// The key belongs to another region.
-    #[error("region {0} does not have this key; look up its route again")]
+    #[error("region {0} does not contain this key. Refresh the route and retry")]
     OutOfRange(RegionId),
     /// A key or a write exceeds its limit.
     #[error("{what} has {bytes} bytes, and the limit is {limit}")]
@@ -46,8 +47,8 @@ pub enum Error {
     Unknown(String),
     /// Objects that the region needs are missing or damaged.
     #[error(
-        "data of region {region} is missing or damaged: {why}. Restore the objects from a backup, or continue with what is left: \
-         metactl region accept-loss {region} --reason TEXT"
+        "data of region {region} is missing or damaged: {why}. Restore the objects from a backup. To \
+         continue without the lost data, run: metactl region accept-loss {region} --reason 'objects lost'"
     )]
     Missing {
         /// Id of the damaged region.

@@ -61,7 +61,8 @@ pub(crate) async fn load(bucket: &Bucket) -> Result<Option<(Identity, UpdateVers
     let identity: Identity = parse(&PATH.into(), &found.bytes().await?)?;
     if identity.engine != ENGINE {
         return Err(Error::Invalid(format!(
-            "the databases in this bucket have the format of {}, and this datanode has {ENGINE}. Run a matching datanode",
+            "the databases in this bucket use the format of {}, but this datanode uses {ENGINE}. Run a \
+             datanode version that matches the bucket",
             identity.engine
         )));
     }
@@ -112,8 +113,9 @@ impl Identity {
     pub fn require_installation(&self, installation: u64) -> Result<(), Error> {
         match &self.installation {
             Some(found) if *found != format!("{installation:016x}") => Err(Error::Invalid(format!(
-                "this bucket prefix has the regions of installation {found}, but metasrv is installation {installation:016x}. Give each \
-                 installation its own prefix. If metasrv has lost its store, restore a snapshot: metactl snapshot restore FILE"
+                "this bucket prefix holds the regions of installation {found}, but metasrv is installation \
+                 {installation:016x}. Give each installation its own prefix. If metasrv has lost its \
+                 store, restore a snapshot: metactl snapshot restore FILE"
             ))),
             Some(_) | None => Ok(()),
         }

@@ -50,7 +50,8 @@ impl FromStr for Location {
             "file" => return invalid("needs an absolute path, with three slashes: file:///DIR"),
             "s3" if rest.contains(['@', '?', '#']) => {
                 return invalid(
-                    "takes no keys and no parameters. Set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, and use --storage-endpoint",
+                    "must not contain credentials or parameters. Set AWS_ACCESS_KEY_ID and \
+                     AWS_SECRET_ACCESS_KEY, and use --storage-endpoint",
                 );
             }
             "s3" => {
@@ -58,7 +59,8 @@ impl FromStr for Location {
                 let is_valid = |byte: u8| byte.is_ascii_alphanumeric() || b".-_".contains(&byte);
                 if !(3..=255).contains(&bucket.len()) || !bucket.bytes().all(is_valid) {
                     return invalid(format!(
-                        "{FORMS}. A bucket's name has at least 3 letters, digits, dots or hyphens; a server goes into --storage-endpoint"
+                        "{FORMS}. A bucket name has at least 3 letters, digits, dots or hyphens. Pass the \
+                         server with --storage-endpoint"
                     ));
                 }
                 match Path::parse(prefix) {
@@ -73,7 +75,7 @@ impl FromStr for Location {
                 }
             }
             "http" | "https" => {
-                return invalid(format!("{FORMS}. The server's URL goes into --storage-endpoint"));
+                return invalid(format!("{FORMS}. Pass the server's URL with --storage-endpoint"));
             }
             _ => return invalid(FORMS),
         };
@@ -125,7 +127,7 @@ impl Location {
         if matches!(self.kind, Kind::S3 { .. }) {
             Ok(())
         } else {
-            invalid("applies only to a storage s3://BUCKET/PREFIX")
+            invalid("applies only to a storage of the form s3://BUCKET/PREFIX")
         }
     }
 
@@ -234,7 +236,7 @@ fn check_keys(variables: &BTreeMap<String, String>, has_endpoint: bool) -> Resul
         (false, true) => invalid("AWS_SECRET_ACCESS_KEY is set, but AWS_ACCESS_KEY_ID is not"),
         // The client would otherwise query the instance metadata service, and send the machine's credentials to the endpoint.
         (false, false) if has_endpoint && !(has("AWS_WEB_IDENTITY_TOKEN_FILE") && has("AWS_ROLE_ARN")) => {
-            invalid("an endpoint is set, but no keys. Set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY")
+            invalid("an endpoint is set, but no credentials. Set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY")
         }
         _ => Ok(()),
     }
@@ -252,7 +254,9 @@ fn parse_endpoint(text: &str) -> Result<String, Error> {
                 || url.query().is_some()
                 || url.fragment().is_some() =>
         {
-            invalid("takes no keys and no parameters. Set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY")
+            invalid(
+                "must not contain credentials or parameters. Set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY",
+            )
         }
         Some(url) => Ok(url.as_str().trim_end_matches('/').to_owned()),
     }

@@ -115,7 +115,7 @@ pub(crate) async fn probe(node: Weak<Node>) {
         let outage = bucket.health().outage();
         match (&outage, was_out) {
             (Some(outage), false) => tracing::error!("{outage}"),
-            (None, true) => tracing::info!("the bucket works again"),
+            (None, true) => tracing::info!("requests to the bucket succeed again"),
             _ => {}
         }
         was_out = outage.is_some();
@@ -256,7 +256,7 @@ fn finish(
         tracing::warn!(region = %region.id, ?job, %error, retry_in = ?pause, "background work failed");
     }
     if job == Job::Reopen && failures >= MAX_REOPEN_FAILURES {
-        node.give_up(region.id, epoch, format!("its database cannot be reopened: {error}"));
+        node.give_up(region.id, epoch, format!("the region's database cannot be reopened: {error}"));
     }
 }
 

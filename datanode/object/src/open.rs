@@ -111,7 +111,7 @@ async fn attempt(
     let record = &stored.record;
     if range.as_ref().is_some_and(|range| record.database.is_some() && range.hashed != record.is_hashed()) {
         return Err(Error::Invalid(format!(
-            "region {} has data of another kind of keyspace in the bucket",
+            "the bucket holds data of region {} from a different kind of keyspace (hash or range)",
             region.id
         )));
     }
@@ -233,7 +233,7 @@ async fn check_presence(
     let only_fences = request.range.is_none() && stored.record.range().is_some();
     if stored.record.deleted && !only_fences {
         if !request.loss_accepted {
-            return missing("`datanode storage sweep` has deleted it");
+            return missing("`datanode storage sweep` has deleted the region's data");
         }
         stored.record.deleted = false;
     }
@@ -252,7 +252,7 @@ async fn check_presence(
         }
         if !request.loss_accepted {
             return missing(&format!(
-                "{folder} has a database, but the region's record below regions/ is gone"
+                "{folder} has a database, but the region's record below regions/ is missing"
             ));
         }
         stored.record.abandoned = databases.iter().map(ToString::to_string).collect();
@@ -296,7 +296,11 @@ pub(crate) async fn reopen(node: &Node, region: &Region, epoch: Epoch) -> Result
             region.state().is_writable = false;
             if stored.record.epoch <= epoch.0 {
                 // No successor exists, so metasrv would not learn that the region has no writer.
-                node.give_up(region.id, epoch, "its record in the bucket was deleted or replaced".to_owned());
+                node.give_up(
+                    region.id,
+                    epoch,
+                    "the region's record in the bucket was deleted or replaced".to_owned(),
+                );
             }
             return Err(region.fenced());
         }

@@ -323,7 +323,7 @@ async fn close(node: Arc<Node>, region: Arc<Region>) -> Result<(), Error> {
         }
     };
     if let Err(error) = node.within(CLOSE_FLUSH_TIMEOUT, "the flush", flush).await {
-        tracing::debug!(region = %region.id, %error, "closing without a flush");
+        tracing::debug!(region = %region.id, %error, "closing a region without a flush");
     }
     Ok(())
 }
@@ -344,13 +344,15 @@ impl RegionServer for ObjectRegions {
             region.reset();
             open::prepare(&node, &region).await
         };
-        Ok(self.run(OPEN_TIMEOUT, "the open", prepare).await?)
+        Ok(self.run(OPEN_TIMEOUT, "opening the region", prepare).await?)
     }
 
     async fn open_for_writing(&self, request: &OpenRequest) -> Result<(), RegionError> {
         // The follower's entries stay in the cache, where the writer finds them.
         lock(&self.node.followers).remove(request.region);
-        Ok(self.run(OPEN_TIMEOUT, "the open", |node| open_for_writing(node, request.clone())).await?)
+        Ok(self
+            .run(OPEN_TIMEOUT, "opening the region", |node| open_for_writing(node, request.clone()))
+            .await?)
     }
 
     async fn close(&self, id: RegionId) -> Result<(), RegionError> {
@@ -358,7 +360,7 @@ impl RegionServer for ObjectRegions {
             self.node.runtime.spawn(follower::evict(Arc::clone(&self.node), follower));
         }
         let Some(region) = lock(&self.node.regions).remove(&id) else { return Ok(()) };
-        Ok(self.run(OPEN_TIMEOUT, "the close", |node| close(node, region)).await?)
+        Ok(self.run(OPEN_TIMEOUT, "closing the region", |node| close(node, region)).await?)
     }
 
     async fn set_role(&self, id: RegionId, epoch: Epoch, role: RegionRole) {
@@ -468,7 +470,7 @@ impl Following for ObjectRegions {
     ) -> Result<FollowOutcome, RegionError> {
         if self.node.region(id)?.state().prepared_at.is_none() {
             return Err(RegionError::new(format!(
-                "region {id} is open for writing here, so it cannot follow"
+                "region {id} is open for writing on this datanode, so it cannot also be a follower here"
             )));
         }
         let copy = lock(&self.node.followers).get_or_insert(id);
@@ -539,7 +541,7 @@ impl RegionSizes for ObjectRegions {
         };
         self.request("measuring", measure)
             .await
-            .inspect_err(|error| tracing::warn!(region = %id, %error, "no split key was found"))
+            .inspect_err(|error| tracing::warn!(region = %id, %error, "could not find a split key"))
             .ok()
     }
 }

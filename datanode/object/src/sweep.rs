@@ -84,7 +84,7 @@ pub(crate) async fn sweep(
             stored.modified.and_then(|at| (node.engines.clock.now() - at).to_std().ok()).unwrap_or_default();
         match usage
             .need_for(*id, &stored.record)
-            .or((age < keep).then_some("it was open more recently than --keep"))
+            .or((age < keep).then_some("the region was open more recently than --keep"))
         {
             Some(reason) => report.kept.push((*id, reason)),
             None => report.regions.push(*id),
@@ -93,7 +93,7 @@ pub(crate) async fn sweep(
     for id in std::mem::take(&mut report.regions) {
         let Some(stored) = records.get_mut(&id) else { continue };
         if delete && !node.within(STEP_TIMEOUT, "sealing a region", delete_region(node, id, stored)).await? {
-            report.kept.push((id, "a datanode has just opened it"));
+            report.kept.push((id, "a datanode has just opened the region"));
             continue;
         }
         mark_deleted(&mut stored.record);
@@ -169,9 +169,9 @@ impl Usage {
                 .is_empty()
         };
         if record.ranges.iter().any(is_newest) {
-            Some("it has the newest data of some keys, which a merge or a restore needs")
+            Some("the region has the newest data of some keys, which a merge or a restore needs")
         } else {
-            self.sources.contains(&id).then_some("its merge has not finished")
+            self.sources.contains(&id).then_some("the region's merge has not finished")
         }
     }
 }

@@ -164,7 +164,7 @@ async fn take(node: &Node, request: &OpenRequest, part: &RegionPart, span: &Span
                 Err(Error::Missing { why, .. }) => {
                     return Err(Error::Missing {
                         region: request.region,
-                        why: format!("its source, region {}: {why}", part.from),
+                        why: format!("source region {}: {why}", part.from),
                     });
                 }
                 attempt => attempt?,
@@ -182,7 +182,7 @@ fn unavailable_keys(region: RegionId, part: &RegionPart, source: &Record, span: 
     match source.locate(span, part.epoch) {
         Some(_) => Error::Missing {
             region,
-            why: format!("its source, region {}, has no record of the keys to take over", part.from),
+            why: format!("source region {} has no record of the keys to take over", part.from),
         },
         None => Error::Invalid(format!(
             "the split or merge of epoch {} was undone: region {} has served its keys since",

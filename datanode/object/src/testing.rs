@@ -117,7 +117,9 @@ impl FaultyStore {
         match verdict {
             Verdict::Pass => work.await,
             Verdict::Fail => Err(diagnosis::transient("the test failed this request")),
-            Verdict::LoseAnswer => work.await.and(Err(diagnosis::transient("the test lost this answer"))),
+            Verdict::LoseAnswer => {
+                work.await.and(Err(diagnosis::transient("the test dropped this response")))
+            }
             Verdict::Conflict => {
                 Err(object_store::Error::AlreadyExists { path: request.path, source: "status 409".into() })
             }
@@ -225,7 +227,7 @@ pub async fn compact(regions: &ObjectRegions, region: RegionId) -> Result<(), Er
 pub async fn collect_garbage(regions: &ObjectRegions, region: RegionId) -> Result<(), Error> {
     let Some(engine) = regions.node.region(region)?.engine() else { return Ok(()) };
     regions
-        .run(JOB_TIMEOUT, "the collection", |node| async move {
+        .run(JOB_TIMEOUT, "the garbage collection", |node| async move {
             compaction::collect_garbage(&node, region, &engine).await
         })
         .await

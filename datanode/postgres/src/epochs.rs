@@ -31,7 +31,7 @@ impl EpochReader {
             let mut batch = Vec::new();
             // A batch is complete before its query is sent, so no request gets an answer that is older than itself.
             while receiver.recv_many(&mut batch, MAX_REQUESTS).await > 0 {
-                let late = || Error::Retry(format!("PostgreSQL did not answer within {QUERY_TIMEOUT:?}"));
+                let late = || Error::Retry(format!("PostgreSQL did not respond within {QUERY_TIMEOUT:?}"));
                 let epochs = timeout(QUERY_TIMEOUT, query(&pool, &statements, &batch))
                     .await
                     .unwrap_or_else(|_| Err(late()));

@@ -48,7 +48,10 @@ impl Statements {
     /// Behind a pooler, a cached name could refer to the statement of another process.
     pub fn stop_caching(&self) {
         if self.is_caching.swap(false, Ordering::Relaxed) {
-            tracing::warn!("a pooler shares the server's sessions; set Options::cache_statements to false");
+            tracing::warn!(
+                "a connection pooler shares PostgreSQL sessions between clients; set \
+                 Options::cache_statements to false"
+            );
         }
     }
 

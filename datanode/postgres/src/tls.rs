@@ -94,7 +94,7 @@ impl TlsSettings {
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(found);
         if roots.is_empty() {
-            Err(unusable("sslrootcert", source, "it has no valid certificate"))
+            Err(unusable("sslrootcert", source, "the file contains no valid certificate"))
         } else {
             Ok(Some(roots))
         }

@@ -85,7 +85,7 @@ impl Tx {
         let mut rows = self.query(sql, params).await?;
         match rows.len() {
             0 | 1 => Ok(rows.pop()),
-            count => Err(Error::Failed(format!("expected one row, and got {count}, from: {sql}"))),
+            count => Err(Error::Failed(format!("expected one row, but the query returned {count}: {sql}"))),
         }
     }
 
@@ -95,7 +95,7 @@ impl Tx {
     /// See [`Tx`]. [`Error::Failed`] for any other number of rows.
     pub async fn query_one(&self, sql: &str, params: Params<'_>) -> Result<Row> {
         let row = self.query_opt(sql, params).await?;
-        row.ok_or_else(|| Error::Failed(format!("expected one row, and got none, from: {sql}")))
+        row.ok_or_else(|| Error::Failed(format!("expected one row, but the query returned none: {sql}")))
     }
 
     /// Passes each row to `visit` as it arrives, so that a large `load` does not hold all rows in memory. Returns the number of
@@ -105,7 +105,9 @@ impl Tx {
     /// See [`Tx`].
     pub async fn for_each(&self, sql: &str, params: Params<'_>, mut visit: impl FnMut(Row)) -> Result<u64> {
         if ends_transaction(sql) {
-            return Err(Error::Failed(format!("only the runtime may end the transaction; remove: {sql}")));
+            return Err(Error::Failed(format!(
+                "only the shard layer may end the transaction. Remove this statement: {sql}"
+            )));
         }
         let run = async {
             let mut rows = pin!(self.send(sql, params).await?);

@@ -41,7 +41,7 @@ impl<C: Connection> CaseContext<C> {
         let sides = self.in_new_region().into_iter().take(3).collect::<Vec<_>>();
         sides.try_into().map_err(|_| CaseFailure {
             expected: "three processes are connected".to_owned(),
-            happened: "there are fewer".to_owned(),
+            happened: "fewer processes are connected".to_owned(),
             advice: None,
         })
     }
@@ -101,7 +101,7 @@ pub(super) fn has_all(
 async fn next_open<C: Connection>(trial: &mut CaseContext<C>) -> Result<(), CaseFailure> {
     let [a, b, c] = trial.three_processes()?;
     let found = a.open(1).await?;
-    expect(found.keys().next().is_none(), "a new region is empty", "it has records")?;
+    expect(found.keys().next().is_none(), "a new region is empty", "the region has records")?;
     a.write(1, 1).await?;
     has_all(&a.read().await?, [1], "a strict read of process A")?;
     has_all(&b.open(2).await?, [1], "the open of process B")?;
@@ -174,7 +174,7 @@ async fn is_overtaken<C: Connection>(
         HoldOutcome::At(hold, call) => (hold, call),
         HoldOutcome::Never(Ok(())) => return Ok(false),
         HoldOutcome::Never(Err(failure)) => {
-            expect(false, "process A writes, as nobody else has opened the region", failure)?;
+            expect(false, "process A can write while no other process has opened the region", failure)?;
             return Ok(false);
         }
     };
@@ -209,25 +209,26 @@ fn is_settled_by_open(
         match answer {
             Ok(()) => expect(
                 before,
-                "a write is acknowledged only if no newer epoch was opened, or that open has found it",
-                format!("{whose} was acknowledged record {key}, which that open had not found"),
+                "a write is acknowledged only if no newer epoch was opened, or if the newer open found the \
+                 write",
+                format!("{whose} got an acknowledgement for record {key}, which that open did not find"),
             )?,
             Err(Failure::Refused { .. }) => expect(
                 !before && !later.iter().any(|shown| shown.has(key)),
-                "nothing shows a write that was refused",
-                format!("{whose} was refused record {key}, which is there"),
+                "a refused write is never visible",
+                format!("{whose} had its write of record {key} refused, and the record is visible"),
             )?,
             Err(_) => {}
         }
         expect(
             before || !later.iter().any(|shown| shown.has(key)),
-            "no write of an older epoch is accepted once a newer one was opened",
+            "no write under an older epoch is accepted after a newer epoch was opened",
             format!("{whose} wrote record {key} afterwards"),
         )?;
         expect(
             !before || later.iter().all(|shown| shown.has(key)),
-            "what an open has found stays",
-            format!("record {key} of process A was found by the open of process B, and is gone"),
+            "a record that an open has found remains visible",
+            format!("record {key} of process A was found by the open of process B, and later disappeared"),
         )?;
     }
     Ok(())
@@ -247,7 +248,7 @@ async fn lower_epoch<C: Connection>(trial: &mut CaseContext<C>) -> Result<(), Ca
     b.write(5, 3).await?;
     let found = c.open(6).await?;
     has_all(&found, [1, 3], "the open of process C")?;
-    expect(!found.has(2), "nothing is written under a lower epoch", "record 2 was, under epoch 3")
+    expect(!found.has(2), "nothing is written under a lower epoch", "record 2 was written under epoch 3")
 }
 
 async fn same_epoch<C: Connection>(trial: &mut CaseContext<C>) -> Result<(), CaseFailure> {
@@ -270,16 +271,16 @@ async fn repeated_open<C: Connection>(trial: &mut CaseContext<C>) -> Result<(), 
             // Cancel the call first, and only then release any request that it left behind.
             HoldOutcome::At(hold, call) => drop((call, hold)),
             HoldOutcome::Never(_) => {
-                trial.record_skip("no open reached Point::AfterRaise, so none was cut off there");
+                trial.record_skip("no open reached Point::AfterRaise, so no open was interrupted there");
                 return Ok(());
             }
         }
         if epoch == 2 {
-            has_all(&side.open(epoch).await?, [1, 2], "an open that is repeated after it was cut off")?;
+            has_all(&side.open(epoch).await?, [1, 2], "an open that is repeated after an interruption")?;
             side.write(epoch, 3).await?;
         }
     }
-    has_all(&a.open(4).await?, [1, 2, 3], "the open that follows one that was cut off")
+    has_all(&a.open(4).await?, [1, 2, 3], "the open after an interrupted open")
 }
 
 async fn restart<C: Connection>(trial: &mut CaseContext<C>) -> Result<(), CaseFailure> {
@@ -298,8 +299,8 @@ async fn restart<C: Connection>(trial: &mut CaseContext<C>) -> Result<(), CaseFa
     has_all(&found, [1], "the open of process C")?;
     expect(
         !found.has(2),
-        "an epoch stays raised over a restart",
-        "process A wrote record 2 under epoch 1 after it",
+        "a raised epoch survives a restart",
+        "process A wrote record 2 under epoch 1 after the restart",
     )
 }
 
@@ -323,12 +324,17 @@ async fn late_write<C: Connection>(trial: &mut CaseContext<C>) -> Result<(), Cas
     };
     a.settle().await;
     if hold.is_gone() {
-        trial
-            .record_skip("a write ends with its caller at Point::BeforeLand: send it from a task of its own");
+        trial.record_skip(
+            "a write is cancelled with its caller at Point::BeforeLand. Send the write from its own task",
+        );
         return Ok(());
     }
     let is_early = matches!(late, Some(Ok(())));
-    expect(!is_early, "a write is acknowledged when it has landed", "it was acknowledged before")?;
+    expect(
+        !is_early,
+        "a write is acknowledged only after it is stored",
+        "the write was acknowledged earlier",
+    )?;
     let mut successor = a.begin_append(1, value(2));
     // The second write may block until the held one is resolved.
     successor.ends_within(trial.write_timeout).await;
@@ -338,7 +344,7 @@ async fn late_write<C: Connection>(trial: &mut CaseContext<C>) -> Result<(), Cas
     let is_covered = |shown: &RecordSet, by: &str| {
         expect(
             !is_acknowledged || shown.value(KEY) == Some(2),
-            "a write that timed out does not cover the acknowledged one after it",
+            "a write that timed out does not overwrite a later acknowledged write",
             format!("{by} shows value {:?} instead of 2", shown.value(KEY)),
         )
     };
@@ -350,12 +356,16 @@ async fn late_write<C: Connection>(trial: &mut CaseContext<C>) -> Result<(), Cas
     let was_refused = matches!(late, Some(Err(Failure::Refused { .. })));
     expect(
         !was_refused || found.value(KEY) != Some(1),
-        "nothing shows a write that was refused",
-        "it landed late",
+        "a refused write is never visible",
+        "the refused write was stored later",
     )?;
     b.begin_append(2, value(3)).succeeds().await?;
     let last = c.open(3).await?.value(KEY);
-    expect(last == Some(3), "the last acknowledged value counts", format!("value {last:?} does, not 3"))
+    expect(
+        last == Some(3),
+        "the last acknowledged value is visible",
+        format!("the value is {last:?} instead of 3"),
+    )
 }
 
 async fn comes_back<C: Connection>(trial: &mut CaseContext<C>) -> Result<(), CaseFailure> {
@@ -376,7 +386,7 @@ async fn comes_back<C: Connection>(trial: &mut CaseContext<C>) -> Result<(), Cas
         for key in [3, 4] {
             expect(
                 !shown.has(key),
-                "nothing is written under an epoch that is over",
+                "nothing is written under an outdated epoch",
                 format!("{by} shows record {key} of epoch 1"),
             )?;
         }
@@ -394,8 +404,8 @@ async fn newest_epoch<C: Connection>(trial: &mut CaseContext<C>) -> Result<(), C
             let known = side.newest_epoch().await?;
             expect(
                 known == Epoch(epoch as u64),
-                format!("process {} is told epoch {epoch}, the newest", side.name),
-                format!("it was told epoch {known}"),
+                format!("process {} reads {epoch} as the newest epoch", side.name),
+                format!("the process read epoch {known}"),
             )?;
         }
     }
@@ -438,7 +448,7 @@ async fn other_installation<C: Connection>(trial: &mut CaseContext<C>) -> Result
     expect(
         matches!(opened, Err(Failure::Refused { .. })),
         "another installation is refused",
-        format!("its open ended so: {opened:?}"),
+        format!("its open returned {opened:?}"),
     )?;
     a.write(1, 2).await?;
     has_all(&c.open(2).await?, [1, 2], "the open of process C")

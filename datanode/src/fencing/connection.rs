@@ -51,7 +51,7 @@ pub enum Failure {
         newest: Epoch,
     },
     /// The call failed or timed out. The write may have been stored, or may still be.
-    #[error("its outcome is unknown: {0}")]
+    #[error("the outcome is unknown: {0}")]
     Unknown(String),
     /// The storage lacks this operation, or a test cannot trigger it. The report lists the reason.
     #[error("not supported: {0}")]

@@ -17,7 +17,8 @@ pub(super) async fn follow<C: Connection>(trial: &mut CaseContext<C>) -> Result<
         opened => expect(opened.is_ok(), "process B opens a follower", format!("{opened:?}"))?,
     }
     tail(&a, &b).await.map_err(|failure| {
-        let advice = "Open a follower without changing the storage, and read to the end in each `follow`.";
+        let advice =
+            "Open a follower without changing the storage, and read to the end of the log in each `follow`.";
         failure.during("while process B follows", advice)
     })?;
     other_epoch(&b, &c).await.map_err(|failure| {
@@ -26,12 +27,12 @@ pub(super) async fn follow<C: Connection>(trial: &mut CaseContext<C>) -> Result<
         failure.during("after a failover from process A to C", advice)
     })?;
     promotion(&b, &c).await.map_err(|failure| {
-        failure.during("when a follower is promoted", "Raise the epoch, and then read to the end.")
+        failure.during("when a follower is promoted", "Raise the epoch, and then read to the end of the log.")
     })?;
     demotion(&b, &c).await.map_err(|failure| {
         let advice =
-            "When a leader is opened as a follower, drop all writes that the storage has not confirmed.";
-        failure.during("when a former leader follows", advice)
+            "When a writer is reopened as a follower, drop all writes that the storage has not confirmed.";
+        failure.during("when a former writer becomes a follower", advice)
     })
 }
 
@@ -55,7 +56,11 @@ async fn follows_to<C: Connection>(
     follower.begin_follow(epoch).succeeds().await?;
     let Some(shown) = shown(follower).await? else { return Ok(()) };
     has_all(&shown, 1..=last, &format!("the copy of process {}", follower.name))?;
-    expect(!shown.has(REFUSED_KEY), "the copy shows no refused write", format!("it has record {REFUSED_KEY}"))
+    expect(
+        !shown.has(REFUSED_KEY),
+        "the copy shows no refused write",
+        format!("the copy has record {REFUSED_KEY}"),
+    )
 }
 
 async fn tail<C: Connection>(a: &ProcessHandle<C>, b: &ProcessHandle<C>) -> Result<(), CaseFailure> {
@@ -79,7 +84,11 @@ async fn other_epoch<C: Connection>(b: &ProcessHandle<C>, c: &ProcessHandle<C>) 
     let followed = b.begin_follow(1).end().await?;
     if before.is_some() {
         let is_refused = matches!(followed, Err(Failure::Refused { newest }) if newest.0 == 2);
-        expect(is_refused, "a `follow` under epoch 1 reports epoch 2", format!("it returned {followed:?}"))?;
+        expect(
+            is_refused,
+            "a `follow` under epoch 1 reports epoch 2",
+            format!("the call returned {followed:?}"),
+        )?;
         expect(
             shown(b).await? == before,
             "a `follow` under epoch 1 changes nothing",

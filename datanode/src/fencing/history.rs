@@ -51,8 +51,8 @@ pub(super) async fn history<C: Connection>(
     }
     expect(
         report.writes > 0,
-        "writers are acknowledged something between two opens",
-        format!("nothing was in {} opens", report.opens),
+        "some writes are acknowledged between two opens",
+        format!("no write was acknowledged during {} opens", report.opens),
     )
 }
 
@@ -205,9 +205,13 @@ impl RecordHistory {
             }
             Some(RecordState::Settled) => Ok(()),
             Some(RecordState::Refused) => {
-                expect(false, "nothing shows a write that was refused", format!("record {key} is there"))
+                expect(false, "a refused write is never visible", format!("record {key} is visible"))
             }
-            None => expect(false, "only what was written is there", format!("record {key} is there")),
+            None => expect(
+                false,
+                "only records that were written are visible",
+                format!("record {key} is visible"),
+            ),
         }
     }
 
@@ -226,8 +230,11 @@ impl RecordHistory {
                 let known = self.record(key).map(|known| std::mem::replace(known, RecordState::Refused));
                 expect(
                     known == Some(RecordState::Open),
-                    "a write that was refused is nowhere",
-                    format!("{whom} was refused record {key}, which was read before"),
+                    "a refused write is never visible",
+                    format!(
+                        "{whom} had its write of record {key} refused, and an earlier read returned that \
+                         record"
+                    ),
                 )
             }
             Err(_) => Ok(()),
@@ -240,7 +247,7 @@ impl RecordHistory {
         let missing = self.settled.iter().take(known).find(|key| !shown.has(**key));
         expect(
             missing.is_none(),
-            format!("{by} shows all that was acknowledged or read before it began"),
+            format!("{by} shows every record that was acknowledged or read before it started"),
             format!("record {} is missing", missing.copied().unwrap_or_default()),
         )?;
         shown.keys().try_for_each(|key| self.settle(key))

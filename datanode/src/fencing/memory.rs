@@ -332,7 +332,7 @@ impl Connection for Memory {
         timeout(REQUEST_TIMEOUT, request)
             .await
             .map_err(|_| unknown("timed out"))?
-            .map_err(|_| unknown("cut off"))??;
+            .map_err(|_| unknown("interrupted"))??;
         self.pauses.reach(Point::BeforeConfirm).await;
         self.with_cache(region, |known| known.records.append(&mut batch));
         Ok(())

@@ -30,8 +30,8 @@ const INSTANT_WRITE_DELAY: Duration = Duration::from_millis(20);
 /// Holds an open under epoch 2, completes one under epoch 3, and releases the first. The owner of epoch 3
 /// must stay the only writer.
 pub(super) async fn overtaken_open<C: Connection>(trial: &mut CaseContext<C>) -> Result<(), CaseFailure> {
-    const ADVICE: &str = "Make every step of an open conditional on its epoch, also the steps after the raise. An engine that lets its \
-                          last opener win must be told which writer it replaces.";
+    const ADVICE: &str = "Make every step of an open conditional on its epoch, including the steps after raising the epoch. \
+         If the engine lets the last opener win, pass it the writer that the open replaces.";
     for point in [Point::BeforeRaise, Point::AfterRaise] {
         let situation =
             format!("after an open under epoch 2 was held at Point::{point:?} while epoch 3 was opened");
@@ -58,7 +58,7 @@ async fn overtake_at<C: Connection>(trial: &mut CaseContext<C>, point: Point) ->
         b.write_is_refused(2, 4, 3).await?;
     }
     let newest = a.newest_epoch().await?;
-    expect(newest.0 == 3, "the newest epoch is still 3", format!("it is {newest}"))?;
+    expect(newest.0 == 3, "the newest epoch is still 3", format!("the newest epoch is {newest}"))?;
     has_all(&c.read().await?, [1, 2, 3], "a strict read of process C")?;
     let last = a.open(4).await?;
     has_all(&last, [1, 2, 3], "the open of process A")?;
@@ -92,7 +92,11 @@ async fn open_busy_region<C: Connection>(trial: &mut CaseContext<C>) -> Result<(
                 has_all(&seen, [key], "a strict read of process B")?;
             }
             Err(Failure::Refused { .. }) => {
-                expect(!seen.has(key), "nothing shows a refused write", format!("record {key} is there"))?;
+                expect(
+                    !seen.has(key),
+                    "a refused write is never visible",
+                    format!("record {key} is visible"),
+                )?;
             }
             Err(_) => {}
         }
@@ -155,7 +159,8 @@ impl Load {
             found = side.open(2) => found,
             () = starved => Err(CaseFailure {
                 expected: "process B opens the region under epoch 2".to_owned(),
-                happened: format!("it waited for over {bound:?}, and {STARVING_WRITES} newer writes were acknowledged"),
+                happened: format!("the open waited for more than {bound:?} while {STARVING_WRITES} later writes were \
+                     acknowledged"),
                 advice: None,
             }),
         };

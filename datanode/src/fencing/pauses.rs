@@ -89,12 +89,12 @@ impl Pauses {
 
 impl fmt::Debug for Pauses {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(if self.0.is_some() { "Pauses(of a test)" } else { "Pauses(none)" })
+        f.write_str(if self.0.is_some() { "Pauses(enabled)" } else { "Pauses(none)" })
     }
 }
 
 /// A guard that holds a request at a pause point. Dropping the guard releases the request.
-#[must_use = "what is not kept holds nothing"]
+#[must_use = "the pause is released when this value is dropped"]
 pub(super) struct Hold {
     is_reached: oneshot::Receiver<()>,
     release: oneshot::Sender<()>,

@@ -216,11 +216,11 @@ impl<C: Connection> ProcessHandle<C> {
     /// Checks that an open under `epoch` is refused, and that the refusal reports `newest`.
     pub async fn open_is_refused(&self, epoch: u64, newest: u64) -> Result<(), CaseFailure> {
         let call = self.begin_open(epoch);
-        let expected = format!("{} is refused, and told epoch {newest}", call.label);
+        let expected = format!("{} and is refused with epoch {newest}", call.label);
         let happened = match call.end().await? {
             Err(Failure::Refused { newest: named }) if named == Epoch(newest) => return Ok(()),
-            Err(failure) => format!("it ended so: {failure}"),
-            Ok(_) => "it succeeded".to_owned(),
+            Err(failure) => format!("the write failed differently: {failure}"),
+            Ok(_) => "the open succeeded".to_owned(),
         };
         expect(false, expected, happened)
     }
@@ -233,13 +233,13 @@ impl<C: Connection> ProcessHandle<C> {
     /// Checks that a write under the stale `epoch` is not acknowledged. A refusal must report `newest`.
     pub async fn write_is_refused(&self, epoch: u64, key: u64, newest: u64) -> Result<(), CaseFailure> {
         let call = self.begin_append(epoch, vec![record(key)]);
-        let expected = format!("{} and is refused, and told epoch {newest}", call.label);
+        let expected = format!("{} and is refused with epoch {newest}", call.label);
         let happened = match call.end().await? {
             // A storage that writes first and confirms afterwards may be unable to determine the outcome.
             Err(Failure::Unknown(_)) => return Ok(()),
             Err(Failure::Refused { newest: named }) if named == Epoch(newest) => return Ok(()),
-            Err(failure) => format!("it ended so: {failure}"),
-            Ok(()) => "it was acknowledged".to_owned(),
+            Err(failure) => format!("the write failed differently: {failure}"),
+            Ok(()) => "the write was acknowledged".to_owned(),
         };
         expect(false, expected, happened)
     }
@@ -262,7 +262,7 @@ impl<C: Connection> ProcessHandle<C> {
     pub async fn newest_epoch(&self) -> Result<Epoch, CaseFailure> {
         let region = self.region;
         let ask = async move |connection: Arc<C>| connection.newest_epoch(region).await;
-        self.begin("asks for the newest epoch", 0, ask).succeeds().await
+        self.begin("queries the newest epoch", 0, ask).succeeds().await
     }
 
     pub async fn restart_storage(&self) -> Result<Result<(), Failure>, CaseFailure> {
@@ -347,8 +347,8 @@ impl<T> Call<T> {
             Ok(Ok(ended)) => Ok(ended),
             Ok(Err(panic)) => Err(CaseFailure {
                 expected: self.label.to_string(),
-                happened: format!("the call ended so: {panic}"),
-                advice: Some("Return a failure instead."),
+                happened: format!("the call panicked: {panic}"),
+                advice: Some("Return a Failure instead of panicking."),
             }),
             Err(_) => Err(timeout_failure(&self.label, self.limit)),
         }
@@ -369,7 +369,7 @@ impl<T> Call<T> {
         let doing = self.label;
         self.end().await?.map_err(|failure| CaseFailure {
             expected: doing.to_string(),
-            happened: format!("the call ended so: {failure}"),
+            happened: format!("the call failed: {failure}"),
             advice: None,
         })
     }
@@ -384,8 +384,10 @@ impl<T> Drop for Call<T> {
 fn timeout_failure(doing: &impl fmt::Display, limit: Duration) -> CaseFailure {
     CaseFailure {
         expected: doing.to_string(),
-        happened: format!("there was no answer within {limit:?}"),
-        advice: Some("Give each request a time limit, and let no process wait for one that stands still."),
+        happened: format!("the call did not return within {limit:?}"),
+        advice: Some(
+            "Give each request a timeout, and never let a process wait for another process that is paused.",
+        ),
     }
 }
 

@@ -61,58 +61,65 @@ impl Case {
         match self {
             Case::NextOpen => (
                 "an acknowledged write is found by the next open",
-                "Acknowledge a write only when it is durable where every process reads it.",
+                "Acknowledge a write only after it is durable and visible to every process.",
             ),
             Case::HeldWriter => (
-                "a writer that stands still while another process opens the region",
-                "Compare the epoch in the transaction that writes; or, where writing is one step and comparing another, compare it again \
-                 after the write is durable, and let an open count only what it has read.",
+                "a writer that is paused while another process opens the region",
+                "Compare the epoch in the transaction that writes. If writing and comparing are separate \
+                 steps, compare again after the write is durable, and let an open keep only the writes \
+                 that it has read.",
             ),
             Case::LowerEpoch => (
                 "a lower epoch",
-                "Keep the highest epoch of each region in the storage, and refuse every open and every write below it by naming it.",
+                "Store the highest epoch of each region. Refuse every open and write under a lower epoch, \
+                 and return the stored epoch in the refusal.",
             ),
             Case::SameEpoch => (
                 "the same epoch from another process",
-                "Store the number of the process beside the epoch, and compare both.",
+                "Store the process number with the epoch, and compare both.",
             ),
             Case::RepeatedOpen => (
-                "an open that is repeated, cut off after its raise, or overtaken",
-                "Let the process that owns an epoch open the region under it again, and read to the end each time.",
+                "an open that is repeated, interrupted after raising the epoch, or overtaken",
+                "Let the process that owns an epoch reopen the region under that epoch, and read to the \
+                 end of the log each time.",
             ),
             Case::Restart => (
-                "a restart of the storage after the raise",
+                "a restart of the storage after the epoch was raised",
                 "Make the raised epoch durable before anything is read: sync the file and its directory, or wait for the commit.",
             ),
             Case::Batch => (
-                "a batch under way during an open",
-                "Raise the epoch before the region is read, and compare it for each request of a batch, not once for all of them.",
+                "a batch in flight during an open",
+                "Raise the epoch before reading the region, and compare it for each request of a batch, \
+                 not once per batch.",
             ),
             Case::LateWrite => (
-                "a write that timed out and lands late",
-                "Settle a write of unknown outcome before the next one, or let each write name the version that it replaces; or take no \
-                 write before the next epoch.",
+                "a write that timed out and is stored late",
+                "Resolve a write with an unknown outcome before sending the next one, or let each write \
+                 name the version that it replaces, or accept no more writes until the next epoch.",
             ),
             Case::ComesBack => (
                 "a refused process that gets the region back",
-                "Drop the region's cache and unsent writes at a refusal, and compare the epoch under which a write began, not only its process.",
+                "After a refusal, drop the region's cache and unsent writes. Compare the epoch under which \
+                 a write started, not only its process.",
             ),
             Case::NewestEpoch => (
                 "the newest epoch right after an open, from each process",
-                "Ask the storage each time, and switch off caches of names and attributes (NFS: noac,lookupcache=none).",
+                "Query the storage each time, and disable caches of names and attributes (NFS: \
+                 noac,lookupcache=none).",
             ),
             Case::HeldCompaction => (
-                "a compaction that stands still before its deletions",
-                "Delete only files that a manifest no longer names which the storage has accepted under the present epoch.",
+                "a compaction that is paused before it deletes files",
+                "Delete a file only after the storage has accepted, under the current epoch, a manifest \
+                 that no longer lists the file.",
             ),
             Case::OtherInstallation => (
                 "another installation on the same storage",
-                "Store the id of the installation beside the epoch, and refuse every other one.",
+                "Store the installation id with the epoch, and refuse every other installation.",
             ),
             Case::History => (
-                "many opens beside writers and strict readers",
-                "Confirm each strict read at the storage after reading, under the epoch with which it began; and look for steps that two \
-                 requests of one process take at the same time.",
+                "many opens with concurrent writers and strict readers",
+                "After each strict read, confirm with the storage that the epoch under which the read \
+                 started is still the newest. Also check for races between two requests of one process.",
             ),
         }
     }
@@ -155,7 +162,7 @@ pub struct Untried {
 
 /// The result of a contract test that found no violation.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
-#[must_use = "what was not tried may not hold"]
+#[must_use = "check the report for skipped cases"]
 pub struct Report {
     /// The skipped cases. Empty if every case ran in full.
     pub untried: Vec<Untried>,
@@ -181,12 +188,17 @@ impl fmt::Display for Report {
             writeln!(f, "passed     {case}")?;
         }
         for Untried { case, reason } in &self.untried {
-            writeln!(f, "not tried  {case}: {reason}")?;
+            writeln!(f, "skipped    {case}: {reason}")?;
         }
         writeln!(
             f,
-            "cases 1 and 5 include take-overs only if the storage takes ranges (Connection::open_range)"
+            "cases 1 and 5 include take-overs only if the storage supports key ranges \
+             (Connection::open_range)"
         )?;
-        write!(f, "{} opens beside {} writes and {} strict reads", self.opens, self.writes, self.reads)
+        write!(
+            f,
+            "{} opens ran concurrently with {} writes and {} strict reads",
+            self.opens, self.writes, self.reads
+        )
     }
 }

@@ -126,7 +126,7 @@ impl<S: TestedServer> Connection for ServerConnection<S> {
         part: Option<Part>,
     ) -> Result<Vec<Record>, Failure> {
         if !self.server.takes_ranges() {
-            return Err(Failure::Unsupported("the server takes no ranges".to_owned()));
+            return Err(Failure::Unsupported("the server does not support key ranges".to_owned()));
         }
         let mut request = self.request(region, epoch, &keys);
         if let Some(Part { from, epoch, keys }) = part {

@@ -211,7 +211,9 @@ impl<St: TestedStore> TestedServer for Adapter<St> {
     }
 
     async fn compact(&self, _: RegionId, _: Epoch) -> Result<(), Failure> {
-        Err(Failure::Unsupported("a transactional store deletes no files on a region's behalf".to_owned()))
+        Err(Failure::Unsupported(
+            "a transactional store has no compaction that deletes a region's files".to_owned(),
+        ))
     }
 }
 

@@ -53,7 +53,7 @@ impl<C: Connection> Regions<C> {
 
 fn has_value(shown: &RecordSet, key: u64, value: u64, by: &str) -> Result<(), CaseFailure> {
     let happened = match shown.value(key) {
-        Some(other) => format!("it has the value {other}"),
+        Some(other) => format!("the record has the value {other}"),
         None => "the record is missing".to_owned(),
     };
     let expected = format!("{by} shows the last acknowledged value of record {key}, which is {value}");

@@ -41,7 +41,7 @@ const CLOSE_FOLLOWERS_TIMEOUT: Duration = Duration::from_secs(1);
 /// The error of [`HeartbeatTask::shutdown`]: some regions had not moved to another datanode when this one
 /// stopped writing.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("{} regions did not move to another datanode before this one ended: {why}", .regions.len())]
+#[error("not all regions moved to another datanode before the shutdown ({} left): {why}", .regions.len())]
 pub struct NotMoved {
     /// Ids of the regions that did not move, in ascending order.
     pub regions: Vec<RegionId>,
@@ -84,14 +84,17 @@ impl HeartbeatTask {
         let keeper = self.keeper();
         let moved = self.wait_for_migrations(until - FINAL_PHASE_TIMEOUT.min(limit / 2)).await;
         let regions = keeper.leader_regions();
-        tracing::info!(left = regions.len(), "this datanode ends all writes");
+        tracing::info!(left = regions.len(), "stopping all writes for the shutdown");
         let ended = timeout_at(until, keeper.end_all_writes()).await;
         let reported = match ended {
             Ok(()) => self.send_leave_request(true, until.duration_since(Instant::now())).await,
-            Err(_) => Err("writes under way have not ended; the leases decide".to_owned()),
+            Err(_) => {
+                Err("writes are still in flight, so the regions fail over when their leases expire"
+                    .to_owned())
+            }
         };
         if let Err(why) = &reported {
-            tracing::warn!(why, "metasrv does not know that this datanode writes nothing any more");
+            tracing::warn!(why, "could not report to metasrv that this datanode has stopped writing");
         }
         match moved {
             Err(why) if !regions.is_empty() => Err(NotMoved { regions, why }),
@@ -105,7 +108,7 @@ impl HeartbeatTask {
         while !self.keeper().leader_regions().is_empty() {
             let left = until.duration_since(Instant::now());
             if left.is_zero() {
-                return Err("there was not enough time".to_owned());
+                return Err("the shutdown timeout expired".to_owned());
             }
             self.send_leave_request(false, left.min(LEAVE_REQUEST_TIMEOUT)).await?;
             let next_request = (Instant::now() + LEAVE_REQUEST_INTERVAL).min(until);

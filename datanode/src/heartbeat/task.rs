@@ -45,6 +45,10 @@ pub struct HeartbeatTaskOptions {
     pub client: MetaClient,
     /// The `host:port` of this datanode's own service. metasrv publishes it in the routes of the datanode's
     /// regions.
+    ///
+    /// The metasrv leader probes this port to detect a dead or hung process. It sends an HTTP/2 preface, or a
+    /// TLS handshake if metasrv uses TLS, so the service must tolerate those bytes. A proxy or service mesh in
+    /// front of the port accepts connections for a dead process too, which switches fast failover off.
     pub addr: String,
     /// Interval between heartbeats, until metasrv sets another one. The default is 1 s.
     pub interval: Duration,
@@ -277,7 +281,7 @@ impl HeartbeatTask {
     /// Panics if called outside a Tokio runtime.
     pub fn start(&self) {
         let Some(parts) = self.inputs.lock().unwrap_or_else(PoisonError::into_inner).take() else {
-            tracing::warn!(node_id = self.node_id(), "the heartbeat task was started before");
+            tracing::warn!(node_id = self.node_id(), "the heartbeat task is already running");
             return;
         };
         let mut stopped = self.stop.subscribe();
@@ -286,7 +290,7 @@ impl HeartbeatTask {
             node_id = self.node_id(),
             node_epoch = self.node_epoch(),
             addr = shared.addr,
-            "heartbeats begin"
+            "starting heartbeats"
         );
         tokio::spawn(async move {
             let ended = tokio::select! {
@@ -296,11 +300,16 @@ impl HeartbeatTask {
                 ended = run(&shared, parts) => ended,
             };
             match &ended {
-                TaskEnd::Stopped => tracing::info!("heartbeats end"),
+                TaskEnd::Stopped => tracing::info!("heartbeats stopped"),
                 TaskEnd::Superseded(why) => {
-                    tracing::error!(why, "this process is superseded by a newer one of its node")
+                    tracing::error!(
+                        why,
+                        "this process was superseded by a newer process with the same datanode id"
+                    )
                 }
-                TaskEnd::Failed(why) => tracing::error!(why, "the heartbeat task failed; leases run out"),
+                TaskEnd::Failed(why) => {
+                    tracing::error!(why, "the heartbeat task failed, so this datanode's leases will expire")
+                }
             }
             end.send_replace(Some(ended));
         });
@@ -419,17 +428,17 @@ fn capabilities(server: &dyn RegionServer) -> Vec<i32> {
 fn validate_options(options: &HeartbeatTaskOptions, storage: Option<&Storage>) -> Result<(), InvalidOptions> {
     let mut violations = Vec::new();
     if options.client.config().role != Role::Datanode {
-        let rule = "the client of a datanode has the role DATANODE: use MetaClient::datanode".to_owned();
+        let rule = "must be DATANODE; create the client with MetaClient::datanode".to_owned();
         violations.push(Violation { field: "client.role", rule });
     }
     if let Err(why) = parse_address(&options.addr) {
         violations.push(Violation { field: "addr", rule: format!("{:?} {why}", options.addr) });
     }
     if options.interval.is_zero() {
-        violations.push(Violation { field: "interval", rule: "must be more than zero".to_owned() });
+        violations.push(Violation { field: "interval", rule: "must be greater than zero".to_owned() });
     }
     if options.full_report_interval.is_zero() {
-        let rule = "must be more than zero".to_owned();
+        let rule = "must be greater than zero".to_owned();
         violations.push(Violation { field: "full_report_interval", rule });
     }
     if let Some(rule) = storage.and_then(Storage::id_violation) {
@@ -470,8 +479,8 @@ async fn run(shared: &Arc<HeartbeatState>, parts: TaskInputs) -> TaskEnd {
         biased;
         ended = session.run() => TaskEnd::Superseded(ended),
         Some(ended) = background.join_next() => match ended {
-            Ok(()) => TaskEnd::Failed("a part of it ended".to_owned()),
-            Err(error) => TaskEnd::Failed(format!("a part of it failed: {error}")),
+            Ok(()) => TaskEnd::Failed("a background task exited unexpectedly".to_owned()),
+            Err(error) => TaskEnd::Failed(format!("a background task failed: {error}")),
         },
     }
 }

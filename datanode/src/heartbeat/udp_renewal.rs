@@ -54,7 +54,7 @@ impl UdpRenewer {
                 Ok(socket) => self.renew(socket).await,
                 Err(error) => Err(error),
             };
-            tracing::debug!(leader, error = ?ended.err(), "UDP gets no answer; the stream alone renews");
+            tracing::debug!(leader, error = ?ended.err(), "no response to UDP renewals; renewing leases on the heartbeat stream only");
             sleep(self.interval * RETRY_INTERVALS).await;
         }
     }

@@ -29,7 +29,7 @@ use futures_util::future::join_all;
 use metasrv_client::MetaClient;
 use metasrv_core::id::{Epoch, RegionId};
 use metasrv_core::time::BootTime;
-use metasrv_proto::admin::{InstructionReply, RegionOutcome, RegionTarget};
+use metasrv_proto::admin::{InstructionReply, RegionOutcome, RegionTarget, instruction};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -139,10 +139,12 @@ impl InstructionExecutor {
         let span = metasrv_trace::message_span(&message.meta.tracing_context, || {
             tracing::info_span!("instruction", trace_id = Empty, subject = message.meta.subject)
         });
+        // metasrv queries keys once a second for `metactl top`. Extra heartbeats would distort its figures.
+        let is_key_query = matches!(message.instruction.action, Some(instruction::Action::FindBound(_)));
         let (action, reply) = self.execute(&message).instrument(span).await;
         // Sending fails only if the heartbeat task has ended, when no reply is needed.
         let _ = self.mailbox.send(message.answer(reply)).await;
-        if action.is_some_and(Action::needs_no_heartbeat) {
+        if is_key_query || action.is_some_and(Action::needs_no_heartbeat) {
             return;
         }
         // Wait for the next millisecond. A heartbeat's rounded timestamp could otherwise predate the change,
@@ -160,10 +162,7 @@ impl InstructionExecutor {
             return (None, InstructionReply { outcomes });
         }
         let Some((action, targets)) = action::decode_instruction(&message.instruction) else {
-            tracing::warn!(
-                id = message.meta.id,
-                "an instruction that asks for nothing known here is left alone"
-            );
+            tracing::warn!(id = message.meta.id, "ignoring an instruction of an unknown kind");
             return (None, InstructionReply::default());
         };
         let term = message.instruction.term;
@@ -191,7 +190,7 @@ impl InstructionExecutor {
             Some(self.outcome(action, term, &target, result))
         });
         let outcomes = join_all(outcomes).await.into_iter().flatten().collect();
-        tracing::debug!(term, ?action, "carried out");
+        tracing::debug!(term, ?action, "executed an instruction");
         (Some(action), InstructionReply { outcomes })
     }
 
@@ -204,7 +203,7 @@ impl InstructionExecutor {
             Err(error) => (0, error.storage_epoch, error.into_message()),
         };
         if !error.is_empty() {
-            tracing::warn!(term, %region, %epoch, ?action, error, "an instruction was not carried out");
+            tracing::warn!(term, %region, %epoch, ?action, error, "could not execute an instruction");
         }
         let storage_epoch = storage_epoch.unwrap_or_default().0;
         let open_time = if target.candidate { self.server.abilities().open_time() } else { Duration::ZERO };
@@ -223,11 +222,11 @@ impl InstructionExecutor {
         let highest = self.client.highest_term();
         if term < highest {
             return Err(RegionError::new(format!(
-                "the instruction is of term {term}, but term {highest} has been seen"
+                "the instruction is from term {term}, but term {highest} has already started"
             )));
         }
         if nonce != 0 && nonce != self.nonce {
-            return Err(RegionError::new("the instruction is meant for another process of this node"));
+            return Err(RegionError::new("the instruction is addressed to another process of this datanode"));
         }
         Ok(())
     }
@@ -288,7 +287,7 @@ impl InstructionExecutor {
                 self.catch_up(region, target.position).await
             }
             Action::CatchUp => Err(RegionError::new(format!(
-                "it is not open as a candidate beside the leader of epoch {epoch}"
+                "the region is not open as a migration candidate for epoch {epoch}"
             ))),
             // If the region was closed meanwhile, an ordinary open has the same effect.
             Action::Upgrade => self.open_for_writing(held, &target, held.is_some()).await.map(|()| 0),
@@ -315,7 +314,7 @@ impl InstructionExecutor {
         let held = self.keeper.region(region).map(|open| open.options());
         match held {
             Some(higher) if higher.epoch > epoch => Err(RegionError::new(format!(
-                "it is held under epoch {}, which is higher than {epoch}",
+                "the region is open under epoch {}, which is newer than epoch {epoch}",
                 higher.epoch
             ))),
             held => Ok(held),
@@ -336,7 +335,7 @@ impl InstructionExecutor {
         if let Some(writes) = self.keeper.writes(region)
             && tokio::time::timeout(limit, writes.drained()).await.is_err()
         {
-            return Err(RegionError::new(format!("writes under way have not ended within {limit:?}")));
+            return Err(RegionError::new(format!("writes in flight did not finish within {limit:?}")));
         }
         match self.keeper.region(region).map(|open| open.options().kind) {
             Some(OpenAs::Leader) => {
@@ -354,7 +353,7 @@ impl InstructionExecutor {
         let pause = self.keeper.migration_pause();
         open.pause(pause);
         let ended = tokio::time::timeout(pause, writes.drained()).await;
-        ended.map_err(|_| RegionError::new(format!("writes under way have not ended within {pause:?}")))
+        ended.map_err(|_| RegionError::new(format!("writes in flight did not finish within {pause:?}")))
     }
 
     async fn catch_up(&self, region: RegionId, position: u64) -> Result<u64, RegionError> {
@@ -363,14 +362,16 @@ impl InstructionExecutor {
         if let Some(follower) = &follower {
             _turn = Some(follower.interrupt().await);
             if self.keeper.region(region).is_none() {
-                return Err(RegionError::new("its copy has failed, and is being loaded again"));
+                return Err(RegionError::new("the follower's copy failed and is being reloaded"));
             }
             // Unlike `follow`, `read_up_to` makes writes visible without checking the storage's epoch.
             follower.suspend_reads();
         }
         let reached = self.server.read_up_to(region, Position::new(position)).await?.map_or(0, Position::get);
         if reached < position {
-            return Err(RegionError::new(format!("it was read up to {reached}, and not to {position}")));
+            return Err(RegionError::new(format!(
+                "the region has caught up only to position {reached} of {position}"
+            )));
         }
         Ok(reached)
     }
@@ -387,10 +388,10 @@ impl InstructionExecutor {
                     this.keeper.apply_event(RegionServerEvent::Deregistered(region));
                     return Ok(0);
                 }
-                tracing::info!(%region, epoch = %open.epoch(), "no route gives this region to this node: closing it");
+                tracing::info!(%region, epoch = %open.epoch(), "closing a region that is no longer routed to this datanode");
                 let closed = this.close(region).await;
                 if let Err(error) = &closed {
-                    tracing::warn!(%region, %error, "a region could not be closed; metasrv names it again");
+                    tracing::warn!(%region, %error, "could not close a region; metasrv will request it again");
                 }
                 closed.map(|()| 0)
             };

@@ -88,7 +88,7 @@ pub struct HeartbeatMailbox {
 
 /// The error returned when a reply cannot be sent because the heartbeat task has ended.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-#[error("the heartbeat task has ended")]
+#[error("the heartbeat task has stopped")]
 pub struct Ended;
 
 impl HeartbeatMailbox {

@@ -63,7 +63,7 @@ impl HeartbeatResponseHandler for InstructionHandler {
         let Some(message) = &context.response.mailbox_message else { return Ok(HandleControl::Continue) };
         let Some(incoming) = IncomingMessage::from_wire(message) else {
             let why = format!(
-                "message {} ({:?}) carries no instruction that is known here",
+                "message {} ({:?}) contains no instruction that this datanode supports",
                 message.id, message.subject
             );
             return Err(HandlerError { handler: self.name(), why });
@@ -80,7 +80,7 @@ impl HeartbeatResponseHandler for InstructionHandler {
         let queue = if in_gap { &self.commands.urgent } else { &self.commands.normal };
         let taken = queue.try_send(ExecutorCommand::Instruction(Box::new(incoming))).is_ok();
         if !taken {
-            let why = format!("no room for instruction {}", message.id);
+            let why = format!("dropped instruction {} because the instruction queue is full", message.id);
             return Err(HandlerError { handler: self.name(), why });
         }
         Ok(HandleControl::Continue)

@@ -117,7 +117,9 @@ impl WorkHandle {
         let mut done = self.done.clone();
         match tokio::time::timeout_at(deadline, done.wait_for(Option::is_some)).await {
             Ok(Ok(done)) => done.clone(),
-            Ok(Err(_)) => Some(Err(RegionError::new("the work broke off: the datanode's log says why"))),
+            Ok(Err(_)) => {
+                Some(Err(RegionError::new("the operation was aborted. The datanode's log has the cause")))
+            }
             Err(_) => None,
         }
     }
@@ -161,7 +163,7 @@ impl<K: PartialEq + Send + 'static> RegionWorkQueues<K> {
             return Ok(same.handle.clone());
         }
         if waiting.len() >= MAX_WORK_PER_REGION || (waiting.is_empty() && regions >= MAX_BUSY_REGIONS) {
-            return Err(RegionError::new("too much waits to be done with the regions of this datanode"));
+            return Err(RegionError::new("too many region operations are queued on this datanode"));
         }
         let previous = waiting.last().map(|work| work.handle.clone());
         state.last_number = state.last_number.saturating_add(1);

@@ -355,7 +355,7 @@ impl RegionAliveKeeper {
         if open.get(region).is_some() {
             open.change(region, |open, _| open.stop(epoch));
             drop(open);
-            tracing::info!(%region, %epoch, "region is not written to any more under this epoch");
+            tracing::info!(%region, %epoch, "stopped writing to a region under this epoch");
             self.queue_role_update(region);
             self.note_change();
         }
@@ -434,7 +434,7 @@ impl RegionAliveKeeper {
         let mut regions = self.regions.write().unwrap_or_else(PoisonError::into_inner);
         match regions.get(region) {
             Some(open) if epoch > open.epoch() => {
-                tracing::info!(%region, from = %open.epoch(), %epoch, ?kind, "region held under a higher epoch");
+                tracing::info!(%region, from = %open.epoch(), %epoch, ?kind, "region advanced to a higher epoch");
                 if took_over {
                     open.note_take_over(epoch);
                 }
@@ -499,7 +499,7 @@ impl RegionAliveKeeper {
     ) -> Result<(), String> {
         let Some(sent_at) = self.sent_at(lease.duration_since_epoch) else {
             return Err(format!(
-                "answers a request of {} ms, which was not sent yet",
+                "the lease refers to a request at {} ms, which has not been sent yet",
                 lease.duration_since_epoch
             ));
         };
@@ -513,10 +513,7 @@ impl RegionAliveKeeper {
         if by_stream
             && self.common_lease.set_until_refused(self.supports_until_refused && lease.until_refused)
         {
-            tracing::info!(
-                until_refused = self.common_lease.is_until_refused(),
-                "whether regions are written to past their leases has changed"
-            );
+            tracing::info!(until_refused = self.common_lease.is_until_refused(), "fencing mode changed");
             revived.extend(regions.iter().map(|(region, _)| *region));
         }
         if let Some(renewed) = &lease.renewed_set {

@@ -167,11 +167,12 @@ impl CommonGrants {
         let named = SentRegionSet { duration_ms, version, digest };
         if !holds(Rule::AnswerNamesItsSet, self.was_sent(named)) {
             return Err(format!(
-                "renews the regions of version {version} at {duration_ms} ms, which no late request stated"
+                "the renewal refers to region set version {version} at {duration_ms} ms, which matches no \
+                 recent request"
             ));
         }
         if !holds(Rule::RevisionsOnlyRise, (term, revision) >= self.latest) {
-            tracing::debug!(term, revision, "an answer is older than one that was taken: it renews nothing");
+            tracing::debug!(term, revision, "ignoring a renewal that is older than the last one applied");
             return Ok(());
         }
         self.latest = (term, revision);

@@ -101,9 +101,9 @@ impl FollowerTable {
         let refusal = match *self.mode.borrow() {
             Mode::Unsupported => Some("the current metasrv leader does not support followers".to_owned()),
             Mode::Ending => Some("the datanode is shutting down".to_owned()),
-            Mode::Keeping if entries.sources.contains_key(&region) => {
-                Some("another region on this datanode is taking keys over from it; retry later".to_owned())
-            }
+            Mode::Keeping if entries.sources.contains_key(&region) => Some(
+                "another region on this datanode is taking over keys of this region; retry later".to_owned(),
+            ),
             Mode::Keeping if entries.followers.len() >= MAX_FOLLOWERS => Some(format!(
                 "the datanode has reached its limit of {MAX_FOLLOWERS} followers; add datanodes"
             )),

@@ -27,7 +27,7 @@ pub enum NotAdmitted {
     #[error(transparent)]
     NotWritable(#[from] NotWritable),
     /// The key is outside the region's range, for example after a split.
-    #[error("region {region} does not have this key under epoch {epoch}")]
+    #[error("region {region} does not contain this key under epoch {epoch}")]
     OtherRegion {
         /// Id of the region that the request named.
         region: RegionId,

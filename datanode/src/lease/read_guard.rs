@@ -44,7 +44,7 @@ struct EpochQuery {
 ///   lease, the guard falls back to `newest_epoch`.
 ///
 /// One call to `newest_epoch` confirms all reads that finished before the call began.
-#[must_use = "a read that is not confirmed may be out of date"]
+#[must_use = "confirm the read, or its result may be stale"]
 pub struct ReadGuard {
     pub(crate) region: RegionId,
     pub(crate) epoch: Epoch,
@@ -120,7 +120,7 @@ impl fmt::Debug for ReadGuard {
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum NotConfirmed {
     /// The region has had a leader under another epoch. Look up its route again and retry the read there.
-    #[error("region {region} has had another leader since: its storage is at epoch {newest}, not {epoch}")]
+    #[error("region {region} has a newer writer: its storage is at epoch {newest}, not {epoch}")]
     Replaced {
         /// Id of the region that was read.
         region: RegionId,
@@ -130,7 +130,7 @@ pub enum NotConfirmed {
         newest: Epoch,
     },
     /// The query for the storage's newest epoch failed, and no lease confirms the read.
-    #[error("whether region {region} has another leader is not known: {error}")]
+    #[error("cannot check whether region {region} has a newer writer: {error}")]
     Unknown {
         /// Id of the region that was read.
         region: RegionId,

@@ -31,7 +31,7 @@ use crate::lease::write_progress::ActiveRegions;
 /// A thread can be paused for any time between a check and the write. Only a storage that rejects older
 /// epochs closes that gap.
 #[derive(Clone)]
-#[must_use = "a right that nobody checks protects nothing"]
+#[must_use = "a write guard protects a write only if it is checked"]
 pub struct WriteGuard {
     region: RegionId,
     epoch: Epoch,
@@ -177,14 +177,15 @@ impl Drop for WriteTicket {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum NotWritable {
     /// The region is not open in this process.
-    #[error("region {0} is not open on this node; look up its route again")]
+    #[error("region {0} is not open on this datanode. Refresh the route and retry")]
     NotOpen(RegionId),
     /// The region is open, but has not yet been granted a lease for its current epoch.
-    #[error("region {0} is read-only: it was not granted a lease yet; try again in a moment")]
+    #[error("region {0} is read-only: it has no lease yet. Retry in a moment")]
     NotLeased(RegionId),
     /// The region's lease, or the guard taken under it, has expired.
     #[error(
-        "region {region} is read-only: its lease ended {ago:?} ago and was not renewed; see `metactl why region {region}`"
+        "region {region} is read-only: its lease expired {ago:?} ago and was not renewed. Run `metactl why \
+         region {region}` to find the cause"
     )]
     Expired {
         /// Id of the region whose lease expired.
@@ -194,10 +195,12 @@ pub enum NotWritable {
     },
     /// Writes are stopped or paused under the region's current epoch: it is being moved, split or merged, it
     /// was given up, or the datanode is shutting down.
-    #[error("region {0} is read-only: it is being moved to another node; look up its route again")]
+    #[error("region {0} is read-only: it is moving to another datanode. Refresh the route and retry")]
     Downgraded(RegionId),
     /// The region is open read-only, as the target of a migration.
-    #[error("region {0} is read-only here: this node is a candidate to lead it; try again in a moment")]
+    #[error(
+        "region {0} is read-only here: its migration to this datanode has not finished. Retry in a moment"
+    )]
     Candidate(RegionId),
 }
 

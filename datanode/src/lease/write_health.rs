@@ -126,9 +126,9 @@ impl HealthTracker {
         }
         match (first, previous.stuck.is_empty()) {
             (Some(region), true) => {
-                tracing::warn!(regions, %region, "writes are stuck: none has ended for 5 s")
+                tracing::warn!(regions, %region, "writes are stuck: no write has finished for 5 s")
             }
-            (None, false) => tracing::info!("no writes are stuck any more"),
+            (None, false) => tracing::info!("writes are no longer stuck"),
             _ => return,
         }
         self.changed.notify_one();

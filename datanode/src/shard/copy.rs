@@ -187,7 +187,7 @@ impl<S: Shard> RegionCopy<S> {
             let position = match (cursor, head.inherited) {
                 (Cursor::At(position), _) => position,
                 (Cursor::EndOf(owned), Some((previous, position))) if owned == previous => position,
-                (Cursor::EndOf(_), _) => return Ok(self.gap("the region has had another owner meanwhile")),
+                (Cursor::EndOf(_), _) => return Ok(self.gap("the region had another owner in between")),
             };
             if after.is_some() && page.entries.is_empty() && position != end {
                 return Ok(self.gap(MISSING_CHANGES));

@@ -101,7 +101,7 @@ impl<S: Shard> Server<S> {
         }
         copy.start_load(&self.store, epoch, self.options.load_timeout).await;
         match copy.finish_load(OPEN_LOAD_WAIT).await {
-            Err(Error::Retry(why)) => tracing::warn!(%region, %epoch, why, "could not load a region ahead"),
+            Err(Error::Retry(why)) => tracing::warn!(%region, %epoch, why, "could not preload a region"),
             finished => drop(finished?),
         }
         Ok(())
@@ -163,7 +163,8 @@ impl<S: Shard> Server<S> {
                 Progress::OtherEpoch(newest) => return Ok(FollowOutcome::OtherEpoch(newest)),
                 Progress::NoLog => {
                     return Err(Error::failed(
-                        "the region's owner does not log its changes; upgrade that node to a version with Shard::CODEC",
+                        "the region's owner does not log its changes. Upgrade that datanode to a version \
+                         with Shard::CODEC",
                     ));
                 }
                 // An error makes the SDK pause and report the copy. Otherwise it could load without end.

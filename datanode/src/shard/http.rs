@@ -184,8 +184,9 @@ impl<S: Shard> Proxy<S> {
         // A nested router has removed its prefix from `parts.uri`.
         let uri = parts.extensions.get::<OriginalUri>().map_or(&parts.uri, |original| &original.0);
         let target = format!("http://{addr}{}", uri.path_and_query().map_or("/", |path| path.as_str()));
-        parts.uri =
-            target.parse().map_err(|error| Error::Retry(format!("{addr} is no HTTP address: {error}")))?;
+        parts.uri = target
+            .parse()
+            .map_err(|error| Error::Retry(format!("{addr} is not a valid HTTP address: {error}")))?;
         parts.version = Version::HTTP_11;
         parts.extensions.clear();
         remove_hop_by_hop(&mut parts.headers);

@@ -95,6 +95,9 @@ impl<S: Shard> Node<S> {
     /// [`MetaClient::datanode`]. `addr` is the `host:port` at which other nodes reach your server; bind it
     /// first.
     ///
+    /// The metasrv leader probes `addr` with an HTTP/2 preface, or with a TLS handshake if metasrv uses TLS. A
+    /// proxy or service mesh in front of that port hides a dead process, which switches fast failover off.
+    ///
     /// # Errors
     /// The arguments are invalid, metasrv does not respond in time, or the store fails its probe.
     pub async fn start(client: MetaClient, addr: impl Into<String>, store: S::Store) -> Result<Node<S>> {
@@ -226,7 +229,7 @@ impl<S: Shard> Node<S> {
     pub async fn shutdown(&self) {
         self.forwarder.begin_stop();
         if let Err(error) = self.running.heartbeats.shutdown(self.shared.server.options.stop_timeout).await {
-            tracing::warn!(%error, "stopping although regions have not moved");
+            tracing::warn!(%error, "shutting down before all regions have moved");
         }
         self.forwarder.drain().await;
     }
@@ -238,10 +241,10 @@ impl<S: Shard> Shared<S> {
     pub fn locate(&self, key: &[u8]) -> Result<(RegionId, Option<Arc<Region<S>>>)> {
         self.panic_on_mismatch();
         let id = self.keeper.open_regions().find(key);
-        let id = id.ok_or_else(|| Error::Retry("this node does not own the key".to_owned()))?;
+        let id = id.ok_or_else(|| Error::Retry("this datanode does not own the key".to_owned()))?;
         match self.server.region(id) {
             Some(region) if region.is_given_up() => Err(Error::Retry(format!(
-                "this node has given up region {id}; see `metactl why region {id}`"
+                "this datanode has given up region {id}. Run `metactl why region {id}` to find the cause"
             ))),
             region => Ok((id, region)),
         }
@@ -273,7 +276,7 @@ impl<S: Shard> Shared<S> {
     /// check, the next request retries instead. The caller must hold the write lock, and no write guard.
     pub async fn reload(&self, region: &Region<S>) -> Result<()> {
         let id = region.claim.region;
-        let gone = || Error::Retry(format!("region {id} has left this node"));
+        let gone = || Error::Retry(format!("region {id} is no longer on this datanode"));
         if region.is_given_up() {
             return Err(gone());
         }
@@ -289,7 +292,7 @@ impl<S: Shard> Shared<S> {
             }
             Err(error) => error,
         };
-        let why = format!("region {id} could not be loaded again: {error}");
+        let why = format!("region {id} could not be reloaded: {error}");
         if !matches!(error, Error::Retry(_)) || !self.is_store_down().await {
             self.give_up(region, &why);
         }
@@ -362,8 +365,8 @@ async fn wait_for_metasrv(heartbeats: &HeartbeatTask, client: &MetaClient, limit
     timeout(limit, answered).await.map_err(|_| {
         let (peers, id) = (client.peers().join(","), client.member_id());
         Error::Retry(format!(
-            "metasrv at {peers} did not accept node {id} within {limit:?}. Check that it runs, and that no other process \
-             has this id: `metactl --metasrv {peers} node list`"
+            "metasrv at {peers} did not accept datanode {id} within {limit:?}. Check that metasrv is \
+             running, and that no other process uses this id: `metactl --metasrv {peers} node list`"
         ))
     })?
 }
@@ -372,7 +375,7 @@ fn into_result(end: TaskEnd) -> Result<()> {
     match end {
         TaskEnd::Stopped => Ok(()),
         TaskEnd::Superseded(why) => {
-            Err(Error::Failed(format!("another process has taken this node's id: {why}")))
+            Err(Error::Failed(format!("another process has taken this datanode's id: {why}")))
         }
         TaskEnd::Failed(why) => Err(Error::Failed(format!("the heartbeat task failed: {why}"))),
     }

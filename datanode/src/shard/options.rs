@@ -75,7 +75,9 @@ impl NodeOptions {
             ("probe_interval", self.probe_interval.unwrap_or(MAX_TIMEOUT)),
         ];
         if let Some((name, value)) = durations.iter().find(|(_, it)| it.is_zero() || *it > MAX_TIMEOUT) {
-            return Err(Error::Failed(format!("{name} must be above zero and at most a day, not {value:?}")));
+            return Err(Error::Failed(format!(
+                "{name} must be greater than zero and at most a day, not {value:?}"
+            )));
         }
         if !(Duration::from_millis(10)..=Duration::from_secs(600)).contains(&self.follow_interval) {
             return Err(Error::failed("follow_interval must be between 10 ms and 10 minutes"));

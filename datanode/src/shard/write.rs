@@ -94,7 +94,9 @@ impl<S: Shard> Shared<S> {
                 (id, Some(region)) => {
                     let slot = Arc::clone(&region.queue).try_acquire_owned().map_err(|_| {
                         let limit = self.server.options.max_queued_writes;
-                        Error::Retry(format!("{limit} writes are queued for region {id}"))
+                        Error::Retry(format!(
+                            "{limit} writes are already queued for region {id}; retry later"
+                        ))
                     })?;
                     let turn = self.lock_region(&region).await?;
                     let guard = self.admit(id, key, wait_until).await?;
@@ -127,7 +129,7 @@ impl<S: Shard> Shared<S> {
         let (change, output) = catch_panic("the write", async { work(turn).await }).await?;
         if let Some((log, change)) = log.filter(|_| is_tailed).zip(change.as_ref()) {
             let encoded = S::CODEC.encode(change).inspect_err(|error| {
-                tracing::warn!(region = %region.claim.region, %error, "a change is not logged, so followers load again");
+                tracing::warn!(region = %region.claim.region, %error, "could not log a change, so followers will reload the region");
             });
             log.append(&mut tx, encoded.ok());
         }

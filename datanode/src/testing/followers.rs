@@ -36,16 +36,16 @@ impl NodeFollowers {
 impl Leader {
     pub fn add_follower(&mut self, id: RegionId, node: NodeId) -> Result<(), String> {
         let found = self.nodes.get(&node).ok_or(format!("start datanode {node} first"))?;
-        let region = self.regions.get_mut(&id).ok_or(format!("there is no region {id}"))?;
+        let region = self.regions.get_mut(&id).ok_or(format!("region {id} does not exist"))?;
         if !found.followers.is_supported {
             return Err(format!("the region server of datanode {node} must offer `Following`"));
         }
         if region.led.node == node {
-            return Err(format!("datanode {node} leads region {id}; choose another one"));
+            return Err(format!("datanode {node} is the writer of region {id}; choose another datanode"));
         }
         if !region.storage.is_empty() && region.storage != found.storage.id {
             return Err(format!(
-                "datanode {node} must have the storage of region {id}, {:?}",
+                "datanode {node} must use the storage of region {id}, which is {:?}",
                 region.storage
             ));
         }

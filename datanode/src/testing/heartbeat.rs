@@ -228,7 +228,8 @@ impl Leader {
         }
         for outcome @ RegionOutcome { region_id, error, storage_epoch, .. } in &reply.outcomes {
             if !error.is_empty() {
-                self.last_error = Some(format!("datanode {id} said of region {region_id}: {error}"));
+                self.last_error =
+                    Some(format!("datanode {id} reported an error for region {region_id}: {error}"));
                 self.raise_above(id, RegionId(*region_id), Epoch(*storage_epoch));
             }
             if let Some(moving) = self.migrations.get_mut(&RegionId(*region_id)) {
@@ -267,7 +268,7 @@ impl Leader {
         }
         let is_stuck =
             !has_ended && self.regions.values().any(|it| it.led.node == id && self.successor(it).is_none());
-        Ok(if is_stuck { "no other datanode can take them" } else { "" }.to_owned())
+        Ok(if is_stuck { "no other datanode can take the regions" } else { "" }.to_owned())
     }
 
     /// Returns the description of a region for use in an instruction.

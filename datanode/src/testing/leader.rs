@@ -193,7 +193,7 @@ impl Leader {
     pub fn create_keyspace(&mut self, request: CreateKeyspaceRequest) -> Result<Vec<RegionId>, String> {
         let CreateKeyspaceRequest { name, hashed, regions, bounds, .. } = request;
         if self.keyspaces.contains_key(&name) {
-            return Err(format!("keyspace {name} exists already"));
+            return Err(format!("keyspace {name} already exists"));
         }
         let bounds = match (hashed, regions) {
             (false, _) => keyspace::check_bounds(&bounds).map(|()| bounds),
@@ -233,7 +233,8 @@ impl Leader {
         };
         let created: Option<_> = ranges.into_iter().map(create).collect();
         created.ok_or(
-            "no datanode can take a region: start one first; for a keyspace, `takes_ranges` must return true"
+            "no datanode can take a region. Start a datanode first. For a keyspace, its `takes_ranges` \
+             must return true"
                 .to_owned(),
         )
     }
@@ -242,7 +243,10 @@ impl Leader {
         let (region, range) = self.idle_region(id)?;
         let at = range.place(at).into_owned();
         if !range.has(&at) || at == range.start {
-            return Err(format!("choose a key inside region {id}, and not its first"));
+            return Err(format!(
+                "choose a key inside region {id}, other than its first key. In a hash keyspace, the key's \
+                 hash must be inside the region"
+            ));
         }
         let led = RegionLeader { epoch: keyspace::split_epoch(region.led.epoch), ..region.led };
         let right = Some(KeyRange { start: at.clone(), ..range.clone() });

@@ -49,9 +49,9 @@ impl TestMigration {
 
 impl Leader {
     pub fn migrate(&mut self, id: RegionId, to: NodeId) -> Result<(), String> {
-        let region = self.regions.get(&id).ok_or(format!("there is no region {id}"))?;
+        let region = self.regions.get(&id).ok_or(format!("region {id} does not exist"))?;
         if self.migrations.contains_key(&id) {
-            return Err(format!("region {id} is moving already"));
+            return Err(format!("region {id} is already moving"));
         }
         let (from, epoch, candidates) = (region.led.node, region.led.epoch, self.candidates());
         let target =

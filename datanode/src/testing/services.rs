@@ -88,7 +88,7 @@ impl Shared {
             let found = leader
                 .keyspaces
                 .get(name)
-                .ok_or_else(|| Status::not_found(format!("there is no keyspace {name}")))?;
+                .ok_or_else(|| Status::not_found(format!("keyspace {name} does not exist")))?;
             let is_of_it =
                 |route: &wire::Route| route.range.as_ref().is_some_and(|it| it.keyspace_id == found.id);
             let mut routes: Vec<_> = leader.routes().filter(is_of_it).collect();

@@ -143,7 +143,14 @@ async fn a_failed_step_says_why() {
     servers[1].is_broken.store(true, Ordering::SeqCst);
     assert!(why(2).await.contains("the disk is gone"));
     assert_eq!(writers(&nodes, region), [true, false]);
-    assert!(TestMetasrv::start().create_regions(1).await.unwrap_err().to_string().contains("start one"));
+    assert!(
+        TestMetasrv::start()
+            .create_regions(1)
+            .await
+            .unwrap_err()
+            .to_string()
+            .contains("Start a datanode first")
+    );
 }
 
 #[tokio::test(start_paused = true)]

@@ -140,7 +140,7 @@ async fn a_write_that_does_not_end_is_said_so() {
     let guard = node.task.keeper().write_guard(REGION).unwrap();
     push(&stream, 1, 2, 1, downgrade(3, 5)).await;
     let outcome = outcome(&mut stream, 2).await;
-    assert!(outcome.error.contains("have not ended"), "{outcome:?}");
+    assert!(outcome.error.contains("did not finish"), "{outcome:?}");
     assert!(node.task.keeper().write_guard(REGION).is_err(), "it is stopped all the same");
     drop(guard);
     push(&stream, 1, 3, 1, downgrade(3, 5)).await;
@@ -163,7 +163,7 @@ async fn a_write_that_outlives_a_closing_is_waited_for() {
         }
         push(&stream, 1, first + 2, 1, downgrade(3, epoch)).await;
         let refused = outcome(&mut stream, first + 2).await;
-        assert!(refused.error.contains("have not ended"), "{refused:?}");
+        assert!(refused.error.contains("did not finish"), "{refused:?}");
         drop(guard);
         push(&stream, 1, first + 3, 1, downgrade(3, epoch)).await;
         expect_success(&mut stream, first + 3).await;

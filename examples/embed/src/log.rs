@@ -193,7 +193,7 @@ impl<S: State> Log<S> {
             if request.installation == 0 { self.owner.installation } else { request.installation };
         self.append(Owner { epoch, process, installation }, &[], Point::BeforeRaise, |owner| {
             if ![0, installation].contains(&owner.installation) {
-                let why = "the region belongs to another installation of metasrv: use another directory";
+                let why = "the region belongs to another metasrv installation. Use another directory";
                 return Err(io::Error::other(why).into());
             }
             let is_free = owner.epoch == epoch && [NO_PROCESS, process].contains(&owner.process);
@@ -215,7 +215,8 @@ impl<S: State> Log<S> {
         }
         let folder = self.folder.display();
         let why = format!(
-            "{folder} lacks entries: restore them, or move it away and run `metactl region accept-loss`"
+            "log entries are missing from {folder}. Restore them, or move the folder away and run `metactl \
+             region accept-loss`"
         );
         Err(io::Error::other(why).into())
     }
@@ -243,7 +244,7 @@ impl<S: State> Log<S> {
             sync(&self.folder)?;
             return Ok(self.apply(entry.as_bytes())?);
         }
-        Err(io::Error::other("other processes keep appending first").into())
+        Err(io::Error::other("could not append, because other processes keep appending first").into())
     }
 
     fn apply(&mut self, entry: &[u8]) -> io::Result<()> {
@@ -255,7 +256,9 @@ impl<S: State> Log<S> {
             Some(Owner { epoch, process, installation })
         };
         let owner = apply();
-        let damaged = || io::Error::other(format!("{} is damaged: restore it", self.next_path().display()));
+        let damaged = || {
+            io::Error::other(format!("{} is damaged. Restore it from a backup", self.next_path().display()))
+        };
         self.owner = owner.ok_or_else(damaged)?;
         self.entries += 1;
         Ok(())

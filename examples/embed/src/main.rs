@@ -58,7 +58,7 @@ impl Service {
                 let call = async |to: Route| {
                     let request = format!("at {} {line}", to.region_id);
                     let answer = tokio::time::timeout(ATTEMPT, ask(&to.node_addr, &request)).await;
-                    answer.map_err(|_| Status::unavailable(format!("{} did not answer", to.node_addr)))?
+                    answer.map_err(|_| Status::unavailable(format!("{} did not respond", to.node_addr)))?
                 };
                 Ok(router.call_idempotent(key.as_bytes(), LIMIT, call).await?)
             }
@@ -79,7 +79,9 @@ impl Service {
             // From the readiness probe: a rolling restart waits until the followers here have loaded.
             ["ready"] if self.warming_up.is_finished() => Ok("ok".to_owned()),
             ["ready"] => Err(Status::unavailable("followers are still loading")),
-            _ => Err(Status::invalid_argument("put KEY VALUE, or get KEY; a key has 1 to 120 bytes")),
+            _ => Err(Status::invalid_argument(
+                "expected `put KEY VALUE` or `get KEY`, with a key of 1 to 120 bytes",
+            )),
         }
     }
 
@@ -102,7 +104,7 @@ async fn ask(addr: &str, line: &str) -> Result<String, Status> {
     let mut stream = TcpStream::connect(addr).await.map_err(lost)?;
     stream.write_all(format!("{line}\n").as_bytes()).await.map_err(lost)?;
     let answer = BufReader::new(stream).lines().next_line().await.map_err(lost)?;
-    let answer = answer.ok_or_else(|| Status::unavailable("it hung up"))?;
+    let answer = answer.ok_or_else(|| Status::unavailable("the datanode closed the connection"))?;
     match answer.split_once(": ") {
         Some(("refused", why)) => Err(Status::failed_precondition(why)),
         Some(("error", why)) => Err(Status::unknown(why)),
@@ -121,7 +123,7 @@ async fn run(arguments: Vec<String>) -> Result<String, Box<dyn std::error::Error
             return ask(&addr, "ready").await.map_err(|status| status.message().into());
         }
         [id, addr, metasrv, directory] => (id.parse()?, addr, metasrv, PathBuf::from(directory)),
-        _ => return Err("type: embed ID ADDR METASRV DIRECTORY, or embed ask ADDR put KEY VALUE".into()),
+        _ => return Err("usage: embed ID ADDR METASRV DIRECTORY, or embed ask ADDR put KEY VALUE".into()),
     };
     let mut terminate = signal(SignalKind::terminate())?;
     let store = Arc::new(tokio::task::spawn_blocking(move || Store::new(&directory)).await??);

@@ -53,7 +53,7 @@ pub struct Store(pub Logs<Pairs>);
 impl Store {
     pub fn new(directory: &Path) -> io::Result<Store> {
         if directory.join("epochs").try_exists()? {
-            let why = "has data of an earlier version of this example: use an empty directory";
+            let why = "contains data from an earlier version of this example. Use an empty directory";
             return Err(io::Error::other(format!("{} {why}", directory.display())));
         }
         Logs::new(directory).map(Store)

@@ -104,7 +104,7 @@ async fn missing_data_is_never_served_as_an_empty_region() -> Outcome {
     std::fs::write(folder.join("2"), "2 7")?;
     assert!(open(4, false).await.unwrap_err().message.contains("regions/1/2 is damaged"));
     std::fs::remove_file(folder.join("2"))?;
-    assert!(open(4, false).await.unwrap_err().message.contains("lacks entries"));
+    assert!(open(4, false).await.unwrap_err().message.contains("log entries are missing"));
     std::fs::remove_dir_all(&folder)?;
     assert!(open(4, false).await.unwrap_err().message.contains("accept-loss"));
     open(4, true).await?;

@@ -15,8 +15,8 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use partitions::Partitions;
 
-const USAGE: &str = "type one of
-  queue node METASRV ID ADDR SHARED DATA    all nodes share the directory SHARED; DATA is this node's own
+const USAGE: &str = "usage:
+  queue node METASRV ID ADDR SHARED DATA    all nodes share the directory SHARED; DATA is private to this node
   queue create METASRV COUNT                prints the ids of the new partitions
   queue push METASRV PARTITION MESSAGE      prints the offset; a message is one line of up to 60,000 bytes
   queue read METASRV PARTITION              prints all messages";
@@ -103,7 +103,7 @@ async fn serve(listener: TcpListener, task: HeartbeatTask, partitions: Arc<Parti
     });
     tokio::select! {
         _ = terminate.recv() => Ok(task.shutdown(LIMIT).await?),
-        _ = serving => Err("no connections can be accepted".into()),
+        _ = serving => Err("the listener stopped accepting connections".into()),
         end = task.ended() => Err(format!("{end:?}").into()),
     }
 }
@@ -113,7 +113,8 @@ async fn answer(
     keeper: &RegionAliveKeeper,
     partitions: &Partitions,
 ) -> Result<String, Status> {
-    let malformed = || Status::invalid_argument("push PARTITION MESSAGE, or read PARTITION OFFSET");
+    let malformed =
+        || Status::invalid_argument("expected `push PARTITION MESSAGE` or `read PARTITION OFFSET`");
     let request = line(stream).await?;
     let [verb, region, rest] = request.splitn(3, ' ').collect::<Vec<_>>()[..] else {
         return Err(malformed());
@@ -151,5 +152,5 @@ async fn line(stream: &mut TcpStream) -> Result<String, Status> {
 }
 
 fn broken() -> Status {
-    Status::unavailable("the connection broke: read the partition to see whether the message is there")
+    Status::unavailable("the connection was lost. Read the partition to check whether the message was stored")
 }

@@ -27,7 +27,7 @@ impl Partitions {
         let is_old_log = |name: &str| name.strip_suffix(".log").is_some_and(|id| id.parse::<u64>().is_ok());
         let mut files = std::fs::read_dir(directory).into_iter().flatten().flatten();
         if files.any(|file| file.file_name().to_str().is_some_and(is_old_log)) {
-            let why = "has data of an earlier version of this example: use an empty directory";
+            let why = "contains data from an earlier version of this example. Use an empty directory";
             return Err(io::Error::other(format!("{} {why}", directory.display())));
         }
         Ok(Arc::new(Partitions(Logs::new(directory)?)))

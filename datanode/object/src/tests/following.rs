@@ -224,5 +224,5 @@ async fn a_late_promotion_notices_a_gap_in_the_log() {
     writer.crash();
     world.delete("db", newest).await;
     let refused = follower.try_open(&request(1, 2, range("", ""))).await.unwrap_err();
-    assert!(refused.message.contains("is gone"), "{refused}");
+    assert!(refused.message.contains(".sst is missing"), "{refused}");
 }

@@ -132,7 +132,7 @@ async fn the_sweep_frees_merged_and_dropped_regions() {
     a.regions.close(RegionId(2)).await.unwrap();
     assert_eq!(
         sweep(&a, &[1], Duration::ZERO, true).await.kept,
-        [(RegionId(2), "its merge has not finished")]
+        [(RegionId(2), "the region's merge has not finished")]
     );
     a.grant(1, 3).await;
     sleep(Duration::from_secs(3)).await;

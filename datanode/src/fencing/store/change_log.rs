@@ -18,7 +18,7 @@ struct Breach(&'static str, String);
 
 impl From<Error> for Breach {
     fn from(error: Error) -> Breach {
-        Breach("each call to the change log succeeds", format!("one failed: {error}"))
+        Breach("each call to the change log succeeds", format!("a call failed: {error}"))
     }
 }
 
@@ -127,7 +127,7 @@ impl<'a, St: TestedStore> Trial<'a, St> {
 
     async fn end(&self) -> Checked<LogPosition> {
         let end = self.head().await?.and_then(|head| head.end);
-        end.ok_or_else(|| Breach("a tailed log has an end", "it has none".to_owned()))
+        end.ok_or_else(|| Breach("a tailed log has an end", "the log has no end".to_owned()))
     }
 
     /// Returns the changes from `position` to the end, separated by spaces, or `None` if the log has a gap.
@@ -185,7 +185,7 @@ impl<'a, St: TestedStore> Trial<'a, St> {
         self.store.commit(open).await?;
         let Ok(Ok(Some(early))) = early else { return Ok(()) };
         let is_missed = self.changes_since(early).await?.is_some_and(|changes| changes.is_empty());
-        expect("no write is missed that began before the tailing", is_missed, false)
+        expect("the log misses no write that started before tailing began", is_missed, false)
     }
 
     async fn inheritance(&self) -> Checked {
@@ -237,7 +237,7 @@ impl<'a, St: TestedStore> Trial<'a, St> {
         self.follower.sweep().await?;
         let (tx, is_tailed) = self.writer.begin_logged(self.claim(1)).await?;
         self.store.commit(tx).await?;
-        expect("a sweep ends an expired tailing", is_tailed, false)?;
+        expect("a sweep stops tailing that has expired", is_tailed, false)?;
         expect("a log that is not tailed has no end", self.changes_since(start).await?, None)?;
         self.follower.tail(self.region, TAIL_TIME).await?;
         expect("the log breaks when it is tailed again", self.changes_since(start).await?, None)

@@ -147,7 +147,7 @@ impl InstructionExecutor {
     ) -> Result<FollowOutcome, RegionError> {
         let following = self.server.abilities().following;
         let following =
-            following.ok_or_else(|| RegionError::new("the region server has withdrawn `Following`"))?;
+            following.ok_or_else(|| RegionError::new("the region server no longer offers `Following`"))?;
         following.follow(follower.region, call.attempt.epoch, call.range.as_deref()).await
     }
 }

@@ -40,7 +40,7 @@ impl InstructionExecutor {
             return Ok(());
         }
         Err(RegionError {
-            message: format!("it follows the leader of epoch {followed}, so epoch {epoch} is outdated"),
+            message: format!("the follower is at epoch {followed}, so epoch {epoch} is outdated"),
             // Another process has opened the region under that epoch. After a restore, metasrv does not know.
             storage_epoch: writes.then_some(followed),
         })
@@ -74,7 +74,9 @@ impl InstructionExecutor {
         }
         let Some(OpenOptions { epoch, kind: OpenAs::Leader }) = held else { return Ok(()) };
         if epoch >= Epoch(target.epoch) {
-            return Err(RegionError::new(format!("this datanode leads it under epoch {epoch}")));
+            return Err(RegionError::new(format!(
+                "this datanode is the region's writer under epoch {epoch}"
+            )));
         }
         self.keeper.stop(RegionId(target.region_id), epoch);
         Ok(())

@@ -73,7 +73,7 @@ impl InstructionExecutor {
             self.end_writes_below(part.from, part.epoch).await?;
         }
         if request.loss_accepted {
-            tracing::warn!(%region, %epoch, "an operator has accepted that data of this region is lost");
+            tracing::warn!(%region, %epoch, "opening a region whose data loss an operator has accepted");
         }
         self.promote_follower(&mut request).await;
         let opened = self.open_beside_followers(&request).await;
@@ -119,7 +119,7 @@ impl InstructionExecutor {
         if let Err(error) =
             self.work_queues.submit(source, what, self.limiters.for_action(Action::Close), work)
         {
-            tracing::warn!(region = %source, %error, "the source of a take-over may still be open");
+            tracing::warn!(region = %source, %error, "could not close the source region of a split or merge");
         }
     }
 
@@ -129,7 +129,7 @@ impl InstructionExecutor {
                 Ok(()) => return,
                 Err(_) if attempt < CLOSE_ATTEMPTS => tokio::time::sleep(CLOSE_RETRY_DELAY).await,
                 Err(error) => {
-                    tracing::error!(%region, %error, "a region that is not served could not be closed")
+                    tracing::error!(%region, %error, "could not close a region that is no longer served")
                 }
             }
         }
@@ -150,7 +150,7 @@ impl InstructionExecutor {
             && !self.keeper.is_fenced()
         {
             return Err(RegionError::new(format!(
-                "writes to region {region} have not ended within {limit:?}"
+                "writes to region {region} did not finish within {limit:?}"
             )));
         }
         Ok(())
@@ -171,7 +171,7 @@ fn is_open_as(held: Option<OpenOptions>, wanted: OpenOptions) -> Result<bool, Re
     match held {
         Some(held) if held == wanted => Ok(true),
         Some(OpenOptions { epoch, kind }) if epoch == wanted.epoch => {
-            Err(RegionError::new(format!("it is open as a {kind:?} under the same epoch")))
+            Err(RegionError::new(format!("the region is already open as a {kind:?} under the same epoch")))
         }
         _ => Ok(false),
     }

@@ -69,7 +69,7 @@ impl RegionAliveKeeper {
         let mut why = why.into();
         let end = why.char_indices().map(|(at, _)| at).find(|at| *at > MAX_REASON_BYTES.saturating_sub(4));
         why.truncate(end.unwrap_or(why.len()));
-        tracing::error!(%region, %epoch, why, "this datanode gives the region up");
+        tracing::error!(%region, %epoch, why, "giving up a region so that metasrv can reassign it");
         self.health.note_region_failure();
         self.stop(region, epoch);
         // Read the deadline after the stop, so that no guard can have a later one.

@@ -92,7 +92,7 @@ impl RegionAliveKeeper {
                         tracing::warn!(%region, %epoch, "region is read-only until a lease is granted")
                     }
                     RegionRole::Downgrading => {
-                        tracing::info!(%region, %epoch, "region is read-only under this epoch for good")
+                        tracing::info!(%region, %epoch, "region is permanently read-only under this epoch")
                     }
                 }
                 self.note_change();

@@ -292,9 +292,9 @@ impl Follower {
             match reported {
                 Some((epoch, state)) => {
                     let problem = Some(copy.problem.as_str()).filter(|problem| !problem.is_empty());
-                    tracing::info!(%region, %epoch, state = state.name(), problem, "follower changed");
+                    tracing::info!(%region, %epoch, state = state.name(), problem, "follower state changed");
                 }
-                None => tracing::info!(%region, epoch = %copy.age.epoch(), "follower ended"),
+                None => tracing::info!(%region, epoch = %copy.age.epoch(), "follower closed"),
             }
         });
     }

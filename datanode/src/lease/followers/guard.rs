@@ -42,13 +42,13 @@ pub enum NotFollowing {
     #[error("this datanode does not follow region {0}")]
     NoFollower(RegionId),
     /// The storage does not fence, or its followers only warm a cache.
-    #[error("followers on this storage serve no reads; read region {0} at its leader")]
+    #[error("followers on this storage serve no reads. Send the read to the writer of region {0}")]
     ServesNoReads(RegionId),
     /// The copy has not been loaded yet, or is being loaded again.
     #[error("the follower of region {0} is still loading")]
     Loading(RegionId),
     /// The key is outside the region's range, for example after a split.
-    #[error("region {region} does not have this key under epoch {epoch}")]
+    #[error("region {region} does not contain this key under epoch {epoch}")]
     OtherRegion {
         /// Id of the region that the request named.
         region: RegionId,

@@ -67,7 +67,7 @@ async fn a_restarted_datanode_warms_up_with_its_copies() {
 async fn a_follower_that_cannot_be_added_names_the_reason() {
     let (metasrv, _tasks, servers) = cluster().await;
     servers[1].script().load_result = Err(RegionError::new("no space"));
-    for (node, reason) in [(1, "leads region 1"), (2, "no space"), (4, "start datanode 4")] {
+    for (node, reason) in [(1, "is the writer of region 1"), (2, "no space"), (4, "start datanode 4")] {
         let error = metasrv.add_follower(REGION, node).await.unwrap_err().to_string();
         assert!(error.contains(reason), "{error}");
     }
