@@ -326,7 +326,7 @@ async fn health_says_whether_a_datanode_serves() {
     let nobody = ask(&format!("127.0.0.1:{}", free_port()));
     assert_eq!(nobody.status.code(), Some(1));
     let said = String::from_utf8_lossy(&nobody.stderr);
-    assert!(said.contains("does the datanode run"), "{said}");
+    assert!(said.contains("connection refused. Check that the datanode is running"), "{said}");
 }
 
 /// Goal: a put that was allowed, and stood still until another node led its region, is acknowledged to nobody and found by

@@ -127,7 +127,11 @@ async fn each_mistake_at_the_start_names_its_cause_and_no_secret() {
         ("AWS_SECRET_ACCESS_KEY", String::new(), "AWS_SECRET_ACCESS_KEY is not"),
         ("DATANODE_STORAGE", "s3://no-such-bucket/x".to_owned(), "the bucket does not exist"),
         ("DATANODE_STORAGE_ENDPOINT", format!("http://127.0.0.1:{}", free_port()), "cannot be reached"),
-        ("DATANODE_STORAGE_ENDPOINT", format!("https://{}", server.addr()), "its scheme and port"),
+        (
+            "DATANODE_STORAGE_ENDPOINT",
+            format!("https://{}", server.addr()),
+            "the scheme and port of --storage-endpoint",
+        ),
         (
             "DATANODE_STORAGE_ENDPOINT",
             format!("http://127.0.0.1:{}", web.replicas[0].http_port),
@@ -141,8 +145,8 @@ async fn each_mistake_at_the_start_names_its_cause_and_no_secret() {
     }
     let usage = [
         ("--shared regions", "cannot be combined with --storage"),
-        ("--storage s3://key:hunter2@bucket/x", "takes no keys"),
-        ("--storage-endpoint http://127.0.0.1:1/?key=hunter2", "takes no keys"),
+        ("--storage s3://key:hunter2@bucket/x", "must not contain credentials"),
+        ("--storage-endpoint http://127.0.0.1:1/?key=hunter2", "must not contain credentials"),
         ("--cache 256", "at least 1MiB"),
         ("--commit-interval 1h", "at most 500ms"),
     ];

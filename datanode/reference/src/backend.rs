@@ -107,11 +107,11 @@ fn status(error: KeyValueError) -> Status {
         KeyValueError::BetweenLeaders => Status::unavailable(text),
         KeyValueError::Unknown => Status::unknown(text),
         KeyValueError::Full(_) | KeyValueError::NoRoomForCopy { .. } => {
-            tracing::warn!(error = text, "a put was refused");
+            tracing::warn!(error = text, "rejected a put");
             Status::resource_exhausted(text)
         }
         KeyValueError::Missing { .. } | KeyValueError::SourceMissing { .. } | KeyValueError::Storage(_) => {
-            tracing::error!(error = text, "the storage failed");
+            tracing::error!(error = text, "storage operation failed");
             Status::internal(text)
         }
     }

@@ -87,7 +87,7 @@ impl BucketSettings {
             .await
             .map_err(|error| unusable_message(&self.location, &error))?;
         let storage = regions.storage().map(|storage| storage.id);
-        tracing::info!(storage, location = %self.location, "the regions are in this storage");
+        tracing::info!(storage, location = %self.location, "opened the region storage");
         Ok(Arc::new(regions))
     }
 }
@@ -119,7 +119,7 @@ fn read_location(reader: &mut Reader) -> Option<Location> {
 
 fn status(error: Error) -> Status {
     if matches!(error, Error::Missing { .. } | Error::Invalid(_)) {
-        tracing::error!(%error, "the storage failed");
+        tracing::error!(%error, "storage operation failed");
     }
     error.into()
 }
@@ -159,7 +159,8 @@ impl Backend for ObjectRegions {
 
     async fn refresh(&self, _: RegionId, _: Epoch, _: Duration) -> Result<(), Status> {
         Err(Status::failed_precondition(
-            "another node leads the region, and on a bucket only the leader answers reads",
+            "another datanode is the region's writer, and followers on a bucket do not serve reads. Send \
+             the read to the writer",
         ))
     }
 

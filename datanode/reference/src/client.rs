@@ -1,36 +1,29 @@
 //! The command-line client: `datanode put`, `get`, `delete` and `scan`. A [`Router`] sends each request to
 //! the datanode that owns the key.
 
+mod connection;
+
+use std::cell::Cell;
 use std::io::{ErrorKind, Read as _, Write as _};
 use std::time::Duration;
 
 use clap::Args;
-use metasrv_client::{
-    CallError, ClientError, KeyRange, MetaClient, MetaClientConfig, Role, Route, Router, Served,
-    parse_address,
-};
+use metasrv_client::{CallError, ConnectionFault, KeyRange, Route, Router, Served};
 use metasrv_proto::admin::key_value_client::KeyValueClient;
 use metasrv_proto::admin::{DeleteRequest, GetRequest, KeyValuePair, PutRequest, ScanRequest, ScanResponse};
-use metasrv_settings::{address, value};
+use metasrv_proto::key_text::{format_hex, format_key};
+use metasrv_settings::shell::quote;
+use metasrv_settings::value;
 use metasrv_tls::{DeferredClose, Dialer};
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Status};
 
 use super::exit::{CommandFailure, EXIT_NOT_FOUND, EXIT_USAGE};
-use super::flags::{ClientFlags, METASRV_PORT, Reader};
+use super::flags::ClientFlags;
+use super::health::root_cause;
 use super::service::MAX_VALUE_BYTES;
-use super::tls::DatanodeTls;
 
-/// Address of the metasrv replica to use if `--metasrv` is not set.
-const LOCAL_REPLICA: &str = "127.0.0.1:3002";
-
-/// A key on the command line.
-#[derive(Clone, Default, Debug)]
-struct Key(Vec<u8>);
-
-fn parse_key(text: &str) -> Result<Key, String> {
-    value::key(text).map(Key)
-}
+pub(crate) use connection::Connection;
 
 fn parse_timeout(text: &str) -> Result<Duration, String> {
     let range = Duration::from_millis(1)..=Duration::from_secs(24 * 3_600);
@@ -44,7 +37,10 @@ struct KeyspaceFlags {
     /// Name of the keyspace
     #[arg(long, short, value_name = "NAME")]
     keyspace: String,
-    /// The time limit of each request, including its retries
+    /// Treat keys as literal text, even if they start with 0x
+    #[arg(long)]
+    text: bool,
+    /// Time limit of each request, including its retries
     #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = parse_timeout)]
     timeout: Duration,
     /// Connect to datanodes without TLS, even if metasrv requires it
@@ -54,12 +50,26 @@ struct KeyspaceFlags {
     flags: ClientFlags,
 }
 
+impl KeyspaceFlags {
+    /// Parses a key from the command line.
+    fn key(&self, text: &str) -> Result<Vec<u8>, CommandFailure> {
+        if self.text {
+            return Ok(text.as_bytes().to_vec());
+        }
+        value::key(text).map_err(|why| {
+            usage_error(&[format!(
+                "invalid key {}: {why}. To use it as literal text, add --text",
+                quote(text)
+            )])
+        })
+    }
+}
+
 /// The arguments of `datanode put`.
 #[derive(Args)]
 pub struct PutOptions {
     /// The key: text, or 0x and hexadecimal digits
-    #[arg(value_parser = parse_key)]
-    key: Key,
+    key: String,
     /// The value, stored verbatim; - reads it from standard input
     #[arg(allow_negative_numbers = true)]
     value: String,
@@ -71,12 +81,11 @@ pub struct PutOptions {
 #[derive(Args)]
 pub struct GetOptions {
     /// The key: text, or 0x and hexadecimal digits
-    #[arg(value_parser = parse_key)]
-    key: Key,
+    key: String,
     /// Print the value without a newline after it
     #[arg(long)]
     raw: bool,
-    /// Let a follower answer; its value may lack the writes of at most this much time [default: a strict read]
+    /// Allow a follower to serve the read, with data up to this old [default: a strict read]
     #[arg(long, value_name = "DURATION", value_parser = value::duration)]
     max_age: Option<Duration>,
     #[command(flatten)]
@@ -87,8 +96,7 @@ pub struct GetOptions {
 #[derive(Args)]
 pub struct DeleteOptions {
     /// The key: text, or 0x and hexadecimal digits
-    #[arg(value_parser = parse_key)]
-    key: Key,
+    key: String,
     #[command(flatten)]
     target: KeyspaceFlags,
 }
@@ -97,14 +105,14 @@ pub struct DeleteOptions {
 #[derive(Args)]
 pub struct ScanOptions {
     /// Start at this key
-    #[arg(long, value_name = "KEY", value_parser = parse_key)]
-    start: Option<Key>,
+    #[arg(long, value_name = "KEY")]
+    start: Option<String>,
     /// Stop before this key
-    #[arg(long, value_name = "KEY", value_parser = parse_key)]
-    end: Option<Key>,
+    #[arg(long, value_name = "KEY")]
+    end: Option<String>,
     /// Print only keys with this prefix
-    #[arg(long, value_name = "KEY", value_parser = parse_key)]
-    prefix: Option<Key>,
+    #[arg(long, value_name = "KEY")]
+    prefix: Option<String>,
     /// Stop after this many keys [default: all]
     #[arg(long, value_name = "N", value_parser = value::number::<usize>)]
     limit: Option<usize>,
@@ -127,24 +135,9 @@ pub(crate) fn print(bytes: &[u8]) -> Result<bool, CommandFailure> {
     }
 }
 
-/// Builds a client of metasrv from flags and `DATANODE_` variables.
-pub(crate) fn connect(flags: &ClientFlags) -> Result<MetaClient, CommandFailure> {
-    let mut reader = Reader::new(&flags.0, std::env::vars_os());
-    let replicas =
-        reader.get("metasrv", |text| address::each_to_connect_to(text, METASRV_PORT, parse_address));
-    let (cluster_id, secure) =
-        (reader.get("cluster-id", value::number), DatanodeTls::read(&mut reader, None));
-    if !reader.problems.is_empty() {
-        return Err(usage_error(&reader.problems));
-    }
-    let replicas = replicas.unwrap_or_else(|| vec![LOCAL_REPLICA.to_owned()]);
-    let mut config = MetaClientConfig::new(replicas, Role::Frontend, rand::random_range(1..=u64::MAX));
-    (config.cluster_id, config.tls) = (cluster_id.unwrap_or_default(), secure.client);
-    Ok(MetaClient::try_new(config).map_err(|error| error.to_string())?)
-}
-
 /// A client for one keyspace: its router, and the dialer for its datanodes.
 struct Keyspace {
+    metasrv: Connection,
     router: Router,
     dialer: Dialer,
     timeout: Duration,
@@ -152,50 +145,78 @@ struct Keyspace {
 
 impl Keyspace {
     async fn open(target: &KeyspaceFlags) -> Result<Keyspace, CommandFailure> {
-        let client = connect(&target.flags)?;
-        let router =
-            client.keyspace(&target.keyspace, target.timeout).await.map_err(|error| match error {
-                ClientError::NotFound(_) => {
-                    let name = &target.keyspace;
-                    CommandFailure {
-                        code: EXIT_NOT_FOUND,
-                        why: format!(
-                            "keyspace {name} does not exist. Create it: metactl keyspace create {name} --hash"
-                        ),
-                    }
-                }
-                ClientError::NobodyReachable { .. } => {
-                    format!("{error}. Set --metasrv to the address of a replica").into()
-                }
-                error => CommandFailure::from(error.to_string()),
-            })?;
-        let tls = client.config().tls.clone().filter(|_| !target.plain_datanodes);
-        Ok(Keyspace { router, dialer: Dialer::default().secured(tls), timeout: target.timeout })
+        let metasrv = Connection::new(&target.flags)?;
+        let router = metasrv.router(&target.keyspace, target.timeout).await?;
+        let tls = metasrv.client.config().tls.clone().filter(|_| !target.plain_datanodes);
+        Ok(Keyspace { metasrv, router, dialer: Dialer::default().secured(tls), timeout: target.timeout })
     }
 
-    /// Connects to the route's datanode. A connection failure is returned as a refusal, so that the router
-    /// retries: nothing was sent.
-    async fn datanode(&self, route: &Route) -> Result<KeyValueClient<Channel>, Status> {
-        let unreachable = |error: &dyn std::error::Error| {
-            let cause = std::iter::successors(Some(error), |error| (*error).source()).last().unwrap_or(error);
-            Status::failed_precondition(format!(
-                "datanode {} at {} cannot be reached: {cause}",
-                route.node_id, route.node_addr
-            ))
+    /// Connects to the route's datanode, and makes one call. A failure to connect is returned as a refusal, so
+    /// that the router retries: nothing was sent.
+    async fn call<T, F>(
+        &self,
+        route: &Route,
+        send: impl FnOnce(KeyValueClient<Channel>) -> F,
+    ) -> Result<T, Status>
+    where
+        F: Future<Output = Result<T, Status>>,
+    {
+        let connect = async {
+            let endpoint = Endpoint::from_shared(format!("{}://{}", self.dialer.scheme(), route.node_addr))?;
+            let endpoint = endpoint.connect_timeout(Duration::from_secs(2));
+            self.dialer.connected(&endpoint, &DeferredClose::default()).await
         };
-        let endpoint = Endpoint::from_shared(format!("{}://{}", self.dialer.scheme(), route.node_addr));
-        let endpoint = endpoint.map_err(|error| unreachable(&error))?.connect_timeout(Duration::from_secs(2));
-        let channel = self.dialer.connected(&endpoint, &DeferredClose::default()).await;
-        channel.map(KeyValueClient::new).map_err(|error| unreachable(&error))
+        let (code, symptom) = match connect.await {
+            Ok(channel) => match send(KeyValueClient::new(channel)).await {
+                // Only a status that the transport created has a source.
+                Err(status) if std::error::Error::source(&status).is_some() => {
+                    (status.code(), "the connection was lost during the request".to_owned())
+                }
+                result => return result,
+            },
+            Err(error) => (Code::FailedPrecondition, root_cause(&error)),
+        };
+        let datanode = format!("datanode {} at {} cannot be reached", route.node_id, route.node_addr);
+        Err(match ConnectionFault::probe(&self.dialer, &route.node_addr).await {
+            // The router does not retry this code.
+            Some(fault) if !fault.is_transient() => {
+                Status::invalid_argument(format!("{datanode}: {fault} ({})", self.advice(&fault)))
+            }
+            Some(fault) if code == Code::FailedPrecondition => {
+                Status::new(code, format!("{datanode}: {fault}"))
+            }
+            _ => Status::new(code, format!("{datanode}: {symptom}")),
+        })
     }
 
-    fn failure(&self, key: &[u8], error: &CallError) -> CommandFailure {
-        match self.router.locate(key) {
-            Some(route) if matches!(error, CallError::TimedOut { .. }) => {
-                format!("{error}. See: metactl why region {}", route.region_id).into()
+    /// Returns the cure for a misconfigured connection to a datanode.
+    fn advice(&self, fault: &ConnectionFault) -> &'static str {
+        match fault {
+            ConnectionFault::TlsUnsupported => "add --plain-datanodes",
+            ConnectionFault::TlsRequired if self.metasrv.client.config().tls.is_some() => {
+                "remove --plain-datanodes"
             }
-            _ => error.to_string().into(),
+            ConnectionFault::OtherProtocol(_) => "correct the datanode's --advertise-addr",
+            fault => fault.advice(),
         }
+    }
+
+    /// Describes a request that failed on `route`. If the region was unavailable, adds the cause and the cure.
+    async fn failure(&self, route: Option<Route>, error: &CallError) -> CommandFailure {
+        let is_unavailable = match error {
+            CallError::Failed(status) => {
+                matches!(status.code(), Code::DeadlineExceeded | Code::Unavailable | Code::Unknown)
+            }
+            _ => true,
+        };
+        let Some(Route { region_id, .. }) = route.filter(|_| is_unavailable) else {
+            return error.to_string().into();
+        };
+        let cure = self.metasrv.explain_region(region_id).await.unwrap_or_else(|| {
+            let command = self.metasrv.with_flags(&format!("metactl why region {region_id}"));
+            format!("To find the cause, run: {command}")
+        });
+        format!("{error}\n{cure}").into()
     }
 
     /// Routes a put or a delete. The request is not retried after an unknown outcome, because it could
@@ -205,10 +226,12 @@ impl Keyspace {
         F: Future<Output = Result<T, Status>>,
     {
         let Err(error) = self.router.call(key, self.timeout, send).await else { return Ok(()) };
-        let mut failure = self.failure(key, &error);
-        if matches!(error, CallError::Failed(status) if !matches!(status.code(), Code::ResourceExhausted | Code::InvalidArgument | Code::Unimplemented))
-        {
-            failure.why.push_str(". Check the key with `datanode get`");
+        let mut failure = self.failure(self.router.locate(key), &error).await;
+        let rejections = [Code::ResourceExhausted, Code::InvalidArgument, Code::Unimplemented];
+        if matches!(error, CallError::Failed(status) if !rejections.contains(&status.code())) {
+            let (name, key) = (quote(self.router.name()), quote(&format_key(key)));
+            let command = self.metasrv.with_flags(&format!("datanode get --keyspace {name} {key}"));
+            failure.why.push_str(&format!("\nThe write may have been applied. To check, run: {command}"));
         }
         Err(failure)
     }
@@ -216,53 +239,54 @@ impl Keyspace {
 
 /// Runs `datanode put`, which sets the value of a key.
 pub(crate) async fn put(options: PutOptions) -> Result<(), CommandFailure> {
-    let (Key(key), mut value) = (&options.key, options.value.into_bytes());
+    let (key, mut value) = (&options.target.key(&options.key)?, options.value.into_bytes());
     if value == b"-" {
         value.clear();
         let read = std::io::stdin().lock().take(MAX_VALUE_BYTES as u64 + 1).read_to_end(&mut value);
         read.map_err(|error| format!("cannot read standard input: {error}"))?;
     }
     if value.len() > MAX_VALUE_BYTES {
-        return Err(usage_error(&[format!("the value has more than {MAX_VALUE_BYTES} bytes")]));
+        return Err(usage_error(&[format!("the value is larger than the limit of {MAX_VALUE_BYTES} bytes")]));
     }
     let keyspace = Keyspace::open(&options.target).await?;
     let send = async |route: Route| {
         let request = PutRequest { region_id: route.region_id, key: key.clone(), value: value.clone() };
-        keyspace.datanode(&route).await?.put(request).await
+        keyspace.call(&route, |mut datanode| async move { datanode.put(request).await }).await
     };
     keyspace.write(key, send).await
 }
 
 /// Runs `datanode delete`, which removes a key.
 pub(crate) async fn delete(options: DeleteOptions) -> Result<(), CommandFailure> {
-    let (Key(key), keyspace) = (&options.key, Keyspace::open(&options.target).await?);
+    let (key, keyspace) = (&options.target.key(&options.key)?, Keyspace::open(&options.target).await?);
     let send = async |route: Route| {
-        keyspace
-            .datanode(&route)
-            .await?
-            .delete(DeleteRequest { region_id: route.region_id, key: key.clone() })
-            .await
+        let request = DeleteRequest { region_id: route.region_id, key: key.clone() };
+        keyspace.call(&route, |mut datanode| async move { datanode.delete(request).await }).await
     };
     keyspace.write(key, send).await
 }
 
 /// Prints the value of a key.
 pub(crate) async fn get(options: GetOptions) -> Result<(), CommandFailure> {
-    let (Key(key), keyspace) = (&options.key, Keyspace::open(&options.target).await?);
+    let (key, keyspace) = (&options.target.key(&options.key)?, Keyspace::open(&options.target).await?);
     let send = async |route: Route, max_age: Option<Duration>| {
         let max_age_ms = max_age.map(|age| u64::try_from(age.as_millis()).unwrap_or(u64::MAX));
         let request = GetRequest { region_id: route.region_id, key: key.clone(), max_age_ms };
-        keyspace.datanode(&route).await?.get(request).await
+        keyspace.call(&route, |mut datanode| async move { datanode.get(request).await }).await
     };
     let Keyspace { router, timeout, .. } = &keyspace;
     let answer = match options.max_age {
         Some(max_age) => router.read(key, max_age, *timeout, |route, age| send(route, Some(age))).await,
         None => router.call_idempotent(key, *timeout, |route| send(route, None)).await,
     };
-    let Some(mut value) = answer.map_err(|error| keyspace.failure(key, &error))?.into_inner().value else {
+    let response = match answer {
+        Ok(response) => response.into_inner(),
+        Err(error) => return Err(keyspace.failure(router.locate(key), &error).await),
+    };
+    let Some(mut value) = response.value else {
         return Err(CommandFailure {
             code: EXIT_NOT_FOUND,
-            why: format!("keyspace {} has no key {}", keyspace.router.name(), printable(key)),
+            why: format!("keyspace {} has no key {}", router.name(), quote(&format_key(key))),
         });
     };
     value.extend((!options.raw).then_some(b'\n'));
@@ -271,8 +295,8 @@ pub(crate) async fn get(options: GetOptions) -> Result<(), CommandFailure> {
 
 /// Prints one line for each pair. Splits and merges during the scan neither hide nor repeat a key.
 pub(crate) async fn scan(options: ScanOptions) -> Result<(), CommandFailure> {
+    let wanted = selected_keys(&options)?;
     let keyspace = Keyspace::open(&options.target).await?;
-    let wanted = selected_keys(&options);
     let Some(all) = keyspace.router.scan(b"", b"").rest().cloned() else { return Ok(()) };
     // A hash keyspace is not in key order, so scan all of it and filter the keys.
     let first = if all.hashed {
@@ -299,7 +323,7 @@ pub(crate) async fn scan(options: ScanOptions) -> Result<(), CommandFailure> {
         let mut lines = String::new();
         let is_wanted = |pair: &&KeyValuePair| range.has_key(&pair.key) && wanted.has(&pair.key);
         for pair in page.pairs.iter().filter(is_wanted).take(left) {
-            lines.push_str(&format!("{}\t{}\n", printable(&pair.key), printable(&pair.value)));
+            lines.push_str(&format_pair(&pair.key, &pair.value));
             left -= 1;
         }
         if !print(lines.as_bytes())? {
@@ -321,47 +345,94 @@ async fn read_page(
     cursor: &[u8],
     limit: u32,
 ) -> Result<Option<ScanResponse>, CommandFailure> {
+    let last_route = Cell::new(None);
     let send = async |route: Route, _| {
+        last_route.set(Some(route.clone()));
         let request =
             ScanRequest { region_id: route.region_id, start: cursor.to_vec(), limit, max_age_ms: None };
-        let page = keyspace.datanode(&route).await?.scan(request).await?.into_inner();
+        let page = keyspace.call(&route, |mut datanode| async move { datanode.scan(request).await });
+        let page = page.await?.into_inner();
         if !page.range.as_ref().is_some_and(|served| served.has(&range.start)) {
             return Err(Status::failed_precondition(format!("region {} was split", route.region_id)));
         }
         Ok(Served { found: page, end: Vec::new() })
     };
     let page = keyspace.router.scan(&range.start, &range.end).next(keyspace.timeout, send).await;
-    Ok(page.map_err(|error| error.to_string())?)
+    match page {
+        Ok(page) => Ok(page),
+        Err(error) => Err(keyspace.failure(last_route.take(), &error).await),
+    }
 }
 
 /// Returns the keys that `--start`, `--end` and `--prefix` select.
-fn selected_keys(options: &ScanOptions) -> KeyRange {
-    let [start, end, prefix] =
-        [&options.start, &options.end, &options.prefix].map(|key| key.clone().unwrap_or_default().0);
+fn selected_keys(options: &ScanOptions) -> Result<KeyRange, CommandFailure> {
+    let parse = |key: &Option<String>| options.target.key(key.as_deref().unwrap_or_default());
+    let (start, end, prefix) = (parse(&options.start)?, parse(&options.end)?, parse(&options.prefix)?);
     let mut after_prefix = prefix.clone();
     while after_prefix.pop_if(|byte| *byte == u8::MAX).is_some() {}
     after_prefix.last_mut().into_iter().for_each(|byte| *byte += 1);
     let end = [end, after_prefix].into_iter().filter(|bound| !bound.is_empty()).min().unwrap_or_default();
-    KeyRange { start: start.max(prefix), end, ..KeyRange::default() }
+    Ok(KeyRange { start: start.max(prefix), end, ..KeyRange::default() })
 }
 
-/// Formats bytes as text if they are printable, and in hexadecimal otherwise. The result parses back to the
-/// same key.
-fn printable(bytes: &[u8]) -> String {
-    match std::str::from_utf8(bytes) {
-        Ok(text) if !text.starts_with("0x") && !text.chars().any(char::is_control) => text.to_owned(),
-        _ => bytes.iter().fold("0x".to_owned(), |text, byte| text + &format!("{byte:02x}")),
-    }
+/// Formats one line of `datanode scan`. The value is hexadecimal if it would disturb the terminal, or could be
+/// mistaken for hexadecimal.
+fn format_pair(key: &[u8], value: &[u8]) -> String {
+    let reorders_text = |character| matches!(character, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
+    let value = match std::str::from_utf8(value) {
+        Ok(text)
+            if !text.starts_with("0x") && !text.chars().any(|it| it.is_control() || reorders_text(it)) =>
+        {
+            text.to_owned()
+        }
+        _ => format_hex(value),
+    };
+    format!("{}\t{value}\n", format_key(key))
 }
 
 #[cfg(test)]
 mod tests {
+    use clap::Parser as _;
+    use proptest::prelude::*;
+
     use super::*;
+    use crate::{Cli, Command};
+
+    /// Returns the key that `datanode get` reads from these arguments.
+    fn key_of_get(arguments: &[&str]) -> Result<Vec<u8>, String> {
+        let cli = Cli::try_parse_from([&["datanode", "get", "--keyspace", "users"], arguments].concat());
+        let Command::Get(options) = cli.map_err(|error| error.to_string())?.command else {
+            panic!("the command is not `get`")
+        };
+        options.target.key(&options.key).map_err(|failure| failure.why)
+    }
+
+    proptest! {
+        #[test]
+        fn every_key_that_scan_prints_can_be_given_to_get(
+            key in prop_oneof![
+                any::<Vec<u8>>(),
+                any::<String>().prop_map(String::into_bytes),
+                "(0x|-|--| )?[a-f0-9 ,'ü\t\n\u{202e}]{0,6}".prop_map(String::into_bytes),
+            ],
+            value in any::<Vec<u8>>(),
+        ) {
+            let line = format_pair(&key, &value);
+            prop_assert_eq!((line.lines().count(), line.matches('\t').count()), (1, 1));
+            prop_assert_eq!(key_of_get(&[line.split('\t').next().unwrap()]), Ok(key));
+        }
+    }
 
     #[test]
-    fn a_printed_key_can_be_typed_back() {
-        for key in [&b"ada"[..], b"", b"0x41", b"a\tb", &[0, 255], "größe".as_bytes()] {
-            assert_eq!(value::key(&printable(key)).unwrap(), key);
-        }
+    fn the_text_flag_makes_keys_literal() {
+        assert_eq!(key_of_get(&["0x41"]).unwrap(), b"A");
+        assert_eq!(key_of_get(&["0x41", "--text"]).unwrap(), b"0x41");
+        assert!(key_of_get(&["0xyz"]).unwrap_err().contains("--text"));
+    }
+
+    #[test]
+    fn a_value_is_text_unless_it_would_disturb_the_terminal() {
+        assert_eq!(format_pair(b"k", b"-5"), "k\t-5\n");
+        assert_eq!(format_pair(b"k", "a\u{202e}".as_bytes()), "k\t0x61e280ae\n");
     }
 }

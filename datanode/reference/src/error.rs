@@ -11,7 +11,10 @@ pub enum KeyValueError {
     #[error(transparent)]
     NotWritable(#[from] NotWritable),
     /// The region has been claimed under another epoch, or by another node. Nothing was written.
-    #[error("the region's storage is at epoch {stored}, which is not {offered} of this node")]
+    #[error(
+        "the region has a newer writer: its storage is at epoch {stored}, but this datanode has epoch \
+         {offered}"
+    )]
     Fenced {
         /// Newest epoch claimed in the storage.
         stored: Epoch,
@@ -19,21 +22,23 @@ pub enum KeyValueError {
         offered: Epoch,
     },
     /// The lease ended, or the epoch could not be confirmed, during the write. The outcome is unknown.
-    #[error("the right to write ended while the storage was at work: whether it was written is unknown")]
+    #[error("the write may or may not be stored: the lease expired or the epoch changed during the write")]
     Unknown,
     /// Another node has claimed the region but not sealed its segment, so the region's content is not final
     /// yet.
-    #[error("another node is about to lead the region: read it there, or here again in a moment")]
+    #[error("another datanode is taking over the region. Refresh the route and retry")]
     BetweenLeaders,
     /// The disk is full. Nothing was written.
     #[error(
-        "the disk of the region's storage is full: nothing was written. Free some space, and the region takes puts again ({0})"
+        "the disk of the region's storage is full, so nothing was written ({0}). Free some space, and \
+         writes resume automatically"
     )]
     Full(String),
     /// The region has had a leader before, and some of its data is missing or damaged.
     #[error(
-        "files of region {region} are missing or damaged: {why}. Restore {folder} from a backup, and the region opens by itself; or go on \
-         with what is left of it: metactl region accept-loss {region}"
+        "files of region {region} are missing or damaged: {why}. Restore {folder} from a backup, and the \
+         region reopens automatically. To continue without the lost data, run: metactl region accept-loss \
+         {region} --reason 'files lost'"
     )]
     Missing {
         /// Id of the damaged region.
@@ -45,8 +50,9 @@ pub enum KeyValueError {
     },
     /// The region cannot finish a split or merge, because files of the source are missing.
     #[error(
-        "region {region} takes over keys of region {from}, whose files are missing or damaged: {why}. Restore {folder} from a backup, and \
-         the region opens by itself; or go on with what is left: metactl region accept-loss {region}"
+        "region {region} takes over keys of region {from}, whose files are missing or damaged: {why}. \
+         Restore {folder} from a backup, and the region reopens automatically. To continue without the \
+         lost data, run: metactl region accept-loss {region} --reason 'files lost'"
     )]
     SourceMissing {
         /// Id of the region that takes over the keys.
@@ -76,7 +82,7 @@ pub enum KeyValueError {
         path: String,
     },
     /// An I/O operation on the region's files failed.
-    #[error("the region's files: {0}")]
+    #[error("cannot access the region's files: {0}")]
     Storage(String),
 }
 

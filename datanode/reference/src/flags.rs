@@ -12,118 +12,144 @@ pub const METASRV_PORT: u16 = 3002;
 
 /// The settings of `datanode run`.
 const SETTINGS: &[Setting] = &[
-    setting("node-id", "N", None, "Id of this node, unique among the datanodes of its cluster [required]"),
+    setting("node-id", "N", None, "Id of this datanode, unique in its cluster [required]"),
     setting(
         "metasrv",
         "HOST:PORT,…",
         None,
-        "Replicas of metasrv; some of them suffice [required by run; elsewhere 127.0.0.1:3002 by default]",
+        "Addresses of metasrv replicas; a subset is enough. Required by `run`. Other commands fall back to \
+         METACTL_METASRV, then to 127.0.0.1:3002",
     ),
-    setting("grpc-addr", "IP:PORT", Some("127.0.0.1:4001"), "Where to listen for gRPC"),
-    setting("advertise-addr", "HOST:PORT", None, "How others reach the gRPC address [default: grpc-addr]"),
-    setting("data", "DIR", None, "This node's own directory; one process at a time [required]"),
+    setting("grpc-addr", "IP:PORT", Some("127.0.0.1:4001"), "Address to listen on for gRPC"),
+    setting(
+        "advertise-addr",
+        "HOST:PORT",
+        None,
+        "Address at which clients and metasrv reach this datanode [default: the value of --grpc-addr]",
+    ),
+    setting(
+        "data",
+        "DIR",
+        None,
+        "Private directory of this datanode; only one process may use it at a time [required]",
+    ),
     setting(
         "shared",
         "DIR",
         None,
-        "Where the regions are, for all datanodes that may host them [default: DATA/regions]",
+        "Directory that stores the regions, shared by all datanodes that may host them [default: \
+         DATA/regions]",
     ),
     setting(
         "storage",
         "URL",
         None,
-        "Keep the regions on a bucket instead: s3://BUCKET/PREFIX, with keys from the AWS_ variables; file:///DIR for trials",
+        "Store the regions in a bucket: s3://BUCKET/PREFIX, with credentials from the AWS_ variables, or \
+         file:///DIR for experiments",
     ),
-    setting("storage-endpoint", "URL", None, "The S3 server, if it is not AWS [default: AWS_ENDPOINT_URL]"),
+    setting(
+        "storage-endpoint",
+        "URL",
+        None,
+        "URL of the S3 server, if it is not AWS [default: AWS_ENDPOINT_URL]",
+    ),
     setting("storage-region", "NAME", None, "The bucket's region [default: AWS_REGION, or us-east-1]"),
     setting(
         "commit-interval",
         "DURATION",
         Some("100ms"),
-        "With --storage: the average time between two log writes of a busy region",
+        "With --storage: average time between two log writes of a busy region",
     ),
-    setting("cache", "SIZE", Some("256MiB"), "With --storage: the block cache of all regions"),
-    setting("write-buffer", "SIZE", Some("256MiB"), "With --storage: the memory for writes of all regions"),
+    setting(
+        "cache",
+        "SIZE",
+        Some("256MiB"),
+        "With --storage: size of the block cache that all regions share",
+    ),
+    setting(
+        "write-buffer",
+        "SIZE",
+        Some("256MiB"),
+        "With --storage: size of the write buffer that all regions share",
+    ),
     setting(
         "gc-delay",
         "DURATION",
         Some("15m"),
-        "With --storage: how long replaced objects stay; the same on all datanodes",
+        "With --storage: time before replaced objects are deleted; use the same value on all datanodes",
     ),
-    setting("zone", "NAME", None, "Zone of this node, for placement"),
-    setting("host", "NAME", None, "Machine of this node, for placement [default: the host name]"),
-    setting("weight", "N", Some("1"), "Capacity relative to the other nodes"),
-    setting("max-regions", "N", Some("0"), "Most regions that metasrv places on this node; 0 means no limit"),
+    setting("zone", "NAME", None, "Zone of this datanode, for placement"),
+    setting("host", "NAME", None, "Machine of this datanode, for placement [default: the host name]"),
+    setting("weight", "N", Some("1"), "Capacity relative to the other datanodes"),
+    setting("max-regions", "N", Some("0"), "Maximum number of regions on this datanode; 0 means no limit"),
     setting("keyspaces", "NAME,…", None, "Serve only the regions of these keyspaces [default: all regions]"),
     setting(
         "follow-interval",
         "DURATION",
         None,
-        "Time between two reads of a follower, from 10ms to 10m [default: 1s; with --storage 30s]",
+        "Time between two storage reads of a follower, from 10ms to 10m [default: 1s; with --storage 30s]",
     ),
     setting(
         "warm-up-limit",
         "DURATION",
         Some("10m"),
-        "After this time `datanode health --ready` no longer waits for followers to load",
+        "Maximum time for which `datanode health --ready` waits for followers to load",
     ),
-    setting("write-intervals", "FILE", None, "Note every acknowledged write in this file, for tests"),
+    setting("write-intervals", "FILE", None, "Record every acknowledged write in this file, for tests"),
     setting(
         "shutdown-timeout",
         "DURATION",
         Some("8s"),
-        "After SIGTERM its regions move to other datanodes first, for so long at most; 0s: it ends at once",
+        "Maximum time to move regions to other datanodes after SIGTERM; 0s exits immediately",
     ),
     setting(
         "supervised",
         "",
         None,
-        "Run under a small parent that certifies this process's end to metasrv and starts it again",
+        "Run under a supervisor process, which reports a crash to metasrv and restarts the datanode",
     ),
-    setting(
-        "tls-ca",
-        "FILE",
-        None,
-        "Authorities of metasrv's certificates (PEM): connections to it are TLS then",
-    ),
+    setting("tls-ca", "FILE", None, "CA certificates for verifying metasrv (PEM); enables TLS"),
     setting(
         "tls-certificate",
         "FILE",
         None,
-        "This node's certificate, which names its id (PEM); its own port takes TLS then",
+        "Certificate to present (PEM). For `run`, it must name the datanode's id, and enables TLS on the \
+         datanode's port",
     ),
     setting("tls-key", "FILE", None, "The certificate's private key (PEM)"),
     setting(
         "tls-clients",
-        "WHO",
+        "MODE",
         Some("required"),
-        "Who may connect to this node's own port, where it has a certificate: who has one too; everybody who speaks TLS; everybody, \
-         without TLS [possible values: required, none, off]",
+        "TLS on the datanode's port, if it has a certificate: `required` demands a client certificate, \
+         `none` accepts any TLS client, and `off` disables TLS \
+         [possible values: required, none, off]",
     ),
     setting(
         "renewal-lane",
         "auto|off",
         Some("auto"),
-        "Whether leases are also renewed by UDP, on the number of metasrv's gRPC port",
+        "Also renew leases over UDP, on the same port number as metasrv's gRPC port",
     ),
-    setting("cluster-id", "N", Some("0"), "Namespace of node ids"),
+    setting("cluster-id", "N", Some("0"), "Id of the cluster; datanode ids are unique within a cluster"),
     setting(
         "heartbeat-interval",
         "DURATION",
         Some("1s"),
-        "Time between two heartbeats until metasrv dictates another one",
+        "Time between heartbeats, until metasrv sets its own interval",
     ),
     setting(
         "log-level",
         "LEVEL",
         Some("info"),
-        "off, error, warn, info, debug, trace; by module: warn,datanode=debug",
+        "Log filter: off, error, warn, info, debug or trace, optionally by module, as in warn,datanode=debug",
     ),
+    setting("log-format", "text|json", Some("text"), "Format of the log: text, or one JSON object per line"),
     setting(
         "otlp-endpoint",
         "URL",
         None,
-        "Export spans to this collector, by OTLP over gRPC; in builds that can (cargo feature otlp)",
+        "Export spans to this collector with OTLP over gRPC; needs a build with the cargo feature otlp",
     ),
 ];
 
@@ -221,6 +247,19 @@ impl Reader {
         let said = |problems: &[Problem]| problems.iter().map(Problem::to_string).collect::<Vec<_>>();
         let warnings = [said(&environment.misspelt), said(&environment.ignored)].concat();
         Reader { settings, problems: said(&environment.unreadable), warnings }
+    }
+
+    /// Takes the settings `names` from their `METACTL_` variables, unless one of them is already set.
+    pub fn fall_back_to_metactl(&mut self, names: &[&str]) {
+        if names.iter().any(|name| self.settings.text(name).is_some()) {
+            return;
+        }
+        let metactl = Program { prefix: "METACTL", ..PROGRAM };
+        let is_wanted = |variable: &OsString| names.iter().any(|name| *variable == *metactl.variable(name));
+        let environment =
+            Environment::read(&metactl, std::env::vars_os().filter(|(name, _)| is_wanted(name)));
+        self.settings.overlay(&metactl, &environment, &BTreeMap::new());
+        self.problems.extend(environment.unreadable.iter().map(Problem::to_string));
     }
 
     /// Parses a setting's value or default with `read`. Returns `None` if there is neither, or after

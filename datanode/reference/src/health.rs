@@ -12,6 +12,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
 use clap::Args;
+use metasrv_client::ConnectionFault;
 use metasrv_proto::admin::key_value_client::KeyValueClient;
 use metasrv_proto::admin::{DatanodeStatusRequest, DatanodeStatusResponse};
 use metasrv_settings::{address, value};
@@ -28,17 +29,17 @@ use super::tls::DatanodeTls;
 /// The flags of `datanode health`.
 #[derive(Args)]
 pub struct HealthOptions {
-    /// How long to wait for the response
+    /// Time to wait for the response
     #[arg(long, value_name = "DURATION", default_value = "2s", value_parser = value::duration)]
     timeout: Duration,
-    /// Also print how many regions and followers are open, and which regions take writes without a lease
+    /// Also print how many regions and followers are open, and which regions accept writes without a lease
     /// because metasrv is unreachable
     #[arg(long, short)]
     verbose: bool,
     /// Succeed even during an outage of the storage, for a probe that restarts the datanode
     #[arg(long)]
     live: bool,
-    /// Also fail while the followers that the datanode got at its start are loading, for a probe that paces a
+    /// Also fail while the followers assigned at startup are still loading, for a probe that paces a
     /// rolling restart
     #[arg(long)]
     ready: bool,
@@ -53,7 +54,6 @@ pub struct HealthOptions {
 pub async fn probe(options: &HealthOptions) -> Result<String, String> {
     let (grpc_addr, dialer) = read_target(options)?;
     let addr = local_address(grpc_addr);
-    let because = |why: String| format!("{addr}: {why}; does the datanode run, and is this its --grpc-addr?");
     let answer = async {
         let endpoint = Endpoint::from_shared(format!("{}://{addr}", dialer.scheme()));
         let endpoint = endpoint.map_err(|error| error.to_string())?;
@@ -73,7 +73,7 @@ pub async fn probe(options: &HealthOptions) -> Result<String, String> {
             Err(status) if !options.verbose && (!options.ready || status.code() == Code::Unimplemented) => {
                 Ok((health, DatanodeStatusResponse::default()))
             }
-            Err(status) => Err(format!("it does not say more: {}", status.message())),
+            Err(status) => Err(format!("the status request failed: {}", status.message())),
         }
     };
     match tokio::time::timeout(options.timeout, answer).await {
@@ -81,30 +81,46 @@ pub async fn probe(options: &HealthOptions) -> Result<String, String> {
             Err(format!("{addr} cannot read or write its regions: {}", status.storage_outage))
         }
         Ok(Ok((_, status))) if options.ready && status.warming_up => Err(format!(
-            "{addr} is warming up: {} of its {} followers are warm. It is ready once metasrv has assigned its followers and they have \
-             loaded, or after --warm-up-limit",
+            "{addr} is warming up: {} of {} followers loaded. The datanode is ready once metasrv has \
+             assigned its followers and they have loaded, or after --warm-up-limit",
             status.followers_warm, status.followers
         )),
         Ok(Ok((ServingStatus::Serving, status))) => {
             Ok(if options.verbose { describe(&status) } else { String::new() })
         }
-        Ok(Ok((other, _))) => Err(format!("{addr} answers {}", other.as_str_name())),
-        Ok(Err(why)) => Err(because(why)),
-        Err(_) => Err(because(format!("no answer within {}", humantime::format_duration(options.timeout)))),
+        Ok(Ok((other, _))) => Err(format!("{addr} reports the health status {}", other.as_str_name())),
+        Ok(Err(why)) => Err(explain_failure(&dialer, addr, &why).await),
+        Err(_) => Err(format!(
+            "{addr} did not respond within {}. Check whether the datanode is paused or overloaded",
+            humantime::format_duration(options.timeout)
+        )),
     }
+}
+
+/// Describes a failed health check. Prefers the cause that a probe finds to the transport error `why`.
+async fn explain_failure(dialer: &Dialer, addr: SocketAddr, why: &str) -> String {
+    let fault = ConnectionFault::probe(dialer, &addr.to_string()).await;
+    let cure = match &fault {
+        None | Some(ConnectionFault::Refused | ConnectionFault::OtherProtocol(_)) => {
+            "Check that the datanode is running, and that this is its --grpc-addr"
+        }
+        Some(_) => "Pass the same --advertise-addr and --tls- flags as to `datanode run`",
+    };
+    format!("{addr}: {}. {cure}", fault.map_or_else(|| why.to_owned(), |fault| fault.to_string()))
 }
 
 /// Formats the output of `--verbose`.
 fn describe(status: &DatanodeStatusResponse) -> String {
     let DatanodeStatusResponse { node_id, open_regions, writable_regions, .. } = status;
-    let mut text =
-        format!("node {node_id} serves {open_regions} regions, {writable_regions} of them writable\n");
+    let regions = counted(*open_regions, "region");
+    let mut text = format!("datanode {node_id} serves {regions}, {writable_regions} of them writable\n");
     if status.regions_past_lease > 0 {
         let named: Vec<String> = status.region_ids_past_lease.iter().map(u64::to_string).collect();
         let more = if status.regions_past_lease > count(&named) { " and more" } else { "" };
         text.push_str(&format!(
-            "{} are written to without a lease, because metasrv does not answer and their storage refuses older writers: {}{more}\n",
-            status.regions_past_lease,
+            "writing to {} without a lease, because metasrv is unreachable and the storage rejects older \
+             writers: {}{more}\n",
+            counted(status.regions_past_lease, "region"),
             named.join(", ")
         ));
     }
@@ -112,13 +128,19 @@ fn describe(status: &DatanodeStatusResponse) -> String {
     if *followers > 0 || *region_loads > 0 || status.warming_up {
         let warming = if status.warming_up { "; warming up" } else { "" };
         text.push_str(&format!(
-            "{followers} followers, {followers_warm} of them warm; {region_loads} region loads since the start{warming}\n"
+            "{}, {followers_warm} of them warm; {} since the start{warming}\n",
+            counted(*followers, "follower"),
+            counted(*region_loads, "region load")
         ));
     }
     if !status.storage_outage.is_empty() {
         text.push_str(&format!("{}\n", status.storage_outage));
     }
     text
+}
+
+fn counted(number: u64, noun: &str) -> String {
+    format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
 }
 
 fn count(named: &[String]) -> u64 {
@@ -150,7 +172,8 @@ fn local_address(addr: SocketAddr) -> SocketAddr {
     SocketAddr::new(ip, addr.port())
 }
 
-fn root_cause(error: &dyn std::error::Error) -> String {
+/// Returns the message of the innermost cause, such as "connection refused" instead of "transport error".
+pub fn root_cause(error: &dyn std::error::Error) -> String {
     let mut error = error;
     while let Some(source) = error.source() {
         error = source;

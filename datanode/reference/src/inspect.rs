@@ -23,7 +23,7 @@ use super::segment::{SegmentPart, Segments};
 /// The arguments of `datanode inspect`.
 #[derive(Args, Debug)]
 pub struct InspectOptions {
-    /// The directory that stores the regions
+    /// The directory that stores the regions: the --shared of `datanode run`
     #[arg(value_name = "DIR")]
     shared: PathBuf,
 }
@@ -41,7 +41,13 @@ impl InspectOptions {
 /// # Errors
 /// The files cannot be read, or are inconsistent. `out` keeps the lines written before the error.
 pub fn inspect(options: &InspectOptions, out: &mut impl Write) -> Result<()> {
-    let named = |error: Error| Error::new(error.kind(), format!("{}: {error}", options.shared.display()));
+    let named = |error: Error| {
+        let path = options.shared.display();
+        Error::new(
+            error.kind(),
+            format!("cannot read {path}: {error}. Pass the datanodes' --shared directory"),
+        )
+    };
     let mut regions = BTreeSet::new();
     let markers = std::fs::read_dir(options.shared.join(marker::FOLDER)).into_iter().flatten();
     for entry in std::fs::read_dir(&options.shared).map_err(named)?.chain(markers) {
@@ -73,14 +79,18 @@ fn inspect_region(shared: &Path, region: RegionId, out: &mut impl Write) -> Resu
         let check_node = |put: Put<'_>| foreign = foreign.or((put.node != node).then_some(put.node));
         let puts = segments.read_puts(&whole, begin, seal.position, check_node)?.count;
         if let Some(foreign) = foreign {
-            let why = format!("region {region}, epoch {epoch} of node {node}: a put of node {foreign}");
+            let why = format!(
+                "region {region}: the segment of epoch {epoch} belongs to datanode {node}, but contains a \
+                 put of datanode {foreign}"
+            );
             return Err(Error::new(ErrorKind::InvalidData, why));
         }
         let of_region = match counted.remove(&epoch) {
             None => None,
             Some(part) if part.position != position => {
                 let why = format!(
-                    "region {region}: epoch {epoch} begins after put {}, not {position}",
+                    "region {region}: the segment of epoch {epoch} starts after put {}, but should start \
+                     after put {position}",
                     part.position
                 );
                 return Err(Error::new(ErrorKind::InvalidData, why));
@@ -112,7 +122,9 @@ fn inspect_region(shared: &Path, region: RegionId, out: &mut impl Write) -> Resu
     match led.filter(is_missing) {
         None => Ok(()),
         Some(led) => {
-            let why = format!("region {region} was led under epoch {led}, and that segment is missing");
+            let why = format!(
+                "region {region} had a writer under epoch {led}, but the segment of that epoch is missing"
+            );
             Err(Error::new(ErrorKind::InvalidData, why))
         }
     }
@@ -179,6 +191,6 @@ mod tests {
 
         segment(&segments, 4, Some(seal(1, counted, 2)), &[(3, 3)]);
         let error = run_inspect(place.path()).1.unwrap_err().to_string();
-        assert!(error.contains("epoch 4 of node 4: a put of node 3"), "{error}");
+        assert!(error.contains("epoch 4 belongs to datanode 4, but contains a put of datanode 3"), "{error}");
     }
 }

@@ -47,6 +47,7 @@ use metasrv_client::MetaClient;
 use metasrv_proto::admin::key_value_server::KeyValueServer;
 use metasrv_proto::admin::key_value_stream_server::KeyValueStreamServer;
 use metasrv_proto::meta::NodeInfo;
+use metasrv_settings::build;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 use tonic_health::ServingStatus;
@@ -78,8 +79,9 @@ const SPARE_BLOCKING_THREADS: usize = 9;
 const THREAD_KEEP_ALIVE: Duration = Duration::from_secs(60);
 
 #[derive(Parser)]
-#[command(name = "datanode", version = metasrv_settings::build::version_with_commit())]
-#[command(about = "The reference datanode: regions that are key-value stores")]
+#[command(name = "datanode", version = build::version_with_commit())]
+#[command(about = "Run the reference datanode, a key-value store, or read and write its keys")]
+#[command(max_term_width = 100, after_help = "Example:\n  datanode put --keyspace users ada 1815")]
 #[command(subcommand_required = true, arg_required_else_help = true)]
 struct Cli {
     #[command(subcommand)]
@@ -88,25 +90,36 @@ struct Cli {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Run a datanode until SIGTERM or SIGINT
+    /// Run a datanode until it receives SIGTERM or SIGINT
+    #[command(
+        after_help = "Example:\n  datanode run --node-id 1 --metasrv 127.0.0.1:3002 --data d1 --shared regions"
+    )]
     Run(Box<Options>),
     /// Set the value of a key
+    #[command(after_help = "Example:\n  datanode put --keyspace users ada 1815")]
     Put(client::PutOptions),
-    /// Print the value of a key; exit code 4 if it has none
+    /// Print the value of a key. Exits with 4 if the key does not exist
+    #[command(after_help = "Example:\n  datanode get --keyspace users ada")]
     Get(client::GetOptions),
-    /// Remove a key
+    /// Delete a key
+    #[command(after_help = "Example:\n  datanode delete --keyspace users ada")]
     Delete(client::DeleteOptions),
     /// Print the keys and values of a keyspace
+    #[command(after_help = "Example:\n  datanode scan --keyspace users --prefix a --limit 10")]
     Scan(client::ScanOptions),
     /// Check a bucket, or free the space of dropped regions
     #[cfg(feature = "object")]
     #[command(subcommand)]
+    #[command(after_help = "Example:\n  datanode storage check --storage s3://my-bucket/regions")]
     Storage(bucket::StorageCommand),
-    /// Describe the files of all regions, and check that they are consistent
+    /// List the segment files of all regions as JSON, and check that they are consistent
+    #[command(after_help = "Example:\n  datanode inspect regions")]
     Inspect(InspectOptions),
-    /// Check whether the datanode on this machine is serving: exit code 0 or 1
+    /// Check whether the datanode on this machine is serving. Exits with 1 if it is not
+    #[command(after_help = "Example:\n  datanode health --grpc-addr 127.0.0.1:4001 --verbose")]
     Health(HealthOptions),
     /// Print a shell completion script
+    #[command(after_help = "Example:\n  datanode completions bash")]
     Completions {
         /// The shell to generate completions for
         shell: clap_complete::Shell,
@@ -202,10 +215,14 @@ pub fn main() -> ExitCode {
 /// Runs a command other than `run` on a single-threaded runtime.
 fn run_command(command: impl Future<Output = Result<(), CommandFailure>>) -> ExitCode {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    match runtime.map_err(|error| error.to_string().into()).and_then(|runtime| runtime.block_on(command)) {
+    match runtime.map_err(runtime_failure).and_then(|runtime| runtime.block_on(command)) {
         Ok(()) => ExitCode::SUCCESS,
         Err(CommandFailure { code, why }) => report_failure(code, &why),
     }
+}
+
+fn runtime_failure(error: std::io::Error) -> CommandFailure {
+    format!("cannot start the async runtime: {error}. Check the limits of threads and open files").into()
 }
 
 fn report_failure(code: u8, why: &str) -> ExitCode {
@@ -216,9 +233,9 @@ fn report_failure(code: u8, why: &str) -> ExitCode {
 fn run_supervisor(settings: Settings) -> Result<u8, CommandFailure> {
     // The supervisor only waits for its worker and calls metasrv, so one thread is enough.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let runtime = runtime.map_err(|error| error.to_string())?;
+    let runtime = runtime.map_err(runtime_failure)?;
     // The supervisor exports no spans, because the worker does all traced work.
-    logging::start(&settings.log_level, None)?;
+    logging::start(&settings.log_level, settings.log_format, None)?;
     // The worker receives every argument that follows `run`.
     let arguments = std::env::args_os().skip(2).collect();
     Ok(runtime.block_on(worker::supervise(settings, arguments))?)
@@ -236,10 +253,16 @@ fn run_datanode(settings: Settings, incarnation: Option<Incarnation>) -> Result<
         )
         .thread_keep_alive(THREAD_KEEP_ALIVE)
         .build();
-    let runtime = runtime.map_err(|error| error.to_string())?;
+    let runtime = runtime.map_err(runtime_failure)?;
     let exporting = {
         let _inside = runtime.enter();
-        let exporting = logging::start(&settings.log_level, settings.otlp.as_ref())?;
+        let exporting = logging::start(&settings.log_level, settings.log_format, settings.otlp.as_ref())?;
+        tracing::info!(
+            version = build::VERSION,
+            commit = build::commit(),
+            node_id = settings.client.member_id,
+            "starting the datanode"
+        );
         settings.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
         exporting
     };
@@ -254,12 +277,10 @@ fn run_datanode(settings: Settings, incarnation: Option<Incarnation>) -> Result<
 }
 
 async fn run(settings: Settings, incarnation: Option<Incarnation>) -> Result<(), CommandFailure> {
-    let mut terminate = signal(SignalKind::terminate()).map_err(|error| error.to_string())?;
-    let mut interrupt = signal(SignalKind::interrupt()).map_err(|error| error.to_string())?;
+    let handle = |kind| signal(kind).map_err(|error| format!("cannot install a signal handler: {error}"));
+    let (mut terminate, mut interrupt) = (handle(SignalKind::terminate())?, handle(SignalKind::interrupt())?);
     let directory = DataDirectory::open(&settings.data).map_err(|error| format!("--data: {error}"))?;
-    let listener = metasrv_tls::listen(settings.grpc_addr)
-        .await
-        .map_err(|error| format!("cannot listen on {} (--grpc-addr): {error}", settings.grpc_addr))?;
+    let listener = port::listen(settings.grpc_addr).await?;
 
     let node = settings.client.member_id;
     let mut client_config = settings.client.clone();
@@ -310,7 +331,7 @@ async fn run(settings: Settings, incarnation: Option<Incarnation>) -> Result<(),
             ended = task.ended() => break match ended {
                 TaskEnd::Stopped => Ok(()),
                 TaskEnd::Superseded(why) => {
-                    let why = format!("this process is superseded: {why}");
+                    let why = format!("this process was superseded by a newer process with the same --node-id: {why}");
                     Err(CommandFailure { code: EXIT_SUPERSEDED, why })
                 }
                 TaskEnd::Failed(why) => Err(why.into()),
@@ -327,10 +348,10 @@ async fn run(settings: Settings, incarnation: Option<Incarnation>) -> Result<(),
             let limit = settings.shutdown_timeout.saturating_sub(REQUEST_DRAIN_TIMEOUT);
             tracing::info!(
                 ?limit,
-                "ending: regions move to other datanodes; a second signal ends it at once"
+                "shutting down: moving regions to other datanodes; send a second signal to exit immediately"
             );
             if let Err(error) = task.shutdown(limit).await {
-                tracing::warn!(%error, "some regions have no writer until another datanode has opened them");
+                tracing::warn!(%error, "some regions will have no writer until another datanode opens them");
             }
         }
         close.send_replace(true);
@@ -388,13 +409,14 @@ fn open_storage(shared: Option<PathBuf>, directory: &DataDirectory) -> Result<St
         None => (directory.path().join("regions"), "--data"),
     };
     let storage = StorageDirectory::open(&path, directory)
-        .map_err(|error| format!("the storage of the regions, {} ({setting}): {error}", path.display()))?;
+        .map_err(|error| format!("cannot open the region storage {} ({setting}): {error}", path.display()))?;
     let id = storage.describe().id;
-    tracing::info!(storage = id, path = %path.display(), "the regions are in this storage");
+    tracing::info!(storage = id, path = %path.display(), "opened the region storage");
     if setting == "--data" {
         tracing::warn!(
-            "the regions are in this datanode's own directory, so they cannot move to another datanode, and have no writer while this \
-             one is away. Start every datanode with --shared DIR, a directory that all of them see, or with --storage s3://BUCKET/PREFIX"
+            "the regions are stored in this datanode's own directory, so they cannot move to another \
+             datanode, and have no writer while this datanode is down. Start every datanode with the same \
+             --shared DIR, or with --storage s3://BUCKET/PREFIX"
         );
     }
     Ok(storage)
@@ -414,7 +436,8 @@ async fn remember_installation(client: &MetaClient, directory: &DataDirectory) -
 fn describe_this_process() -> NodeInfo {
     let uname = rustix::system::uname();
     NodeInfo {
-        version: env!("CARGO_PKG_VERSION").to_owned(),
+        version: build::VERSION.to_owned(),
+        git_commit: build::commit().to_owned(),
         hostname: uname.nodename().to_string_lossy().into_owned(),
         start_time_ms: wall_clock_ms(),
         cpus: std::thread::available_parallelism().map_or(0, |cpus| u32::try_from(cpus.get()).unwrap_or(0)),
@@ -430,7 +453,7 @@ fn reflection_service() -> Result<
         .register_encoded_file_descriptor_set(metasrv_proto::DESCRIPTOR)
         .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
         .build_v1()
-        .map_err(|error| format!("our own descriptor does not decode: {error}"))
+        .map_err(|error| format!("cannot decode the built-in protobuf descriptor, which is a bug: {error}"))
 }
 
 #[cfg(test)]

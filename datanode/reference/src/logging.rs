@@ -7,19 +7,42 @@ use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
 use tracing_subscriber::{EnvFilter, Layer as _};
 
+/// The format of log lines.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum LogFormat {
+    /// Lines for people, with colours on a terminal.
+    Text,
+    /// One JSON object per line, with the same layout as in the log of a replica.
+    Json,
+}
+
+impl LogFormat {
+    /// Parses the value of `--log-format`.
+    pub fn parse(text: &str) -> Result<LogFormat, String> {
+        match metasrv_settings::value::word(text, &["text", "json"]) {
+            Some("json") => Ok(LogFormat::Json),
+            Some(_) => Ok(LogFormat::Text),
+            None => Err("must be text or json".to_owned()),
+        }
+    }
+}
+
 /// Installs the global subscriber. With `otlp`, this must run inside a runtime, and dropping the result
 /// flushes the remaining spans.
 ///
 /// # Errors
 /// The filter does not parse, or the collector's address is invalid.
-pub fn start(level: &str, otlp: Option<&Export>) -> Result<Option<Exporting>, String> {
+pub fn start(level: &str, format: LogFormat, otlp: Option<&Export>) -> Result<Option<Exporting>, String> {
     let filter = EnvFilter::try_new(with_quiet_engine(&metasrv_settings::without_libraries(level)))
         .map_err(|error| format!("--log-level: {error}"))?;
     let plain = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
-    let lines = tracing_subscriber::fmt::layer()
-        .with_writer(std::io::stderr)
-        .with_ansi(std::io::stderr().is_terminal() && !plain)
-        .with_filter(filter);
+    let layer = tracing_subscriber::fmt::layer().with_writer(std::io::stderr);
+    let lines = match format {
+        LogFormat::Text => {
+            layer.with_ansi(std::io::stderr().is_terminal() && !plain).with_filter(filter).boxed()
+        }
+        LogFormat::Json => layer.json().flatten_event(true).with_ansi(false).with_filter(filter).boxed(),
+    };
     let (spans, exporting) = match otlp {
         Some(to) => {
             let (layer, exporting) =
@@ -29,7 +52,7 @@ pub fn start(level: &str, otlp: Option<&Export>) -> Result<Option<Exporting>, St
         None => (None, None),
     };
     let started = tracing_subscriber::registry().with(lines).with(spans).try_init();
-    started.map_err(|error| format!("logging cannot be set up: {error}"))?;
+    started.map_err(|error| format!("cannot set up logging: {error}"))?;
     Ok(exporting)
 }
 

@@ -17,6 +17,7 @@ use metasrv_trace::export::Export;
 
 use super::bucket::BucketSettings;
 use super::flags::{Flags, METASRV_PORT, Reader};
+use super::logging::LogFormat;
 use super::tls::{CertificateSubject, DatanodeTls};
 
 /// Maximum length of a zone or host label that metasrv accepts.
@@ -82,6 +83,8 @@ pub struct Settings {
     pub heartbeat_interval: Duration,
     /// Log filter, such as `warn,datanode=debug`.
     pub log_level: String,
+    /// Format of log lines.
+    pub log_format: LogFormat,
     /// Collector that spans are exported to. `None` disables the export.
     pub otlp: Option<Export>,
     /// TLS settings of the gRPC port. `None` serves plaintext.
@@ -100,7 +103,7 @@ fn failpoint(argument: &str) -> Result<(), String> {
 
 fn node_id(text: &str) -> Result<u64, String> {
     match value::number(text)? {
-        0 => Err("0 is no id of a node".to_owned()),
+        0 => Err("must be at least 1, because datanode ids start at 1".to_owned()),
         id => Ok(id),
     }
 }
@@ -134,7 +137,7 @@ fn heartbeat_interval(text: &str) -> Result<Duration, String> {
 }
 
 fn path(text: &str) -> Result<PathBuf, String> {
-    Ok(PathBuf::from(text))
+    metasrv_settings::path::check_expanded(text).map(|()| PathBuf::from(text))
 }
 
 impl Options {
@@ -156,7 +159,8 @@ impl Options {
             reader.require("metasrv", |text| address::each_to_connect_to(text, METASRV_PORT, parse_address));
         let grpc_addr = reader.get("grpc-addr", |text| address::to_listen_on(text, DATANODE_PORT));
         let weight = reader.get("weight", |text| match value::number(text)? {
-            0 => Err("must be at least 1; cordon a node that is to get no regions".to_owned()),
+            0 => Err("must be at least 1. To keep new regions off a datanode, use `metactl node cordon`"
+                .to_owned()),
             weight => Ok(weight),
         });
         let max_regions = reader.get("max-regions", value::number);
@@ -166,39 +170,29 @@ impl Options {
         let shutdown_timeout = reader.get("shutdown-timeout", value::duration).unwrap_or_default();
         let advertise_addr = read_advertise_addr(&mut reader, grpc_addr);
         let (data, served) = (reader.require("data", path), reader.get("keyspaces", keyspaces));
+        let (shared, write_intervals) = (reader.get("shared", path), reader.get("write-intervals", path));
         let (zone, host) = (reader.get("zone", label), reader.get("host", label));
         let supervised = reader.get("supervised", value::boolean).unwrap_or(false);
         let renewal_lane = reader.get("renewal-lane", value::auto_or_off).unwrap_or(true);
         let cluster_id = reader.get("cluster-id", value::number);
         let log_level = reader.get("log-level", log_filter);
+        let log_format = reader.get("log-format", LogFormat::parse).unwrap_or(LogFormat::Text);
         let holder = CertificateSubject { cluster_id, node_id, host: advertise_addr.as_deref() };
         let secure = DatanodeTls::read(&mut reader, Some(&holder));
         let (bucket, otlp_endpoint) = (BucketSettings::read(&mut reader), reader.text("otlp-endpoint"));
         if otlp_endpoint.is_some() && !metasrv_trace::export::IS_BUILT_IN {
-            reader.report_problem("otlp-endpoint", "needs a build that can export: --features otlp");
+            reader.report_problem(
+                "otlp-endpoint",
+                "is not supported by this build. Rebuild the datanode with --features otlp",
+            );
         }
-        let given = (
-            node_id,
-            metasrv,
-            grpc_addr,
-            weight,
-            heartbeat_interval,
-            advertise_addr,
-            data,
-            cluster_id,
-            log_level,
-        );
-        let (
-            Some(node_id),
-            Some(metasrv),
-            Some(grpc_addr),
-            Some(weight),
-            Some(heartbeat_interval),
-            Some(advertise_addr),
-            Some(data),
-            Some(cluster_id),
-            Some(log_level),
-        ) = given
+        let (Some(node_id), Some(metasrv), Some(grpc_addr), Some(advertise_addr), Some(data)) =
+            (node_id, metasrv, grpc_addr, advertise_addr, data)
+        else {
+            return Err(reader.problems);
+        };
+        let (Some(weight), Some(heartbeat_interval), Some(cluster_id), Some(log_level)) =
+            (weight, heartbeat_interval, cluster_id, log_level)
         else {
             return Err(reader.problems);
         };
@@ -212,7 +206,7 @@ impl Options {
             grpc_addr,
             advertise_addr,
             data,
-            shared: reader.text("shared").map(PathBuf::from),
+            shared,
             bucket,
             zone: zone.unwrap_or_default(),
             host,
@@ -221,13 +215,14 @@ impl Options {
             keyspaces: served.unwrap_or_default(),
             follow_interval,
             warm_up_limit,
-            write_intervals: reader.text("write-intervals").map(PathBuf::from),
+            write_intervals,
             write_without_right: self.write_without_right,
             supervised,
             renewal_lane,
             shutdown_timeout,
             heartbeat_interval,
             log_level,
+            log_format,
             otlp: otlp_endpoint.map(|endpoint| Export {
                 endpoint,
                 service: "datanode",
@@ -249,7 +244,8 @@ fn read_advertise_addr(reader: &mut Reader, grpc_addr: Option<SocketAddr>) -> Op
         }),
         (None, Some(own)) if own.ip().is_unspecified() => {
             let rule = format!(
-                "must be set, because --grpc-addr {own} is every address, and no address that others can use"
+                "must be set, because --grpc-addr {own} is a wildcard address, which clients cannot \
+                 connect to"
             );
             reader.report_problem("advertise-addr", &rule);
             None
@@ -350,6 +346,26 @@ mod tests {
             problems.err().unwrap(),
             ["--weight = \"much\" (environment DATANODE_WEIGHT): must be a whole number"]
         );
+    }
+
+    #[test]
+    fn the_log_format_is_a_flag_and_a_variable() {
+        let required = ["--node-id", "1", "--metasrv", "a:1", "--data", "d"];
+        let format = |flags: &[&str], variables| {
+            check_with(&[&required[..], flags].concat(), variables).map(|settings| settings.log_format)
+        };
+        assert_eq!(format(&[], &[]), Ok(LogFormat::Text));
+        assert_eq!(format(&["--log-format", "json"], &[]), Ok(LogFormat::Json));
+        assert_eq!(format(&[], &[("DATANODE_LOG_FORMAT", "JSON")]), Ok(LogFormat::Json));
+        assert!(format(&["--log-format", "xml"], &[]).unwrap_err()[0].ends_with("must be text or json"));
+    }
+
+    #[test]
+    fn true_and_false_are_accepted_for_on_and_off() {
+        for flag in ["--tls-clients", "--renewal-lane", "--log-level"] {
+            assert!(check(&["--node-id", "1", "--metasrv", "a:1", flag, "false"]).is_ok(), "{flag}");
+        }
+        assert!(check(&["--node-id", "1", "--metasrv", "a:1", "--tls-clients", "true"]).is_ok());
     }
 
     #[test]

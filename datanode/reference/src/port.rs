@@ -1,5 +1,7 @@
 //! Serves the datanode's gRPC port, with or without TLS.
 
+use std::io::ErrorKind;
+use std::net::SocketAddr;
 use std::os::fd::RawFd;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -17,6 +19,22 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Minimum time between two log lines about running out of file descriptors.
 const EXHAUSTION_LOG_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Binds the gRPC port.
+///
+/// # Errors
+/// A message that explains why `addr` cannot be bound, and how to fix it.
+pub async fn listen(addr: SocketAddr) -> Result<TcpListener, String> {
+    metasrv_tls::listen(addr).await.map_err(|error| {
+        let cure = match error.kind() {
+            ErrorKind::AddrInUse => ". Stop the process that uses the port, or choose another port",
+            ErrorKind::AddrNotAvailable => ". Choose an address of this machine",
+            ErrorKind::PermissionDenied => ". Choose a port above 1023",
+            _ => "",
+        };
+        format!("cannot listen on {addr} (--grpc-addr): {error}{cure}")
+    })
+}
 
 /// Returns a gRPC server builder with the datanode's TCP and keepalive settings.
 pub fn builder() -> tonic::transport::Server {
@@ -47,13 +65,19 @@ pub fn serve(
 fn unserved_logger() -> UnservedCallback {
     let last = Mutex::new(None::<Instant>);
     Arc::new(move |unserved, peer, why| match unserved {
-        Unserved::Handshake(reason) => tracing::warn!(peer, reason, why, "refused by its certificate"),
-        Unserved::Silent => tracing::debug!(peer, why, "a connection is not served"),
+        Unserved::Handshake(reason) => {
+            tracing::warn!(peer, reason, why, "rejected a connection: the TLS handshake failed")
+        }
+        Unserved::Silent => tracing::debug!(peer, why, "closed a connection that sent no request"),
         Unserved::Exhausted => {
             let mut last = last.lock().unwrap_or_else(PoisonError::into_inner);
             if last.is_none_or(|last| last.elapsed() >= EXHAUSTION_LOG_INTERVAL) {
                 *last = Some(Instant::now());
-                tracing::error!(why, "no more connections can be accepted: raise the limit of open files");
+                tracing::error!(
+                    why,
+                    "cannot accept connections: out of file descriptors. Raise the limit with `ulimit -n` \
+                     or LimitNOFILE"
+                );
             }
         }
     })

@@ -48,7 +48,7 @@ impl KeyValueStream for PutStreams {
         tokio::spawn(async move {
             let answer = async |put| {
                 let sent = sender.send(Ok(outcome(&service, put).await)).await;
-                sent.map_err(|_| Status::cancelled("the client has gone"))
+                sent.map_err(|_| Status::cancelled("the client closed the stream"))
             };
             if let Err(status) = puts.try_for_each_concurrent(MAX_IN_FLIGHT_PUTS, answer).await {
                 // The send fails if the client has disconnected.

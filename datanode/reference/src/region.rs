@@ -225,8 +225,9 @@ impl RegionStore {
     /// Takeover step (c): seals the segment of `epoch`, and opens it for writing. The puts of step (b) become
     /// visible only now, because a newer claimant might not have counted them.
     fn start_writer(&self, log: &mut LogState, epoch: Epoch) -> Result<(), KeyValueError> {
-        let mut batch =
-            log.unsealed.take().ok_or_else(|| storage_error("they were not read before the seal"))?;
+        let mut batch = log.unsealed.take().ok_or_else(|| {
+            storage_error("the previous segments were not read before sealing, which is a bug")
+        })?;
         let (previous, counted) = batch.read.last().copied().unwrap_or_default();
         let (segment, end) = if previous == epoch {
             // Reuse the segment. The process that wrote it has exited, because this process holds the data
@@ -247,7 +248,7 @@ impl RegionStore {
             && previous != epoch
             && let Err(error) = self.segments.open_writable(previous, counted)
         {
-            tracing::warn!(region = %self.region, epoch = %previous, %error, "an unfinished copy stays on the disk");
+            tracing::warn!(region = %self.region, epoch = %previous, %error, "could not delete an unfinished copy");
         }
         self.apply_batch(log, batch);
         self.marker.record_epoch(epoch).map_err(storage_error)?;
@@ -451,12 +452,12 @@ impl RegionStore {
                     (*end, kept.position) = writer.confirmed;
                     kept.read = std::mem::take(&mut log.read);
                 }
-                format!("another leader has claimed epoch {newest}")
+                format!("another writer has claimed epoch {newest}")
             }
             Ok(_) => {
-                format!("the segment of epoch {epoch} is gone from {}", self.segments.folder().display())
+                format!("the segment of epoch {epoch} is missing from {}", self.segments.folder().display())
             }
-            Err(error) => format!("whether another leader came cannot be read: {error}"),
+            Err(error) => format!("cannot check for a newer writer: {error}"),
         };
         tracing::warn!(region = %self.region, %epoch, why, "a put could not be confirmed");
         // The next leader may not count the put, so forget it and refuse further writes under this epoch.
@@ -472,7 +473,7 @@ impl RegionStore {
         let failed = log.failed.as_ref().filter(|(failed, _)| *failed == epoch);
         failed
             .map(|(_, why)| why.clone())
-            .or_else(|| full.map(|_| format!("its disk is full since {DISK_FULL_TIMEOUT:?}")))
+            .or_else(|| full.map(|_| format!("the disk has been full for {DISK_FULL_TIMEOUT:?}")))
     }
 
     fn check_not_fenced(&self, epoch: Epoch) -> Result<(), KeyValueError> {
@@ -511,7 +512,7 @@ fn check_epoch(offered: Epoch, stored: Epoch) -> Result<(), KeyValueError> {
 fn check_not_failed(log: &LogState, epoch: Epoch) -> Result<(), KeyValueError> {
     match &log.failed {
         Some((failed, why)) if *failed == epoch => Err(storage_error(format!(
-            "an earlier write failed: the region is read-only until it gets another epoch ({why})"
+            "the region is read-only until it gets a new epoch, because an earlier write failed ({why})"
         ))),
         _ => Ok(()),
     }

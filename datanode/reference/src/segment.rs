@@ -82,7 +82,7 @@ pub fn open_readable(path: &Path) -> Result<File> {
     let flags = i32::try_from(OFlags::NONBLOCK.bits()).unwrap_or(0);
     let file = OpenOptions::new().read(true).custom_flags(flags).open(path);
     let file = file.map_err(|error| Error::new(error.kind(), format!("{}: {error}", path.display())))?;
-    if file.metadata()?.is_file() { Ok(file) } else { Err(damage_error(path, "it is no regular file")) }
+    if file.metadata()?.is_file() { Ok(file) } else { Err(damage_error(path, "not a regular file")) }
 }
 
 fn damage_error(path: &Path, why: &str) -> Error {
@@ -265,10 +265,10 @@ impl Segments {
         open_readable(&path)?.take(128).read_to_end(&mut bytes)?;
         let mut rest = &bytes[..];
         let Some((Record::Header(header), header_bytes)) = record::next_frame(&mut rest) else {
-            return Err(damage_error(&path, "its header is no header"));
+            return Err(damage_error(&path, "the segment header is invalid"));
         };
         if (header.region, header.epoch) != (self.region, epoch) {
-            return Err(damage_error(&path, "its header speaks of another region or epoch"));
+            return Err(damage_error(&path, "the segment header names another region or epoch"));
         }
         let seal = match record::next_frame(&mut rest) {
             Some((Record::Seal(seal), length)) => Some((seal, header_bytes + length)),
@@ -311,11 +311,14 @@ impl Segments {
             let Some((earlier, begin)) = self.read_head(epoch)?.seal else {
                 return Err(damage_error(
                     &self.path(epoch),
-                    "a later segment counts it, but it was never sealed",
+                    "the segment was never sealed, but a later segment depends on it",
                 ));
             };
             if earlier.previous >= epoch {
-                return Err(damage_error(&self.path(epoch), "it follows a segment that is not older"));
+                return Err(damage_error(
+                    &self.path(epoch),
+                    "the segment names a predecessor that is not older",
+                ));
             }
             parts.push(SegmentPart { epoch, begin, end: Some(seal.counted), position: earlier.position });
             seal = earlier;
@@ -341,7 +344,10 @@ impl Segments {
         let mut file = open_readable(&path)?;
         // A segment is shorter than at the last read if an older backup has replaced it.
         if file.seek(SeekFrom::End(0))? < from {
-            return Err(damage_error(&path, &format!("it ends before byte {from}, which was read earlier")));
+            return Err(damage_error(
+                &path,
+                &format!("the segment was truncated before byte {from}, which was read earlier"),
+            ));
         }
         file.seek(SeekFrom::Start(from))?;
         let mut bytes = Vec::new();
@@ -353,7 +359,10 @@ impl Segments {
             let put = match record {
                 Record::Put(put) if put.epoch == part.epoch && put.position == expected => put,
                 other => {
-                    return Err(damage_error(&path, &format!("byte {end}: not put {expected}: {other:?}")));
+                    return Err(damage_error(
+                        &path,
+                        &format!("expected put {expected} at byte {end}, but found {other:?}"),
+                    ));
                 }
             };
             if let Some(taking) = put.taking {
@@ -372,10 +381,12 @@ impl Segments {
             count += 1;
             end += length;
         }
-        if part.end.is_some_and(|counted| counted != end) {
+        if let Some(counted) = part.end.filter(|counted| *counted != end) {
             return Err(damage_error(
                 &path,
-                &format!("it is whole up to byte {end} only: {:?} are counted", part.end),
+                &format!(
+                    "the segment is intact only up to byte {end}, but its successor expects {counted} bytes"
+                ),
             ));
         }
         Ok(PutsSummary { count, end, has_torn_copy })

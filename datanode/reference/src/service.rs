@@ -140,8 +140,11 @@ impl KeyValueService {
 
 /// Returns the maximum age of a read at a copy of the region. Only the writer serves a read that has none.
 fn required_age(max_age_ms: Option<u64>) -> Result<Duration, Status> {
-    let refusal =
-        || Status::failed_precondition("another node leads the region: read there, or with max_age_ms");
+    let refusal = || {
+        Status::failed_precondition(
+            "another datanode is the region's writer. Send the read to the writer, or set max_age_ms",
+        )
+    };
     max_age_ms.map(Duration::from_millis).ok_or_else(refusal)
 }
 
@@ -152,7 +155,7 @@ fn scan_response(page: ScannedPage, range: Option<KeyRange>) -> Response<ScanRes
 
 fn region(region_id: u64) -> Result<RegionId, Status> {
     if region_id == 0 {
-        Err(Status::invalid_argument("region_id: 0 is no region"))
+        Err(Status::invalid_argument("region_id: must be at least 1"))
     } else {
         Ok(RegionId(region_id))
     }
@@ -161,7 +164,7 @@ fn region(region_id: u64) -> Result<RegionId, Status> {
 fn check_size(field: &str, bytes: &[u8], limit: usize) -> Result<(), Status> {
     if bytes.len() > limit {
         return Err(Status::resource_exhausted(format!(
-            "{field} (bytes): at most {limit} are accepted, not {}",
+            "{field}: must have at most {limit} bytes, but has {}",
             bytes.len()
         )));
     }
@@ -213,7 +216,9 @@ impl KeyValue for KeyValueService {
         let scanned =
             self.read(region, max_age_ms, self.regions.scan(region, &start, limit, range.as_ref())).await?;
         if self.keeper.range(region) != range {
-            return Err(Status::failed_precondition(format!("region {region} has got other keys meanwhile")));
+            return Err(Status::failed_precondition(format!(
+                "the key range of region {region} changed during the request. Refresh the route and retry"
+            )));
         }
         Ok(scan_response(scanned, range))
     }

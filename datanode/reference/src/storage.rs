@@ -52,8 +52,8 @@ impl StorageDirectory {
             && std::path::absolute(path)?.starts_with(mount)
         {
             let why = format!(
-                "{}: {} is not mounted, and this datanode's regions are in storage {id}, which was there. Mount it, and start the \
-                 datanode again. Where that storage is gone for good, delete {}",
+                "{}: {} is not mounted, but held storage {id} with this datanode's regions. Mount it, and \
+                 restart the datanode. If that storage is permanently lost, delete {}",
                 path.display(),
                 mount.display(),
                 data.last_storage_file().display()
@@ -69,8 +69,9 @@ impl StorageDirectory {
                 path = %path.display(),
                 storage = id,
                 original,
-                "this directory was copied: what was written to the original since is missing here, so it counts as another storage. Where \
-                 the original is not used any more, give the copy its identity, and start its datanodes again: echo {original} > {}",
+                "this directory was copied, so it lacks later writes to the original and counts as a \
+                 different storage. If the original is no longer used, give the copy its id and restart \
+                 its datanodes: echo {original} > {}",
                 path.join(IDENTITY_FILE).display()
             );
         } else if let Some((last, _)) = used.filter(|(last, _)| *last != id) {
@@ -78,8 +79,8 @@ impl StorageDirectory {
                 path = %path.display(),
                 storage = id,
                 last,
-                "this datanode used another storage until now: regions of that one are not opened here. If this is a mistake, start the \
-                 datanode with the former --shared"
+                "this datanode used another storage before, and will not open the regions stored there. If \
+                 this is a mistake, restart the datanode with the previous --shared"
             );
         }
         data.remember_storage(&id, &mount_point(path))?;
@@ -98,8 +99,8 @@ impl StorageDirectory {
             return Ok(());
         }
         let why = format!(
-            "{} was storage {} when this datanode was started, and is {} now. Mount it again, or restore its files; or start the \
-             datanode again",
+            "{} held storage {} when this datanode started, but now holds {}. Remount it or restore its \
+             files, or restart the datanode to use the new storage",
             self.path.display(),
             self.id,
             found.map_or_else(|| "none".to_owned(), |id| format!("storage {id}"))
@@ -126,8 +127,9 @@ impl StorageDirectory {
             return Ok(());
         }
         let why = format!(
-            "{} has regions of installation {}, and this datanode belongs to installation {wanted}. Start it with a --shared of its own. If \
-             the other installation is gone for good and its regions are to be opened here, delete {}",
+            "{} holds regions of installation {}, but this datanode belongs to installation {wanted}. Give \
+             each installation its own --shared directory. To adopt the regions of an installation that no \
+             longer exists, delete {}",
             self.path.display(),
             found.trim(),
             file.display()
@@ -156,8 +158,10 @@ impl StorageDirectory {
 fn read_identity(path: &Path) -> Result<Option<StorageId>> {
     StorageId::read(path).map_err(|error| match error.kind() {
         ErrorKind::InvalidData => {
-            let why =
-                format!("{error}. The file last-storage of a datanode that used this directory has the id");
+            let why = format!(
+                "{error}. The id is also in the file last-storage in the data directory of each \
+                     datanode that used this storage"
+            );
             Error::new(ErrorKind::InvalidData, why)
         }
         _ => error,

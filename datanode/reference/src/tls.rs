@@ -15,6 +15,9 @@ use super::flags::Reader;
 /// Values of `--tls-clients`: TLS with a client certificate, TLS without one, or plaintext.
 const TLS_CLIENT_MODES: [&str; 3] = ["required", "none", "off"];
 
+/// The settings that name TLS files, in the order of [`TlsFiles::from_paths`].
+pub const TLS_FILE_SETTINGS: [&str; 3] = ["tls-ca", "tls-certificate", "tls-key"];
+
 /// The node identity that the certificate is expected to name.
 pub struct CertificateSubject<'a> {
     /// Cluster id, the namespace of the node id.
@@ -40,16 +43,18 @@ impl DatanodeTls {
     /// differently.
     pub fn read(reader: &mut Reader, holder: Option<&CertificateSubject<'_>>) -> DatanodeTls {
         let clients = reader.get("tls-clients", |text| {
-            value::word(text, &TLS_CLIENT_MODES).ok_or_else(|| "must be required, none or off".to_owned())
+            let switched = || value::boolean(text).ok().map(|is_on| if is_on { "required" } else { "off" });
+            value::word(text, &TLS_CLIENT_MODES)
+                .or_else(switched)
+                .ok_or_else(|| "must be required, none or off".to_owned())
         });
         let path = |name: &str| reader.text(name).map(PathBuf::from);
         let files = match TlsFiles::from_paths(path("tls-ca"), path("tls-certificate"), path("tls-key")) {
             Ok(Some(files)) => files,
             Ok(None) => return DatanodeTls::default(),
             Err(missing) => {
-                let names = ["tls-ca", "tls-certificate", "tls-key"];
-                let rule = "must be set: --tls-ca, --tls-certificate and --tls-key belong together";
-                reader.report_problem(names.get(missing).copied().unwrap_or_default(), rule);
+                let rule = "must be set, because --tls-ca, --tls-certificate and --tls-key are used together";
+                reader.report_problem(TLS_FILE_SETTINGS.get(missing).copied().unwrap_or_default(), rule);
                 return DatanodeTls::default();
             }
         };

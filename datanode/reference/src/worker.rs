@@ -33,7 +33,7 @@ fn parse_incarnation(text: &str) -> Result<Incarnation, String> {
     let parsed = text.split_once(':').and_then(|(epoch, nonce)| {
         Some(Incarnation { epoch: epoch.parse().ok()?, nonce: nonce.parse().ok()? })
     });
-    parsed.filter(|incarnation| incarnation.nonce != 0).ok_or_else(|| "is not EPOCH:NONCE".to_owned())
+    parsed.filter(|incarnation| incarnation.nonce != 0).ok_or_else(|| "must be EPOCH:NONCE".to_owned())
 }
 
 impl WorkerOptions {

@@ -300,7 +300,7 @@ async fn a_region_whose_files_vanish_is_given_up_and_not_begun_anew() {
         node.renew(&request).await;
     };
     assert_eq!((given_up.region_id, given_up.epoch), (REGION, 5));
-    assert!(given_up.why.contains("is gone"), "{given_up:?}");
+    assert!(given_up.why.contains("is missing from"), "{given_up:?}");
     assert_eq!(node.put("later").await.unwrap_err().code(), Code::FailedPrecondition);
 
     let missing = node.instruct(open(target(6))).await;

@@ -8,7 +8,7 @@ use datanode_object::{Error, LiveRegions, Location, ObjectRegions, Options, Swee
 use metasrv_settings::value;
 
 use super::{read_location, unusable_message};
-use crate::client::{connect, print, usage_error};
+use crate::client::{Connection, print, usage_error};
 use crate::exit::CommandFailure;
 use crate::flags::{BucketFlags, ClientFlags, Reader};
 
@@ -16,8 +16,12 @@ use crate::flags::{BucketFlags, ClientFlags, Reader};
 #[derive(Subcommand)]
 pub enum StorageCommand {
     /// Check that a bucket can hold regions: credentials, conditional writes and clock
+    #[command(after_help = "Example:\n  datanode storage check --storage s3://my-bucket/regions")]
     Check(BucketFlags),
     /// Report the data of dropped and merged regions, and delete it with --yes
+    #[command(
+        after_help = "Example:\n  datanode storage sweep --storage s3://my-bucket/regions --keep 7d --yes"
+    )]
     Sweep(SweepOptions),
 }
 
@@ -66,7 +70,7 @@ async fn check(location: &Location) -> Result<(), CommandFailure> {
 }
 
 async fn sweep(options: &SweepOptions) -> Result<(), CommandFailure> {
-    let (location, client) = (location(&options.bucket)?, connect(&options.client)?);
+    let (location, client) = (location(&options.bucket)?, Connection::new(&options.client)?.client);
     // Use `connect_existing`, because `connect` would turn a mistyped prefix into a new storage.
     let regions = ObjectRegions::connect_existing(&location, Options::default())
         .await
@@ -82,7 +86,7 @@ async fn sweep(options: &SweepOptions) -> Result<(), CommandFailure> {
 
 async fn live_regions(client: &MetaClient) -> Result<LiveRegions, String> {
     let listed = client.admin().list_regions(None).await.map_err(|error| error.to_string())?;
-    let leader = client.leader().ok_or("the leader has changed; try again")?;
+    let leader = client.leader().ok_or("the metasrv leader changed. Run the command again")?;
     let status = client.admin().status_of(&leader.addr).await.map_err(|error| error.to_string())?;
     Ok(LiveRegions::new(status.installation, listed.regions.iter().map(|region| RegionId(region.region_id))))
 }

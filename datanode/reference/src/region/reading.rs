@@ -37,7 +37,7 @@ impl RegionStore {
         };
         match found {
             Ok(true) => Ok(()),
-            Ok(false) => Err(self.missing_error("there is nothing of what it had when it was led last")),
+            Ok(false) => Err(self.missing_error("the segment of the region's last writer is missing")),
             Err(error) => Err(self.read_error(&error)),
         }
     }
@@ -73,7 +73,7 @@ impl RegionStore {
             };
             match read {
                 Err(error) if is_data_loss(&error) => {
-                    tracing::warn!(region = %self.region, epoch = %newest, %error, "a part of the region is lost");
+                    tracing::warn!(region = %self.region, epoch = %newest, %error, "part of a region's data is lost");
                 }
                 read => return read.map_err(storage_error),
             }
@@ -132,7 +132,10 @@ impl RegionStore {
         for (index, part) in parts.iter().enumerate().skip(done) {
             let from = read.get(index).map_or(part.begin, |(_, end)| *end);
             if index >= read.len() && part.position != position {
-                let why = format!("epoch {} begins after put {}, not {position}", part.epoch, part.position);
+                let why = format!(
+                    "the segment of epoch {} starts after put {}, but should start after put {position}",
+                    part.epoch, part.position
+                );
                 return Err(Error::new(ErrorKind::InvalidData, why));
             }
             let puts = self.segments.read_puts(part, from, position, |put| match &mut whole {

@@ -132,7 +132,7 @@ impl RegionStore {
     /// Fences this region's writers below the part's epoch, and returns its pairs in the part's range.
     fn fence_and_read_part(&self, part: &RegionPart) -> Result<Pairs, KeyValueError> {
         if self.newest_epoch()? == Epoch(0) {
-            return Err(self.missing_error("the storage has no trace of the region"));
+            return Err(self.missing_error("the storage has no files of the region"));
         }
         match self.lead(part.epoch) {
             Ok(()) => {}

@@ -52,7 +52,7 @@ async fn the_storage_check_keeps_one_small_file_and_fails_on_a_full_or_replaced_
 
     std::fs::remove_dir_all(&shared).unwrap();
     std::fs::create_dir(&shared).unwrap();
-    assert!(check.check_storage().await.unwrap_err().message.contains("Mount it again"));
+    assert!(check.check_storage().await.unwrap_err().message.contains("Remount it"));
     assert_eq!(std::fs::read_dir(&shared).unwrap().count(), 0);
 }
 

@@ -108,7 +108,7 @@ fn a_put_into_a_removed_segment_is_not_acknowledged() {
     store.lead(Epoch(4)).unwrap();
     fs::remove_file(segment(place.path(), 4)).unwrap();
     assert!(matches!(store.put_without_lease(Epoch(4), b"k", b"v"), Err(KeyValueError::Unknown)));
-    assert!(store.give_up_reason(Epoch(4)).unwrap().contains("is gone"));
+    assert!(store.give_up_reason(Epoch(4)).unwrap().contains("is missing from"));
 }
 
 /// Checks that an accepted loss applies only to its epoch, and that a running datanode opens nothing after
@@ -157,5 +157,5 @@ fn a_fifo_in_the_place_of_a_segment_is_an_error() {
     )
     .unwrap();
     let error = store(place.path()).lead(Epoch(1)).unwrap_err().to_string();
-    assert!(error.contains("no regular file") && error.contains("1.log"), "{error}");
+    assert!(error.contains("not a regular file") && error.contains("1.log"), "{error}");
 }

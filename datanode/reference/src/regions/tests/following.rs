@@ -53,7 +53,7 @@ async fn an_unmounted_storage_keeps_the_copy_and_lost_files_fail_it() {
     let (shared, aside) = (place.path().join("shared"), place.path().join("aside"));
     std::fs::rename(&shared, &aside).unwrap();
     let outcome = follower.follow(REGION, Epoch(1), None).await.unwrap();
-    assert!(matches!(&outcome, FollowOutcome::Unavailable(why) if why.contains("Mount it")), "{outcome:?}");
+    assert!(matches!(&outcome, FollowOutcome::Unavailable(why) if why.contains("Remount it")), "{outcome:?}");
     std::fs::rename(&aside, &shared).unwrap();
     assert_eq!(follower.follow(REGION, Epoch(1), None).await, Ok(FollowOutcome::Current));
     std::fs::remove_dir_all(shared.join("1")).unwrap();
