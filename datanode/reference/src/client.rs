@@ -53,15 +53,8 @@ struct KeyspaceFlags {
 impl KeyspaceFlags {
     /// Parses a key from the command line.
     fn key(&self, text: &str) -> Result<Vec<u8>, CommandFailure> {
-        if self.text {
-            return Ok(text.as_bytes().to_vec());
-        }
-        value::key(text).map_err(|why| {
-            usage_error(&[format!(
-                "invalid key {}: {why}. To use it as literal text, add --text",
-                quote(text)
-            )])
-        })
+        value::key_argument(text, self.text)
+            .map_err(|why| usage_error(&[format!("invalid key {}: {why}", quote(text))]))
     }
 }
 

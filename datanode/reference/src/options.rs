@@ -102,7 +102,8 @@ fn failpoint(argument: &str) -> Result<(), String> {
 }
 
 fn node_id(text: &str) -> Result<u64, String> {
-    match value::number(text)? {
+    // `metactl` prints ids such as `d3`.
+    match value::number(text).or_else(|why| value::node_id(text).map_err(|_| why))? {
         0 => Err("must be at least 1, because datanode ids start at 1".to_owned()),
         id => Ok(id),
     }
@@ -366,6 +367,13 @@ mod tests {
             assert!(check(&["--node-id", "1", "--metasrv", "a:1", flag, "false"]).is_ok(), "{flag}");
         }
         assert!(check(&["--node-id", "1", "--metasrv", "a:1", "--tls-clients", "true"]).is_ok());
+    }
+
+    #[test]
+    fn an_id_that_metactl_prints_is_accepted() {
+        for id in ["3", "d3", "datanode 3"] {
+            assert_eq!(check(&["--node-id", id, "--metasrv", "a:1"]).unwrap().client.member_id, 3);
+        }
     }
 
     #[test]
