@@ -68,8 +68,8 @@ pub(crate) struct DatanodeSession {
     follower_deadline: Option<Instant>,
     /// Time at which a request last listed a change of followers.
     followers_reported_at: Option<Instant>,
-    /// The kind of connection error that was last logged as a warning.
-    last_logged_error: Option<Discriminant<ClientError>>,
+    /// The kind and cause of the connection error that was last logged as a warning.
+    last_logged_error: Option<(Discriminant<ClientError>, String)>,
     /// The UDP renewal task, which is aborted when the stream ends.
     udp_task: JoinSet<()>,
 }
@@ -158,6 +158,8 @@ impl SessionNode for DatanodeSession {
         let mut handshake = self.report(ReportKind::Handshake);
         let wants_lane = self.shared.udp_enabled.load(Ordering::Relaxed);
         handshake.capabilities.extend(wants_lane.then_some(i32::from(Capability::RenewalLane)));
+        let has_ranges = handshake.capabilities.contains(&Capability::KeyRanges.into());
+        handshake.capabilities.extend(has_ranges.then_some(i32::from(Capability::HotKeys)));
         handshake
     }
 
@@ -215,7 +217,7 @@ impl SessionNode for DatanodeSession {
         }
         let shared = Arc::clone(&self.shared);
         move |response| {
-            tracing::trace!(sequence = response.sequence, "response");
+            tracing::trace!(sequence = response.sequence, "heartbeat response received");
             if response.storage_checks_wanted {
                 shared.keeper.health.note_checks_wanted();
             }
@@ -239,20 +241,26 @@ impl SessionNode for DatanodeSession {
 
     fn lost(&mut self, error: &ClientError, next_after: Option<Duration>) -> ControlFlow<String> {
         self.udp_task = JoinSet::new();
-        // Reconnects are attempted several times a second, so warn only when the kind of error changes.
-        let kind = Some(std::mem::discriminant(error));
+        // Reconnects are attempted several times a second, so warn only when the cause changes.
+        let why = if let ClientError::NobodyReachable { why } = error { why.clone() } else { String::new() };
+        let kind = Some((std::mem::discriminant(error), why));
         if next_after.is_some() {
             tracing::warn!(%error, ?next_after, "heartbeat stream ended");
         } else if self.last_logged_error != kind {
             self.last_logged_error = kind;
-            tracing::warn!(%error, "no heartbeat stream; attempts go on");
+            tracing::warn!(%error, "cannot connect to metasrv; retrying");
         } else {
-            tracing::debug!(%error, "no heartbeat stream");
+            tracing::debug!(%error, "still cannot connect to metasrv");
         }
         match error {
             ClientError::StaleIncarnation { known, message } if !self.had_stream => {
                 let next = known.saturating_add(1);
-                tracing::warn!(known, next, message, "the clock stepped back since this node's last process");
+                tracing::warn!(
+                    known,
+                    next,
+                    message,
+                    "the clock has stepped back since this datanode last started; raising the node epoch"
+                );
                 self.shared.node_epoch.store(next, Ordering::Release);
                 ControlFlow::Continue(())
             }

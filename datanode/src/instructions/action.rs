@@ -111,11 +111,11 @@ impl Action {
             Action::Close | Action::CloseFollower => "closing",
             Action::Follow => "becoming a follower",
             Action::Flush => "flushing",
-            Action::Downgrade | Action::Pause => "ending its writes",
+            Action::Downgrade | Action::Pause => "finishing its writes",
             Action::CatchUp => "catching up",
             Action::Upgrade => "taking over",
         };
-        format!("still {doing} after {} s; that goes on", age.as_secs())
+        format!("still {doing} after {} s; the operation continues", age.as_secs())
     }
 }
 

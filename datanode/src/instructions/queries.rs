@@ -9,7 +9,7 @@ use metasrv_proto::admin::{CheckTakeOver, KeyRange, RegionOutcome, StoredRange};
 
 use crate::abilities::{StoredRegion, TakeOverProposal};
 use crate::instructions::region_work::catch_panic;
-use crate::instructions::split_key::find_bound;
+use crate::instructions::split_key::{find_bound, find_hot_key};
 use crate::lease::alive_keeper::RegionAliveKeeper;
 use crate::region_server::{RegionError, RegionPart, RegionServer};
 
@@ -40,6 +40,9 @@ pub(crate) async fn answer_query(
     action: &Action,
 ) -> Option<Vec<RegionOutcome>> {
     let (region_id, outcomes) = match action {
+        Action::FindBound(query) if query.hot_key_only => {
+            (query.region_id, Ok(vec![find_hot_key(keeper, RegionId(query.region_id))]))
+        }
         Action::FindBound(query) => {
             let region = RegionId(query.region_id);
             let find = async { Ok(vec![find_bound(server, keeper, region, query.by_bytes).await]) };

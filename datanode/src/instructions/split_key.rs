@@ -20,6 +20,14 @@ use crate::halves::{MAX_KEY_PERCENT, truncate_to_bound};
 use crate::lease::alive_keeper::RegionAliveKeeper;
 use crate::region_server::RegionServer;
 
+/// Answers a `FindBound` instruction that requests only the hottest key. Reads nothing but the samples.
+pub(crate) fn find_hot_key(keeper: &RegionAliveKeeper, region: RegionId) -> RegionOutcome {
+    let now_ms = keeper.duration_since_epoch_ms();
+    let hot_key =
+        keeper.region(region).and_then(|open| open.samples().hottest_key(&*open.range()?, Some(now_ms)));
+    RegionOutcome { region_id: region.0, hot_key, ..RegionOutcome::default() }
+}
+
 /// Answers metasrv's `FindBound` instruction for a region, by its size or by its load.
 pub(crate) async fn find_bound(
     server: &dyn RegionServer,
@@ -30,12 +38,17 @@ pub(crate) async fn find_bound(
     let outcome = RegionOutcome { region_id: region.0, ..RegionOutcome::default() };
     let Some((open, range)) = keeper.region(region).and_then(|open| Some((open.clone(), open.range()?)))
     else {
-        return RegionOutcome { error: format!("region {region} is not open here with keys"), ..outcome };
+        return RegionOutcome {
+            error: format!("region {region} is not open on this datanode, or has no key range"),
+            ..outcome
+        };
     };
     // A split by size ignores the samples, because recent requests do not show where the data is.
     if !by_bytes && let Some(load) = open.samples().halves(&range) {
         if load.heaviest_key_percent > MAX_KEY_PERCENT {
-            return RegionOutcome { percent: load.heaviest_key_percent, ..outcome };
+            // The samples for a split key may be older than those for the hottest key, and show another key.
+            let hot_key = open.samples().hottest_key(&range, None).filter(|key| key.percent > 50);
+            return RegionOutcome { percent: load.heaviest_key_percent, hot_key, ..outcome };
         }
         if let Some(error) = load.unsplittable_reason(region, "load") {
             return RegionOutcome { error, ..outcome };
@@ -78,8 +91,8 @@ async fn find_size_bound(
         .or_else(|| Some((range.middle_of_hashes()?, 50)))
         .ok_or_else(|| {
             format!(
-                "too little was written to region {region} to tell where it should be split, or its keys differ only after \
-                 {BOUND_BYTES} bytes; `metactl keyspace split --at KEY` sets a bound"
+                "found no split key for region {region}: the region has too little data, or its keys differ only after \
+                 {BOUND_BYTES} bytes. Choose a split key with --at"
             )
         })
 }
@@ -270,6 +283,8 @@ mod tests {
         (0..1_500).for_each(|_| datanode.write(b"c"));
         let outcome = datanode.find(false).await;
         assert_eq!((outcome.bound, outcome.percent), (Vec::new(), 100));
+        assert_eq!(outcome.hot_key.unwrap().key, b"c");
+        assert_eq!(find_hot_key(&datanode.keeper, REGION).hot_key.unwrap().key, b"c");
         // Simulates a client that cycles through 64 keys, the size of one sampling block.
         (0..4_200).for_each(|number| datanode.write(&padded(key(number % 64))));
         let outcome = datanode.find(false).await;
@@ -280,6 +295,18 @@ mod tests {
         let samples = datanode.keeper.region(REGION).unwrap();
         let after_split = KeyRange { start: b"z".to_vec(), ..whole(false) };
         assert_eq!(samples.samples().halves(&after_split), None);
+    }
+
+    #[test]
+    fn the_start_and_the_end_of_a_small_load_are_reported_at_once() {
+        let datanode = Datanode::new(whole(false), Embedder::default());
+        let listed = [0, 3, 3, 0].map(|rcus| {
+            *datanode.embedder.stats.lock().unwrap() =
+                vec![RegionStat { region: REGION, rcus, ..RegionStat::default() }];
+            let (_, (stats, _)) = datanode.keeper.report(false, true);
+            stats.first().map(|stat| stat.rcus)
+        });
+        assert_eq!(listed, [Some(0), Some(3), None, Some(0)]);
     }
 
     #[tokio::test]

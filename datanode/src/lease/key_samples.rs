@@ -1,13 +1,17 @@
-//! Checks keys against a region's range, and samples them so that a busy region can be split where its load is.
+//! Checks keys against a region's range, and samples them so that a busy region can be split where its load is,
+//! and its hottest key can be named.
+
+mod recent;
 
 use std::borrow::Cow;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use metasrv_core::guard::{Rule, holds};
-use metasrv_proto::admin::KeyRange;
+use metasrv_proto::admin::{KeyRange, SampledKey};
 
 use crate::halves::Halves;
+use recent::RecentRequests;
 
 /// Number of requests per sample: one request in each block of this size is sampled.
 const REQUESTS_PER_SAMPLE: u32 = 64;
@@ -44,6 +48,7 @@ struct Sampler {
     /// A ring buffer of sampled keys, or of their hashes in a hash keyspace. `None` is a request without a
     /// single key, such as a scan.
     ring: Mutex<Vec<Option<Vec<u8>>>>,
+    recent: RecentRequests,
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -55,9 +60,12 @@ impl Sampler {
         let number = self.requests.fetch_add(1, Ordering::Relaxed);
         let block = number / REQUESTS_PER_SAMPLE;
         // The offset varies from block to block. A fixed one would always hit the same key of a client that cycles through its keys.
-        if number % REQUESTS_PER_SAMPLE
-            != block.wrapping_mul(0x9E37_79B9) >> (u32::BITS - REQUESTS_PER_SAMPLE.ilog2())
-        {
+        let is_sampled = number % REQUESTS_PER_SAMPLE
+            == block.wrapping_mul(0x9E37_79B9) >> (u32::BITS - REQUESTS_PER_SAMPLE.ilog2());
+        if is_sampled || self.recent.wants(number) {
+            self.recent.record(key);
+        }
+        if !is_sampled {
             return;
         }
         let place = key.map(|key| range.place(key).into_owned());
@@ -88,6 +96,9 @@ impl KeySamples {
 
     /// Adds the units of one heartbeat, at `now_ms` after the keeper started.
     pub(crate) fn add_units(&self, reads: i64, writes: i64, now_ms: u64) {
+        for (sampler, units) in [(&self.reads, reads), (&self.writes, writes)] {
+            sampler.recent.record_heartbeat(units, sampler.requests.load(Ordering::Relaxed), now_ms);
+        }
         let mut units = lock(&self.units);
         let period = now_ms / HALF_LIFE_MS;
         let halvings = u32::try_from(period.saturating_sub(units.period)).unwrap_or(u32::MAX);
@@ -95,6 +106,12 @@ impl KeySamples {
             old.checked_shr(halvings).unwrap_or(0).saturating_add(u64::try_from(new).unwrap_or(0))
         };
         *units = CapacityUnits { reads: add(units.reads, reads), writes: add(units.writes, writes), period };
+    }
+
+    /// Returns the key with the largest share of the latest requests, if one stands out. With `now_ms`, an idle
+    /// region has none.
+    pub(crate) fn hottest_key(&self, range: &KeyRange, now_ms: Option<u64>) -> Option<SampledKey> {
+        recent::hottest_key([&self.reads.recent, &self.writes.recent], range, now_ms)
     }
 
     /// Returns the split key that halves the sampled load, or `None` if most of the load has unknown keys.

@@ -6,6 +6,7 @@
 //! - it was opened, closed or stopped, or its epoch was raised, since the last heartbeat;
 //! - its statistics differ from the last reported ones by more than a threshold. The largest differences go
 //!   first, because metasrv balances load by them;
+//! - it is among the few busiest keyspace regions whose load has changed by less than that threshold;
 //! - it is next in a rotation that lists every region once per full report interval.
 //!
 //! Each heartbeat that collects statistics carries their totals over all regions, so no load goes unreported.
@@ -31,6 +32,10 @@ use crate::region_server::{RegionRole, RegionStat};
 /// Maximum number of regions that one heartbeat lists for changed statistics. The rest follow in later
 /// heartbeats.
 const MAX_CHANGED_REGIONS: usize = 50;
+
+/// Number of keyspace regions, the busiest, that one heartbeat lists for a change below [`MIN_UNITS_CHANGE`].
+/// metasrv then sees a small load begin and end without waiting for the rotation.
+const MAX_SMALL_CHANGES: usize = 4;
 
 /// A change of read or write units is reported if it exceeds both this value and an eighth of the last
 /// reported value.
@@ -81,6 +86,14 @@ impl RegionUsage {
             wcus: self.wcus.saturating_add(other.wcus.max(0)),
             bytes: self.bytes.saturating_add(other.bytes.max(0)),
         }
+    }
+
+    /// Returns the higher of the current and the `listed` load, if reads or writes have changed by more than
+    /// an eighth.
+    fn changed_load(self, listed: RegionUsage) -> Option<i64> {
+        let differs = |now: i64, then: i64| now.saturating_sub(then).saturating_abs() > then / 8;
+        (differs(self.rcus, listed.rcus) || differs(self.wcus, listed.wcus))
+            .then(|| self.rcus.saturating_add(self.wcus).max(listed.rcus.saturating_add(listed.wcus)))
     }
 
     /// Returns the largest change since `listed`, as a multiple of its reporting threshold. Returns `None` if
@@ -181,10 +194,9 @@ impl RegionReporter {
         let mut sums = RegionUsage::default();
         let mut known: HashMap<RegionId, RegionStat> = HashMap::new();
         let mut changed: Vec<(Reverse<i64>, RegionStat)> = Vec::new();
+        let mut small_changes: Vec<(i64, RegionStat)> = Vec::new();
         for stat in stats {
-            if open.get(stat.region).is_none() {
-                continue;
-            }
+            let Some(handle) = open.get(stat.region) else { continue };
             let figures = RegionUsage::from_stat(&stat);
             sums = sums.plus(figures);
             let listed = self.listed.get(&stat.region).copied().unwrap_or_default();
@@ -194,8 +206,15 @@ impl RegionReporter {
                 known.insert(stat.region, stat);
             } else if let Some(difference) = figures.difference(listed) {
                 changed.push((Reverse(difference), stat));
+            } else if let Some(load) = figures.changed_load(listed) {
+                let rank = small_changes.partition_point(|(busier, _)| *busier >= load);
+                if rank < MAX_SMALL_CHANGES && handle.range().is_some() {
+                    small_changes.insert(rank, (load, stat));
+                    small_changes.truncate(MAX_SMALL_CHANGES);
+                }
             }
         }
+        changed.extend(small_changes.into_iter().map(|(_, stat)| (Reverse(0), stat)));
         self.bytes = sums.bytes;
         if changed.len() > MAX_CHANGED_REGIONS {
             changed.select_nth_unstable_by_key(MAX_CHANGED_REGIONS, |(difference, stat)| {
@@ -237,7 +256,11 @@ impl RegionReporter {
                 self.rotation_cursor = Some(*region);
             }
         }
-        tracing::trace!(due, listed = to_list.len().saturating_sub(before), "regions have their turn");
+        tracing::trace!(
+            due,
+            listed = to_list.len().saturating_sub(before),
+            "listed the next regions of the rotation"
+        );
     }
 }
 
