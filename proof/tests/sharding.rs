@@ -50,7 +50,7 @@ fn advice_names_the_first_steps_and_changes_nothing() {
     let first = advised.iter().find_map(|instant| instant.advice.as_ref()?.advised.first()).unwrap();
     let Why::Hot { load, mean } = first.why else { panic!("{first:?}") };
     assert!(load > 3 * mean, "{first}");
-    assert!(first.to_string().starts_with("split region 0: it has "), "{first}");
+    assert!(first.to_string().starts_with("split region 0: the region's load of "), "{first}");
 }
 
 /// Goal: what no split can help is said, and not tried for ever. Method: three hours in which one key has all the load.
@@ -67,7 +67,7 @@ fn one_hot_key_is_explained_and_rarely_asked_for() {
     let hottest = last.0.left_alone.first().unwrap();
     assert!(matches!(hottest.reason, Reason::NoBound { found: Found::OneKey { percent: 100 }, .. }));
     assert!(
-        hottest.describe(last.1).contains("one key has 100 % of its load"),
+        hottest.describe(last.1).contains("one key had 100 % of its load"),
         "{}",
         hottest.describe(last.1)
     );

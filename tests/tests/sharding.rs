@@ -70,11 +70,11 @@ async fn a_hot_region_is_split_once_that_is_wanted() {
         .await;
         let events = run("events -o json").await.rows();
         let split = events.iter().find(|event| event["kind"] == "region_split").unwrap();
-        assert!(split["why"].as_str().unwrap().contains("by load: it has "), "{split}");
+        assert!(split["why"].as_str().unwrap().contains("by load: the region's load of "), "{split}");
         let console = metasrv_tests::console::Http::at(&cluster.replicas[0].http_addr());
         console
             .until("/events?grouped=true&find=by+load:", |it| {
-                it["items"].to_string().contains("by load: it has ")
+                it["items"].to_string().contains("by load: the region's load of ")
             })
             .await;
         over.store(true, Ordering::Relaxed);

@@ -60,6 +60,8 @@ pub struct Handshake<'a> {
     pub lists_stored_regions: bool,
     /// Whether the process supports followers.
     pub takes_followers: bool,
+    /// Whether the process can report a region's hottest key.
+    pub reports_hot_keys: bool,
 }
 
 impl Handshake<'_> {
@@ -75,12 +77,15 @@ impl Handshake<'_> {
         node.checks_take_overs = self.checks_take_overs;
         node.lists_stored_regions = self.lists_stored_regions;
         node.takes_followers = Some(self.takes_followers);
+        if node.hot_keys.is_some() != self.reports_hot_keys {
+            node.hot_keys = self.reports_hot_keys.then(Default::default);
+        }
     }
 }
 
 /// The exit of a process could not be written to the store. The caller should retry.
 #[derive(thiserror::Error, Clone, Copy, PartialEq, Eq, Debug)]
-#[error("the end of the process could not be recorded now; say it again")]
+#[error("failed to store the exit of the process; report it again")]
 pub struct ExitNotStored;
 
 impl Leader {
@@ -111,7 +116,7 @@ impl Leader {
                 if is_news {
                     self.record_event(event::process_ended(
                         node,
-                        "its successor holds the lock of its data directory",
+                        "a new process holds the lock on its data directory",
                     ));
                 }
                 entry.holder.certify_end(ended);
@@ -120,7 +125,7 @@ impl Leader {
                 if is_news {
                     tracing::info!(
                         term = %self.leadership.term, %node, node_epoch = process.epoch, ended = ended.epoch,
-                        "a restarted process holds the lock of its predecessor, which has ended: it does not wait"
+                        "restarted datanode holds the data directory lock, so its previous process has exited"
                     );
                 }
             }
@@ -146,7 +151,7 @@ impl Leader {
                     if is_new {
                         tracing::info!(
                             term = %self.leadership.term, %node, node_epoch = process.epoch, wait = ?until.since(now),
-                            "a restarted process waits until what its predecessor was granted is over"
+                            "restarted datanode waits for the leases of its previous process to expire"
                         );
                     }
                     return ProcessStatus::Waiting;
@@ -202,12 +207,14 @@ impl Leader {
         if changed {
             if entry.addr != addr {
                 entry.port = ProbeState::Unknown;
+                entry.port_evidence = Default::default();
             }
             entry.addr = addr.to_owned();
             entry.process = process.or(entry.process);
         }
         if let Some(info) = info {
             entry.version = info.version.as_str().into();
+            entry.commit.assign(&info.git_commit);
             entry.hostname = info.hostname.as_str().into();
             entry.zone.clone_from(&info.zone);
             entry.host.clone_from(&info.host);
@@ -298,7 +305,7 @@ impl Leader {
             ended
         };
         tracing::info!(
-            term = %self.leadership.term, %node, node_epoch = ended.epoch, how, "a process has ended"
+            term = %self.leadership.term, %node, node_epoch = ended.epoch, how, "datanode process exited"
         );
         let (done, stored) = oneshot::channel();
         let request = RegistrarRequest::Ended { node: *node, ended, how: how.to_owned(), done };
@@ -514,7 +521,7 @@ impl Leader {
     fn request_epoch_raise(&self, node: &NodeKey, entry: &mut Node, ahead: Vec<Reported>) {
         tracing::warn!(
             term = %self.leadership.term, %node, regions = ahead.len(),
-            "the node holds regions under higher epochs than their routes: the store was set back; raising the routes'"
+            "datanode holds regions with higher epochs than their routes, so the store was rolled back; raising the epochs"
         );
         if self.writer.registrar.try_send(RegistrarRequest::RaiseAbove { node: *node, held: ahead }).is_ok() {
             entry.recording = true;

@@ -4,12 +4,19 @@
 //! only where they changed. A region's last reported load therefore stays valid until the next report.
 //! Nothing is tracked if there are no keyspaces, and regions outside keyspaces are tracked only as a total.
 
+mod busiest;
+mod hot_key_cache;
+
 use std::time::Duration;
 
 use metasrv_base::clock::millis;
 use metasrv_core::id::RegionId;
 use metasrv_core::region_map::RegionMap;
 use metasrv_core::time::BootTime;
+
+pub use busiest::{BusiestRegions, RequestRates};
+pub(crate) use hot_key_cache::Lookup;
+pub use hot_key_cache::SharedHotKeyCache;
 
 /// Time constant for smoothing the load of regions outside keyspaces, because a single heartbeat is noisy. A
 /// sample that covers this period gets half the weight.
@@ -20,8 +27,17 @@ const SMOOTHING_PERIOD: Duration = Duration::from_secs(30);
 pub struct RegionLoadSample {
     /// Reads and writes per second, in the datanode's capacity units.
     pub units: u64,
+    /// The part of `units` that is reads.
+    pub reads: u64,
     /// Size of the region in bytes.
     pub bytes: u64,
+}
+
+impl RegionLoadSample {
+    /// Returns the load as reads and writes.
+    pub fn rates(self) -> RequestRates {
+        RequestRates { reads: self.reads, writes: self.units.saturating_sub(self.reads) }
+    }
 }
 
 /// The load of one datanode's regions.
@@ -40,6 +56,11 @@ impl NodeLoads {
     /// Returns the last reported load of a keyspace region, or zero if there is none.
     pub fn get(&self, region: RegionId) -> RegionLoadSample {
         self.regions.get(&region).copied().unwrap_or_default()
+    }
+
+    /// Returns the keyspace regions whose last reported load is above zero.
+    pub fn active_regions(&self) -> impl Iterator<Item = RegionId> {
+        self.regions.iter().filter(|(_, load)| load.units > 0).map(|(region, _)| *region)
     }
 
     /// Returns the smoothed units per second of the regions outside keyspaces.
@@ -81,7 +102,10 @@ impl NodeLoads {
         let elapsed = millis(elapsed.max(interval / 2)).max(1);
         let a_second = |units: u64| units.saturating_mul(1_000) / elapsed;
         for (region, load) in regions {
-            self.set(region, RegionLoadSample { units: a_second(load.units), ..load });
+            self.set(
+                region,
+                RegionLoadSample { units: a_second(load.units), reads: a_second(load.reads), ..load },
+            );
         }
         let others = a_second(units).saturating_sub(self.sum);
         let (steady, whole) = (millis(SMOOTHING_PERIOD), millis(SMOOTHING_PERIOD).saturating_add(elapsed));
@@ -97,7 +121,7 @@ mod tests {
     const SECOND: Duration = Duration::from_secs(1);
 
     fn load(units: u64) -> RegionLoadSample {
-        RegionLoadSample { units, bytes: 5 }
+        RegionLoadSample { units, reads: 0, bytes: 5 }
     }
 
     #[test]

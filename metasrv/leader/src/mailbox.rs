@@ -23,7 +23,7 @@ pub const FOLLOW_REGIONS: &str = "follow_regions";
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum MailboxError {
     /// The instruction was not sent.
-    #[error("{node}: {why}")]
+    #[error("cannot send an instruction to {node:#}: {why}")]
     NotSent {
         /// The node that the instruction was addressed to.
         node: NodeKey,
@@ -31,7 +31,7 @@ pub enum MailboxError {
         why: PushError,
     },
     /// The instruction was sent, but no reply arrived in time. The node may or may not have executed it.
-    #[error("{node} did not reply within {waited:?}; whether it carried the instruction out is unknown")]
+    #[error("{node:#} did not reply within {waited:?}, and may or may not have executed the instruction")]
     TimedOut {
         /// The node that the instruction was sent to.
         node: NodeKey,
@@ -193,7 +193,7 @@ pub enum PushError {
     #[error("not connected")]
     NotConnected,
     /// The node's stream is full, because the node is not reading its responses.
-    #[error("busy: the node does not read its responses")]
+    #[error("the node is not reading its heartbeat responses")]
     Busy,
 }
 
@@ -254,6 +254,11 @@ impl Pushers {
             flume::TrySendError::Full(_) => PushError::Busy,
             flume::TrySendError::Disconnected(_) => PushError::NotConnected,
         })
+    }
+
+    /// Returns the number of messages that wait on the node's stream, or `None` if the node has no stream.
+    pub fn queued(&self, node: &NodeKey) -> Option<usize> {
+        self.by_node.get(node).map(|pusher| pusher.sender.len())
     }
 
     /// Returns the process that is connected as `node`, if any.

@@ -6,6 +6,9 @@
 //!
 //! Routes and nodes are deleted in the same fenced transaction that writes the corresponding events.
 
+mod hot_regions;
+mod port_probe;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -64,21 +67,29 @@ impl Leader {
         stats: &[RegionStat],
         now: BootTime,
     ) {
-        if !self.keyspaces.has_any() {
-            return;
-        }
         let Some(mut entry) = self.nodes.get_mut(node) else { return };
         if entry.holder.current() != Some(process) {
             return;
         }
-        let Node { regions, loads, .. } = &mut **entry;
+        let (total, interval) = (clamp_to_unsigned(units), self.nodes.heartbeat_interval());
+        let Node { regions, loads, busiest, .. } = &mut **entry;
+        if total > 0 || !busiest.is_empty() {
+            let listed =
+                stats.iter().map(|it| (RegionId(it.region_id), [it.rcus, it.wcus].map(clamp_to_unsigned)));
+            busiest.record(total, listed, interval, now);
+            busiest.retain(|region| regions.contains_key(region));
+        }
+        if !self.keyspaces.has_any() {
+            return;
+        }
         let of_keyspaces = stats.iter().filter_map(|stat| {
             let region = RegionId(stat.region_id);
             regions.get(&region)?.range()?;
-            let units = clamp_to_unsigned(stat.rcus).saturating_add(clamp_to_unsigned(stat.wcus));
-            Some((region, RegionLoadSample { units, bytes: clamp_to_unsigned(stat.approximate_bytes) }))
+            let [reads, writes, bytes] =
+                [stat.rcus, stat.wcus, stat.approximate_bytes].map(clamp_to_unsigned);
+            Some((region, RegionLoadSample { units: reads.saturating_add(writes), reads, bytes }))
         });
-        loads.record(clamp_to_unsigned(units), of_keyspaces, self.nodes.heartbeat_interval(), now);
+        loads.record(total, of_keyspaces, interval, now);
     }
 
     /// Handles a new heartbeat stream: wakes procedures that watch regions of the node, so that they can send
@@ -212,7 +223,7 @@ impl Leader {
             Err(CommitError::Conflict { found })
                 if found.len() >= regions.len() && found.iter().take(regions.len()).all(Option::is_none) =>
             {
-                tracing::error!(term = %self.leadership.term, ?regions, "routes were deleted by somebody else");
+                tracing::error!(term = %self.leadership.term, ?regions, "routes of dropped regions were already deleted from the store by another client");
             }
             Err(error) => {
                 if let CommitError::Conflict { found } = &error {
@@ -247,7 +258,7 @@ impl Leader {
             && let Err(error) =
                 self.control.request(|reply| LeaderRequest::FenceDropped(to_fence, reply)).await
         {
-            tracing::warn!(%error, "storages may not refuse the last writers of dropped regions");
+            tracing::warn!(%error, "failed to fence dropped regions, so their last writers may still write");
         }
         Ok(())
     }
@@ -370,7 +381,7 @@ impl Leader {
         }
         for (node, _) in &taken {
             self.writer.queue_node_deletions(node);
-            tracing::info!(term = %self.leadership.term, %node, "a node without regions was silent for a day: it is forgotten");
+            tracing::info!(term = %self.leadership.term, %node, "removed a datanode that has no regions and has been silent for a day");
         }
         Ok(())
     }

@@ -38,6 +38,11 @@ impl Throughput {
         (self.since_ms, self.units) = (stat.timestamp_ms, [0.0; 2]);
     }
 
+    /// Returns whether the datanode has reported no reads and no writes for at least one window.
+    pub fn is_idle(&self) -> bool {
+        self.rates.is_some_and(|rates| rates.iter().chain(&self.units).all(|units| *units <= 0.0))
+    }
+
     /// Returns read units per second, write units per second, and size in bytes. Each is `None` until it is
     /// known.
     pub fn rates_and_size(&self) -> [Option<u64>; 3] {

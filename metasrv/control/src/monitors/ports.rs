@@ -17,7 +17,8 @@
 //! Whether a port accepts connections is stored with the datanode's address, so that detection also works
 //! when a datanode and the leader fail together. [`refusals`] decides which refusals to trust.
 //!
-//! [`reachability`] uses the same probe for another purpose: to find a dead port on a live datanode.
+//! [`reachability`] uses the same probe for another purpose: to find a dead port on a live datanode, and a port
+//! that stays open after its datanode has stopped.
 
 mod reachability;
 mod refusals;
@@ -179,6 +180,11 @@ fn silence_proves_loss(node: &Node, listening: &SilenceClock, now: BootTime) -> 
 }
 
 async fn probe(peers: &PeerConnector, addr: &str) -> ProbeOutcome {
+    probe_within_timeout(peers, addr).await.unwrap_or_else(|partial| partial)
+}
+
+/// Probes a port. If the probe times out, returns how far it got as the error.
+async fn probe_within_timeout(peers: &PeerConnector, addr: &str) -> Result<ProbeOutcome, ProbeOutcome> {
     let mut outcome = ProbeOutcome::NoConnection;
     let attempt = async {
         let connection = match peers.open(addr).await {
@@ -199,7 +205,8 @@ async fn probe(peers: &PeerConnector, addr: &str) -> ProbeOutcome {
         };
         if responded { ProbeOutcome::Responded } else { ProbeOutcome::Accepted }
     };
-    tokio::time::timeout(PROBE_TIMEOUT, attempt).await.unwrap_or(outcome)
+    let finished = tokio::time::timeout(PROBE_TIMEOUT, attempt).await;
+    finished.map_err(|_| outcome)
 }
 
 /// Sends the HTTP/2 preface, and waits until the peer sends data or closes the connection. A reset is an
@@ -246,14 +253,15 @@ impl PortProber {
             // Make the next heartbeat store the new port state with the lease record.
             entry.lease_due_at = BootTime::ZERO;
         }
+        if matches!(next, ProbeState::Refusing(_)) {
+            entry.port_evidence.record_refusal(process);
+        }
         let is_in_doubt = is_in_doubt(&entry, &listening, now);
         let addr = entry.addr.clone();
         drop(entry);
         let why = match next {
-            ProbeState::Refusing(_) => "its stream has ended, and its port refuses connections",
-            ProbeState::Unresponsive(_) => {
-                "its heartbeat is overdue, and its process says nothing on its port"
-            }
+            ProbeState::Refusing(_) => "the heartbeat stream has ended, and the port refuses connections",
+            ProbeState::Unresponsive(_) => "a heartbeat is overdue, and the port does not respond",
             ProbeState::Unknown | ProbeState::Inherited | ProbeState::Accepting | ProbeState::Responsive => {
                 let is_undecided = refusals.is_undecided(&node);
                 let pause = match next {
@@ -267,7 +275,7 @@ impl PortProber {
                 return;
             }
         };
-        tracing::debug!(term = %cx.leader.term(), %node, addr, why, "a datanode counts as lost");
+        tracing::debug!(term = %cx.leader.term(), %node, addr, why, "port probe marked a datanode as lost");
         cx.leader.control_loop().wake();
     }
 }

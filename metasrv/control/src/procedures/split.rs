@@ -4,12 +4,16 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use metasrv_core::id::NodeKey;
+use metasrv_base::event_kind::EventKind;
+use metasrv_base::format::format_count;
+use metasrv_core::id::{NodeKey, RegionId};
 use metasrv_core::keyspace::{BOUND_BYTES, HASH_BYTES};
 use metasrv_core::procedure::{Kind, ProcedureId};
 use metasrv_core::sharding::SplitKeyResult;
 use metasrv_core::time::BootTime;
-use metasrv_proto::admin::{FindBound, KeyRange, instruction};
+use metasrv_proto::admin::{FindBound, KeyRange, SampledKey, StoredEvent, instruction};
+use metasrv_proto::key_text::format_key;
+use metasrv_settings::shell::quote;
 use metasrv_store::schema::event;
 
 use super::ranges::{check_ready, check_split_key, check_take_over, notify_node};
@@ -63,7 +67,8 @@ fn check_room(cx: &Context, node: &NodeKey) -> Result<(), ControlError> {
         (entry.region_limit(), entry.regions.len().saturating_add(cx.claims.incoming(node)));
     if limit > 0 && regions >= limit {
         return Err(ControlError::Refused(format!(
-            "{node} has reached its limit of {limit} regions: add a datanode, or raise the limit (datanode run --max-regions)"
+            "{node:#} has reached its limit of {}. Add a datanode, or restart this one with a higher --max-regions",
+            format_count(limit, "region")
         )));
     }
     Ok(())
@@ -141,7 +146,7 @@ async fn query_split_key(
             Ok(outcomes) => outcomes.into_iter().next(),
             Err(error) => {
                 return Err(ControlError::Refused(format!(
-                    "{node} does not say where region {region} can be split: {error}"
+                    "cannot get a split key for region {region}: {error}"
                 )));
             }
         };
@@ -167,12 +172,32 @@ async fn query_split_key(
             Ok(outcome.bound)
         }
         Some(outcome) => {
-            leader.record_event(event::region_hot_key(node, *region, outcome.percent));
-            Err(ControlError::Refused(format!(
-                "one key has {} % of the load of region {region}: no split would spread it",
-                outcome.percent
-            )))
+            let event = hot_key_event(node, *region, outcome.percent, outcome.hot_key.as_ref());
+            let refusal = ControlError::Refused(format!("cannot split region {region}: {}", event.why));
+            leader.record_event(event);
+            Err(refusal)
         }
-        None => Err(ControlError::Refused(format!("{node} does not say where region {region} can be split"))),
+        None => Err(ControlError::Refused(format!("{node:#} returned no split key for region {region}"))),
     }
+}
+
+/// Returns the event for a key that has `percent` of a region's load. Older datanodes do not name the key.
+pub fn hot_key_event(
+    node: &NodeKey,
+    region: RegionId,
+    percent: u32,
+    key: Option<&SampledKey>,
+) -> StoredEvent {
+    let subject = key.map_or_else(|| "one key".to_owned(), |key| format!("key {}", name_key(key)));
+    let why = format!(
+        "{subject} has {percent} % of the region's load. A split cannot spread one key: cache it, or divide it in the application"
+    );
+    StoredEvent { region_id: region.0, ..event::node_event(EventKind::RegionHotKey, node, &why) }
+}
+
+/// Formats a sampled key for a sentence, as one word that a shell passes on unchanged.
+pub fn name_key(sampled: &SampledKey) -> String {
+    let shown = sampled.key.get(..BOUND_BYTES).unwrap_or(&sampled.key);
+    let is_truncated = sampled.truncated || shown.len() < sampled.key.len();
+    format!("{}{}", quote(&format_key(shown)), if is_truncated { " (truncated)" } else { "" })
 }

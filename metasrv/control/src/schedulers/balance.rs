@@ -211,7 +211,10 @@ fn warning(plan: &balance::Plan, is_on: bool, survey: &Survey<'_>) -> Option<(Ki
     if !is_on {
         // Regions outside their zones have their own condition.
         let first = plan.moves.iter().find(|planned| planned.reason != MoveReason::Zones)?;
-        return Some((Kind::FleetUneven, format!("{first}. Balancing only advises, and moves no region")));
+        return Some((
+            Kind::FleetUneven,
+            format!("{first}. Balancing is in advise mode, and moves no region"),
+        ));
     }
     let blocked = plan.shortfalls.iter().find(|shortfall| shortfall.obstacles.contains(&Obstacle::Spread))?;
     plan.moves.is_empty().then(|| (Kind::BalanceBlocked, explain::shortfall(blocked, survey)))

@@ -16,6 +16,7 @@ use metasrv_core::id::{ClusterId, NodeKey};
 use metasrv_core::sharding::{self as rules, Planned, ROUND, Step, Trigger};
 use metasrv_core::time::BootTime;
 use metasrv_proto::admin::{Advice, AutoSharding};
+use metasrv_settings::shell::quote;
 
 use super::balance::{Members, MoveTracker};
 use super::scheduler::{ClusterView, Plan, Proposal, ProposalOutcome, ProposalResult};
@@ -166,9 +167,9 @@ impl LoadSharding {
             let result = match (&outcome.result, planned.step) {
                 (ProposalResult::Skipped, _) => continue,
                 (ProposalResult::Succeeded, _) => Ok(()),
-                (ProposalResult::Failed(id, _), Step::Move { region, .. }) => Err(format!(
-                    "migration {id} was undone, and `metactl why region {region}` shows the reason"
-                )),
+                (ProposalResult::Failed(id, _), Step::Move { region, .. }) => {
+                    Err(format!("migration {id} was undone (`metactl why region {region}` shows the reason)"))
+                }
                 (ProposalResult::Failed(_, why) | ProposalResult::Refused(why), _) => Err(why.clone()),
             };
             self.failed.record(cluster, planned, result, time);
@@ -180,7 +181,10 @@ impl LoadSharding {
     pub fn advise(&self, id: u64, keyspace: &KnownKeyspace, now: BootTime) -> Vec<Advice> {
         let decided = self.clusters.get(&id).and_then(|cluster| Some((*cluster, self.latest.get(cluster)?)));
         let why = match decided {
-            _ if keyspace.settings.auto() == AutoSharding::Off => "auto is off".to_owned(),
+            _ if keyspace.settings.auto() == AutoSharding::Off => format!(
+                "Sharding by load is off. For advice, run `metactl keyspace set {} --auto advise`.",
+                quote(&keyspace.name)
+            ),
             Some((cluster, decisions)) => {
                 return advice::for_keyspace(
                     id,
@@ -191,7 +195,10 @@ impl LoadSharding {
                 );
             }
             None => {
-                format!("its loads were not looked at yet; that is done every {} s", self.round.as_secs_f64())
+                format!(
+                    "The keyspace's load has not been measured yet. The leader measures it every {} s.",
+                    self.round.as_secs_f64()
+                )
             }
         };
         vec![advice::paused_advice(&keyspace.name, why)]

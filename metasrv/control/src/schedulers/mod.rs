@@ -4,6 +4,7 @@
 //! view, submits the proposals and returns their outcomes.
 
 pub mod balance;
+mod hot_keys;
 mod load;
 pub mod runner;
 pub mod scheduler;

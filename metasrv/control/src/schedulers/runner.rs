@@ -7,6 +7,7 @@ use metasrv_core::procedure::ProcedureId;
 use metasrv_core::time::BootTime;
 use metasrv_proto::admin::{AdviseRequest, AdviseResponse};
 
+use super::hot_keys::HotKeyWatcher;
 use super::scheduler::{ClusterView, Plan, Proposal, ProposalOutcome, ProposalResult, Scheduler};
 use crate::context::tasks::Tasks;
 use crate::context::view::LONG_WALK_REGIONS;
@@ -28,6 +29,7 @@ pub struct SchedulerRunner {
     waiting: Vec<(AdviseRequest, Reply<AdviseResponse>)>,
     /// Plans in progress. Each returns its scheduler, with the index of its slot.
     plans: Tasks<(usize, Box<dyn Scheduler>, Plan)>,
+    hot_keys: HotKeyWatcher,
 }
 
 struct Slot {
@@ -78,7 +80,11 @@ impl SchedulerRunner {
         }
         for (index, scheduler, plan) in self.plans.take_results() {
             plan.advised.iter().for_each(|label| cx.leader.count_sharding(label, "advised"));
-            tracing::debug!(scheduler = scheduler.name(), proposals = plan.proposals.len(), "plan made");
+            tracing::debug!(
+                scheduler = scheduler.name(),
+                proposals = plan.proposals.len(),
+                "scheduler finished a plan"
+            );
             for proposal in plan.proposals {
                 self.submit(cx, procedures, index, proposal, now);
             }
@@ -101,6 +107,7 @@ impl SchedulerRunner {
 
     /// Starts the plans that are due.
     pub fn tick(&mut self, cx: &Context, now: BootTime) {
+        self.hot_keys.tick(cx, now);
         for (index, slot) in self.slots.iter_mut().enumerate() {
             let Some(mut scheduler) = slot.scheduler.take_if(|scheduler| scheduler.next_run() <= now) else {
                 continue;
@@ -158,16 +165,17 @@ impl SchedulerRunner {
         if selected.is_empty() && !request.keyspace.is_empty() {
             return answer(
                 reply,
-                Err(ControlError::NotFound(format!("there is no keyspace {}", request.keyspace))),
+                Err(ControlError::NotFound(cx.leader.keyspace_not_found(&request.keyspace))),
             );
         }
         selected.sort_unstable_by_key(|(_, keyspace)| &keyspace.name);
+        let only = selected.first().filter(|_| !request.keyspace.is_empty()).map(|(id, _)| **id);
         let mut advice = Vec::new();
         for (id, keyspace) in selected {
             let schedulers = self.slots.iter().filter_map(|slot| slot.scheduler.as_ref());
             advice.extend(schedulers.flat_map(|scheduler| scheduler.advise(*id, keyspace, now)));
         }
-        answer(reply, Ok(AdviseResponse { advice }));
+        self.hot_keys.complete_advice(cx, only, advice, reply);
     }
 
     fn submit(

@@ -205,30 +205,33 @@ impl fmt::Display for Trigger {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Trigger::Hot { load, mean } => {
-                write!(f, "it has {load} units a second, and a datanode {mean} on average")
+                write!(
+                    f,
+                    "the region's load of {load}/s is more than half of a datanode's average of {mean}/s"
+                )
             }
             Trigger::Large { bytes, max_bytes } => {
-                write!(f, "it has {bytes} bytes, and {max_bytes} are wanted")
+                write!(f, "the region has {bytes} bytes, and the keyspace's limit is {max_bytes}")
             }
             Trigger::Uneven { load, from, from_percent, to_percent, then_percent } => write!(
                 f,
-                "datanode {from} has {from_percent} % of the mean load and the other {to_percent} %; with these {load} units a \
-                 second there, neither has more than {then_percent} %"
+                "datanode {from} has {from_percent} % of the average load, and the target has {to_percent} %. After moving a \
+                 load of {load}/s, neither has more than {then_percent} %"
             ),
             Trigger::Idle { peak, mean } => write!(
                 f,
-                "together they had {peak} units a second of late, and a datanode has {mean} on average"
+                "the two regions together had a recent peak load of only {peak}/s, and a datanode averages {mean}/s"
             ),
         }
     }
 }
 
 impl SchedulingPause {
-    /// Returns a human-readable reason for the pause. Remaining times are relative to `now`.
+    /// Returns a human-readable reason for the pause, as a clause. Remaining times are relative to `now`.
     pub fn describe(&self, now: BootTime) -> String {
         match self {
             SchedulingPause::Maintenance => "maintenance is on".to_owned(),
-            SchedulingPause::Brake => "automatic failovers are held back".to_owned(),
+            SchedulingPause::Brake => "automatic failovers are paused or on hold".to_owned(),
             SchedulingPause::Failover => "regions are being failed over".to_owned(),
             SchedulingPause::Drain => "a datanode is being drained".to_owned(),
             SchedulingPause::NewLeader { until } => {
@@ -239,7 +242,7 @@ impl SchedulingPause {
             }
             SchedulingPause::Quiet { mean, least } => {
                 format!(
-                    "a datanode has {mean} units a second on average: below {least}, no region is split by load or merged"
+                    "a datanode's average load is {mean}/s, and splits by load and merges need at least {least}/s"
                 )
             }
         }
@@ -247,15 +250,15 @@ impl SchedulingPause {
 }
 
 impl LeftAlone {
-    /// Returns a human-readable reason why the region stays unchanged. Remaining times are relative to `now`.
+    /// Returns sentences that explain why the region stays unchanged. Remaining times are relative to `now`.
     pub fn describe(&self, now: BootTime) -> String {
         let LeftAlone { region, load, mean, reason, .. } = self;
-        if let Reason::Unreduced { .. } = reason {
-            return format!("region {region} exceeds max-bytes: {}", reason.describe(now));
-        }
-        let stays = if load > mean { "; it stays where it is, and its neighbours leave" } else { "" };
         let why = reason.describe(now);
-        format!("region {region} has {load} units a second, and a datanode {mean} on average: {why}{stays}")
+        if let Reason::Unreduced { .. } = reason {
+            return format!("Region {region} exceeds max-bytes. {why}");
+        }
+        let stays = if load > mean { " Sharding moves other regions off its datanode instead." } else { "" };
+        format!("Region {region} has a load of {load}/s, and a datanode averages {mean}/s. {why}{stays}")
     }
 }
 
@@ -263,33 +266,39 @@ impl Reason {
     fn describe(&self, now: BootTime) -> String {
         let left = |until: &BootTime| until.since(now).as_secs().div_ceil(60);
         match self {
-            Reason::AtWork => "something is at work on it".to_owned(),
-            Reason::Unheard => "its datanode is not heard".to_owned(),
+            Reason::AtWork => "A procedure or a failover is running on the region.".to_owned(),
+            Reason::Unheard => "The region's datanode sends no heartbeats.".to_owned(),
             Reason::NoBound { found: SplitKeyResult::OneKey { percent }, until } => format!(
-                "one key has {percent} % of its load, and no split helps; looked at again in {} min",
+                "At the last attempt to split the region, one key had {percent} % of its load. Sharding retries in {} min.",
                 left(until)
             ),
             Reason::NoBound { until, .. } => {
-                format!("its datanode knows no key to split it at; asked again in {} min", left(until))
+                format!("The region's datanode found no split key. Sharding retries in {} min.", left(until))
             }
             Reason::KeysAscend { percent, until } => format!(
-                "{percent} % of the load went to this half of the last split: keys ascend, and only a hash keyspace spreads them; \
-                 looked at again in {} min",
+                "This half got {percent} % of the load after the last split, so the keys ascend. Only a hash keyspace spreads \
+                 such keys. Sharding retries in {} min.",
                 left(until)
             ),
             Reason::Unreduced { bytes } => format!(
-                "its last split did not help and left it at {bytes} bytes, as when one value fills a region; it is not split again \
-                 until its size changes"
+                "The last split did not help and left the region at {bytes} bytes, probably because of one large value. The \
+                 region is not split again until its size changes."
             ),
             Reason::Failed { until } => {
-                format!("its last step failed, and is not retried for {} min", left(until))
+                format!("The region's last split or move failed. Sharding retries in {} min.", left(until))
             }
-            Reason::Changed => "its range has just changed".to_owned(),
-            Reason::Full { regions } => format!("its keyspace has {regions} regions, and may have no more"),
-            Reason::Rests { until } => format!("it moved lately, and stays for another {} min", left(until)),
-            Reason::Budget => "the budget is spent for now".to_owned(),
-            Reason::NoGain => "to move it would hardly help".to_owned(),
-            Reason::Fits => "neither it nor its datanode has too much".to_owned(),
+            Reason::Changed => {
+                "The region's range has just changed, so its load is being measured again.".to_owned()
+            }
+            Reason::Full { regions } => {
+                format!("The keyspace has {regions} regions, which is the limit for automatic splits.")
+            }
+            Reason::Rests { until } => {
+                format!("The region moved recently, and may move again in {} min.", left(until))
+            }
+            Reason::Budget => "Sharding has reached its rate limit for splits or moves.".to_owned(),
+            Reason::NoGain => "Moving the region would hardly improve the balance.".to_owned(),
+            Reason::Fits => "No split or move is needed.".to_owned(),
         }
     }
 }

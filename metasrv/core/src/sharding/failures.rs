@@ -118,7 +118,7 @@ impl Failure {
         let times = if self.attempts > 1 { format!(" {} times", self.attempts) } else { String::new() };
         let retry = match self.retry_at.since(now).as_secs().div_ceil(60) {
             0 => String::new(),
-            minutes => format!("; not retried for {minutes} min"),
+            minutes => format!(". Sharding retries in {minutes} min"),
         };
         format!("{step} failed{times}: {}{retry}", self.error)
     }

@@ -144,8 +144,8 @@ fn the_hottest_datanode_gives_to_the_coolest_until_they_are_even() {
     assert_eq!(steps, [move_to(8, 2), move_to(7, 2), move_to(6, 2), move_to(5, 1), move_to(4, 2)]);
     assert_eq!(
         advice.steps[0].to_string(),
-        "move region 8 to datanode 2: datanode 0 has 225 % of the mean load and the other 0 %; with these 100 units a second \
-         there, neither has more than 200 %"
+        "move region 8 to datanode 2: datanode 0 has 225 % of the average load, and the target has 0 %. After moving a \
+         load of 100/s, neither has more than 200 %"
     );
 }
 
@@ -248,8 +248,8 @@ fn what_nothing_helps_does_not_keep_others_waiting() {
     assert_eq!(steps, [move_to(8, 2), move_to(7, 2)]);
     let hottest = advice.left_alone[0];
     assert_eq!(hottest.region, RegionId(0));
-    assert!(hottest.describe(leader.now).contains("one key has 97 % of its load, and no split helps"));
-    assert!(hottest.describe(leader.now).ends_with("it stays where it is, and its neighbours leave"));
+    assert!(hottest.describe(leader.now).contains("one key had 97 % of its load. Sharding retries in"));
+    assert!(hottest.describe(leader.now).ends_with("Sharding moves other regions off its datanode instead."));
 }
 
 #[test]
@@ -514,7 +514,7 @@ fn a_failed_step_is_retried_after_a_pause_that_doubles() {
     }
     assert_eq!(attempts, [0, 1, 3, 7, 15, 31, 61, 91], "in minutes");
     let words = leader.constraints.failures.iter().next().unwrap().describe(leader.now);
-    assert_eq!(words, "the split of region 0 failed 8 times: the disk is full; not retried for 27 min");
+    assert_eq!(words, "the split of region 0 failed 8 times: the disk is full. Sharding retries in 27 min");
     leader.region(0).bytes = 900;
     leader.round();
     assert_eq!(leader.constraints.failures.iter().count(), 0, "the split is not needed any more");

@@ -60,7 +60,7 @@ impl HeartbeatHandler for CollectStatsHandler {
                     rcus = region.rcus,
                     wcus = region.wcus,
                     approximate_bytes = region.approximate_bytes,
-                    "a bad region stat is left out: its id is zero or a figure is negative"
+                    "ignoring region statistics with region id 0 or a negative value"
                 );
                 continue;
             }

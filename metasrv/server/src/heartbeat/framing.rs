@@ -69,7 +69,7 @@ impl RequestReader {
             match ready!(Pin::new(&mut self.body).poll_frame(context)) {
                 Some(Ok(frame)) => self.chunk = frame.into_data().unwrap_or_default(),
                 None if !self.buffer.is_empty() => {
-                    return Poll::Ready(Err(malformed("the stream ends within it")));
+                    return Poll::Ready(Err(malformed("the stream ended in the middle of a message")));
                 }
                 None | Some(Err(_)) => return Poll::Ready(Ok(None)),
             }
@@ -84,7 +84,9 @@ fn framed_length(beginning: &[u8]) -> Result<usize, Status> {
         return Ok(PREFIX_BYTES);
     };
     match usize::try_from(u32::from_be_bytes(*length)).unwrap_or(usize::MAX) {
-        _ if *compressed != 0 => Err(malformed("it is marked as compressed; send it plain")),
+        _ if *compressed != 0 => {
+            Err(malformed("compressed heartbeats are not supported; switch compression off"))
+        }
         length if length > MAX_MESSAGE_BYTES => Err(Status::resource_exhausted(format!(
             "message (bytes): at most {MAX_MESSAGE_BYTES} are accepted, not {length}"
         ))),

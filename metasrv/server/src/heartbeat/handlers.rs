@@ -437,7 +437,7 @@ impl HeartbeatHandler for ProbeHandler {
         }
         let anybody = NodeKey::datanode(ClusterId(0), NodeId(request.sequence));
         if context.leader.as_ref().is_some_and(|leader| leader.nodes().try_get(&anybody).is_locked()) {
-            let why = "a part of the map of nodes is locked at this moment".to_owned();
+            let why = "a shard of the node table is locked".to_owned();
             accumulator.header.error = Some(wire::error(code::STANDS_STILL, why));
         }
         Ok(HandleControl::Done)

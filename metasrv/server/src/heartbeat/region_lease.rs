@@ -68,7 +68,7 @@ impl HeartbeatHandler for RegionLeaseHandler {
             match leader.grant_set(&context.node, process, set, &request.region_stats, context.now) {
                 SetGrant::DigestMismatch => tracing::warn!(
                     node = %context.node, count = set.count, listed = request.region_stats.len(),
-                    "the node states another digest than that of the regions that it lists: each is renewed by itself"
+                    "region digest does not match the listed regions; renewing their leases one by one"
                 ),
                 SetGrant::Denied => return Ok(check_leadership(context, accumulator)),
                 SetGrant::ListRequired => {

@@ -55,6 +55,8 @@ pub struct StreamSession {
     pub lists_stored_regions: bool,
     /// Whether the node supports followers.
     pub takes_followers: bool,
+    /// Whether the node can report a region's hottest key.
+    pub reports_hot_keys: bool,
     /// The stream's pusher id, and a receiver that fires when another stream replaces this one.
     pub pusher: Option<(PusherId, ReplacementReceiver)>,
     /// Resolves when the leader's term ends. Must not be polled after that.
@@ -91,6 +93,7 @@ impl StreamSession {
             checks_take_overs: false,
             lists_stored_regions: false,
             takes_followers: false,
+            reports_hot_keys: false,
             pusher: None,
             answered,
         }
@@ -143,7 +146,7 @@ pub fn assign_node_key(
 
 /// Returns the capabilities in `named` that this server confirms in its handshake response.
 pub fn supported_capabilities(named: &[i32]) -> Vec<i32> {
-    [Capability::RegionSets, Capability::Followers]
+    [Capability::RegionSets, Capability::Followers, Capability::HotKeys]
         .map(i32::from)
         .into_iter()
         .filter(|it| named.contains(it))

@@ -100,8 +100,8 @@ impl SlowConsumers {
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;
             for reader in self.find_stuck() {
-                let why = Status::deadline_exceeded("the node does not read its responses");
-                tracing::warn!(why = why.message(), "a heartbeat stream ends");
+                let why = Status::deadline_exceeded("the node is not reading its heartbeat responses");
+                tracing::warn!(why = why.message(), "closing the heartbeat stream of a slow node");
                 metrics.heartbeat_refused.with_label_values(&[stream_close::metric_label(&why)]).inc();
                 // The node receives the error if it resumes reading.
                 let last: ResponseSource = Box::pin(once(async { Err(why) }));

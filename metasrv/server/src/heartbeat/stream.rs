@@ -42,8 +42,8 @@ const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 const RECORD_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Error message for a datanode that is rejected because its storage does not support fencing.
-const NOT_FENCING_MESSAGE: &str = "this cluster relies on storages that refuse older writers, and this datanode does not say that its storage does \
-                           (RegionServer::storage). `metactl fencing off` admits it";
+const NOT_FENCING_MESSAGE: &str = "fencing mode is on, but this datanode does not report a storage that fences \
+                           (RegionServer::storage). Use such a storage, or run `metactl fencing off`";
 
 /// Minimum interval between a node's connection attempts. Sent to nodes in the heartbeat configuration.
 const RETRY_INTERVAL: Duration = Duration::from_millis(100);
@@ -154,7 +154,7 @@ impl NodeStream {
                 session.leader.on_disconnect(&session.node);
             }
             self.shared.metrics.pushers.with_label_values(&[session.node.role.name()]).dec();
-            tracing::info!(term = %session.leader.term(), node = %session.node, "disconnected");
+            tracing::info!(term = %session.leader.term(), node = %session.node, "node disconnected");
         }
     }
 
@@ -238,7 +238,9 @@ impl NodeStream {
             None => match Box::pin(tokio::time::timeout(FIRST_REQUEST_TIMEOUT, requests.message())).await {
                 Ok(received) => received,
                 Err(_) => {
-                    let why = format!("no request came within {FIRST_REQUEST_TIMEOUT:?}");
+                    let why = format!(
+                        "the node sent no request within {FIRST_REQUEST_TIMEOUT:?} of opening the stream"
+                    );
                     return Err(StreamEnd::Refused(Status::deadline_exceeded(why)));
                 }
             },
@@ -279,7 +281,7 @@ impl NodeStream {
             let leading = Box::pin(self.shared.leading_for(request)).await;
             let Some(leader) = leading else { return self.not_leader(request, sent) };
             if header.installation != 0 && header.installation != leader.installation() {
-                record_refusal(&leader, &sent, "it belongs to another installation");
+                record_refusal(&leader, &sent, "the datanode belongs to another installation");
                 return Ok(stream_close::other_installation_response(&sent, &leader, header.installation));
             }
             let node = assign_node_key(&leader, sent, request)?;
@@ -307,6 +309,7 @@ impl NodeStream {
             session.checks_take_overs |= has(Capability::ChecksTakeOvers);
             session.lists_stored_regions |= has(Capability::ListsStoredRegions);
             session.takes_followers |= has(Capability::Followers);
+            session.reports_hot_keys |= has(Capability::HotKeys);
             if let Some(storage) = &request.storage {
                 session.storage = storage.id.as_str().into();
                 session.instance = storage.instance.as_str().into();
@@ -329,6 +332,7 @@ impl NodeStream {
                 checks_take_overs: session.checks_take_overs,
                 lists_stored_regions: session.lists_stored_regions,
                 takes_followers: session.takes_followers,
+                reports_hot_keys: session.reports_hot_keys,
             };
             match session.leader.identify(&node, process, &peer.addr, said, RECORD_TIMEOUT).await {
                 ProcessStatus::Current => session.was_current = true,
@@ -407,7 +411,7 @@ impl NodeStream {
             Some(self.shared.group.pushers().register(session.node, process, self.sender.clone()));
         session.leader.on_connect(&session.node);
         self.shared.metrics.pushers.with_label_values(&[session.node.role.name()]).inc();
-        tracing::info!(term = %session.leader.term(), node = %session.node, node_epoch = process.epoch, "connected");
+        tracing::info!(term = %session.leader.term(), node = %session.node, node_epoch = process.epoch, "node connected");
     }
 
     /// Runs the handler chain without a leader, to build the `NOT_LEADER` response with a leader hint.

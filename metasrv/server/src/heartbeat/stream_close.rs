@@ -61,7 +61,7 @@ pub async fn wait_until_closed(pushers: &Pushers) {
         }
     };
     if tokio::time::timeout(MAX_CLOSE_DELAY + LEADER_HINT_TIMEOUT, told).await.is_err() {
-        tracing::debug!(left = pushers.len(), "not every stream was told");
+        tracing::debug!(left = pushers.len(), "some heartbeat streams were closed without a final response");
     }
 }
 
@@ -78,7 +78,7 @@ pub async fn term_ended(session: &StreamSession, mut view: watch::Receiver<Elect
         known.as_ref().map_or(own_term, |known| known.term),
         session.leader.installation(),
     );
-    header.error = Some(wire::error(code::NOT_LEADER, format!("term {own_term} of this replica is over")));
+    header.error = Some(wire::error(code::NOT_LEADER, format!("this replica's term {own_term} has ended")));
     header.leader = known.map(|known| wire::peer(&known.addr));
     StreamEnd::FinalResponse(Box::new(HeartbeatResponse {
         header: Some(header),
@@ -102,12 +102,12 @@ pub fn replaced(session: &StreamSession, by: Option<Incarnation>) -> StreamEnd {
 fn superseded_response(session: &StreamSession, known: u64) -> HeartbeatResponse {
     tracing::warn!(
         term = %session.leader.term(), node = %session.node, node_epoch = session.identity.process.map(|own| own.epoch),
-        known, "a process is superseded by a newer one with its node id; it is granted nothing any more"
+        known, "process superseded by a newer one with the same node id; its leases are not renewed"
     );
     let mut header =
         wire::response_header(&session.node, session.leader.term(), session.leader.installation());
     let why =
-        format!("a newer process of {} is known (node_epoch {known}): this one is superseded", session.node);
+        format!("this process is superseded by a newer process of {:#} (node_epoch {known})", session.node);
     header.error = Some(meta::Error { known_node_epoch: known, ..wire::error(code::SUPERSEDED, why) });
     HeartbeatResponse { header: Some(header), ..HeartbeatResponse::default() }
 }
@@ -120,7 +120,7 @@ pub fn stale_response(session: &StreamSession, known: u64) -> HeartbeatResponse 
     }
     let mut header =
         wire::response_header(&session.node, session.leader.term(), session.leader.installation());
-    let why = format!("a newer process of {} is known, of node_epoch {known}", session.node);
+    let why = format!("a newer process of {:#} has already connected (node_epoch {known})", session.node);
     header.error = Some(meta::Error { known_node_epoch: known, ..wire::error(code::STALE_INCARNATION, why) });
     HeartbeatResponse { header: Some(header), ..HeartbeatResponse::default() }
 }
@@ -129,7 +129,7 @@ pub fn stale_response(session: &StreamSession, known: u64) -> HeartbeatResponse 
 pub fn other_installation_response(node: &NodeKey, leader: &Leader, theirs: u64) -> HeartbeatResponse {
     let mut header = wire::response_header(node, leader.term(), leader.installation());
     let why = format!(
-        "header.installation: {node} belongs to installation {theirs:016x}, this is {:016x}",
+        "header.installation: {node:#} belongs to installation {theirs:016x}, but this metasrv is installation {:016x}",
         leader.installation()
     );
     tracing::warn!(%node, why, "heartbeat refused");

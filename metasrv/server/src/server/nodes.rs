@@ -54,8 +54,10 @@ pub type PersistedNodeInfo = (HashMap<NodeKey, usize>, HashMap<NodeKey, u64>);
 pub async fn read_persisted(store: &dyn Store, keys: &Keys) -> Result<PersistedNodeInfo, Status> {
     let read = tokio::time::timeout(READ_TIMEOUT, scan_persisted(store, keys));
     read.await
-        .map_err(|_| Status::unavailable("what is persisted of the nodes could not be read in time"))?
-        .map_err(|error| Status::unavailable(format!("what is persisted of the nodes: {error}")))
+        .map_err(|_| {
+            Status::unavailable(format!("the store did not return the node records within {READ_TIMEOUT:?}"))
+        })?
+        .map_err(|error| Status::unavailable(format!("cannot read the node records from the store: {error}")))
 }
 
 /// Returns every node known to the leader, sorted by role, cluster and id.
@@ -135,8 +137,8 @@ pub async fn list_nodes(
                 followers_warm: as_u64(warm.count()),
                 follower_lag_ms: (is_heard && !reports.copies.is_empty()).then_some(reports.max_lag_ms),
                 takes_followers: entry.takes_followers == Some(true),
-                commit: Default::default(),
-                port_probe: Default::default(),
+                port_probe: if is_judged { leader.port_probe_name(&entry) } else { "" }.to_owned(),
+                commit: String::clone(&entry.commit),
             };
             (key, node)
         })
@@ -214,7 +216,7 @@ pub fn describe_region(
         (false, None, true) => "opening",
         (false, None, false) => "unreported",
     };
-    let load = region.range().map(|_| node.loads.get(RegionId(id)));
+    let rates = leader.request_rates(node, RegionId(id), now);
     admin::Region {
         region_id: id,
         cluster_id: key.cluster.0,
@@ -228,15 +230,15 @@ pub fn describe_region(
         group: region.group().map(|group| (**group).to_owned()).unwrap_or_default(),
         storage: node.storage_of(RegionId(id)).to_owned(),
         failure: node.failure(RegionId(id)).map(|failure| failure.why.clone()).unwrap_or_default(),
-        load: load.map(|load| load.units),
-        bytes: load.map(|load| load.bytes),
+        range: region.range().map(|range| range.unpack()),
+        load: region.range().and(rates).map(|rates| rates.total()),
+        reads_per_second: rates.map(|rates| rates.reads),
+        writes_per_second: rates.map(|rates| rates.writes),
+        bytes: region.range().map(|_| node.loads.get(RegionId(id)).bytes),
         writer: writer.name().to_owned(),
         pinned: region.attributes.pinned,
         wanted_followers: leader.wanted_followers(RegionId(id), region),
         followers: Vec::new(),
-        range: Default::default(),
-        reads_per_second: Default::default(),
-        writes_per_second: Default::default(),
     }
 }
 

@@ -16,7 +16,8 @@ use metasrv_core::id::{ClusterId, NodeId, NodeKey};
 use metasrv_proto::admin::overview_server::Overview;
 use metasrv_proto::admin::{
     EtcdState, FindRegionsRequest, FindRegionsResponse, GetStatusRequest, ListBusiestRegionsRequest,
-    ListBusiestRegionsResponse, StatsRecord, WatchOverviewRequest, WatchOverviewResponse,
+    ListBusiestRegionsResponse, ListHotRegionsRequest, ListHotRegionsResponse, StatsRecord,
+    WatchOverviewRequest, WatchOverviewResponse,
 };
 use metasrv_store::schema::keys::Keys;
 use metasrv_store::schema::record;
@@ -130,8 +131,9 @@ impl OverviewService {
     async fn find(&self, wanted: FindRegionsRequest) -> Result<FindRegionsResponse, Status> {
         let limit = usize::try_from(wanted.limit).unwrap_or(usize::MAX);
         if limit == 0 || limit.max(wanted.region_ids.len()) > MAX_FOUND_REGIONS || wanted.writers.len() > 6 {
-            let rule =
-                format!("limit: 1 to {MAX_FOUND_REGIONS}, with at most as many region_ids and 6 writers");
+            let rule = format!(
+                "limit must be 1 to {MAX_FOUND_REGIONS}, with at most {MAX_FOUND_REGIONS} region_ids and 6 writers"
+            );
             return Err(Status::invalid_argument(rule));
         }
         let leader = grpc_status::require_leader(&self.shared)?;
@@ -139,10 +141,17 @@ impl OverviewService {
         Ok(FindRegionsResponse { regions: found.map_err(|error| Status::internal(error.to_string()))? })
     }
 
+    async fn hot(&self, request: ListHotRegionsRequest) -> Result<ListHotRegionsResponse, Status> {
+        let leader = grpc_status::require_leader(&self.shared)?;
+        let regions = regions::list_hot(&leader, self.shared.group.mailbox(), request).await?;
+        Ok(ListHotRegionsResponse { regions })
+    }
+
     async fn busiest(&self, node: NodeKey) -> Result<ListBusiestRegionsResponse, Status> {
         let stored = self.store.get(&self.keys.stats(&node)).await;
-        let stored =
-            stored.map_err(|error| Status::unavailable(format!("statistics cannot be read: {error}")))?;
+        let stored = stored.map_err(|error| {
+            Status::unavailable(format!("cannot read the statistics of {node:#}: {error}"))
+        })?;
         let record = stored.as_ref().map(record::decode::<StatsRecord>).transpose();
         let stats = record.map_err(|error| Status::data_loss(error.to_string()))?.unwrap_or_default().stats;
         let at_ms = stats.last().map_or(0, |stat| stat.timestamp_ms);
@@ -172,7 +181,9 @@ impl Overview for OverviewService {
         request: Request<WatchOverviewRequest>,
     ) -> Result<Response<Self::WatchStream>, Status> {
         if self.state.receiver_count() >= MAX_READERS {
-            let why = format!("{MAX_READERS} consoles watch this replica already: end a `metactl console`");
+            let why = format!(
+                "this replica already serves its limit of {MAX_READERS} consoles; stop a `metactl console`"
+            );
             return Err(Status::resource_exhausted(why));
         }
         let brief = request.get_ref().brief;
@@ -207,5 +218,12 @@ impl Overview for OverviewService {
         let ListBusiestRegionsRequest { cluster_id, node_id } = request.into_inner();
         let result = self.busiest(NodeKey::datanode(ClusterId(cluster_id), NodeId(node_id))).await;
         grpc_status::count_and_respond(&self.shared, "list_busiest_regions", result)
+    }
+
+    async fn list_hot_regions(
+        &self,
+        request: Request<ListHotRegionsRequest>,
+    ) -> Result<Response<ListHotRegionsResponse>, Status> {
+        grpc_status::count_and_respond(&self.shared, "list_hot_regions", self.hot(request.into_inner()).await)
     }
 }

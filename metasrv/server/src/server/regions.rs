@@ -12,11 +12,19 @@ use futures_util::Stream;
 use metasrv_control::ActiveLeader;
 use metasrv_core::health_verdict::{Contact, Writer};
 use metasrv_core::id::{NodeKey, RegionId};
-use metasrv_proto::admin::{self, FindRegionsRequest, ListRegionsResponse};
+use metasrv_leader::Node;
+use metasrv_leader::mailbox::HeartbeatMailbox;
+use metasrv_proto::admin::{self, FindRegionsRequest, HotRegion, ListHotRegionsRequest, ListRegionsResponse};
 use tonic::Status;
 
 use super::nodes::{CHUNK_SIZE, add_followers, describe_region};
 use super::standby_view::StandbyReader;
+
+/// Number of hot regions that a request without a limit gets.
+const DEFAULT_HOT_REGIONS: u32 = 10;
+
+/// Maximum number of hot regions in one response. Each costs a query to its datanode.
+const MAX_HOT_REGIONS: u32 = 20;
 
 /// Streams the leader's regions. If `on` is set, includes only the regions on nodes with that id.
 pub fn list_from_leader(
@@ -27,7 +35,7 @@ pub fn list_from_leader(
     paginate(move |after| {
         if !leader.leads(leader.clock().now()) {
             return Err(Status::unavailable(
-                "this replica does not lead any more; the list has not come to its end",
+                "this replica does not lead any more, so the list of regions is incomplete",
             ));
         }
         let regions = leader_page(&leader, on, after);
@@ -89,6 +97,60 @@ pub fn find(leader: &ActiveLeader, wanted: &FindRegionsRequest, limit: usize) ->
     let mut found: Vec<admin::Region> = found.into_values().collect();
     add_followers(leader, &mut found);
     found
+}
+
+/// Returns the busiest regions that match the request, with their hottest keys.
+///
+/// # Errors
+/// Returns `INVALID_ARGUMENT` if the limit is too high, and `NOT_FOUND` if the keyspace does not exist.
+pub async fn list_hot(
+    leader: &Arc<ActiveLeader>,
+    mailbox: &HeartbeatMailbox,
+    request: ListHotRegionsRequest,
+) -> Result<Vec<HotRegion>, Status> {
+    let ListHotRegionsRequest { keyspace, node_id, cluster_id, limit } = request;
+    let limit = match limit {
+        0 => DEFAULT_HOT_REGIONS,
+        1..=MAX_HOT_REGIONS => limit,
+        _ => {
+            return Err(Status::invalid_argument(format!(
+                "limit must be at most {MAX_HOT_REGIONS}, not {limit}"
+            )));
+        }
+    };
+    let keyspaces = leader.ready_keyspaces();
+    let keyspace_id = keyspaces.iter().find(|(_, known)| known.name == keyspace).map(|(id, _)| *id);
+    if keyspace_id.is_none() && !keyspace.is_empty() {
+        let name: String = keyspace.chars().take(64).collect();
+        return Err(Status::not_found(leader.keyspace_not_found(&name)));
+    }
+    let is_selected =
+        move |key: &NodeKey| node_id.is_none_or(|id| (key.cluster.0, key.id.0) == (cluster_id, id));
+    let (searcher, limit) = (Arc::clone(leader), usize::try_from(limit).unwrap_or(usize::MAX));
+    let search = tokio::task::spawn_blocking(move || searcher.hot_regions(keyspace_id, is_selected, limit));
+    let mut found = search.await.map_err(|error| Status::internal(error.to_string()))?;
+    leader.add_hot_keys(mailbox, &mut found).await;
+    let now = leader.clock().now();
+    let mut regions = Vec::new();
+    for hot in found {
+        let describe = |node: &Node| {
+            Some(describe_region(leader, &hot.node, node, hot.region.0, node.regions.get(&hot.region)?, now))
+        };
+        let Some(mut region) = leader.nodes().get(&hot.node).and_then(|node| describe(&node)) else {
+            continue;
+        };
+        // Keep the rates by which the list is sorted. A heartbeat may have arrived during the queries.
+        (region.reads_per_second, region.writes_per_second) = (Some(hot.rates.reads), Some(hot.rates.writes));
+        region.load = hot.keyspace.map(|_| hot.rates.total());
+        add_followers(leader, std::slice::from_mut(&mut region));
+        let keyspace = hot.keyspace.and_then(|id| keyspaces.get(&id)).map(|known| known.name.clone());
+        regions.push(HotRegion {
+            region: Some(region),
+            keyspace: keyspace.unwrap_or_default(),
+            hot_key: hot.hot_key,
+        });
+    }
+    Ok(regions)
 }
 
 /// Streams pages from `part` until one is not full. An empty list yields one empty message.

@@ -1,14 +1,16 @@
 //! Tests of splitting, moving and merging regions by load. `metasrv_core::sharding` tests the rules
 //! themselves.
 
+use futures_util::future::join_all;
 use metasrv_base::conditions::Kind;
 use metasrv_core::grant::Reported;
 use metasrv_core::id::Epoch;
 use metasrv_proto::admin::{
-    Advice, AdviseRequest, AutoSharding, ConfigureKeyspaceRequest, KeyspaceSettings, MergeRequest,
-    SplitRequest,
+    Advice, AdviseRequest, AutoSharding, ConfigureKeyspaceRequest, InstructionReply, KeyspaceSettings,
+    MergeRequest, RegionOutcome, SampledKey, SplitRequest,
 };
-use metasrv_proto::meta::RegionStat;
+use metasrv_proto::meta::mailbox_message::Payload;
+use metasrv_proto::meta::{MailboxMessage, RegionStat};
 
 use super::*;
 use metasrv_leader::NewKeyspace;
@@ -152,7 +154,10 @@ async fn a_bound_that_a_person_set_stays() {
         history.into_iter().filter(|event| event.kind == "region_merged").map(|event| event.why).collect()
     };
     let by_load: Vec<String> = merged(Some(20), &[]).await;
-    assert!(by_load.len() >= 2 && by_load[0].contains(": by load: together they had"), "{by_load:?}");
+    assert!(
+        by_load.len() >= 2 && by_load[0].contains(": by load: the two regions together had"),
+        "{by_load:?}"
+    );
     let letters = "bcdefghijklmnopqrst".split("").filter(|letter| !letter.is_empty()).collect::<Vec<_>>();
     assert_eq!(merged(None, &letters).await, Vec::<String>::new());
 }
@@ -194,9 +199,9 @@ async fn sharding_stands_still_beside_everything_else() {
     world.keyspace(Some(6), &[], AutoSharding::On).await;
     world.serve(31, 1..=3).await;
     world.load(1, &world.regions_of(1), 300);
-    world.assert_paused("the new leader").await;
+    world.assert_paused("The new leader is still measuring load. Sharding resumes in").await;
     world.serve(30, 1..=3).await;
-    world.assert_paused("the new leader").await;
+    world.assert_paused("The new leader is still measuring load").await;
     let maintain = async |on| {
         let request = SetMaintenanceRequest { on, reason: "a test".to_owned() };
         world.leader.control().send(request).await.unwrap();
@@ -207,7 +212,7 @@ async fn sharding_stands_still_beside_everything_else() {
     maintain(false).await;
     world.set_failover(Some(Order::PauseMs(31_000))).await.unwrap();
     world.serve(31, 1..=3).await;
-    world.assert_paused("failovers are held back").await;
+    world.assert_paused("failovers are paused or on hold").await;
     let drain = DrainNodeRequest { node_id: 3, ..Default::default() };
     world.leader.control().send(drain).await.unwrap();
     world.serve(31, 1..=3).await;
@@ -223,7 +228,7 @@ async fn sharding_waits_for_failovers_and_for_load() {
     let world = World::new(2, 0).await;
     world.keyspace(Some(4), &[], AutoSharding::On).await;
     world.serve(WARM_UP_SECS + 30, [1, 2]).await;
-    world.assert_paused("no region is split by load or merged").await;
+    world.assert_paused("splits by load and merges need at least").await;
     world.cordon(1, true).await.unwrap();
     world.set_failover(Some(Order::ResumeMs(600_000))).await.unwrap();
     world.serve(45, [1]).await;
@@ -234,7 +239,7 @@ async fn sharding_waits_for_failovers_and_for_load() {
         ..ConfigureKeyspaceRequest::default()
     };
     world.leader.configure_keyspace(&off).await.unwrap();
-    world.assert_paused("auto is off").await;
+    world.assert_paused("Sharding by load is off").await;
     let missing = AdviseRequest { keyspace: "others".to_owned() };
     let missing = world.leader.control().send(missing).await;
     assert!(matches!(missing, Err(ControlError::NotFound(_))), "{missing:?}");
@@ -282,7 +287,7 @@ async fn keyspaces_have_a_million_regions_at_most() {
     let world = World::new(1, 5).await;
     world.keyspace(Some(3), &[], AutoSharding::Off).await;
     assert!(world.leader.check_region_limit(999_997).is_ok());
-    assert!(world.leader.check_region_limit(999_998).unwrap_err().to_string().contains("and have 3"));
+    assert!(world.leader.check_region_limit(999_998).unwrap_err().to_string().contains("already have 3"));
 }
 
 #[track_caller]
@@ -331,7 +336,7 @@ async fn a_datanode_that_names_keyspaces_gets_no_other_region_by_any_path() {
 
     world.advance(20, 2..=4).await;
     assert_eq!(spread(), [0, 33, 0, 0]);
-    assert_contains(world.condition(Kind::NoSuccessor), "datanode-3: it serves only other keyspaces");
+    assert_contains(world.condition(Kind::NoSuccessor), "datanode 3: it serves only other keyspaces");
     let drain = DrainNodeRequest { node_id: 2, ..Default::default() };
     assert_refused(world.leader.control().send(drain).await, "only other keyspaces");
 }
@@ -359,7 +364,7 @@ async fn a_mistyped_zone_is_reported_before_a_datanode_fails() {
     let (warning, stranded, outside) = allow(&["eu-west-1b"]).await;
     assert_eq!(warning, None);
     assert_contains(stranded, "for datanode 3, no other datanode");
-    assert_contains(outside, "on datanode 1 and 2");
+    assert_contains(outside, "on datanodes 1 and 2");
     assert_eq!(allow(&[]).await, (None, None, None));
 }
 
@@ -371,7 +376,7 @@ async fn a_keyspace_on_several_storages_causes_a_warning() {
     }
     world.keyspace(Some(6), &[], AutoSharding::Off).await;
     world.advance(1, 1..=3).await;
-    let storages = "blue (datanode 3) and red (datanode 1 and 2)";
+    let storages = "blue (datanode 3) and red (datanodes 1 and 2)";
     assert_contains(world.leader.keyspace_warnings("orders").first(), storages);
     assert_contains(world.condition(Kind::KeyspaceSpansStorages), storages);
     world.leader.drop_keyspace("orders", "").await.unwrap();
@@ -401,13 +406,13 @@ async fn rebalance_names_what_it_leaves_out() {
     assert_eq!((planned.moves.len(), planned.left_out.len()), (5, 0), "an idle keyspace is even by count");
     // Datanode 3 now has load outside the keyspace.
     world.leader.record_loads(&node(3), world.process(3), 100_000, &[], world.clock.now());
-    left_out("keyspace orders has --auto on").await;
+    left_out("regions of keyspaces with --auto on (orders)").await;
     let auto = Some(AutoSharding::Advise.into());
     world.configure(ConfigureKeyspaceRequest { auto, ..Default::default() }).await;
     let planned = world.planned_rebalance().await;
     assert_eq!((planned.moves.len(), planned.left_out.len()), (5, 0));
     world.leader.nodes().get_mut(&node(3)).unwrap().storage = "blue".into();
-    left_out("it has another storage").await;
+    left_out("the datanode has another storage").await;
 }
 
 /// The datanodes of these tests reply to no instruction, so every split and every migration fails.
@@ -477,4 +482,42 @@ async fn a_failover_slows_down_while_its_targets_lag_and_still_ends() {
     assert!(left() > 4_000, "{}", left());
     world.advance(5, 2..=4).await;
     assert_eq!(left(), 0);
+}
+
+/// Checks that concurrent callers share one query per region, that a datanode has one query in flight, and that
+/// an older or unresponsive datanode leaves the keys unknown.
+#[tokio::test(start_paused = true)]
+async fn queries_for_hot_keys_are_shared_and_limited() {
+    let world = World::new(1, 0).await;
+    world.keyspace(Some(3), &[], AutoSharding::Advise).await;
+    world.load(1, &world.regions_of(1), 10);
+    let mailbox = HeartbeatMailbox::new(Arc::clone(&world.pushers));
+    let stream = &world.streams[0].0;
+    stream.drain().for_each(drop);
+    let count_keys = async || {
+        let mut regions = world.leader.hot_regions(None, |_| true, 10);
+        assert_eq!(regions.len(), 3);
+        world.leader.add_hot_keys(&mailbox, &mut regions).await;
+        regions.iter().filter(|hot| hot.hot_key.is_some()).count()
+    };
+    let enable = || world.leader.nodes().get_mut(&node(1)).unwrap().hot_keys = Some(Arc::default());
+    assert_eq!((count_keys().await, stream.len()), (0, 0), "an older datanode gets no query");
+
+    enable();
+    let reply_three_times = async {
+        for _ in 0..3 {
+            let id = stream.recv_async().await.unwrap().mailbox_message.unwrap().id;
+            assert!(stream.is_empty(), "a second query is in flight");
+            let outcome = RegionOutcome { hot_key: Some(SampledKey::default()), ..RegionOutcome::default() };
+            let payload = Some(Payload::InstructionReply(InstructionReply { outcomes: vec![outcome] }));
+            assert!(
+                mailbox.deliver_reply(&node(1), MailboxMessage { id, payload, ..MailboxMessage::default() })
+            );
+        }
+    };
+    let (counts, ()) = tokio::join!(join_all((0..10).map(|_| count_keys())), reply_three_times);
+    assert_eq!((counts, stream.len()), (vec![3; 10], 0));
+
+    enable();
+    assert_eq!((count_keys().await, stream.len()), (0, 1), "no query follows an unanswered one");
 }

@@ -55,7 +55,7 @@ pub fn left_out(
     }
     if let Some(more) = lines.len().checked_sub(MAX_EXPLAINED).filter(|more| *more > 0) {
         lines.truncate(MAX_EXPLAINED);
-        lines.push(format!("{} with too few regions", format_count(more, "more datanode")));
+        lines.push(format!("and {} with too few regions", format_count(more, "more datanode")));
     }
     lines
 }
@@ -69,23 +69,28 @@ fn explain_member(
     is_requested: bool,
     now: BootTime,
 ) -> String {
-    let named = |storage: &str| if storage.is_empty() { "none named".to_owned() } else { storage.to_owned() };
+    let named = |storage: &str| if storage.is_empty() { "unnamed".to_owned() } else { storage.to_owned() };
     let gives = members.by_node.get(&fullest.node).is_some_and(|member| member.takes_part);
     let weighed = survey.weighed_keyspaces();
     if candidate.storage != fullest.storage {
         let (own, other) = (named(&candidate.storage), named(&fullest.storage));
-        format!("it has another storage ({own}, not {other}), and a region never leaves its storage")
+        format!(
+            "the datanode has another storage ({own}, not {other}), and a region never leaves its storage"
+        )
     } else if candidate.storage.is_empty() && !is_requested {
         "the datanodes name no storage, so a move could lose data; if they share one, implement RegionServer::storage".to_owned()
     } else if let Some(absence) = members.absent.get(&fullest.node).filter(|_| !gives) {
         format!("datanode {} gives no regions, because {}", fullest.node, absence.describe(now))
     } else if plan.is_limited && is_requested {
-        format!("one call makes at most {} moves, so run it again", plan.moves.len())
+        format!(
+            "one rebalance starts at most {}, so run `metactl rebalance` again",
+            format_count(plan.moves.len(), "move")
+        )
     } else if plan.is_limited {
-        "more moves follow those that are listed".to_owned()
+        "more moves follow after the listed ones".to_owned()
     } else if !weighed.is_empty() {
         format!(
-            "keyspace {} has --auto on, so its regions are balanced by load and not by count",
+            "regions of keyspaces with --auto on ({}) are balanced by load, not by count",
             format_list(&weighed)
         )
     } else {

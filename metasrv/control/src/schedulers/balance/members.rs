@@ -39,16 +39,18 @@ impl Absence {
     pub fn describe(self, now: BootTime) -> String {
         match self {
             Absence::Excluded(exclusion) => exclusion.to_string(),
-            Absence::Disconnected => "it is not connected, or is shutting down".to_owned(),
-            Absence::Failing => "a storage check has failed, or its writes are stuck".to_owned(),
-            Absence::NoInstructions => "it does not support instructions".to_owned(),
+            Absence::Disconnected => "the datanode is disconnected or shutting down".to_owned(),
+            Absence::Failing => "the datanode has failed a storage check, or its writes are stuck".to_owned(),
+            Absence::NoInstructions => "the datanode does not support instructions".to_owned(),
             Absence::Delayed(until) => {
                 format!(
-                    "it started or was lost recently, and takes part in {}",
+                    "the datanode started or was lost recently, and takes part in balancing in {}",
                     format_duration(until.since(now))
                 )
             }
-            Absence::PortUnreachable => "the leader cannot connect to its advertised address".to_owned(),
+            Absence::PortUnreachable => {
+                "the leader cannot connect to the datanode's advertised address".to_owned()
+            }
         }
     }
 }

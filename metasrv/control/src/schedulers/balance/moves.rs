@@ -119,7 +119,7 @@ impl MoveTracker {
         }
         self.undone.remove(&node);
         if let Some(mut entry) = leader.nodes().get_mut(&node) {
-            tracing::warn!(term = %leader.term(), %node, "three moves to this datanode were undone; its balance delay starts again");
+            tracing::warn!(term = %leader.term(), %node, "three moves in a row to a datanode were undone; restarting its balance delay");
             entry.balance_history.uptime.record_loss(now);
             entry.balance_history.uptime.record_start(now);
         }

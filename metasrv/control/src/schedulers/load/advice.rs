@@ -1,6 +1,6 @@
 //! Turns the decisions of sharding by load into the rows of `metactl keyspace advise`.
 
-use metasrv_core::sharding::{self as rules, Failures, LeftAlone, Planned, Step, Trigger};
+use metasrv_core::sharding::{self as rules, Failures, LeftAlone, Planned, SchedulingPause, Step, Trigger};
 use metasrv_core::time::BootTime;
 use metasrv_proto::admin::Advice;
 
@@ -23,12 +23,12 @@ pub fn for_keyspace(
     failures: Option<&Failures>,
     now: BootTime,
 ) -> Vec<Advice> {
-    let still = advice.still.iter().map(|still| paused_advice(keyspace, still.describe(now)));
+    let still = advice.still.iter().map(|still| paused_advice(keyspace, describe_pause(still, now)));
     let failed =
         failures.into_iter().flat_map(Failures::iter).filter(|failure| failure.planned.keyspace == id);
     let failed = failed.map(|failure| Advice {
         action: "failed".to_owned(),
-        why: failure.describe(now),
+        why: to_sentence(&failure.describe(now)),
         ..for_step(keyspace, &failure.planned)
     });
     // A step counts as failed until an attempt succeeds.
@@ -45,6 +45,27 @@ pub fn for_keyspace(
         Advice { keyspace, action, region_id: region.0, load: *load, why, ..Advice::default() }
     });
     failed.chain(still).chain(steps).chain(left_alone).collect()
+}
+
+fn describe_pause(pause: &SchedulingPause, now: BootTime) -> String {
+    match pause {
+        SchedulingPause::NewLeader { until } => format!(
+            "The new leader is still measuring load. Sharding resumes in {} s.",
+            until.since(now).as_secs()
+        ),
+        SchedulingPause::Maintenance => {
+            "Sharding waits while maintenance is on. To end it, run `metactl maintenance off`.".to_owned()
+        }
+        SchedulingPause::Quiet { .. } => to_sentence(&pause.describe(now)),
+        _ => format!("Sharding waits while {}.", pause.describe(now)),
+    }
+}
+
+/// Capitalizes a clause, and ends it with a full stop.
+fn to_sentence(clause: &str) -> String {
+    let mut characters = clause.trim_end_matches('.').chars();
+    let first = characters.next().map(|first| first.to_ascii_uppercase());
+    first.into_iter().chain(characters).chain(['.']).collect()
 }
 
 fn for_step(keyspace: &str, planned: &Planned) -> Advice {
@@ -64,7 +85,7 @@ fn for_step(keyspace: &str, planned: &Planned) -> Advice {
             Trigger::Idle { peak, .. } => peak,
             Trigger::Large { .. } => 0,
         },
-        why: planned.why.to_string(),
+        why: to_sentence(&planned.why.to_string()),
         is_taken: false,
     }
 }

@@ -45,7 +45,7 @@ impl FailedSteps {
         match result {
             Ok(()) => failures.succeeded(planned.step),
             Err(error) => {
-                tracing::warn!(step = %planned, error, "a step of sharding failed, and is retried after a pause");
+                tracing::warn!(step = %planned, error, "sharding step failed; retrying after a pause");
                 failures.failed(planned, error, time);
             }
         }
