@@ -5,15 +5,51 @@
 pub mod drain;
 pub mod lifecycle;
 
+use metasrv_base::format::unknown_id;
 use metasrv_client::NodeList;
-use metasrv_proto::admin::Node;
-use metasrv_report::node::NodeRow;
+use metasrv_proto::admin::{ListHotRegionsRequest, Node};
+use metasrv_report::hot_keys::HotRegionRow;
+use metasrv_report::node::{NodeRow, describe_port_probe};
+use metasrv_report::text::cell;
+use serde::Serialize;
 
-use crate::cli::NodeArg;
+use crate::cli::{Format, NodeArg};
 use crate::exit::{Exit, Failure};
-use crate::output::{render_list, render_pairs, render_value, row_details};
+use crate::output::{render_list, render_pairs, render_table, render_value, row_details};
 use crate::session::Session;
 use crate::standby_fallback;
+
+/// Number of regions in the list of a datanode's busiest.
+const BUSIEST_REGIONS: u32 = 5;
+
+/// The output of `metactl node show`: a datanode and its busiest regions.
+#[derive(Serialize)]
+struct NodePage {
+    #[serde(flatten)]
+    node: NodeRow,
+    /// Busiest first. Null if no leader listed them.
+    hot_regions: Option<Vec<HotRegionRow>>,
+}
+
+impl NodePage {
+    fn render(&self, format: Format, now_ms: u64) -> String {
+        let mut lines = row_details(&self.node, now_ms);
+        // Show the port probe last, with its explanation.
+        lines.retain(|(title, _)| *title != "PORT PROBE");
+        if let Some(value) = &self.node.port_probe {
+            let probe = describe_port_probe(value);
+            let sentences = probe.iter().flat_map(|probe| std::iter::once(probe.meaning).chain(probe.advice));
+            let text = std::iter::once(format!("{}.", cell(value))).chain(sentences.map(str::to_owned));
+            lines.push(("PORT PROBE", text.collect::<Vec<_>>().join(" ")));
+        }
+        let mut page = render_pairs(&lines);
+        if let Some(regions) = self.hot_regions.as_deref().filter(|regions| !regions.is_empty()) {
+            page.push_str("\nBusiest regions:\n");
+            page.push_str(&render_table(regions, format, now_ms));
+        }
+        page
+    }
+}
 
 /// Renders the list of all nodes.
 pub async fn list(session: &Session) -> Result<String, Failure> {
@@ -25,22 +61,43 @@ pub async fn list(session: &Session) -> Result<String, Failure> {
 
 /// Renders the details of one datanode.
 pub async fn show(session: &Session, which: NodeArg) -> Result<String, Failure> {
-    let node = find(standby_fallback::nodes(session).await?, which).ok_or_else(|| node_not_found(which))?;
-    render_value(&node, |node, now| render_pairs(&row_details(node, now)), session.format)
+    let list = standby_fallback::nodes(session).await?;
+    let node = find(&list, which).ok_or_else(|| datanode_not_found(which, &list.nodes))?;
+    let hot_regions = if list.follower.is_none() { busiest_regions(session, which).await } else { None };
+    render_value(
+        &NodePage { node, hot_regions },
+        |page, now| page.render(session.format, now),
+        session.format,
+    )
 }
 
-fn find(list: NodeList, which: NodeArg) -> Option<NodeRow> {
-    let is_it = |node: &Node| {
+/// Fetches a datanode's busiest regions. Returns `None` after an error, because the page is useful without them.
+async fn busiest_regions(session: &Session, which: NodeArg) -> Option<Vec<HotRegionRow>> {
+    let request = ListHotRegionsRequest {
+        node_id: Some(which.node),
+        cluster_id: which.cluster,
+        limit: BUSIEST_REGIONS,
+        ..Default::default()
+    };
+    let overview = session.client.overview().with_deadline(session.time_left() / 2);
+    let regions = overview.hot_regions(request).await.ok()??;
+    Some(regions.into_iter().map(HotRegionRow::from).collect())
+}
+
+fn find(list: &NodeList, which: NodeArg) -> Option<NodeRow> {
+    let is_it = |node: &&Node| {
         node.role == "datanode" && (node.node_id, node.cluster_id) == (which.node, which.cluster)
     };
-    list.nodes.into_iter().find(is_it).map(|node| NodeRow::from_node(node, list.follower))
+    list.nodes.iter().find(is_it).map(|node| NodeRow::from_node(node.clone(), list.follower))
 }
 
-/// Returns the failure for a datanode that does not exist.
-fn node_not_found(which: NodeArg) -> Failure {
-    let cluster = if which.cluster == 0 { String::new() } else { format!(" of cluster {}", which.cluster) };
-    Failure::new(Exit::NotFound, format!("metasrv knows no datanode {}{cluster}", which.node))
-        .with_advice("`metactl node list` shows those that it knows.")
+/// Returns the failure for a datanode that is not among `nodes`, and names those that are.
+pub fn datanode_not_found(which: NodeArg, nodes: &[Node]) -> Failure {
+    let known = nodes.iter().filter(|node| node.role == "datanode" && node.cluster_id == which.cluster);
+    let unknown = unknown_id("datanode", which.node, known.map(|node| node.node_id));
+    let cluster = if which.cluster == 0 { String::new() } else { format!("in cluster {}, ", which.cluster) };
+    Failure::new(Exit::NotFound, cluster + &unknown)
+        .with_advice("`metactl node list -o wide` shows their clusters and hosts.")
 }
 
 #[cfg(test)]
@@ -48,8 +105,7 @@ mod tests {
     use metasrv_proto::admin::FollowerView;
 
     use super::*;
-    use crate::cli::Format;
-    use crate::output::{render_json, render_table};
+    use crate::output::render_json;
 
     #[test]
     fn the_names_of_its_fields_stay() {
@@ -65,7 +121,8 @@ mod tests {
                 r#""restarting_ms":null,"storage":null,"revision":null,"as_of_ms_ago":null,"#,
                 r#""rcus_per_second":null,"wcus_per_second":null,"approximate_bytes":null,"#,
                 r#""max_regions":null,"fitness":null,"storage_check":null,"stuck_regions":null,"problem":null,"#,
-                r#""followers":0,"followers_warm":0,"follower_lag_ms":null,"takes_followers":false}"#,
+                r#""followers":0,"followers_warm":0,"follower_lag_ms":null,"takes_followers":false,"#,
+                r#""commit":null,"port_probe":null}"#,
                 "\n"
             ))
         );
@@ -91,14 +148,14 @@ mod tests {
         let nodes =
             || vec![node("frontend", 0, "f:1"), node("datanode", 1, "b:1"), node("datanode", 0, "a:1")];
         let list = |follower| NodeList { nodes: nodes(), term: 1, follower };
-        let found = |cluster, follower| find(list(follower), NodeArg { node: 3, cluster });
+        let found = |cluster, follower| find(&list(follower), NodeArg { node: 3, cluster });
         assert_eq!(found(0, None).map(|node| node.addr), Some("a:1".to_owned()));
         assert_eq!(found(1, None).map(|node| node.addr), Some("b:1".to_owned()));
         assert!(found(2, None).is_none());
         let view = FollowerView { revision: 7, as_of_ms_ago: 9 };
         assert_eq!(found(0, Some(view)).and_then(|node| node.health), None, "a follower does not know");
         let shown = found(0, None).map(|node| render_pairs(&row_details(&node, 0))).unwrap_or_default();
-        for line in ["NODE             3\n", "HEALTH           suspect\n", "59s more\n"] {
+        for line in ["NODE             3\n", "HEALTH           suspect\n", "59s left\n"] {
             assert!(shown.contains(line), "{line} is missing:\n{shown}");
         }
     }
@@ -138,6 +195,34 @@ mod tests {
         assert_eq!(lines(&node, None), ["3 of 4 warm", "1.2s"]);
         assert_eq!(lines(&node, Some(FollowerView::default())), ["4"]);
         assert_eq!(lines(&Node { followers: 0, ..node }, None), [""; 0]);
+    }
+
+    #[test]
+    fn a_page_shows_the_load_the_start_time_and_the_meaning_of_the_port_probe() {
+        let node = Node {
+            node_epoch: 1_000,
+            rcus_per_second: Some(70),
+            wcus_per_second: Some(30),
+            port_probe: "proxied".to_owned(),
+            ..Node::default()
+        };
+        let page = NodePage { node: NodeRow::from_node(node, None), hot_regions: None }
+            .render(Format::Table, 61_000);
+        let words = page.split_whitespace().collect::<Vec<_>>().join(" ");
+        for part in ["READS/S 70 WRITES/S 30", "STARTED 1m ago", "PORT PROBE proxied. The port stayed open"] {
+            assert!(words.contains(part), "{part} is missing:\n{page}");
+        }
+        assert!(!page.contains("EPOCH"), "{page}");
+    }
+
+    #[test]
+    fn an_unknown_datanode_is_reported_with_those_that_exist() {
+        let nodes = [1, 2].map(|node_id| Node { node_id, role: "datanode".to_owned(), ..Node::default() });
+        let failure = datanode_not_found(NodeArg { node: 7, cluster: 0 }, &nodes).to_string();
+        assert!(
+            failure.contains("there is no datanode 7") && failure.contains("datanodes: 1, 2"),
+            "{failure}"
+        );
     }
 
     #[test]

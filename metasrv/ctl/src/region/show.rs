@@ -4,7 +4,8 @@
 //! leader, the data comes from a standby and has no explanation.
 
 use metasrv_client::{ClientError, RegionList};
-use metasrv_proto::admin::ExplainRegionResponse;
+use metasrv_proto::admin::{ExplainRegionResponse, FollowerView, KeyRange, Region};
+use metasrv_report::region::format_range;
 use metasrv_report::text::{cell, format_count, unless_zero};
 use serde::Serialize;
 
@@ -25,6 +26,8 @@ struct RegionPage {
     verdict: Option<String>,
     /// Id of the procedure that is running on the region. Null if there is none.
     procedure_id: Option<u64>,
+    #[serde(skip)]
+    range: Option<KeyRange>,
 }
 
 /// Renders the details of one region.
@@ -40,21 +43,25 @@ pub async fn show(session: &Session, region: u64) -> Result<String, Failure> {
         None if node.is_some() => find(standby_fallback::regions(session, None).await?, region),
         found => found,
     };
-    let found = found.ok_or_else(|| region_not_found(region, format!("metasrv knows no region {region}")))?;
+    let found = found.ok_or_else(|| region_not_found(region, format!("there is no region {region}")))?;
     render_value(&RegionPage::new(found, explained), |page, now| page.render(now), session.format)
 }
 
-fn find(list: RegionList, region: u64) -> Option<RegionRow> {
+fn find(list: RegionList, region: u64) -> Option<(Region, Option<FollowerView>)> {
     let found = list.regions.into_iter().find(|found| found.region_id == region);
-    found.map(|found| RegionRow::from_region(found, list.follower))
+    found.map(|found| (found, list.follower))
 }
 
 impl RegionPage {
-    fn new(region: RegionRow, explained: Option<ExplainRegionResponse>) -> RegionPage {
+    fn new(
+        (region, standby): (Region, Option<FollowerView>),
+        explained: Option<ExplainRegionResponse>,
+    ) -> RegionPage {
         let procedure_id = explained.as_ref().and_then(|explained| unless_zero(explained.procedure_id));
         let node_health = explained.as_ref().map(|explained| explained.node_health.clone());
         RegionPage {
-            region,
+            range: region.range.clone(),
+            region: RegionRow::from_region(region, standby),
             node_health,
             verdict: explained.map(|explained| explained.verdict),
             procedure_id,
@@ -64,6 +71,17 @@ impl RegionPage {
     fn render(&self, now_ms: u64) -> String {
         let or_dash = |text: &Option<String>| cell(text.as_deref().unwrap_or_default());
         let mut lines = row_details(&self.region, now_ms);
+        if let Some(range) = &self.range {
+            // A keyspace is the group of its regions. Its range takes one line instead of two columns.
+            lines.retain(|(title, _)| *title != "TO");
+            for (title, text) in &mut lines {
+                match *title {
+                    "GROUP" => *title = "KEYSPACE",
+                    "FROM" => (*title, *text) = ("RANGE", format_range(range)),
+                    _ => {}
+                }
+            }
+        }
         lines.push(("NODE HEALTH", or_dash(&self.node_health)));
         lines.push(("PROCEDURE", format_count(self.procedure_id)));
         lines.push(("WHY HERE", or_dash(&self.verdict)));
@@ -81,21 +99,19 @@ pub fn not_found(region: u64, error: ClientError) -> Failure {
 
 fn region_not_found(region: u64, why: String) -> Failure {
     Failure::new(Exit::NotFound, why).with_advice(format!(
-        "`metactl region list` shows those that there are; `metactl history region {region}` whether it was dropped."
+        "`metactl history region {region}` shows whether the region was dropped. `metactl region list` shows all regions."
     ))
 }
 
 #[cfg(test)]
 mod tests {
-    use metasrv_proto::admin::Region;
-
     use super::*;
     use crate::cli::Format;
     use crate::output::render_json;
 
-    fn row() -> RegionRow {
+    fn row() -> (Region, Option<FollowerView>) {
         let region = Region { region_id: 7, node_id: 3, group: "orders".to_owned(), ..Region::default() };
-        RegionRow::from_region(region, None)
+        (region, None)
     }
 
     fn explained() -> ExplainRegionResponse {
@@ -109,7 +125,7 @@ mod tests {
     #[test]
     fn its_fields_are_those_of_the_list_and_three_more() {
         let json = render_json(&RegionPage::new(row(), Some(explained())), Format::Jsonl).unwrap();
-        let more = r#""as_of_ms_ago":null,"writer":null,"pinned":false,"wanted_followers":0,"followers":[],"node_health":"alive","verdict":"datanode 3 holds its lease","procedure_id":null}"#;
+        let more = r#""as_of_ms_ago":null,"writer":null,"pinned":false,"wanted_followers":0,"followers":[],"keyspace":null,"start":null,"end":null,"reads_per_second":null,"writes_per_second":null,"node_health":"alive","verdict":"datanode 3 holds its lease","procedure_id":null}"#;
         assert!(json.starts_with(r#"{"region_id":7,"#) && json.trim_end().ends_with(more), "{json}");
         let json = render_json(&RegionPage::new(row(), None), Format::Jsonl).unwrap();
         assert!(json.contains(r#""node_health":null,"verdict":null"#), "{json}");
@@ -122,6 +138,13 @@ mod tests {
         {
             assert!(page.contains(line), "{line} is missing:\n{page}");
         }
+    }
+
+    #[test]
+    fn a_region_of_a_keyspace_shows_its_range() {
+        let range = Some(KeyRange { start: b"g".to_vec(), end: b"n".to_vec(), ..KeyRange::default() });
+        let page = RegionPage::new((Region { range, ..row().0 }, None), None).render(0);
+        assert!(page.contains("KEYSPACE     orders\nRANGE        keys from g to n\n"), "{page}");
     }
 
     #[test]

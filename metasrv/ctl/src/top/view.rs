@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 
 use metasrv_core::time::BootTime;
-use metasrv_proto::admin::{GetStatusResponse, Node};
+use metasrv_proto::admin::{GetStatusResponse, HotRegion, Node};
+use metasrv_report::hot_keys::{HotKey, HotRegionRow, hottest_key};
 use metasrv_report::node::NodeFitness;
 use metasrv_report::text::{cell, format_count};
 use serde::Serialize;
@@ -11,6 +12,9 @@ use serde::Serialize;
 use crate::cli::Format;
 use crate::exposition::sum;
 use crate::output::{Column, Row, Visibility, render_pairs, render_table};
+
+/// Number of regions in the table of the busiest, unless the output is wide.
+const SHOWN_REGIONS: usize = 5;
 
 /// The cluster's counters at one point in time.
 pub struct TopSample {
@@ -20,6 +24,8 @@ pub struct TopSample {
     pub leader: GetStatusResponse,
     /// The nodes known to the leader.
     pub nodes: Vec<Node>,
+    /// The busiest regions. `None` if the leader is too old to list them.
+    pub hot_regions: Option<Vec<HotRegion>>,
     /// The Prometheus metrics text of each replica, by replica name.
     pub metrics: BTreeMap<String, String>,
 }
@@ -36,6 +42,16 @@ pub struct TopView {
     heartbeats_per_second: f64,
     etcd: Vec<EtcdRow>,
     datanodes: Vec<NodeRow>,
+    /// The sum over all datanodes, also those that are not listed. The same holds for `writes_per_second`.
+    reads_per_second: u64,
+    writes_per_second: u64,
+    /// Null if no key stands out.
+    hottest_key: Option<HotKey>,
+    /// The busiest regions, busiest first. Null if the leader is too old to list them.
+    hot_regions: Option<Vec<HotRegionRow>>,
+    /// The sentence that names the hottest key, or explains why there is none.
+    #[serde(skip)]
+    hottest_key_text: String,
 }
 
 /// The rate and latency of one replica's etcd requests.
@@ -49,7 +65,7 @@ struct EtcdRow {
     mean_ms: Option<f64>,
 }
 
-/// The heartbeat rate and region counts of one datanode.
+/// The load, heartbeat rate and region counts of one datanode.
 #[derive(Serialize)]
 struct NodeRow {
     node_id: u64,
@@ -63,6 +79,20 @@ struct NodeRow {
     regions_writable: u64,
     #[serde(flatten)]
     fitness: NodeFitness,
+    /// Null, like `writes_per_second`, if the datanode is silent or has not reported its load yet.
+    reads_per_second: Option<u64>,
+    writes_per_second: Option<u64>,
+}
+
+impl NodeRow {
+    fn load(&self) -> u64 {
+        self.reads_per_second.unwrap_or(0).saturating_add(self.writes_per_second.unwrap_or(0))
+    }
+
+    fn needs_attention(&self) -> bool {
+        self.fitness.fault.is_some()
+            || (matches!(self.health.as_str(), "suspect" | "lost") && self.regions > 0)
+    }
 }
 
 impl Row for EtcdRow {
@@ -90,23 +120,33 @@ impl Row for NodeRow {
     const COLUMNS: &'static [Column<NodeRow>] = &[
         Column { title: "NODE", visibility: Visibility::Always, cell: |row, _| row.node_id.to_string() },
         Column { title: "CLUSTER", visibility: Visibility::Wide, cell: |row, _| row.cluster_id.to_string() },
-        Column { title: "ADDR", visibility: Visibility::Always, cell: |row, _| cell(&row.addr) },
+        Column { title: "ADDR", visibility: Visibility::Wide, cell: |row, _| cell(&row.addr) },
         Column {
             title: "HEALTH",
             visibility: Visibility::Always,
             cell: |row, _| cell(row.fitness.fault.unwrap_or(&row.health)),
         },
-        Column { title: "DUTY", visibility: Visibility::Always, cell: |row, _| cell(&row.duty) },
         Column {
-            title: "HEARTBEATS/S",
+            title: "READS/S",
             visibility: Visibility::Always,
-            cell: |row, _| rate(row.heartbeats_per_second),
+            cell: |row, _| format_count(row.reads_per_second),
+        },
+        Column {
+            title: "WRITES/S",
+            visibility: Visibility::Always,
+            cell: |row, _| format_count(row.writes_per_second),
         },
         Column { title: "REGIONS", visibility: Visibility::Always, cell: |row, _| row.regions.to_string() },
         Column {
             title: "WRITABLE",
             visibility: Visibility::Always,
             cell: |row, _| row.regions_writable.to_string(),
+        },
+        Column { title: "DUTY", visibility: Visibility::Always, cell: |row, _| cell(&row.duty) },
+        Column {
+            title: "HEARTBEATS/S",
+            visibility: Visibility::Always,
+            cell: |row, _| rate(row.heartbeats_per_second),
         },
         Column {
             title: "MAX REGIONS",
@@ -147,6 +187,18 @@ fn per_second(before: f64, now: f64, seconds: f64) -> f64 {
     if seconds > 0.0 { (more / seconds * 1000.0).round() / 1000.0 } else { 0.0 }
 }
 
+/// Explains why the screen names no hottest key.
+fn explain_no_hot_key(regions: Option<&[HotRegion]>) -> &'static str {
+    let Some(regions) = regions else { return "Unknown: the leader's version does not report hot keys." };
+    if regions.is_empty() {
+        "None: no region has reads or writes."
+    } else if regions.iter().all(|hot| hot.keyspace.is_empty()) {
+        "Unknown: keys are sampled only in keyspaces, and no busy region belongs to one."
+    } else {
+        "None found: no key stands out, or the datanodes are too old to report keys."
+    }
+}
+
 fn float(count: u64) -> f64 {
     count as f64
 }
@@ -184,17 +236,26 @@ impl TopView {
                 regions: node.regions,
                 regions_writable: node.regions_writable,
                 fitness: NodeFitness::from_node(node, true),
+                reads_per_second: node.rcus_per_second,
+                writes_per_second: node.wcus_per_second,
             })
             .collect();
         datanodes.sort_by(|a, b| {
             let busy = b.heartbeats_per_second.total_cmp(&a.heartbeats_per_second);
-            let faulty = b.fitness.fault.is_some().cmp(&a.fitness.fault.is_some());
+            let faulty = b.needs_attention().cmp(&a.needs_attention());
             faulty
+                .then(b.load().cmp(&a.load()))
                 .then(busy)
                 .then(b.regions.cmp(&a.regions))
                 .then((a.cluster_id, a.node_id).cmp(&(b.cluster_id, b.node_id)))
         });
+        let total = |rate: fn(&NodeRow) -> Option<u64>| {
+            datanodes.iter().filter_map(rate).fold(0, u64::saturating_add)
+        };
+        let (reads_per_second, writes_per_second) =
+            (total(|row| row.reads_per_second), total(|row| row.writes_per_second));
         datanodes.truncate(max_nodes);
+        let hottest_key = now.hot_regions.as_deref().and_then(hottest_key);
         let etcd = now.metrics.iter().filter_map(|(replica, page)| {
             EtcdRow::between(replica, before.metrics.get(replica)?, page, seconds)
         });
@@ -212,6 +273,14 @@ impl TopView {
             ),
             etcd: etcd.collect(),
             datanodes,
+            reads_per_second,
+            writes_per_second,
+            hottest_key_text: match &hottest_key {
+                Some(key) => key.describe(),
+                None => explain_no_hot_key(now.hot_regions.as_deref()).to_owned(),
+            },
+            hottest_key,
+            hot_regions: now.hot_regions.clone().map(|hot| hot.into_iter().map(HotRegionRow::from).collect()),
         }
     }
 
@@ -221,14 +290,21 @@ impl TopView {
             ("LEADER", format!("{} of term {}", cell(&self.leader_name), self.term)),
             ("NODES", format!("{} known, {} connected", self.nodes, self.nodes_connected)),
             ("REGIONS", format!("{}, {} writable", self.regions, self.regions_writable)),
-            ("HEARTBEATS", format!("{} a second", rate(self.heartbeats_per_second))),
+            ("HEARTBEATS", format!("{} per second", rate(self.heartbeats_per_second))),
+            ("LOAD", format!("{} reads/s, {} writes/s", self.reads_per_second, self.writes_per_second)),
+            ("HOTTEST KEY", self.hottest_key_text.clone()),
         ]);
+        if let Some(regions) = self.hot_regions.as_deref().filter(|regions| !regions.is_empty()) {
+            let shown = regions.get(..SHOWN_REGIONS).filter(|_| format != Format::Wide).unwrap_or(regions);
+            page.push('\n');
+            page.push_str(&render_table(shown, format, now_ms));
+        }
+        page.push('\n');
+        page.push_str(&render_table(&self.datanodes, format, now_ms));
         if !self.etcd.is_empty() {
             page.push('\n');
             page.push_str(&render_table(&self.etcd, format, now_ms));
         }
-        page.push('\n');
-        page.push_str(&render_table(&self.datanodes, format, now_ms));
         page
     }
 }
@@ -286,6 +362,7 @@ mod tests {
         TopSample {
             at: BootTime::ZERO + Duration::from_secs(seconds),
             leader,
+            hot_regions: Some(Vec::new()),
             nodes: vec![
                 node(1, heartbeats[0]),
                 node(2, heartbeats[1]),
@@ -320,7 +397,22 @@ mod tests {
         let mut now = sample(12, 1, [102, 110]);
         (now.nodes[0].health, now.nodes[0].fitness) = ("alive".to_owned(), "impaired".to_owned());
         let page = TopView::between(&sample(10, 1, [100, 100]), &now, 1).render(Format::Table, 0);
-        assert!(page.contains("1     a:1   impaired"), "{page}");
+        assert!(page.contains("1     impaired"), "{page}");
+    }
+
+    #[test]
+    fn datanodes_are_sorted_by_load_and_the_total_includes_those_left_out() {
+        let mut now = sample(12, 1, [102, 110]);
+        (now.nodes[0].rcus_per_second, now.nodes[1].wcus_per_second) = (Some(500), Some(20));
+        let view = TopView::between(&sample(10, 1, [100, 100]), &now, 1);
+        assert_eq!((view.datanodes[0].node_id, view.reads_per_second, view.writes_per_second), (1, 500, 20));
+    }
+
+    #[test]
+    fn the_hottest_key_is_unknown_under_an_older_leader() {
+        let now = TopSample { hot_regions: None, ..sample(12, 1, [2, 2]) };
+        let page = TopView::between(&sample(10, 1, [0, 0]), &now, 5).render(Format::Table, 0);
+        assert!(page.contains("HOTTEST KEY  Unknown: the leader's version"), "{page}");
     }
 
     #[test]
@@ -343,13 +435,14 @@ mod tests {
         };
         assert_eq!(
             names(&json),
-            "datanodes etcd heartbeats_per_second leader_name nodes nodes_connected regions regions_writable term"
+            "datanodes etcd heartbeats_per_second hot_regions hottest_key leader_name nodes nodes_connected \
+             reads_per_second regions regions_writable term writes_per_second"
         );
         assert_eq!(names(&json["etcd"][0]), "failed_per_second mean_ms replica requests_per_second");
         assert_eq!(
             names(&json["datanodes"][0]),
             "addr cluster_id connected duty fitness health heartbeats_per_second max_regions node_id problem \
-             regions regions_writable storage_check stuck_regions"
+             reads_per_second regions regions_writable storage_check stuck_regions writes_per_second"
         );
     }
 }
