@@ -313,8 +313,10 @@ impl Failover {
             }
             if let BlockReason::NoData { storage } = stay.why {
                 let (node, region) = (NodeKey::datanode(cluster, stay.node), stay.region);
-                let what =
-                    format!("region {region} of {node}, and perhaps others, wait for a datanode that has it");
+                let what = format!(
+                    "no live datanode has this storage, so regions such as region {region} of datanode {} cannot fail over",
+                    node.id
+                );
                 let storage = format!("storage {storage}");
                 cx.leader.raise_condition(Kind::StorageMissing, &storage, &what, now);
                 self.missing_storages.insert(storage);
@@ -522,14 +524,17 @@ impl Failover {
                         .or_default()
                         .record_move(*region, from.id, to.id, now);
                 }
-                let from = format_list(batch.iter().map(|change| change.from.id).collect::<BTreeSet<_>>());
-                let to = format_list(batch.iter().map(|change| change.to.id).collect::<BTreeSet<_>>());
+                let name = |ids: BTreeSet<NodeId>| {
+                    format!("{} {}", if ids.len() == 1 { "datanode" } else { "datanodes" }, format_list(ids))
+                };
+                let from = name(batch.iter().map(|change| change.from.id).collect());
+                let to = name(batch.iter().map(|change| change.to.id).collect());
                 let regions = format_count(batch.len(), "region");
-                tracing::info!(term = %cx.leader.term(), "{regions} of datanode {from} moved to datanode {to}");
+                tracing::info!(term = %cx.leader.term(), "{regions} of {from} moved to {to}");
                 self.reopening.track(&cx.leader, &batch);
             }
             Err(error) => {
-                tracing::warn!(term = %cx.leader.term(), %error, regions = batch.len(), "a failover was not done; it is planned anew");
+                tracing::warn!(term = %cx.leader.term(), %error, regions = batch.len(), "failover transaction failed; planning again");
                 self.groups.clear();
                 for change in &batch {
                     cx.leader.nodes().withhold(&change.from, change.region, false);

@@ -276,29 +276,29 @@ impl fmt::Display for PauseReasonDisplay<'_> {
         let left = |until: BootTime| until.since(self.now).as_secs_f64();
         match self.hold {
             PauseReason::Operator { until, reason } => {
-                write!(f, "paused by an operator for another {:.1} s: {reason}", left(*until))
+                let separator = if reason.is_empty() { "" } else { ": " };
+                write!(f, "paused by an operator for another {:.1} s{separator}{reason}", left(*until))
             }
             PauseReason::Stalled { late, until } => write!(
                 f,
-                "this leader's own loop was late by {:.1} s, so that silence proves nothing for another {:.1} s",
+                "the leader stalled for {:.1} s and may have missed heartbeats, so it waits another {:.1} s",
                 late.as_secs_f64(),
                 left(*until),
             ),
-            PauseReason::TooManySilent { health, allowed, since } => write!(
+            PauseReason::TooManySilent { health, allowed, .. } => write!(
                 f,
-                "{} of {} datanodes are suspect or lost at once, since {:.1} s ago: more likely the network or this \
-                 leader than they; failovers resume when at most {allowed} are silent, or with: \
-                 metactl failover resume --for 10m",
+                "{} of {} datanodes went silent together, which suggests a network fault. The brake releases when \
+                 at most {allowed} {} silent",
                 health.silent,
                 health.nodes,
-                self.now.since(*since).as_secs_f64(),
+                if *allowed == 1 { "is" } else { "are" },
             ),
             PauseReason::CalmingDown { health, until } => write!(
                 f,
-                "too many datanodes were suspect or lost at once; {} of {} are now, and failovers go on in {:.1} s if it \
-                 stays so",
+                "many datanodes went silent together. Only {} of {} {} silent now, so the brake releases in {:.1} s",
                 health.silent,
                 health.nodes,
+                if health.silent == 1 { "is" } else { "are" },
                 left(*until),
             ),
         }

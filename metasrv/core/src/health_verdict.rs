@@ -192,6 +192,69 @@ impl WriterCounts {
     }
 }
 
+macro_rules! cause_codes {
+    ($($(#[$meta:meta])* $code:ident = $name:literal;)*) => {
+        /// The kind of a cause that explains a verdict. `docs/health.md` lists each with its cure.
+        #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+        #[non_exhaustive]
+        pub enum CauseCode {
+            $($(#[$meta])* $code,)*
+        }
+
+        impl CauseCode {
+            /// Every cause code.
+            pub const ALL: &[CauseCode] = &[$(CauseCode::$code),*];
+
+            /// Returns the stable name of this code, such as `node_lost`.
+            pub fn name(self) -> &'static str {
+                match self { $(CauseCode::$code => $name),* }
+            }
+
+            /// Parses a code's name. Returns `None` for a code of a newer version.
+            pub fn named(name: &str) -> Option<CauseCode> {
+                CauseCode::ALL.iter().copied().find(|code| code.name() == name)
+            }
+        }
+    };
+}
+
+cause_codes! {
+    /// etcd does not answer.
+    EtcdSilent = "etcd_silent";
+    /// etcd is out of space.
+    EtcdFull = "etcd_full";
+    /// A datanode is silent, or its process has exited.
+    NodeLost = "node_lost";
+    /// A datanode shut down cleanly, but still has regions.
+    NodeStopped = "node_stopped";
+    /// A datanode cannot open a region.
+    OpenFailed = "open_failed";
+    /// A region has writes in flight, and none completes.
+    WritesStuck = "writes_stuck";
+    /// A datanode fails its storage checks.
+    NodeImpaired = "node_impaired";
+    /// A datanode sends heartbeats, but its port accepts no connection.
+    PortUnreachable = "port_unreachable";
+    /// At least half of a storage's datanodes fail their checks.
+    StorageDown = "storage_down";
+    /// A guard keeps regions on an impaired datanode.
+    EvacuationHeld = "evacuation_held";
+    /// A restored region has not been compared with its storage yet.
+    RestorePending = "restore_pending";
+    /// A restored region's keys are held until an operator confirms.
+    RestoreHeld = "restore_held";
+    /// Regions wait for an announced restart.
+    RestartPlanned = "restart_planned";
+    /// An operator paused failovers, or the leader holds them after a stall.
+    FailoverPaused = "failover_paused";
+    /// Maintenance mode is on.
+    Maintenance = "maintenance";
+    /// The brake holds failovers, because many datanodes went silent together.
+    TooManySilent = "too_many_silent";
+    /// No other datanode can take the regions.
+    NoTarget = "no_target";
+}
+
 // Names in released versions.
 #[doc(hidden)]
 pub use LeaseStatus as Standing;

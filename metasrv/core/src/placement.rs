@@ -25,7 +25,7 @@ use std::collections::{BTreeMap, BinaryHeap};
 
 #[doc(hidden)]
 pub use balance::{Limits, Move, rebalance};
-pub use explain::{Explanation, Outcome, Rule, explain};
+pub use explain::{Explanation, Outcome, Rule, describe_exclusions, explain};
 
 use crate::detector::Health;
 use crate::guard::{self, carried, holds};

@@ -14,6 +14,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use metasrv_base::conditions::Kind;
+use metasrv_base::format::{format_count, format_list};
 use metasrv_core::failover::{Tenure, Unserved};
 use metasrv_core::grant::Reported;
 use metasrv_core::guard::{Rule, enabled};
@@ -311,15 +312,15 @@ impl Leader {
                 continue;
             }
             some_named |= !entry.storage.is_empty();
-            if entry.storage.is_empty() && unnamed.len() < 9 {
-                unnamed.push(key.id.to_string());
+            if entry.storage.is_empty() {
+                unnamed.push(key.id);
             }
             if let Some(region) = entry.without_data.first() {
                 self.nodes.unserved.lock().insert(key);
                 let what = format!(
-                    "it has storage {}; the data of {} of its regions is in another one: that of region {region} in {}",
+                    "the datanode has storage {}, but the data of {} is in another one. Region {region} needs storage {}",
                     entry.storage,
-                    entry.without_data.len(),
+                    format_count(entry.without_data.len(), "region"),
                     entry.storage_of(*region),
                 );
                 found.raise(Kind::StorageMissing, &key.to_string(), &what, now);
@@ -329,8 +330,8 @@ impl Leader {
             let failing = entry.failures.keys().find_map(|region| Some((region, entry.failure(*region)?)));
             if let Some((region, failure)) = failing {
                 let what = format!(
-                    "{} of its regions cannot be opened or led there; region {region}: {}",
-                    entry.failures.len(),
+                    "the datanode cannot open or write to {}, such as region {region}: {}",
+                    format_count(entry.failures.len(), "region"),
                     failure.why
                 );
                 found.raise(Kind::OpeningsFail, &key.to_string(), &what, now);
@@ -341,11 +342,11 @@ impl Leader {
         if unnamed.is_empty() {
             found.clear(Kind::StorageNotNamed, "");
         } else {
-            let others = if some_named { ", though others do" } else { "" };
-            let what = format!(
-                "datanodes {} do not say in which storage their regions are{others}",
-                unnamed.join(", ")
-            );
+            unnamed.sort_unstable();
+            let others = if some_named { ", although other datanodes report one" } else { "" };
+            let (noun, verb) =
+                if unnamed.len() == 1 { ("datanode", "reports") } else { ("datanodes", "report") };
+            let what = format!("{noun} {} {verb} no storage id{others}", format_list(unnamed));
             found.raise(Kind::StorageNotNamed, "", &what, now);
         }
     }

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use metasrv_base::format::format_duration;
 use metasrv_base::limits::MAX_FAILOVER_PAUSE;
 use metasrv_core::failover_brake::BrakeDecision;
 use metasrv_core::id::{ClusterId, RegionId};
@@ -16,7 +17,7 @@ use metasrv_store::schema::event;
 use metasrv_store::store::fenced::Write;
 
 use super::background::{commit_and_reply, origin};
-use super::diagnosis::{assessment, causes};
+use super::diagnosis::{assessment, holds};
 use super::queue::Command;
 use crate::context::settings::{self, ReportTarget, SettingChange, SettingSubject};
 use crate::state::ControlState;
@@ -32,6 +33,7 @@ impl Command for SetFailoverRequest {
 
     fn run(self, state: &mut ControlState, reply: Reply<GetFailoverResponse>, now: BootTime) {
         let cx = &mut state.cx;
+        let brake_holds = !matches!(holds::brake_alone(cx, now), BrakeDecision::Proceed { .. });
         let change_origin = origin(cx, &self.reason, now);
         let (pauses, lasts_ms) = match self.order {
             Some(Order::PauseMs(ms)) => (true, ms),
@@ -44,9 +46,9 @@ impl Command for SetFailoverRequest {
         let duration = Duration::from_millis(lasts_ms);
         if duration > MAX_FAILOVER_PAUSE {
             let why = format!(
-                "{} h is longer than the {} h that are allowed: a pause that is forgotten must end",
-                duration.as_secs() / 3_600,
-                MAX_FAILOVER_PAUSE.as_secs() / 3_600
+                "a pause or override may last at most {}h, so that a forgotten one expires, but {} was requested",
+                MAX_FAILOVER_PAUSE.as_secs() / 3_600,
+                format_duration(duration)
             );
             return answer(reply, Err(ControlError::Refused(why)));
         }
@@ -54,10 +56,11 @@ impl Command for SetFailoverRequest {
         let (change, event) = if pauses {
             (cx.settings.pause(keys, duration, change_origin), event::failover_paused(duration, &self.reason))
         } else {
-            (
-                cx.settings.resume(keys, duration, change_origin),
-                event::failover_resumed(duration, &self.reason),
-            )
+            let event = match duration.is_zero() {
+                true => event::failover_pause_lifted(brake_holds, &self.reason),
+                false => event::failover_resumed(duration, &self.reason),
+            };
+            (cx.settings.resume(keys, duration, change_origin), event)
         };
         commit_failover_setting(state, change, ReportTarget::History(event), reply);
     }
@@ -157,12 +160,13 @@ fn failover_verdict(state: &mut ControlState) -> GetFailoverResponse {
     let now = state.cx.leader.clock().now();
     let mut causes = assessment::assess(state, now).causes;
     let cx = &state.cx;
-    let hold =
-        causes::failover_hold(cx, false, now).filter(|hold| causes.iter().all(|it| it.code != hold.code));
-    causes.extend(hold);
+    let mut holds = holds::failover_holds(cx, false, now);
+    holds.retain(|hold| causes.iter().all(|it| it.code != hold.code));
+    causes.extend(holds);
     let order = cx.settings.failover_record(now);
     let (verdict, why) = if order.maintenance {
-        ("hold", format!("maintenance is on, nothing moves by itself: {}", order.reason))
+        let reason = if order.reason.is_empty() { String::new() } else { format!(": {}", order.reason) };
+        ("hold", format!("maintenance mode is on{reason}"))
     } else {
         match cx.brake_decision_for_operator(now) {
             BrakeDecision::Proceed { .. } => ("proceed", String::new()),

@@ -13,6 +13,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use metasrv_base::format::format_duration;
 use metasrv_core::detector::Health;
 use metasrv_core::id::{Epoch, NodeKey, RegionId};
 use metasrv_core::placement::{Candidate, Group, Needs, Placer};
@@ -120,9 +121,11 @@ impl Command for AcceptLossRequest {
 /// an operator.
 fn brief_claim(cx: &Context, region: RegionId) -> Option<&'static str> {
     if cx.claims.has(ProcedureKind::Failover, region) {
-        return Some("it is being failed over");
+        return Some("the region is being failed over");
     }
-    cx.claims.has(ProcedureKind::Range, region).then_some("a split or merge of it is being stored or undone")
+    cx.claims
+        .has(ProcedureKind::Range, region)
+        .then_some("a split or merge of the region is being stored or undone")
 }
 
 fn describe(cx: &Context, region: RegionId, node: &NodeKey, epoch: Epoch) -> RegionLoss {
@@ -150,10 +153,11 @@ fn choose_new_owner(
         return Err(LossRefusal::Temporary(why.to_owned()));
     }
     let candidates = view::candidates(cx, node.cluster, now);
+    let name = format!("datanode {}", node.id);
     let (storage, lacks_data, fails, is_gone) = {
-        let entry = cx.leader.nodes().get(node).ok_or_else(|| format!("{node} is not known"))?;
+        let entry = cx.leader.nodes().get(node).ok_or_else(|| format!("the leader does not know {name}"))?;
         if cx.leader.is_writable(&entry, region, now) {
-            return Err(format!("{node} leads it: nothing is lost").into());
+            return Err(format!("{name} writes to the region, so nothing is lost").into());
         }
         let health = cx.leader.nodes().health(&entry, &cx.leader.nodes().silence_clock(), now);
         let is_gone = entry.is_dead() || matches!(health, Health::Lost { .. });
@@ -162,8 +166,9 @@ fn choose_new_owner(
     };
     let is_here = !is_gone && fails && !lacks_data;
     if !is_gone && !lacks_data && !fails {
-        let why =
-            format!("{node} lives and has its data: `metactl why region {region}` says what it waits for");
+        let why = format!(
+            "{name} is alive and has the region's data. Run `metactl why region {region}` to see why it is not open"
+        );
         let is_held = cx.leader.recovery().held.contains_key(&region);
         return Err(if is_held { LossRefusal::Final(why) } else { LossRefusal::Temporary(why) });
     }
@@ -171,17 +176,21 @@ fn choose_new_owner(
         it.storage == storage && !storage.is_empty() && it.exclusion(Some(node.id)).is_none()
     };
     if let Some(successor) = candidates.iter().find(has_it).filter(|_| !is_here) {
-        return Err(format!("node {} has its data, and gets it by itself", successor.node).into());
+        return Err(format!(
+            "datanode {} has the region's data, and the region fails over to it automatically",
+            successor.node
+        )
+        .into());
     }
     let free_at = cx.leader.earliest_release(node, region, epoch, false, now);
     if now < free_at {
-        let left = free_at.since(now).as_secs_f64();
+        let left = format_duration(free_at.since(now));
         return Err(LossRefusal::Temporary(format!(
-            "{node} may still write to it for {left:.1} s: try it again then"
+            "{name} may still write to the region for {left}. Try again after that"
         )));
     }
     if epoch.next() <= epoch {
-        return Err("it has the highest epoch there is".to_owned().into());
+        return Err("the region's epoch cannot be raised any further".to_owned().into());
     }
     // The region begins without data, so any storage will do. Its keyspace and zones still apply.
     let snapshot = RegionSnapshot::lookup(&cx.leader, node, region);

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use metasrv_base::conditions::Kind;
 use metasrv_base::event_kind::EventKind;
-use metasrv_base::format::format_count;
+use metasrv_base::format::{format_count, format_list};
 use metasrv_core::health_verdict::Contact;
 use metasrv_core::id::{ClusterId, NodeId, NodeKey, Role};
 use metasrv_core::impairment::{Fitness, Guards, Hold, Member, Outage, Vitals};
@@ -25,9 +25,6 @@ const REVIEW_INTERVAL: Duration = Duration::from_millis(250);
 /// Maximum number of impaired datanodes of one cluster that are evacuated at once. Each decision scans all
 /// datanodes.
 const MAX_EVACUATIONS: usize = 64;
-
-/// Maximum number of datanodes that the description of an outage names.
-const MAX_NAMED_NODES: usize = 8;
 
 /// A datanode that became impaired this long before its storage's outage began still counts as a victim of it.
 const OUTAGE_ONSET: Duration = Duration::from_secs(10);
@@ -179,7 +176,7 @@ impl ImpairmentMonitor {
             on_probation += usize::from(fitness == Fitness::Probation);
             stuck += node.stuck_regions;
             if fitness == Fitness::Sound && node.vitals.is_some() && self.impaired.remove(&key) {
-                tracing::info!(%term, node = %key, "datanode {} has recovered, and gets regions again", key.id);
+                tracing::info!(%term, node = %key, "datanode {} has recovered, and can receive regions again", key.id);
                 leader.record_event(node_event(
                     EventKind::NodeRecovered,
                     &key,
@@ -268,15 +265,13 @@ fn request_checks(cx: &Context, cluster: ClusterId, nodes: &[NodeSnapshot]) {
 
 fn describe_outage(storage: &str, outage: Outage, nodes: &[NodeSnapshot]) -> String {
     let failing = || nodes.iter().filter(|node| *node.storage == *storage && node.has_failed_check());
-    let named: Vec<String> = failing().take(MAX_NAMED_NODES).map(|node| node.id.to_string()).collect();
-    let more = if failing().count() > named.len() { ", ..." } else { "" };
     let example = failing().find(|node| !node.problems.is_empty());
     let example =
-        example.map_or_else(String::new, |node| format!(" On datanode {}, {}", node.id, node.problems));
+        example.map_or_else(String::new, |node| format!(". On datanode {}, {}", node.id, node.problems));
     format!(
-        "storage {storage} fails on {} of {} ({}{more}). No region moves until a majority has passed its checks for 30 s.{example}",
+        "storage {storage} fails on {} of {} ({}). No region moves until a majority has passed its checks for 30 s{example}",
         failing().count(),
         format_count(outage.voters, "datanode"),
-        named.join(", "),
+        format_list(failing().map(|node| node.id)),
     )
 }

@@ -3,20 +3,21 @@
 use std::fmt;
 
 use super::{BlockReason, Proof, ReleaseReason, Unserved, Wait};
+use crate::failover_brake::PauseReason;
 use crate::time::BootTime;
 
 impl fmt::Display for ReleaseReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            ReleaseReason::NeverGranted => "no process of its node was ever granted anything",
-            ReleaseReason::Ended(Proof::Reaped) => "its node's process has ended",
+            ReleaseReason::NeverGranted => "its datanode never held a lease",
+            ReleaseReason::Ended(Proof::Reaped) => "its datanode's process has exited",
             ReleaseReason::Ended(Proof::LockTaken { .. }) => {
-                "a newer process has the lock of its node's process"
+                "a newer process holds its datanode's directory lock"
             }
-            ReleaseReason::Stopped => "its node confirmed that it stopped writing",
-            ReleaseReason::Fenced => "an earlier term had cut its node off",
-            ReleaseReason::StorageRefuses => "its storage refuses writes of its node from now on",
-            ReleaseReason::RanOut => "all leases that its node may have had are over",
+            ReleaseReason::Stopped => "its datanode confirmed that it stopped writing",
+            ReleaseReason::Fenced => "an earlier leader had already fenced its datanode",
+            ReleaseReason::StorageRefuses => "its storage rejects further writes from its datanode",
+            ReleaseReason::RanOut => "all leases of its datanode have expired",
         })
     }
 }
@@ -24,8 +25,8 @@ impl fmt::Display for ReleaseReason {
 impl fmt::Display for Wait {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Wait::OwnGrant => "the last lease of this term",
-            Wait::EarlierTerms => "leases that earlier terms may have granted",
+            Wait::OwnGrant => "its last lease",
+            Wait::EarlierTerms => "any lease from an earlier leader",
         })
     }
 }
@@ -33,11 +34,9 @@ impl fmt::Display for Wait {
 impl fmt::Display for Unserved {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Unserved::NoData => {
-                "its node lives, and has another storage than the one that the region's data is in"
-            }
-            Unserved::NotOpened => "its node lives, and fails to open it",
-            Unserved::GivenUp => "its node lives, and has given it up",
+            Unserved::NoData => "its datanode is alive, but does not have the storage that holds its data",
+            Unserved::NotOpened => "its datanode is alive, but fails to open it",
+            Unserved::GivenUp => "its datanode is alive, but has given it up",
             Unserved::Impaired => "its datanode is impaired",
         })
     }
@@ -60,27 +59,30 @@ impl fmt::Display for BlockReasonDisplay<'_> {
         let left = |until: BootTime| until.since(self.now).as_secs_f64();
         match self.why {
             BlockReason::NotLost => {
-                f.write_str("its node is not lost: it was heard of within a lease of this term")
+                f.write_str("its datanode is not lost: its last heartbeat is less than one lease old")
             }
             BlockReason::Restarting { until } => {
-                write!(f, "its node restarts as planned, and is waited for another {:.1} s", left(*until))
+                write!(
+                    f,
+                    "its datanode has announced a restart, and has another {:.1} s to return",
+                    left(*until)
+                )
             }
-            BlockReason::Paused { why } => {
-                write!(f, "automatic failovers are paused: {}", why.describe(self.now))
+            BlockReason::Paused { why: why @ PauseReason::Operator { .. } } => {
+                write!(f, "failovers are {}", why.describe(self.now))
             }
+            BlockReason::Paused { why } => write!(f, "failovers are on hold: {}", why.describe(self.now)),
             BlockReason::MayBeWritten { until, why } => {
-                write!(f, "its node may write to it for another {:.1} s: {why} must be over", left(*until))
+                write!(f, "its datanode may write for another {:.1} s, until {why} expires", left(*until))
             }
             BlockReason::AtMost => {
-                f.write_str("as many regions as may be are being failed over; it is one of the next")
+                f.write_str("the limit of concurrent failovers is reached, and the region is queued")
             }
-            BlockReason::EpochsSpent => f.write_str("there is no epoch above its own"),
-            BlockReason::NoData { storage } => write!(
-                f,
-                "its data is in storage {storage}, which no other datanode has that can be heard: start one that has it; is it \
-                 lost for good, `metactl region accept-loss`"
-            ),
-            BlockReason::NoNode => f.write_str("no other node may be chosen"),
+            BlockReason::EpochsSpent => f.write_str("its epoch cannot be raised any further"),
+            BlockReason::NoData { storage } => {
+                write!(f, "its data is in storage {storage}, which no other live datanode has")
+            }
+            BlockReason::NoNode => f.write_str("no other datanode can take it"),
         }
     }
 }

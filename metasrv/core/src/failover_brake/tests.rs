@@ -65,7 +65,10 @@ fn it_says_why_in_a_sentence() {
     let BrakeDecision::Paused { why } = brake.verdict(0, at(2_000)) else { panic!("it holds") };
     assert_eq!(why, PauseReason::TooManySilent { health: health(3, 6), allowed: 1, since: at(0) });
     let said = why.describe(at(2_000)).to_string();
-    assert!(said.starts_with("3 of 6 datanodes are suspect or lost at once, since 2.0 s ago"), "{said}");
+    assert!(
+        said.starts_with("3 of 6 datanodes went silent together, which suggests a network fault"),
+        "{said}"
+    );
     assert!(said.ends_with("at most 1 are silent, or with: metactl failover resume --for 10m"), "{said}");
     brake.observe(health(0, 6), at(3_000));
     let BrakeDecision::Paused { why } = brake.verdict(0, at(4_000)) else { panic!("it holds") };

@@ -92,7 +92,8 @@ impl Hold {
     pub fn describe(&self, now: BootTime) -> String {
         match self {
             Hold::NoChecks => {
-                "the datanode's program does not check its storage, so its regions are not moved".to_owned()
+                "the datanode's program does not check its storage, so no other datanode is known to work"
+                    .to_owned()
             }
             Hold::NotFenced => {
                 "the storage does not fence, so a hung write could land after a move".to_owned()

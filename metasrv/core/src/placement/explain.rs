@@ -1,9 +1,13 @@
 //! Explains a placement: which node is chosen for a region, and why each other node is not.
 
+use std::collections::BTreeMap;
 use std::fmt;
 
 use super::{Candidate, Exclusion, Group, Needs, Score, scores, suitable};
 use crate::id::NodeId;
+
+/// Maximum number of datanodes that [`describe_exclusions`] names for one reason.
+const MAX_NAMED_NODES: usize = 5;
 
 /// The placement outcome for one candidate node.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -111,27 +115,69 @@ pub fn explain<'n>(
     ranked.chain(excluded).collect()
 }
 
+/// Describes why each candidate other than `except` cannot take a region, with equal reasons grouped, as in
+/// `datanodes 1 and 3 are cordoned; datanode 4 is lost`.
+pub fn describe_exclusions<'n>(
+    candidates: &[Candidate],
+    except: Option<NodeId>,
+    needs: impl Into<Needs<'n>>,
+) -> String {
+    let needs @ Needs { storage, .. } = needs.into();
+    let suitable = suitable(candidates, except, storage);
+    let mut groups: BTreeMap<Option<Exclusion>, Vec<NodeId>> = BTreeMap::new();
+    for candidate in candidates.iter().filter(|candidate| except != Some(candidate.node)) {
+        groups.entry(candidate.exclusion_for(except, suitable, needs)).or_default().push(candidate.node);
+    }
+    if groups.is_empty() {
+        return format!("the cluster has no {}datanode", if except.is_some() { "other " } else { "" });
+    }
+    let describe = |(exclusion, mut nodes): (Option<Exclusion>, Vec<NodeId>)| {
+        nodes.sort_unstable();
+        let (one, several, state) = exclusion.map_or(("is", "are", "eligible now"), Exclusion::predicate);
+        let mut named: Vec<String> = nodes.iter().take(MAX_NAMED_NODES).map(NodeId::to_string).collect();
+        let last = match nodes.len().saturating_sub(named.len()) {
+            0 => named.pop().unwrap_or_default(),
+            more => format!("{more} more"),
+        };
+        match named.is_empty() {
+            true => format!("datanode {last} {one} {state}"),
+            false => format!("datanodes {} and {last} {several} {state}", named.join(", ")),
+        }
+    };
+    groups.into_iter().map(describe).collect::<Vec<_>>().join("; ")
+}
+
+impl Exclusion {
+    /// Returns the verb for one datanode, the verb for several, and the rest of the sentence.
+    fn predicate(self) -> (&'static str, &'static str, &'static str) {
+        let is = |state| ("is", "are", state);
+        match self {
+            Exclusion::Excepted => ("holds", "hold", "the region already"),
+            Exclusion::Lost => is("lost"),
+            Exclusion::Suspect => is("suspect"),
+            Exclusion::Draining => is("being drained"),
+            Exclusion::Cordoned => is("cordoned"),
+            Exclusion::Restarting => ("has", "have", "announced a restart"),
+            Exclusion::FailsToOpen => ("fails", "fail", "to open regions"),
+            Exclusion::NoCapacity => ("has", "have", "weight 0"),
+            Exclusion::Impaired => is("impaired (storage checks or port probes fail)"),
+            Exclusion::Probation => is("on probation (impaired within the last 60 s)"),
+            Exclusion::Full => ("has", "have", "reached the limit of regions (--max-regions)"),
+            Exclusion::OtherStorage => ("does", "do", "not have the region's data"),
+            Exclusion::OtherZone => is("outside the keyspace's zones"),
+            Exclusion::OtherKeyspace => ("serves", "serve", "only other keyspaces (--keyspaces)"),
+            Exclusion::TakesNoRanges => {
+                ("does", "do", "not check the keys of writes, which a keyspace requires")
+            }
+        }
+    }
+}
+
+/// Formats the reason as a clause that follows a datanode's name, as in `datanode 3: it is cordoned`.
 impl fmt::Display for Exclusion {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Exclusion::Excepted => "the region is to leave it, or is there already",
-            Exclusion::Lost => "it is lost",
-            Exclusion::Suspect => "it is suspect",
-            Exclusion::Draining => "it is being drained",
-            Exclusion::Cordoned => "it is cordoned",
-            Exclusion::Restarting => "its restart is announced",
-            Exclusion::FailsToOpen => "it fails to open the regions that it was given",
-            Exclusion::NoCapacity => "its weight is 0",
-            Exclusion::Impaired => "it is impaired: its storage checks fail, or its port is dead",
-            Exclusion::Probation => "it was impaired, and has not passed its checks for 60 s yet",
-            Exclusion::Full => "it has reached its limit of regions (datanode run --max-regions)",
-            Exclusion::OtherStorage => "it does not have the region's data",
-            Exclusion::OtherZone => "the keyspace does not allow its zone (metactl keyspace set --zones)",
-            Exclusion::OtherKeyspace => "it serves only other keyspaces (datanode run --keyspaces)",
-            Exclusion::TakesNoRanges => {
-                "it does not check the keys of writes, so it takes no regions of keyspaces"
-            }
-        })
+        let (verb, _, state) = self.predicate();
+        write!(f, "it {verb} {state}")
     }
 }
 
@@ -140,7 +186,7 @@ impl fmt::Display for Rule {
         f.write_str(match self {
             Rule::Zone => "fewest regions of the group in a zone",
             Rule::Host => "fewest regions of the group on a host",
-            Rule::Node => "fewest regions of the group on a node",
+            Rule::Node => "fewest regions of the group on a datanode",
             Rule::Load => "fewest regions in proportion to the weight",
             Rule::Tie => "the lowest id among equals",
         })
@@ -151,7 +197,7 @@ impl fmt::Display for Outcome {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Outcome::Chosen { .. } => f.write_str("chosen"),
-            Outcome::Behind { by, .. } => write!(f, "behind by: {by}"),
+            Outcome::Behind { by, .. } => write!(f, "lost by the rule: {by}"),
             Outcome::Excluded { by } => write!(f, "excluded: {by}"),
         }
     }

@@ -12,10 +12,11 @@ use metasrv_base::conditions::{Kind, Severity};
 use metasrv_base::config::{Config, StoreConfig};
 use metasrv_base::format::{format_count, format_duration};
 use metasrv_control::ActiveLeader;
-use metasrv_core::health_verdict::Verdict;
+use metasrv_core::health_verdict::{CauseCode, Verdict};
 use metasrv_core::id::Term;
 use metasrv_core::time::BootTime;
 use metasrv_proto::admin::{Assessment, Cause, TermRecord};
+use metasrv_settings::shell::quote;
 use metasrv_store::schema::{event, record};
 use metasrv_store::store::Store;
 use parking_lot::{Mutex, MutexGuard};
@@ -42,6 +43,8 @@ pub struct Assessor {
     store: Arc<dyn Store>,
     name: String,
     endpoints: String,
+    /// Whether etcd requires a certificate or a password.
+    has_etcd_credentials: bool,
     region_lease: Duration,
     started: BootTime,
     state: Mutex<AssessorState>,
@@ -68,7 +71,17 @@ impl Assessor {
         };
         let (name, region_lease, started) =
             (config.name.clone(), config.timing.region_lease, shared.clock.now());
-        Assessor { shared, store, name, endpoints, region_lease, started, state: Mutex::default() }
+        let has_etcd_credentials = config.etcd_tls.is_some() || config.etcd_login.is_some();
+        Assessor {
+            shared,
+            store,
+            name,
+            endpoints,
+            has_etcd_credentials,
+            region_lease,
+            started,
+            state: Mutex::default(),
+        }
     }
 
     /// Returns the current assessment of the cluster, and updates the verdict metric.
@@ -110,15 +123,14 @@ impl Assessor {
         let (verdict, what) = if writes_go_on {
             (
                 Verdict::Settling,
-                format!("Datanodes go on writing to {all}, because fencing is on; nothing can move"),
+                format!(
+                    "Datanodes keep writing to {all}, because fencing mode is on, but no region can move"
+                ),
             )
         } else if left.is_zero() {
-            (Verdict::Unhealthy, "All leases are over, so no region has a writer".to_owned())
+            (Verdict::Unhealthy, "All leases have expired, so no region has a writer".to_owned())
         } else {
-            (
-                Verdict::Settling,
-                format!("The leases of {all} hold for at most another {}", format_duration(left)),
-            )
+            (Verdict::Settling, format!("The leases of {all} last at most another {}", format_duration(left)))
         };
         let unconfirmed = if verdict == Verdict::Settling { regions } else { 0 };
         Assessment {
@@ -148,25 +160,37 @@ impl Assessor {
 
     fn etcd_cause(&self, now: BootTime) -> Option<Cause> {
         let Assessor { endpoints, name, .. } = self;
-        let (code, text, since_ms, command) = match self.etcd_outage(now) {
-            Some(silence) => {
-                let text = format!("etcd does not answer at {endpoints}, for {}", format_duration(silence));
-                ("etcd_silent", text, wall_clock_before(silence), "etcdctl endpoint health --cluster")
-            }
-            None if self.shared.election.is_some() && self.shared.metrics.store_out_of_space.get() > 0 => {
-                let text = "etcd is out of space: regions cannot be created or moved".to_owned();
-                ("etcd_full", text, 0, "etcdctl alarm list")
-            }
-            None => return None,
-        };
-        Some(Cause {
-            code: code.into(),
+        let cause = |code: CauseCode, text: String, advice: String| Cause {
+            code: code.name().to_owned(),
             text,
-            since_ms,
+            advice,
             member: name.clone(),
-            command: command.into(),
             ..Cause::default()
-        })
+        };
+        if let Some(silence) = self.etcd_outage(now) {
+            let text =
+                format!("etcd does not answer at {endpoints}, and has not for {}", format_duration(silence));
+            let advice = "Start the etcd members that are down, or restore the network to them, until a majority \
+                          is up. metasrv then recovers automatically.";
+            let silent = cause(CauseCode::EtcdSilent, text, advice.to_owned());
+            return Some(Cause { since_ms: wall_clock_before(silence), ..silent });
+        }
+        if self.shared.election.is_none() || self.shared.metrics.store_out_of_space.get() == 0 {
+            return None;
+        }
+        let text = "etcd is out of space, so regions cannot be created or moved".to_owned();
+        let credentials = match self.has_etcd_credentials {
+            true => {
+                " Run the command with a replica's METASRV_ETCD_* variables or --config, as an etcd user with the root role."
+            }
+            false => "",
+        };
+        let advice = format!(
+            "Compact and defragment etcd, and clear its alarm. This discards the old revisions of all keys in etcd, \
+             including those of other applications.{credentials}"
+        );
+        let command = format!("metactl etcd reclaim-space --etcd-endpoints {}", quote(endpoints));
+        Some(Cause { command, ..cause(CauseCode::EtcdFull, text, advice) })
     }
 
     /// Tracks the leader and etcd, logs outages, and records leader changes in the event log. Never returns.
@@ -243,7 +267,7 @@ impl Assessor {
             tracing::warn!(
                 endpoints = self.endpoints,
                 error,
-                "etcd does not answer, for {}",
+                "etcd does not answer, and has not for {}",
                 format_duration(silence)
             );
         }
@@ -257,26 +281,33 @@ impl Assessor {
         before: AssessorState,
         now: BootTime,
     ) -> String {
+        let describe_end =
+            |term: &TermRecord| if term.resigned { "resigned" } else { "exited or stopped responding" };
+        let predecessor = leader.leadership().predecessor();
         let Some((name, term, led_at)) = before.last_leader else {
-            return "it has started, and found no leader".to_owned();
+            let earlier = |term: &TermRecord| format!("{} {}", term.name, describe_end(term));
+            return predecessor.map_or_else(|| "there was no earlier leader".to_owned(), earlier);
         };
-        let key = leader.keys().term_record(term);
-        let read = tokio::time::timeout(OUTAGE_THRESHOLD, self.store.get(&key)).await;
-        let stored = read.ok().and_then(|read| record::decode::<TermRecord>(&read.ok()??).ok());
+        // A replica that led for less than the poll interval was not seen, but has left its record.
+        let stored = match predecessor.filter(|it| Term(it.term) >= term) {
+            Some(stored) => Some(stored.clone()),
+            None => {
+                let key = leader.keys().term_record(term);
+                let read = tokio::time::timeout(OUTAGE_THRESHOLD, self.store.get(&key)).await;
+                read.ok().and_then(|read| record::decode::<TermRecord>(&read.ok()??).ok())
+            }
+        };
+        let name = stored.as_ref().map(|it| it.name.clone()).filter(|it| !it.is_empty()).unwrap_or(name);
         // The old leader's key can stay visible for one election TTL after an etcd outage.
         let is_recent =
             |(_, at): &(Duration, BootTime)| led_at.since(*at) <= leader.timing().election_ttl * 2;
         if let Some((silence, _)) = before.last_outage.filter(is_recent) {
-            return format!("etcd did not answer for {}, and {name} lost the lead", format_duration(silence));
+            return format!("etcd did not answer for {}, and {name} stepped down", format_duration(silence));
         }
-        let how = match stored {
-            Some(stored) if stored.resigned => "handed over in order",
-            Some(_) => "ended or stopped answering",
-            None => "does not lead any more",
-        };
+        let how = stored.as_ref().map_or("no longer leads", describe_end);
         let gap = now.since(led_at).saturating_sub(leader.nodes().silence_clock().elapsed(now));
         format!(
-            "{name} {how}; no leader was known for at most {}",
+            "{name} {how}; there was no leader for at most {}",
             format_duration(gap.max(POLL_INTERVAL / 2))
         )
     }

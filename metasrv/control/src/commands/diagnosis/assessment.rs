@@ -10,7 +10,7 @@ use metasrv_core::procedure::Kind as ProcedureKind;
 use metasrv_core::time::BootTime;
 use metasrv_proto::admin::Assessment;
 
-use super::causes;
+use super::causes::{self, Scope};
 use crate::context::Context;
 use crate::state::{CachedAssessment, ControlState};
 use metasrv_leader::Node;
@@ -22,9 +22,6 @@ const CACHE_TTL_PER_ITEM: Duration = Duration::from_micros(50);
 
 /// Maximum lifetime of a cached assessment.
 const MAX_CACHE_TTL: Duration = Duration::from_millis(200);
-
-/// Maximum number of datanodes whose faults an assessment explains.
-const MAX_EXPLAINED_NODES: usize = 5;
 
 /// Returns the current health assessment, from the cache if that is still valid.
 pub fn assess(state: &mut ControlState, now: BootTime) -> Assessment {
@@ -51,7 +48,7 @@ pub fn assess(state: &mut ControlState, now: BootTime) -> Assessment {
     }
     // Unplanned faults sort before announced restarts.
     faults.sort_unstable();
-    let named = faults.iter().take(MAX_EXPLAINED_NODES).map(|(_, node, region)| (*node, *region));
+    let named = faults.iter().map(|(_, node, region)| (*node, *region));
     let assessment = Assessment {
         verdict: census.verdict.name().to_owned(),
         since_ms: 0,
@@ -60,7 +57,7 @@ pub fn assess(state: &mut ControlState, now: BootTime) -> Assessment {
         regions_unconfirmed: census.unconfirmed,
         regions_in_doubt: census.in_doubt,
         regions_without_writer: census.without_writer,
-        causes: causes::for_regions(cx, named, now),
+        causes: causes::for_regions(cx, named, Scope::Datanode, now),
     };
     let ttl = CACHE_TTL_PER_ITEM.saturating_mul(u32::try_from(steps).unwrap_or(u32::MAX)).min(MAX_CACHE_TTL);
     *cached = CachedAssessment { value: assessment.clone(), expires_at: now + ttl, settings_version };
@@ -69,21 +66,29 @@ pub fn assess(state: &mut ControlState, now: BootTime) -> Assessment {
 
 fn summary(cx: &Context, census: &WriterCounts, now: BootTime) -> String {
     let (missing, all) = (census.missing(), format_count(census.regions, "region"));
+    let inflect = |count, one, several| if count == 1 { one } else { several };
     match census.verdict {
         Verdict::Healthy if census.regions == 0 => "there are no regions yet".to_owned(),
         Verdict::Healthy => "every region has a writer".to_owned(),
         Verdict::Settling if census.unconfirmed > 0 => {
             let led = cx.leader.nodes().silence_clock().elapsed(now);
             format!(
-                "the leader began {} ago. {} of {all} keep their leases of an earlier term, for at most another {}",
+                "the leader was elected {} ago, and has not confirmed the writers of {} of {all} yet. Their earlier \
+                 leases last at most another {}",
                 format_duration(led),
                 census.unconfirmed,
                 format_duration(cx.leader.timing().region_lease.saturating_sub(led)),
             )
         }
-        Verdict::Settling => format!("{} of {all} are being opened or moved", census.under_way),
-        Verdict::Planned => format!("{missing} of {all} wait for an announced restart"),
+        Verdict::Settling => format!(
+            "{} of {all} {} being opened or moved",
+            census.under_way,
+            inflect(census.under_way, "is", "are")
+        ),
+        Verdict::Planned => {
+            format!("{missing} of {all} {} for an announced restart", inflect(missing, "waits", "wait"))
+        }
         Verdict::Unhealthy if census.in_doubt > 0 => format!("{missing} of {all} may have no writer"),
-        Verdict::Unhealthy => format!("{missing} of {all} have no writer"),
+        Verdict::Unhealthy => format!("{missing} of {all} {} no writer", inflect(missing, "has", "have")),
     }
 }

@@ -1,267 +1,248 @@
 //! Explains why regions have no writer: first the faults of their datanodes, then the obstacles to moving
-//! them. `docs/health.md` lists the codes.
+//! them. `docs/health.md` lists the codes and their cures.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
-use metasrv_base::clock::{wall_clock_after, wall_clock_before};
 use metasrv_base::format::{format_count, format_duration};
 use metasrv_core::detector::Health;
-use metasrv_core::failover_brake::{BrakeDecision, PauseReason};
-use metasrv_core::health_verdict::Contact;
-use metasrv_core::id::{NodeId, NodeKey, RegionId};
-use metasrv_core::placement::{Candidate, Group, Placer, admit_last_resorts};
+use metasrv_core::health_verdict::{CauseCode, Contact};
+use metasrv_core::id::{NodeKey, RegionId};
 use metasrv_core::time::BootTime;
+use metasrv_leader::Node;
 use metasrv_proto::admin::Cause;
 
+use super::faults::{Absence, Fault, FaultKind};
+use super::holds::failover_holds;
+use super::impairment;
+use super::targets::{Source, TargetSearch};
+use super::wording::{describe_node, format_actor, name_nodes};
 use crate::context::Context;
-use crate::context::view::{self, RegionSnapshot};
 use crate::monitors::presence;
-use metasrv_leader::{Node, no_candidate_reason};
 
-/// Returns the causes for regions without a writer. Each given region represents all such regions of its
-/// datanode.
+/// Maximum number of different faults that are reported. More would not fit a screen.
+const MAX_FAULTS: usize = 10;
+
+/// The regions whose obstacles a diagnosis covers.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Scope {
+    /// Only the given regions.
+    Region,
+    /// All regions of their datanodes that share the fault.
+    Datanode,
+}
+
+/// Returns the causes for regions without a writer, given as one region for each datanode.
 pub fn for_regions(
     cx: &Context,
-    faults: impl IntoIterator<Item = (NodeKey, RegionId)>,
+    regions: impl IntoIterator<Item = (NodeKey, RegionId)>,
+    scope: Scope,
     now: BootTime,
 ) -> Vec<Cause> {
-    let (mut causes, mut held, mut stuck) = (Vec::new(), None, None);
-    let mut by_cluster = BTreeMap::new();
-    for (key, region) in faults {
-        let candidates =
-            by_cluster.entry(key.cluster).or_insert_with(|| view::candidates(cx, key.cluster, now));
-        admit_last_resorts(candidates);
-        let target = find_target(cx, &key, region, candidates);
-        let Some(node) = cx.leader.nodes().get(&key) else { continue };
-        let is_heard = cx.leader.contact(&node, now) == Contact::Heard;
-        if let Some(planned) = restart_cause(cx, &key, now).filter(|_| !is_heard) {
-            causes.push(planned);
-            continue;
-        }
-        if node.regions.get(&region).is_some_and(|route| route.awaits_recovery()) && is_heard {
-            causes.push(restore_cause(cx, region));
-            continue;
-        }
-        let impaired =
-            if is_heard { super::impairment::causes(cx, &key, &node, region, now) } else { Vec::new() };
-        if !impaired.is_empty() {
-            for found in impaired {
-                if !causes.iter().any(|known: &Cause| known.text == found.text) {
-                    causes.push(found);
-                }
-            }
-            continue;
-        }
-        let hold = failover_hold(cx, node.is_dead(), now);
-        let next = target.as_ref().ok().filter(|_| hold.is_none()).copied();
-        let found = match is_heard {
-            true => open_failure_cause(&key, &node, region, next, now),
-            false => lost_node_cause(cx, &key, &node, next.is_some(), now),
-        };
-        if !causes.iter().any(|known: &Cause| known.text == found.text) {
-            causes.push(found);
-        }
-        if !is_heard || node.unserved_reason(region).is_some() {
-            held = held.or(hold);
-            stuck = stuck.or(target.err().map(|why| cause("no_target", why, "metactl node list")));
-        }
-    }
-    let held = held.filter(|held| causes.iter().all(|known| known.code != held.code));
-    causes.extend(held.into_iter().chain(stuck));
-    causes
-}
-
-/// Returns the cause that holds failovers, if there is one. `has_ended` means that the datanode's process is
-/// known to have ended, so a brake that only distrusts silence does not apply.
-pub fn failover_hold(cx: &Context, has_ended: bool, now: BootTime) -> Option<Cause> {
-    let setting = cx.settings.failover_record(now);
-    let by = format_actor(&setting.actor, &setting.reason);
-    let by_operator = |cause| Some(Cause { since_ms: setting.at_ms, actor: setting.actor.clone(), ..cause });
-    if setting.maintenance {
-        let text = format!("maintenance is on ({by}): nothing moves by itself");
-        return by_operator(cause("maintenance", text, "metactl maintenance off --reason TEXT"));
-    }
-    let why = match cx.brake_decision_for_operator(now) {
-        BrakeDecision::Proceed { .. } => return None,
-        BrakeDecision::ReapedOnly { .. } if has_ended => return None,
-        BrakeDecision::Paused { why } | BrakeDecision::ReapedOnly { why, .. } => why,
+    let mut diagnosis = Diagnosis {
+        cx,
+        scope,
+        now,
+        holds: failover_holds(cx, false, now),
+        holds_exited: !failover_holds(cx, true, now).is_empty(),
+        is_held: false,
+        faults: Vec::new(),
+        targets: TargetSearch::default(),
     };
-    let braked = |code| cause(code, why.describe(now).to_string(), "metactl failover resume --for 10m");
-    let ending = |until: BootTime, cause| Cause { until_ms: wall_clock_after(until.since(now)), ..cause };
-    match why {
-        PauseReason::Operator { until, .. } => {
-            let text = format!("failovers are paused ({by}), {} left", format_duration(until.since(now)));
-            by_operator(ending(
-                until,
-                cause("failover_paused", text, "metactl failover resume --reason TEXT"),
-            ))
-        }
-        PauseReason::Stalled { until, .. } => Some(ending(until, braked("failover_paused"))),
-        PauseReason::CalmingDown { until, .. } => Some(ending(until, braked("too_many_silent"))),
-        PauseReason::TooManySilent { since, .. } => {
-            Some(Cause { since_ms: wall_clock_before(now.since(since)), ..braked("too_many_silent") })
+    for (key, region) in regions {
+        diagnosis.targets.load(cx, key.cluster, now);
+        if let Some(node) = cx.leader.nodes().get(&key) {
+            diagnosis.examine(&key, &node, region);
         }
     }
+    let Diagnosis { mut faults, holds, is_held, targets, .. } = diagnosis;
+    faults.sort_by_key(|fault| matches!(fault.kind, FaultKind::EvacuationHeld { .. }));
+    let holds = holds.into_iter().filter(|_| is_held);
+    faults.into_iter().map(Fault::into_cause).chain(holds).chain(targets.into_causes()).collect()
 }
 
-/// Returns a datanode that could take the region, or the reason why there is none.
-fn find_target(
-    cx: &Context,
-    from: &NodeKey,
-    region: RegionId,
-    candidates: &[Candidate],
-) -> Result<NodeId, String> {
-    let snapshot = RegionSnapshot::lookup(&cx.leader, from, region);
-    let placed = Placer::new(candidates).place_in_group(&mut Group::new(), Some(from.id), snapshot.needs());
-    placed.ok_or_else(|| no_candidate_reason(candidates, from.cluster, Some(from.id), snapshot.needs()))
-}
-
-fn restart_cause(cx: &Context, key: &NodeKey, now: BootTime) -> Option<Cause> {
-    let left = cx.settings.restarts_until(key, now)?.since(now);
-    let setting = cx.settings.node_record(key)?;
-    let by = format_actor(&setting.actor, &setting.reason);
-    let text = format!(
-        "datanode {} restarts ({by}). Its regions wait for it, {} left",
-        key.id,
-        format_duration(left)
-    );
-    Some(Cause {
-        since_ms: setting.at_ms,
-        until_ms: wall_clock_after(left),
-        node_id: key.id.0,
-        actor: setting.actor.clone(),
-        ..cause("restart_planned", text, "metactl wait --for healthy --timeout 1h")
-    })
-}
-
-/// Returns the cause for a datanode that sends no heartbeats. `moves` means that its regions will fail over
-/// once the wait has passed.
-fn lost_node_cause(cx: &Context, key: &NodeKey, node: &Node, moves: bool, now: BootTime) -> Cause {
-    let (leader, silence) = (&cx.leader, presence::silence(cx, node, now));
-    let leased_for = match node.is_dead() || leader.leadership().fencing().is_relied_on() {
-        true => Duration::ZERO,
-        false => {
-            let own = node.holder.last_grant().map_or(now, |at| at + leader.timing().grant_wait());
-            own.max(leader.leadership().old_leases_expired_at()).since(now)
-        }
-    };
-    let is_lost =
-        matches!(leader.nodes().health(node, &leader.nodes().silence_clock(), now), Health::Lost { .. });
-    let (regions, state) =
-        (format_count(node.regions.len(), "region"), presence::describe_absence(cx, node, now));
-    let (what, left) = if !is_lost && node.holder.newest() != node.holder.current() {
-        let left = format_duration(leased_for);
-        (
-            format!("has restarted. It gets its {regions} back in {left}, when the old leases are over"),
-            Some(leased_for),
-        )
-    } else if !moves {
-        (state, None)
-    } else {
-        let waited_for = if is_lost || node.is_dead() { silence } else { leader.timing().region_lease };
-        let left = waited_for.saturating_sub(silence).max(leased_for);
-        let when = if left.is_zero() {
-            "now".to_owned()
-        } else {
-            format!("in {} unless it returns", format_duration(left))
-        };
-        (format!("{state}. Its {regions} will move {when}"), Some(left))
-    };
-    let text = format!("{} {what}", describe_node(key, node));
-    Cause {
-        since_ms: wall_clock_before(silence),
-        until_ms: left.map_or(0, wall_clock_after),
-        node_id: key.id.0,
-        ..cause(if node.has_left() { "node_stopped" } else { "node_lost" }, text, &show_command(key))
-    }
-}
-
-/// Returns the cause for a datanode that sends heartbeats but does not write to the region.
-fn open_failure_cause(
-    key: &NodeKey,
-    node: &Node,
-    region: RegionId,
-    next: Option<NodeId>,
+/// The findings of one diagnosis so far.
+struct Diagnosis<'a> {
+    cx: &'a Context,
+    scope: Scope,
     now: BootTime,
-) -> Cause {
-    let (why, since) = if let Some(failure) = node.failure(region) {
-        let (attempts, ago) =
-            (format_count(failure.count, "attempt"), format_duration(now.since(failure.last)));
-        let next = next.map_or_else(String::new, |next| format!(". Datanode {next} can take it"));
-        (format!("\"{}\" ({attempts}, the last {ago} ago){next}", failure.why), Some(failure.since))
-    } else if node.lacks_data_of(region) {
-        (
-            format!(
-                "its data is in storage {}, and the datanode has {}",
-                node.storage_of(region),
-                node.storage
-            ),
-            None,
-        )
-    } else if let Some(from) = node.taken_over.get(&region) {
-        let text = format!("datanode {} has failed. Other datanodes open its regions now", from.id);
-        let until_ms = wall_clock_after(Duration::ZERO);
-        return Cause {
-            node_id: from.id.0,
-            until_ms,
-            ..cause("node_lost", text, "metactl region list --writer none")
+    /// The causes that hold the failover of a silent datanode.
+    holds: Vec<Cause>,
+    /// Whether they also hold failovers that do not rely on silence.
+    holds_exited: bool,
+    /// Whether `holds` keep one of the examined regions from moving.
+    is_held: bool,
+    faults: Vec<Fault>,
+    targets: TargetSearch,
+}
+
+impl Diagnosis<'_> {
+    fn examine(&mut self, key: &NodeKey, node: &Node, region: RegionId) {
+        let (cx, now) = (self.cx, self.now);
+        let fault = if cx.leader.contact(node, now) != Contact::Heard {
+            self.restart(key, node, region).unwrap_or_else(|| self.absence(key, node, region))
+        } else if node.regions.get(&region).is_some_and(|route| route.awaits_recovery()) {
+            restore_fault(cx, key, region)
+        } else if let Some(fault) = impairment::fault(cx, (key, node), region, self.holds_exited, now) {
+            self.examine_evacuation(key, node, region, &fault.kind);
+            fault
+        } else {
+            self.open_failure(key, node, region)
         };
-    } else {
-        let since = node.in_transition_since.map_or(now, |(_, since)| since);
-        (
-            format!("it reports neither the region nor an error for {}", format_duration(now.since(since))),
-            Some(since),
-        )
-    };
-    Cause {
-        since_ms: since.map_or(0, |since| wall_clock_before(now.since(since))),
-        node_id: key.id.0,
-        ..cause(
-            "open_failed",
-            format!("datanode {} cannot open region {region}: {why}", key.id),
-            &show_command(key),
-        )
+        self.add(fault);
+    }
+
+    fn add(&mut self, fault: Fault) {
+        let is_same = |known: &Fault| match (&known.kind, &fault.kind) {
+            _ if known.cluster != fault.cluster => false,
+            (FaultKind::StorageDown { storage, .. }, FaultKind::StorageDown { storage: other, .. }) => {
+                storage == other
+            }
+            (known, new) => known == new,
+        };
+        if let Some(known) = self.faults.iter_mut().find(|known| is_same(known)) {
+            known.merge(&fault);
+            if matches!(fault.kind, FaultKind::StorageDown { can_override: true, .. }) {
+                known.kind = fault.kind;
+            }
+        } else if self.faults.len() < MAX_FAULTS {
+            self.faults.push(fault);
+        }
+    }
+
+    /// Returns whether failovers are held for a datanode. `has_ended` means that the failover would not rely on
+    /// the datanode's silence.
+    fn holds_apply(&self, has_ended: bool) -> bool {
+        if has_ended { self.holds_exited } else { !self.holds.is_empty() }
+    }
+
+    fn restart(&mut self, key: &NodeKey, node: &Node, region: RegionId) -> Option<Fault> {
+        let left = self.cx.settings.restarts_until(key, self.now)?.since(self.now);
+        let setting = self.cx.settings.node_record(key)?;
+        let can_move =
+            !self.holds_apply(node.is_dead()) && self.targets.peek(self.cx, key, node, region).is_some();
+        let by = format_actor(&setting.actor, &setting.reason);
+        Some(Fault {
+            regions: node.regions.len(),
+            ordered_at_ms: setting.at_ms,
+            left: Some(left),
+            ..Fault::new(
+                FaultKind::Restarting { actor: setting.actor.clone(), by, can_move },
+                key,
+                String::new(),
+            )
+        })
+    }
+
+    /// Examines a datanode that sends no heartbeats.
+    fn absence(&mut self, key: &NodeKey, node: &Node, region: RegionId) -> Fault {
+        let (cx, now) = (self.cx, self.now);
+        let (leader, silence) = (&cx.leader, presence::silence(cx, node, now));
+        let leased_for = match node.is_dead() || leader.leadership().fencing().is_relied_on() {
+            true => Duration::ZERO,
+            false => {
+                let own = node.holder.last_grant().map_or(now, |at| at + leader.timing().grant_wait());
+                own.max(leader.leadership().old_leases_expired_at()).since(now)
+            }
+        };
+        let is_lost =
+            matches!(leader.nodes().health(node, &leader.nodes().silence_clock(), now), Health::Lost { .. });
+        let (kind, left) = if !is_lost && node.holder.newest() != node.holder.current() {
+            (FaultKind::Restarted, Some(leased_for))
+        } else {
+            let is_held = self.holds_apply(node.is_dead());
+            self.is_held |= is_held;
+            let regions = self.in_scope(region, node.regions.keys().copied());
+            let moves = self.targets.check(cx, (key, node), regions, Source::Absent) && !is_held;
+            let waited_for = if is_lost || node.is_dead() { silence } else { leader.timing().region_lease };
+            let left = waited_for.saturating_sub(silence).max(leased_for);
+            (FaultKind::Absent { absence: Absence::of_node(node), moves }, moves.then_some(left))
+        };
+        let fault = Fault::new(kind, key, describe_node(key, node));
+        Fault { regions: node.regions.len(), lasted: Some(silence), left, ..fault }
+    }
+
+    /// Finds the obstacles that keep the regions on a datanode that cannot write.
+    fn examine_evacuation(&mut self, key: &NodeKey, node: &Node, region: RegionId, kind: &FaultKind) {
+        let is_in_maintenance = self.holds.iter().any(|hold| hold.code == CauseCode::Maintenance.name());
+        if let FaultKind::StorageDown { can_override, .. } = kind {
+            // The override also ends a pause, but not maintenance mode.
+            self.is_held |= *can_override && is_in_maintenance;
+        } else if let Some(guard) = impairment::guard(self.cx, key, self.now) {
+            self.is_held |= is_in_maintenance
+                && matches!(guard.kind, FaultKind::EvacuationHeld { can_override: true, .. });
+            self.add(guard);
+        } else if impairment::may_leave(self.cx, key) {
+            self.is_held |= self.holds_exited;
+            if self.cx.impairment.stranded.contains(key) {
+                self.targets.record_stranded(self.cx, key, node, region);
+            }
+        }
+    }
+
+    /// Examines a datanode that sends heartbeats but does not write to the region.
+    fn open_failure(&mut self, key: &NodeKey, node: &Node, region: RegionId) -> Fault {
+        let (cx, now) = (self.cx, self.now);
+        let lacks_data = node.lacks_data_of(region) && node.failure(region).is_none();
+        let mut moves = false;
+        if node.unserved_reason(region).is_some() {
+            let source = if lacks_data { Source::LacksData } else { Source::FailsToOpen };
+            let same = node.unserved_regions().filter(|other| node.lacks_data_of(*other) == lacks_data);
+            let has_target = self.targets.check(cx, (key, node), self.in_scope(region, same), source);
+            // Accepting a loss works while failovers are held.
+            self.is_held |= self.holds_exited && (has_target || !lacks_data);
+            moves = has_target && !self.holds_exited;
+        }
+        let (kind, why, since) = if let Some(failure) = node.failure(region) {
+            let (attempts, ago) =
+                (format_count(failure.count, "attempt"), format_duration(now.since(failure.last)));
+            let next = self.targets.peek(cx, key, node, region).filter(|_| !self.holds_exited);
+            let next = next.map_or_else(String::new, |next| format!(". Datanode {next} can take it"));
+            let why = format!("\"{}\" ({attempts}, the last {ago} ago){next}", failure.why);
+            (FaultKind::OpenFails, why, Some(failure.since))
+        } else if lacks_data {
+            let (needed, own) = (node.storage_of(region), &node.storage);
+            let why = format!("the data is in storage {needed}, but the datanode has storage {own}");
+            (FaultKind::LacksData { moves }, why, None)
+        } else if let Some(from) = node.taken_over.get(&region) {
+            return Fault {
+                left: Some(Duration::ZERO),
+                ..Fault::new(FaultKind::FailingOver, from, String::new())
+            };
+        } else {
+            let since = node.in_transition_since.map_or(now, |(_, since)| since);
+            let waited = format_duration(now.since(since));
+            let why = format!("the datanode has reported neither success nor an error for {waited}");
+            (FaultKind::OpenFails, why, Some(since))
+        };
+        let text = format!("{} cannot open region {region}: {why}", name_nodes(key.cluster, &[key.id]));
+        Fault { lasted: since.map(|since| now.since(since)), ..Fault::new(kind, key, text) }
+    }
+
+    /// Returns `region`, followed by `others` if the diagnosis covers whole datanodes.
+    fn in_scope<I: Iterator<Item = RegionId>>(
+        &self,
+        region: RegionId,
+        others: I,
+    ) -> impl Iterator<Item = RegionId> + use<I> {
+        let limit = if self.scope == Scope::Datanode { usize::MAX } else { 0 };
+        std::iter::once(region).chain(others.take(limit))
     }
 }
 
-/// Returns the cause for a region that waits for the recovery after a restore.
-fn restore_cause(cx: &Context, region: RegionId) -> Cause {
+/// Returns the fault of a region that waits for the recovery after a restore.
+fn restore_fault(cx: &Context, key: &NodeKey, region: RegionId) -> Fault {
     let status = cx.leader.recovery();
     if let Some(why) = status.held.get(&region) {
-        return cause(
-            "restore_held",
-            format!("region {region} is held: {why}"),
-            "metactl snapshot confirm --dry-run",
-        );
+        let text = match status.held.len() {
+            1 => format!("region {region} is held after a restore: {why}"),
+            all => format!("{all} regions are held after a restore, such as region {region}: {why}"),
+        };
+        return Fault::new(FaultKind::RestoreHeld, key, text);
     }
-    let why = if status.error.is_empty() { "it needs a datanode of that storage" } else { &status.error };
+    let why = if status.error.is_empty() { "no datanode has listed that storage yet" } else { &status.error };
     let text = format!(
-        "region {region} was restored, and the leader has not compared it with its storage yet: {why}"
+        "restored regions, such as region {region}, stay closed until the leader has compared them with their \
+         storage: {why}"
     );
-    cause("restore_pending", text, "metactl node list")
-}
-
-/// Names a datanode with its host and address, as in `datanode 3 (host-a, 127.0.0.1:4001)`.
-pub(super) fn describe_node(key: &NodeKey, node: &Node) -> String {
-    let host = [&*node.host, &*node.hostname].into_iter().find(|host| !host.is_empty());
-    let host = host.map_or_else(String::new, |host| format!("{host}, "));
-    format!("datanode {} ({host}{})", key.id, node.addr)
-}
-
-pub(super) fn cause(code: &str, text: String, command: &str) -> Cause {
-    Cause { code: code.to_owned(), text, command: command.to_owned(), ..Cause::default() }
-}
-
-pub(super) fn show_command(node: &NodeKey) -> String {
-    match node.cluster.0 {
-        0 => format!("metactl node show {}", node.id),
-        cluster => format!("metactl node show {} --cluster {cluster}", node.id),
-    }
-}
-
-/// Formats an operator and a reason, as in `ops1: "kernel update"`.
-fn format_actor(actor: &str, reason: &str) -> String {
-    let actor = if actor.is_empty() { "an operator" } else { actor };
-    if reason.is_empty() { actor.to_owned() } else { format!("{actor}: \"{reason}\"") }
+    Fault::new(FaultKind::RestorePending, key, text)
 }

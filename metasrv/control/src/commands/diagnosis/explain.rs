@@ -13,18 +13,21 @@
 
 use std::collections::BTreeMap;
 
+use metasrv_base::format::{format_count, format_duration};
 use metasrv_core::detector::Health;
 use metasrv_core::failover::{BlockReason, LostNode, Situation, plan_with_followers};
 use metasrv_core::failover_brake::PauseReason;
 use metasrv_core::follower::FollowerState;
-use metasrv_core::id::{NodeKey, RegionId};
-use metasrv_core::placement::{self, Candidate, Explanation, Group, Needs, Outcome};
+use metasrv_core::id::{NodeId, NodeKey, RegionId};
+use metasrv_core::placement::{self, Candidate, Explanation, Group, Needs, Outcome, Rule, Score};
 use metasrv_core::procedure::Kind as ProcedureKind;
 use metasrv_core::time::BootTime;
 use metasrv_proto::admin::{ExplainRegionRequest, ExplainRegionResponse, PlacementOpinion, ProcedureView};
 use metasrv_store::schema::region::Region;
 
-use super::causes;
+use super::causes::{self, Scope};
+use super::holds::failover_holds;
+use super::wording::name_nodes;
 use crate::context::Context;
 use crate::context::view::{self, RegionSnapshot};
 use crate::procedures::migration::TargetChooser;
@@ -40,14 +43,15 @@ pub fn region(
 ) -> Result<ExplainRegionResponse, ControlError> {
     let region = RegionId(request.region_id);
     let not_found = || {
-        let left_out = cx.leader.unreadable_route(region);
-        let why = left_out.map_or(String::new(), |left_out| {
-            format!(
-                " that the leader knows: the record under {} cannot be read: {}",
-                left_out.key, left_out.why
-            )
-        });
-        ControlError::NotFound(format!("there is no region {region}{why}"))
+        ControlError::NotFound(match cx.leader.unreadable_route(region) {
+            Some(record) => {
+                format!(
+                    "there is no region {region}, because its record {} cannot be read: {}",
+                    record.key, record.why
+                )
+            }
+            None => cx.leader.region_not_found(region),
+        })
     };
     let (node, epoch) = cx.leader.nodes().route_of(region).ok_or_else(not_found)?;
     let (group, writer, health) = {
@@ -83,7 +87,7 @@ pub fn region(
         events: Vec::new(),
         writer: writer.name().to_owned(),
         pinned: cx.leader.find_route(region).is_some_and(|(_, route)| route.attributes.pinned),
-        causes: causes::for_regions(cx, writer.is_missing().then_some((node, region)), now),
+        causes: causes::for_regions(cx, writer.is_missing().then_some((node, region)), Scope::Region, now),
         wanted_followers: cx
             .leader
             .find_route(region)
@@ -111,28 +115,34 @@ fn verdict(
     groups: &BTreeMap<String, Group>,
     now: BootTime,
 ) -> String {
+    let name = name_nodes(node.cluster, &[node.id]);
     if let Some(id) = cx.claims.procedure_on(region) {
         let running = procedures.describe(id);
-        return running
-            .map_or_else(|| format!("procedure {id} is at work on it"), |view| describe_procedure(&view));
+        return running.map_or_else(
+            || format!("procedure {id} is moving the region"),
+            |view| describe_procedure(&view),
+        );
     }
     if cx.claims.has(ProcedureKind::Failover, region) {
-        return format!("it is being given to another node, because {node} is lost or impaired");
+        return format!("the region is failing over, because {name} is lost or impaired");
+    }
+    if cx.claims.has(ProcedureKind::Range, region) {
+        return "the region is being split, merged or unpinned".to_owned();
     }
     if let Some(waits) = describe_failover(cx, region, node, candidates, groups, now) {
         return waits;
     }
-    let Some(entry) = cx.leader.nodes().get(node) else { return format!("{node} is not known") };
-    let Some(known) = entry.regions.get(&region) else { return format!("{node} does not have it any more") };
+    let Some(entry) = cx.leader.nodes().get(node) else { return format!("the leader does not know {name}") };
+    let Some(known) = entry.regions.get(&region) else { return format!("{name} no longer holds the region") };
     let mut verdict = describe_lease(cx, &entry, known, region, node, now);
     let problems = entry.describe_problems();
     if !problems.is_empty() {
-        verdict.push_str(&format!("; but {problems}"));
+        verdict.push_str(&format!(". However, {problems}"));
     }
     if let Some(until) = cx.settings.restarts_until(node, now) {
-        let left = until.since(now).as_secs_f64();
+        let left = format_duration(until.since(now));
         verdict.push_str(&format!(
-            "; the node's restart is announced, its regions wait for it {left:.1} s more"
+            ". The datanode has announced a restart, so its regions stay for another {left}"
         ));
     }
     verdict
@@ -141,7 +151,9 @@ fn verdict(
 /// Describes the procedure that moves a region.
 fn describe_procedure(view: &ProcedureView) -> String {
     let ProcedureView { id, kind, from_node, to_node, state, .. } = view;
-    format!("procedure {id} ({kind}, {state}) is moving it from node {from_node} to node {to_node}")
+    format!(
+        "procedure {id} ({kind}, {state}) is moving the region from datanode {from_node} to datanode {to_node}"
+    )
 }
 
 /// Describes what the region's failover waits for or is about to do. Returns `None` if the region needs no
@@ -159,10 +171,7 @@ fn describe_failover(
         return None;
     }
     if cx.settings.maintenance() {
-        let reason = cx.settings.failover_record(now).reason;
-        return Some(format!(
-            "{node} is lost, and maintenance is on, so that nothing moves by itself: {reason}"
-        ));
+        return Some(format!("the region waits: {}", failover_holds(cx, false, now).first()?.text));
     }
     let successors = cx.leader.successors(node.cluster, [region]);
     let entry = cx.leader.nodes().get(node)?;
@@ -189,20 +198,22 @@ fn describe_failover(
     };
     let plan = plan_with_followers(&situation, &successors, now);
     let mut verdict = match (plan.takeovers.first(), plan.stays.first()) {
-        (Some(takeover), _) => format!("it is about to be given to node {}: {}", takeover.to, takeover.by),
+        (Some(takeover), _) => {
+            format!("the region is about to fail over to datanode {}: {}", takeover.to, takeover.by)
+        }
         (None, stay) => match &stay?.why {
             // The plan does not know which operator paused failovers, so use the text of the cause.
             BlockReason::Paused { why: PauseReason::Operator { .. } } => {
-                format!("it waits: {}", causes::failover_hold(cx, false, now)?.text)
+                format!("the region waits: {}", failover_holds(cx, false, now).first()?.text)
             }
-            why => format!("it waits: {}", why.describe(now)),
+            why => format!("the region waits: {}", why.describe(now)),
         },
     };
     if let Some(unserved) = unserved {
         verdict.push_str(&format!("; {unserved}"));
     }
     if let Some(failure) = entry.failure(region) {
-        verdict.push_str(&format!(", which says: {}", failure.why));
+        verdict.push_str(&format!(": {}", failure.why));
     }
     Some(verdict)
 }
@@ -216,30 +227,28 @@ fn describe_lease(
     node: &NodeKey,
     now: BootTime,
 ) -> String {
-    let epoch = known.epoch;
+    let (epoch, name) = (known.epoch, name_nodes(node.cluster, &[node.id]));
     if entry.regions.is_withheld(&region) {
         return format!(
-            "{node} leads it under epoch {epoch}, and is granted nothing more: it is about to leave"
+            "{name} holds the region under epoch {epoch}, but its lease is not renewed because it is moving"
         );
     }
-    match entry.regions.granted_at(&region) {
-        Some(at) if cx.leader.is_writable(entry, region, now) => {
-            let ago = now.since(at).as_secs_f64();
-            format!("{node} leads it under epoch {epoch}, with a lease that was renewed {ago:.1} s ago")
+    match entry.regions.granted_at(&region).map(|at| format_duration(now.since(at))) {
+        Some(ago) if cx.leader.is_writable(entry, region, now) => {
+            format!("{name} holds the region under epoch {epoch}, with a lease that was renewed {ago} ago")
         }
-        Some(at) => {
-            let ago = now.since(at).as_secs_f64();
-            format!(
-                "{node} had a lease for it {ago:.1} s ago and has not asked for the next one: it waits for its node"
-            )
+        Some(ago) => {
+            format!("{name} last renewed the region's lease {ago} ago, and has not requested a renewal since")
         }
         None if entry.openings.any_sent() => {
-            let failure = entry.failure(region);
-            let why =
-                failure.map_or_else(String::new, |it| format!("; {} attempts failed: {}", it.count, it.why));
-            format!("{node} was told to open it under epoch {epoch}, and has not reported it yet{why}")
+            let why = entry.failure(region).map_or_else(String::new, |failure| {
+                format!(". {} failed: {}", format_count(failure.count, "attempt"), failure.why)
+            });
+            format!(
+                "{name} was instructed to open the region under epoch {epoch}, and has not opened it yet{why}"
+            )
         }
-        None => format!("it waits for {node}, which has not been told yet to open it"),
+        None => format!("{name} has not been instructed to open the region yet"),
     }
 }
 
@@ -253,16 +262,24 @@ fn placement_opinions(
     let mut group = group.cloned().unwrap_or_default();
     view::remove_from_group(&mut group, holder.id);
     let explained = placement::explain(candidates, &group, Some(holder.id), needs);
+    let best = explained.first().and_then(|first| match first.outcome {
+        Outcome::Chosen { score } => Some(score),
+        Outcome::Behind { .. } | Outcome::Excluded { .. } => None,
+    });
     let second = explained.get(1).map(|second| second.outcome);
     let opinion = |Explanation { node, outcome }: &Explanation| {
-        let (name, why) = match outcome {
-            Outcome::Chosen { .. } => match second {
-                Some(Outcome::Behind { by, .. }) => ("best", format!("ahead of the next one by: {by}")),
-                _ => ("best", "it is the only node that can take it".to_owned()),
-            },
-            Outcome::Behind { by, .. } => ("beaten", by.to_string()),
-            Outcome::Excluded { .. } if *node == holder.id => ("holds", "the region is there".to_owned()),
-            Outcome::Excluded { by } => ("excluded", by.to_string()),
+        let (name, why) = match (outcome, second) {
+            (Outcome::Chosen { score }, Some(Outcome::Behind { score: next, by })) => {
+                ("best", compare(candidates, by, score, &next))
+            }
+            (Outcome::Chosen { .. }, _) => ("best", "no other datanode can take the region".to_owned()),
+            (Outcome::Behind { score, by }, _) => {
+                ("beaten", compare(candidates, *by, score, best.as_ref().unwrap_or(score)))
+            }
+            (Outcome::Excluded { .. }, _) if *node == holder.id => {
+                ("holds", "it holds the region".to_owned())
+            }
+            (Outcome::Excluded { by }, _) => ("excluded", by.to_string()),
         };
         let regions = candidates.iter().find(|candidate| candidate.node == *node);
         PlacementOpinion {
@@ -275,6 +292,42 @@ fn placement_opinions(
     explained.iter().map(opinion).collect()
 }
 
+/// Describes how the datanode of `own` differs from that of `other` under the rule that decided between them.
+fn compare(candidates: &[Candidate], rule: Rule, own: &Score, other: &Score) -> String {
+    let (amount, rival) = (if own < other { "fewer" } else { "more" }, other.node);
+    let load = |id: NodeId| {
+        let found = candidates.iter().find(|candidate| candidate.node == id);
+        found.map_or((0, 0), |it| {
+            (it.regions.saturating_add(it.incoming).saturating_sub(it.outgoing), it.weight)
+        })
+    };
+    let ((regions, weight), (other_regions, other_weight)) = (load(own.node), load(rival));
+    match rule {
+        Rule::Zone => format!(
+            "its zone has {amount} regions of the group than that of datanode {rival} ({} against {})",
+            own.in_zone, other.in_zone
+        ),
+        Rule::Host => format!(
+            "its host has {amount} regions of the group than that of datanode {rival} ({} against {})",
+            own.on_host, other.on_host
+        ),
+        Rule::Node => {
+            format!(
+                "it has {amount} regions of the group than datanode {rival} ({} against {})",
+                own.on_node, other.on_node
+            )
+        }
+        Rule::Load if weight == other_weight => {
+            format!("it has {amount} regions than datanode {rival} ({regions} against {other_regions})")
+        }
+        Rule::Load => format!(
+            "it would have {amount} regions for its weight than datanode {rival} ({regions} at weight {weight} against \
+             {other_regions} at weight {other_weight})"
+        ),
+        Rule::Tie => format!("it ties with datanode {rival}, and the lower id wins"),
+    }
+}
+
 /// Moves the target of a region with followers to the front. `copy` is the state of that datanode's follower.
 fn rank_first(opinions: &mut [PlacementOpinion], target: u64, copy: Option<FollowerState>) {
     let Some(place) = opinions.iter().position(|opinion| opinion.node_id == target) else { return };
@@ -284,9 +337,11 @@ fn rank_first(opinions: &mut [PlacementOpinion], target: u64, copy: Option<Follo
         None => "supports followers".to_owned(),
     };
     opinions[..=place].rotate_right(1);
-    for (index, opinion) in opinions.iter_mut().enumerate().take(place + 1) {
-        let (outcome, subject) =
-            if index == 0 { ("best", "it".to_owned()) } else { ("beaten", format!("datanode {target}")) };
-        (opinion.outcome, opinion.why) = (outcome.to_owned(), format!("{subject} {advantage}"));
+    for (index, opinion) in opinions.iter_mut().enumerate() {
+        if index == 0 {
+            (opinion.outcome, opinion.why) = ("best".to_owned(), format!("it {advantage}"));
+        } else if index <= place {
+            (opinion.outcome, opinion.why) = ("beaten".to_owned(), format!("datanode {target} {advantage}"));
+        }
     }
 }

@@ -3,4 +3,8 @@
 pub mod assessment;
 pub mod causes;
 pub mod explain;
+mod faults;
+pub mod holds;
 mod impairment;
+mod targets;
+mod wording;

@@ -95,7 +95,7 @@ async fn a_region_that_waits_for_a_pause_says_so_in_the_words_of_its_cause() {
     world.set_failover(Some(Order::PauseMs(600_000))).await.unwrap();
     world.advance(20, 2..=3).await;
     let verdict = world.verdict(101).await;
-    assert!(verdict.starts_with("it waits: failovers are paused ("), "{verdict}");
+    assert!(verdict.starts_with("the region waits: failovers are paused ("), "{verdict}");
     assert!(verdict.contains("a test") && verdict.contains("9m "), "{verdict}");
 }
 

@@ -74,7 +74,7 @@ impl World {
     }
 }
 
-const RAN_OUT: &str = "all leases that its node may have had are over";
+const RAN_OUT: &str = "all leases of its datanode have expired";
 
 #[test]
 fn the_regions_of_a_lost_node_move_under_the_next_epoch() {
@@ -88,8 +88,7 @@ fn the_regions_of_a_lost_node_move_under_the_next_epoch() {
         World::new().plan(&[lost(1, &regions)], 7_550),
         [
             format!("2: 1 -> 3 under 9: {RAN_OUT}"),
-            "1 on 1: its node may write to it for another 0.5 s: the last lease of this term must be over"
-                .to_owned(),
+            "1 on 1: its datanode may write for another 0.5 s, until its last lease expires".to_owned(),
         ],
     );
 }
@@ -100,7 +99,7 @@ fn only_a_lost_or_reaped_node_loses_regions() {
     let lock = Some(ExitProof { ended: process(10), proof: Proof::LockTaken { by: process(11) } });
     for health in [Health::Alive, Health::Suspect { phi: 99.0 }] {
         let node = LostNode { health, ..lost(1, &regions) };
-        let stays = ["1 on 1: its node is not lost: it was heard of within a lease of this term"];
+        let stays = ["1 on 1: its datanode is not lost: its last heartbeat is less than one lease old"];
         for certificate in [None, lock, reaped(9)] {
             assert_eq!(
                 World::new().plan(&[LostNode { certificate, ..node }], 90_000),
@@ -109,13 +108,16 @@ fn only_a_lost_or_reaped_node_loses_regions() {
             );
         }
         let dead = LostNode { certificate: reaped(10), ..node };
-        assert_eq!(World::new().plan(&[dead], 3_000), ["1: 1 -> 3 under 5: its node's process has ended"],);
+        assert_eq!(
+            World::new().plan(&[dead], 3_000),
+            ["1: 1 -> 3 under 5: its datanode's process has exited"],
+        );
         let unrecorded = LostNode { holder: None, ..dead };
         assert_eq!(World::new().plan(&[unrecorded], 3_000), stays, "of whom is that certificate?");
     }
     assert_eq!(
         World::new().plan(&[LostNode { certificate: lock, ..lost(1, &regions) }], 3_000),
-        ["1: 1 -> 3 under 5: a newer process has the lock of its node's process"],
+        ["1: 1 -> 3 under 5: a newer process holds its datanode's directory lock"],
     );
 }
 
@@ -127,7 +129,7 @@ fn a_planned_restart_is_waited_for() {
     let gone = [LostNode { certificate: reaped(10), ..lost(1, &regions) }];
     assert_eq!(
         world.plan(&gone, 59_999),
-        ["1 on 1: its node restarts as planned, and is waited for another 0.0 s"],
+        ["1 on 1: its datanode has announced a restart, and has another 0.0 s to return"],
     );
     assert_eq!(world.plan(&gone, 60_000).len(), 1);
     assert!(world.plan(&gone, 60_000)[0].starts_with("1: 1 -> 3"));
@@ -142,16 +144,13 @@ fn the_brake_holds_all_or_all_that_nobody_reaped() {
     let mut world = World::new();
     world.verdict =
         BrakeDecision::Paused { why: PauseReason::Operator { until: at(69_000), reason: "no".to_owned() } };
-    let said = "automatic failovers are paused: paused by an operator for another 60.0 s: no";
+    let said = "failovers are paused by an operator for another 60.0 s: no";
     assert_eq!(world.plan(&gone, 9_000), [format!("1 on 1: {said}"), format!("1 on 2: {said}")]);
     let why = PauseReason::Stalled { late: Duration::from_secs(1), until: at(12_000) };
     world.verdict = BrakeDecision::ReapedOnly { at_most: 1, why };
     let plan = world.plan(&gone, 9_000);
-    assert_eq!(plan[0], "1: 2 -> 1 under 5: its node's process has ended");
-    assert!(
-        plan[1].starts_with("1 on 1: automatic failovers are paused: this leader's own loop was late"),
-        "{plan:?}"
-    );
+    assert_eq!(plan[0], "1: 2 -> 1 under 5: its datanode's process has exited");
+    assert!(plan[1].starts_with("1 on 1: failovers are on hold: the leader stalled for"), "{plan:?}");
 }
 
 #[test]
@@ -180,7 +179,7 @@ fn without_a_node_or_an_epoch_it_stays() {
     for candidate in &mut world.candidates {
         candidate.scheduling = SchedulingState::Cordoned;
     }
-    assert_eq!(world.plan(&gone, 9_000)[1], "2 on 1: no other node may be chosen");
+    assert_eq!(world.plan(&gone, 9_000)[1], "2 on 1: no other datanode can take it");
 }
 
 #[test]

@@ -70,7 +70,7 @@ async fn without_the_fencing_switch_leases_are_withheld_and_expire_first() {
     world.cut_off(1, true);
     world.wait_until(10, |world| withheld(world) == 16).await;
     let migration = MigrateRegionRequest { region_id: world.regions_of(1)[0].0, ..Default::default() };
-    assert!(world.send(migration).await.unwrap_err().to_string().contains("being failed over"));
+    assert!(world.send(migration).await.unwrap_err().to_string().contains("is failing over"));
     world.cut_off(1, false);
     world.wait_until(3, |world| withheld(world) == 0).await;
     sleep(10).await;

@@ -1,0 +1,87 @@
+//! Explains what holds failovers: maintenance mode, an operator's pause, or the brake.
+
+use metasrv_base::clock::{wall_clock_after, wall_clock_before};
+use metasrv_base::format::format_duration;
+use metasrv_core::failover_brake::{BrakeDecision, PauseReason};
+use metasrv_core::health_verdict::CauseCode;
+use metasrv_core::time::BootTime;
+use metasrv_proto::admin::Cause;
+
+use super::wording::{OVERRIDE_COMMAND, cause, format_actor};
+use crate::context::Context;
+
+/// Returns every cause that holds failovers, including a brake that would take over from a pause. `has_ended`
+/// means that the datanode's process is known to have exited, so a hold that only distrusts silence does not apply.
+pub fn failover_holds(cx: &Context, has_ended: bool, now: BootTime) -> Vec<Cause> {
+    let setting = cx.settings.failover_record(now);
+    let pause_ends = match cx.brake_decision_for_operator(now) {
+        BrakeDecision::Paused { why: PauseReason::Operator { until, .. } } => Some(until),
+        _ => None,
+    };
+    let mut by = format_actor(&setting.actor, &setting.reason);
+    // A pause and maintenance mode share one record, which names only the later change.
+    if setting.maintenance && pause_ends.is_some() {
+        by.insert_str(0, "last change by ");
+    }
+    let by_operator = |command: &str, cause| Cause {
+        since_ms: setting.at_ms,
+        actor: setting.actor.clone(),
+        command: command.to_owned(),
+        ..cause
+    };
+    let mut holds = Vec::new();
+    if setting.maintenance {
+        let text = format!("maintenance mode is on ({by}), so no region moves automatically");
+        let advice = "If the maintenance is over, switch the mode off.";
+        holds.push(by_operator("metactl maintenance off", cause(CauseCode::Maintenance, text, advice)));
+    }
+    if let Some(left) = pause_ends.map(|until| until.since(now)) {
+        let text = format!("failovers are paused ({by}), {} left", format_duration(left));
+        let advice = "If the pause is no longer needed, resume failovers.";
+        let paused =
+            Cause { until_ms: wall_clock_after(left), ..cause(CauseCode::FailoverPaused, text, advice) };
+        holds.push(by_operator("metactl failover resume", paused));
+    }
+    let decision =
+        if pause_ends.is_some() { brake_alone(cx, now) } else { cx.brake_decision_for_operator(now) };
+    match decision {
+        BrakeDecision::Paused { why } => holds.push(brake_cause(&why, now)),
+        // The hold after a stall lasts a few seconds, so it is not worth reporting beside an operator's.
+        BrakeDecision::ReapedOnly { why, .. } if !has_ended && holds.is_empty() => {
+            holds.push(brake_cause(&why, now))
+        }
+        BrakeDecision::ReapedOnly { .. } | BrakeDecision::Proceed { .. } => {}
+    }
+    holds
+}
+
+/// Returns the brake's decision without an operator's pause or override.
+pub fn brake_alone(cx: &Context, now: BootTime) -> BrakeDecision {
+    let mut brake = cx.brake.clone();
+    brake.resume(BootTime::ZERO);
+    brake.verdict(0, now)
+}
+
+fn brake_cause(why: &PauseReason, now: BootTime) -> Cause {
+    let held = |code, advice| Cause {
+        command: OVERRIDE_COMMAND.to_owned(),
+        ..cause(code, format!("failovers are on hold: {}", why.describe(now)), advice)
+    };
+    let ending = |code, until: &BootTime| Cause {
+        until_ms: wall_clock_after(until.since(now)),
+        ..held(code, "The hold ends by itself. If the silent datanodes are really down, you can end it now.")
+    };
+    match why {
+        PauseReason::Stalled { until, .. } | PauseReason::Operator { until, .. } => {
+            ending(CauseCode::FailoverPaused, until)
+        }
+        PauseReason::CalmingDown { until, .. } => ending(CauseCode::TooManySilent, until),
+        PauseReason::TooManySilent { since, .. } => Cause {
+            since_ms: wall_clock_before(now.since(*since)),
+            ..held(
+                CauseCode::TooManySilent,
+                "Check the network to the silent datanodes. If they are really down, override the brake.",
+            )
+        },
+    }
+}

@@ -1,0 +1,263 @@
+//! Searches for datanodes that could take regions, and explains the cause `no_target` if there are none.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use metasrv_base::format::{format_count, format_list};
+use metasrv_core::health_verdict::CauseCode;
+use metasrv_core::id::{ClusterId, NodeId, NodeKey, RegionId};
+use metasrv_core::placement::{
+    Candidate, Group, Needs, Placer, Reach, SchedulingState, admit_last_resorts, describe_exclusions,
+    is_allowed,
+};
+use metasrv_core::time::BootTime;
+use metasrv_leader::{Node, node_arguments};
+use metasrv_proto::admin::Cause;
+use metasrv_settings::shell::quote;
+
+use super::wording::{cause, name_nodes};
+use crate::context::Context;
+use crate::context::view::{self, RegionSnapshot};
+
+/// Maximum number of searches in one diagnosis. Each scans all datanodes, so 10,000 of them cost a few
+/// milliseconds.
+const MAX_SEARCHES: usize = 32;
+
+/// Maximum number of regions whose requirements one diagnosis reads, beyond one for each datanode.
+const MAX_SCANNED_REGIONS: usize = 4_096;
+
+/// Maximum number of `no_target` causes. Their commands are joined into one, which must fit the screen.
+const MAX_DEAD_ENDS: usize = 4;
+
+/// Maximum number of regions in an offered `accept-loss` command, which then takes about two lines.
+const MAX_LOSS_REGIONS: usize = 24;
+
+/// The reason why regions must leave their datanode.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Source {
+    Absent,
+    LacksData,
+    FailsToOpen,
+    Impaired,
+}
+
+/// The requirements that decide a search: cluster, storage, group, whether the region has a range, and its
+/// datanode if that is alive. An absent datanode is no candidate anyway, so absent ones share their results.
+type Class = (ClusterId, String, String, bool, Option<NodeId>);
+
+/// The searches of one diagnosis, and the regions that have nowhere to go.
+#[derive(Default)]
+pub struct TargetSearch {
+    candidates: BTreeMap<ClusterId, Vec<Candidate>>,
+    results: BTreeMap<Class, Result<NodeId, Obstacle>>,
+    scanned: usize,
+    dead_ends: Vec<DeadEnd>,
+}
+
+/// The reason why no datanode can take a class of regions.
+#[derive(Clone)]
+struct Obstacle {
+    text: String,
+    /// The changes of settings that would make a datanode eligible, as conditions and commands.
+    fixes: Vec<(String, String)>,
+    /// The properties of a datanode that could take the regions, such as ` in zone eu-2`.
+    wanted: String,
+    /// Whether datanodes are alive, but none with the regions' storage.
+    is_storage_missing: bool,
+}
+
+/// The regions that share an obstacle and its cure.
+struct DeadEnd {
+    obstacle: Obstacle,
+    source: Source,
+    cluster: ClusterId,
+    nodes: Vec<NodeId>,
+    /// Up to [`MAX_LOSS_REGIONS`] and one more of the regions whose storage is missing.
+    regions: BTreeSet<RegionId>,
+}
+
+impl TargetSearch {
+    /// Reads the datanodes of a cluster. Call this before locking a datanode's entry.
+    pub fn load(&mut self, cx: &Context, cluster: ClusterId, now: BootTime) {
+        self.candidates.entry(cluster).or_insert_with(|| {
+            let mut candidates = view::candidates(cx, cluster, now);
+            admit_last_resorts(&mut candidates);
+            candidates
+        });
+    }
+
+    /// Returns the datanode that could take the region. Reports nothing if there is none.
+    pub fn peek(&mut self, cx: &Context, key: &NodeKey, node: &Node, region: RegionId) -> Option<NodeId> {
+        self.search(cx, (key, node), region, Some(key.id))?.as_ref().ok().copied()
+    }
+
+    /// Returns whether each of `regions` has a target, and records the obstacles of those that have none. Returns
+    /// false without a record if too many searches were made.
+    pub fn check(
+        &mut self,
+        cx: &Context,
+        (key, node): (&NodeKey, &Node),
+        regions: impl Iterator<Item = RegionId>,
+        source: Source,
+    ) -> bool {
+        let mut all_can_move = true;
+        for region in regions.take(MAX_SCANNED_REGIONS.saturating_sub(self.scanned).max(1)) {
+            self.scanned += 1;
+            match self.search(cx, (key, node), region, (source != Source::Absent).then_some(key.id)).cloned()
+            {
+                Some(Ok(_)) => continue,
+                Some(Err(obstacle)) => self.record(obstacle, source, key, region),
+                None => {}
+            }
+            all_can_move = false;
+        }
+        all_can_move
+    }
+
+    /// Records that an evacuation found no target. Its rules are stricter than those of a search.
+    pub fn record_stranded(&mut self, cx: &Context, key: &NodeKey, node: &Node, region: RegionId) {
+        if self.check(cx, (key, node), node.regions.keys().copied(), Source::Impaired) {
+            let text = "no datanode that passes its storage checks can take the remaining regions".to_owned();
+            let obstacle =
+                Obstacle { text, fixes: Vec::new(), wanted: String::new(), is_storage_missing: false };
+            self.record(obstacle, Source::Impaired, key, region);
+        }
+    }
+
+    /// Returns one cause for each recorded obstacle.
+    pub fn into_causes(self) -> impl Iterator<Item = Cause> {
+        self.dead_ends.into_iter().map(DeadEnd::into_cause)
+    }
+
+    fn search(
+        &mut self,
+        cx: &Context,
+        (key, node): (&NodeKey, &Node),
+        region: RegionId,
+        live_source: Option<NodeId>,
+    ) -> Option<&Result<NodeId, Obstacle>> {
+        let (route, candidates) = (node.regions.get(&region)?, self.candidates.get(&key.cluster)?);
+        let group = route.group().map_or_else(String::new, |group| group.to_string());
+        let class =
+            (key.cluster, node.storage_of(region).to_owned(), group, route.range().is_some(), live_source);
+        if !self.results.contains_key(&class) && self.results.len() >= MAX_SEARCHES {
+            return None;
+        }
+        Some(self.results.entry(class).or_insert_with(|| {
+            let snapshot = RegionSnapshot::from_route(&cx.leader, node, region, route);
+            place(candidates, key, snapshot.needs()).ok_or_else(|| explain(candidates, key, snapshot.needs()))
+        }))
+    }
+
+    fn record(&mut self, obstacle: Obstacle, source: Source, key: &NodeKey, region: RegionId) {
+        let is_storage_missing = obstacle.is_storage_missing;
+        let same = self.dead_ends.iter().position(|it| {
+            (it.source, it.cluster, &it.obstacle.fixes, it.obstacle.is_storage_missing)
+                == (source, key.cluster, &obstacle.fixes, is_storage_missing)
+        });
+        let index = same.unwrap_or(self.dead_ends.len());
+        if same.is_none() && index < MAX_DEAD_ENDS {
+            let (nodes, regions) = (Vec::new(), BTreeSet::new());
+            self.dead_ends.push(DeadEnd { obstacle, source, cluster: key.cluster, nodes, regions });
+        }
+        let Some(dead_end) = self.dead_ends.get_mut(index) else { return };
+        if dead_end.nodes.last() != Some(&key.id) {
+            dead_end.nodes.push(key.id);
+        }
+        if is_storage_missing && dead_end.regions.len() <= MAX_LOSS_REGIONS {
+            dead_end.regions.insert(region);
+        }
+    }
+}
+
+impl DeadEnd {
+    fn into_cause(self) -> Cause {
+        let Obstacle { text, fixes, wanted, is_storage_missing } = &self.obstacle;
+        let nodes = name_nodes(self.cluster, &self.nodes);
+        let repair = match self.source {
+            Source::Absent => format!("Start {nodes} again"),
+            Source::LacksData => format!("Restart {nodes} with the former storage"),
+            Source::FailsToOpen => format!("Fix the error on {nodes}"),
+            Source::Impaired => format!("Repair {nodes}"),
+        };
+        let no_target =
+            |advice: String, command| Cause { command, ..cause(CauseCode::NoTarget, text.clone(), advice) };
+        if !fixes.is_empty() {
+            let (conditions, commands): (Vec<&str>, Vec<&str>) =
+                fixes.iter().map(|(condition, command)| (condition.as_str(), command.as_str())).unzip();
+            return no_target(format!("{repair}. Or, {}.", conditions.join(", and ")), commands.join(" && "));
+        }
+        let advice = format!("{repair}, or start another datanode{wanted}.");
+        let ids: Vec<String> = self.regions.iter().take(MAX_LOSS_REGIONS).map(RegionId::to_string).collect();
+        let accept_loss = format!("metactl region accept-loss {} --reason storage-lost", ids.join(" "));
+        let regions = match self.regions.len() > ids.len() {
+            true => format!("the first {}", format_count(ids.len(), "region")),
+            false => format_count(ids.len(), "region"),
+        };
+        let if_lost = format!("{advice} If the storage is lost for good,");
+        match self.source {
+            Source::LacksData if *is_storage_missing => no_target(
+                format!("{if_lost} reopen {regions} empty. This gives up the data, and cannot be undone."),
+                accept_loss,
+            ),
+            // The datanode may only be rebooting, so the command that gives up its data is not offered as the cure.
+            Source::Absent if *is_storage_missing => no_target(
+                format!("{if_lost} `{accept_loss}` reopens {regions} empty, and gives up the data."),
+                String::new(),
+            ),
+            _ => no_target(advice, String::new()),
+        }
+    }
+}
+
+fn place(candidates: &[Candidate], from: &NodeKey, needs: Needs<'_>) -> Option<NodeId> {
+    Placer::new(candidates).place_in_group(&mut Group::new(), Some(from.id), needs)
+}
+
+/// Explains why no candidate meets `needs`, and finds the fewest changes of settings that would make one eligible.
+fn explain(candidates: &[Candidate], from: &NodeKey, needs: Needs<'_>) -> Obstacle {
+    let fixes = candidates.iter().filter_map(|it| find_fixes(it, from, needs)).min_by_key(Vec::len);
+    let zones =
+        format!("{} {}", if needs.zones.len() == 1 { "zone" } else { "zones" }, format_list(needs.zones));
+    let is_only_zone =
+        !needs.zones.is_empty() && place(candidates, from, Needs { zones: &[], ..needs }).is_some();
+    let text = match is_only_zone {
+        true => {
+            format!("keyspace {} is limited to {zones}, where no datanode can take its regions", needs.group)
+        }
+        false => format!(
+            "no other datanode can take the regions: {}",
+            describe_exclusions(candidates, Some(from.id), needs)
+        ),
+    };
+    let storage =
+        if needs.storage.is_empty() { String::new() } else { format!(" with storage {}", needs.storage) };
+    let zone = if needs.zones.is_empty() { String::new() } else { format!(" in {zones}") };
+    let mut alive = candidates.iter().filter(|it| it.reach == Reach::Heard).peekable();
+    // The source counts too, because it may have restarted with another storage. An absent source still looks alive
+    // for a moment, and then its storage does not count as missing yet.
+    let is_storage_missing =
+        !needs.storage.is_empty() && alive.peek().is_some() && alive.all(|it| it.storage != needs.storage);
+    Obstacle { text, fixes: fixes.unwrap_or_default(), wanted: storage + &zone, is_storage_missing }
+}
+
+/// Returns the conditions and commands that would let `candidate` take the regions, or `None` if no change of
+/// settings is enough.
+fn find_fixes(candidate: &Candidate, from: &NodeKey, needs: Needs<'_>) -> Option<Vec<(String, String)>> {
+    let key = NodeKey { id: candidate.node, ..*from };
+    let is_cordoned = candidate.scheduling == SchedulingState::Cordoned;
+    let is_outside_zones = !is_allowed(needs.zones, &candidate.zone);
+    if !(is_cordoned || is_outside_zones) {
+        return None;
+    }
+    let scheduling = if is_cordoned { SchedulingState::Schedulable } else { candidate.scheduling };
+    place(&[Candidate { scheduling, ..candidate.clone() }], from, Needs { zones: &[], ..needs })?;
+    let uncordon = is_cordoned.then(|| {
+        let condition = format!("if {} is fit for service, uncordon it", name_nodes(key.cluster, &[key.id]));
+        (condition, format!("metactl node uncordon {}", node_arguments(&key)))
+    });
+    let allow_zones = is_outside_zones.then(|| {
+        let condition = format!("if keyspace {} may run in any zone, lift its limit", needs.group);
+        (condition, format!("metactl keyspace set {} --zones any", quote(needs.group)))
+    });
+    Some(uncordon.into_iter().chain(allow_zones).collect())
+}

@@ -1,0 +1,35 @@
+//! Builds the parts that the texts and commands of causes share.
+
+use metasrv_base::format::format_list;
+use metasrv_core::health_verdict::CauseCode;
+use metasrv_core::id::{ClusterId, NodeId, NodeKey};
+use metasrv_leader::Node;
+use metasrv_proto::admin::Cause;
+
+/// The command that overrides the brake, and the guard that waits for a majority of a storage's datanodes.
+pub const OVERRIDE_COMMAND: &str = "metactl failover resume --for 10m";
+
+/// Creates a cause that has no command.
+pub fn cause(code: CauseCode, text: String, advice: impl Into<String>) -> Cause {
+    Cause { code: code.name().to_owned(), text, advice: advice.into(), ..Cause::default() }
+}
+
+/// Names a datanode with its host and address, as in `datanode 3 (host-a, 127.0.0.1:4001)`.
+pub fn describe_node(key: &NodeKey, node: &Node) -> String {
+    let host = [&*node.host, &*node.hostname].into_iter().find(|host| !host.is_empty());
+    let host = host.map_or_else(String::new, |host| format!("{host}, "));
+    format!("{} ({host}{})", name_nodes(key.cluster, &[key.id]), node.addr)
+}
+
+/// Names datanodes, as in `datanode 3` or `datanodes 1 and 2 of cluster 7`.
+pub fn name_nodes(cluster: ClusterId, nodes: &[NodeId]) -> String {
+    let noun = if nodes.len() == 1 { "datanode" } else { "datanodes" };
+    let cluster = if cluster.0 == 0 { String::new() } else { format!(" of cluster {cluster}") };
+    format!("{noun} {}{cluster}", format_list(nodes))
+}
+
+/// Formats an operator and a reason, as in `ops1: "kernel update"`.
+pub fn format_actor(actor: &str, reason: &str) -> String {
+    let actor = if actor.is_empty() { "an operator" } else { actor };
+    if reason.is_empty() { actor.to_owned() } else { format!("{actor}: \"{reason}\"") }
+}
