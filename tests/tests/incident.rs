@@ -53,7 +53,7 @@ async fn the_doctor_finds_nothing_and_then_what_was_broken() {
     assert_eq!(document[0]["check"], "replicas", "the worst comes first: {document:#}");
     assert!(document[0]["remedy"].as_str().unwrap().contains("metasrv health"));
     let table = metactl::on(&cluster, "doctor").await;
-    assert!(table.data.contains("BAD") && table.said.contains("begin with the first"), "{table:?}");
+    assert!(table.data.contains("BAD") && table.data.contains("DO ") && table.said.is_empty(), "{table:?}");
 
     cluster.start_replica(1 - leader);
     cluster.replicas[1 - leader].answers().await;
@@ -142,12 +142,12 @@ async fn a_hang_up_reads_the_log_level_again() {
         rows[0]["filter"].as_str().unwrap().to_owned()
     };
     assert_eq!(
-        after("log-level = \"warn,metasrv=info\"\n", "the configuration was read again").await,
+        after("log-level = \"warn,metasrv=info\"\n", "configuration reloaded").await,
         "warn,metasrv=info"
     );
-    assert_eq!(after("log-level = \"loud\"\n", "nothing is changed").await, "warn,metasrv=info");
+    assert_eq!(after("log-level = \"loud\"\n", "keeping the current settings").await, "warn,metasrv=info");
     let both = "log-level = \"debug\"\nregion-lease = \"9s\"\n";
-    assert_eq!(after(both, "take a restart").await, "debug");
+    assert_eq!(after(both, "only after a restart").await, "debug");
 }
 
 /// Goal: a bundle has what each replica says, and says what could not be had. Method: one of two replicas is dead.

@@ -114,7 +114,7 @@ async fn each_change_makes_its_request_and_prints_what_holds() {
     let moves = leader.run("rebalance --dry-run -o json").await;
     assert_eq!(fields(&moves.rows()[0]), sorted("region_id from_node_id to_node_id"));
     assert!(leader.last_asked().request.contains("dry_run: true"));
-    assert!(moves.said.contains("would move; nothing was begun"), "{moves:?}");
+    assert!(moves.said.contains("would move. Nothing was changed"), "{moves:?}");
     let announced = leader.run("node restarting 3 --for 60s -o json").await.json();
     assert_time(&announced["restarting_until"]);
 }
@@ -166,12 +166,12 @@ async fn refusals_have_their_exit_codes() {
     }
     leader.operations.set_plan(|_| ScriptedReply::Error(Code::Aborted, "leadership ended".to_owned()));
     let lost = leader.run("region migrate 7").await;
-    lost.fails(1, &["may or may not have been done", "metactl region show 7", "look before you repeat it"]);
+    lost.fails(1, &["may or may not have been applied", "metactl region show 7", "Before you retry"]);
     leader.operations.set_plan(|_| ScriptedReply::Hang);
-    leader.run("region drop 7 --yes --timeout 1s").await.fails(1, &["may or may not have been done"]);
+    leader.run("region drop 7 --yes --timeout 1s").await.fails(1, &["may or may not have been applied"]);
     leader.run("procedure list --timeout 1s").await.fails(6, &["--timeout"]);
     leader.operations.set_plan(|_| ScriptedReply::Empty);
-    leader.run("procedure show 9").await.fails(4, &["no procedure 9", "metactl events"]);
+    leader.run("procedure show 9").await.fails(4, &["there is no running procedure 9", "metactl events"]);
 }
 
 /// A drain of node 3 that has ended after so many looks, by an event of this kind.
@@ -219,8 +219,7 @@ async fn a_drain_is_waited_for_to_its_end_whatever_it_is() {
     {
         assert!(done.data.contains(part), "{part:?} is missing: {done:?}");
     }
-    let progress =
-        "waiting: 12 of 50 regions have left, 2 are on their way, about 25s to go; 1 wait, region 8";
+    let progress = "waiting: 12 of 50 regions moved, 2 moving, about 25s left, 1 blocked (region 8";
     assert_eq!(done.said.matches(progress).count(), 1, "said once: {done:?}");
 
     let left = leader.run("node drain 3").await;
@@ -228,12 +227,16 @@ async fn a_drain_is_waited_for_to_its_end_whatever_it_is() {
     leader.operations.set_plan(drain(0, "drain_cancelled"));
     let cancelled = leader.run("node drain 3 --wait -o json").await;
     assert_eq!((cancelled.code, cancelled.document()["procedure_id"].as_u64()), (1, Some(9)));
-    assert!(cancelled.said.contains("ended undone: the disks have not come"), "{cancelled:?}");
+    assert!(cancelled.said.contains("was cancelled or failed: the disks have not come"), "{cancelled:?}");
 
     leader.operations.set_plan(drain(usize::MAX, "drain_done"));
     let late = leader.run("node drain 3 --wait --timeout 1s").await;
     assert_eq!(late.code, 6, "{late:?}");
-    for part in ["goes on: 12 of 50", "metactl procedure show 9 --watch", "metactl procedure cancel 9"] {
+    for part in [
+        "is still running after 1s: 12 of 50",
+        "metactl procedure show 9 --watch",
+        "metactl procedure cancel 9",
+    ] {
         assert!(late.said.contains(part), "{part:?} is not said: {late:?}");
     }
 }
@@ -255,7 +258,7 @@ async fn ctrl_c_says_that_the_drain_goes_on() {
     let log = waiting.log();
     assert_eq!(status.code(), Some(1), "{log}");
     for part in [
-        "interrupted: the drain (procedure 9) goes on without this command",
+        "interrupted, but the drain (procedure 9) is still running",
         "metactl procedure show 9 --watch",
         "metactl procedure cancel 9",
     ] {
@@ -291,7 +294,10 @@ async fn a_migration_that_was_undone_is_a_failure() {
     leader.operations.set_plan(plan("migration_undone"));
     let undone = leader.run("region migrate 7 --wait").await;
     assert_eq!(undone.code, 1, "{undone:?}");
-    assert!(undone.said.contains("region 7 (procedure 9) has ended undone: node 2 was lost"), "{undone:?}");
+    assert!(
+        undone.said.contains("region 7 (procedure 9) was cancelled or failed: node 2 was lost"),
+        "{undone:?}"
+    );
 }
 
 /// Goal: `balance` sends the mode and the reason, and prints the plan with stable field names.

@@ -3,8 +3,10 @@
 //!
 //! Each command prints the resulting failover state.
 
+use metasrv_base::format::format_list;
 use metasrv_proto::admin::set_failover_request::Order;
-use metasrv_proto::admin::{GetFailoverResponse, SetFailoverRequest, SetMaintenanceRequest};
+use metasrv_proto::admin::{GetFailoverResponse, SetFailoverRequest, SetMaintenanceRequest, StuckRegion};
+use metasrv_report::advice::render_causes;
 pub use metasrv_report::failover::{describe_failovers, hold_reason};
 use metasrv_report::procedure::{StuckRow, stuck_rows};
 use metasrv_report::text::{Timestamp, cell, format_remaining, yes_or_no};
@@ -14,12 +16,12 @@ use serde::Serialize;
 use crate::cli::{FailoverCommand, Format, ReasonArg, Switch, WatchArg};
 use crate::exit::Failure;
 use crate::node::lifecycle::millis;
-use crate::output::{print, render_pairs, render_table, render_value};
+use crate::output::{Column, Row, Visibility, print, render_pairs, render_table, render_value};
 use crate::session::Session;
 use crate::watch;
 
 /// Advice for when the outcome of a change to the failover settings is unknown.
-const VERIFY_ADVICE: &str = "`metactl failover show` tells whether it was done.";
+const VERIFY_ADVICE: &str = "Run `metactl failover show` to check whether the change was made.";
 
 /// The failover state, as `metactl failover` prints it.
 #[derive(Serialize)]
@@ -40,6 +42,8 @@ struct FailoverPage {
     term: u64,
     /// Regions of lost datanodes that wait for failover.
     waiting: Vec<StuckRow>,
+    #[serde(skip)]
+    waiting_groups: Vec<WaitingGroup>,
     /// The reasons why regions wait and failovers are held, primary cause first.
     causes: Vec<CauseRow>,
 }
@@ -56,6 +60,7 @@ impl From<GetFailoverResponse> for FailoverPage {
             maintenance: answer.maintenance,
             reason: answer.reason,
             term: answer.term,
+            waiting_groups: group_by_reason(&answer.waiting),
             waiting: stuck_rows(answer.waiting),
             causes: verdict::cause_rows(answer.causes),
         }
@@ -66,20 +71,20 @@ impl FailoverPage {
     fn render(&self, format: Format, now_ms: u64) -> String {
         let mut page = render_pairs(&[
             ("FAILOVERS", describe_failovers(&self.verdict, &self.why)),
-            ("NODES", format!("{}, {} silent", self.nodes, self.silent)),
+            ("DATANODES", format!("{}, {} silent", self.nodes, self.silent)),
             ("PAUSED", format_remaining(self.paused_until, now_ms)),
             ("BRAKE OVERRIDDEN", format_remaining(self.resumed_until, now_ms)),
             ("MAINTENANCE", yes_or_no(Some(self.maintenance))),
             ("REASON", cell(&self.reason)),
             ("TERM", self.term.to_string()),
         ]);
-        if !self.causes.is_empty() {
-            page.push('\n');
-            page.push_str(&render_pairs(&verdict::cause_lines(&self.causes)));
-        }
         if !self.waiting.is_empty() {
             page.push('\n');
-            page.push_str(&render_table(&self.waiting, format, now_ms));
+            page.push_str(&render_table(&self.waiting_groups, format, now_ms));
+        }
+        if !self.causes.is_empty() {
+            page.push('\n');
+            page.push_str(&render_causes(&self.causes));
         }
         page
     }
@@ -87,6 +92,35 @@ impl FailoverPage {
     fn render_as(&self, format: Format) -> Result<String, Failure> {
         render_value(self, |page, now| page.render(format, now), format)
     }
+}
+
+/// The waiting regions that share one reason.
+#[derive(Serialize)]
+struct WaitingGroup {
+    regions: Vec<u64>,
+    why: String,
+}
+
+impl Row for WaitingGroup {
+    const COLUMNS: &'static [Column<WaitingGroup>] = &[
+        Column {
+            title: "REGIONS",
+            visibility: Visibility::Always,
+            cell: |group, _| format_list(&group.regions),
+        },
+        Column { title: "WHY THEY WAIT", visibility: Visibility::Always, cell: |group, _| cell(&group.why) },
+    ];
+}
+
+fn group_by_reason(waiting: &[StuckRegion]) -> Vec<WaitingGroup> {
+    let mut groups: Vec<WaitingGroup> = Vec::new();
+    for row in waiting {
+        match groups.iter_mut().find(|group| group.why == row.why) {
+            Some(group) => group.regions.push(row.region_id),
+            None => groups.push(WaitingGroup { regions: vec![row.region_id], why: row.why.clone() }),
+        }
+    }
+    groups
 }
 
 /// Runs a `failover` subcommand.
@@ -127,7 +161,7 @@ pub async fn maintenance(session: &Session, switch: Switch, why: ReasonArg) -> R
 
 #[cfg(test)]
 mod tests {
-    use metasrv_proto::admin::StuckRegion;
+    use metasrv_proto::admin::Cause;
 
     use super::*;
     use crate::output::render_json;
@@ -159,13 +193,27 @@ mod tests {
     }
 
     #[test]
+    fn regions_are_grouped_by_reason_and_the_cure_is_last() {
+        let stuck = |region_id| StuckRegion { region_id, why: "the brake holds".to_owned() };
+        let command = "metactl failover resume --for 10m".to_owned();
+        let page = FailoverPage::from(GetFailoverResponse {
+            waiting: (1..=100).map(stuck).collect(),
+            causes: vec![Cause { code: "too_many_silent".to_owned(), command, ..Cause::default() }],
+            ..GetFailoverResponse::default()
+        })
+        .render(Format::Table, 0);
+        assert!(page.contains("1, 2, 3, 4, 5 and 95 more  the brake holds\n"), "{page}");
+        assert!(page.ends_with(" metactl failover resume --for 10m\n"), "{page}");
+    }
+
+    #[test]
     fn a_page_says_why_nothing_moves_and_until_when() {
         let page = held().render(Format::Table, 1_699_999_940_000);
-        for part in ["held: 3 of 6 nodes are silent", "6, 3 silent", "for 1m", "8       the brake holds"] {
+        for part in ["held: 3 of 6 nodes are silent", "6, 3 silent", "for 1m", "8        the brake holds"] {
             assert!(page.contains(part), "{part} is missing:\n{page}");
         }
         let reaped = FailoverPage { verdict: "reaped_only".to_owned(), ..held() };
-        assert!(reaped.render(Format::Table, 0).contains("only of nodes whose process"));
+        assert!(reaped.render(Format::Table, 0).contains("except for datanodes whose process"));
         let well = FailoverPage { verdict: "proceed".to_owned(), waiting: Vec::new(), ..held() };
         let page = well.render(Format::Table, 1_700_000_000_000);
         assert!(page.starts_with("FAILOVERS         proceed\n") && !page.contains("WHY"), "{page}");

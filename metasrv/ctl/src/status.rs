@@ -1,8 +1,9 @@
 //! `metactl status`: queries every replica, prints the overview, and turns its verdict into an exit code.
 
+use std::time::Duration;
+
 use metasrv_core::health_verdict::Verdict;
 use metasrv_report::status::Overview;
-use metasrv_report::text::cell;
 
 use crate::cli::Format;
 use crate::exit::{Exit, Failure};
@@ -11,10 +12,38 @@ use crate::session::Session;
 use crate::survey::{self, Survey};
 use crate::watch::Screen;
 
+/// Maximum number of regions that `status` lists to name the keys without a writer. A list of this size takes a
+/// few tens of milliseconds. In a larger cluster, only the regions of one affected datanode are listed.
+const MAX_LISTED_REGIONS: u64 = 20_000;
+
+/// Time limit for that list. Without it, the screen only names the command that lists the keys.
+const LIST_TIMEOUT: Duration = Duration::from_secs(1);
+
 /// Returns the rendered overview, together with a failure if the cluster is unhealthy.
 pub async fn render_status(session: &Session) -> Result<Screen, Failure> {
-    let overview = build_overview(session, &survey::query_after_election(session).await?).await;
-    Ok(Screen { text: render_overview(&overview, session.format)?, verdict: fail_if_unhealthy(&overview) })
+    let survey = survey::query_after_election(session).await?;
+    let mut overview = build_overview(session, &survey).await;
+    let mut verdict = fail_if_unhealthy(&overview);
+    if matches!(session.format, Format::Table | Format::Wide) {
+        add_unwritable_regions(session, &survey, &mut overview).await;
+        // The text ends with the cause and the cure, and an error after it would push them up.
+        verdict = verdict.map_err(|failure| Failure::silent(failure.exit));
+    }
+    Ok(Screen { text: render_overview(&overview, session.format)?, verdict })
+}
+
+/// Fetches examples of the regions without a writer, if there are any.
+async fn add_unwritable_regions(session: &Session, survey: &Survey, overview: &mut Overview) {
+    let Some(leader) = survey.leader().filter(|_| overview.unwritable_regions() > 0) else { return };
+    let node = match overview.causes.iter().find_map(|cause| cause.node_ids.first()) {
+        _ if leader.regions <= MAX_LISTED_REGIONS => None,
+        Some(node) => Some(*node),
+        None => return,
+    };
+    let admin = session.admin().with_deadline(LIST_TIMEOUT.min(session.time_left()));
+    if let Ok(list) = admin.list_regions(node).await {
+        overview.add_regions(list.regions);
+    }
 }
 
 /// Builds the overview from a survey, and adds the leader's failover state.
@@ -40,16 +69,15 @@ fn fail_if_unhealthy(overview: &Overview) -> Result<(), Failure> {
     else {
         return Ok(());
     };
-    let advice = match overview.causes.first().and_then(|cause| cause.command.as_deref()) {
-        Some(command) => format!("Type: {}", cell(command)),
-        None => "`metactl doctor` says more.".to_owned(),
-    };
-    Err(Failure::new(Exit::Unhealthy, format!("unhealthy: {why}")).with_advice(advice))
+    let failure = Failure::new(Exit::Unhealthy, format!("unhealthy: {why}"));
+    Err(overview.cure.iter().cloned().fold(failure, Failure::with_cure))
 }
 
 #[cfg(test)]
 mod tests {
-    use metasrv_proto::admin::{FollowerView, GetStatusResponse};
+    use metasrv_proto::admin::{
+        Assessment, Cause, FencingSummary, FollowerView, GetStatusResponse, KeyRange, Region,
+    };
 
     use super::*;
     use crate::survey::Replica;
@@ -136,14 +164,87 @@ mod tests {
         let warned = overview(vec![with(&[("storage_not_named", "warning")], follower()), leading(12, 12)]);
         assert_eq!(fail_if_unhealthy(&warned), Ok(()));
         let bad = overview(vec![with(&[("other_installation", "bad")], follower()), leading(12, 12)]);
-        assert_eq!(bad.problems, ["other_installation: node 7: it is wrong (says a)"]);
+        assert_eq!(bad.problems, ["other_installation: node 7: it is wrong (reported by a)"]);
         let both = [leading(12, 12), follower()].map(|it| with(&[("other_installation", "bad")], it));
         assert_eq!(overview(both.into()).problems, bad.problems, "whoever was asked first");
         assert_eq!(fail_if_unhealthy(&bad).err().map(|failure| failure.exit), Some(Exit::Unhealthy));
-        for (overview, title) in [(&warned, "WARNINGS"), (&bad, "PROBLEMS")] {
+        for (overview, title) in [(&warned, "\nWARNING "), (&bad, "\nCAUSE ")] {
             let screen = overview.render(Format::Table);
-            assert!(screen.contains(title) && screen.ends_with("WHAT TO DO\nPut it right.\n"), "{screen}");
+            assert!(screen.contains(title) && screen.ends_with(" Put it right.\n"), "{screen}");
         }
+    }
+
+    fn in_outage(conditions: &[(&str, &str)]) -> Overview {
+        let cause = |code: &str, command: &str| Cause {
+            code: code.to_owned(),
+            text: format!("text of {code}"),
+            advice: "Check first.".to_owned(),
+            command: command.to_owned(),
+            ..Cause::default()
+        };
+        let mut leader = with(conditions, leading(12, 8));
+        leader.status.as_mut().unwrap().assessment = Some(Assessment {
+            verdict: "unhealthy".to_owned(),
+            summary: "4 of 12 regions have no writer".to_owned(),
+            regions_without_writer: 4,
+            causes: vec![cause("node_lost", ""), cause("failover_paused", "metactl failover resume")],
+            ..Assessment::default()
+        });
+        overview(vec![leader])
+    }
+
+    #[test]
+    fn an_outage_ends_with_its_keys_its_causes_and_one_cure_and_only_counts_warnings() {
+        let mut outage = in_outage(&[("etcd_version", "warning")]);
+        let range = KeyRange { start: b"g".to_vec(), end: b"n".to_vec(), ..KeyRange::default() };
+        let region = |region_id, writer: &str, range| Region {
+            region_id,
+            writer: writer.to_owned(),
+            group: "orders".to_owned(),
+            range,
+            ..Region::default()
+        };
+        outage.add_regions(vec![
+            region(1, "confirmed", None),
+            region(2, "none", None),
+            region(3, "none", Some(range)),
+        ]);
+        let screen = outage.render(Format::Table);
+        let end = "
+UNHEALTHY  4 of 12 regions have no writer.
+AFFECTED   orders (keys from g to n), region 2 and 2 more. To list all, run
+           `metactl region list --no-writer`.
+CAUSE      text of node_lost.
+           text of failover_paused.
+DO         Check first:
+           metactl failover resume
+";
+        assert!(screen.ends_with(end), "{screen}");
+        assert!(screen.contains("1 not shown") && !screen.contains("Put it right"), "{screen}");
+        let error = fail_if_unhealthy(&outage).unwrap_err().to_string();
+        assert!(error.ends_with("Check first:\n       metactl failover resume"), "{error}");
+    }
+
+    #[test]
+    fn a_store_that_rejects_writes_is_cured_before_anything_that_needs_a_write() {
+        let advice = |condition| in_outage(&[(condition, "bad")]).cure.unwrap().advice;
+        assert_eq!(advice("store_failed"), "Put it right.");
+        assert_eq!(advice("other_installation"), "Check first.");
+    }
+
+    #[test]
+    fn fencing_mode_is_shown_with_its_gain() {
+        let mut leader = leading(12, 12);
+        leader.status.as_mut().unwrap().fencing =
+            Some(FencingSummary { state: "off".to_owned(), available: true, lease_ms: 5_000 });
+        let overview = overview(vec![leader]);
+        let screen = overview.render(Format::Table);
+        assert!(
+            screen.contains("FENCING MODE  off. ") && screen.contains("`metactl fencing on`"),
+            "{screen}"
+        );
+        let json = serde_json::to_value(&overview).unwrap();
+        assert_eq!((&json["fencing"]["state"], &json["fencing"]["available"]), (&"off".into(), &true.into()));
     }
 
     /// Checks that replicas with different etcd prefixes are reported as unhealthy, because they form
@@ -169,7 +270,7 @@ mod tests {
     fn regions_that_nobody_may_write_to_are_unhealthy() {
         let overview = overview(vec![leading(12, 11)]);
         assert!(!overview.healthy);
-        assert_eq!(overview.problems, ["1 of 12 regions are not writable"]);
+        assert_eq!(overview.problems, ["1 of 12 regions is not writable"]);
         assert_eq!(fail_if_unhealthy(&overview).err().map(|failure| failure.exit), Some(Exit::Unhealthy));
     }
 
@@ -178,7 +279,7 @@ mod tests {
         let overview = overview(vec![reachable_replica("a", "follower", 4, "b"), unreachable_replica("b")]);
         assert_eq!(fail_if_unhealthy(&overview).err().map(|failure| failure.exit), Some(Exit::Unhealthy));
         let screen = overview.render(Format::Table);
-        assert!(screen.contains("\nLEADER  none; others name b at b:3002, term 4\n"), "{screen}");
+        assert!(screen.contains("\nLEADER  none (the last one was b at b:3002, term 4)\n"), "{screen}");
         assert!(!screen.contains("REGIONS"), "only a leader knows:\n{screen}");
         let json: serde_json::Value = serde_json::to_value(&overview).unwrap();
         assert_eq!(json["healthy"], false);
@@ -201,7 +302,7 @@ mod tests {
         let overview = overview(vec![seen("a", 8, 11), seen("b", 9, 12), unreachable_replica("c")]);
         assert!(!overview.healthy);
         let screen = overview.render(Format::Table);
-        for line in ["NODES    3 known\n", "REGIONS  12, who", "AS OF    5s ago, at revision 9"] {
+        for line in ["NODES    3 known\n", "REGIONS  12, writers unknown", "AS OF    5s ago, at revision 9"] {
             assert!(screen.contains(line), "{line} is missing:\n{screen}");
         }
         let json: serde_json::Value = serde_json::to_value(&overview).unwrap();

@@ -3,13 +3,15 @@
 //! The wait continues through elections and while no replica responds. On success, the command prints the
 //! output of `metactl status` for `healthy`, and that of `metactl leader show` for `leader`.
 
+use metasrv_base::format::format_count;
 use metasrv_client::ClientError;
+use metasrv_report::cure::Cure;
 use metasrv_report::status::Overview;
 
 use crate::cli::WaitCondition;
 use crate::exit::{Exit, Failure};
 use crate::leader::LeaderRow;
-use crate::output::{print, print_one};
+use crate::output::{print, print_one, print_stderr};
 use crate::session::{PollResult, Session, WaitOutcome};
 use crate::{procedure, status, survey};
 
@@ -17,7 +19,13 @@ use crate::{procedure, status, survey};
 pub async fn wait_for_condition(session: &Session, condition: WaitCondition) -> Result<(), Failure> {
     match condition {
         WaitCondition::Healthy => {
-            let overview = poll_until(session, condition, async || poll_healthy(session).await).await?;
+            let mut cure = None;
+            let waited =
+                poll_until(session, condition, async || poll_healthy(session, &mut cure).await).await;
+            let overview = waited.map_err(|failure| match cure {
+                Some(cure) if failure.exit == Exit::TimedOut => failure.without_advice().with_cure(cure),
+                _ => failure,
+            })?;
             print(&status::render_overview(&overview, session.format)?)
         }
         WaitCondition::Leader => {
@@ -34,26 +42,43 @@ pub async fn wait_for_condition(session: &Session, condition: WaitCondition) -> 
 async fn poll_until<T>(
     session: &Session,
     condition: WaitCondition,
-    poll: impl AsyncFnMut() -> Result<PollResult<T>, ClientError>,
+    mut poll: impl AsyncFnMut() -> Result<PollResult<T>, ClientError>,
 ) -> Result<T, Failure> {
-    let name = match condition {
-        WaitCondition::Healthy => "healthy",
-        WaitCondition::Leader => "led",
-        WaitCondition::Idle => "idle",
+    let (reached, state) = match condition {
+        WaitCondition::Healthy => ("the cluster is healthy", "the cluster is not healthy"),
+        WaitCondition::Leader => ("a replica leads", "there is no leader"),
+        WaitCondition::Idle => ("the cluster is idle", "the cluster is not idle"),
     };
-    match session.wait(poll).await? {
-        WaitOutcome::Done(found) => Ok(found),
+    let mut polls = 0_u64;
+    let counted = async || {
+        polls += 1;
+        poll().await
+    };
+    match session.wait(counted).await? {
+        WaitOutcome::Done(found) => {
+            // Otherwise the last line on stderr would still be `waiting: ...`.
+            if polls > 1 {
+                print_stderr(reached);
+            }
+            Ok(found)
+        }
         WaitOutcome::TimedOut(so_far) => {
-            let what = format!("metasrv is not {name} within {}: {so_far}", session.limit());
+            let what = format!("{state} after {}: {so_far}", session.limit());
             Err(Failure::new(Exit::TimedOut, what)
-                .with_advice("`metactl status` shows what each replica knows. --timeout waits longer."))
+                .with_advice("Try again with a longer --timeout, or run `metactl status` to find the cause."))
         }
         WaitOutcome::Interrupted(so_far) => Err(Failure::new(Exit::Failed, format!("interrupted: {so_far}"))),
     }
 }
 
-async fn poll_healthy(session: &Session) -> Result<PollResult<Overview>, ClientError> {
-    let overview = status::build_overview(session, &survey::query_all(session).await?).await;
+/// Checks whether the cluster is healthy, and stores the cure of its current fault in `cure`.
+async fn poll_healthy(
+    session: &Session,
+    cure: &mut Option<Cure>,
+) -> Result<PollResult<Overview>, ClientError> {
+    let survey = survey::query_all(session).await.inspect_err(|_| *cure = None)?;
+    let overview = status::build_overview(session, &survey).await;
+    cure.clone_from(&overview.cure);
     Ok(overview.why_not_healthy().map_or(PollResult::Ready(overview), PollResult::Pending))
 }
 
@@ -61,13 +86,13 @@ async fn poll_leader(session: &Session) -> Result<PollResult<LeaderRow>, ClientE
     let leader = LeaderRow::from_survey(&survey::query_all(session).await?);
     Ok(match leader.filter(|leader| leader.confirmed) {
         Some(leader) => PollResult::Ready(leader),
-        None => PollResult::Pending("no replica says that it leads".to_owned()),
+        None => PollResult::Pending("no replica reports itself as the leader".to_owned()),
     })
 }
 
 async fn poll_idle(session: &Session) -> Result<PollResult<()>, ClientError> {
     match session.operations_for_poll().procedures().await?.procedures.len() {
         0 => Ok(PollResult::Ready(())),
-        count => Ok(PollResult::Pending(format!("{count} procedures are at work"))),
+        count => Ok(PollResult::Pending(format!("waiting for {}", format_count(count, "running procedure")))),
     }
 }

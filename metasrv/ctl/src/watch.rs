@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use crate::cli::WatchArg;
 use crate::exit::{Exit, Failure};
-use crate::output::{print, print_stderr};
+use crate::output::print;
 use crate::session::Session;
 
 /// Interval between refreshes, fast enough for a human reader.
@@ -76,9 +76,9 @@ impl WatchState {
 
     /// Prints a failure unless it repeats the previous one. `None` clears the previous failure.
     fn report_failure(&mut self, failure: Option<Failure>) {
-        let text = failure.map(|failure| failure.to_string());
-        if let Some(text) = text.as_deref().filter(|text| self.last_error.as_deref() != Some(*text)) {
-            print_stderr(text);
+        let text = failure.as_ref().map(Failure::to_string);
+        if let Some(failure) = failure.filter(|_| self.last_error != text) {
+            failure.print();
         }
         self.last_error = text;
     }

@@ -3,10 +3,13 @@
 //! Both tools use this crate, so their output cannot disagree. The crate only formats responses from replicas
 //! and sends no requests. JSON field names are a stable interface, documented in docs/metactl-json.md.
 
+pub mod advice;
 pub mod balance;
+pub mod cure;
 pub mod dry_run;
 pub mod event;
 pub mod failover;
+pub mod fencing;
 pub mod follower;
 pub mod groups;
 pub mod hot_keys;

@@ -1,16 +1,24 @@
 //! The cluster overview of `metactl status`. The overview also works without a leader.
 
-use metasrv_core::health_verdict::Verdict;
-use metasrv_proto::admin::{Assessment, GetFailoverResponse, GetStatusResponse};
+mod findings;
+mod screen;
+
+use metasrv_core::health_verdict::{Verdict, Writer};
+use metasrv_proto::admin::{Assessment, GetFailoverResponse, GetStatusResponse, Region};
 use serde::Serialize;
 
-use super::failover::{describe_failovers, hold_reason};
+use super::cure::Cure;
+use super::failover::hold_reason;
+use super::fencing::FencingRow;
 use super::leader::LeaderRow;
 use super::replica::ReplicaRow;
-use super::survey::Survey;
-use super::table::{Format, render_pairs, render_table};
-use super::text::{HexId, Timestamp, cell, format_ago, format_count};
+use super::survey::{Survey, describe_condition};
+use super::text::{HexId, Timestamp, cell};
 use super::verdict::{self, CauseRow};
+use findings::Findings;
+
+/// Maximum number of regions without a writer that the text output names.
+const MAX_EXAMPLES: usize = 3;
 
 /// A summary of the cluster's health, as `metactl status` shows it.
 #[derive(Serialize)]
@@ -22,9 +30,9 @@ pub struct Overview {
     verdict_since: Timestamp,
     /// One sentence that explains the verdict.
     pub summary: String,
-    /// Whether the summary is a problem reported by a replica, which comes with a remedy.
+    /// Whether the summary is a problem that a replica reports, instead of the state of the writers.
     #[serde(skip)]
-    summary_has_remedy: bool,
+    summary_is_problem: bool,
     /// The causes of the verdict, primary cause first.
     pub causes: Vec<CauseRow>,
     regions_unconfirmed: u64,
@@ -34,7 +42,7 @@ pub struct Overview {
     pub problems: Vec<String>,
     /// Descriptions of conditions that do no harm now, but would make another fault worse.
     pub warnings: Vec<String>,
-    /// The warnings whose fault is not also among the causes. Text output and the console show only these.
+    /// The warnings whose fault is not also among the causes. The console shows only these.
     #[serde(skip)]
     pub independent_warnings: Vec<String>,
     /// One sentence of advice for each problem and warning, in the order in which they were reported.
@@ -53,6 +61,24 @@ pub struct Overview {
     /// The reason why failovers are held. Empty if they proceed.
     pub failovers_why: String,
     replicas: Vec<ReplicaRow>,
+    /// The one action that ends the fault. Null if there is no fault.
+    pub cure: Option<Cure>,
+    /// The state of fencing mode. Null without a leader, and for a leader of an older version.
+    pub fencing: Option<FencingRow>,
+    missing_replicas: Vec<MissingReplica>,
+    #[serde(skip)]
+    findings: Findings,
+    /// The first few regions that may have no writer.
+    #[serde(skip)]
+    unwritable_examples: Vec<Region>,
+}
+
+/// A replica that has left the election without being replaced.
+#[derive(Serialize)]
+struct MissingReplica {
+    name: String,
+    addr: String,
+    since: Timestamp,
 }
 
 /// Cluster-wide counts from the leader. Without a leader, each is null or comes from a standby.
@@ -108,6 +134,22 @@ impl Overview {
         self.failovers = Some(failovers.verdict.clone());
     }
 
+    /// Returns the number of regions that have no writer, or may have none.
+    pub fn unwritable_regions(&self) -> u64 {
+        self.regions_without_writer.saturating_add(self.regions_in_doubt)
+    }
+
+    /// Keeps the first few of `regions` that may have no writer, so that the text output can name their keys.
+    pub fn add_regions(&mut self, mut regions: Vec<Region>) {
+        regions.retain(|region| [Writer::None, Writer::InDoubt].iter().any(|it| it.name() == region.writer));
+        let position = |it: &Region| {
+            (it.range.is_none(), it.range.as_ref().map(|it| (it.keyspace_id, it.start.clone())))
+        };
+        regions.sort_by_cached_key(position);
+        regions.truncate(MAX_EXAMPLES);
+        self.unwritable_examples = regions;
+    }
+
     /// Like [`Overview::from_survey`], but uses the caller's own assessment of the regions' writers.
     pub fn from_assessment(survey: &Survey, mut assessed: Assessment) -> Overview {
         let leading = survey.leader();
@@ -115,9 +157,7 @@ impl Overview {
         let mut problems = Vec::from_iter(survey.differing_prefixes());
         let (mut warnings, mut independent_warnings, mut remedies) = (Vec::new(), Vec::new(), Vec::new());
         for (replica, condition) in survey.conditions() {
-            let subject = Some(&condition.subject).filter(|subject| !subject.is_empty());
-            let subject = subject.map_or_else(String::new, |subject| format!("{subject}: "));
-            let line = format!("{}: {subject}{} (says {replica})", condition.name, condition.what);
+            let line = describe_condition(replica, condition);
             let is_warning = condition.severity == "warning";
             if is_warning && !verdict::is_explained_by(condition, &assessed.causes) {
                 independent_warnings.push(line.clone());
@@ -138,20 +178,27 @@ impl Overview {
         }));
         let of_writers = Verdict::named(&assessed.verdict);
         let verdict = of_writers.with_conditions(!problems.is_empty());
-        let summary_has_remedy =
-            !remedies.is_empty() && (of_writers != Verdict::Unhealthy || assessed.causes.is_empty());
+        let findings = Findings::collect(survey, &assessed.causes);
+        let causes = verdict::cause_rows(assessed.causes);
+        let cure = findings.choose_cure(survey, &causes, of_writers);
+        let mut summary_is_problem = false;
         if verdict == of_writers && matches!(verdict, Verdict::Planned | Verdict::Unhealthy) {
             problems.insert(0, assessed.summary.clone());
         } else if let Some(first) = problems.first() {
-            (assessed.summary, assessed.since_ms) = (first.clone(), 0);
+            (assessed.summary, assessed.since_ms, summary_is_problem) = (first.clone(), 0, true);
         }
+        let missing_replicas = survey.missing_replicas().into_iter().map(|member| MissingReplica {
+            name: member.name.clone(),
+            addr: member.addr.clone(),
+            since: Timestamp(member.since_ms),
+        });
         Overview {
             healthy: problems.is_empty(),
             verdict: verdict.name(),
             verdict_since: Timestamp(assessed.since_ms),
             summary: assessed.summary,
-            summary_has_remedy,
-            causes: verdict::cause_rows(assessed.causes),
+            summary_is_problem,
+            causes,
             regions_unconfirmed: assessed.regions_unconfirmed,
             regions_in_doubt: assessed.regions_in_doubt,
             regions_without_writer: assessed.regions_without_writer,
@@ -166,6 +213,11 @@ impl Overview {
             failovers: None,
             failovers_why: String::new(),
             replicas: survey.replicas.iter().map(ReplicaRow::from).collect(),
+            cure,
+            fencing: leading.and_then(|leader| leader.fencing.as_ref()).map(FencingRow::from),
+            missing_replicas: missing_replicas.collect(),
+            findings,
+            unwritable_examples: Vec::new(),
         }
     }
 
@@ -175,90 +227,5 @@ impl Overview {
         let all = causes.chain([&self.summary]).chain(self.problems.iter().skip(1));
         (self.verdict != Verdict::Healthy.name())
             .then(|| all.map(|text| cell(text)).collect::<Vec<_>>().join("; "))
-    }
-
-    /// Renders the overview as human-readable text.
-    pub fn render(&self, format: Format) -> String {
-        let mut lines = vec![("LEADER", self.leader_line())];
-        let counts = &self.counts;
-        let pair = |whole: Option<u64>, part: Option<u64>| Some((whole?, part?));
-        if let Some((nodes, connected)) = pair(counts.nodes, counts.nodes_connected) {
-            lines.push(("NODES", format!("{nodes} known, {connected} connected")));
-        }
-        if let Some((regions, writable)) = pair(counts.regions, counts.regions_writable) {
-            let doubt = Some(self.regions_in_doubt).filter(|doubt| *doubt > 0);
-            let doubt = doubt.map_or_else(String::new, |doubt| format!(", {doubt} in doubt"));
-            let writable = writable.saturating_sub(self.regions_in_doubt);
-            lines.push(("REGIONS", format!("{regions}, {writable} writable{doubt}")));
-        }
-        if let Some((wanted @ 1.., warm)) = pair(counts.followers_wanted, counts.followers_warm) {
-            lines.push(("FOLLOWERS", format!("{warm} of {wanted} warm")));
-        }
-        if let (Some(age), Some(revision)) = (self.as_of_ms_ago, self.revision) {
-            lines.push(("NODES", format!("{} known", format_count(counts.nodes))));
-            lines.push((
-                "REGIONS",
-                format!("{}, who may write to them is not known", format_count(counts.regions)),
-            ));
-            lines.push(("AS OF", format!("{}, at revision {revision}: a follower says so", format_ago(age))));
-        }
-        if let Some(verdict) = &self.failovers {
-            lines.push(("FAILOVERS", describe_failovers(verdict, &self.failovers_why)));
-        }
-        if let Some(heartbeats) = counts.heartbeats {
-            let interval = pair(counts.heartbeat_interval_ms, counts.configured_interval_ms);
-            let interval = interval.map_or_else(String::new, |(told, configured)| match told > configured {
-                true => {
-                    format!(", every {told} ms: slowed down from {configured} ms, because the nodes are many")
-                }
-                false => format!(", every {told} ms"),
-            });
-            lines.push(("HEARTBEATS", format!("{heartbeats} answered in this term{interval}")));
-        }
-        lines.extend(
-            counts.nodes_on_lane.map(|nodes| ("RENEWAL LANE", format!("{nodes} of the nodes renew by UDP"))),
-        );
-        if let Some(installation) = counts.installation {
-            lines.push(("INSTALLATION", installation.to_string()));
-        }
-        let title = self.verdict.to_uppercase();
-        let mut head = vec![(title.as_str(), format!("{}.", cell(&self.summary)))];
-        head.extend(verdict::cause_lines(&self.causes));
-        let mut screen = render_pairs(&head)
-            + "\n"
-            + &render_pairs(&lines)
-            + "\n"
-            + &render_table(&self.replicas, format, 0);
-        // Skip the problem that is already the headline, unless a remedy for it is printed below.
-        let problems = self.problems.get(usize::from(!self.summary_has_remedy)..).unwrap_or_default();
-        for (title, found) in [("PROBLEMS", problems), ("WARNINGS", self.independent_warnings.as_slice())] {
-            for (index, what) in found.iter().enumerate() {
-                screen.push_str(&if index == 0 { format!("\n{title}\n") } else { String::new() });
-                screen.push_str(&format!("{}\n", cell(what)));
-            }
-        }
-        for (index, remedy) in self.remedies.iter().enumerate() {
-            screen.push_str(if index == 0 { "\nWHAT TO DO\n" } else { "" });
-            screen.push_str(&format!("{}\n", cell(remedy)));
-        }
-        let silent = self.replicas.iter().filter_map(|replica| replica.error.as_deref());
-        for (index, error) in silent.enumerate() {
-            screen.push_str(if index == 0 { "\nNO ANSWER\n" } else { "" });
-            screen.push_str(&format!("{}\n", cell(error)));
-        }
-        screen
-    }
-
-    fn leader_line(&self) -> String {
-        match &self.leader {
-            Some(LeaderRow { name, addr, term, confirmed }) => {
-                let (name, addr) = (cell(name), cell(addr));
-                match confirmed {
-                    true => format!("{name} at {addr}, term {term}"),
-                    false => format!("none; others name {name} at {addr}, term {term}"),
-                }
-            }
-            None => "none".to_owned(),
-        }
     }
 }

@@ -2,18 +2,20 @@
 //! status`, `wait` and `doctor`.
 
 use metasrv_base::conditions::Kind;
-use metasrv_base::format::format_list;
-use metasrv_core::health_verdict::Verdict;
+use metasrv_base::format::{format_count, format_list};
+use metasrv_core::health_verdict::{CauseCode, Verdict};
 use metasrv_proto::admin::{Assessment, Cause, Condition, GetStatusResponse};
 use serde::Serialize;
 
+use super::cure;
 use super::survey::Survey;
-use super::text::{Timestamp, cell, unless_zero};
+use super::text::{Timestamp, cell, non_empty, unless_zero};
 
 /// One cause of a health verdict. The JSON field names are stable, and fields that do not apply are null.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
 pub struct CauseRow {
-    code: String,
+    /// The stable name of the cause's [`CauseCode`].
+    pub code: String,
     /// A description of the cause, in one or two sentences.
     pub text: String,
     since: Timestamp,
@@ -21,42 +23,73 @@ pub struct CauseRow {
     node_id: Option<u64>,
     member: Option<String>,
     actor: Option<String>,
-    /// A command that helps to resolve the cause.
+    /// The command that cures the cause. Null if only a person can cure it, or it ends by itself.
     pub command: Option<String>,
+    /// The condition under which `command` is safe, or what a person must do if there is no command.
+    pub advice: Option<String>,
+    /// The datanodes that share the cause. `node_id` is the first of them.
+    pub node_ids: Vec<u64>,
 }
 
-/// Converts causes to their JSON form.
-pub fn cause_rows(causes: Vec<Cause>) -> Vec<CauseRow> {
-    let some = |text: String| Some(text).filter(|text| !text.is_empty());
-    let row = |cause: Cause| CauseRow {
-        code: cause.code,
-        text: cause.text,
-        since: Timestamp(cause.since_ms),
-        until: Timestamp(cause.until_ms),
-        node_id: unless_zero(cause.node_id),
-        member: some(cause.member),
-        actor: some(cause.actor),
-        command: some(cause.command),
-    };
-    causes.into_iter().map(row).collect()
-}
-
-/// Returns the `CAUSE` and `DO` lines that show causes in text output.
-pub fn cause_lines(causes: &[CauseRow]) -> Vec<(&'static str, String)> {
-    let mut lines = Vec::new();
-    for cause in causes {
-        let when = match (&cause.member, cause.since, cause.until) {
-            (Some(member), ..) => format!(" (seen by {})", cell(member)),
-            (_, _, until @ Timestamp(1..)) if cause.actor.is_some() => {
+impl CauseRow {
+    /// Returns the text as a sentence, with the reporting replicas or the relevant time.
+    pub fn describe(&self) -> String {
+        let when = match (&self.member, self.since, self.until) {
+            (Some(member), ..) => format!(" (reported by {member})"),
+            (_, _, until @ Timestamp(1..)) if self.actor.is_some() => {
                 format!(" (until {})", until.format_local())
             }
             (_, since @ Timestamp(1..), Timestamp(0)) => format!(" (since {})", since.format_local()),
             _ => String::new(),
         };
-        lines.push((if lines.is_empty() { "CAUSE" } else { "" }, format!("{}{when}.", cell(&cause.text))));
+        format!("{}{when}.", self.text)
     }
-    for command in causes.iter().filter_map(|cause| cause.command.as_deref()) {
-        lines.push((if lines.len() == causes.len() { "DO" } else { "" }, cell(command)));
+
+    /// Returns whether the cause ends at a known time without an operator.
+    pub fn ends_by_itself(&self) -> bool {
+        self.until != Timestamp(0)
+    }
+}
+
+impl From<Cause> for CauseRow {
+    fn from(cause: Cause) -> CauseRow {
+        CauseRow {
+            node_ids: affected_nodes(&cause),
+            code: cause.code,
+            text: cause.text,
+            since: Timestamp(cause.since_ms),
+            until: Timestamp(cause.until_ms),
+            node_id: unless_zero(cause.node_id),
+            member: non_empty(cause.member),
+            actor: non_empty(cause.actor),
+            command: non_empty(cause.command),
+            advice: non_empty(cause.advice),
+        }
+    }
+}
+
+/// Converts causes to their JSON form.
+pub fn cause_rows(causes: Vec<Cause>) -> Vec<CauseRow> {
+    causes.into_iter().map(CauseRow::from).collect()
+}
+
+/// Returns the ids of the datanodes that share a cause. A leader of an older version sets only `node_id`.
+fn affected_nodes(cause: &Cause) -> Vec<u64> {
+    if cause.node_ids.is_empty() {
+        Vec::from_iter(unless_zero(cause.node_id))
+    } else {
+        cause.node_ids.clone()
+    }
+}
+
+/// Returns the `CAUSE` and `DO` lines that show causes in text output.
+pub fn cause_lines(causes: &[CauseRow]) -> Vec<(&'static str, String)> {
+    let label = |index| if index == 0 { "CAUSE" } else { "" };
+    let mut lines: Vec<_> =
+        causes.iter().enumerate().map(|(at, it)| (label(at), cell(&it.describe()))).collect();
+    if let Some(cure) = cure::choose(causes) {
+        lines.push(("DO", cell(&cure.advice)));
+        lines.extend(cure.command.map(|command| ("", cell(&command))));
     }
     lines
 }
@@ -77,16 +110,17 @@ pub fn assess_cluster(survey: &Survey) -> Assessment {
     let best = assessments().min_by_key(|assessment| Verdict::named(&assessment.verdict));
     match (best, survey.reported_leader()) {
         (_, Some(named)) if etcd.is_none() => unhealthy(format!(
-            "no replica leads: {} at {} is named for term {}, and does not say so itself",
+            "no replica leads. The standbys last saw {} at {} lead term {}, but that replica does not confirm it",
             named.name, named.addr, named.term
         )),
         (Some(best), named) => {
-            let last = named.map_or_else(String::new, |named| format!(". {} led last", named.name));
+            let last =
+                named.map_or_else(String::new, |named| format!(". The last leader was {}", named.name));
             let summary = format!("{}{last}", best.summary);
             let verdict = Verdict::named(&best.verdict).max(Verdict::Settling).name().to_owned();
             Assessment { verdict, summary, causes: Vec::from_iter(etcd), ..best.clone() }
         }
-        (None, _) => unhealthy("no replica leads, and none names a leader".to_owned()),
+        (None, _) => unhealthy("no replica leads, and none knows of a leader".to_owned()),
     }
 }
 
@@ -104,16 +138,24 @@ pub fn is_etcd_cause(cause: &Cause) -> bool {
 /// datanode that cannot write in both ways: as a condition, and as a cause while it has regions. The leader
 /// raises no condition for a datanode whose storage is down, so `storage_down` explains no other kind.
 pub fn is_explained_by(condition: &Condition, causes: &[Cause]) -> bool {
-    let codes: &[&str] = match Kind::ALL.iter().find(|kind| kind.name() == condition.name) {
-        Some(Kind::StorageDown) => &["storage_down"],
-        Some(Kind::PortUnreachable) => &["port_unreachable"],
-        Some(Kind::NodeImpaired) => &["port_unreachable", "node_impaired"],
-        Some(Kind::WritesStuck) => &["node_impaired", "writes_stuck"],
+    let codes: &[CauseCode] = match condition_kind(condition) {
+        Some(Kind::StorageDown) => &[CauseCode::StorageDown],
+        Some(Kind::PortUnreachable) => &[CauseCode::PortUnreachable],
+        Some(Kind::NodeImpaired) => &[CauseCode::PortUnreachable, CauseCode::NodeImpaired],
+        Some(Kind::WritesStuck) => &[CauseCode::NodeImpaired, CauseCode::WritesStuck],
         _ => return false,
     };
     let node_id = subject_node_id(&condition.subject);
-    let has_same_subject = |cause: &Cause| cause.code == "storage_down" || Some(cause.node_id) == node_id;
-    causes.iter().any(|cause| codes.contains(&cause.code.as_str()) && has_same_subject(cause))
+    let has_same_subject = |cause: &Cause| {
+        cause.code == CauseCode::StorageDown.name()
+            || node_id.is_some_and(|id| affected_nodes(cause).contains(&id))
+    };
+    causes.iter().any(|cause| codes.iter().any(|code| code.name() == cause.code) && has_same_subject(cause))
+}
+
+/// Returns the kind of a condition, or `None` for a kind of a newer version.
+pub(crate) fn condition_kind(condition: &Condition) -> Option<Kind> {
+    Kind::ALL.iter().copied().find(|kind| kind.name() == condition.name)
 }
 
 /// Returns the node id in a condition's subject, which is `datanode-3`, or `datanode-7/3` in cluster 7.
@@ -131,7 +173,11 @@ fn assess_older_leader(leader: &GetStatusResponse) -> Assessment {
         },
         missing => Assessment {
             regions_without_writer: missing,
-            ..unhealthy(format!("{missing} of {} regions are not writable", leader.regions))
+            ..unhealthy(format!(
+                "{missing} of {} {} not writable",
+                format_count(leader.regions, "region"),
+                if missing == 1 { "is" } else { "are" }
+            ))
         },
     };
     Assessment { regions_confirmed: leader.regions_writable, ..counted }
