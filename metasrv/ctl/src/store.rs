@@ -7,7 +7,7 @@
 use std::sync::Arc;
 
 use metasrv_base::config::setting::StoreFlags;
-use metasrv_base::config::{self, ConfigPurpose, StoreConfig};
+use metasrv_base::config::{self, Config, ConfigPurpose, StoreConfig};
 use metasrv_store::etcd::cluster::Cluster;
 use metasrv_store::etcd::connection::Members;
 use metasrv_store::etcd::login::Login;
@@ -54,21 +54,11 @@ pub async fn open(flags: &StoreFlags, missing: IfMissing) -> Result<OpenedStore,
         IfMissing::Fail => ConfigPurpose::Read,
         IfMissing::Create => ConfigPurpose::Serve,
     };
-    let loaded = config::load_for(purpose, &flags.0, std::env::vars_os());
-    let config = loaded.config.map_err(|problems| {
-        Failure::new(Exit::Usage, problems.to_string()).with_advice(
-            "Name the store as to a replica: --etcd-endpoints or --embedded, and --prefix; or --config FILE.",
-        )
-    })?;
+    let config = load_config(flags, purpose)?;
     let (prefix, keys) = (config.prefix.clone(), Keys::new(&config.prefix));
-    match config.store {
+    match &config.store {
         StoreConfig::Etcd { endpoints } => {
-            let tls = config.etcd_tls.map(ClientTls::to_etcd).transpose();
-            let tls = tls.map_err(|error| Failure::new(Exit::Usage, format!("etcd-tls-ca: {error}")))?;
-            let dialer = Dialer::default().secured(tls);
-            let login = config.etcd_login.map(|login| Arc::new(Login::new(login)));
-            let cluster = Arc::new(Cluster::new(keys.clone()));
-            let members = Members { endpoints, dialer, metrics: None, login, cluster };
+            let members = members_of(&config, endpoints)?;
             let store = EtcdStore::new(&members).map_err(store_failure)?;
             check_endpoints(&members, missing).await?;
             let cluster_id = store.cluster_id(&keys.installation()).await.map_err(store_failure)?;
@@ -91,12 +81,11 @@ pub async fn open(flags: &StoreFlags, missing: IfMissing) -> Result<OpenedStore,
                 let what = format!("{} holds no embedded store", dir.display());
                 return Err(Failure::new(Exit::NotFound, what));
             }
-            let store = EmbeddedStore::open(&dir).map_err(|error| {
+            let store = EmbeddedStore::open(dir).map_err(|error| {
                 let failure = Failure::new(Exit::Failed, format!("{}: {error}", dir.display()));
                 match error {
-                    StoreError::Locked { .. } => {
-                        failure.with_advice("Its replica must not run meanwhile: end it first.")
-                    }
+                    StoreError::Locked { .. } => failure
+                        .with_advice("A replica is using this store. Stop the replica, then try again."),
                     _ => failure,
                 }
             })?;
@@ -110,6 +99,39 @@ pub async fn open(flags: &StoreFlags, missing: IfMissing) -> Result<OpenedStore,
             })
         }
     }
+}
+
+/// Returns the members of the etcd that the flags, the environment or the configuration file name.
+pub async fn etcd_members(flags: &StoreFlags) -> Result<Members, Failure> {
+    let config = load_config(flags, ConfigPurpose::Read)?;
+    let StoreConfig::Etcd { endpoints } = &config.store else {
+        return Err(Failure::new(Exit::Usage, "this command works only on etcd, not on an embedded store")
+            .with_advice("Pass etcd's URLs in --etcd-endpoints."));
+    };
+    let members = members_of(&config, endpoints)?;
+    check_endpoints(&members, IfMissing::Create).await?;
+    Ok(members)
+}
+
+fn load_config(flags: &StoreFlags, purpose: ConfigPurpose) -> Result<Config, Failure> {
+    config::load_for(purpose, &flags.0, std::env::vars_os()).config.map_err(|problems| {
+        Failure::new(Exit::Usage, problems.to_string()).with_advice(
+            "Pass the same store settings as to a replica: --etcd-endpoints or --embedded, and --prefix. Or pass its --config.",
+        )
+    })
+}
+
+/// Returns the settings for connections to etcd, which are opened on first use.
+fn members_of(config: &Config, endpoints: &[String]) -> Result<Members, Failure> {
+    let tls = config.etcd_tls.clone().map(ClientTls::to_etcd).transpose();
+    let tls = tls.map_err(|error| Failure::new(Exit::Usage, format!("etcd-tls-ca: {error}")))?;
+    Ok(Members {
+        endpoints: endpoints.to_vec(),
+        dialer: Dialer::default().secured(tls),
+        metrics: None,
+        login: config.etcd_login.clone().map(|login| Arc::new(Login::new(login))),
+        cluster: Arc::new(Cluster::new(Keys::new(&config.prefix))),
+    })
 }
 
 /// Checks that all endpoints belong to one etcd cluster. A read-only command continues with a warning if the
@@ -145,7 +167,7 @@ pub fn store_failure(error: StoreError) -> Failure {
             failure.with_advice("Check --etcd-endpoints, and that etcd has a quorum.")
         }
         StoreError::Refused { .. } => failure.with_advice(
-            "Name a user of etcd whose role may read and write below --prefix: --etcd-user and --etcd-password-file, or a certificate.",
+            "Log in as an etcd user that may read and write below --prefix: pass --etcd-user and --etcd-password-file, or a certificate.",
         ),
         _ => failure,
     }

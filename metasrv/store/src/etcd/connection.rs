@@ -170,11 +170,30 @@ impl EtcdConnection {
             let status = |client: Client| async move { client.maintenance_client().status().await };
             match tokio::time::timeout(CALL_TIMEOUT, Box::pin(self.attempt("status", index, status))).await {
                 Ok(Ok(status)) => statuses.push((endpoint.uri().to_string(), status)),
-                Ok(Err(error)) => tracing::debug!(%error, "a member of etcd does not say its version"),
+                Ok(Err(error)) => tracing::debug!(%error, "failed to read the status of an etcd member"),
                 Err(_) => self.discard_link(index),
             }
         }
         statuses
+    }
+
+    /// Sends a request once, to the member at `endpoint` as [`EtcdConnection::statuses`] returns it.
+    pub(super) async fn call_member<T, F>(
+        &self,
+        operation: &'static str,
+        endpoint: &str,
+        deadline: Duration,
+        call: impl Fn(Client) -> F,
+    ) -> Result<T, StoreError>
+    where
+        F: Future<Output = Result<T, Error>>,
+    {
+        let index = self.endpoints.iter().position(|known| known.uri() == endpoint);
+        let index = index
+            .ok_or_else(|| StoreError::Invalid { why: format!("{endpoint} is not an etcd endpoint") })?;
+        let result = tokio::time::timeout(deadline, Box::pin(self.attempt(operation, index, call))).await;
+        let why = || format!("{endpoint}: no response within {deadline:?}");
+        result.unwrap_or_else(|_| Err(StoreError::Unknown { operation, why: why() }))
     }
 
     /// Opens a separate connection to the current endpoint, for a call that may block indefinitely. Returns
@@ -188,7 +207,7 @@ impl EtcdConnection {
         let link = self.connect(operation, index).await?;
         let verified =
             tokio::time::timeout(CALL_TIMEOUT, Box::pin(link.verified(&self.members, operation))).await;
-        let why = || format!("no answer within {CALL_TIMEOUT:?}");
+        let why = || format!("no response within {CALL_TIMEOUT:?}");
         let verified = verified.unwrap_or_else(|_| Err(StoreError::TimedOut { operation, why: why() }));
         Ok((index, verified.inspect_err(|_| self.rotate(index))?))
     }
@@ -198,7 +217,7 @@ impl EtcdConnection {
         let next = from.wrapping_add(1).checked_rem(self.endpoints.len()).unwrap_or(0);
         let moved = self.current.compare_exchange(from, next, Ordering::Relaxed, Ordering::Relaxed);
         if moved.is_ok() && next != from {
-            tracing::debug!(from = %self.endpoints[from].uri(), to = %self.endpoints[next].uri(), "next etcd endpoint");
+            tracing::debug!(from = %self.endpoints[from].uri(), to = %self.endpoints[next].uri(), "switching to the next etcd endpoint");
         }
     }
 
@@ -254,7 +273,7 @@ impl EtcdConnection {
         F: Future<Output = Result<T, Error>>,
     {
         let limited = async {
-            let mut last = StoreError::Unavailable { operation, why: "no answer in time".to_owned() };
+            let mut last = StoreError::Unavailable { operation, why: "no response in time".to_owned() };
             let attempts = async {
                 loop {
                     if let Err(error) = self.members.cluster_id().await {
@@ -273,7 +292,7 @@ impl EtcdConnection {
                         Ok(Err(error)) => error,
                         Err(_) => {
                             self.discard_link(index);
-                            let why = format!("no answer within {ATTEMPT_TIMEOUT:?}");
+                            let why = format!("no response within {ATTEMPT_TIMEOUT:?}");
                             StoreError::TimedOut { operation, why }
                         }
                     };
@@ -339,7 +358,7 @@ impl EtcdConnection {
                 Err(_) => {
                     self.discard_link(asked);
                     self.rotate(asked);
-                    Err(StoreError::Unknown { operation, why: format!("no answer within {deadline:?}") })
+                    Err(StoreError::Unknown { operation, why: format!("no response within {deadline:?}") })
                 }
             }
         };
@@ -380,7 +399,7 @@ impl Members {
                 // The URL may contain a password, so the error must not repeat it.
                 if url.contains('@') {
                     let why =
-                        "an etcd endpoint names a user: --etcd-user and --etcd-password-file are for that";
+                        "an etcd endpoint must not contain credentials. Pass them in --etcd-user and --etcd-password-file";
                     return Err(StoreError::Invalid { why: why.to_owned() });
                 }
                 let endpoint = Endpoint::from_shared(url.clone()).map_err(|error| StoreError::Invalid {

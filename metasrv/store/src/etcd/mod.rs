@@ -12,6 +12,7 @@ pub mod election;
 mod error;
 mod link;
 pub mod login;
+pub mod maintenance;
 pub mod paging;
 pub mod store;
 pub mod version;

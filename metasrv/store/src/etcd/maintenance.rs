@@ -1,0 +1,102 @@
+//! Frees space in etcd: compacts its history, defragments each member, and clears the `NOSPACE` alarm.
+
+use std::time::Duration;
+
+use etcd_client::{AlarmAction, AlarmOptions, AlarmType, Client, CompactionOptions, StatusResponse};
+
+use super::connection::{CALL_TIMEOUT, EtcdConnection, Members};
+use crate::store::StoreError;
+
+/// Deadline of the compaction, and of each defragmentation. Both take under a minute at etcd's largest recommended
+/// size of 8 GiB.
+const STEP_TIMEOUT: Duration = Duration::from_secs(300);
+
+/// The result of [`reclaim_space`].
+#[non_exhaustive]
+pub struct Reclaimed {
+    /// The revision below which the history was discarded.
+    pub revision: i64,
+    /// The members that were defragmented.
+    pub members: Vec<ReclaimedMember>,
+    /// Number of further members of the etcd cluster, which did not respond or are not among the endpoints.
+    pub skipped_members: usize,
+    /// Number of `NOSPACE` alarms that were cleared.
+    pub cleared_alarms: usize,
+}
+
+/// The size of one member's database before and after its defragmentation.
+#[non_exhaustive]
+pub struct ReclaimedMember {
+    /// The member's URL.
+    pub endpoint: String,
+    /// Size in bytes before the compaction.
+    pub bytes_before: u64,
+    /// Size in bytes after the defragmentation.
+    pub bytes_after: u64,
+}
+
+/// Compacts etcd up to its current revision, defragments the members, and clears the `NOSPACE` alarms. Safe to
+/// repeat. A member serves no requests while it is defragmented, so the members take turns.
+///
+/// # Errors
+/// Fails at the first step that fails. The alarms then stay raised.
+pub async fn reclaim_space(members: &Members) -> Result<Reclaimed, StoreError> {
+    let connection = EtcdConnection::new(members)?;
+    let list = |mut client: Client| async move { client.member_list().await };
+    let cluster = connection.call_with_retry("member list", CALL_TIMEOUT, list).await?;
+    let revision = connection.call_with_retry("status", CALL_TIMEOUT, status).await?;
+    let revision = revision.header().map_or(0, etcd_client::ResponseHeader::revision);
+    let before = connection.statuses().await;
+    let compact = |mut client: Client| async move {
+        client.compact(revision, Some(CompactionOptions::new().with_physical())).await
+    };
+    match connection.call_once("compact", STEP_TIMEOUT, compact).await {
+        Ok(_) | Err(StoreError::Compacted { .. }) => {}
+        Err(error) => return Err(error),
+    }
+    let mut defragmented = Vec::new();
+    for (endpoint, before) in before {
+        let defragment = |mut client: Client| async move {
+            client.defragment().await?;
+            status(client).await
+        };
+        let after = connection.call_member("defragment", &endpoint, STEP_TIMEOUT, defragment).await?;
+        defragmented.push(ReclaimedMember {
+            endpoint,
+            bytes_before: size(&before),
+            bytes_after: size(&after),
+        });
+    }
+    Ok(Reclaimed {
+        revision,
+        skipped_members: cluster.members().len().saturating_sub(defragmented.len()),
+        members: defragmented,
+        cleared_alarms: clear_alarms(&connection).await?,
+    })
+}
+
+/// Clears the `NOSPACE` alarms, and returns their number. An alarm about corruption stays raised.
+async fn clear_alarms(connection: &EtcdConnection) -> Result<usize, StoreError> {
+    let list =
+        |mut client: Client| async move { client.alarm(AlarmAction::Get, AlarmType::None, None).await };
+    let raised = connection.call_with_retry("alarm list", CALL_TIMEOUT, list).await?;
+    let full = raised.alarms().iter().filter(|alarm| alarm.alarm() == AlarmType::Nospace);
+    let full: Vec<u64> = full.map(etcd_client::AlarmMember::member_id).collect();
+    for member in full.iter().copied() {
+        let clear = |mut client: Client| async move {
+            let mut options = AlarmOptions::new();
+            options.with_member(member);
+            client.alarm(AlarmAction::Deactivate, AlarmType::Nospace, Some(options)).await
+        };
+        connection.call_with_retry("alarm disarm", CALL_TIMEOUT, clear).await?;
+    }
+    Ok(full.len())
+}
+
+async fn status(mut client: Client) -> Result<StatusResponse, etcd_client::Error> {
+    client.status().await
+}
+
+fn size(status: &StatusResponse) -> u64 {
+    u64::try_from(status.db_size()).unwrap_or_default()
+}
