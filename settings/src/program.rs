@@ -56,7 +56,8 @@ impl Program {
     pub fn augment(&self, command: Command, is_meant: impl Fn(&Setting) -> bool) -> Command {
         command.args(self.settings.iter().filter(|setting| is_meant(setting)).map(|setting| {
             let default = setting.default.map_or(String::new(), |default| format!(" [default: {default}]"));
-            let help = format!("{}{default} [env: {}=]", setting.help, self.variable(setting.name));
+            // On its own line, so that wrapping never separates the variable from its label.
+            let help = format!("{}{default}\n[env: {}=]", setting.help, self.variable(setting.name));
             let flag = Arg::new(setting.name).long(setting.name).help(help);
             match setting.value {
                 "" => flag.action(ArgAction::SetTrue),

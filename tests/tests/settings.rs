@@ -1,8 +1,11 @@
 //! Settings as people write them, from the outside: what is meant holds, and what is ignored or cannot work is said.
 
+use std::path::Path;
 use std::process::Command;
 
+use metasrv::config::setting::{PROGRAM, SETTINGS};
 use metasrv_tests::binaries::binary;
+use serde_json::Value;
 
 /// Exit code, stdout and stderr of a command with these variables.
 fn run(program: &str, arguments: &[&str], environment: &[(&str, &str)]) -> (Option<i32>, String, String) {
@@ -53,4 +56,56 @@ fn an_environment_file_may_have_quotes_and_line_ends() {
     let (code, _, why) = run("metactl", &["status"], &environment);
     assert_eq!(code, Some(2), "{why}");
     assert!(why.contains("METACTL_METASRV") && why.contains("write [fd00::1]:3002"), "{why}");
+}
+
+/// Returns the value that `metasrv config show` prints for a setting, when run in `directory`.
+fn shown_value(directory: &Path, environment: &[(&str, &str)], name: &str) -> Value {
+    let mut command = Command::new(binary("metasrv"));
+    command.args(["config", "show", "-o", "json"]).current_dir(directory).env("HOME", "/home/ops");
+    let output = command.envs(environment.iter().copied()).output().unwrap();
+    assert!(output.status.success(), "{environment:?}: {output:?}");
+    let rows: Vec<Value> = serde_json::from_slice(&output.stdout).unwrap();
+    rows.into_iter().find(|row| row["name"] == name).unwrap()["value"].clone()
+}
+
+/// Goal: a path means what it would mean in a shell, but data that a released version stored under the literal
+/// name is still found. Method: `config show` before and after the literal directory exists.
+#[test]
+fn a_path_is_expanded_unless_it_exists_under_its_literal_name() {
+    for (written, meant) in [("~/meta", "/home/ops/meta"), ("meta # data", "meta")] {
+        let directory = tempfile::tempdir().unwrap();
+        let shown = || shown_value(directory.path(), &[("METASRV_EMBEDDED", written)], "embedded");
+        assert_eq!(shown(), meant);
+        std::fs::create_dir_all(directory.path().join(written)).unwrap();
+        assert_eq!(shown(), written);
+    }
+    let (code, _, why) = run("metasrv", &["config", "check", "--embedded", "~other/meta"], &[]);
+    assert!(code == Some(64) && why.contains("absolute path"), "{why}");
+}
+
+/// Goal: Helm can render `off` as `false`. Method: every setting that has the value `off`.
+#[test]
+fn false_is_accepted_wherever_off_is() {
+    let switches = SETTINGS.iter().filter(|setting| setting.value.split('|').any(|value| value == "off"));
+    for name in switches.map(|setting| setting.name) {
+        let environment = [("METASRV_EMBEDDED", "meta"), (&PROGRAM.variable(name), "false")];
+        assert_eq!(shown_value(Path::new("/"), &environment, name), "off", "{name}");
+    }
+    let (code, _, why) =
+        run("metasrv", &CHECK, &[("METASRV_LOG_LEVEL", "false"), ("METASRV_CONSOLE", "true")]);
+    assert_eq!(code, Some(0), "{why}");
+}
+
+/// Goal: two builds of one version can be told apart. Method: `--version` of each program, against the commit
+/// that the build was given or the repository's.
+#[test]
+fn every_program_shows_its_commit() {
+    let head = Command::new("git").args(["rev-parse", "HEAD"]).output().ok().map(|output| output.stdout);
+    let commit = std::env::var("GIT_COMMIT").ok().or_else(|| String::from_utf8(head?).ok());
+    // Sources without a repository have no commit.
+    let suffix = commit.and_then(|commit| Some(format!(" ({})", commit.get(..7)?))).unwrap_or_default();
+    for program in ["metasrv", "metactl", "datanode"] {
+        let (_, version, _) = run(program, &["--version"], &[]);
+        assert_eq!(version, format!("{program} {}{suffix}\n", env!("CARGO_PKG_VERSION")));
+    }
 }

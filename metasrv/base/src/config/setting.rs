@@ -157,7 +157,7 @@ fn augment(command: Command, is_meant: impl Fn(&Setting) -> bool) -> Command {
         .value_name("FILE")
         .value_parser(clap::value_parser!(PathBuf))
         .help(format!(
-            "Read settings from this TOML file, whose keys are the flag names [env: {CONFIG_VARIABLE}]"
+            "Read settings from this TOML file, whose keys are the flag names\n[env: {CONFIG_VARIABLE}]"
         ));
     PROGRAM.augment(command.arg(file), is_meant)
 }

@@ -5,7 +5,7 @@ use std::time::SystemTime;
 
 use metasrv_settings::address::certified_host;
 use metasrv_settings::value;
-use metasrv_tls::{CertificateUsage, ClientTls, Clients, FaultKind, ServerTls, TlsFiles};
+use metasrv_tls::{CertificateUsage, ClientTls, Clients, FaultKind, ServerTls, TlsError, TlsFiles};
 
 use super::check::ConfigChecker;
 use super::{StoreConfig, TlsConfig};
@@ -44,7 +44,7 @@ pub(super) fn check_replica_tls(
         return None;
     }
     if let Err(error) = ServerTls::new(files.clone(), clients, b"h2") {
-        checker.add_error("tls-certificate", error.to_string());
+        add_tls_error(checker, REPLICA_TLS_SETTINGS, &error);
         return None;
     }
     let is_alone = matches!(store, Some(StoreConfig::Embedded { .. }));
@@ -100,7 +100,7 @@ pub(super) fn check_etcd_tls(
         ),
         (Some(files), true) => {
             if let Err(error) = ClientTls::new(files.clone()) {
-                checker.add_error("etcd-tls-ca", error.to_string());
+                add_tls_error(checker, ETCD_TLS_SETTINGS, &error);
             }
             // Ignore authority faults, because etcd may trust other authorities for clients than the one that
             // signed its own certificate.
@@ -113,6 +113,17 @@ pub(super) fn check_etcd_tls(
         (None, false) => {}
     }
     files
+}
+
+/// Reports an error under the setting that names the unusable file. Any other error concerns the certificate.
+fn add_tls_error(checker: &mut ConfigChecker<'_>, names: [&str; 3], error: &TlsError) {
+    if let TlsError::File { path, why } = error
+        && let Some(name) = names.into_iter().find(|name| checker.text(name).as_deref() == path.to_str())
+    {
+        return checker.add_error(name, why);
+    }
+    let [_, certificate, _] = names;
+    checker.add_error(certificate, error.to_string());
 }
 
 fn check_tls_files(checker: &mut ConfigChecker<'_>, names: [&str; 3]) -> Option<TlsFiles> {
@@ -167,6 +178,21 @@ mod tests {
         ];
         values.extend(more.iter().map(|(name, value)| (*name, (*value).to_owned())));
         load(&Flags { config: None, values: values.into_iter().collect() }, [])
+    }
+
+    #[test]
+    fn an_empty_file_is_reported_under_its_own_setting() {
+        let directory = tempfile::tempdir().unwrap();
+        let empty = tempfile::NamedTempFile::new().unwrap();
+        for name in super::REPLICA_TLS_SETTINGS {
+            let more = [("embedded", "/data"), (name, empty.path().to_str().unwrap())];
+            let error =
+                loaded(directory.path(), "10.0.0.1", "replica", 20, &more).config.unwrap_err().to_string();
+            assert!(
+                error.starts_with(&format!("{name} = ")) && error.contains("the file is empty"),
+                "{error}"
+            );
+        }
     }
 
     /// Checks that a certificate that peers would reject is reported, but does not prevent startup. A wrong
