@@ -75,7 +75,7 @@ struct Serve {
     /// Serve fault injection endpoints on the HTTP port: see docs/fault-matrix.md
     #[arg(long, hide = true)]
     fault_injection: bool,
-    /// Evaluate region load at this interval, and scale all sharding delays to match (for tests)
+    /// Evaluate region load at this interval, and scale all sharding delays to match (for tests and the playground)
     #[arg(long, hide = true, value_name = "DURATION", value_parser = metasrv_settings::value::duration)]
     sharding_round: Option<Duration>,
     /// Start a new installation if etcd has none, or one without regions, even if nodes or replicas belong to
