@@ -116,7 +116,7 @@ async fn a_region_is_explained_and_a_dropped_one_is_closed_by_its_node() {
     let mut operations_of = operations(&cluster).await;
     let explained =
         operations_of.explain_region(ExplainRegionRequest { region_id: 1 }).await.unwrap().into_inner();
-    assert!(explained.verdict.contains("datanode-1 leads it under epoch 1"), "{explained:?}");
+    assert!(explained.verdict.contains("datanode 1 holds the region under epoch 1"), "{explained:?}");
     assert_eq!((explained.node_id, explained.node_health.as_str()), (1, "alive"));
     let outcomes: Vec<(u64, &str)> =
         explained.placement.iter().map(|opinion| (opinion.node_id, opinion.outcome.as_str())).collect();

@@ -69,7 +69,7 @@ fn it_says_why_in_a_sentence() {
         said.starts_with("3 of 6 datanodes went silent together, which suggests a network fault"),
         "{said}"
     );
-    assert!(said.ends_with("at most 1 are silent, or with: metactl failover resume --for 10m"), "{said}");
+    assert!(said.ends_with("The brake releases when at most 1 is silent"), "{said}");
     brake.observe(health(0, 6), at(3_000));
     let BrakeDecision::Paused { why } = brake.verdict(0, at(4_000)) else { panic!("it holds") };
     assert_eq!(why, PauseReason::CalmingDown { health: health(0, 6), until: at(13_000) });
@@ -132,7 +132,7 @@ fn a_stall_of_our_own_stops_failovers_for_a_while() {
     let why = PauseReason::Stalled { late, until: at(7_000) };
     let verdict = BrakeDecision::ReapedOnly { at_most: 511, why: why.clone() };
     assert_eq!(brake.verdict(1, at(6_999)), verdict, "who was reaped is dead, whatever we missed");
-    assert!(why.describe(at(6_000)).to_string().contains("late by 0.5 s"), "{}", why.describe(at(6_000)));
+    assert!(why.describe(at(6_000)).to_string().contains("stalled for 0.5 s"), "{}", why.describe(at(6_000)));
     assert!(proceeds(&brake, 7_000));
     brake.stalled(stall(900, 8_000));
     brake.stalled(stall(100, 9_000));

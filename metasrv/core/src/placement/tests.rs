@@ -66,7 +66,7 @@ fn a_node_whose_restart_is_announced_takes_nothing_until_it_is_over() {
     assert_eq!(lost.exclusion(None), Some(Exclusion::Lost));
     assert_eq!(cordoned.exclusion(None), Some(Exclusion::Cordoned), "that does not end by itself");
     let explained = explain(std::slice::from_ref(&restarting), &Group::new(), None, "");
-    assert_eq!(explained[0].outcome.to_string(), "excluded: its restart is announced");
+    assert_eq!(explained[0].outcome.to_string(), "excluded: it has announced a restart");
     let moves = rebalance(&[restarting, candidate(2, 50), candidate(3, 50)], &Limits::default());
     assert_eq!(moves, [], "loads are not evened out with one that is about to end");
 }
@@ -418,4 +418,22 @@ fn an_unfit_node_is_a_last_resort_unless_its_storage_fails() {
     assert_eq!(eligible(&[Impaired, Unreachable, Probation]), [3]);
     assert_eq!(eligible(&[Impaired, Unreachable]), [2]);
     assert_eq!(eligible(&[Impaired]), [0; 0]);
+}
+
+#[test]
+fn equal_reasons_for_exclusion_are_described_once() {
+    let candidate = |id: u64| Candidate {
+        reach: if id == 9 { Reach::Lost } else { Reach::Heard },
+        scheduling: SchedulingState::Cordoned,
+        ..Candidate::new(NodeId(id), 0)
+    };
+    let candidates: Vec<Candidate> = (1..=9).map(candidate).collect();
+    assert_eq!(
+        describe_exclusions(&candidates, Some(NodeId(1)), ""),
+        "datanode 9 is lost; datanodes 2, 3, 4, 5, 6 and 2 more are cordoned"
+    );
+    assert_eq!(
+        describe_exclusions(&candidates[..1], Some(NodeId(1)), ""),
+        "the cluster has no other datanode"
+    );
 }

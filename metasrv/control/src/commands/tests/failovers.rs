@@ -39,7 +39,7 @@ async fn a_pause_and_maintenance_survive_a_change_of_leader_and_a_pause_ends_by_
 #[tokio::test(start_paused = true)]
 async fn a_pause_beyond_a_day_is_refused_and_an_order_without_a_choice_is_invalid() {
     let world = World::new(1, 0).await;
-    assert_refused(world.set_failover(Some(Order::PauseMs(25 * 3_600_000))).await, "longer than");
+    assert_refused(world.set_failover(Some(Order::PauseMs(25 * 3_600_000))).await, "may last at most 24h");
     let none = world.set_failover(None).await;
     assert!(matches!(none, Err(ControlError::Invalid { field: "order", .. })), "{none:?}");
     assert!(world.event_kinds().await.is_empty());

@@ -174,7 +174,10 @@ fn without_a_node_or_an_epoch_it_stays() {
     let gone = [lost(1, &regions)];
     assert_eq!(
         world.plan(&gone, 9_000),
-        [format!("2: 1 -> 3 under 5: {RAN_OUT}"), "1 on 1: there is no epoch above its own".to_owned()],
+        [
+            format!("2: 1 -> 3 under 5: {RAN_OUT}"),
+            "1 on 1: its epoch cannot be raised any further".to_owned()
+        ],
     );
     for candidate in &mut world.candidates {
         candidate.scheduling = SchedulingState::Cordoned;
