@@ -69,7 +69,12 @@ impl Suspicion {
                 continue;
             }
             let Leader { addr, term } = &self.leader;
-            info!(leader = addr, term, after = ?patience.deadline, "metasrv leader is not responding; probing the other replicas");
+            info!(
+                leader = addr,
+                term,
+                after = ?patience.deadline,
+                "metasrv leader is not responding; probing the other replicas"
+            );
             self.client.count_suspicion();
             tokio::select! {
                 biased;
@@ -80,7 +85,12 @@ impl Suspicion {
                     return ClientError::LeaderChanged { addr: higher.addr, term: higher.term };
                 }
                 () = sleep_until(sent + patience.limit) => {
-                    debug!(leader = addr, term, limit = ?patience.limit, "disconnecting from an unresponsive metasrv leader");
+                    debug!(
+                        leader = addr,
+                        term,
+                        limit = ?patience.limit,
+                        "disconnecting from an unresponsive metasrv leader"
+                    );
                     let why = format!("the leader has not responded for {:.1?}", sent.elapsed());
                     let error = ClientError::Transport { addr: addr.clone(), why };
                     self.client.handle_stream_error(&error, &self.leader, &self.connection);

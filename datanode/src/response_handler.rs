@@ -90,7 +90,11 @@ impl HandlerGroupExecutor {
                 Ok(HandleControl::Continue) => {}
                 Ok(HandleControl::Done) => break,
                 Err(error) => {
-                    tracing::warn!(%error, sequence = response.sequence, "could not handle a heartbeat response");
+                    tracing::warn!(
+                        %error,
+                        sequence = response.sequence,
+                        "could not handle a heartbeat response"
+                    );
                     break;
                 }
             }

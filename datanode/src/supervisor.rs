@@ -224,7 +224,9 @@ async fn wait_for_worker(worker: &mut Child, stop: &mut StopSignals) -> Result<(
         tokio::select! {
             biased;
             ended = worker.wait() => {
-                let status = ended.map_err(|error| Error::new(error.kind(), format!("cannot wait for the worker: {error}")))?;
+                let status = ended.map_err(|error| {
+                    Error::new(error.kind(), format!("cannot wait for the worker: {error}"))
+                })?;
                 return Ok((status, stopped));
             }
             signal = stop.recv() => {
@@ -248,7 +250,11 @@ async fn certify_exit(client: MetaClient, certificate: CertifyEndRequest) {
             "certified the worker's exit to metasrv"
         ),
         Err(error) => {
-            tracing::warn!(node_epoch, %error, "could not certify the worker's exit; its regions fail over when their leases expire")
+            tracing::warn!(
+                node_epoch,
+                %error,
+                "could not certify the worker's exit; its regions fail over when their leases expire"
+            )
         }
     }
 }

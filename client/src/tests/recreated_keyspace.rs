@@ -37,7 +37,7 @@ async fn every_kind_of_call_fails_at_once_without_a_keyspace_and_finds_the_next_
             tokio::join!(put(&regions, &router, 1), put_all(), next(&regions, &mut scan));
         assert!(began.elapsed() <= Duration::from_millis(250), "{:?}", began.elapsed());
         for error in [one.unwrap_err(), many.remove(0).result.unwrap_err(), read.unwrap_err()] {
-            let is_clear = error.to_string().contains("there is no keyspace orders");
+            let is_clear = error.to_string().contains("keyspace orders does not exist");
             assert!(is_clear && matches!(error, CallError::TimedOut { .. }), "{error:?}");
         }
         assert_eq!(router.locate(&key(1)), None);

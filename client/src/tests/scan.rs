@@ -65,7 +65,7 @@ async fn a_scan_goes_on_where_it_was() {
     let nothing = async |_, range: KeyRange| Ok(Served { found: (), end: range.start });
     let ended = scan.next(LIMIT, nothing).await;
     assert!(
-        matches!(&ended, Err(CallError::TimedOut { why, .. }) if why.contains("returned no part of the remaining key range")),
+        matches!(&ended, Err(CallError::TimedOut { why, .. }) if why.contains("returned no part of")),
         "{ended:?}"
     );
     let rest = scan.rest().unwrap().clone();

@@ -181,8 +181,8 @@ impl Bucket {
         request: impl Future<Output = Result<T>>,
     ) -> Result<T> {
         let (began, transfer) = (Instant::now(), Duration::from_secs(bytes / SLOWEST_BYTES_PER_SECOND));
-        let silence = "the S3 server does not respond. Check --storage-endpoint and the network, and that the server \
-             is running";
+        let silence = "the S3 server does not respond. Check --storage-endpoint and the network, and \
+             that the server is running";
         let limited = async {
             let mut request = pin!(request);
             if let Ok(result) = timeout(SLOW + transfer, &mut request).await {

@@ -144,7 +144,7 @@ impl Keyspace {
         Ok(Keyspace { metasrv, router, dialer: Dialer::default().secured(tls), timeout: target.timeout })
     }
 
-    /// Connects to the route's datanode, and makes one call. A failure to connect is returned as a refusal, so
+    /// Connects to the route's datanode and makes one call. A failure to connect is returned as a refusal, so
     /// that the router retries: nothing was sent.
     async fn call<T, F>(
         &self,
@@ -194,7 +194,7 @@ impl Keyspace {
         }
     }
 
-    /// Describes a request that failed on `route`. If the region was unavailable, adds the cause and the cure.
+    /// Describes a request that failed on `route`. Adds the cause and the cure if the region is down.
     async fn failure(&self, route: Option<Route>, error: &CallError) -> CommandFailure {
         let is_unavailable = match error {
             CallError::Failed(status) => {
@@ -368,8 +368,8 @@ fn selected_keys(options: &ScanOptions) -> Result<KeyRange, CommandFailure> {
     Ok(KeyRange { start: start.max(prefix), end, ..KeyRange::default() })
 }
 
-/// Formats one line of `datanode scan`. The value is hexadecimal if it would disturb the terminal, or could be
-/// mistaken for hexadecimal.
+/// Formats one line of `datanode scan`. The value is hexadecimal if it would disturb the terminal, or
+/// could be mistaken for hexadecimal.
 fn format_pair(key: &[u8], value: &[u8]) -> String {
     let reorders_text = |character| matches!(character, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
     let value = match std::str::from_utf8(value) {

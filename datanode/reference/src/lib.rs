@@ -331,7 +331,7 @@ async fn run(settings: Settings, incarnation: Option<Incarnation>) -> Result<(),
             ended = task.ended() => break match ended {
                 TaskEnd::Stopped => Ok(()),
                 TaskEnd::Superseded(why) => {
-                    let why = format!("this process was superseded by a newer process with the same --node-id: {why}");
+                    let why = format!("superseded by a newer process with the same --node-id: {why}");
                     Err(CommandFailure { code: EXIT_SUPERSEDED, why })
                 }
                 TaskEnd::Failed(why) => Err(why.into()),

@@ -248,7 +248,12 @@ impl RegionStore {
             && previous != epoch
             && let Err(error) = self.segments.open_writable(previous, counted)
         {
-            tracing::warn!(region = %self.region, epoch = %previous, %error, "could not delete an unfinished copy");
+            tracing::warn!(
+                region = %self.region,
+                epoch = %previous,
+                %error,
+                "could not delete an unfinished copy"
+            );
         }
         self.apply_batch(log, batch);
         self.marker.record_epoch(epoch).map_err(storage_error)?;

@@ -103,7 +103,7 @@ impl StorageDirectory {
              files, or restart the datanode to use the new storage",
             self.path.display(),
             self.id,
-            found.map_or_else(|| "none".to_owned(), |id| format!("storage {id}"))
+            found.map_or_else(|| "no storage".to_owned(), |id| format!("storage {id}"))
         );
         Err(Error::new(ErrorKind::NotFound, why))
     }
@@ -239,7 +239,7 @@ mod tests {
         running.verify_identity().unwrap();
         std::fs::rename(place.path().join("a/storage"), place.path().join("kept")).unwrap();
         let gone = running.verify_identity().unwrap_err().to_string();
-        assert!(gone.contains("is none now") && gone.contains(&first.id), "{gone}");
+        assert!(gone.contains("now holds no storage") && gone.contains(&first.id), "{gone}");
         std::fs::write(place.path().join("a/storage"), "\n").unwrap();
         let damaged = open("a").unwrap_err().to_string();
         assert!(damaged.contains("a/storage") && damaged.contains("last-storage"), "{damaged}");

@@ -30,8 +30,8 @@ const INSTANT_WRITE_DELAY: Duration = Duration::from_millis(20);
 /// Holds an open under epoch 2, completes one under epoch 3, and releases the first. The owner of epoch 3
 /// must stay the only writer.
 pub(super) async fn overtaken_open<C: Connection>(trial: &mut CaseContext<C>) -> Result<(), CaseFailure> {
-    const ADVICE: &str = "Make every step of an open conditional on its epoch, including the steps after raising the epoch. \
-         If the engine lets the last opener win, pass it the writer that the open replaces.";
+    const ADVICE: &str = "Make every step of an open conditional on its epoch, including the steps \
+         after the raise. If the engine lets the last opener win, pass it the writer that the open replaces.";
     for point in [Point::BeforeRaise, Point::AfterRaise] {
         let situation =
             format!("after an open under epoch 2 was held at Point::{point:?} while epoch 3 was opened");
@@ -159,7 +159,7 @@ impl Load {
             found = side.open(2) => found,
             () = starved => Err(CaseFailure {
                 expected: "process B opens the region under epoch 2".to_owned(),
-                happened: format!("the open waited for more than {bound:?} while {STARVING_WRITES} later writes were \
+                happened: format!("the open waited over {bound:?} while {STARVING_WRITES} later writes were \
                      acknowledged"),
                 advice: None,
             }),

@@ -114,5 +114,5 @@ async fn a_storage_that_hangs_fails_the_case_in_which_it_does() {
     };
     let violation = test(connect).await.unwrap_err();
     assert_eq!(violation.case, Case::HeldWriter, "{violation}");
-    assert!(violation.happened.contains("no answer within 30s"), "{violation}");
+    assert!(violation.happened.contains("did not return within 30s"), "{violation}");
 }

@@ -54,7 +54,11 @@ impl UdpRenewer {
                 Ok(socket) => self.renew(socket).await,
                 Err(error) => Err(error),
             };
-            tracing::debug!(leader, error = ?ended.err(), "no response to UDP renewals; renewing leases on the heartbeat stream only");
+            tracing::debug!(
+                leader,
+                error = ?ended.err(),
+                "no response to UDP renewals; renewing leases on the heartbeat stream only"
+            );
             sleep(self.interval * RETRY_INTERVALS).await;
         }
     }

@@ -388,10 +388,18 @@ impl InstructionExecutor {
                     this.keeper.apply_event(RegionServerEvent::Deregistered(region));
                     return Ok(0);
                 }
-                tracing::info!(%region, epoch = %open.epoch(), "closing a region that is no longer routed to this datanode");
+                tracing::info!(
+                    %region,
+                    epoch = %open.epoch(),
+                    "closing a region that is no longer routed to this datanode"
+                );
                 let closed = this.close(region).await;
                 if let Err(error) = &closed {
-                    tracing::warn!(%region, %error, "could not close a region; metasrv will request it again");
+                    tracing::warn!(
+                        %region,
+                        %error,
+                        "could not close a region; metasrv will request it again"
+                    );
                 }
                 closed.map(|()| 0)
             };

@@ -434,7 +434,13 @@ impl RegionAliveKeeper {
         let mut regions = self.regions.write().unwrap_or_else(PoisonError::into_inner);
         match regions.get(region) {
             Some(open) if epoch > open.epoch() => {
-                tracing::info!(%region, from = %open.epoch(), %epoch, ?kind, "region advanced to a higher epoch");
+                tracing::info!(
+                    %region,
+                    from = %open.epoch(),
+                    %epoch,
+                    ?kind,
+                    "region advanced to a higher epoch"
+                );
                 if took_over {
                     open.note_take_over(epoch);
                 }

@@ -93,7 +93,7 @@ impl Forwarder {
                     biased;
                     reply = reply => classify(reply),
                     () = owner_changed(router, key, node_id) => {
-                        Err(Error::Unknown(format!("datanode {node_id} lost ownership of the key before it replied")).into())
+                        Err(Error::Unknown(format!("datanode {node_id} lost the key before it replied")).into())
                     }
                 }
             }

@@ -129,7 +129,11 @@ impl<S: Shard> Shared<S> {
         let (change, output) = catch_panic("the write", async { work(turn).await }).await?;
         if let Some((log, change)) = log.filter(|_| is_tailed).zip(change.as_ref()) {
             let encoded = S::CODEC.encode(change).inspect_err(|error| {
-                tracing::warn!(region = %region.claim.region, %error, "could not log a change, so followers will reload the region");
+                tracing::warn!(
+                    region = %region.claim.region,
+                    %error,
+                    "could not log a change, so followers will reload the region"
+                );
             });
             log.append(&mut tx, encoded.ok());
         }

@@ -83,8 +83,8 @@ impl Connection {
         })
     }
 
-    /// Explains why `region` accepts no requests, and offers one command. Returns `None` if metasrv reports no
-    /// cause, or does not respond. With TLS, only an operator's certificate may query the cause.
+    /// Explains why `region` accepts no requests, and offers one command. Returns `None` if metasrv reports
+    /// no cause, or does not respond. With TLS, only an operator's certificate may query the cause.
     pub async fn explain_region(&self, region: u64) -> Option<String> {
         let operations = self.client.operations();
         let explained = tokio::time::timeout(DETAIL_TIMEOUT, operations.explain_region(region)).await;

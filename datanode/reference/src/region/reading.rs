@@ -73,7 +73,12 @@ impl RegionStore {
             };
             match read {
                 Err(error) if is_data_loss(&error) => {
-                    tracing::warn!(region = %self.region, epoch = %newest, %error, "part of a region's data is lost");
+                    tracing::warn!(
+                        region = %self.region,
+                        epoch = %newest,
+                        %error,
+                        "part of a region's data is lost"
+                    );
                 }
                 read => return read.map_err(storage_error),
             }

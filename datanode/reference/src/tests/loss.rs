@@ -137,7 +137,7 @@ async fn a_storage_that_was_exchanged_is_not_used() {
     fs::remove_dir_all(&shared).unwrap();
     fs::create_dir(&shared).unwrap();
     let other = running.open(RegionId(8), OpenOptions::leader(Epoch(1))).await.unwrap_err();
-    assert!(other.message.contains("is none now"), "{other}");
+    assert!(other.message.contains("now holds no storage"), "{other}");
     assert_eq!(fs::read_dir(&shared).unwrap().count(), 0, "nothing was made there");
     assert_ne!(regions().storage(), running.storage());
 }

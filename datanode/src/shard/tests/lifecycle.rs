@@ -76,7 +76,7 @@ async fn start_fails_with_its_cause() {
     let options = NodeOptions { commit_timeout: Duration::MAX, ..NodeOptions::default() };
     assert!(start(1, options).await.contains("commit_timeout"));
     metasrv.disconnect(2);
-    assert!(start(2, NodeOptions::default()).await.contains("did not accept node 2 within 30s"));
+    assert!(start(2, NodeOptions::default()).await.contains("did not accept datanode 2 within 30s"));
     store.link().is_down = true;
     assert!(start(3, NodeOptions::default()).await.contains("the link is down"));
 }
