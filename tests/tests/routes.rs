@@ -389,7 +389,7 @@ async fn a_router_finds_a_keyspace_that_was_created_again() {
     })
     .await;
     let error = within(LONG / 3, "the call fails early", put(&router, b"tom")).await.unwrap_err();
-    assert!(error.to_string().contains("there is no keyspace orders"), "{error}");
+    assert!(error.to_string().contains("keyspace orders does not exist"), "{error}");
     succeeds(&cluster, "keyspace create orders --hash --regions 2 --wait").await;
     succeeds(&cluster, "keyspace split orders --at 0x4000000000000000 --wait").await;
     for key in 0..20 {
