@@ -159,11 +159,11 @@ async fn pinned_regions_stay_until_they_are_unpinned() {
     let cluster = with_short_rounds(2).start().await;
     cluster.connected(&[1, 2]).await;
     let created = on(&cluster, "region create --count 5 --on 1 --wait").await;
-    assert!(created.code == 0 && created.said.contains("--on pins to datanode 1"), "{created:?}");
+    assert!(created.code == 0 && created.said.contains("--on pins the regions to datanode 1"), "{created:?}");
     let sixth = &json(&cluster, "region create --count 1 --wait").await[0];
     assert!(sixth["region_id"] == 6 && sixth["node_id"] == 2 && sixth["pinned"] == false, "{sixth}");
     let moved = on(&cluster, "region migrate 6 --to 1 --wait").await;
-    assert!(moved.code == 0 && moved.said.contains("--to pins to datanode 1"), "{moved:?}");
+    assert!(moved.code == 0 && moved.said.contains("--to pins the region to datanode 1"), "{moved:?}");
     let pinned = async || {
         let regions = on(&cluster, "region list -o json").await.rows();
         regions.iter().filter(|region| region["pinned"] == true).count()

@@ -174,7 +174,7 @@ async fn an_operator_creates_a_keyspace_by_one_line() {
         (&format!("keyspace create others --range --at {}", "k".repeat(257)), 2),
         ("keyspace create others --hash --zones a,,b", 2),
         ("keyspace create others --hash --zones nowhere", 5),
-        ("keyspace split orders --at short", 2),
+        ("keyspace split orders --at 0x1234", 2),
         ("keyspace merge orders --at 0x0000000000000001", 4),
         ("keyspace locate others user-17", 4),
         ("keyspace show others", 4),

@@ -57,7 +57,7 @@ async fn lists_have_the_names_that_are_documented() {
     let created = on(&cluster, "region create --count 5 --wait --reason growth -o json").await.rows();
     assert_eq!(created.len(), 5);
     let names = sorted(
-        "region_id cluster_id node_id node_addr epoch writable state created_at reason group storage failure revision as_of_ms_ago writer pinned wanted_followers followers",
+        "region_id cluster_id node_id node_addr epoch writable state created_at reason group storage failure revision as_of_ms_ago writer pinned wanted_followers followers keyspace start end reads_per_second writes_per_second",
     );
     for region in &created {
         assert_eq!(fields(region), names);
@@ -88,7 +88,7 @@ async fn lists_have_the_names_that_are_documented() {
 
     let nodes = on(&cluster, "node list -o json").await.rows();
     let names = sorted(
-        "node_id cluster_id role addr node_epoch incarnation_nonce connected last_activity regions regions_writable persisted_stats persisted_term version hostname zone host weight health duty restarting_ms storage revision as_of_ms_ago rcus_per_second wcus_per_second approximate_bytes max_regions fitness storage_check stuck_regions problem followers followers_warm follower_lag_ms takes_followers",
+        "node_id cluster_id role addr node_epoch incarnation_nonce connected last_activity regions regions_writable persisted_stats persisted_term version hostname zone host weight health duty restarting_ms storage revision as_of_ms_ago rcus_per_second wcus_per_second approximate_bytes max_regions fitness storage_check stuck_regions problem followers followers_warm follower_lag_ms takes_followers commit port_probe",
     );
     assert_eq!(nodes.len(), 2, "metactl asks, and does not register: {nodes:?}");
     for node in &nodes {
@@ -98,7 +98,7 @@ async fn lists_have_the_names_that_are_documented() {
         assert_hex(&node["incarnation_nonce"]);
     }
     let members = on(&cluster, "member list -o json").await.rows();
-    assert_eq!(fields(&members[0]), sorted("name addr role term version started_at"));
+    assert_eq!(fields(&members[0]), sorted("name addr role term version started_at commit age_ms"));
     assert_eq!(
         (&members[0]["name"], &members[0]["role"]),
         (&"metasrv-0".into(), &"leader".into()),
@@ -116,7 +116,7 @@ async fn lists_have_the_names_that_are_documented() {
     let screen = on(&cluster, "status").await;
     assert!(screen.data.contains("7, 7 writable") && screen.data.contains("metasrv-0"), "{screen:?}");
 
-    on(&cluster, "region create --count 1 --on 99").await.fails(4, &["datanode-99"]);
+    on(&cluster, "region create --count 1 --on 99").await.fails(4, &["there is no datanode 99"]);
     on(&cluster, "region list --node 99").await.fails(4, &["datanode 99", "metactl node list"]);
     // There is nobody to hand over to.
     on(&cluster, "leader transfer").await.fails(1, &["no other replica"]);
@@ -269,7 +269,7 @@ async fn a_wait_ends_at_its_deadline_or_with_ctrl_c() {
     let waited = on(&cluster, "region create --count 2 --wait --timeout 2s -o json").await;
     assert_eq!(waited.code, 6, "{waited:?}");
     assert_eq!(waited.document().as_array().map(Vec::len), Some(2), "{waited:?}");
-    for part in ["waiting: 0 of 2 are writable", "within 2s", "go on opening", "metactl region list"] {
+    for part in ["waiting: 0 of 2 regions writable", "within 2s", "still opening", "metactl region list"] {
         assert!(waited.said.contains(part), "{part:?} is not said: {waited:?}");
     }
     eventually(LONG, "regions that do not open have no writer", async || {
@@ -295,7 +295,7 @@ async fn a_wait_ends_at_its_deadline_or_with_ctrl_c() {
     let log = waiting.log();
     assert_eq!(status.code(), Some(1), "{log}");
     assert_eq!(log.lines().filter(|line| line.starts_with("{\"region_id\":")).count(), 3, "{log}");
-    assert!(log.contains("interrupted: 0 of 3 are writable") && log.contains("go on opening"), "{log}");
+    assert!(log.contains("interrupted: 0 of 3 regions writable") && log.contains("still opening"), "{log}");
 }
 
 /// Goal: a Job whose network comes late succeeds, and a replica behind a load balancer is listed once. Method: the replica starts after the

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use hyper::{HeaderMap, Request};
+use metasrv_proto::ACTOR_UTF8_KEY;
 use metasrv_tls::incoming::Peer;
 use tokio::task::futures::TaskLocalFuture;
 use tonic::metadata::{MetadataMap, MetadataValue};
@@ -15,10 +16,6 @@ use tower_layer::Layer;
 
 /// The actor name for decisions that metasrv makes by itself.
 pub const METASRV: &str = "metasrv";
-
-/// The gRPC metadata key for a name that is not ASCII, in UTF-8. Older replicas read only
-/// [`metasrv_proto::ACTOR_KEY`], so callers send both keys.
-const ACTOR_UTF8_KEY: &str = "metasrv-actor-bin";
 
 /// Length at which an actor's name is truncated, in characters.
 const MAX_NAME_CHARS: usize = 64;

@@ -10,10 +10,11 @@ use std::time::Duration;
 use metasrv_base::format::{format_count, unknown_zones_warning};
 use metasrv_client::ClientError;
 use metasrv_proto::admin::{
-    AutoSharding, ConfigureKeyspaceRequest, CreateKeyspaceRequest, Keyspace, KeyspaceSettings, Member,
-    MergeRequest, Region, Route, SplitRequest, Zones,
+    AutoSharding, ConfigureKeyspaceRequest, CreateKeyspaceRequest, HotRegion, Keyspace, KeyspaceSettings,
+    ListHotRegionsRequest, Member, MergeRequest, Region, Route, SplitRequest, Zones,
 };
-use metasrv_proto::key_text::format_bound;
+use metasrv_proto::key_text::{format_bound, format_key};
+use metasrv_report::hot_keys::hottest_key;
 use metasrv_report::keyspace::{AdviceRow, KeyspaceRow, RangeRow};
 use metasrv_report::text::{cell, yes_or_no};
 use metasrv_settings::shell::quote;
@@ -35,6 +36,9 @@ use keys::BoundArg;
 
 /// Time limit for a query whose result is optional: loads, writers and the replicas' versions.
 const OPTIONAL_QUERY_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Time limit for the query of hot keys. The leader itself waits up to a second for the datanodes.
+const HOT_KEY_QUERY_TIMEOUT: Duration = Duration::from_millis(1_500);
 
 /// The result of a split or merge.
 #[derive(Serialize)]
@@ -116,12 +120,20 @@ async fn list(session: &Session) -> Result<String, Failure> {
 async fn show(session: &Session, name: &str) -> Result<String, Failure> {
     let response = session.keyspaces().show(name).await?;
     crate::route::note_age(response.age_ms);
-    let regions = optional_regions(session, None).await;
-    let rows: Vec<RangeRow> =
-        response.routes.into_iter().map(|route| RangeRow::with_load(route, &regions)).collect();
+    let (regions, hot) = tokio::join!(optional_regions(session, None), optional_hot_regions(session, name));
+    let row = |route: Route| {
+        let hot =
+            hot.iter().find(|hot| hot.region.as_ref().is_some_and(|it| it.region_id == route.region_id));
+        let key = hot.and_then(|hot| hot.hot_key.as_ref()).filter(|sampled| !sampled.truncated);
+        let mut row = RangeRow::with_load(route, &regions);
+        row.hot_key = key.map(|sampled| format_key(&sampled.key));
+        row
+    };
+    let rows: Vec<RangeRow> = response.routes.into_iter().map(row).collect();
     let page = render_list(&rows, session.format)?;
     let down = rows.iter().filter(|row| row.writer.is_down()).count();
-    let notes: Vec<String> = describe_down(down, rows.len(), "region").into_iter().collect();
+    let hottest = hottest_key(&hot).map(|key| key.describe());
+    let notes: Vec<String> = hottest.into_iter().chain(describe_down(down, rows.len(), "region")).collect();
     if notes.is_empty() || matches!(session.format, Format::Json | Format::Jsonl) {
         return Ok(page);
     }
@@ -133,6 +145,13 @@ async fn show(session: &Session, name: &str) -> Result<String, Failure> {
 async fn optional_regions(session: &Session, node: Option<u64>) -> Vec<Region> {
     let listed = timeout(OPTIONAL_QUERY_TIMEOUT, session.admin().list_regions(node)).await;
     listed.ok().and_then(Result::ok).map(|list| list.regions).unwrap_or_default()
+}
+
+/// Returns the busiest regions of a keyspace with their hottest keys, or nothing if the leader does not list them.
+async fn optional_hot_regions(session: &Session, name: &str) -> Vec<HotRegion> {
+    let overview = session.client.overview().with_deadline(HOT_KEY_QUERY_TIMEOUT.min(session.time_left()));
+    let request = ListHotRegionsRequest { keyspace: name.to_owned(), ..ListHotRegionsRequest::default() };
+    overview.hot_regions(request).await.ok().flatten().unwrap_or_default()
 }
 
 /// Describes how many of `all` regions or keys have no writer. Returns `None` if `down` is 0.

@@ -17,6 +17,7 @@ mod console;
 mod diagnosis;
 mod doctor;
 mod dry_run;
+mod etcd;
 mod events;
 mod exit;
 mod exposition;
@@ -79,7 +80,7 @@ pub fn main() -> ExitCode {
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => {
-            output::print_stderr(&failure.to_string());
+            failure.print();
             failure.exit.into()
         }
     }
@@ -106,6 +107,7 @@ async fn run(ParsedCli { mut cli, dry_run, may_use_playground }: ParsedCli) -> R
     let done = match cli.command {
         command if dry_run => dry_run::run(command, &cli.global).await,
         Command::Snapshot { command } => return snapshot::run(command, &cli.global).await,
+        Command::Etcd { command } => return etcd::run(command, cli.global.output).await,
         Command::Fsck(store) if store.are_given() => {
             return fsck::check_stored(&store, cli.global.output).await;
         }
@@ -192,6 +194,7 @@ async fn run_with_session(command: Command, global: &GlobalArgs) -> Result<(), F
         Command::Completions { shell } => output::print(&completions::script(shell)),
         Command::Cert { command: CertCommand::Dev(dev) } => cert::create_dev_certificates(&dev),
         Command::Snapshot { command } => snapshot::run(command, global).await,
+        Command::Etcd { command } => etcd::run(command, global.output).await,
     }
 }
 

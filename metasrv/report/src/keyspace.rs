@@ -121,7 +121,8 @@ pub struct RangeRow {
     /// Whether the region can be written.
     #[serde(flatten)]
     pub writer: WriterState,
-    /// The region's most requested key. Null unless the region is among the busiest and one key stands out.
+    /// The region's most requested key. Null unless the region is among the busiest, and one key stands out
+    /// that is short enough to be sampled whole.
     pub hot_key: Option<String>,
 }
 

@@ -14,20 +14,20 @@ const GROUP_EXAMPLES: usize = 3;
 const HELP_GROUPS: [(&str, &str); 4] = [
     ("Inspect", "status top console member route events history why plan"),
     ("Change", "node region keyspace leader balance rebalance procedure fencing"),
-    ("In an incident", "doctor failover maintenance logs log-level debug fsck snapshot"),
+    ("In an incident", "doctor failover maintenance logs log-level debug fsck snapshot etcd"),
     ("For scripts", "wait cert completions"),
 ];
 
 const TOP_FOOTER: &str = "\
 Exit codes:
-  0   Done
-  1   Failed, interrupted, or outcome unknown
-  2   Wrong usage
-  3   No replica is reachable
-  4   Not found
-  5   Refused by a safety check
-  6   Timed out
-  10  Unhealthy, or `doctor` or `fsck` found a fault
+   0 done
+   1 failed, interrupted, or outcome unknown
+   2 wrong usage
+   3 no replica is reachable
+   4 not found
+   5 refused by a safety check
+   6 timed out
+  10 unhealthy, or `doctor` or `fsck` found a fault
 
 Examples:
   metactl status
@@ -117,6 +117,7 @@ snapshot save now.snapshot --config metasrv.toml
 snapshot show now.snapshot
 snapshot restore now.snapshot --config metasrv.toml
 snapshot confirm --dry-run
+etcd reclaim-space --etcd-endpoints http://127.0.0.1:2379
 debug bundle --directory incident
 logs --since 10m
 logs m2 --follow

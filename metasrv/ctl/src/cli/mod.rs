@@ -5,6 +5,7 @@
 
 mod cert;
 mod commands;
+mod etcd;
 mod global;
 mod help;
 mod incident;
@@ -25,6 +26,7 @@ pub use commands::{
     PlanCommand, ProcedureCommand, ReasonArg, RebalanceArgs, RegionCommand, RegionFilter, RestartArgs,
     RouteCommand, SetRegionsArgs, Switch, UnpinArgs, WaitCondition, WatchArg,
 };
+pub use etcd::EtcdCommand;
 pub use global::{GlobalArgs, TlsFlags};
 pub use incident::{DebugCommand, EventsArgs, HistoryCommand, LogLevelArgs, LogsArgs, TopArgs, WhyCommand};
 pub use keyspace::{
@@ -167,6 +169,12 @@ pub enum Command {
         /// The `snapshot` subcommand to run.
         #[command(subcommand)]
         command: SnapshotCommand,
+    },
+    /// Free space in etcd
+    Etcd {
+        /// The `etcd` subcommand to run.
+        #[command(subcommand)]
+        command: EtcdCommand,
     },
     /// Collect diagnostics for later analysis
     Debug {

@@ -40,6 +40,7 @@ pub fn parse(words: Vec<OsString>) -> Result<ParsedCli, clap::Error> {
     let cli = Cli::from_arg_matches(&matches)?;
     let uses_replicas = match &cli.command {
         Command::Snapshot { command } => matches!(command, SnapshotCommand::Confirm { .. }),
+        Command::Etcd { .. } => false,
         Command::Fsck(store) => !store.are_given(),
         _ => true,
     };

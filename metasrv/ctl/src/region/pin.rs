@@ -63,11 +63,6 @@ pub async fn unpin(session: &Session, unpin: UnpinArgs) -> Result<(), Failure> {
     print_list(&rows, session.format)
 }
 
-/// Prints a note that `flag` pins regions to a datanode, for a caller that has no region ids.
-pub fn print_pin_note(session: &Session, flag: &str, node: u64) {
-    print_pin_note_for(session, flag, node, &[]);
-}
-
 /// Prints a note that `flag` has pinned `regions` to a datanode. JSON output gets no note.
 pub fn print_pin_note_for(session: &Session, flag: &str, node: u64, regions: &[u64]) {
     /// Number of ids that fit into a command on one line.
