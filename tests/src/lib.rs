@@ -20,6 +20,7 @@ pub mod lossy;
 pub mod machine;
 pub mod manifests;
 pub mod metactl;
+pub mod nginx;
 pub mod node;
 pub mod object;
 pub mod observe;
