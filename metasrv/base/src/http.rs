@@ -12,7 +12,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use axum::extract::{Path, Query, Request, State};
-use axum::http::{StatusCode, header};
+use axum::http::{StatusCode, Uri, header};
 use axum::middleware::{Next, from_fn};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
@@ -208,7 +208,10 @@ async fn inject_fault(
     query: Query<HashMap<String, String>>,
 ) -> Response {
     let Some(Ok(millis)) = query.get("ms").map(|millis| millis.parse::<u64>()) else {
-        return text_response(StatusCode::BAD_REQUEST, "ms: for how long, in milliseconds\n".to_owned());
+        return text_response(
+            StatusCode::BAD_REQUEST,
+            "the parameter ms is required: the duration of the fault in milliseconds\n".to_owned(),
+        );
     };
     match faults.inject(&fault, Duration::from_millis(millis), SystemClock.now()) {
         Ok(()) => text_response(StatusCode::OK, "ok\n".to_owned()),
@@ -221,8 +224,8 @@ async fn inject_fault(
 async fn serve_tls_connection(tls: &ServerTls, clients: Clients, stream: TcpStream, router: Router) {
     let (stream, identity) = match tokio::time::timeout(HEADER_TIMEOUT, tls.accept(stream)).await {
         Ok(Ok(shaken)) => shaken,
-        Ok(Err(error)) => return tracing::debug!(%error, "an HTTP connection: no handshake"),
-        Err(_) => return tracing::debug!("an HTTP connection: no handshake in time"),
+        Ok(Err(error)) => return tracing::debug!(%error, "TLS handshake failed on the HTTP port"),
+        Err(_) => return tracing::debug!("TLS handshake timed out on the HTTP port"),
     };
     let is_known = clients == Clients::None || identity.is_some();
     serve_connection(stream, identity, if is_known { router } else { router.layer(from_fn(only_probes)) })
@@ -234,7 +237,7 @@ async fn only_probes(request: Request, next: Next) -> Response {
         "/livez" | "/readyz" => next.run(request).await,
         _ => text_response(
             StatusCode::FORBIDDEN,
-            "a client certificate is needed here; for the console without one, type: metactl console\n"
+            "this port requires a client certificate. To open the console without a certificate in the browser, run `metactl console`\n"
                 .to_owned(),
         ),
     }
@@ -257,12 +260,12 @@ async fn serve_connection<IO: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
         .serve_connection(TokioIo::new(stream), TowerToHyperService::new(router));
     let ended = tokio::select! {
         ended = tokio::time::timeout(CONNECTION_LIFETIME, connection) => ended,
-        () = shared.wait_for_timeout() => return tracing::debug!("an HTTP connection was ended: nobody reads it"),
+        () = shared.wait_for_timeout() => return tracing::debug!("closed an HTTP connection whose client stopped reading"),
     };
     match ended {
         Ok(Ok(())) => {}
-        Ok(Err(error)) => tracing::debug!(%error, "an HTTP connection failed"),
-        Err(_) => tracing::debug!("an HTTP connection was ended: it was open for too long"),
+        Ok(Err(error)) => tracing::debug!(%error, "HTTP connection failed"),
+        Err(_) => tracing::debug!("closed an HTTP connection that reached its maximum lifetime"),
     }
 }
 
@@ -300,20 +303,20 @@ async fn render_metrics(State(shared): State<Arc<HttpState>>) -> Response {
     match shared.metrics.render() {
         Ok(body) => ([(header::CONTENT_TYPE, prometheus::TEXT_FORMAT)], body).into_response(),
         Err(error) => {
-            tracing::error!(%error, "the metrics cannot be rendered");
-            text_response(
-                StatusCode::INTERNAL_SERVER_ERROR,
-                format!("the metrics cannot be rendered: {error}\n"),
-            )
+            tracing::error!(%error, "failed to render metrics");
+            text_response(StatusCode::INTERNAL_SERVER_ERROR, format!("failed to render metrics: {error}\n"))
         }
     }
 }
 
-async fn not_found() -> Response {
-    text_response(
-        StatusCode::NOT_FOUND,
-        "there are /livez, /readyz, /readyz?verbose and /metrics\n".to_owned(),
-    )
+async fn not_found(uri: Uri) -> Response {
+    let message = format!(
+        "{} was not found. This port serves /livez, /readyz, /readyz?verbose and /metrics, and the console at / \
+         unless it is off.\nA proxy that serves the console under a path must remove that path. In nginx, end both \
+         `location` and `proxy_pass` with a slash.\n",
+        uri.path()
+    );
+    text_response(StatusCode::NOT_FOUND, message)
 }
 
 fn text_response(code: StatusCode, body: String) -> Response {

@@ -16,7 +16,9 @@ pub async fn serve(session: &Session) -> Result<(), Failure> {
     let started = console::bind_loopback(replicas, user_at_host(), None).await;
     let (link, serving) = started.map_err(|why| Failure::new(Exit::Failed, why))?;
     print(&render_value(&serde_json::json!({ "url": link }), |_, _| format!("{link}\n"), session.format)?)?;
-    print_stderr("Open this link in a browser. Whoever has it acts in your name. Ctrl-C ends the console.");
+    print_stderr(
+        "Open this link in a browser. Anyone who has the link can make changes in your name. Press Ctrl-C to stop the console.",
+    );
     serving.await;
     Ok(())
 }
