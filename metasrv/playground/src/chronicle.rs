@@ -4,7 +4,7 @@
 //! | --- | --- |
 //! | the first leader appears | the leader's name |
 //! | no leader in two consecutive observations | there is no leader |
-//! | a different leader, or a later term | the change, and the time since a leader was last observed |
+//! | a different leader, or a later term | the change |
 //! | a datanode connects or disconnects within one term | the datanode's name |
 //! | a lost datanode has no regions left | which datanodes received them |
 //! | that datanode reconnects | that it has no regions |
@@ -31,8 +31,11 @@ const RATE_WINDOW: Duration = Duration::from_secs(5);
 /// Minimum time span for computing the heartbeat rate. A shorter span gives an unreliable rate.
 const MIN_RATE_WINDOW: Duration = Duration::from_millis(900);
 
-/// Time without a further region after which a datanode counts as filled. Spans two lists of the datanodes.
+/// Time without a change after which the region count of a filling datanode is reported. Spans two lists of
+/// the datanodes.
 const FILL_QUIET_TIME: Duration = Duration::from_millis(1_100);
+/// Time without a change after which a datanode counts as filled.
+const FILL_END_TIME: Duration = Duration::from_secs(4);
 
 /// An entry in the playground's event log.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -60,23 +63,29 @@ pub struct Chronicle {
     region_counts: BTreeMap<u64, u64>,
     /// Lost datanodes whose regions have failed over and that have not reconnected yet.
     emptied: BTreeSet<u64>,
-    /// Datanodes that had no regions while others had: their latest region count, and the time of its change.
-    filling: BTreeMap<u64, (u64, Duration)>,
+    /// Datanodes that are empty, or were empty and are still receiving regions.
+    filling: BTreeMap<u64, Filling>,
     /// The last reported fault of each datanode that has one.
     faults: BTreeMap<u64, &'static str>,
+}
+
+/// The latest region count of a datanode that is being filled.
+struct Filling {
+    regions: u64,
+    changed_at: Duration,
+    is_reported: bool,
 }
 
 struct LastLeader {
     name: String,
     term: u64,
-    seen_at: Duration,
     missed: u32,
 }
 
 /// Connection state of the datanodes under the current leader.
 enum NodeConnections {
-    /// Some datanodes have not yet connected to the leader, which was first observed at this time.
-    WaitingSince(Duration),
+    /// Some datanodes have not yet connected to the leader.
+    Waiting,
     /// All datanodes have connected once. Maps each id to whether it is connected now, so that changes are
     /// reported individually.
     Tracking(BTreeMap<u64, bool>),
@@ -85,8 +94,8 @@ enum NodeConnections {
 /// Tracks how many regions are writable over time.
 #[derive(Default)]
 struct WritableTracker {
-    /// Time of the last observation in which every region was writable.
-    all_writable_at: Option<Duration>,
+    /// Whether all regions have ever been writable at the same time.
+    was_complete: bool,
     /// Number of consecutive observations in which some region was not writable.
     missed: u32,
     /// Highest number of writable regions observed.
@@ -102,7 +111,7 @@ impl Chronicle {
             events: VecDeque::new(),
             fresh: Vec::new(),
             leader: None,
-            connections: NodeConnections::WaitingSince(Duration::ZERO),
+            connections: NodeConnections::Waiting,
             writable: WritableTracker::default(),
             heartbeat_samples: VecDeque::new(),
             leader_changes: 0,
@@ -165,7 +174,7 @@ impl Chronicle {
 
     /// Returns whether all regions have ever been writable at the same time.
     pub fn was_writable(&self) -> bool {
-        self.writable.all_writable_at.is_some()
+        self.writable.was_complete
     }
 
     /// Returns whether there is a leader and every region is writable. A single bad observation is ignored.
@@ -194,22 +203,15 @@ impl Chronicle {
                 Some(format!("{name} still leads (term {term})"))
             }
             Some(last) if term == last.term => None,
-            Some(last) => {
-                let after = format_seconds(at.saturating_sub(last.seen_at));
-                Some(match last.name == *name {
-                    true => format!("{name} leads again (term {term}) after {after}"),
-                    false => {
-                        format!("leader changed from {} to {name} (term {term}) after {after}", last.name)
-                    }
-                })
-            }
+            Some(last) if last.name == *name => Some(format!("{name} leads again (term {term})")),
+            Some(last) => Some(format!("leader changed from {} to {name} (term {term})", last.name)),
         };
         if self.leader.as_ref().is_none_or(|last| last.term != term) {
             self.leader_changes += u64::from(self.leader.is_some());
-            self.connections = NodeConnections::WaitingSince(at);
+            self.connections = NodeConnections::Waiting;
             self.heartbeat_samples.clear();
         }
-        self.leader = Some(LastLeader { name: name.clone(), term, seen_at: at, missed: 0 });
+        self.leader = Some(LastLeader { name: name.clone(), term, missed: 0 });
         self.heartbeat_samples.push_back((at, term, leader.heartbeats));
         while self.heartbeat_samples.front().is_some_and(|(from, ..)| at.saturating_sub(*from) > RATE_WINDOW)
         {
@@ -239,15 +241,10 @@ impl Chronicle {
         let connected = now.values().filter(|connected| **connected).count();
         let mut told = Vec::new();
         match &self.connections {
-            NodeConnections::WaitingSince(since) if connected >= self.datanodes.max(1) => {
-                let after = format_seconds(at.saturating_sub(*since));
-                told.push(format!(
-                    "{} connected to {} after {after}",
-                    format_count(connected, "datanode"),
-                    leader.name
-                ));
+            NodeConnections::Waiting if connected >= self.datanodes.max(1) => {
+                told.push(format!("{} connected to {}", format_count(connected, "datanode"), leader.name));
             }
-            NodeConnections::WaitingSince(_) => return,
+            NodeConnections::Waiting => return,
             NodeConnections::Tracking(before) => {
                 for (id, connected) in &now {
                     let what = match (before.get(id), connected) {
@@ -292,20 +289,22 @@ impl Chronicle {
 
     fn observe_filling(&mut self, at: Duration, nodes: &[ObservedDatanode]) {
         let total: u64 = nodes.iter().map(|node| node.regions).sum();
-        for node in nodes {
-            let (id, regions) = (node.id, node.regions);
-            match self.filling.get(&id) {
-                None if regions > 0 || total < self.regions => {}
-                Some((count, since)) if *count == regions => {
-                    if regions > 0 && at.saturating_sub(*since) >= FILL_QUIET_TIME {
-                        self.filling.remove(&id);
-                        self.record(
-                            at,
-                            format!("datanode {id} now has {regions} of {}", format_count(total, "region")),
-                        );
-                    }
-                }
-                _ => drop(self.filling.insert(id, (regions, at))),
+        for &ObservedDatanode { id, regions, .. } in nodes {
+            if regions == 0 && total >= self.regions {
+                self.filling.insert(id, Filling { regions, changed_at: at, is_reported: true });
+            }
+            let Some(filling) = self.filling.get_mut(&id) else { continue };
+            let quiet = at.saturating_sub(filling.changed_at);
+            if regions != filling.regions {
+                *filling = Filling { regions, changed_at: at, is_reported: false };
+            } else if !filling.is_reported && quiet >= FILL_QUIET_TIME {
+                filling.is_reported = true;
+                self.record(
+                    at,
+                    format!("datanode {id} now has {regions} of {}", format_count(total, "region")),
+                );
+            } else if quiet >= FILL_END_TIME {
+                self.filling.remove(&id);
             }
         }
     }
@@ -336,20 +335,20 @@ impl Chronicle {
         self.writable.max = self.writable.max.max(writable);
         if regions < self.regions || writable < regions {
             self.writable.missed += 1;
-            if self.writable.missed == FAILURE_THRESHOLD && self.writable.all_writable_at.is_some() {
+            if self.writable.missed == FAILURE_THRESHOLD && self.writable.was_complete {
                 self.record(at, format!("{} reports {writable} of {regions} regions writable", leader.name));
             }
             return;
         }
-        let told = match self.writable.all_writable_at {
-            None => Some(format!("every region is writable ({writable} of {regions})")),
+        let told = match self.writable.was_complete {
+            false => Some(format!("every region is writable ({writable} of {regions})")),
             // Only the writer can measure the pause: in fencing mode, writes continue without a leader.
-            Some(_) if self.writable.missed >= FAILURE_THRESHOLD => {
+            true if self.writable.missed >= FAILURE_THRESHOLD => {
                 Some(format!("{} reports every region writable again ({writable} of {regions})", leader.name))
             }
-            Some(_) => None,
+            true => None,
         };
-        (self.writable.missed, self.writable.all_writable_at) = (0, Some(at));
+        (self.writable.missed, self.writable.was_complete) = (0, true);
         if let Some(told) = told {
             self.record(at, told);
         }

@@ -423,6 +423,8 @@ impl Playground {
         let mut lines = vec![format!("Stopped after {}: {why}.", format_seconds(self.elapsed()))];
         let writes = *self.tally.borrow();
         if let Ok(PlaygroundExit::TourFinished(summary)) = ended {
+            let other_tour = if summary.fencing { "tour --fencing off" } else { "tour --fencing on" };
+            lines.push(format!("To compare the modes, run: {}", self.hints.command(other_tour)));
             lines.push(format!("To inject faults yourself, run: {}", self.hints.playground()));
             lines.extend(
                 [vec![String::new()], summary.lines(), vec![String::new(), writes.to_string()]].concat(),

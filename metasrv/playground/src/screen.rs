@@ -18,7 +18,7 @@ use super::writer::WriterStats;
 /// Number of lines in a frame other than process rows, commands, events and blank lines.
 const FIXED_LINES: usize = 7;
 /// Number of events shown even if datanode rows must be summarized to make room. More are shown if they fit.
-const MIN_EVENTS: usize = 3;
+const MIN_EVENTS: usize = 2;
 /// Number of lines that the `export` command may take even if datanode rows must be summarized to make room.
 const MIN_EXPORT_LINES: usize = 2;
 /// Number of columns at which prose is wrapped.

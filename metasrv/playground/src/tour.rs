@@ -113,7 +113,7 @@ impl TourSetup {
 
     /// Returns a description of the expected effect of `step`.
     fn expectation(&self, step: Step) -> String {
-        let outage = format!("etcd stays down for {} s, so no replica can lead.", ETCD_OUTAGE.as_secs());
+        let outage = format!("etcd stays down for {} s, and the leader steps down.", ETCD_OUTAGE.as_secs());
         match (step, self.fencing) {
             (Step::KillLeader, _) if self.replicas == 1 => {
                 "This cluster has no standby to take over, so the tour restarts the only replica.".to_owned()
@@ -161,7 +161,7 @@ impl Tour {
     /// # Errors
     /// Returns a message that names the step that failed or timed out.
     pub async fn run(mut self) -> Result<Summary, String> {
-        let mut summary = Summary::default();
+        let mut summary = Summary::new(self.setup.fencing);
         self.prepare().await?;
         let mode = if self.setup.fencing { "on" } else { "off" };
         let introduction = format!(
@@ -258,8 +258,11 @@ impl Tour {
         let regions =
             |seen: &Observation| nodes(seen).iter().find(|it| it.id == id).map_or(0, |it| it.regions);
         self.wait_until(&format!("a region to move to datanode {id}"), |seen| regions(seen) > 0).await?;
-        // After the time limit, balancing continues beside the next step.
-        let _ = timeout(FILL_TIME, self.observations.wait_for(|seen| regions(seen) >= share)).await;
+        if timeout(FILL_TIME, self.observations.wait_for(|seen| regions(seen) >= share)).await.is_err() {
+            let so_far = regions(&self.observations.borrow());
+            let text = format!("datanode {id} has {so_far} of its {share} regions; balancing continues");
+            self.send(TourMessage::Event(text)).await;
+        }
         Ok(())
     }
 

@@ -40,8 +40,8 @@ const TOUR_WRITE_INTERVAL: Duration = Duration::from_millis(50);
 /// The key that is read far more often than all others.
 const HOT_KEY: &[u8] = b"popular";
 
-/// Interval between two reads of the hot key. A datanode samples one request in 64, and needs 16 samples to
-/// name a key: about ten seconds at this rate.
+/// Interval between two reads of the hot key. The key then has most of its region's load, and datanodes
+/// find it in their samples within seconds.
 const HOT_READ_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Timeout of one request to a datanode. A slower datanode is presumed paused, and the request is retried on

@@ -51,7 +51,7 @@ fn a_start_is_told_step_by_step_and_nothing_twice() {
     assert_eq!(story.observe(&Observation::default()), Vec::<String>::new());
     assert_eq!(story.observe(&observation(Some(("m1", 1)), 0, [true, false])), ["m1 leads (term 1)"]);
     let connected = story.observe(&observation(Some(("m1", 1)), 0, [true, true]));
-    assert_eq!(connected, ["2 datanodes connected to m1 after 0.5 s"]);
+    assert_eq!(connected, ["2 datanodes connected to m1"]);
     assert!(!story.chronicle.was_writable());
     let writable = story.observe(&observation(Some(("m1", 1)), 4, [true, true]));
     assert_eq!(writable, ["every region is writable (4 of 4)"]);
@@ -60,7 +60,7 @@ fn a_start_is_told_step_by_step_and_nothing_twice() {
 }
 
 #[test]
-fn a_change_of_leader_is_told_with_how_long_it_took() {
+fn a_change_of_leader_is_reported_with_its_effects() {
     let mut story = ChronicleFixture::new();
     story.observe(&observation(Some(("m1", 1)), 4, [true, true]));
     let nobody = observation(None, 0, [true, true]);
@@ -68,14 +68,11 @@ fn a_change_of_leader_is_told_with_how_long_it_took() {
     assert_eq!(story.observe(&nobody), ["no leader: m1 (term 1) does not respond"]);
     assert!(!story.chronicle.is_writable(), "nobody says so");
     let changed = story.observe(&observation(Some(("m2", 2)), 0, [false, false]));
-    assert_eq!(changed, ["leader changed from m1 to m2 (term 2) after 1.5 s"]);
+    assert_eq!(changed, ["leader changed from m1 to m2 (term 2)"]);
     let dip = story.observe(&observation(Some(("m2", 2)), 2, [true, false]));
     assert_eq!(dip, ["m2 reports 2 of 4 regions writable"], "datanodes are told of when all are back");
     let back = story.observe(&observation(Some(("m2", 2)), 4, [true, true]));
-    assert_eq!(
-        back,
-        ["2 datanodes connected to m2 after 1.0 s", "m2 reports every region writable again (4 of 4)"]
-    );
+    assert_eq!(back, ["2 datanodes connected to m2", "m2 reports every region writable again (4 of 4)"]);
     assert_eq!(story.chronicle.leader_changes(), 1);
     assert_eq!(
         story.observe(&observation(Some(("m1", 1)), 4, [true, true])),
@@ -83,7 +80,7 @@ fn a_change_of_leader_is_told_with_how_long_it_took() {
         "a late answer"
     );
     let again = story.observe(&observation(Some(("m2", 3)), 4, [true, true]));
-    assert_eq!(again[0], "m2 leads again (term 3) after 1.0 s");
+    assert_eq!(again[0], "m2 leads again (term 3)");
 }
 
 #[test]

@@ -107,7 +107,7 @@ fn a_frame_fits_on_its_terminal_whatever_there_is_to_show() {
     snapshot.rows = (1..=30).map(datanode).collect();
     let lines = frame(&snapshot, Colours::Off, size(24));
     assert_eq!(lines.len(), 23, "{lines:#?}");
-    assert!(lines.contains(&"d7 to d30: 24 up, 24 of 48 regions writable".to_owned()), "{lines:#?}");
+    assert!(lines.contains(&"d8 to d30: 23 up, 23 of 46 regions writable".to_owned()), "{lines:#?}");
     assert_eq!(lines.iter().filter(|line| line.contains("was killed")).count(), MIN_EVENTS);
     assert!(lines.iter().any(|line| line.contains("+12.0s")), "the last events are shown");
     let tall = frame(&snapshot, Colours::Off, size(60));

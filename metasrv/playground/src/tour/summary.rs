@@ -11,20 +11,30 @@ pub struct Measurement {
     pub lost: u64,
 }
 
-/// The result of a tour: each fault with its measurement, or with `None` if the step was skipped.
-#[derive(Clone, PartialEq, Eq, Default, Debug)]
-pub struct Summary(Vec<(&'static str, Option<Measurement>)>);
+/// The result of a tour.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Summary {
+    /// Whether the tour ran in fencing mode.
+    pub fencing: bool,
+    /// Each fault with its measurement, or with `None` if the step was skipped.
+    rows: Vec<(&'static str, Option<Measurement>)>,
+}
 
 impl Summary {
+    /// Creates a summary without rows.
+    pub fn new(fencing: bool) -> Summary {
+        Summary { fencing, rows: Vec::new() }
+    }
+
     /// Appends a row.
     pub fn push(&mut self, fault: &'static str, measured: Option<Measurement>) {
-        self.0.push((fault, measured));
+        self.rows.push((fault, measured));
     }
 
     /// Renders the table, beginning with its header.
     pub fn lines(&self) -> Vec<String> {
         let line = |fault: &str, pause: &str, lost: &str| format!("{fault:<16}{pause:>9}{lost:>14}");
-        let rows = self.0.iter().map(|(fault, measured)| match measured {
+        let rows = self.rows.iter().map(|(fault, measured)| match measured {
             Some(it) => line(fault, &format!("{} ms", it.pause.as_millis()), &it.lost.to_string()),
             None => line(fault, "skipped", "-"),
         });
@@ -38,7 +48,7 @@ mod tests {
 
     #[test]
     fn a_skipped_step_has_no_figures() {
-        let mut summary = Summary::default();
+        let mut summary = Summary::new(false);
         summary.push("datanode killed", Some(Measurement { pause: Duration::from_millis(5_120), lost: 2 }));
         summary.push("etcd outage", None);
         let expected = [
