@@ -1,6 +1,9 @@
 //! The playground as a user meets it: one command and a whole cluster, a second terminal to break it, and nothing
 //! left behind, however it ends.
 
+mod commands;
+mod tour;
+
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus, Output};
 use std::time::Duration;
@@ -208,7 +211,7 @@ async fn a_second_terminal_breaks_things_and_mends_them() {
     let first = table.split_once(" leads.").unwrap().0.lines().last().unwrap().to_owned();
 
     let answer = place.done("kill leader");
-    assert!(answer.contains(&format!("{first} is killed")), "{answer}");
+    assert!(answer.contains(&format!("{first} was killed. To start it, run: ")), "{answer}");
     assert_eq!(place.state(&first), "killed");
     let change = playground.says(&[&format!("leader changed from {first} to m")]).await;
     let second = change.split_once(" to ").unwrap().1.split(' ').next().unwrap().to_owned();
@@ -217,18 +220,18 @@ async fn a_second_terminal_breaks_things_and_mends_them() {
         .says(&[&format!("leader {second} (term 2)"), "2/3 replicas up", "regions writable 12/12"])
         .await;
     assert!(place.done("ls").contains(&format!("{second} leads.")));
-    assert!(place.refused(&format!("pause {first}")).contains("does not run"));
-    assert!(place.done(&format!("start {first}")).contains("is started"));
-    assert!(place.refused(&format!("start {first}")).contains("runs already"));
-    playground.says(&[&format!("{first} was started again")]).await;
+    assert!(place.refused(&format!("pause {first}")).contains("is not running. To start it, run: "));
+    assert!(place.done(&format!("start {first}")).contains("was started"));
+    assert!(place.refused(&format!("start {first}")).contains("is already running"));
+    playground.says(&[&format!("{first} was started")]).await;
 
     place.done("pause d2");
     assert_eq!(place.state("d2"), "paused");
-    playground.says(&["d2 was paused"]).await;
+    playground.says(&["datanode 2 was paused"]).await;
     place.done("resume d2");
     assert_eq!(place.state("d2"), "up");
     assert!(place.refused("resume d2").contains("is not paused"));
-    assert!(place.refused("kill d9").contains("there are e1, m1, m2, m3, d1, d2, d3"));
+    assert!(place.refused("kill d9").contains("Its processes are e1, m1, m2, m3, d1, d2, d3"));
     assert!(place.done(&format!("logs {first}")).contains("serving"));
     playground.process.signal(Signal::TERM);
     let (status, said) = playground.ended().await;
@@ -243,13 +246,13 @@ async fn what_ends_by_itself_is_told_and_what_is_not_writable_is_no_success() {
     playground.says(&["every region is writable (4 of 4)"]).await;
     let pid: i32 = row(&playground.place.done("ls"), "d1")[2].parse().unwrap();
     rustix::process::kill_process(rustix::process::Pid::from_raw(pid).unwrap(), Signal::TERM).unwrap();
-    playground.says(&["d1 ended by itself with exit code", "its last words: "]).await;
+    playground.says(&["datanode 1 exited with code", "its last log line: "]).await;
     assert_eq!(playground.place.state("d1"), "ended");
     // There is no other datanode that they could go to.
     playground.says(&["0 of 4 regions writable"]).await;
     let (status, said) = playground.ended().await;
     assert_eq!(status.code(), Some(1), "{said}");
-    assert!(said.contains("at the end not every one is: 0 of 4 are"), "{said}");
+    assert!(said.contains("only 0 of 4 regions were writable at the end"), "{said}");
 }
 
 /// Goal: of several playgrounds the newest is spoken to unless another one is named, and each ends by SIGTERM or Ctrl-C
@@ -257,7 +260,7 @@ async fn what_ends_by_itself_is_told_and_what_is_not_writable_is_no_success() {
 #[tokio::test(flavor = "multi_thread")]
 async fn several_playgrounds_stand_side_by_side() {
     let place = Place::new();
-    assert!(place.refused("ls").contains("no playground runs"), "and looking leaves nothing");
+    assert!(place.refused("ls").contains("no playground is running"), "and looking leaves nothing");
     place.assert_nothing_is_left();
     let arguments = ["--embedded", "--datanodes", "1", "--regions", "2"];
     let mut older = place.start("older", &[], &arguments);
@@ -265,11 +268,11 @@ async fn several_playgrounds_stand_side_by_side() {
     let mut newer = place.start("newer", &[], &arguments);
     says(&newer, &["every region is writable (2 of 2)"]).await;
     let output = place.command("kill d1");
-    assert!(text(&output.stderr).contains(&format!("this is {}, the newest", newer.id())));
-    says(&newer, &["d1 was killed"]).await;
+    assert!(text(&output.stderr).contains(&format!("using the newest, {}.", newer.id())));
+    says(&newer, &["datanode 1 was killed"]).await;
     let named = place.done(&format!("ls --playground {}", older.id()));
     assert_eq!(row(&named, "d1")[3], "up");
-    assert!(place.refused("ls --playground 1").contains("there is no playground 1"));
+    assert!(place.refused("ls --playground 1").contains("no playground has process id 1."));
 
     newer.signal(Signal::TERM);
     assert!(newer.ended(LONG).await.success(), "{}", newer.log());
@@ -296,7 +299,7 @@ async fn no_orphan_survives_a_killed_playground() {
         if left.is_empty() { Ok(()) } else { Err(format!("{left:#?}")) }
     })
     .await;
-    assert!(place.refused("ls").contains("no playground runs"));
+    assert!(place.refused("ls").contains("no playground is running"));
     let left: Vec<_> = std::fs::read_dir(&place.dir).unwrap().map(|entry| entry.unwrap().path()).collect();
     assert_eq!(left.len(), 1, "{left:?}");
     assert!(left[0].join("m1.log").is_file(), "{left:?}");
@@ -314,35 +317,11 @@ async fn what_is_missing_is_said() {
     let output = Command::new(&alone).args(["playground", "--embedded"]).output().unwrap();
     assert_eq!(output.status.code(), Some(1));
     let said = text(&output.stderr);
-    assert!(said.contains("there is no program") && said.contains("datanode"), "{said}");
+    assert!(
+        said.contains("/datanode is missing") && said.contains("cargo build -p datanode-reference"),
+        "{said}"
+    );
     let said = place.refused("--etcd /bin/false");
-    assert!(said.contains("the start failed: e1 ended by itself with exit code 1"), "{said}");
+    assert!(said.contains("startup failed: etcd exited with code 1"), "{said}");
     place.assert_nothing_is_left();
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn the_tour_ends_with_nothing_lost() {
-    let playground = Playground::start(&["tour"]);
-    playground.says(&["d1 is lost: its 4 regions went to d2 and d3"]).await;
-    let (status, said) = playground.ended().await;
-    assert!(status.success() && said.ends_with(" 0 lost\n"), "{said}");
-    assert!(said.contains("d1 is back, without regions") && said.contains("While d2 was drained"), "{said}");
-}
-
-/// Method: another client writes over the writer's keys.
-#[tokio::test(flavor = "multi_thread")]
-async fn a_tour_that_misses_a_write_fails() {
-    use metasrv_proto::admin::{PutRequest, key_value_client::KeyValueClient};
-    let playground = Playground::start(&["tour", "--regions", "3"]);
-    playground.says(&["STEP 1"]).await;
-    let mut d3 =
-        KeyValueClient::new(metasrv_tests::replica::channel(&row(&playground.place.done("ls"), "d3")[4]));
-    let mut spoilt = 0;
-    for (region_id, key) in (1..=4).flat_map(|region| (0..40).map(move |key| (region, key))) {
-        let put = PutRequest { region_id, key: format!("key-{key}").into_bytes(), value: b"spoilt".to_vec() };
-        spoilt += usize::from(d3.put(put).await.is_ok());
-    }
-    assert!(spoilt > 0);
-    let (status, said) = playground.ended().await;
-    assert!(status.code() == Some(1) && said.contains("were not there when they were read back"), "{said}");
 }

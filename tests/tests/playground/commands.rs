@@ -1,0 +1,132 @@
+//! The commands that the playground and the README offer, run as printed.
+
+use std::path::Path;
+use std::process::{Command, Output};
+
+use metasrv_tests::binaries::binary;
+use metasrv_tests::console::{Http, link_of};
+use metasrv_tests::manifests::tools::top;
+use metasrv_tests::process::Process;
+use metasrv_tests::wait::eventually;
+use rustix::process::Signal;
+
+use super::{LONG, Place, Playground, says, text};
+
+/// Fails a script unless the line before it set both addresses. Later commands would use the default address.
+const REQUIRE_EXPORT: &str = ": \"${METACTL_METASRV:?}\" \"${DATANODE_METASRV:?}\"";
+
+/// Returns a command for `program` with the environment of a new user, who has the programs in `PATH`.
+fn as_new_user(place: &Place, program: &str) -> Command {
+    let path =
+        format!("{}:{}", binary("metactl").parent().unwrap().display(), std::env::var("PATH").unwrap());
+    let mut command = Command::new(program);
+    command.env_clear().env("PATH", path).env("METASRV_PLAYGROUND_DIR", &place.dir);
+    command
+}
+
+/// Runs `lines` in a new shell. All must succeed. Returns their stdout.
+fn shell(place: &Place, lines: &[&str]) -> String {
+    let script = lines.join("\n");
+    let output = as_new_user(place, "sh").args(["-ec", &script]).output().unwrap();
+    assert!(output.status.success(), "{script}\n{}{}", text(&output.stdout), text(&output.stderr));
+    text(&output.stdout)
+}
+
+/// Runs the printed export, put, get and status commands, and those that the console shows.
+async fn run_printed_commands(playground: &Playground) {
+    playground.says(&["playground kill d1"]).await;
+    let (log, place) = (playground.process.log(), &playground.place);
+    let mut printed = log.lines().skip_while(|line| *line != "Try in a second terminal:").skip(1);
+    let [export, put, get, status] = [(); 4].map(|()| printed.next().unwrap());
+    assert!(export.starts_with("export METACTL_METASRV=") && export.contains(" DATANODE_METASRV="), "{log}");
+    assert_eq!(place.done("env").trim_end(), export);
+    assert!(shell(place, &[export, put, get]).ends_with("world\n"));
+    assert!(shell(place, &[export, status]).contains("HEALTHY"));
+
+    let api = Http::behind(&link_of(&playground.process).await);
+    let overview = api.until("/overview?snapshot=true", |it| it["playground"]["metactl"].is_string()).await;
+    assert_eq!(overview["playground"]["try"], serde_json::json!([export, put, get]));
+    let metactl = overview["playground"]["metactl"].as_str().unwrap();
+    assert!(metactl.contains(" --metasrv 127.0.0.1:"), "{metactl}");
+    shell(place, &[&format!("{metactl} node cordon 1 --reason TEXT"), &format!("{metactl} node uncordon 1")]);
+}
+
+async fn fencing_state(place: &Place) -> String {
+    let shown = shell(place, &[&place.done("env"), REQUIRE_EXPORT, "metactl fencing show -o json"]);
+    serde_json::from_str::<serde_json::Value>(&shown).unwrap()["state"].as_str().unwrap().to_owned()
+}
+
+/// Goal: the commands of the playground, its console and the README work against a default playground.
+/// Method: each is run by a shell, as printed.
+#[tokio::test(flavor = "multi_thread")]
+async fn the_printed_commands_and_those_of_the_readme_work() {
+    let playground = Playground::start(&[]);
+    run_printed_commands(&playground).await;
+    let place = &playground.place;
+    assert_eq!(fencing_state(place).await, "on");
+
+    let readme = std::fs::read_to_string(top().join("README.md")).unwrap();
+    let block = readme.split("```sh\n").find(|block| block.starts_with("eval ")).unwrap();
+    let (eval, rest) = block.split("```").next().unwrap().split_once('\n').unwrap();
+    let run = |command: &str| shell(place, &[eval, REQUIRE_EXPORT, command]);
+    assert!(run(rest).ends_with("world\n"));
+    eventually(LONG, "top names the hot key", async || {
+        let shown = run("metactl top");
+        if shown.contains("popular") { Ok(()) } else { Err(shown) }
+    })
+    .await;
+    let rows = readme.lines().skip_while(|line| *line != "| to | type |").take_while(|line| !line.is_empty());
+    let quoted = rows.flat_map(|row| row.split('`').skip(1).step_by(2));
+    let commands: Vec<&str> =
+        quoted.filter(|it| it.starts_with("metactl ") || it.starts_with("metasrv ")).collect();
+    assert!(commands.contains(&"metactl node drain 2 --wait") && commands.len() >= 9, "{commands:?}");
+    for command in commands {
+        run(command);
+    }
+    playground.says(&["datanode 4 now has"]).await;
+    playground.process.signal(Signal::TERM);
+    let (status, said) = playground.ended().await;
+    assert!(status.success() && said.ends_with(" 0 lost\n"), "{said}");
+}
+
+/// Goal: the printed commands carry the certificates, also from a directory whose name needs quotes, and
+/// `--fencing off` takes effect.
+#[tokio::test(flavor = "multi_thread")]
+async fn the_printed_commands_work_with_tls_and_without_fencing_mode() {
+    let mut place = Place::new();
+    place.dir.set_file_name("it's here");
+    let process = place.start("playground", &[], &["--embedded", "--tls", "--fencing", "off"]);
+    let playground = Playground { process, place };
+    run_printed_commands(&playground).await;
+    assert_eq!(fencing_state(&playground.place).await, "off");
+    playground.place.done("add");
+    playground.says(&["datanode 4 joined"]).await;
+}
+
+/// Goal: without the export command, `metactl` uses the playground on a terminal and reports that. A script is
+/// never redirected. Method: a network namespace, in which nothing can listen at the default address.
+#[tokio::test(flavor = "multi_thread")]
+async fn metactl_falls_back_to_the_playground_only_on_a_terminal() {
+    let place = Place::new();
+    if !Command::new("unshare").args(["-rn", "ip", "link"]).output().is_ok_and(|it| it.status.success()) {
+        eprintln!("skipped: this user cannot create a network namespace");
+        return;
+    }
+    let (metasrv, dir) = (binary("metasrv").display().to_string(), place.dir.display().to_string());
+    let script = "ip link set lo up && exec \"$0\" playground --embedded --dir \"$1\"";
+    let words = ["-rn", "sh", "-c", script, &metasrv, &dir];
+    let playground = Process::start("playground", Path::new("unshare"), words, place.top.path());
+    says(&playground, &["every region is writable"]).await;
+    let inside = |words: &[&str]| -> Output {
+        let enter = ["--target", &playground.id().to_string(), "--user", "--net", "--preserve-credentials"];
+        as_new_user(&place, "nsenter").args(enter).args(words).output().unwrap()
+    };
+
+    let scripted = inside(&["metactl", "node", "drain", "2", "--timeout", "1s"]);
+    assert_eq!(scripted.status.code(), Some(3), "{}", text(&scripted.stderr));
+    assert!(text(&scripted.stderr).contains("metasrv playground env"), "{}", text(&scripted.stderr));
+    let typed = inside(&["script", "-qec", "metactl node drain 2 --wait", "/dev/null"]);
+    let shown = text(&typed.stdout);
+    assert!(typed.status.success() && shown.contains("using the playground at 127.0.0.1:"), "{shown}");
+    assert!(playground.terminate(LONG).await.success());
+}
