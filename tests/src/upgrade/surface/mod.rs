@@ -5,7 +5,7 @@
 
 mod console;
 mod documents;
-mod help;
+pub mod help;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
