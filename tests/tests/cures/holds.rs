@@ -1,0 +1,68 @@
+//! Outages that last because an operator or the brake holds failovers.
+
+use metasrv_core::health_verdict::CauseCode;
+use metasrv_tests::metactl::on;
+
+use super::screen::{Screen, diagnose, kill, quick, shell, start};
+
+pub async fn a_restart_is_cancelled(code: CauseCode) {
+    let mut cluster = start(quick(), 2).await;
+    shell(&cluster, "metactl node restarting 1 --for 10m --reason kernel").await;
+    kill(&mut cluster, 1);
+    let phrases = ["datanode 1 is restarting", "\"kernel\"", "If it will not return soon"];
+    diagnose(&cluster, code, &phrases).await.cures_with(&cluster, "metactl node restarting 1 --cancel").await;
+}
+
+/// Also checks that `status` names the keys, and that the other commands end with the same cure.
+pub async fn paused_failovers_are_resumed(code: CauseCode) {
+    let mut cluster = quick().datanodes(2).start().await;
+    cluster.connected(&[1, 2]).await;
+    shell(&cluster, "metactl keyspace create orders --range --at g --yes --wait").await;
+    shell(&cluster, &format!("metactl failover pause --for 5m --reason '{}'", "new switch ".repeat(20)))
+        .await;
+    let route = on(&cluster, "keyspace locate orders zoe -o jsonl").await.json();
+    kill(&mut cluster, route["node_id"].as_u64().unwrap());
+    let phrases =
+        ["1 of 2 regions has no writer", "orders (keys from g on)", "failovers are paused", "new switch"];
+    let screen = diagnose(&cluster, code, &phrases).await;
+
+    let listed = shell(&cluster, "metactl region list --no-writer -o json").await.rows();
+    assert_eq!(Vec::from_iter(listed.iter().map(|row| &row["region_id"])), [&route["region_id"]]);
+    let why = format!("why region {}", route["region_id"]);
+    for line in [why.as_str(), "failover show", "wait --for healthy --timeout 1s", "status 2>&1 | cat"] {
+        let other = Screen::after(&cluster, &format!("metactl {line}")).await;
+        assert!(other.shows(&["has been silent", "failovers are paused"]), "{line}: {other}");
+        assert_eq!(other.command(), screen.command(), "{line}: {other}");
+    }
+    screen.cures_with(&cluster, "metactl failover resume").await;
+}
+
+pub async fn maintenance_and_every_other_obstacle_end_with_one_command(code: CauseCode) {
+    let mut cluster = start(quick(), 3).await;
+    shell(&cluster, "metactl node cordon 3 && metactl failover pause --for 5m && metactl maintenance on")
+        .await;
+    [1, 2].into_iter().for_each(|id| kill(&mut cluster, id));
+    let phrases =
+        ["maintenance mode is on", "are paused", "datanode 3 is cordoned", "If they are really down"];
+    let cure = "metactl node uncordon 3 && metactl maintenance off && metactl failover resume --for 10m";
+    diagnose(&cluster, code, &phrases).await.cures_with(&cluster, cure).await;
+}
+
+/// Also checks that equal faults are one cause, and that a resume without `--for` does not claim success.
+pub async fn the_brake_is_overridden(code: CauseCode) {
+    let mut cluster = start(quick(), 8).await;
+    (1..=7).for_each(|id| kill(&mut cluster, id));
+    let phrases = [
+        "datanodes 1, 2, 3, 4, 5 and 2 more have been silent",
+        "7 of 8 datanodes went silent together",
+        "If they are really down",
+    ];
+    let screen = diagnose(&cluster, code, &phrases).await;
+    let status = on(&cluster, "status -o json").await.document();
+    assert_eq!(status["causes"][0]["node_ids"], serde_json::json!([1, 2, 3, 4, 5, 6, 7]));
+
+    assert!(Screen::after(&cluster, "metactl failover resume").await.shows(&["failovers are on hold"]));
+    let events = shell(&cluster, "metactl events --kind failover_resumed").await.data;
+    assert!(events.contains("the brake still holds failovers") && !events.contains("resumed"), "{events}");
+    screen.cures_with(&cluster, "metactl failover resume --for 10m").await;
+}
