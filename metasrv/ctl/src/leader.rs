@@ -3,9 +3,11 @@
 
 use metasrv_client::{ClientError, Leader};
 pub use metasrv_report::leader::LeaderRow;
-use metasrv_report::text::cell;
+use metasrv_report::survey::ReportedLeader;
+use metasrv_report::text::{cell, format_ago};
 use serde::Serialize;
 
+use crate::cli::Format;
 use crate::exit::{Exit, Failure};
 use crate::output::{Column, Row, Visibility, print_one};
 use crate::session::{PollResult, Session, WaitOutcome};
@@ -34,22 +36,28 @@ impl Row for TransferRow {
     ];
 }
 
-/// Prints the leader. If only standbys name a leader, prints that one and fails.
+/// Prints the leader, or fails if no replica leads. JSON output then has the last known leader, as unconfirmed.
 pub async fn show(session: &Session) -> Result<(), Failure> {
-    let leader = LeaderRow::from_survey(&survey::query_all(session).await?);
-    if let Some(leader) = &leader {
-        print_one(leader, session.format)?;
+    let survey = survey::query_all(session).await?;
+    if let Some(leader) = survey.leader() {
+        return print_one(&LeaderRow::confirmed(leader), session.format);
     }
-    match leader {
-        Some(leader) if leader.confirmed => Ok(()),
-        Some(leader) => Err(no_leader(&format!("others name {}, which does not say so itself", leader.name))),
-        None => Err(no_leader("replicas answer, and none of them leads or names a leader")),
+    let Some(ReportedLeader { name, addr, term }) = survey.reported_leader() else {
+        return Err(no_leader("no replica leads or knows a leader"));
+    };
+    let why = match survey.stale_election_ms() {
+        Some(age) => format!("{} led term {term} when etcd was last read, {}", cell(&name), format_ago(age)),
+        None => format!("{} won term {term}, but does not confirm that it still leads", cell(&name)),
+    };
+    if matches!(session.format, Format::Json | Format::Jsonl) {
+        print_one(&LeaderRow { name, addr, term, confirmed: false }, session.format)?;
     }
+    Err(no_leader(&why))
 }
 
 /// Transfers leadership, waits for a leader with a higher term, and prints that leader.
 pub async fn transfer(session: &Session, to: &str, reason: &str) -> Result<(), Failure> {
-    const VERIFY_ADVICE: &str = "`metactl leader show` tells who leads.";
+    const VERIFY_ADVICE: &str = "Run `metactl leader show` to see the outcome.";
     let admin = session.admin();
     let ended_term = session.run_change(admin.transfer_leadership(to, reason), VERIFY_ADVICE).await?;
     // Standbys may briefly still name the old leader. Once marked as failed, it is used only if no other
@@ -64,11 +72,11 @@ pub async fn transfer(session: &Session, to: &str, reason: &str) -> Result<(), F
         }
         WaitOutcome::TimedOut(so_far) => Err(Failure::new(
             Exit::TimedOut,
-            format!("no new leader within {}: {so_far}; the election goes on", session.limit()),
+            format!("no new leader within {}: {so_far}; the election continues", session.limit()),
         )
         .with_advice(VERIFY_ADVICE)),
         WaitOutcome::Interrupted(so_far) => {
-            let what = format!("interrupted: {so_far}; the election goes on without this command");
+            let what = format!("interrupted: {so_far}; the election continues");
             Err(Failure::new(Exit::Failed, what).with_advice(VERIFY_ADVICE))
         }
     }
@@ -94,13 +102,12 @@ async fn poll_for_successor(
 
 fn no_leader(what: &str) -> Failure {
     Failure::new(Exit::Unhealthy, format!("there is no leader at the moment: {what}"))
-        .with_advice("An election takes seconds. `metactl status` shows what each replica knows.")
+        .with_advice("An election takes a few seconds. If no leader follows, run `metactl doctor`.")
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cli::Format;
     use crate::output::render_json;
     use crate::survey::Survey;
     use crate::survey::tests::{reachable_replica, unreachable_replica};

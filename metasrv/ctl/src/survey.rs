@@ -41,6 +41,19 @@ pub async fn query_all(session: &Session) -> Result<Survey, ClientError> {
     Err(ClientError::NobodyReachable { why: why.join("; ") })
 }
 
+/// Queries the missing replicas, and adds those that respond: they are running, but are not in the election.
+pub async fn query_missing(session: &Session, survey: &mut Survey) {
+    let is_queried = |addr: &String| survey.replicas.iter().any(|replica| replica.addr == *addr);
+    let missing = survey.missing_replicas().into_iter().filter(|gone| !is_queried(&gone.addr));
+    let (names, addrs): (Vec<_>, Vec<_>) = missing.map(|gone| (gone.name.clone(), gone.addr.clone())).unzip();
+    for (name, replica) in names.into_iter().zip(query_replicas(session, addrs).await) {
+        // The address may belong to another process by now.
+        if replica.status.as_ref().is_ok_and(|status| status.name == name) {
+            survey.replicas.push(replica);
+        }
+    }
+}
+
 /// Queries all replicas for a health verdict, waiting briefly for a running election.
 ///
 /// While standbys name a leader that does not respond, it is unknown when lease renewals stopped. The survey
@@ -96,8 +109,8 @@ async fn query_replicas(session: &Session, addrs: Vec<String>) -> Vec<Replica> {
             let status = admin.status_of(&addr).await.map_err(|error| error.to_string());
             (clock_offset_bounds(status.as_ref().ok(), asked_ms, wall_clock_ms()), status)
         };
-        let ((ahead_ms, status), members) = join(status, admin.members_of(&addr)).await;
-        Replica { members: members.unwrap_or_default(), missing: Vec::new(), status, addr, ahead_ms }
+        let ((ahead_ms, status), membership) = join(status, admin.membership_of(&addr)).await;
+        Replica { ahead_ms, ..Replica::new(addr, status, membership.unwrap_or_default()) }
     });
     join_all(asked).await
 }
@@ -132,13 +145,7 @@ pub mod tests {
             leader_addr: addr(leader),
             ..GetStatusResponse::default()
         };
-        Replica {
-            addr: addr(name),
-            status: Ok(status),
-            members: Vec::new(),
-            missing: Vec::new(),
-            ahead_ms: None,
-        }
+        Replica::new(addr(name), Ok(status), Default::default())
     }
 
     /// Returns the survey entry of an unreachable replica.
@@ -146,7 +153,7 @@ pub mod tests {
         let addr = format!("{name}:3002");
         let why = "connection refused".to_owned();
         let status = Err(ClientError::Transport { addr: addr.clone(), why }.to_string());
-        Replica { status, addr, members: Vec::new(), missing: Vec::new(), ahead_ms: None }
+        Replica::new(addr, status, Default::default())
     }
 
     /// Returns a survey of the leader `m1` and the standby `m2`. The arguments are whether each knows followers.
