@@ -54,7 +54,10 @@ fn codes(answer: &Value) -> Vec<&str> {
 
 #[track_caller]
 fn has(text: &str, parts: &[&str]) {
-    assert!(parts.iter().all(|part| text.contains(part)), "not all of {parts:?} in:\n{text}");
+    // Screens are wrapped at places that depend on the lengths of host names and ports.
+    let unwrapped = |text: &str| text.split_whitespace().collect::<Vec<_>>().join(" ");
+    let is_found = |part: &&str| text.contains(part) || unwrapped(text).contains(part);
+    assert!(parts.iter().all(is_found), "not all of {parts:?} in:\n{text}");
 }
 
 fn kill(cluster: &mut Cluster, id: u64) {
@@ -117,15 +120,17 @@ async fn a_dead_datanode_is_named_until_its_regions_are_written_to_elsewhere() {
     kill(&mut cluster, 3);
     let (_, status) = until(&cluster, "status", |status| status["regions_without_writer"] == 6).await;
     assert_eq!(codes(&status), ["node_lost", "failover_paused"]);
-    assert_eq!(fields(&status["causes"][0]), sorted("code text since until node_id member actor command"));
+    assert_eq!(
+        fields(&status["causes"][0]),
+        sorted("code text since until node_id member actor command advice node_ids")
+    );
     has(status["causes"][1]["actor"].as_str().unwrap(), &["ops1@"]);
     assert_time(&status["causes"][1]["until"]);
     measured(&cluster, "unhealthy").await;
     assert_eq!(done(&cluster, "regions --writer none -o json").await.rows().len(), 6);
-    has(
-        &on(&cluster, "doctor").await.data,
-        &["2 faults", "Type:  metactl failover resume", "Because of this: 6 of 12"],
-    );
+    let doctor = on(&cluster, "doctor").await.data;
+    has(&doctor, &["2 faults", "Because of this: 6 of 12"]);
+    assert!(doctor.ends_with(" metactl failover resume\n"), "{doctor}");
     let resumed = done(&cluster, "failover resume").await.data;
     assert!(resumed.contains("6 regions will move") && !resumed.contains("paused"), "{resumed}");
     healthy(&cluster).await;
@@ -141,7 +146,7 @@ async fn an_announced_restart_is_planned_until_the_node_returns_or_its_time_is_o
         (code, status["healthy"].as_bool(), codes(&status)),
         (0, Some(false), vec!["restart_planned"])
     );
-    has(&done(&cluster, "status").await.data, &["PLANNED", "datanode 1 restarts (ops1@", "\"kernel\""]);
+    has(&done(&cluster, "status").await.data, &["PLANNED", "datanode 1 is restarting (ops1@", "\"kernel\""]);
     done(&cluster, "doctor").await;
     on(&cluster, "wait --for healthy --timeout 1s").await.fails(6, &[]);
     cluster.start_datanode(1);
@@ -178,7 +183,7 @@ async fn four_things_happen_and_the_history_has_ten_lines_at_most() {
     let line = |what: &str| {
         *lines.iter().rfind(|line| line.contains(what)).unwrap_or_else(|| panic!("{what}: {told}"))
     };
-    has(line(" leads"), &["by metasrv", &format!("{} ended", cluster.replicas[leader.replica].name)]);
+    has(line(" leads"), &["by metasrv", &format!("{} exited", cluster.replicas[leader.replica].name)]);
     has(line("datanode 3 lost"), &["by metasrv", "silent for", "4 regions moved to datanodes 1 and 2"]);
     has(line("datanode 1 drained"), &["by ops1@", "disks", "6 regions moved to datanode 2"]);
     has(line("failovers paused"), &["by ops2@", "switch"]);
@@ -220,7 +225,7 @@ async fn without_etcd_every_tool_names_it_first() {
     assert_eq!((code, codes(&status)), (10, vec!["etcd_silent"]));
     measured(&cluster, "unhealthy").await;
     for line in [
-        "status",
+        "status -o json",
         "why region 1",
         "failover show",
         "events",

@@ -6,6 +6,7 @@ use metasrv_client::{ClientError, NodeList};
 use metasrv_proto::admin::{
     CheckStoreResponse, GetFailoverResponse, InspectReplicaResponse, ListProceduresResponse,
 };
+use metasrv_settings::shell;
 
 use crate::session::Session;
 use crate::survey::{self, Survey};
@@ -35,7 +36,8 @@ impl Evidence {
     /// # Errors
     /// [`ClientError::NobodyReachable`] if no replica responds.
     pub async fn collect(session: &Session) -> Result<Evidence, ClientError> {
-        let survey = survey::query_after_election(session).await?;
+        let mut survey = survey::query_after_election(session).await?;
+        survey::query_missing(session, &mut survey).await;
         let inspection = session.client.inspection();
         let asked = survey.replicas.iter().map(async |replica| match &replica.status {
             Ok(_) => inspection.inspect(&replica.addr).await.map_err(error_text),
@@ -55,7 +57,7 @@ impl Evidence {
                 (nodes.map_err(error_text), failover.map_err(error_text), procedures.map_err(error_text))
             }
             false => {
-                let nobody = || "no leader answers".to_owned();
+                let nobody = || "no replica leads".to_owned();
                 (Err(nobody()), Err(nobody()), Err(nobody()))
             }
         };
@@ -68,6 +70,19 @@ impl Evidence {
         let (inspected, store, followers_on_standby) =
             join3(inspected, store, count_followers_on_standby(session, &survey)).await;
         Ok(Evidence { inspected, nodes, failover, procedures, store, followers_on_standby, survey })
+    }
+
+    /// Returns the value of a setting on the first replica that responded, unless it is empty.
+    pub fn setting(&self, name: &str) -> Option<&str> {
+        let (_, replica) = self.inspected().next()?;
+        let setting = replica.settings.iter().find(|setting| setting.name == name)?;
+        Some(setting.value.as_str()).filter(|value| !value.is_empty())
+    }
+
+    /// Returns the flags with which `metactl` reaches the replicas' store directly, each with a leading space.
+    pub fn store_flags(&self) -> String {
+        let flag = |name| Some(format!(" --{name} {}", shell::quote(self.setting(name)?)));
+        ["embedded", "etcd-endpoints", "prefix"].into_iter().filter_map(flag).collect()
     }
 
     /// Returns the name and inspection result of each replica that responded.

@@ -1,11 +1,12 @@
 //! The `doctor` checks for datanodes, regions, failovers, procedures and stored metadata.
 
+use metasrv_base::format::{format_count, format_list};
 use metasrv_core::health_verdict::Verdict;
-use metasrv_proto::admin::Node;
+use metasrv_proto::admin::{Node, ProcedureView};
 use metasrv_report::text::format_span;
 
+use super::CheckOutcome;
 use super::evidence::Evidence;
-use super::{CheckOutcome, join_truncated};
 
 /// Age at which a procedure counts as stalled. A migration takes about a second, and a drain of fifty regions
 /// a few seconds.
@@ -18,25 +19,45 @@ pub fn check_fleet(evidence: &Evidence, now_ms: u64) -> Vec<CheckOutcome> {
     judgements
 }
 
+/// Names datanodes for a sentence, such as `datanodes 1, 2 and 3`.
+pub fn name_datanodes(nodes: &[&Node]) -> String {
+    let ids = nodes.iter().map(|node| match node.cluster_id {
+        0 => node.node_id.to_string(),
+        cluster => format!("{} of cluster {cluster}", node.node_id),
+    });
+    format!("datanode{} {}", if nodes.len() == 1 { "" } else { "s" }, format_list(ids))
+}
+
+/// Returns the `metactl node` command with this verb for a datanode.
+fn node_command(verb: &str, node: &Node) -> String {
+    match node.cluster_id {
+        0 => format!("metactl node {verb} {}", node.node_id),
+        cluster => format!("metactl node {verb} {} --cluster {cluster}", node.node_id),
+    }
+}
+
 fn query_failed(check: &'static str, why: &str) -> CheckOutcome {
-    CheckOutcome::bad(check, format!("not known: {why}"), "See the check `leader`.")
+    let remedy =
+        "Check the network to the leader. If the leader is only slow, give this command a longer --timeout.";
+    CheckOutcome::bad(check, format!("cannot be checked: {why}"), remedy)
 }
 
 fn check_regions(evidence: &Evidence) -> CheckOutcome {
     let assessed = metasrv_report::verdict::assess_cluster(&evidence.survey);
     match Verdict::named(&assessed.verdict) {
-        Verdict::Healthy => {
-            CheckOutcome::ok("regions", format!("all {} are writable", assessed.regions_confirmed))
-        }
+        Verdict::Healthy => CheckOutcome::ok(
+            "regions",
+            format!("{}, all writable", format_count(assessed.regions_confirmed, "region")),
+        ),
         Verdict::Settling | Verdict::Planned => CheckOutcome::warning(
             "regions",
             assessed.summary,
-            "`metactl wait --for healthy` ends when that is over.",
+            "No action is needed: this state is temporary.",
         ),
         Verdict::Unhealthy => CheckOutcome::bad(
             "regions",
             assessed.summary,
-            "`metactl region list --writer none,in_doubt`, then `metactl why region REGION`.",
+            "Start the datanodes of these regions, or another datanode with the same storage.",
         ),
     }
 }
@@ -47,46 +68,51 @@ fn check_nodes(evidence: &Evidence) -> CheckOutcome {
         Err(error) => return query_failed("nodes", error),
     };
     let datanodes: Vec<&Node> = list.nodes.iter().filter(|node| node.role == "datanode").collect();
-    let ids = |wanted: &dyn Fn(&Node) -> bool| -> Vec<u64> {
-        datanodes.iter().filter(|node| wanted(node)).map(|node| node.node_id).collect()
+    let select = |wanted: &dyn Fn(&Node) -> bool| -> Vec<&Node> {
+        datanodes.iter().copied().filter(|node| wanted(node)).collect()
     };
-    let held_by_lost = ids(&|node| node.health == "lost" && node.regions > 0);
-    let lost = ids(&|node| node.health == "lost");
-    let suspect = ids(&|node| node.health == "suspect");
-    let open = ids(&|node| node.duty == "open" && node.health == "alive");
-    if !held_by_lost.is_empty() {
+    let lost_with_regions = select(&|node| node.health == "lost" && node.regions > 0);
+    if !lost_with_regions.is_empty() {
         return CheckOutcome::bad(
             "nodes",
-            format!("lost, and routes still name them: {}", join_truncated(&held_by_lost)),
-            "Their regions move by themselves, unless the check `failovers` says why not. `metactl node show NODE`.",
+            format!("regions are still routed to lost {}", name_datanodes(&lost_with_regions)),
+            "Restart the lost datanodes, or wait for their regions to fail over.",
         );
     }
+    let open = select(&|node| node.duty == "open" && node.health == "alive");
     if open.is_empty() && !datanodes.is_empty() {
-        return CheckOutcome::bad(
-            "nodes",
-            format!("none of {} datanodes is alive and takes regions", datanodes.len()),
-            "`metactl node list` shows how each is; `metactl node uncordon NODE`.",
-        );
+        let what = "no datanode is both alive and open for new regions";
+        return match select(&|node| node.duty == "cordoned" && node.health == "alive").first() {
+            Some(node) => CheckOutcome::bad("nodes", what, "Uncordon a datanode.")
+                .with_command(node_command("uncordon", node)),
+            None => CheckOutcome::bad("nodes", what, "Start a datanode."),
+        };
     }
+    let (suspect, lost) = (select(&|node| node.health == "suspect"), select(&|node| node.health == "lost"));
     if !suspect.is_empty() || !lost.is_empty() {
-        return CheckOutcome::warning(
-            "nodes",
-            format!("suspect: {}; lost, without regions: {}", none_or(&suspect), none_or(&lost)),
-            "Is the process there, and does it reach metasrv? One that shall not come back: `metactl node cordon`, then `decommission`.",
-        );
+        return warn_of_silent_nodes(&suspect, &lost);
     }
     // The check `conditions` warns of impaired datanodes, so they only change the count here.
-    let unfit = ids(&|node| ["impaired", "probation"].contains(&node.fitness.as_str()));
-    let taking = open.iter().filter(|id| !unfit.contains(id)).count();
-    let mut what = format!("{} datanodes, {taking} take regions", datanodes.len());
+    let is_unfit = |node: &Node| ["impaired", "probation"].contains(&node.fitness.as_str());
+    let taking = open.iter().filter(|node| !is_unfit(node)).count();
+    let mut what = format!("{}, {taking} open for new regions", format_count(datanodes.len(), "datanode"));
+    let unfit = select(&is_unfit);
     if !unfit.is_empty() {
-        what.push_str(&format!("; impaired or on probation: {}", join_truncated(&unfit)));
+        what.push_str(&format!("; impaired or on probation: {}", name_datanodes(&unfit)));
     }
     CheckOutcome::ok("nodes", what)
 }
 
-fn none_or(ids: &[u64]) -> String {
-    if ids.is_empty() { "none".to_owned() } else { join_truncated(ids) }
+fn warn_of_silent_nodes(suspect: &[&Node], lost: &[&Node]) -> CheckOutcome {
+    let states = [("suspect", suspect), ("lost, without regions", lost)];
+    let found = states.iter().filter(|(_, nodes)| !nodes.is_empty());
+    let what: Vec<String> =
+        found.map(|(state, nodes)| format!("{state}: {}", name_datanodes(nodes))).collect();
+    let remedy = "Restart the silent datanodes, or repair their network to metasrv.";
+    let Some(gone) = lost.first() else { return CheckOutcome::warning("nodes", what.join("; "), remedy) };
+    let remedy = format!("{remedy} If {} will not return, remove it.", name_datanodes(&[*gone]));
+    let command = format!("{} && {}", node_command("cordon", gone), node_command("decommission", gone));
+    CheckOutcome::warning("nodes", what.join("; "), remedy).with_command(command)
 }
 
 fn check_failovers(evidence: &Evidence) -> CheckOutcome {
@@ -95,24 +121,26 @@ fn check_failovers(evidence: &Evidence) -> CheckOutcome {
         Err(error) => return query_failed("failovers", error),
     };
     if failover.maintenance {
-        return CheckOutcome::warning(
-            "failovers",
-            format!("maintenance mode is on: nothing moves by itself ({})", failover.reason),
-            "`metactl maintenance off` when it is over.",
-        );
+        let reason =
+            if failover.reason.is_empty() { String::new() } else { format!(" ({})", failover.reason) };
+        let what = format!("maintenance mode is on{reason}, so no region moves automatically");
+        return CheckOutcome::warning("failovers", what, "End maintenance mode when the work is done.")
+            .with_command("metactl maintenance off".to_owned());
     }
     match failover.verdict.as_str() {
-        "proceed" => CheckOutcome::ok("failovers", "they proceed"),
+        "proceed" => CheckOutcome::ok("failovers", "neither paused nor held"),
         _ if failover.paused_until_ms > 0 => CheckOutcome::warning(
             "failovers",
-            format!("an operator paused them: {}", failover.why),
-            "It ends by itself; `metactl failover resume` ends it now.",
-        ),
-        verdict => CheckOutcome::bad(
+            format!("paused by an operator: {}", failover.why),
+            "Wait for the pause to expire, or end it now.",
+        )
+        .with_command("metactl failover resume".to_owned()),
+        _ => CheckOutcome::bad(
             "failovers",
-            format!("the brake holds them ({verdict}): {}", failover.why),
-            "Many nodes are silent at once: look at the network first. Are they really gone: `metactl failover resume --for 10m`.",
-        ),
+            format!("held by the brake: {}", failover.why),
+            "Repair the network to the silent datanodes. If they are really down, override the brake.",
+        )
+        .with_command("metactl failover resume --for 10m".to_owned()),
     }
 }
 
@@ -122,16 +150,16 @@ fn check_waiting(evidence: &Evidence) -> CheckOutcome {
         Err(error) => return query_failed("waiting", error),
     };
     match waiting.first() {
-        None => CheckOutcome::ok("waiting", "no region of a lost node waits"),
+        None => CheckOutcome::ok("waiting", "no region is waiting for a failover"),
         Some(first) => CheckOutcome::bad(
             "waiting",
             format!(
-                "{} regions of lost nodes wait; region {}: {}",
-                waiting.len(),
+                "the failover of {} is pending; region {}: {}",
+                format_count(waiting.len(), "region"),
                 first.region_id,
                 first.why
             ),
-            "`metactl failover show` lists them; `metactl why region REGION`.",
+            "Restart the lost datanodes, or start another datanode with the same storage.",
         ),
     }
 }
@@ -141,39 +169,46 @@ fn check_procedures(evidence: &Evidence, now_ms: u64) -> CheckOutcome {
         Ok(list) => &list.procedures,
         Err(error) => return query_failed("procedures", error),
     };
-    let stuck: usize = procedures.iter().map(|procedure| procedure.stuck.len()).sum();
-    let long: Vec<String> = procedures
-        .iter()
-        .map(|procedure| (procedure, now_ms.saturating_sub(procedure.started_at_ms)))
-        .filter(|(_, age)| *age > STALLED_AFTER_MS)
-        .map(|(procedure, age)| format!("{} {} (since {})", procedure.kind, procedure.id, format_span(age)))
-        .collect();
-    if stuck == 0 && long.is_empty() {
-        return CheckOutcome::ok("procedures", format!("{} at work", procedures.len()));
+    let age = |procedure: &ProcedureView| now_ms.saturating_sub(procedure.started_at_ms);
+    let stalled: Vec<&ProcedureView> =
+        procedures.iter().filter(|it| !it.stuck.is_empty() || age(it) > STALLED_AFTER_MS).collect();
+    let Some(first) = stalled.first() else {
+        return CheckOutcome::ok("procedures", format!("{} running", procedures.len()));
+    };
+    let mut what = format_list(
+        stalled
+            .iter()
+            .map(|it| format!("{} {} has been running for {}", it.kind, it.id, format_span(age(it)))),
+    );
+    if let Some(region) = stalled.iter().find_map(|it| it.stuck.first()) {
+        what.push_str(&format!("; region {} is stuck: {}", region.region_id, region.why));
     }
-    CheckOutcome::warning(
-        "procedures",
-        format!(
-            "{stuck} regions are stuck; at work for long: {}",
-            if long.is_empty() { "none".to_owned() } else { join_truncated(&long) }
-        ),
-        "`metactl procedure show PROCEDURE` says what each waits for; `metactl procedure cancel PROCEDURE` undoes it.",
-    )
+    let remedy = "Start or uncordon a datanode that can take the regions, or cancel the procedure.";
+    CheckOutcome::warning("procedures", what, remedy)
+        .with_command(format!("metactl procedure cancel {}", first.id))
 }
 
 fn check_stored(evidence: &Evidence) -> CheckOutcome {
     match &evidence.store {
         Err(error) => CheckOutcome::bad(
             "stored",
-            format!("what is stored could not be checked: {error}"),
-            "`metactl fsck --etcd-endpoints …` reads it without a replica.",
+            format!("the stored records could not be checked: {error}"),
+            "Check the replicas' connection to the store. If the store is large, give this command a longer --timeout.",
         ),
         Ok(check) => match check.findings.first() {
-            None => CheckOutcome::ok("stored", format!("{} records fit together", check.records)),
+            None => CheckOutcome::ok(
+                "stored",
+                format!("{}, all consistent", format_count(check.records, "record")),
+            ),
             Some(first) => CheckOutcome::bad(
                 "stored",
-                format!("{} findings; {}: {}", check.findings.len(), first.key, first.what),
-                "`metactl fsck` lists them. Change nothing by hand: `metactl snapshot save` first, then report it.",
+                format!(
+                    "{} in the stored records; {}: {}",
+                    format_count(check.findings.len(), "error"),
+                    first.key,
+                    first.what
+                ),
+                "Do not edit the records by hand. Save a snapshot, and report a bug with the output of `metactl fsck`.",
             ),
         },
     }

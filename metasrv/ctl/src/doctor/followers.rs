@@ -1,6 +1,7 @@
 //! The `doctor` check for followers. Its findings are warnings: a region without followers still has a writer.
 
 use metasrv_base::format::format_list;
+use metasrv_settings::shell;
 
 use super::CheckOutcome;
 use super::evidence::Evidence;
@@ -16,7 +17,12 @@ pub fn check_followers(evidence: &Evidence) -> Option<CheckOutcome> {
     let is_raised = |name: &str| conditions.iter().any(|(_, condition)| condition.name == name);
     let older = survey.replicas_without_followers();
     if older.contains(leader.name.as_str()) {
-        return check_older_leader(&leader.name, evidence.followers_on_standby.as_ref()?);
+        let newer = survey.members().iter().find(|member| !older.contains(member.name.as_str()));
+        let command =
+            newer.map(|member| format!("metactl leader transfer --to {}", shell::quote(&member.name)));
+        return Some(
+            check_older_leader(&leader.name, evidence.followers_on_standby.as_ref()?)?.with_command(command),
+        );
     }
     let (wanted, warm) = (leader.followers_wanted, leader.followers_warm);
     if wanted == 0 {
@@ -29,17 +35,17 @@ pub fn check_followers(evidence: &Evidence) -> Option<CheckOutcome> {
         return Some(CheckOutcome::warning(
             CHECK,
             format!(
-                "the version of {} has no followers: if such a replica leads, all {wanted} are closed",
+                "the version of {} does not support followers: under such a leader, datanodes close their followers",
                 format_list(older)
             ),
-            "`metactl member list -o wide` shows the versions. Upgrade or stop the older replicas.",
+            "Upgrade or stop the older replicas.",
         ));
     }
-    let what = format!("{warm} of {wanted} are warm");
+    let what = format!("{warm} of {wanted} warm");
     if warm >= wanted {
         return Some(CheckOutcome::ok(CHECK, what));
     }
-    let remedy = "`metactl region list` shows the state of each follower. Until one is warm, its region fails over cold.";
+    let remedy = "Wait for the followers to load, or start their datanodes. A region without a warm follower fails over cold.";
     (!is_raised("followers_missing")).then(|| CheckOutcome::warning(CHECK, what, remedy))
 }
 
@@ -48,16 +54,15 @@ fn check_older_leader(leader: &str, wanted: &Result<u64, String>) -> Option<Chec
     let what = match wanted {
         Ok(0) => return None,
         Ok(wanted) => format!(
-            "{leader} leads, and its version has no followers: none of the {wanted} wanted is open, so failovers \
-             are cold"
+            "{leader} leads, and its version does not support followers: 0 of {wanted} are open, so \
+             failovers are cold"
         ),
         Err(error) => {
             format!(
-                "{leader} leads, and its version has no followers. Whether any are wanted is unknown: {error}"
+                "{leader} leads, and its version does not support followers. Whether any are wanted is unknown: {error}"
             )
         }
     };
-    let remedy =
-        "`metactl leader transfer --to NAME` hands over to a newer replica. Then upgrade the older one.";
+    let remedy = "Upgrade the leader, or transfer leadership to a newer replica.";
     Some(CheckOutcome::warning(CHECK, what, remedy))
 }

@@ -2,17 +2,24 @@
 
 use std::collections::BTreeSet;
 
-use metasrv_base::conditions::Kind;
+use metasrv_base::conditions::{self, Kind};
+use metasrv_base::format::{format_count, format_list};
 use metasrv_proto::admin::{Condition, GetStatusResponse, InspectReplicaResponse};
-use metasrv_report::text::format_span;
+use metasrv_report::survey::{describe_condition, describe_subject};
+use metasrv_report::text::{format_ago, format_span, non_empty};
 use metasrv_report::verdict;
+use metasrv_settings::build::format_version;
+use metasrv_settings::shell;
 
 use super::evidence::Evidence;
-use super::{CheckOutcome, Symptom, join_truncated};
+use super::{CheckOutcome, CheckSeverity};
 use crate::exposition::sum;
 
 /// Age above which a standby's copy of the store is stale. The standby would have to reload it to take over.
 const STALE_MS: u64 = 5_000;
+/// Time for which a missing replica is a fault. After that it is a warning, because it may have been removed
+/// on purpose.
+const MISSING_FAULT_MS: u64 = 60 * 60 * 1_000;
 /// Remaining certificate lifetime below which `doctor` warns. A week leaves time to replace the certificate.
 const EXPIRES_SOON_S: f64 = 7.0 * 24.0 * 60.0 * 60.0;
 /// Number of queued write-behind keys above which the store is not keeping up: about one heartbeat round of
@@ -24,7 +31,7 @@ const MAX_CLOCK_SKEW_MS: i64 = 1_000;
 /// Evaluates all checks for replicas.
 pub fn check_replicas(evidence: &Evidence, now_ms: u64) -> Vec<CheckOutcome> {
     let mut judgements = vec![
-        check_reachability(evidence),
+        check_reachability(evidence, now_ms),
         check_leader(evidence),
         check_standby(evidence),
         check_versions(evidence),
@@ -45,48 +52,69 @@ fn statuses(evidence: &Evidence) -> impl Iterator<Item = &GetStatusResponse> {
     evidence.survey.replicas.iter().filter_map(|replica| replica.status.as_ref().ok())
 }
 
-fn check_reachability(evidence: &Evidence) -> CheckOutcome {
-    let replicas = &evidence.survey.replicas;
-    let silent: Vec<&str> = replicas
+/// Checks that every replica responds: those on the command line, those in the election, and those that have
+/// left it without a replacement.
+fn check_reachability(evidence: &Evidence, now_ms: u64) -> CheckOutcome {
+    let (survey, missing) = (&evidence.survey, evidence.survey.missing_replicas());
+    let age = |since_ms| now_ms.saturating_sub(since_ms);
+    let silent = survey.replicas.iter().filter_map(|replica| {
+        let error = replica.status.as_ref().err()?;
+        let members = survey.members().iter().map(|it| (&it.name, &it.addr));
+        let mut known = members.chain(missing.iter().map(|it| (&it.name, &it.addr)));
+        let name = known.find(|(_, addr)| **addr == replica.addr).map_or("a replica", |(name, _)| name);
+        Some(format!("{name} does not respond at {error}"))
+    });
+    let mut found: Vec<String> = silent.collect();
+    let is_fault = !found.is_empty() || missing.iter().any(|gone| age(gone.since_ms) < MISSING_FAULT_MS);
+    let unqueried = missing
         .iter()
-        .filter(|replica| replica.status.is_err())
-        .map(|replica| replica.addr.as_str())
-        .collect();
-    if silent.is_empty() {
-        return CheckOutcome::ok("replicas", format!("{} answer", replicas.len()));
+        .filter(|gone| survey.replicas.iter().all(|it| it.addr != gone.addr || it.status.is_ok()));
+    found.extend(unqueried.map(|gone| {
+        format!(
+            "{} at {} is missing: it left the election {}",
+            gone.name,
+            gone.addr,
+            format_ago(age(gone.since_ms))
+        )
+    }));
+    if found.is_empty() {
+        return CheckOutcome::ok(
+            "replicas",
+            format!("{} responding", format_count(survey.replicas.len(), "replica")),
+        );
     }
-    CheckOutcome::bad(
-        "replicas",
-        format!("{} of {} do not answer: {}", silent.len(), replicas.len(), join_truncated(&silent)),
-        "Is the process there, and its port open from here? `metasrv health` on its machine; its log says why it ended.",
-    )
+    let remedy = match missing.is_empty() {
+        true => {
+            "Start the replica again. If `metasrv health` succeeds on its machine, correct its address or repair the network to it."
+        }
+        false => {
+            "Start the replica again, or another one in its place. If it was removed on purpose, no action is \
+             needed: it counts as a fault for an hour, and is forgotten after a day."
+        }
+    };
+    let verdict = if is_fault { CheckSeverity::Bad } else { CheckSeverity::Warning };
+    CheckOutcome { verdict, ..CheckOutcome::bad("replicas", found.join("; "), remedy) }
 }
 
 fn check_leader(evidence: &Evidence) -> CheckOutcome {
     if let Some(differing) = evidence.survey.differing_prefixes() {
-        return CheckOutcome::bad(
-            "leader",
-            differing,
-            "`metasrv config show` says where a prefix comes from. Restart the replica that has the wrong one.",
-        );
+        let remedy = "Restart the replica that has the wrong prefix with the --prefix of the others.";
+        return CheckOutcome { topic: "prefix".to_owned(), ..CheckOutcome::bad("leader", differing, remedy) };
     }
     let leaders: Vec<&GetStatusResponse> =
         statuses(evidence).filter(|status| status.role == "leader").collect();
     match leaders.as_slice() {
         [] => CheckOutcome::bad(
             "leader",
-            "no replica leads: no lease is renewed, and nothing can move",
-            "An election takes seconds. If it lasts: the check `store` of each replica says whether etcd answers; then its log.",
+            "no replica leads, so no lease is renewed and no region can move",
+            "Wait a few seconds for the election. If no leader follows, fix the error that the replicas log as \
+             \"cannot take over\".",
         ),
         [leader] => CheckOutcome::ok("leader", format!("{} leads term {}", leader.name, leader.term)),
         several => CheckOutcome::warning(
             "leader",
-            format!(
-                "{} say that they lead: {}",
-                several.len(),
-                join_truncated(several.iter().map(|one| &one.name))
-            ),
-            "One of them has been replaced and has not noticed; its deadline ends that within seconds. Look again.",
+            format!("{} each claim to lead", format_list(several.iter().map(|one| &one.name))),
+            "No action is needed: a replaced leader steps down within seconds.",
         ),
     }
 }
@@ -95,67 +123,82 @@ fn check_leader(evidence: &Evidence) -> CheckOutcome {
 fn check_conditions(evidence: &Evidence) -> Vec<CheckOutcome> {
     let found = evidence.survey.conditions();
     if found.is_empty() {
-        return vec![CheckOutcome::ok("conditions", "no replica has found anything wrong")];
+        return vec![CheckOutcome::ok("conditions", "no replica reports a problem")];
     }
     let causes = verdict::assess_cluster(&evidence.survey).causes;
-    let judgement = |(replica, condition): (&str, &Condition)| {
-        let Condition { name, severity, subject, what, remedy, .. } = condition;
-        let what = match subject.is_empty() {
-            true => format!("{name}: {what} (says {replica})"),
-            false => format!("{name}: {subject}: {what} (says {replica})"),
+    let outcome = |(replica, condition): (&str, &Condition)| {
+        let verdict =
+            if condition.severity == "warning" { CheckSeverity::Warning } else { CheckSeverity::Bad };
+        let outcome = CheckOutcome::bad(
+            "conditions",
+            describe_condition(replica, condition),
+            advise(condition, evidence),
+        );
+        let mut outcome = CheckOutcome {
+            verdict,
+            topic: condition.name.clone(),
+            detail: Some((describe_subject(&condition.subject), condition.what.clone())),
+            ..outcome.with_command(non_empty(condition.command.clone()))
         };
-        let judgement = match severity.as_str() {
-            "warning" => CheckOutcome::warning("conditions", what, remedy),
-            _ => CheckOutcome::bad("conditions", what, remedy),
-        };
-        let symptom = match verdict::is_explained_by(condition, &causes) {
-            true => Some(Symptom::CannotWrite),
-            false => (name == Kind::OpeningsFail.name()).then_some(Symptom::OpeningsFail),
-        };
-        CheckOutcome { symptom, ..judgement }
+        if verdict::is_explained_by(condition, &causes) {
+            outcome.follow_from("nodes", "nodes");
+        }
+        outcome
     };
-    found.into_iter().map(judgement).collect()
+    found.into_iter().map(outcome).collect()
+}
+
+/// Returns a condition's remedy, with the replicas' own settings if its command needs them.
+fn advise(condition: &Condition, evidence: &Evidence) -> String {
+    if condition.name != Kind::InstallationMissing.name() {
+        return conditions::advice(condition).to_owned();
+    }
+    format!(
+        "If --etcd-endpoints or --prefix is wrong, correct it. To discard the old cluster, restart the replicas \
+         with --new-installation. To recover it, stop all replicas, restore your newest snapshot FILE, and start \
+         them again: `metactl snapshot restore FILE{}`",
+        evidence.store_flags()
+    )
 }
 
 fn check_standby(evidence: &Evidence) -> CheckOutcome {
-    let queue = evidence.survey.members();
     let candidates: Vec<&str> = statuses(evidence)
         .filter(|status| status.role == "candidate")
         .map(|status| status.name.as_str())
         .collect();
-    // Embedded mode has one replica and no election queue.
-    let is_embedded = evidence.inspected().any(|(_, replica)| {
-        replica.settings.iter().any(|setting| setting.name == "embedded" && !setting.value.is_empty())
-    });
-    match queue.len() {
-        _ if is_embedded => {
-            CheckOutcome::ok("standby", "embedded mode: one replica, and nobody to take over")
+    match evidence.survey.members().len() {
+        _ if evidence.setting("embedded").is_some() => {
+            CheckOutcome::ok("standby", "embedded mode has one replica and no standby")
         }
-        0 | 1 => CheckOutcome::warning(
-            "standby",
-            "nobody stands in the queue behind the leader: if it ends, there is none",
-            "Start another replica; two more, and one may be lost during an upgrade of another.",
-        ),
         _ if !candidates.is_empty() => CheckOutcome::warning(
             "standby",
-            format!("not in the queue for leadership: {}", join_truncated(&candidates)),
-            "It fails its self-test or cannot write to etcd; its log says which.",
+            format!("running, but not in the election: {}", format_list(&candidates)),
+            "A replica stays out of the election if it cannot write to etcd, or does not respond to its own \
+             probes. Fix the error in its log.",
         ),
-        count => CheckOutcome::ok("standby", format!("{} could take over", count.saturating_sub(1))),
+        0 | 1 => CheckOutcome::warning(
+            "standby",
+            "there is no standby to take over if the leader fails",
+            "Start two more replicas.",
+        ),
+        count => {
+            CheckOutcome::ok("standby", format!("{} in the election", format_count(count - 1, "standby")))
+        }
     }
 }
 
 fn check_versions(evidence: &Evidence) -> CheckOutcome {
-    let versions: BTreeSet<&str> =
-        evidence.survey.members().iter().map(|member| member.version.as_str()).collect();
+    let versions: BTreeSet<String> = evidence
+        .survey
+        .members()
+        .iter()
+        .map(|member| format_version(&member.version, &member.commit))
+        .collect();
     if versions.len() <= 1 {
-        return CheckOutcome::ok("versions", join_truncated(&versions));
+        return CheckOutcome::ok("versions", format_list(&versions));
     }
-    CheckOutcome::warning(
-        "versions",
-        format!("replicas run {}", join_truncated(&versions)),
-        "That is meant for the time of a rolling upgrade only: finish it.",
-    )
+    let what = format!("the replicas run different versions: {}", format_list(&versions));
+    CheckOutcome::warning("versions", what, "Finish the rolling upgrade, or roll it back.")
 }
 
 /// Returns one result for each failed readiness check of a replica.
@@ -164,32 +207,34 @@ fn check_readiness(evidence: &Evidence) -> Vec<CheckOutcome> {
     for (name, replica) in evidence.inspected() {
         for check in replica.checks.iter().filter(|check| !check.ok) {
             let remedy = match check.name.as_str() {
-                "store" => {
-                    "Does etcd have a quorum? `etcdctl endpoint health --cluster`; docs/etcd.md says what each fault costs."
-                }
+                "store" => "Restore the replica's connection to etcd.",
                 "mirror" => {
-                    "It reads the state when etcd answers. If it does, its log says what it cannot understand."
+                    "Wait until the replica has loaded the stored state, or fix the error in its log."
                 }
-                "leader" => "See the check `leader`.",
-                "leaving" => "It was told to end. If nobody meant that, who sent it a signal?",
-                _ => "Its log says more.",
+                "leader" => {
+                    "Wait a few seconds for the election, or restore the replica's connection to etcd."
+                }
+                "installation" => Kind::InstallationMissing.remedy(),
+                "leaving" => "The replica received a stop signal. Start it again when it has exited.",
+                _ => "Fix the error in the replica's log.",
             };
-            let what = format!("{name}: {}: {}", check.name, check.what);
-            let symptom = (check.name == "leader").then_some(Symptom::NoLeader);
-            judgements.push(CheckOutcome { symptom, ..CheckOutcome::bad("ready", what, remedy) });
+            let detail = format!("{}: {}", check.name, check.what);
+            let outcome = CheckOutcome::bad("ready", format!("{name}: {detail}"), remedy);
+            let (topic, detail) = (format!("ready/{}", check.name), Some((name.to_owned(), detail)));
+            judgements.push(CheckOutcome { topic, detail, ..outcome });
         }
     }
     for (replica, answer) in evidence.survey.replicas.iter().zip(&evidence.inspected) {
         if let (Ok(status), Err(error)) = (&replica.status, answer) {
             judgements.push(CheckOutcome::warning(
                 "ready",
-                format!("{} does not say how it is: {error}", status.name),
-                "An older version does not know the question. Else: look at /readyz?verbose on its HTTP port.",
+                format!("cannot get the readiness of {}: {error}", status.name),
+                "Run this command again. If the replica's version is too old for the query, upgrade it.",
             ));
         }
     }
     if judgements.is_empty() {
-        judgements.push(CheckOutcome::ok("ready", "each replica that answers says that it is"));
+        judgements.push(CheckOutcome::ok("ready", "every responding replica is ready"));
     }
     judgements
 }
@@ -201,12 +246,15 @@ fn check_mirrors(evidence: &Evidence) -> CheckOutcome {
         .map(|(name, age)| format!("{name} ({} old)", format_span(age)))
         .collect();
     if stale.is_empty() {
-        return CheckOutcome::ok("mirrors", "followers know the state");
+        return CheckOutcome::ok("mirrors", "no standby has a stale copy of the stored state");
     }
     CheckOutcome::warning(
         "mirrors",
-        format!("followers hear nothing from etcd: {}", join_truncated(&stale)),
-        "They would have to read the state to lead. Is the etcd member that they use cut off? Its log and docs/etcd.md.",
+        format!(
+            "the copy of the stored state is stale on {}, which would slow a takeover",
+            format_list(&stale)
+        ),
+        "Restore the standby's connection to etcd, or restart the standby.",
     )
 }
 
@@ -227,39 +275,45 @@ fn filter_by_metric<'a>(
 fn check_space(evidence: &Evidence) -> CheckOutcome {
     let full = filter_by_metric(evidence, "metasrv_store_out_of_space", |value| value > 0.0);
     if full.is_empty() {
-        return CheckOutcome::ok("space", "etcd takes writes");
+        return CheckOutcome::ok("space", "the store has space");
     }
-    CheckOutcome::bad(
-        "space",
-        format!(
-            "etcd is out of space, say {}: regions cannot be created or moved",
-            join_truncated(full.iter().map(|(name, _)| name))
-        ),
-        "Compact, defragment each member, then `etcdctl alarm disarm`: docs/etcd.md, Out of space.",
-    )
+    let reporters = format_list(full.iter().map(|(name, _)| name));
+    let what =
+        format!("the store is out of space, so regions cannot be created or moved (reported by {reporters})");
+    match evidence.setting("etcd-endpoints") {
+        Some(endpoints) => {
+            CheckOutcome::bad("space", what, "Compact and defragment etcd, and disarm its alarm.")
+                .with_command(format!(
+                    "metactl etcd reclaim-space --etcd-endpoints {}",
+                    shell::quote(endpoints)
+                ))
+        }
+        None => CheckOutcome::bad("space", what, Kind::StoreFailed.remedy()),
+    }
 }
 
 fn check_certificates(evidence: &Evidence, now_ms: u64) -> CheckOutcome {
     let now = std::time::Duration::from_millis(now_ms).as_secs_f64();
     let ends =
         filter_by_metric(evidence, "metasrv_tls_certificate_expiry_timestamp_seconds", |value| value > 0.0);
-    let remedy = "Put new ones in the place of its files; they are used without a restart: docs/tls.md.";
+    let remedy =
+        "Replace the certificate and key files (docs/tls.md). Replicas reload them without a restart.";
     let expired: Vec<&str> = ends.iter().filter(|(_, end)| *end <= now).map(|(name, _)| *name).collect();
     if !expired.is_empty() {
-        return CheckOutcome::bad("certificates", format!("expired: {}", join_truncated(&expired)), remedy);
+        return CheckOutcome::bad("certificates", format!("expired on {}", format_list(&expired)), remedy);
     }
     let soon: Vec<&str> =
         ends.iter().filter(|(_, end)| *end <= now + EXPIRES_SOON_S).map(|(name, _)| *name).collect();
     if !soon.is_empty() {
         return CheckOutcome::warning(
             "certificates",
-            format!("they end within a week: {}", join_truncated(&soon)),
+            format!("expiring within a week on {}", format_list(&soon)),
             remedy,
         );
     }
     CheckOutcome::ok(
         "certificates",
-        if ends.is_empty() { "connections are plain" } else { "they are valid for a week and more" },
+        if ends.is_empty() { "TLS is off" } else { "valid for more than a week" },
     )
 }
 
@@ -267,15 +321,15 @@ fn check_backlog(evidence: &Evidence) -> CheckOutcome {
     let behind =
         filter_by_metric(evidence, "metasrv_write_behind_keys", |value| value > MAX_WRITE_BEHIND_KEYS);
     if behind.is_empty() {
-        return CheckOutcome::ok("backlog", "what is written behind keeps up");
+        return CheckOutcome::ok("backlog", "the store keeps up with background writes");
     }
     CheckOutcome::warning(
         "backlog",
         format!(
-            "records wait to be written: {}",
-            join_truncated(behind.iter().map(|(name, keys)| format!("{name} ({keys})")))
+            "background writes are queued on {}",
+            format_list(behind.iter().map(|(name, keys)| format!("{name} ({keys} records)")))
         ),
-        "etcd is slow: its disk, `etcdctl endpoint status`. Leases and grants do not wait for this.",
+        "Give etcd a faster disk or network. Leases do not depend on these writes.",
     )
 }
 
@@ -295,13 +349,13 @@ fn check_clocks(evidence: &Evidence) -> CheckOutcome {
             CheckOutcome::warning(
                 "clocks",
                 format!(
-                    "the wall clock of {fast} is at least {} ahead of that of {slow}",
+                    "the wall clock of {fast} is at least {} ahead of {slow}, so times in events and logs disagree",
                     format_span(differ_ms)
                 ),
-                "Keep the time of each machine by NTP: `timedatectl`. Times in events and logs of these replicas do not fit together.",
+                "Synchronize the clocks of the replicas' machines with NTP.",
             )
         }
-        _ => CheckOutcome::ok("clocks", "no two replicas' wall clocks differ by more than a second"),
+        _ => CheckOutcome::ok("clocks", "the replicas' wall clocks agree within a second"),
     }
 }
 
@@ -325,8 +379,8 @@ fn check_configuration(evidence: &Evidence) -> CheckOutcome {
     }
     CheckOutcome::warning(
         "configuration",
-        format!("replicas differ: {}", differing.join("; ")),
-        "That is meant for the time of a rollout only: finish it. `metasrv config show` says where a value comes from.",
+        format!("the replicas' settings differ: {}", differing.join("; ")),
+        "Finish the rollout, or restart the replicas with the same values.",
     )
 }
 
@@ -336,8 +390,5 @@ fn check_log_filters(evidence: &Evidence) -> CheckOutcome {
         .filter_map(|(name, replica)| Some((name, replica.log.as_ref().filter(|log| log.ends_in_ms > 0)?)))
         .map(|(name, log)| format!("{name} logs {} for {}", log.filter, format_span(log.ends_in_ms)))
         .collect();
-    CheckOutcome::ok(
-        "log",
-        if other.is_empty() { "as configured".to_owned() } else { join_truncated(&other) },
-    )
+    CheckOutcome::ok("log", if other.is_empty() { "as configured".to_owned() } else { format_list(&other) })
 }

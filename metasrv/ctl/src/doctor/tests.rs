@@ -4,9 +4,9 @@ use metasrv_base::conditions::Kind;
 use metasrv_client::NodeList;
 use metasrv_core::id::{ClusterId, NodeId, NodeKey};
 use metasrv_proto::admin::{
-    Assessment, Cause, CheckStoreResponse, Condition, Finding, FollowerView, GetFailoverResponse,
-    InspectReplicaResponse, ListProceduresResponse, LogFilter, Member, Node, ProcedureView, ReplicaCheck,
-    ReplicaSetting, StuckRegion,
+    Assessment, Cause, CheckStoreResponse, Condition, FencingSummary, Finding, FollowerView,
+    GetFailoverResponse, InspectReplicaResponse, ListProceduresResponse, LogFilter, Member, MissingMember,
+    Node, ProcedureView, ReplicaCheck, ReplicaSetting, StuckRegion,
 };
 
 use super::*;
@@ -81,6 +81,15 @@ fn a_healthy_system_has_no_finding_and_exits_well() {
     assert_eq!(fail_on_faults(&judgements), Ok(()));
 }
 
+fn screen(evidence: &Evidence) -> String {
+    screen::render(&run_checks(evidence, NOW_MS), 80)
+}
+
+/// Returns the screen as one line, so that a test does not depend on where it wraps.
+fn unwrapped(evidence: &Evidence) -> String {
+    screen(evidence).split_whitespace().collect::<Vec<_>>().join(" ")
+}
+
 /// A function that injects one fault into the responses of a healthy cluster.
 type InjectFault = fn(&mut Evidence);
 
@@ -106,21 +115,21 @@ fn each_thing_that_is_wrong_is_found_by_its_check_with_a_remedy() {
         ("leader", CheckSeverity::Bad, "no replica leads", |it| {
             it.survey.replicas[0] = reachable_replica("m1", "follower", 3, "m9")
         }),
-        ("leader", CheckSeverity::Warning, "m1, m2", |it| {
+        ("leader", CheckSeverity::Warning, "m1 and m2", |it| {
             it.survey.replicas[1] = reachable_replica("m2", "leader", 4, "m2")
         }),
-        ("standby", CheckSeverity::Warning, "nobody stands", |it| it.survey.replicas[0].members.truncate(1)),
+        ("standby", CheckSeverity::Warning, "no standby", |it| it.survey.replicas[0].members.truncate(1)),
         ("standby", CheckSeverity::Warning, "m2", |it| {
             it.survey.replicas[1] = reachable_replica("m2", "candidate", 3, "m1")
         }),
-        ("versions", CheckSeverity::Warning, "1, 2", |it| {
+        ("versions", CheckSeverity::Warning, "1 and 2", |it| {
             it.survey.replicas[0].members[1].version = "2".to_owned()
         }),
         ("ready", CheckSeverity::Bad, "m1: store: no answer", |it| {
             let check = &mut first(it).checks[0];
             (check.ok, check.what) = (false, "no answer".to_owned());
         }),
-        ("ready", CheckSeverity::Warning, "m1 does not say", |it| {
+        ("ready", CheckSeverity::Warning, "readiness of m1", |it| {
             it.inspected[0] = Err("unimplemented".to_owned())
         }),
         ("mirrors", CheckSeverity::Warning, "m2 (9s old)", |it| {
@@ -130,16 +139,16 @@ fn each_thing_that_is_wrong_is_found_by_its_check_with_a_remedy() {
         ("space", CheckSeverity::Bad, "m1", |it| {
             first(it).metrics = "metasrv_store_out_of_space 1\n".to_owned()
         }),
-        ("certificates", CheckSeverity::Bad, "expired: m1", |it| {
+        ("certificates", CheckSeverity::Bad, "expired on m1", |it| {
             first(it).metrics = "metasrv_tls_certificate_expiry_timestamp_seconds 1699999999\n".to_owned();
         }),
         ("certificates", CheckSeverity::Warning, "within a week", |it| {
             first(it).metrics = "metasrv_tls_certificate_expiry_timestamp_seconds 1700000099\n".to_owned();
         }),
-        ("backlog", CheckSeverity::Warning, "m1 (20000)", |it| {
+        ("backlog", CheckSeverity::Warning, "m1 (20000 records)", |it| {
             first(it).metrics = "metasrv_write_behind_keys 20000\n".to_owned()
         }),
-        ("clocks", CheckSeverity::Warning, "m2 is at least 2m ahead of that of m1", |it| {
+        ("clocks", CheckSeverity::Warning, "m2 is at least 2m ahead of m1", |it| {
             it.survey.replicas[0].ahead_ms = Some((-180_000, -179_900));
             it.survey.replicas[1].ahead_ms = Some((-10, 90));
         }),
@@ -149,9 +158,9 @@ fn each_thing_that_is_wrong_is_found_by_its_check_with_a_remedy() {
         ("regions", CheckSeverity::Bad, "1 of 4", |it| {
             it.survey.replicas[0].status.as_mut().expect("it answers").regions_writable = 3;
         }),
-        ("nodes", CheckSeverity::Bad, "routes still name them: 1", |it| node(it).health = "lost".to_owned()),
-        ("nodes", CheckSeverity::Warning, "suspect: 1", |it| node(it).health = "suspect".to_owned()),
-        ("nodes", CheckSeverity::Bad, "none of 2", |it| {
+        ("nodes", CheckSeverity::Bad, "routed to lost datanode 1", |it| node(it).health = "lost".to_owned()),
+        ("nodes", CheckSeverity::Warning, "suspect: datanode 1", |it| node(it).health = "suspect".to_owned()),
+        ("nodes", CheckSeverity::Bad, "no datanode is both", |it| {
             let nodes = it.nodes.as_mut().expect("they are listed");
             nodes.nodes.iter_mut().for_each(|node| node.duty = "cordoned".to_owned());
         }),
@@ -167,7 +176,7 @@ fn each_thing_that_is_wrong_is_found_by_its_check_with_a_remedy() {
         ("waiting", CheckSeverity::Bad, "region 7: no node", |it| {
             failover(it).waiting = vec![StuckRegion { region_id: 7, why: "no node".to_owned() }];
         }),
-        ("procedures", CheckSeverity::Warning, "drain 9 (since 11m)", |it| {
+        ("procedures", CheckSeverity::Warning, "drain 9 has been running for 11m", |it| {
             let drain = ProcedureView {
                 id: 9,
                 kind: "drain".to_owned(),
@@ -176,7 +185,7 @@ fn each_thing_that_is_wrong_is_found_by_its_check_with_a_remedy() {
             };
             it.procedures = Ok(ListProceduresResponse { procedures: vec![drain], ..Default::default() });
         }),
-        ("stored", CheckSeverity::Bad, "1 findings; k: bad", |it| {
+        ("stored", CheckSeverity::Bad, "1 error in the stored records; k: bad", |it| {
             it.store.as_mut().expect("it is checked").findings =
                 vec![Finding { key: "k".to_owned(), what: "bad".to_owned() }];
         }),
@@ -216,7 +225,8 @@ fn with_faults(causes: &[(&str, u64)], conditions: &[(Kind, u64)]) -> Evidence {
     let cause = |&(code, node_id): &(&str, u64)| Cause {
         code: code.to_owned(),
         text: format!("cause {code}"),
-        command: "metactl node list".to_owned(),
+        advice: "Cure it.".to_owned(),
+        command: "metactl cure".to_owned(),
         node_id,
         ..Cause::default()
     };
@@ -224,7 +234,9 @@ fn with_faults(causes: &[(&str, u64)], conditions: &[(Kind, u64)]) -> Evidence {
         name: kind.name().to_owned(),
         severity: kind.severity().name().to_owned(),
         subject: NodeKey::datanode(ClusterId(0), NodeId(id)).to_string(),
+        what: "it fails".to_owned(),
         remedy: kind.remedy().to_owned(),
+        command: kind.command("").unwrap_or_default(),
         ..Condition::default()
     };
     status.conditions = conditions.iter().map(condition).collect();
@@ -252,12 +264,12 @@ fn a_datanode_that_cannot_write_is_reported_once() {
     ];
     for (code, conditions, warnings) in cases {
         let evidence = with_faults(&[(code, 1)], conditions);
-        let screen = render_findings(&run_checks(&evidence, NOW_MS));
+        let screen = screen(&evidence);
         assert!(screen.starts_with(&format!("BAD   cause {code}\n")), "{screen}");
         assert!(screen.contains(&format!("1 fault, {warnings} warning")), "{conditions:?}: {screen}");
-        assert!(screen.contains(&conditions[0].0.remedy()[..30]), "the advice stays: {screen}");
+        assert!(screen.ends_with("DO         Cure it:\n           metactl cure\n"), "{screen}");
         let overview = metasrv_report::status::Overview::from_survey(&evidence.survey);
-        assert_eq!(overview.render(Format::Table).matches("(says m1)").count(), warnings, "{conditions:?}");
+        assert_eq!(overview.independent_warnings.len(), warnings, "{conditions:?}");
         assert_eq!(overview.warnings.len(), conditions.len(), "scripts get every warning");
     }
 }
@@ -288,7 +300,8 @@ fn with_followers((leader_knows, standby_knows): (bool, bool), warm: u64, wanted
 fn warnings(evidence: &Evidence) -> Vec<String> {
     let judgements = run_checks(evidence, NOW_MS);
     assert_eq!(fail_on_faults(&judgements), Ok(()));
-    independent_findings(&judgements, CheckSeverity::Warning).map(|it| it.what.clone()).collect()
+    let is_warning = |it: &CheckOutcome| it.verdict == CheckSeverity::Warning && it.because_of.is_none();
+    judgements.into_iter().filter(is_warning).map(|it| it.what).collect()
 }
 
 #[test]
@@ -296,7 +309,7 @@ fn missing_followers_are_one_warning() {
     assert!(run_checks(&healthy(), NOW_MS).iter().all(|it| it.check != "followers"));
     assert_eq!(find_check(&with_followers((true, true), 4, 4), "followers").verdict, CheckSeverity::Ok);
     let mut evidence = with_followers((true, true), 3, 4);
-    assert_eq!(warnings(&evidence), ["3 of 4 are warm"]);
+    assert_eq!(warnings(&evidence), ["3 of 4 warm"]);
     let condition = Condition {
         name: "followers_missing".to_owned(),
         severity: "warning".to_owned(),
@@ -304,19 +317,19 @@ fn missing_followers_are_one_warning() {
         ..Condition::default()
     };
     evidence.survey.replicas[0].status.as_mut().expect("it answers").conditions.push(condition);
-    assert_eq!(warnings(&evidence), ["followers_missing: one is missing (says m1)"]);
+    assert_eq!(warnings(&evidence), ["followers_missing: one is missing (reported by m1)"]);
 }
 
 #[test]
 fn an_older_replica_is_a_warning_only_while_followers_are_wanted() {
     assert_eq!(warnings(&with_followers((true, false), 0, 0)), [""; 0]);
     let found = warnings(&with_followers((true, false), 4, 4));
-    assert!(matches!(&found[..], [one] if one.starts_with("the version of m2 has no")), "{found:?}");
+    assert!(matches!(&found[..], [one] if one.starts_with("the version of m2 does not")), "{found:?}");
     let under_older_leader = |wanted| {
         warnings(&Evidence { followers_on_standby: Some(wanted), ..with_followers((false, true), 0, 0) })
     };
     assert_eq!(under_older_leader(Ok(0)), [""; 0]);
-    for (wanted, part) in [(Ok(4), "none of the 4"), (Err("timed out".to_owned()), "unknown: timed out")] {
+    for (wanted, part) in [(Ok(4), "0 of 4"), (Err("timed out".to_owned()), "unknown: timed out")] {
         let found = under_older_leader(wanted);
         assert!(
             matches!(&found[..], [one] if one.starts_with("m1 leads") && one.contains(part)),
@@ -331,7 +344,7 @@ fn an_impaired_datanode_does_not_count_as_taking_regions() {
     node(&mut evidence).fitness = "impaired".to_owned();
     assert_eq!(
         find_check(&evidence, "nodes").what,
-        "2 datanodes, 1 take regions; impaired or on probation: 1"
+        "2 datanodes, 1 open for new regions; impaired or on probation: datanode 1"
     );
 }
 
@@ -343,8 +356,75 @@ fn the_names_of_its_fields_stay() {
 }
 
 #[test]
-fn many_are_named_by_some() {
-    assert_eq!(join_truncated([1, 2]), "1, 2");
-    assert_eq!(join_truncated(1..=5), "1, 2, 3, 4, 5");
-    assert_eq!(join_truncated(1..=7), "1, 2, 3, 4, 5 and 2 more");
+fn an_emptied_etcd_is_one_fault_with_the_restore_as_its_cure() {
+    let conditions =
+        [(Kind::OtherInstallation, 1), (Kind::OtherInstallation, 2), (Kind::InstallationMissing, 0)];
+    let mut evidence = with_faults(&[], &[&conditions[..], &[(Kind::EtcdVersion, 0)]].concat());
+    evidence.survey.replicas[0].status.as_mut().unwrap().role = "candidate".to_owned();
+    (evidence.nodes, evidence.failover) = (Err("no leader".to_owned()), Err("no leader".to_owned()));
+    let replica = first(&mut evidence);
+    replica.checks = ["leader", "installation"]
+        .map(|name| ReplicaCheck { name: name.into(), ..Default::default() })
+        .into();
+    replica.settings.push(ReplicaSetting {
+        name: "etcd-endpoints".into(),
+        value: "http://e:2379".into(),
+        source: String::new(),
+    });
+    let screen = unwrapped(&evidence);
+    assert!(
+        screen.starts_with("BAD installation_missing")
+            && screen.contains("1 fault, 1 warning (etcd_version)"),
+        "{screen}"
+    );
+    assert!(
+        screen.ends_with("`metactl snapshot restore FILE --etcd-endpoints http://e:2379 --prefix /metasrv`"),
+        "{screen}"
+    );
+    assert!(!screen.contains("Upgrade etcd"), "{screen}");
+}
+
+#[test]
+fn equal_findings_are_grouped() {
+    let evidence = with_faults(&[], &[1, 2, 3].map(|id| (Kind::DuplicateNodeId, id)));
+    let screen = unwrapped(&evidence);
+    let start = "BAD duplicate_node_id: datanode 1, datanode 2 and datanode 3: it fails 1 fault,";
+    assert!(screen.starts_with(start) && screen.ends_with(Kind::DuplicateNodeId.remedy()), "{screen}");
+    assert_eq!(run_checks(&evidence, NOW_MS).iter().filter(|it| it.check == "conditions").count(), 3);
+}
+
+#[test]
+fn a_missing_replica_is_a_fault_for_an_hour_and_then_a_warning() {
+    for (minutes, severity) in [(59, CheckSeverity::Bad), (60, CheckSeverity::Warning)] {
+        let mut evidence = healthy();
+        let since_ms = NOW_MS - minutes * 60_000;
+        evidence.survey.replicas[1].missing =
+            vec![MissingMember { name: "m3".into(), addr: "m3:3002".into(), since_ms }];
+        let found = find_check(&evidence, "replicas");
+        assert!(found.verdict == severity && found.what.starts_with("m3 at m3:3002 is missing"), "{found:?}");
+    }
+}
+
+#[test]
+fn fencing_mode_and_the_port_probe_are_shown_and_a_proxy_is_a_warning() {
+    let mut evidence = healthy();
+    let fencing = FencingSummary { state: "on".to_owned(), available: false, lease_ms: 5_000 };
+    evidence.survey.replicas[0].status.as_mut().unwrap().fencing = Some(fencing);
+    node(&mut evidence).port_probe = "verified".to_owned();
+    let screen = unwrapped(&evidence);
+    assert!(
+        screen.contains("NOTE fencing: on.") && screen.contains("NOTE port_probe: datanode 1: "),
+        "{screen}"
+    );
+    node(&mut evidence).port_probe = "proxied".to_owned();
+    let screen = unwrapped(&evidence);
+    assert!(screen.starts_with("WARN port_probe: datanode 1: ") && screen.contains("proxy"), "{screen}");
+}
+
+#[test]
+fn commands_have_real_arguments() {
+    let mut evidence = healthy();
+    evidence.nodes.as_mut().unwrap().nodes.iter_mut().for_each(|node| node.duty = "cordoned".to_owned());
+    node(&mut evidence).cluster_id = 7;
+    assert!(screen(&evidence).ends_with(" metactl node uncordon 1 --cluster 7\n"), "{}", screen(&evidence));
 }
