@@ -313,7 +313,7 @@ async fn metactl_names_each_mistake_with_tls_and_the_history_names_the_operator(
     secured.leader().await;
     run(command(&format!("status --metasrv {}", secured.addrs())))
         .await
-        .fails(3, &["wants TLS: give --tls-ca"]);
+        .fails(3, &["requires TLS", "Pass --tls-ca"]);
     certificates(secured.directory(), "strangers").await;
     let other = secured.directory().join("strangers/ca.pem");
     secured
@@ -321,14 +321,14 @@ async fn metactl_names_each_mistake_with_tls_and_the_history_names_the_operator(
         .await
         .fails(3, &["did not sign"]);
     expire(&secured, "late", &["spiffe://x/metasrv/admin".to_owned()]);
-    secured.metactl("late", "status").await.fails(3, &["refuses", "late.pem"]);
+    secured.metactl("late", "status").await.fails(3, &["rejects the client certificate", "late.pem"]);
     secured.metactl("frontend", "status").await.fails(5, &["names frontend", "admin"]);
     let plain = metasrv_tests::cluster::Cluster::builder().etcd(0).start().await;
     plain.leader().await;
     secured
         .metactl("admin", &format!("status --metasrv {}", plain.addrs()[0]))
         .await
-        .fails(3, &["answers without TLS"]);
+        .fails(3, &["does not use TLS", "Remove --tls-ca"]);
 
     let valid = SystemTime::now() - SOON..SystemTime::now() + SOON * 100;
     sign(&secured, "ada", &["spiffe://x/metasrv/operator/ada".to_owned()], valid);
