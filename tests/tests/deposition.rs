@@ -177,7 +177,7 @@ async fn leadership_is_transferred_to_the_replica_that_is_named() {
         async move { admin.transfer_leadership(request).await }
     };
     let cases = [
-        ("nobody", Code::NotFound, "The replicas are"),
+        ("nobody", Code::NotFound, "Existing replicas"),
         (&names[0], Code::InvalidArgument, "already the leader"),
     ];
     for (to, code, why) in cases {

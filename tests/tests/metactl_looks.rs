@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use crate::metactl_leader::{Leader, ScriptedReply, event};
 use metasrv_proto::admin::*;
+use metasrv_report::text::Timestamp;
 use metasrv_tests::metactl::{bare, fields, sorted};
 use metasrv_tests::wait::eventually;
 use rustix::process::Signal;
@@ -70,7 +71,8 @@ async fn history_tells_who_held_a_region() {
     let at = |time: &str| format!("history region 7 -o json --at 2023-11-14T22:13:{time}Z");
     assert_eq!(leader.run(&at("20.500")).await.json()["node_id"], 1);
     assert_eq!(leader.run(&at("21.000")).await.json()["node_id"], 2);
-    leader.run(&at("19.000")).await.fails(4, &["nobody held region 7", "created at 2023-11-14T22:13:20Z"]);
+    let created = format!("created at {}", Timestamp(1_700_000_000_000).format_exact());
+    leader.run(&at("19.000")).await.fails(4, &["no datanode held region 7", &created]);
 }
 
 /// Goal: a finding is exit code 10, and is data. Method: a leader that finds something, and one that does not.
@@ -89,7 +91,7 @@ async fn fsck_is_unhealthy_when_it_finds_something() {
     let found = leader.run("fsck").await;
     assert_eq!(found.code, 10, "{found:?}");
     assert!(found.data.contains("/metasrv/v1/x  an unknown key"), "{found:?}");
-    assert!(found.said.contains("1 findings in 3 records"), "{found:?}");
+    assert!(found.said.contains("found 1 problem in 3 records"), "{found:?}");
 }
 
 /// Goal: `--watch` shows a screen when it has changed and not before, lives through what may pass, and ends with what cannot.

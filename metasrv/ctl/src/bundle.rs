@@ -12,6 +12,7 @@ use std::time::Duration;
 use metasrv_base::clock::wall_clock_ms;
 use metasrv_proto::admin::{InspectReplicaResponse, ListEventsRequest, ReadLogRequest};
 use metasrv_report::text::{Timestamp, cell};
+use metasrv_settings::{build, shell};
 use serde::Serialize;
 
 use crate::cli::{Format, RegionFilter};
@@ -71,7 +72,7 @@ pub async fn collect(
         tokio::time::sleep(period).await;
     }
     let json_session = &json_session.with_new_deadline();
-    print_stderr("asking every replica");
+    print_stderr("collecting status, settings, metrics and logs from every replica");
     files.add_file("status.json", status::render_status(json_session).await.map(|screen| screen.text))?;
     files.add_file("members.json", member::list(json_session).await.map(|screen| screen.text))?;
     let evidence = Evidence::collect(&json_session.with_new_deadline()).await.map_err(Failure::from);
@@ -90,7 +91,7 @@ pub async fn collect(
             }
         }
     }
-    print_stderr("asking for nodes, regions and what is at work");
+    print_stderr("collecting nodes, regions and running procedures");
     let nodes = node::list(&json_session.with_new_deadline()).await;
     files.hosts = nodes.as_deref().map(hosts).unwrap_or_default();
     files.add_file("nodes.json", nodes)?;
@@ -101,7 +102,7 @@ pub async fn collect(
     )?;
     files.add_file("procedures.json", procedure::list(&json_session.with_new_deadline()).await)?;
     files.add_file("failovers.json", failover::render_state(&json_session.with_new_deadline(), 0).await)?;
-    print_stderr("asking for the history, and checking what is stored");
+    print_stderr("collecting events, and checking the stored records");
     let request = ListEventsRequest { limit: MAX_EVENTS, ..ListEventsRequest::default() };
     files.add_file(
         "events.jsonl",
@@ -110,9 +111,16 @@ pub async fn collect(
     files.add_file("fsck.json", fsck::render_check(&json_session.with_new_deadline()).await)?;
     let bundle = files.finish()?;
     print(&render_value(&bundle, |bundle, _| bundle.render(), session.format)?)?;
-    print_stderr(&format!("to send it as one file: tar czf {0}.tar.gz {0}", bundle.directory));
+    print_stderr(&format!(
+        "to pack the bundle into one file, run: tar czf {} {}",
+        shell::quote(&format!("{}.tar.gz", bundle.directory.trim_end_matches('/'))),
+        shell::quote(&bundle.directory)
+    ));
     if bundle.files == 0 {
-        return Err(Failure::new(Exit::Unreachable, "nothing could be had; the manifest says why"));
+        return Err(Failure::new(
+            Exit::Unreachable,
+            "the bundle is empty; its MANIFEST.txt lists the errors",
+        ));
     }
     Ok(())
 }
@@ -159,8 +167,11 @@ impl BundleWriter {
     /// Creates the bundle's directory. Fails if it exists, so that no other files are overwritten.
     fn create(directory: &Path) -> Result<BundleWriter, Failure> {
         fs::create_dir(directory).map_err(|error| {
-            Failure::new(Exit::Failed, format!("{}: it cannot be made: {error}", directory.display()))
-                .with_advice("Name another one by --directory.")
+            Failure::new(
+                Exit::Failed,
+                format!("cannot create the directory {}: {error}", directory.display()),
+            )
+            .with_advice("Choose a new directory with --directory.")
         })?;
         Ok(BundleWriter { directory: directory.to_owned(), hosts: String::new(), parts: Vec::new() })
     }
@@ -206,14 +217,15 @@ impl BundleWriter {
     fn write(&self, file: &str, text: &str) -> Result<(), Failure> {
         let path = self.directory.join(file);
         let written = path.parent().map_or(Ok(()), fs::create_dir_all).and_then(|()| fs::write(&path, text));
-        written.map_err(|error| Failure::new(Exit::Failed, format!("{}: {error}", path.display())))
+        written
+            .map_err(|error| Failure::new(Exit::Failed, format!("cannot write {}: {error}", path.display())))
     }
 
     /// Writes the manifest, and returns the bundle's summary.
     fn finish(self) -> Result<Bundle, Failure> {
         let mut manifest = format!(
-            "Made by metactl {} at {}.\n\n",
-            env!("CARGO_PKG_VERSION"),
+            "Created by metactl {} at {}.\n\n",
+            build::version_with_commit(),
             Timestamp(wall_clock_ms()).format_utc()
         );
         for BundleEntry { file, missing } in &self.parts {
@@ -221,10 +233,10 @@ impl BundleWriter {
             manifest.push_str(&format!("{file}: {line}\n"));
         }
         manifest.push_str(
-            "\nThe logs of datanodes are not here: metasrv cannot read them. Fetch them from their hosts.\n",
+            "\nThe bundle has no datanode logs, because metasrv cannot read them. Collect them from these hosts:\n",
         );
         manifest.push_str(&self.hosts);
-        manifest.push_str("\nMay be confidential: addresses, names of hosts and people, reasons, and the keys at which regions were split.\n");
+        manifest.push_str("\nThe bundle may contain confidential data: addresses, host and user names, reasons, split keys and hot keys.\n");
         self.write("MANIFEST.txt", &manifest)?;
         let missing = self.parts.iter().filter(|part| part.missing.is_some()).count();
         Ok(Bundle {

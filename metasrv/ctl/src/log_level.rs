@@ -5,6 +5,7 @@
 
 use futures_util::future::join_all;
 use metasrv_base::clock::wall_clock_ms;
+use metasrv_base::format::{format_count, unknown_name};
 use metasrv_client::ClientError;
 use metasrv_proto::admin::{LogFilter, SetLogFilterRequest};
 use metasrv_report::text::{Timestamp, cell, format_remaining};
@@ -33,9 +34,9 @@ impl Row for LogRow {
     const COLUMNS: &'static [Column<LogRow>] = &[
         Column { title: "REPLICA", visibility: Visibility::Always, cell: |row, _| or_dash(&row.name) },
         Column { title: "ADDR", visibility: Visibility::Always, cell: |row, _| cell(&row.addr) },
-        Column { title: "LOGS", visibility: Visibility::Always, cell: |row, _| or_dash(&row.filter) },
+        Column { title: "FILTER", visibility: Visibility::Always, cell: |row, _| or_dash(&row.filter) },
         Column {
-            title: "STILL",
+            title: "LASTS",
             visibility: Visibility::Always,
             cell: |row, now| format_remaining(row.until, now),
         },
@@ -81,8 +82,8 @@ pub async fn run(session: &Session, args: LogLevelArgs) -> Result<(), Failure> {
     };
     let meant: Vec<&Replica> = survey.replicas.iter().filter(is_meant).collect();
     if let (Some(name), true) = (&args.member, meant.is_empty()) {
-        return Err(Failure::new(Exit::NotFound, format!("no replica that answers is named {name}"))
-            .with_advice("`metactl status` shows them all."));
+        let names = survey.statuses().map(|status| &status.name);
+        return Err(Failure::new(Exit::NotFound, cell(&unknown_name("responding replica", name, names))));
     }
     let answers = join_all(meant.iter().map(|replica| apply_to_replica(session, &replica.addr, &args))).await;
     let now_ms = wall_clock_ms();
@@ -100,9 +101,14 @@ pub async fn run(session: &Session, args: LogLevelArgs) -> Result<(), Failure> {
     }
     Err(Failure::new(
         Exit::Failed,
-        format!("{} of {} replicas did not answer: {}", failed.len(), rows.len(), failed.join("; ")),
+        format!(
+            "the request failed on {} of {}: {}",
+            failed.len(),
+            format_count(rows.len(), "replica"),
+            failed.join("; ")
+        ),
     )
-    .with_advice("Twice is the same as once: say it again for those."))
+    .with_advice("Run the command again when these replicas respond. Repeating it is safe."))
 }
 
 async fn apply_to_replica(
@@ -121,7 +127,7 @@ async fn apply_to_replica(
         (None, true) => client.set_log_filter(addr, request("")).await?.log,
         (None, false) => client.inspect(addr).await?.log,
     };
-    log.ok_or_else(|| ClientError::Failed(format!("{addr} does not say what it logs")))
+    log.ok_or_else(|| ClientError::Failed(format!("{addr} did not report its log filter")))
 }
 
 #[cfg(test)]

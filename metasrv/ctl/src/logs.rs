@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use metasrv_base::format::{format_list, unknown_name};
 use metasrv_client::ClientError;
 use metasrv_proto::admin::ReadLogRequest;
 use metasrv_report::text::cell;
@@ -26,10 +27,12 @@ pub async fn run(session: &Session, args: LogsArgs) -> Result<(), Failure> {
     let is_meant =
         |replica: &&Replica| replica.status.as_ref().is_ok_and(|status| Some(&status.name) == name);
     let Some(Replica { addr, .. }) = survey.replicas.iter().find(is_meant) else {
-        let why = name
-            .map_or("no replica leads".to_owned(), |name| format!("no replica that answers is named {name}"));
-        let names = metasrv_base::format::format_list(survey.statuses().map(|status| cell(&status.name)));
-        return Err(Failure::new(Exit::NotFound, why).with_advice(format!("Name one of {names}.")));
+        let names = survey.statuses().map(|status| &status.name);
+        let why = match name {
+            Some(name) => unknown_name("responding replica", name, names),
+            None => format!("no replica leads, so name the replica to read: {}", format_list(names)),
+        };
+        return Err(Failure::new(Exit::NotFound, cell(&why)));
     };
     let mut request = ReadLogRequest { from: 0, since_ms: args.since.unwrap_or_default() };
     let (mut text, mut failed) = (read(session, addr, &mut request).await?, false);

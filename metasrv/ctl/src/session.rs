@@ -73,12 +73,10 @@ fn tls(global: &GlobalArgs) -> Result<Option<ClientTls>, Failure> {
     let TlsFlags { tls_ca, tls_certificate, tls_key } = &global.tls;
     let files =
         TlsFiles::from_paths(tls_ca.clone(), tls_certificate.clone(), tls_key.clone()).map_err(|_| {
-            Failure::new(Exit::Usage, "--tls-ca, --tls-certificate and --tls-key: set all of them".to_owned())
+            Failure::new(Exit::Usage, "--tls-ca, --tls-certificate and --tls-key must be set together")
         })?;
     let made = files.map(ClientTls::new).transpose();
-    made.map_err(|error| {
-        Failure::new(Exit::Usage, format!("--tls-ca, --tls-certificate, --tls-key: {error}"))
-    })
+    made.map_err(|error| Failure::new(Exit::Usage, format!("cannot use the TLS files: {error}")))
 }
 
 impl Session {
@@ -202,7 +200,7 @@ impl Session {
             biased;
             _ = interrupt.recv() => Err(Failure::new(
                 Exit::Failed,
-                "interrupted before the answer came: the request may have been sent, and then the work goes on",
+                "interrupted before the response arrived; the request may still take effect",
             )
             .with_advice(advice)),
             result = change => result.map_err(|error| {
@@ -266,7 +264,7 @@ pub fn user_at_host() -> String {
 
 fn interrupts() -> Result<Signal, Failure> {
     signal(SignalKind::interrupt())
-        .map_err(|error| Failure::new(Exit::Failed, format!("Ctrl-C cannot be watched for: {error}")))
+        .map_err(|error| Failure::new(Exit::Failed, format!("cannot install the Ctrl-C handler: {error}")))
 }
 
 #[cfg(test)]

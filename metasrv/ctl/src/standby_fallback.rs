@@ -67,7 +67,7 @@ async fn fetch_from_standbys<L: ListResponse>(
                 let why = diagnosis::find_etcd_cause(session)
                     .await
                     .map_or_else(|| error.to_string(), |cause| cause.text);
-                print_stderr(&format!("no leader answers ({why})\n{}", staleness_note(addr, &view)));
+                print_stderr(&format!("no leader responds: {why}\n{}", staleness_note(addr, &view)));
             }
             Ok(list)
         }
@@ -86,7 +86,7 @@ fn most_current<A, L: ListResponse>(lists: impl Iterator<Item = (A, L)>) -> Opti
 
 fn staleness_note(addr: &str, view: &FollowerView) -> String {
     format!(
-        "this is what {addr} had seen of the store {} at revision {}; who is connected and who may write, it does not know",
+        "this list is from the standby at {addr}, as of {} (revision {}); a standby does not know which datanodes are connected or may write",
         format_ago(view.as_of_ms_ago),
         view.revision
     )

@@ -11,7 +11,7 @@ use std::time::Duration;
 use metasrv_base::actor;
 use metasrv_base::clock::wall_clock_ms;
 use metasrv_base::conditions::Kind;
-use metasrv_base::format::format_list;
+use metasrv_base::format::unknown_name;
 use metasrv_base::peer::PeerConnector;
 use metasrv_control::ActiveLeader;
 use metasrv_core::election::Leave;
@@ -439,9 +439,8 @@ async fn make_next_in_queue(
 ) -> Result<(), Status> {
     let to = &request.to;
     let Some(position) = members.iter().position(|member| member.name == *to) else {
-        let names = format_list(members.iter().map(|member| &member.name));
-        let why = format!("no replica in the election is named {to:?}. The replicas are {names}");
-        return Err(Status::not_found(why));
+        let names = members.iter().map(|member| &member.name);
+        return Err(Status::not_found(unknown_name("replica", to, names)));
     };
     let of_name: BTreeSet<&str> =
         members.iter().filter(|member| member.name == *to).map(|member| member.addr.as_str()).collect();

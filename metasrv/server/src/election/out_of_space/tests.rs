@@ -153,10 +153,7 @@ async fn without_space_nobody_leads_who_has_nothing_reserved_or_whose_term_was_p
     assert_eq!(second.term(), Term(3));
     let Err(refused) = c.lead().await else { panic!("a term below the last was led") };
     assert!(matches!(refused, TakeoverError::NothingReserved), "{refused}");
-    assert!(
-        refused.to_string().contains("compact, defragment, then disarm"),
-        "the remedy is named: {refused}"
-    );
+    assert!(refused.to_string().contains("metactl etcd reclaim-space"), "the remedy is named: {refused}");
     store.make_room();
     let (third, _tasks) = c.lead().await.unwrap();
     assert_eq!(third.term(), Term(4));
