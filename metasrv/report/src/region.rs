@@ -200,6 +200,36 @@ impl RegionRow {
     }
 }
 
+/// A region in `metactl region list --no-writer`. The table has few columns, so that both bounds of a hash range
+/// fit in 80 characters.
+#[derive(Serialize)]
+#[serde(transparent)]
+pub struct UnwritableRow(pub RegionRow);
+
+impl Row for UnwritableRow {
+    const EMPTY_MESSAGE: &'static str = RegionRow::EMPTY_MESSAGE;
+    const COLUMNS: &'static [Column<UnwritableRow>] = &[
+        Column {
+            title: "REGION",
+            visibility: Visibility::Always,
+            cell: |row, _| row.0.region_id.to_string(),
+        },
+        Column {
+            title: "KEYSPACE",
+            visibility: Visibility::IfSet,
+            cell: |row, _| row.0.bounds.keyspace_cell(),
+        },
+        Column { title: "FROM", visibility: Visibility::IfSet, cell: |row, _| row.0.bounds.start_cell() },
+        Column { title: "TO", visibility: Visibility::IfSet, cell: |row, _| row.0.bounds.end_cell() },
+        Column { title: "NODE", visibility: Visibility::Always, cell: |row, _| row.0.node_id.to_string() },
+        Column {
+            title: "WRITER",
+            visibility: Visibility::Always,
+            cell: |row, _| cell(row.0.writer.as_deref().unwrap_or_default()),
+        },
+    ];
+}
+
 fn format_rate(per_second: Option<u64>) -> String {
     per_second.map(|rate| rate.to_string()).unwrap_or_default()
 }

@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use metasrv_base::format::{format_count, unknown_name};
 use metasrv_client::{ClientError, RegionList};
 use metasrv_proto::admin::{CreateRegionsRequest, Region};
-use metasrv_report::region::RegionRow;
+use metasrv_report::region::{RegionRow, UnwritableRow};
 
 use crate::cli::{CreateRegionsArgs, Format, NodeArg, RegionFilter};
 use crate::exit::{Exit, Failure};
@@ -104,6 +104,9 @@ pub async fn list(session: &Session, filter: &RegionFilter) -> Result<String, Fa
     }
     let rows: Vec<RegionRow> =
         list.regions.into_iter().map(|region| RegionRow::from_region(region, list.follower)).collect();
+    if *no_writer && session.format == Format::Table {
+        return render_list(&Vec::from_iter(rows.into_iter().map(UnwritableRow)), session.format);
+    }
     render_list(&rows, session.format)
 }
 
@@ -175,7 +178,7 @@ impl CreatedRegions {
 
 #[cfg(test)]
 mod tests {
-    use metasrv_proto::admin::{FollowerView, RegionFollower};
+    use metasrv_proto::admin::{FollowerView, KeyRange, RegionFollower};
 
     use super::*;
     use crate::output::{render_json, render_table};
@@ -223,6 +226,16 @@ mod tests {
         let json = render_json(&rows[1], Format::Jsonl).unwrap();
         let expected = r#""wanted_followers":2,"followers":[{"node_id":3,"state":"failed","lag_ms":null,"error":"no space"}],"#;
         assert!(json.contains(expected), "{json}");
+    }
+
+    #[test]
+    fn a_hash_range_without_a_writer_fits_in_80_columns() {
+        let range = KeyRange { start: vec![0x40; 8], end: vec![0x80; 8], hashed: true, keyspace_id: 1 };
+        let (group, writer) = ("orders".to_owned(), "unconfirmed".to_owned());
+        let down = Region { range: Some(range), group, writer, ..region(7, false) };
+        let table = render_table(&[UnwritableRow(RegionRow::from_region(down, None))], Format::Table, 0);
+        assert!(table.contains("orders    0x4040404040404040  0x8080808080808080"), "{table}");
+        assert!(table.lines().all(|line| line.len() <= 80), "{table}");
     }
 
     #[test]

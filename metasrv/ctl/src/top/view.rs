@@ -188,9 +188,11 @@ fn per_second(before: f64, now: f64, seconds: f64) -> f64 {
 }
 
 /// Explains why the screen names no hottest key.
-fn explain_no_hot_key(regions: Option<&[HotRegion]>) -> &'static str {
+fn explain_no_hot_key(regions: Option<&[HotRegion]>, has_load: bool) -> &'static str {
     let Some(regions) = regions else { return "Unknown: the leader's version does not report hot keys." };
-    if regions.is_empty() {
+    if regions.is_empty() && has_load {
+        "None found: no single region reports a load at the moment."
+    } else if regions.is_empty() {
         "None: no region has reads or writes."
     } else if regions.iter().all(|hot| hot.keyspace.is_empty()) {
         "Unknown: keys are sampled only in keyspaces, and no busy region belongs to one."
@@ -277,7 +279,11 @@ impl TopView {
             writes_per_second,
             hottest_key_text: match &hottest_key {
                 Some(key) => key.describe(),
-                None => explain_no_hot_key(now.hot_regions.as_deref()).to_owned(),
+                None => explain_no_hot_key(
+                    now.hot_regions.as_deref(),
+                    reads_per_second > 0 || writes_per_second > 0,
+                )
+                .to_owned(),
             },
             hottest_key,
             hot_regions: now.hot_regions.clone().map(|hot| hot.into_iter().map(HotRegionRow::from).collect()),
