@@ -5,6 +5,7 @@ use metasrv_proto::key_text::format_bound;
 use metasrv_settings::shell::quote;
 use serde::Serialize;
 
+use super::advice::render_causes;
 use super::event::EventRow;
 use super::follower::Followers;
 use super::table::{Column, Format, Row, Visibility, render_pairs, render_table};
@@ -319,12 +320,11 @@ impl From<ExplainRegionResponse> for RegionExplanation {
 impl RegionExplanation {
     /// Renders the explanation as human-readable text.
     pub fn render(&self, format: Format, now_ms: u64) -> String {
-        let mut lines = verdict::cause_lines(&self.causes);
         let pinned = match self.pinned {
             true => format!("yes, until `metactl region unpin {}`", self.region_id),
             false => "no".to_owned(),
         };
-        lines.extend([
+        let mut lines = vec![
             ("REGION", self.region_id.to_string()),
             ("NODE", format!("{}, {}", self.node_id, cell(&self.node_health))),
             ("EPOCH", self.epoch.to_string()),
@@ -333,7 +333,7 @@ impl RegionExplanation {
             ("PROCEDURE", format_count(self.procedure_id)),
             ("WRITER", cell(&self.writer)),
             ("WHY HERE", cell(&self.verdict)),
-        ]);
+        ];
         let followers =
             [("FOLLOWERS", self.followers.describe()), ("FOLLOWER ERRORS", self.followers.describe_errors())];
         lines.extend(followers.into_iter().filter(|(_, text)| !text.is_empty()));
@@ -345,6 +345,10 @@ impl RegionExplanation {
         if !self.events.is_empty() {
             page.push('\n');
             page.push_str(&render_table(&self.events, format, now_ms));
+        }
+        if !self.causes.is_empty() {
+            page.push('\n');
+            page.push_str(&render_causes(&self.causes));
         }
         page
     }

@@ -265,7 +265,7 @@ async fn regions_of_a_keyspace_go_only_where_they_may_be() {
     let spread = || [1, 2, 3, 4].map(|id| world.regions_of(id).len());
     assert_eq!(spread(), [10, 10, 0, 0]);
     let region = world.regions_of(1)[0].0.0;
-    assert_refused(world.migrate(region, Some(3)).await, "does not allow its zone");
+    assert_refused(world.migrate(region, Some(3)).await, "outside the keyspace's zones");
     world.leader.nodes().get_mut(&node(4)).unwrap().supports_ranges = false;
     assert_refused(world.migrate(region, Some(4)).await, "does not check the keys");
     let request = RebalanceRequest { dry_run: true, ..Default::default() };
