@@ -85,17 +85,6 @@ impl Failure {
         Failure { cure: Some(Box::new(cure)), ..self }
     }
 
-    /// Puts the root cause, and a command that helps, before the error message.
-    pub fn with_cause(self, cause: &str, command: &str) -> Failure {
-        // A known cause means that replicas responded, so drop the advice to name other replicas.
-        let advice = self.advice.filter(|_| self.exit != Exit::Unreachable);
-        Failure {
-            advice,
-            message: format!("{cause}\n       Type: {command}\n       Because of this: {}", self.message),
-            ..self
-        }
-    }
-
     /// Adds advice on how to resolve the failure.
     pub fn with_advice(self, advice: impl Into<String>) -> Failure {
         Failure { advice: Some(advice.into()), ..self }

@@ -7,9 +7,8 @@ use metasrv_core::health_verdict::{CauseCode, Verdict};
 use metasrv_proto::admin::{Assessment, Cause, Condition, GetStatusResponse};
 use serde::Serialize;
 
-use super::cure;
 use super::survey::Survey;
-use super::text::{Timestamp, cell, non_empty, unless_zero};
+use super::text::{Timestamp, non_empty, unless_zero};
 
 /// One cause of a health verdict. The JSON field names are stable, and fields that do not apply are null.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
@@ -80,18 +79,6 @@ fn affected_nodes(cause: &Cause) -> Vec<u64> {
     } else {
         cause.node_ids.clone()
     }
-}
-
-/// Returns the `CAUSE` and `DO` lines that show causes in text output.
-pub fn cause_lines(causes: &[CauseRow]) -> Vec<(&'static str, String)> {
-    let label = |index| if index == 0 { "CAUSE" } else { "" };
-    let mut lines: Vec<_> =
-        causes.iter().enumerate().map(|(at, it)| (label(at), cell(&it.describe()))).collect();
-    if let Some(cure) = cure::choose(causes) {
-        lines.push(("DO", cell(&cure.advice)));
-        lines.extend(cure.command.map(|command| ("", cell(&command))));
-    }
-    lines
 }
 
 /// Returns the leader's health assessment. Without a leader, uses the most favourable assessment of a
