@@ -1,4 +1,4 @@
-//! Headless Chromium, driven by WebDriver. It reaches nothing but 127.0.0.1.
+//! Headless Chromium, driven by WebDriver. It reaches nothing but 127.0.0.1, also under the name [`PROXY_HOST`].
 //!
 //! The browser is started here and not by its driver, so that it ends with its test, however that ends.
 
@@ -17,8 +17,13 @@ use crate::wait::eventually;
 pub const ENTER: &str = "\u{e007}";
 /// The key Tab.
 pub const TAB: &str = "\u{e004}";
+/// The right arrow key.
+pub const RIGHT: &str = "\u{e014}";
 /// The key Escape.
 pub const ESCAPE: &str = "\u{e00c}";
+
+/// A host name that the browser resolves to 127.0.0.1. Unlike that address, it is not a secure context over plain HTTP.
+pub const PROXY_HOST: &str = "proxy.test";
 
 const FLAGS: [&str; 13] = [
     "--headless=new",
@@ -32,7 +37,7 @@ const FLAGS: [&str; 13] = [
     "--disable-background-networking",
     "--disable-component-update",
     "--disable-features=MediaRouter",
-    "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1",
+    "--host-resolver-rules=MAP proxy.test 127.0.0.1, MAP * ~NOTFOUND, EXCLUDE 127.0.0.1",
     "--hide-scrollbars",
     "about:blank",
 ];
@@ -49,7 +54,7 @@ const WITNESS: &str = "
         if (document.querySelector('#datanodes td')) requestAnimationFrame(() => setTimeout(() => witness.paintedMs ??= performance.now()));
     }).observe(document, { subtree: true, childList: true, attributes: true });";
 
-/// One browser with one tab.
+/// One browser. Its methods act on the current tab.
 pub struct Browser {
     driver: Http,
     session: String,
@@ -79,6 +84,25 @@ impl Browser {
         browser.devtools("Emulation.setTimezoneOverride", json!({ "timezoneId": "Asia/Kolkata" })).await;
         browser.screen(1280, "light").await;
         browser
+    }
+
+    /// Opens a tab in a window of its own, so that it stays visible, and switches to it. Returns its handle.
+    pub async fn new_tab(&self) -> Value {
+        let handle = self.call("/window/new", json!({ "type": "window" })).await["handle"].take();
+        self.switch_to(&handle).await;
+        self.before_each_page(WITNESS).await;
+        handle
+    }
+
+    /// Makes a tab the current one.
+    pub async fn switch_to(&self, handle: &Value) {
+        self.call("/window", json!({ "handle": handle })).await;
+    }
+
+    /// Closes the current tab. Switch to another one afterwards.
+    pub async fn close_tab(&self) {
+        let closed = self.driver.exchange("DELETE", &format!("{}/window", self.session), String::new()).await;
+        assert_eq!(closed.0, 200, "{}", closed.1);
     }
 
     async fn call(&self, path: &str, body: Value) -> Value {
@@ -167,7 +191,12 @@ impl Browser {
                 let Some(directory) = std::env::var_os("CONSOLE_SCREENSHOTS").map(PathBuf::from) else {
                     break;
                 };
-                let picture = self.devtools("Page.captureScreenshot", json!({})).await;
+                // The page redraws itself after a resize.
+                tokio::time::sleep(std::time::Duration::from_millis(300)).await;
+                let height = self.value("Math.min(document.documentElement.scrollHeight, 2400)").await;
+                let clip = json!({ "x": 0, "y": 0, "width": width, "height": height, "scale": 1 });
+                let whole_page = json!({ "clip": clip, "captureBeyondViewport": true });
+                let picture = self.devtools("Page.captureScreenshot", whole_page).await;
                 let png =
                     base64::prelude::BASE64_STANDARD.decode(picture["data"].as_str().expect("a picture"));
                 let file = directory.join(format!("{name}-{width}-{scheme}.png"));

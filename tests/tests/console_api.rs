@@ -115,16 +115,48 @@ async fn the_api_says_what_metactl_and_grpc_say() {
     assert_eq!(api.get("/regions/7?ids=text").await.1["region_id"], "7");
     let is_status = |text: &Value| text.as_str().unwrap().starts_with("HEALTHY  every region has a writer.");
     api.with("accept", "text/plain").until("/overview", is_status).await;
+    for (route, notice) in [
+        (
+            "/regions?group=ordres",
+            "there is no group \"ordres\". Did you mean orders? Existing groups: logs, orders",
+        ),
+        ("/nodes?zone=eu", "there is no zone \"eu\". There are no zones"),
+        ("/nodes?find=nowhere", "there is no host \"nowhere\". Existing hosts: "),
+        ("/events?kind=node_gone", "there is no event kind \"node_gone\"."),
+        ("/events?grouped=true&actor=eve", "there is no recent actor \"eve\". Existing recent actors: "),
+        ("/events?node=d9", "there is no datanode 9. Existing datanodes: 1, 2, 3"),
+    ] {
+        let answer = api.until(route, |it| it["items"] == json!([])).await;
+        assert!(answer["notice"].as_str().is_some_and(|it| it.starts_with(notice)), "{route}: {answer}");
+    }
+    assert_eq!(api.get("/regions?group=logs&writer=none").await.1["notice"], Value::Null);
+    for route in ["/regions?node=d2", "/events?kind=region-created&since=10m&region=r7"] {
+        api.until(route, |it| it["items"][0].is_object() && it["notice"].is_null()).await;
+    }
+    for (text, kind) in [
+        ("7", "region"),
+        ("d2", "datanode"),
+        ("ord", "keyspace"),
+        ("metasrv-1", "replica"),
+        ("0x00ff", "key"),
+    ] {
+        api.until(&format!("/search?q={text}"), |it| it["items"][0]["kind"] == kind).await;
+    }
+    let located = on(&cluster, "keyspace locate orders user-17 -o json").await.rows();
+    let found = api.get("/search?q=user-17&keyspace=orders").await.1;
+    assert_eq!(found["items"][0]["region_id"], located[0]["region_id"], "{found}");
     for (route, status, cause) in [
+        ("/keyspaces/orders/map?cells=0", 400, "cells: must be from 1 to 256"),
+        ("/search?q=0xz&keyspace=orders", 400, "is not a valid key"),
         ("/regions/99", 404, "99"),
-        ("/regions/x", 400, "no whole number"),
+        ("/regions/x", 400, "\"x\" is not a region id"),
         ("/regions/7/history?at=noon", 400, "at:"),
         ("/regions/7/history?at=2999-01-01T00:00:00Z", 400, "future"),
         ("/regions?writer=nobody", 400, "confirmed"),
         ("/regions?nodes=2", 400, "no such parameter"),
-        ("/regions?node=9", 404, "no datanode 9"),
+        ("/regions?node=9", 404, "no datanode 9. Existing datanodes: 1, 2, 3"),
         ("/nodes?limit=0", 400, "limit"),
-        ("/series?node=9", 404, "no datanode 9"),
+        ("/series?node=9", 404, "no datanode 9. Existing datanodes: 1, 2, 3"),
         ("/keyspaces/none", 404, "none"),
         ("/nothing", 404, "lists the routes"),
     ] {
@@ -165,6 +197,8 @@ async fn only_a_whole_request_of_an_operator_changes_something() {
         ("drain_node", json!([3]), 400),
         ("drain_node", json!({ "node_id": 9 }), 404),
         ("set_failover", json!({ "pause_ms": 1, "dry_run": true }), 400),
+        ("set_failover", json!({ "pause_ms": "10", "dry_run": true }), 400),
+        ("set_failover", json!({ "resume_ms": "0s", "dry_run": true }), 400),
         ("cancel_procedure", json!({ "id": "1" }), 404),
         ("drop_region", json!({ "region_id": 1 }), 404),
     ] {
@@ -184,7 +218,7 @@ async fn only_a_whole_request_of_an_operator_changes_something() {
         ("drain_node", json!({ "node_id": 3 }), "node drain 3", Some("drain_begun")),
         (
             "announce_restart",
-            json!({ "node_id": 2, "for_ms": 60_000 }),
+            json!({ "node_id": "d2", "for_ms": "1m" }),
             "node restarting 2 --for 1m",
             Some("restart_announced"),
         ),

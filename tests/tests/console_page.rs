@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use metasrv_proto::admin::CreateRegionsRequest;
 use metasrv_tests::binaries::binary;
-use metasrv_tests::browser::{Browser, ENTER, ESCAPE, TAB};
+use metasrv_tests::browser::{Browser, ENTER, ESCAPE, RIGHT, TAB};
 use metasrv_tests::cluster::Cluster;
 use metasrv_tests::console::{Http, LONG, link_of, metactl_console};
 use metasrv_tests::fleet::Fleet;
@@ -24,6 +24,11 @@ const HEALTHY: &[&str] = &["All 12 regions can be written to"];
 
 fn url(cluster: &Cluster, replica: usize) -> String {
     format!("http://{}/", cluster.replicas[replica].http_addr())
+}
+
+/// Returns a `PATH` that finds the programs under test first.
+fn programs_path() -> String {
+    format!("{}:{}", binary("metactl").parent().unwrap().display(), std::env::var("PATH").unwrap())
 }
 
 /// Waits until the header's clock is past the time of day that an element shows, and returns what it says then. That clock has the time of the
@@ -57,12 +62,19 @@ async fn the_page_outlasts_the_leader_its_own_replica_and_etcd() {
         histories.push(browser.shows("#events", &["12 regions created", "joined", "leads"]).await);
     }
     assert!(histories.iter().all(|history| *history == histories[0]), "{histories:#?}");
+    browser.shows("#summary", &["Fencing mode", "off", " ago", "now"]).await;
+    browser.shows("#target", &["export METACTL_METASRV=", &cluster.addrs()[0]]).await;
     browser.check_layout("healthy").await;
 
     cluster.replicas[leader.replica].kill();
     let next = &cluster.replicas[cluster.leader_after(leader.term).await.replica].name;
     browser.shows("#leader", &[next]).await;
     browser.shows("#events", &[&format!("{next} leads")]).await;
+    browser
+        .shows("#replicas tbody tr:first-child", &[&cluster.replicas[leader.replica].name, "missing"])
+        .await;
+    browser.shows("#replicas", &["leader", "standby", env!("CARGO_PKG_VERSION")]).await;
+    browser.check_layout("missing-replica").await;
     browser.shows("#verdict", HEALTHY).await;
     assert_eq!(
         browser.value("witness.verdicts.filter((it) => !['healthy', 'settling'].includes(it))").await,
@@ -70,7 +82,7 @@ async fn the_page_outlasts_the_leader_its_own_replica_and_etcd() {
     );
 
     cluster.start_replica(leader.replica);
-    browser.shows("#summary", &[&cluster.replicas[leader.replica].name]).await;
+    browser.until("document.querySelectorAll('#replicas .state.good').length === 3").await;
     cluster.replicas[follower].kill();
     browser.shows("#connection", &["No connection for"]).await;
     browser.until("$('.stale #datanodes') && !$('#verdict.good')").await;
@@ -86,13 +98,14 @@ async fn the_page_outlasts_the_leader_its_own_replica_and_etcd() {
     cluster.etcd.as_mut().unwrap().kill_member(0);
     for replica in 0..3 {
         browser.open(&url(&cluster, replica)).await;
-        browser.shows("#verdict.bad", &["etcd does not answer", "etcdctl endpoint health"]).await;
-        browser.shows("#leader", &["No leader for", "etcd does not answer"]).await;
+        browser.shows("#verdict.bad", &["Cause", "etcd", "Do"]).await;
+        browser.shows("#leader", &["No leader for", "etcd is not responding"]).await;
+        browser.until("$('#connection .warn')?.innerText === 'no leader'").await;
         browser.shows("#datanodes.stale", &["as of", "ago", "datanode 3", "4 regions"]).await;
     }
     browser.check_layout("no-leader").await;
     browser.go("/regions").await;
-    browser.shows("main .stale", &["what the store held", "region 12"]).await;
+    browser.shows("main .stale", &["comes from a standby", "region 12"]).await;
     let (status, answer) = Http::at(&cluster.replicas[0].http_addr()).get("/procedures").await;
     assert!(
         status == 503 && answer["error"]["message"].as_str().unwrap().contains("because etcd"),
@@ -107,11 +120,11 @@ async fn an_outage_shows_its_causes_and_the_command_that_ends_it() {
     let (mut cluster, follower) = start(2).await;
     done(&cluster, "failover pause --for 18m --reason switch-of-rack-2").await;
     browser.open(&url(&cluster, follower)).await;
-    browser.shows("main", &[HEALTHY[0], "Failovers are held"]).await;
+    browser.shows("main", &[HEALTHY[0], "Failovers are paused"]).await;
     browser.value("$('#datanodes tbody tr:nth-child(2) a').focus()").await;
     cluster.datanode(2).process.take().unwrap().kill();
     for state in ["silent", "LOST"] {
-        browser.shows("#datanodes tbody tr:nth-child(2)", &["datanode 2", state]).await;
+        browser.shows("#datanodes tbody tr:first-child", &["datanode 2", state]).await;
     }
     browser
         .shows(
@@ -131,14 +144,14 @@ async fn an_outage_shows_its_causes_and_the_command_that_ends_it() {
     browser.shows("#events", &["datanode 2 lost"]).await;
     browser.check_layout("unhealthy").await;
     browser.screen(360, "dark").await;
-    let tops = "['#verdict code', '#leader', '#events li', '#datanodes'].map((it) => $(it).getBoundingClientRect().top + scrollY)";
+    let tops = "['#verdict .command', '#leader', '#events li', '#datanodes'].map((it) => $(it).getBoundingClientRect().top + scrollY)";
     let tops: Vec<f64> = serde_json::from_value(browser.value(tops).await).unwrap();
     assert!(
         tops.is_sorted() && tops[2] < 760.0,
         "a phone shows the answers in order, and without scrolling: {tops:?}"
     );
 
-    let line = browser.shows("#verdict code", &["metactl "]).await;
+    let line = browser.shows("#verdict .command code", &["metactl "]).await;
     browser.click("#verdict h2 a").await;
     browser.until("document.querySelectorAll('tbody tr').length === 4 && $('tbody').innerText.includes('no writer')").await;
     browser.go("/nodes/1").await;
@@ -163,13 +176,13 @@ async fn an_operator_finds_answers_by_keyboard_and_drains_by_button() {
     let (mut cluster, _) = start(1).await;
     let (_console, link) = metactl_console(&cluster).await;
     browser.open(link.split('#').next().unwrap()).await;
-    browser.shows("main", &["key is missing", "metactl console"]).await;
+    browser.shows("main", &["access key is missing", "metactl console"]).await;
     browser.open(&link).await;
     browser.shows("#verdict", HEALTHY).await;
     browser.keys("?").await;
     browser.shows("dialog[open]", &["g n"]).await;
     browser.keys(&format!("{ESCAPE}gn")).await;
-    browser.shows("main", &["the worst first", "datanode 3"]).await;
+    browser.shows("main", &["least healthy first", "datanode 3"]).await;
     browser.check_layout("nodes").await;
 
     done(&cluster, "region migrate 7 --wait").await;
@@ -188,7 +201,7 @@ async fn an_operator_finds_answers_by_keyboard_and_drains_by_button() {
     browser.shows("#holders tbody tr:only-child", &[&format!("datanode {holder}")]).await;
     browser.shows("header", &["+05:30"]).await;
     browser.keys(&format!("u/d3{ENTER}")).await;
-    browser.shows("#app", &["UTC", "Datanode 3 may be stopped now"]).await;
+    browser.shows("#app", &["UTC", "Datanode 3 can be stopped now"]).await;
     browser.check_layout("node").await;
 
     browser.click("[data-action=drain_node]").await;
@@ -218,7 +231,7 @@ async fn an_operator_finds_answers_by_keyboard_and_drains_by_button() {
     cluster.datanode(2).process.take().unwrap().kill();
     browser.go("/").await;
     browser.shows("#verdict.warn", &["announced restart", "min left"]).await;
-    browser.shows("#datanodes", &["restarts, 4 min left"]).await;
+    browser.shows("#datanodes", &["restarting, 4 min left"]).await;
     browser.check_layout("planned").await;
 }
 
@@ -245,6 +258,7 @@ async fn the_page_shows_next_moves_pins_and_a_faulty_datanode() {
     browser.check_layout("degraded").await;
     browser.go("/nodes/3").await;
     browser.shows("main", &["degraded", "Fitness", "port of datanode 3 is unreachable"]).await;
+    browser.shows("#port-probe", &["Port probe: "]).await;
     browser.check_layout("degraded-node").await;
     browser.go("/regions/1").await;
     browser.shows("main", &["pinned", "metactl region unpin 1"]).await;
@@ -314,7 +328,7 @@ async fn more_readers_than_streams_stay_current_and_disturb_nobody() {
     let mut streams = futures_util::future::join_all((0..40).map(|_| api.stream())).await;
     assert_eq!(streams.iter().filter_map(|it| it.as_ref().err()).collect::<Vec<_>>(), [&503; 8]);
     browser.open(&url(&cluster, 0)).await;
-    browser.shows("#datanodes", &["60 alive", "The 20 worst"]).await;
+    browser.shows("#datanodes", &["60 alive", "The 20 least healthy"]).await;
     cluster.create_regions(600, None).await;
     for stream in streams.iter_mut().flatten() {
         eventually(LONG, "a reader hears of the regions", async || {
@@ -366,10 +380,10 @@ async fn followers_are_shown_with_their_state_and_lag() {
     browser.shows("#summary", &["12 of 12 warm", "lag up to"]).await;
     browser.check_layout("followers").await;
     for (page, mark) in [
-        ("/nodes", "the worst first"),
+        ("/nodes", "least healthy first"),
         ("/nodes/1", "Machine"),
         ("/regions", "Filter"),
-        ("/regions/7", "Who held it"),
+        ("/regions/7", "Past and present datanodes"),
         ("/keyspaces/orders", "Keyspace orders"),
     ] {
         browser.go(page).await;
@@ -413,14 +427,107 @@ async fn killing_the_leader_of_the_playground_loses_no_write() {
     browser.shows("#events", &[&format!("{leader} ended")]).await;
     // Each of the writer's 192 keys is read back before it is written again.
     written(written(0).await["playground"]["acknowledged"].as_u64().unwrap() + 250).await;
-    browser.shows(".writer", &["acknowledged · 0 lost · longest gap", &format!("{leader} was killed")]).await;
+    browser
+        .shows(".writer", &["acknowledged · 0 lost · longest pause", &format!("{leader} was killed")])
+        .await;
     browser.shows("#verdict", HEALTHY).await;
     browser.check_layout("playground").await;
     browser.click(&format!("[aria-label='Start {leader}']")).await;
-    browser.shows("#summary", &[leader]).await;
+    browser.until("!$('#replicas .state.bad')").await;
+    let copied = browser.until("[...document.querySelectorAll('.command code')].find((it) => it.innerText.endsWith(' rebalance'))?.innerText").await;
+    let mut shell = tokio::process::Command::new("sh");
+    let ran =
+        shell.args(["-c", copied.as_str().unwrap()]).env("PATH", programs_path()).output().await.unwrap();
+    assert!(ran.status.success(), "{copied}: {ran:?}");
     browser.keys("gk").await;
     browser.click("a[href='#/keyspaces/playground']").await;
-    browser.shows("main", &["from the first key", "region 12", "/s", "What sharding does next"]).await;
+    browser.shows("main", &["from the start", "region 12", "/s", "Next sharding steps"]).await;
+    browser.shows("#hot-key", &["Hottest key popular", "of the load of region"]).await;
+    browser.shows("#strip .hot", &["popular"]).await;
     browser.check_layout("keyspace").await;
     assert!(playground.terminate(LONG).await.success());
+}
+
+/// Goal: the strip shows which keys cannot be written, works by keyboard, and stays bounded for a large keyspace.
+/// Method: failovers are paused, and one of two datanodes is killed.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_keyspace_is_a_strip_that_marks_regions_without_a_writer() {
+    if beside_older("a keyspace is a strip") {
+        return;
+    }
+    let (browser, mut cluster) =
+        tokio::join!(Browser::start(), Cluster::builder().etcd(0).datanodes(2).start());
+    cluster.connected(&[1, 2]).await;
+    for flags in
+        ["names --range --at Müller --at n --at 0x74800001", "one --range", "many --hash --regions 300"]
+    {
+        done(&cluster, &format!("keyspace create {flags} --wait")).await;
+    }
+    let cells = |count: usize| format!("$('#strip')?.children.length === {count}");
+    browser.open(&url(&cluster, 0)).await;
+    browser.shows("#verdict.good", &["305 regions"]).await;
+    browser.keys(&format!("/one{ENTER}")).await;
+    browser.until(&cells(1)).await;
+    browser.check_layout("strip-one").await;
+    browser.keys(&format!("/user-17{ENTER}")).await;
+    browser.shows("#results", &["key user-17 in names", "key user-17 in many", "confirmed"]).await;
+    browser.check_layout("search").await;
+    browser.go("/regions?group=nmaes").await;
+    browser.shows(".notice", &["There is no group \"nmaes\".", "Existing groups: many, names, one."]).await;
+    browser.check_layout("unknown-group").await;
+
+    browser.go("/keyspaces/names").await;
+    browser.until(&format!("{} && !$('#strip .down, #unwritable')", cells(4))).await;
+    browser.value("$('#strip [tabindex=\"0\"]').focus()").await;
+    browser.keys(RIGHT).await;
+    browser.shows("#cell", &["region 2", "from Müller to n"]).await;
+    browser.check_layout("strip").await;
+    browser.keys(ENTER).await;
+    browser.shows("#range", &["from Müller to n"]).await;
+    assert!(!browser.shows("main", &["Region 2", "region migrate 2"]).await.contains("region drop"));
+
+    done(&cluster, "failover pause --for 5m").await;
+    let holder = on(&cluster, "region show 2 -o json").await.json()["node_id"].as_u64().unwrap();
+    cluster.datanode(holder).process.take().unwrap().kill();
+    browser.go("/keyspaces/names?key=a").await;
+    browser.shows("#unwritable", &["Keys that cannot be written", "Müller"]).await;
+    browser.until("$('#strip .down:nth-child(2)')?.ariaLabel.includes('no writer')").await;
+    browser.shows("#ranges tbody tr:nth-child(2)", &["no writer"]).await;
+    browser.shows("#owner", &["a is in region 2", "no writer"]).await;
+    browser.check_layout("strip-outage").await;
+    browser.go("/regions/2").await;
+    browser.shows(".cure", &["metactl failover resume"]).await;
+    browser.check_layout("region-outage").await;
+
+    browser.go("/keyspaces/many").await;
+    browser.until(&format!("{} && $('#strip .down') !== null", cells(128))).await;
+    browser.check_layout("strip-many").await;
+    browser.until(&cells(128)).await;
+    browser.click("#strip a:last-child").await;
+    browser.shows("main", &["Regions 298 to 300 of 300"]).await;
+    browser.until(&format!("{} && $('#ranges tbody').children.length === 3", cells(3))).await;
+}
+
+/// Goal: the page offers the override of the brake only with its condition. Method: two of three datanodes hang.
+#[tokio::test(flavor = "multi_thread")]
+async fn the_override_of_the_brake_comes_with_its_condition() {
+    if beside_older("a cure has a condition") {
+        return;
+    }
+    let (browser, (mut cluster, _)) = tokio::join!(Browser::start(), start(1));
+    let (_console, link) = metactl_console(&cluster).await;
+    browser.open(&link).await;
+    browser.shows("#verdict", HEALTHY).await;
+    for id in [2, 3] {
+        cluster.datanode(id).process().signal(Signal::STOP);
+    }
+    browser.shows("#verdict .cure", &["really down", "metactl failover resume --for 10m"]).await;
+    browser.shows("#datanodes tbody tr:last-child", &["datanode 1", "alive"]).await;
+    assert_eq!(browser.value("document.querySelectorAll('.banner .command').length").await, 1);
+    browser.check_layout("brake").await;
+    browser.go("/nodes/2").await;
+    browser.shows("#may-stop .cure", &["really down"]).await;
+    browser.check_layout("node-outage").await;
+    browser.click("#may-stop [data-action=set_failover]").await;
+    browser.shows("dialog", &["override the brake for 10m", "only if they are really down"]).await;
 }

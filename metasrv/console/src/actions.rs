@@ -15,6 +15,8 @@ use metasrv_proto::admin::{
 use metasrv_report::dry_run;
 use metasrv_report::procedure::{DrainPlan, move_rows};
 use metasrv_report::text::{Timestamp, format_estimate};
+use metasrv_settings::shell::quote;
+use metasrv_settings::value;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value, json};
 use tokio::time::timeout;
@@ -23,7 +25,7 @@ use tonic::Status;
 use super::error::Error;
 use super::json::merge_json;
 use super::link::Link;
-use super::query::{is_id, number};
+use super::query::{is_id, number, parse_node_id, parse_region_id};
 use super::view::View;
 use super::{nodes, regions};
 
@@ -61,7 +63,7 @@ pub async fn run(view: &View, actor: &str, name: &str, fields: Map<String, Value
     let (action, dry_run) = (Action::parse(name, &fields)?, fields.optional("dry_run")?.unwrap_or(false));
     let (leader, command) = (view.leader()?.with_actor(actor), action.command());
     let late = |_| {
-        Status::deadline_exceeded(format!("the leader gave no answer within {} s", ACTION_TIMEOUT.as_secs()))
+        Status::deadline_exceeded(format!("the leader did not respond within {} s", ACTION_TIMEOUT.as_secs()))
     };
     let answer = match dry_run {
         true => timeout(ACTION_TIMEOUT, action.plan(view, &leader)).await.map_err(late)??,
@@ -79,26 +81,33 @@ struct Fields(Map<String, Value>);
 impl Fields {
     fn optional<T: DeserializeOwned>(&self, name: &str) -> Result<Option<T>, Error> {
         let value = match self.0.get(name) {
-            Some(Value::String(text)) if is_id(name) => number(name, text)?.into(),
+            Some(Value::String(text)) => match name {
+                "node_id" | "to_node" => parse_node_id(name, text)?.into(),
+                "region_id" => parse_region_id(name, text)?.into(),
+                _ if is_id(name) => number(name, text)?.into(),
+                _ if name.ends_with("_ms") => parse_duration(name, text)?.into(),
+                _ => text.as_str().into(),
+            },
             value => value.cloned().unwrap_or_default(),
         };
-        serde_json::from_value(value).map_err(|error| Error::bad_request(format!("{name}: {error}")))
+        serde_json::from_value(value).map_err(|error| Error::invalid_field(name, error.to_string()))
     }
 
     fn required<T: DeserializeOwned>(&self, name: &str) -> Result<T, Error> {
-        self.optional(name)?.ok_or_else(|| Error::bad_request(format!("{name}: must be given")))
+        self.optional(name)?.ok_or_else(|| Error::invalid_field(name, "this field is required"))
     }
 
-    /// Reads a duration in milliseconds, which must be 0 or within the range that the leader accepts. The
-    /// range is checked here so that a dry run rejects the same values.
+    /// Reads a duration in milliseconds, which must be within the range that the leader accepts. The range is
+    /// checked here so that a dry run rejects the same values. The number 0 ends a pause or a wait, but the
+    /// text `0s` is out of range, as in `metactl`.
     fn millis(&self, name: &str, longest: Duration) -> Result<Option<u64>, Error> {
-        let range = MIN_DURATION_MS..=millis(longest);
+        let (range, is_text) =
+            (MIN_DURATION_MS..=millis(longest), self.0.get(name).is_some_and(Value::is_string));
         match self.optional::<u64>(name)? {
-            Some(ms @ 1..) if !range.contains(&ms) => Err(Error::bad_request(format!(
-                "{name}: must be from {} to {}",
-                format_millis(*range.start()),
-                format_millis(*range.end())
-            ))),
+            Some(ms) if (ms > 0 || is_text) && !range.contains(&ms) => {
+                let [shortest, longest] = [range.start(), range.end()].map(|ms| format_millis(*ms));
+                Err(Error::invalid_field(name, format!("the duration must be from {shortest} to {longest}")))
+            }
             ms => Ok(ms),
         }
     }
@@ -106,19 +115,21 @@ impl Fields {
 
 impl Action {
     fn parse(name: &str, fields: &Fields) -> Result<Action, Error> {
-        let unknown = || Error::not_found(format!("there is no action {name}; GET /api/v1 lists them"));
+        let unknown =
+            || Error::not_found(format!("there is no action {name}. GET /api/v1 lists the actions"));
         let (_, own) = ACTIONS.into_iter().find(|(known, _)| *known == name).ok_or_else(unknown)?;
         let known: Vec<&str> = own.split(' ').chain(["reason", "dry_run"]).collect();
         // Reject unknown fields, so that a misspelled `dry_run` does not apply the change.
         if let Some(other) = fields.0.keys().find(|field| !known.contains(&field.as_str())) {
-            return Err(Error::bad_request(format!(
-                "{other}: no such field; there are {}",
-                known.join(", ")
-            )));
+            let message = format!("no such field. This action accepts {}", known.join(", "));
+            return Err(Error::invalid_field(other, message));
         }
         let reason: String = fields.optional("reason")?.unwrap_or_default();
         if reason.len() > MAX_REASON_BYTES {
-            return Err(Error::bad_request(format!("reason: at most {MAX_REASON_BYTES} bytes are accepted")));
+            return Err(Error::invalid_field(
+                "reason",
+                format!("the reason must not exceed {MAX_REASON_BYTES} bytes"),
+            ));
         }
         let (node, cluster_id) = (fields.required("node_id"), fields.optional("cluster_id")?.unwrap_or(0));
         Ok(match name {
@@ -129,7 +140,7 @@ impl Action {
                 ) {
                     (Some(ms @ 1..), None) => Order::PauseMs(ms),
                     (None, Some(ms)) => Order::ResumeMs(ms),
-                    _ => return Err(Error::bad_request("give either pause_ms, above 0, or resume_ms")),
+                    _ => return Err(Error::bad_request("specify either pause_ms (above 0) or resume_ms")),
                 };
                 Action::Failover(SetFailoverRequest { order: Some(order), reason })
             }
@@ -201,13 +212,11 @@ impl Action {
             Action::Rebalance(it) => ("rebalance".to_owned(), it.cluster_id, &it.reason),
             Action::Cancel(it) => (format!("procedure cancel {}", it.id), 0, &it.reason),
             Action::Transfer(it) if it.to.is_empty() => ("leader transfer".to_owned(), 0, &it.reason),
-            Action::Transfer(it) => (format!("leader transfer --to {}", shell_quote(&it.to)), 0, &it.reason),
+            Action::Transfer(it) => (format!("leader transfer --to {}", quote(&it.to)), 0, &it.reason),
         };
         let cluster = if cluster == 0 { String::new() } else { format!(" --cluster {cluster}") };
-        format!(
-            "metactl {words}{cluster} --reason {}",
-            if reason.is_empty() { "TEXT".into() } else { shell_quote(reason) }
-        )
+        let reason = if reason.is_empty() { String::new() } else { format!(" --reason {}", quote(reason)) };
+        format!("metactl {words}{cluster}{reason}")
     }
 
     /// Describes what the action would do, without changing anything. The leader validates the action again
@@ -218,29 +227,29 @@ impl Action {
         let would = match self {
             Action::Failover(it) => match it.order {
                 Some(Order::PauseMs(ms)) => {
-                    format!("pause failovers for {}: regions of lost datanodes would wait", format_millis(ms))
+                    format!("pause failovers for {}. Regions of lost datanodes would have no writer until then", format_millis(ms))
                 }
                 Some(Order::ResumeMs(ms @ 1..)) => {
                     format!(
-                        "let failovers go on for {}, however many datanodes are silent",
+                        "override the brake for {}, and fail over the regions of all silent datanodes. Do this only if they are really down",
                         format_millis(ms)
                     )
                 }
-                _ => "end the pause of failovers: regions of lost datanodes would move".to_owned(),
+                _ => "lift the failover pause. Regions of lost datanodes would fail over, unless the brake holds them".to_owned(),
             },
             Action::Maintenance(it) if it.on => {
-                "switch maintenance on: nothing would move by itself".to_owned()
+                "turn maintenance mode on. No region would move automatically, even if its datanode is lost".to_owned()
             }
-            Action::Maintenance(_) => "switch maintenance off: regions would move by themselves".to_owned(),
+            Action::Maintenance(_) => "turn maintenance mode off. Failovers and balancing would resume".to_owned(),
             Action::Cordon(it) if it.cordoned => {
-                format!("give {} no more regions; it keeps its own", node(it.cluster_id, it.node_id)?)
+                format!("stop placing new regions on {}. Its current regions would stay", node(it.cluster_id, it.node_id)?)
             }
-            Action::Cordon(it) => format!("let {} take regions again", node(it.cluster_id, it.node_id)?),
+            Action::Cordon(it) => format!("allow new regions on {} again", node(it.cluster_id, it.node_id)?),
             Action::Restart(it) if it.for_ms == 0 => {
                 format!("stop waiting for the restart of {}", node(it.cluster_id, it.node_id)?)
             }
             Action::Restart(it) => format!(
-                "let the regions of {} wait {} for its restart",
+                "delay the failover of {} by up to {} while it restarts",
                 node(it.cluster_id, it.node_id)?,
                 format_millis(it.for_ms)
             ),
@@ -257,7 +266,7 @@ impl Action {
                 );
                 would.extend(plan.eta_ms.map(|ms| format!(", in {}", format_estimate(ms))));
                 would.extend(
-                    plan.stuck.first().map(|it| format!("; {} would stay: {}", plan.stuck.len(), it.why)),
+                    plan.stuck.first().map(|it| format!(". {} would stay: {}", format_count(plan.stuck.len(), "region"), it.why)),
                 );
                 details = json!(DrainPlan::from_response(cluster, id, plan));
                 would
@@ -270,8 +279,8 @@ impl Action {
                 let plan = plan.into_inner();
                 let moves = move_rows(plan.moves);
                 details = json!({ "moves": moves });
-                let left_out: String = plan.left_out.iter().map(|why| format!(". Left out: {why}")).collect();
-                format!("move {} towards an even load{left_out}", format_count(moves.len(), "region"))
+                let left_out: String = plan.left_out.iter().map(|why| format!(". Skipped: {why}")).collect();
+                format!("move {} to even out the datanodes{left_out}", format_count(moves.len(), "region"))
             }
             Action::Cancel(it) => {
                 let at_work = leader.operations().list_procedures(ListProceduresRequest {}).await?;
@@ -325,7 +334,7 @@ fn format_millis(ms: u64) -> String {
     humantime::format_duration(Duration::from_millis(ms)).to_string().replace(' ', "")
 }
 
-/// Quotes arbitrary text as a single shell word.
-fn shell_quote(text: &str) -> String {
-    format!("'{}'", text.replace('\'', r"'\''"))
+/// Parses a duration as `metactl` does, such as `10m`, into milliseconds.
+fn parse_duration(name: &str, text: &str) -> Result<u64, Error> {
+    value::duration(text).map(millis).map_err(|why| Error::invalid_value(name, text, "duration", &why))
 }

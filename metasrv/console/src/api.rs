@@ -18,11 +18,12 @@ use metasrv_report::table::Format;
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
-use super::access::{Session, check_site, header};
+use super::access::{Session, header};
 use super::error::Error;
-use super::query::{Query, number};
+use super::query::{Query, parse_node_id, parse_region_id};
+use super::site::check_site;
 use super::state::Console;
-use super::{actions, events, files, nodes, regions, stream};
+use super::{actions, events, files, nodes, regions, search, stream};
 
 /// Maximum number of concurrent API connections: 32 streams and 16 other requests.
 pub const MAX_CONNECTIONS: usize = 48;
@@ -50,7 +51,7 @@ const HEADERS: [(&str, &str); 6] = [
 ];
 
 /// The read-only routes below `/api/v1`, each with its query parameters.
-const READ_ROUTES: [(&str, &str); 16] = [
+const READ_ROUTES: [(&str, &str); 18] = [
     ("", ""),
     ("/overview", "snapshot"),
     ("/stream", ""),
@@ -63,6 +64,8 @@ const READ_ROUTES: [(&str, &str); 16] = [
     ("/keyspaces", "limit after"),
     ("/keyspaces/{id}", "limit after"),
     ("/keyspaces/{id}/advice", "limit after"),
+    ("/keyspaces/{id}/map", "cells after count"),
+    ("/search", "q keyspace"),
     ("/events", "kind node region actor since until find grouped group limit after"),
     ("/procedures", "limit after"),
     ("/balance", "cluster"),
@@ -97,37 +100,42 @@ async fn handle_request(
     // Read the body before any rejection. Closing a connection with unread bytes resets it, and the client
     // may never receive the error.
     let body = timeout(READ_TIMEOUT, to_bytes(body, MAX_BODY_BYTES)).await.ok().and_then(Result::ok);
-    check_site(&request.headers, &console.options.hosts)?;
     let reads = matches!(request.method, Method::GET | Method::HEAD);
     let path = match request.uri.path().strip_prefix("/api/v1") {
+        // Static files hold no data of the cluster, and the page must load to display a refusal of the API.
         None if reads => return files::serve(request.uri.path(), &request.headers),
         path => path.unwrap_or_default().trim_end_matches('/'),
     };
+    check_site(&request.headers, &console.options.hosts, &console.options.access)?;
     let session = console.options.access.admit(&request.headers, connection.identity.as_ref())?;
     let Ok(Ok(permit)) = timeout(QUEUE_TIMEOUT, Arc::clone(&console.connections).acquire_owned()).await
     else {
         return Err(Error::too_many_readers(format!(
-            "this console answers {MAX_CONNECTIONS} requests already"
+            "this console is already serving its limit of {MAX_CONNECTIONS} requests. Retry, or start your own console"
         )));
     };
     connection.permit.get_or_init(|| permit);
     if reads && !path.starts_with("/actions/") {
-        let late =
-            |_| Error::unavailable(format!("the cluster gave no answer within {} s", READ_TIMEOUT.as_secs()));
+        let late = |_| {
+            Error::unavailable(format!("the cluster did not respond within {} s", READ_TIMEOUT.as_secs()))
+        };
         return timeout(READ_TIMEOUT, handle_read(console, connection, &request, path, session))
             .await
             .map_err(late)?;
     }
     let actor = session.authorize_change(&request.headers)?;
     let action = path.strip_prefix("/actions/").filter(|_| request.method == Method::POST);
-    let action = action
-        .ok_or_else(|| Error::bad_request("a change is POST /api/v1/actions/NAME; GET /api/v1 lists them"))?;
+    let action = action.ok_or_else(|| {
+        Error::bad_request("changes use POST /api/v1/actions/NAME. GET /api/v1 lists the actions")
+    })?;
     let ids = Query::parse(&request.uri, "")?.ids()?;
     let body = body.ok_or_else(|| {
-        Error::bad_request(format!("the body is late, or has more than {MAX_BODY_BYTES} bytes"))
+        Error::bad_request(format!(
+            "the request body did not arrive in time, or exceeds {MAX_BODY_BYTES} bytes"
+        ))
     })?;
     let fields = serde_json::from_slice(&body)
-        .map_err(|error| Error::bad_request(format!("the body is no JSON object: {error}")))?;
+        .map_err(|error| Error::bad_request(format!("the request body is not a JSON object: {error}")))?;
     let done = match (action, &console.options.playground) {
         ("playground", Some(playground)) => {
             json!({ "done": playground.act(Value::Object(fields)).await.map_err(Error::refused)? })
@@ -148,7 +156,7 @@ async fn handle_read(
     let id = segments.get_mut(2).map_or("", |id| std::mem::replace(id, "{id}"));
     let pattern = segments.join("/");
     let Some((route, parameters)) = READ_ROUTES.into_iter().find(|(route, _)| *route == pattern) else {
-        return Err(Error::not_found(format!("there is no {path}; GET /api/v1 lists the routes")));
+        return Err(Error::not_found(format!("there is no route {path}. GET /api/v1 lists the routes")));
     };
     let query = &Query::parse(&request.uri, parameters)?;
     let (ids, view) = (query.ids()?, &console.view().await?);
@@ -176,14 +184,16 @@ async fn handle_read(
             "build": files::build_hash(),
         }),
         "/nodes" => nodes::list(view, query)?,
-        "/nodes/{id}" => nodes::show(view, number("datanode", id)?, query).await?,
+        "/nodes/{id}" => nodes::show(view, parse_node_id("datanode", id)?, query).await?,
         "/series" => nodes::series(&console, view, query)?,
         "/regions" => regions::list(view, query).await?,
-        "/regions/{id}" => regions::show(view, number("region", id)?).await?,
-        "/regions/{id}/history" => regions::history(view, number("region", id)?, query).await?,
+        "/regions/{id}" => regions::show(view, parse_region_id("region", id)?).await?,
+        "/regions/{id}/history" => regions::history(view, parse_region_id("region", id)?, query).await?,
         "/keyspaces" => regions::keyspaces(view, query).await?,
         "/keyspaces/{id}" => regions::ranges(view, id, query).await?,
         "/keyspaces/{id}/advice" => regions::advice(view, id, query).await?,
+        "/keyspaces/{id}/map" => console.maps.map(view, id, query).await?,
+        "/search" => search::search(view, query).await?,
         "/procedures" => regions::procedures(view, query).await?,
         "/balance" => regions::balance(view, query).await?,
         "/events" => events::list(&console.history, view, query).await?,

@@ -15,16 +15,33 @@ pub struct Error {
     /// Human-readable description of the cause.
     pub message: String,
     command: Option<&'static str>,
+    /// The invalid parameter or field, if any. `message` then leaves out its name.
+    field: Option<String>,
 }
 
 impl Error {
     fn new(status: StatusCode, code: &'static str, message: impl Into<String>) -> Error {
-        Error { status, code, message: message.into(), command: None }
+        Error { status, code, message: message.into(), command: None, field: None }
     }
 
     /// Sets the command that the error suggests to the user.
     pub fn with_command(self, command: &'static str) -> Error {
         Error { command: Some(command), ..self }
+    }
+
+    /// Removes the suggested command.
+    pub fn without_command(self) -> Error {
+        Error { command: None, ..self }
+    }
+
+    /// Creates a 400 error for an invalid parameter or field.
+    pub fn invalid_field(field: &str, message: impl Into<String>) -> Error {
+        Error { field: Some(field.to_owned()), ..Error::bad_request(message) }
+    }
+
+    /// Creates a 400 error for `text`, which a parser rejected as a `noun` for the reason `why`.
+    pub fn invalid_value(field: &str, text: &str, noun: &str, why: &str) -> Error {
+        Error::invalid_field(field, format!("{text:?} is not a valid {noun}: {why}"))
     }
 
     /// Creates a 400 error for an invalid request.
@@ -73,8 +90,10 @@ impl Error {
         if !is_lost && std::error::Error::source(&status).is_none() {
             return status.into();
         }
-        let message =
-            format!("{}. It may have been done: look at the history before you repeat it", status.message());
+        let message = format!(
+            "{}. The change may have been applied. Check the history before you retry",
+            status.message()
+        );
         Error::new(StatusCode::GATEWAY_TIMEOUT, "outcome_unknown", message)
             .with_command("metactl events --limit 10")
     }
@@ -88,10 +107,10 @@ impl From<Status> for Error {
             Code::NotFound => Error::not_found(message),
             Code::PermissionDenied => Error::forbidden(message),
             Code::FailedPrecondition if is_not_leader(&status) => Error::no_leader(message),
-            Code::Unimplemented if message.is_empty() => {
-                Error::refused("a replica is too old for this: upgrade it")
-                    .with_command("metactl member list")
-            }
+            Code::Unimplemented if message.is_empty() => Error::refused(
+                "a replica runs a version that does not support this request. Upgrade that replica",
+            )
+            .with_command("metactl member list"),
             Code::FailedPrecondition | Code::ResourceExhausted | Code::Unimplemented => {
                 Error::refused(message)
             }
@@ -111,9 +130,16 @@ impl From<DryRunError> for Error {
 
 impl IntoResponse for Error {
     fn into_response(self) -> Response {
-        let Error { status, code, message, command } = self;
+        let Error { status, code, message: detail, command, field } = self;
         let retry_ms = (status == StatusCode::SERVICE_UNAVAILABLE).then_some(1_000);
-        let error = json!({ "code": code, "message": message, "command": command, "retry_ms": retry_ms });
+        let error = json!({
+            "code": code,
+            "message": field.as_ref().map_or_else(|| detail.clone(), |field| format!("{field}: {detail}")),
+            "field": field,
+            "detail": detail,
+            "command": command,
+            "retry_ms": retry_ms,
+        });
         (status, [(header::CONTENT_TYPE, "application/json")], format!("{}\n", json!({ "error": error })))
             .into_response()
     }

@@ -1,6 +1,10 @@
 //! Handler of `/events`. Returns either single events from the store, oldest first, or cached groups of
 //! events with one cause, newest first.
 
+use std::sync::Arc;
+
+use metasrv_base::event_kind::EventKind;
+use metasrv_base::format::unknown_name;
 use metasrv_proto::admin::{Event, ListEventsRequest};
 use metasrv_report::event::{EventRow, is_caused_by};
 use serde_json::{Value, json};
@@ -8,6 +12,7 @@ use serde_json::{Value, json};
 use super::error::Error;
 use super::history::{EVENT_BATCH_SIZE, Group, History, HistorySnapshot};
 use super::json::merge_json;
+use super::nodes;
 use super::query::{Query, number, page};
 use super::view::View;
 
@@ -17,20 +22,63 @@ const MAX_BATCHES: usize = 10;
 
 /// Handles `GET /events`.
 pub async fn list(history: &History, view: &View, query: &Query) -> Result<Value, Error> {
-    let (node, region, limit) = (query.number("node")?, query.number("region")?, query.limit()?);
+    let found = find(history, view, query).await?;
+    let is_empty = found["items"].as_array().is_none_or(Vec::is_empty);
+    let notice = check_kinds(history, query);
+    let notice =
+        if is_empty && notice.is_none() { check_subjects(history, view, query).await } else { notice };
+    Ok(merge_json(found, json!({ "notice": notice })))
+}
+
+/// Returns the kinds in the parameter `kind`. `node-lost` and `node lost` mean `node_lost`.
+fn wanted_kinds(query: &Query) -> Vec<String> {
+    let kinds = query.text("kind").into_iter().flat_map(|kinds| kinds.split(','));
+    kinds.map(|kind| kind.trim().to_lowercase().replace(['-', ' '], "_")).collect()
+}
+
+/// Returns a notice if a wanted kind is neither known to this version nor among the cached events.
+fn check_kinds(history: &History, query: &Query) -> Option<String> {
+    let groups = Arc::clone(&history.latest.borrow().groups);
+    let stored = || groups.iter().flat_map(|group| &group.events).map(|event| event.kind.as_str());
+    let is_stored = |wanted: &str| stored().any(|kind| kind == wanted);
+    wanted_kinds(query)
+        .iter()
+        .find_map(|wanted| EventKind::parse(wanted).err().filter(|_| !is_stored(wanted)))
+}
+
+/// Returns a notice if the wanted datanode or actor does not exist.
+async fn check_subjects(history: &History, view: &View, query: &Query) -> Option<String> {
+    if let Ok(Some(id)) = query.node_id("node")
+        && view.cached_fleet.is_some()
+        && view.datanodes().all(|entry| entry.node.node_id != id)
+    {
+        return nodes::find(view, 0, id).err().map(|error| error.message);
+    }
+    let actor = query.text("actor")?;
+    let latest = history.read().await;
+    let events = || latest.groups.iter().flat_map(|group| &group.events);
+    let actors = events().map(|event| event.actor.as_str());
+    (!events().any(|event| is_caused_by(event, actor))).then(|| unknown_name("recent actor", actor, actors))
+}
+
+async fn find(history: &History, view: &View, query: &Query) -> Result<Value, Error> {
+    let (node, region, limit) = (query.node_id("node")?, query.region_id("region")?, query.limit()?);
+    let kinds = wanted_kinds(query);
     let times = query.time("since")?.unwrap_or(0)..=query.time("until")?.unwrap_or(u64::MAX);
     let passes = |event: &Event| {
         times.contains(&event.at_ms)
             && node.is_none_or(|id| id == event.node_id || id == event.from_node_id)
             && region.is_none_or(|id| id == event.region_id)
-            && query.text("kind").is_none_or(|kinds| kinds.split(',').any(|kind| kind == event.kind))
+            && (kinds.is_empty() || kinds.contains(&event.kind))
             && query.text("actor").is_none_or(|actor| is_caused_by(event, actor))
     };
     let has_words = |text: &str| query.text("find").is_none_or(|words| text.contains(words));
     if let Some(key) = parse_group_key(query, "group")? {
         let latest = history.read().await;
-        let gone =
-            || Error::not_found("the console holds no such group").with_command("metactl events --each");
+        let gone = || {
+            Error::not_found("these events are not in the console's recent history")
+                .with_command("metactl events --each")
+        };
         let group = latest.groups.iter().find(|group| group.key == key).ok_or_else(gone)?;
         let events = group.events.iter().filter(|event| passes(event) && has_words(&event.why));
         return query.page(events, |event| EventRow::from(Event::clone(event)));

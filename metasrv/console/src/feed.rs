@@ -18,6 +18,7 @@ use tonic::{Code, Status};
 
 use super::activity::ActivityTracker;
 use super::link::Replicas;
+use super::members::{self, MemberRow};
 use super::state::Console;
 use super::view::{CachedFleet, UNKNOWN_VERDICT, View};
 use super::watcher::{self, REPLICA_TIMEOUT, ReplicaUpdate, Report};
@@ -49,6 +50,10 @@ struct Feed {
     outage: Option<Assessment>,
     /// Time since which no responding replica has been the leader.
     leaderless_since: Option<Instant>,
+    /// The replicas of the last view.
+    members: Vec<MemberRow>,
+    /// Wall-clock time of the last report from any replica. 0 if there was none.
+    reported_at_ms: u64,
 }
 
 /// Watches the replicas and publishes views of the cluster. Never returns.
@@ -112,6 +117,9 @@ impl Feed {
         let Some(replica) = self.watched.iter_mut().find(|it| it.addr == addr) else { return false };
         let led = matches!(&replica.last_report, Some(Ok(report)) if term(report).is_some());
         let said = replica.last_report.insert(said).as_ref().ok();
+        if said.is_some() {
+            self.reported_at_ms = wall_clock_ms();
+        }
         let Some(report) = said.filter(|it| term(it).is_some() && term(it) >= highest) else { return led };
         self.leader_reported_at = Some(Instant::now());
         self.outage =
@@ -146,11 +154,17 @@ impl Feed {
 
     fn view(&mut self) -> View {
         let replica = |WatchedReplica { addr, last_report: said, .. }: &WatchedReplica| {
-            let (status, members) = match said.as_ref()? {
-                Ok(report) => (Ok(report.status.clone()), report.members.clone()),
-                Err(why) => (Err(format!("{addr}: {}", why.message())), Vec::new()),
-            };
-            Some(Replica::new(addr.clone(), status, ListMembersResponse { members, ..Default::default() }))
+            Some(match said.as_ref()? {
+                Ok(Report { status, members, missing, .. }) => {
+                    let listed =
+                        ListMembersResponse { members: members.clone(), missing: missing.clone(), age_ms: 0 };
+                    Replica::new(addr.clone(), Ok(status.clone()), listed)
+                }
+                Err(why) => {
+                    let error = format!("{addr}: {}", why.message());
+                    Replica::new(addr.clone(), Err(error), ListMembersResponse::default())
+                }
+            })
         };
         let mut survey = Survey { replicas: self.watched.iter().filter_map(replica).collect() };
         survey.dedup_replicas();
@@ -165,7 +179,9 @@ impl Feed {
         let (reports, known) = (self.reports().cloned().collect(), self.cached_fleet.clone());
         let leaderless_for =
             self.leaderless_since.filter(|_| self.leader_reported_at.is_some()).map(|since| since.elapsed());
-        View { status, survey, reports, cached_fleet: known, leaderless_for }
+        self.members = members::list(&survey, &self.members);
+        let (members, reported_at_ms) = (self.members.clone(), self.reported_at_ms);
+        View { status, survey, reports, members, reported_at_ms, cached_fleet: known, leaderless_for }
     }
 
     /// Computes the status that `metactl status` would show. That command waits for an election to finish and
@@ -192,17 +208,17 @@ impl Feed {
             && matches!(why.code(), Code::PermissionDenied | Code::ResourceExhausted)
         {
             return unknown(&format!(
-                "the leader refuses this console: {}. Type: metactl status",
+                "the leader refuses this console: {}. Run `metactl status` instead",
                 why.message()
             ));
         }
         match self.leader_reported_at {
-            _ if survey.statuses().next().is_none() => unknown("no replica answers. Type: metactl doctor"),
-            None if since.elapsed() < REPLICA_TIMEOUT => unknown("the console is looking for the leader"),
+            _ if survey.statuses().next().is_none() => unknown("no replica responds. Run `metactl doctor`"),
+            None if since.elapsed() < REPLICA_TIMEOUT => unknown("the console is connecting to the leader"),
             Some(at) if at.elapsed() < MAX_ELECTION_TIME || since.elapsed() < REPLICA_TIMEOUT => {
                 match self.outage.clone() {
                     Some(outage) => Overview::from_assessment(survey, outage),
-                    None => settling("the leader does not answer, and the next one is being elected"),
+                    None => settling("the leader is not responding, and a new one is being elected"),
                 }
             }
             _ => Overview::from_survey(survey),
@@ -247,7 +263,14 @@ mod tests {
                 };
                 feed.apply_update((
                     addr.into(),
-                    Ok(Report { link: link.clone(), status, members: Vec::new(), etcd: None, fleet: None }),
+                    Ok(Report {
+                        link: link.clone(),
+                        status,
+                        members: Vec::new(),
+                        missing: Vec::new(),
+                        etcd: None,
+                        fleet: None,
+                    }),
                 ));
             }
             assert_eq!(feed.view().status.verdict, before);

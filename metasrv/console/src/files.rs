@@ -18,6 +18,8 @@ const FILES: &[(&str, &str)] = files![
     "actions.js",
     "api.js",
     "balance.js",
+    "chart.js",
+    "charts.css",
     "dom.js",
     "followers.js",
     "format.js",
@@ -32,7 +34,11 @@ const FILES: &[(&str, &str)] = files![
     "playground.js",
     "procedures.js",
     "regions.js",
+    "replicas.js",
+    "search.js",
+    "strip.js",
     "style.css",
+    "tabs.js",
     "verdict.js"
 ];
 
@@ -62,7 +68,9 @@ pub fn serve(path: &str, headers: &HeaderMap) -> Result<Response, Error> {
     }
     let wanted = path.strip_prefix(&format!("/ui/{}/", build_hash()));
     let Some((name, text)) = FILES.iter().find(|(name, _)| Some(*name) == wanted) else {
-        return Err(Error::not_found(format!("this version has no {path}: reload the page")));
+        return Err(Error::not_found(format!(
+            "this version of the console has no file {path}. Reload the page"
+        )));
     };
     let media_type = match name.rsplit('.').next() {
         Some("css") => "text/css; charset=utf-8",
@@ -82,9 +90,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn all_files_have_at_most_100_kb_name_no_other_site_and_parse_no_markup() {
+    fn all_files_have_at_most_130_kb_name_no_other_site_and_parse_no_markup() {
         let all: String = FILES.iter().map(|(_, text)| *text).chain([INDEX.as_str()]).collect();
-        assert!(all.len() <= 100_000, "{} bytes", all.len());
+        assert!(all.len() <= 130_000, "{} bytes", all.len());
         let all = all.replace("http://www.w3.org/2000/svg", "");
         for banned in ["://", "innerHTML", "insertAdjacentHTML", "createPolicy", "cookie"] {
             assert!(!all.contains(banned), "{banned}");

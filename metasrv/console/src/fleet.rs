@@ -181,7 +181,13 @@ impl<'a> Entry<'a> {
         let is_away = state.state != "alive";
         let is_missed = (is_away && node.regions > 0) || !state.failure.is_empty();
         let has_fault = fault_name(node).is_some();
-        Reverse((is_missed, has_fault, is_away, node.duty != "open" || node.restarting_ms > 0))
+        Reverse((
+            is_missed,
+            state.state == "lost",
+            has_fault,
+            is_away,
+            node.duty != "open" || node.restarting_ms > 0,
+        ))
     }
 
     /// Returns the name of the node's machine, as used in the causes of a health verdict.

@@ -13,16 +13,22 @@ mod feed;
 mod files;
 mod fleet;
 mod history;
+mod hot_regions;
 mod json;
+mod keyspace_map;
 mod link;
+mod members;
 mod nodes;
 mod options;
 mod query;
 mod regions;
 mod rows;
+mod search;
 mod series;
+mod site;
 mod state;
 mod stream;
+mod strip;
 mod view;
 mod watcher;
 
@@ -49,6 +55,7 @@ pub fn new(options: Options) -> (Router, impl Future<Output = ()> + Send) {
         activity: activity::ActivityTracker::default(),
         series: Mutex::default(),
         history: history::History::default(),
+        maps: keyspace_map::MapCache::default(),
         streams: stream::Streams::default(),
         connections: Arc::new(Semaphore::new(api::MAX_CONNECTIONS)),
     });
@@ -74,7 +81,7 @@ pub async fn bind_loopback(
     let (access, (open, closed)) = (Access::Key { key, actor }, watch::channel(false));
     let (routes, following) = new(Options { replicas, access, hosts: Vec::new(), playground, closed });
     Ok((link, async move {
-        let exhausted = |why: &str| tracing::warn!(why, "the console takes no connection");
+        let exhausted = |why: &str| tracing::warn!(why, "console cannot accept connections");
         http::serve_routes(HttpPort { listener, tls: None }, routes, exhausted, following).await;
         drop(open);
     }))

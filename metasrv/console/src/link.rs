@@ -4,17 +4,17 @@
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
-use axum::http::{HeaderValue, Request, Response};
+use axum::http::{HeaderMap, HeaderValue, Request, Response};
 use futures_util::TryFutureExt as _;
 use futures_util::future::BoxFuture;
-use metasrv_base::actor::{ActorService, CONSOLE};
+use metasrv_base::actor::{self, ActorService, CONSOLE};
 use metasrv_base::authorization::Peer;
 use metasrv_base::peer::PeerConnector;
+use metasrv_proto::VIA_KEY;
 use metasrv_proto::admin::admin_client::AdminClient;
 use metasrv_proto::admin::keyspaces_client::KeyspacesClient;
 use metasrv_proto::admin::operations_client::OperationsClient;
 use metasrv_proto::admin::overview_client::OverviewClient;
-use metasrv_proto::{ACTOR_KEY, VIA_KEY};
 use metasrv_tls::{ClientTls, Dialer, Identity};
 use tonic::Status;
 use tonic::body::Body;
@@ -59,7 +59,7 @@ impl Replicas {
             Some(services) => Transport::InProcess(services.clone()),
             None => Transport::Network(self.peers.connect(addr).await.map_err(Status::unavailable)?),
         };
-        Ok(Link { transport, actor: None })
+        Ok(Link { transport, actor: HeaderMap::new() })
     }
 }
 
@@ -67,7 +67,8 @@ impl Replicas {
 #[derive(Clone)]
 pub struct Link {
     transport: Transport,
-    actor: Option<HeaderValue>,
+    /// The headers that name the operator. Empty for calls that change nothing.
+    actor: HeaderMap,
 }
 
 #[derive(Clone)]
@@ -77,10 +78,14 @@ enum Transport {
 }
 
 impl Link {
-    /// Returns a copy of this link whose calls are attributed to the operator `actor`.
-    pub fn with_actor(&self, actor: &str) -> Link {
-        let printable = actor.replace(|c: char| !c.is_ascii_graphic() && c != ' ', "?");
-        Link { actor: HeaderValue::try_from(printable).ok(), ..self.clone() }
+    /// Returns a copy of this link whose calls are attributed to the operator `name`.
+    pub fn with_actor(&self, name: &str) -> Link {
+        Link { actor: actor::headers(name), ..self.clone() }
+    }
+
+    /// Returns whether this link leads to the replica in which the console runs.
+    pub fn is_in_process(&self) -> bool {
+        matches!(self.transport, Transport::InProcess(_))
     }
 
     /// Returns a client for the replica's `Admin` service.
@@ -115,9 +120,7 @@ impl Service<Request<Body>> for Link {
 
     fn call(&mut self, mut request: Request<Body>) -> Self::Future {
         request.headers_mut().insert(VIA_KEY, HeaderValue::from_static(CONSOLE));
-        if let Some(actor) = &self.actor {
-            request.headers_mut().insert(ACTOR_KEY, actor.clone());
-        }
+        request.headers_mut().extend(self.actor.clone());
         match self.transport.clone() {
             Transport::InProcess(services) => {
                 let replica = Identity::named([Identity::uri("localhost", "replica").as_str()].into_iter());
@@ -125,7 +128,7 @@ impl Service<Request<Body>> for Link {
                 Box::pin(ActorService(services).oneshot(request).map_err(|never| match never {}))
             }
             Transport::Network(channel) => {
-                let broken = |_| Status::unknown("the connection to the replica broke");
+                let broken = |_| Status::unknown("the connection to the replica was lost");
                 Box::pin(channel.oneshot(request).map_err(broken))
             }
         }

@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 
 use axum::http::Uri;
+use metasrv_report::text::time;
+use metasrv_settings::value;
 use serde::Serialize;
 use serde_json::{Value, json};
 
@@ -23,9 +25,10 @@ impl Query {
             axum::extract::Query::try_from_uri(uri).map_err(|error| Error::bad_request(error.body_text()))?;
         let (query, known) = (Query(parsed.0), known.split_whitespace().chain(["ids"]).collect::<Vec<_>>());
         match query.0.keys().find(|name| !known.contains(&name.as_str())) {
-            Some(name) => {
-                Err(Error::bad_request(format!("{name}: no such parameter; there are {}", known.join(", "))))
-            }
+            Some(name) => Err(Error::invalid_field(
+                name,
+                format!("no such parameter. This route accepts {}", known.join(", ")),
+            )),
             None => Ok(query),
         }
     }
@@ -40,12 +43,22 @@ impl Query {
         self.text(name).map(|text| number(name, text)).transpose()
     }
 
+    /// Parses a parameter as a datanode id.
+    pub fn node_id(&self, name: &str) -> Result<Option<u64>, Error> {
+        self.text(name).map(|text| parse_node_id(name, text)).transpose()
+    }
+
+    /// Parses a parameter as a region id.
+    pub fn region_id(&self, name: &str) -> Result<Option<u64>, Error> {
+        self.text(name).map(|text| parse_region_id(name, text)).transpose()
+    }
+
     /// Parses a parameter as a comma-separated subset of `allowed`.
     pub fn words(&self, name: &str, allowed: &[&'static str]) -> Result<Vec<&'static str>, Error> {
         let given = || self.text(name).into_iter().flat_map(|text| text.split(','));
         match given().find(|word| !allowed.contains(word)) {
             Some(word) => {
-                Err(Error::bad_request(format!("{name}: {word:?} is none of {}", allowed.join(", "))))
+                Err(Error::invalid_field(name, format!("{word:?} is not one of {}", allowed.join(", "))))
             }
             None => Ok(allowed.iter().copied().filter(|word| given().any(|it| it == *word)).collect()),
         }
@@ -56,15 +69,18 @@ impl Query {
         Ok(self.words(name, &["true", "false"])? == ["true"])
     }
 
-    /// Parses a parameter as an RFC 3339 time. Returns milliseconds since the Unix epoch.
+    /// Parses a parameter as a time, in any form that `metactl` accepts. A time without an offset is UTC.
+    /// Returns milliseconds since the Unix epoch.
     pub fn time(&self, name: &str) -> Result<Option<u64>, Error> {
         let parse = |text: &str| {
             // An unescaped `+` in the UTC offset is decoded as a space.
-            let time = chrono::DateTime::parse_from_rfc3339(&text.replace(' ', "+")).ok();
-            let ms = time.and_then(|time| u64::try_from(time.timestamp_millis()).ok());
-            ms.ok_or_else(|| {
-                Error::bad_request(format!("{name}: {text:?} is no time like 2026-12-18T14:03:00Z"))
-            })
+            let exact = chrono::DateTime::parse_from_rfc3339(&text.replace(' ', "+")).ok();
+            match exact.and_then(|exact| u64::try_from(exact.timestamp_millis()).ok()) {
+                Some(ms) => Ok(ms),
+                None => time::parse(text, &chrono::Utc::now())
+                    .map(|parsed| parsed.at_ms)
+                    .map_err(|why| Error::invalid_value(name, text, "time", &why)),
+            }
         };
         self.text(name).map(parse).transpose()
     }
@@ -73,7 +89,7 @@ impl Query {
     pub fn limit(&self) -> Result<usize, Error> {
         match self.number("limit")?.map_or(Ok(DEFAULT_PAGE_SIZE), usize::try_from) {
             Ok(limit @ 1..=MAX_PAGE_SIZE) => Ok(limit),
-            _ => Err(Error::bad_request(format!("limit: must be 1 to {MAX_PAGE_SIZE}"))),
+            _ => Err(Error::invalid_field("limit", format!("must be from 1 to {MAX_PAGE_SIZE}"))),
         }
     }
 
@@ -109,7 +125,19 @@ impl Query {
 
 /// Parses a path segment or parameter as an unsigned integer. `name` is used in the error message.
 pub fn number(name: &str, text: &str) -> Result<u64, Error> {
-    text.parse().map_err(|_| Error::bad_request(format!("{name}: {text:?} is no whole number below 2^64")))
+    text.parse().map_err(|_| Error::invalid_field(name, format!("{text:?} is not a whole number below 2^64")))
+}
+
+/// Parses a datanode id in any form that `metactl` accepts, such as `2` or `d2`.
+pub fn parse_node_id(name: &str, text: &str) -> Result<u64, Error> {
+    let id = text.parse().or_else(|_| value::node_id(text));
+    id.map_err(|_| Error::invalid_field(name, format!("{text:?} is not a datanode id, such as 2 or d2")))
+}
+
+/// Parses a region id in any form that `metactl` accepts, such as `7` or `r7`.
+pub fn parse_region_id(name: &str, text: &str) -> Result<u64, Error> {
+    let id = text.parse().or_else(|_| value::region_id(text));
+    id.map_err(|_| Error::invalid_field(name, format!("{text:?} is not a region id, such as 7")))
 }
 
 /// Builds the response for one page of a list. The client passes `next` as `after` to get the next page.

@@ -1,6 +1,9 @@
 //! Handlers of `/regions`, `/keyspaces`, `/procedures` and `/balance`. The console caches no regions, and
 //! fetches them one page at a time.
 
+use std::collections::BTreeSet;
+
+use metasrv_base::format::unknown_name;
 use metasrv_core::health_verdict::Writer;
 use metasrv_proto::admin::{
     AdviseRequest, ExplainRegionRequest, ExplainRegionResponse, FindRegionsRequest, FollowerView,
@@ -11,8 +14,8 @@ use metasrv_report::balance::BalancePlan;
 use metasrv_report::keyspace::{AdviceRow, KeyspaceRow, RangeRow};
 use metasrv_report::procedure::ProcedureRow;
 use metasrv_report::region::{RegionExplanation, RegionRow};
-use metasrv_report::tenure;
 use metasrv_report::text::Timestamp;
+use metasrv_report::{cure, tenure, verdict};
 use serde_json::{Value, json};
 use tonic::Code;
 
@@ -21,10 +24,18 @@ use super::history::EVENT_BATCH_SIZE;
 use super::json::merge_json;
 use super::nodes;
 use super::query::{Query, page};
+use super::strip::Bounds;
 use super::view::View;
 use super::watcher::with_timeout;
 
-const WRITERS: [Writer; 6] =
+/// Maximum number of regions in a response of `FindRegions`.
+pub const MAX_FOUND_REGIONS: usize = 2_000;
+
+/// Maximum number of responses of `FindRegions` that are searched for the names of groups.
+const MAX_GROUP_PAGES: usize = 5;
+
+/// All states of a writer.
+pub const WRITERS: [Writer; 6] =
     [Writer::Confirmed, Writer::Unconfirmed, Writer::InDoubt, Writer::Opening, Writer::Moving, Writer::None];
 
 /// Handles `GET /regions`.
@@ -32,7 +43,7 @@ pub async fn list(view: &View, query: &Query) -> Result<Value, Error> {
     let limit = query.limit()?;
     let wanted = FindRegionsRequest {
         after: query.number("after")?.unwrap_or(0),
-        node_id: query.number("node")?,
+        node_id: query.node_id("node")?,
         cluster_id: query.number("cluster")?,
         group: query.text("group").map(str::to_owned),
         writers: query.words("writer", &WRITERS.map(Writer::name))?.into_iter().map(str::to_owned).collect(),
@@ -43,15 +54,51 @@ pub async fn list(view: &View, query: &Query) -> Result<Value, Error> {
     if let Some(node) = wanted.node_id.filter(|_| regions.is_empty()) {
         nodes::find(view, wanted.cluster_id.unwrap_or(0), node)?;
     }
+    let notice = match wanted.group.filter(|_| regions.is_empty()) {
+        Some(group) => check_group(view, group).await?,
+        None => None,
+    };
     let has_more = regions.len() > limit;
     regions.truncate(limit);
     let next = regions.last().filter(|_| has_more).map(|last| last.region_id.to_string());
-    Ok(page(regions.into_iter().map(|region| RegionRow::from_region(region, follower)), next))
+    let rows = regions.into_iter().map(|region| RegionRow::from_region(region, follower));
+    Ok(merge_json(page(rows, next), json!({ "notice": notice })))
+}
+
+/// Returns a notice with the existing groups if no region is in `group`.
+async fn check_group(view: &View, group: String) -> Result<Option<String>, Error> {
+    let wanted = FindRegionsRequest { group: Some(group.clone()), ..FindRegionsRequest::default() };
+    if !find(view, wanted, 1).await?.0.is_empty() {
+        return Ok(None);
+    }
+    let keyspaces = view.nearest()?.keyspaces().list(ListKeyspacesRequest::default()).await;
+    let keyspaces = keyspaces.map(|listed| listed.into_inner().keyspaces).unwrap_or_default();
+    let mut groups: BTreeSet<String> = keyspaces.into_iter().map(|keyspace| keyspace.name).collect();
+    let mut after = Some(0);
+    for _ in 0..MAX_GROUP_PAGES {
+        let Some(last) = after else { break };
+        let wanted = FindRegionsRequest { after: last, ..FindRegionsRequest::default() };
+        let (regions, _) = find(view, wanted, MAX_FOUND_REGIONS).await?;
+        after = regions.last().filter(|_| regions.len() >= MAX_FOUND_REGIONS).map(|last| last.region_id);
+        groups.extend(regions.into_iter().map(|region| region.group));
+    }
+    let caveat = if after.is_some() { ". Regions with high ids may be in further groups" } else { "" };
+    Ok(Some(unknown_name("group", &group, groups) + caveat))
+}
+
+/// Fetches the current state of up to 2,000 regions, sorted by id. Returns nothing if no leader reports it.
+pub async fn current(view: &View, region_ids: Vec<u64>) -> Vec<Region> {
+    let (Ok(leader), Ok(limit @ 1..)) = (view.leader(), u32::try_from(region_ids.len())) else {
+        return Vec::new();
+    };
+    let wanted = FindRegionsRequest { region_ids, limit, ..FindRegionsRequest::default() };
+    let found = with_timeout(leader.overview().find_regions(wanted)).await;
+    found.map(|found| found.into_inner().regions).unwrap_or_default()
 }
 
 /// Fetches the regions that match a filter. The leader applies the filter if it can. The list from an older
 /// leader, or from a standby when there is no leader, is filtered here.
-async fn find(
+pub async fn find(
     view: &View,
     mut wanted: FindRegionsRequest,
     limit: usize,
@@ -94,12 +141,29 @@ pub async fn explain(view: &View, region_id: u64) -> Result<ExplainRegionRespons
 /// has it.
 pub async fn show(view: &View, id: u64) -> Result<Value, Error> {
     if view.leader().is_ok() {
-        return Ok(json!(RegionExplanation::from(explain(view, id).await?)));
+        let (explained, mut regions) = tokio::join!(explain(view, id), current(view, vec![id]));
+        let (explained, region) = (explained?, regions.pop().unwrap_or_default());
+        let more = json!({
+            "cure": cure::choose(&verdict::cause_rows(explained.causes.clone())),
+            "keyspace": region.range.as_ref().map(|_| &region.group),
+            "reads_per_second": region.reads_per_second,
+            "writes_per_second": region.writes_per_second,
+            "bytes": region.bytes,
+        });
+        let range = region.range.unwrap_or_default();
+        let more = merge_json(Bounds::spanning(&range, &range), more);
+        return Ok(merge_json(RegionExplanation::from(explained), more));
     }
     let (mut found, follower) =
         find(view, FindRegionsRequest { region_ids: vec![id], ..Default::default() }, 1).await?;
-    let region = found.pop().ok_or_else(|| Error::not_found(format!("metasrv knows no region {id}")))?;
-    let more = json!({ "verdict": view.status.summary, "causes": view.status.causes, "placement": [], "events": [] });
+    let region = found.pop().ok_or_else(|| Error::not_found(format!("there is no region {id}")))?;
+    let more = json!({
+        "verdict": view.status.summary,
+        "causes": view.status.causes,
+        "cure": cure::choose(&view.status.causes),
+        "placement": [],
+        "events": [],
+    });
     Ok(merge_json(RegionRow::from_region(region, follower), more))
 }
 
@@ -107,15 +171,16 @@ pub async fn show(view: &View, id: u64) -> Result<Value, Error> {
 pub async fn history(view: &View, region_id: u64, query: &Query) -> Result<Value, Error> {
     let at_ms = query.time("at")?;
     if region_id == 0 {
-        return Err(Error::bad_request("region: 0 is no region"));
+        return Err(Error::invalid_field("region", "region ids start at 1"));
     }
     // Allow one second of slack: the estimate of the leader's clock lags by the transit time of its last
     // report.
     if at_ms.is_some_and(|at_ms| at_ms > view.now_ms().saturating_add(1_000)) {
-        return Err(Error::bad_request(format!(
-            "at: that is in the future; it is {}",
-            Timestamp(view.now_ms()).format_utc()
-        )));
+        let now = Timestamp(view.now_ms()).format_utc();
+        return Err(Error::invalid_field(
+            "at",
+            format!("this time is in the future. The current time is {now}"),
+        ));
     }
     let request = ListEventsRequest { region_id, limit: EVENT_BATCH_SIZE, ..ListEventsRequest::default() };
     let events = view.nearest()?.operations().list_events(request).await?.into_inner().events;
@@ -124,7 +189,8 @@ pub async fn history(view: &View, region_id: u64, query: &Query) -> Result<Value
         tenures.push(tenure::current_tenure(&explain(view, region_id).await?));
     }
     if let Some(at_ms) = at_ms {
-        let nobody = |why| Error::not_found(format!("nobody held region {region_id} then: {why}"));
+        let nobody =
+            |why| Error::not_found(format!("no datanode held region {region_id} at that time: {why}"));
         tenures = vec![tenure::tenure_at(&tenures, at_ms).map_err(nobody)?];
     }
     query.page(tenures, |tenure| tenure)
@@ -141,14 +207,14 @@ pub async fn ranges(view: &View, name: &str, query: &Query) -> Result<Value, Err
     let request = ListKeyspacesRequest { name: name.to_owned() };
     let mut found = view.nearest()?.keyspaces().list(request).await?.into_inner();
     let (routes, next) = query.paginate(found.routes)?;
-    let mut regions = Vec::new();
-    if let (Ok(leader), Ok(limit @ 1..)) = (view.leader(), u32::try_from(routes.len())) {
-        let region_ids = routes.iter().map(|route| route.region_id).collect();
-        let wanted = FindRegionsRequest { region_ids, limit, ..FindRegionsRequest::default() };
-        let answer = with_timeout(leader.overview().find_regions(wanted)).await;
-        regions = answer.map(|answer| answer.into_inner().regions).unwrap_or_default();
-    }
-    let rows = routes.into_iter().map(|route| RangeRow::with_load(route, &regions));
+    let regions = current(view, routes.iter().map(|route| route.region_id).collect()).await;
+    let rows = routes.into_iter().map(|route| {
+        let at = regions.binary_search_by_key(&route.region_id, |region| region.region_id).ok();
+        let region = at.and_then(|at| regions.get(at));
+        let state =
+            json!({ "writer": region.map(|it| &it.writer), "cluster_id": region.map(|it| it.cluster_id) });
+        merge_json(RangeRow::with_load(route, &regions), state)
+    });
     Ok(merge_json(page(rows, next), json!({ "keyspace": found.keyspaces.pop().map(KeyspaceRow::from) })))
 }
 

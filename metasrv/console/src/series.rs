@@ -125,9 +125,11 @@ impl Series {
         self.document(STEP_MS, &self.cluster)
     }
 
-    /// Returns the series of the cluster's read and write load, keyed by metric name.
+    /// Returns the series of the cluster's read and write load, keyed by metric name, and the steps of all
+    /// series.
     pub fn loads(&self) -> Value {
-        self.cluster.iter().zip(METRICS).take(2).map(|(curve, (name, _))| (name, curve.json())).collect()
+        let loads = self.cluster.iter().zip(METRICS).take(2).map(|(curve, (name, _))| (name, curve.json()));
+        loads.chain([("step_ms", STEP_MS.into()), ("node_step_ms", NODE_STEP_MS.into())]).collect()
     }
 
     /// Builds the response of `/series?node=N`.

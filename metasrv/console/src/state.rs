@@ -8,6 +8,7 @@ use tokio::sync::{Semaphore, watch};
 use super::activity::ActivityTracker;
 use super::error::Error;
 use super::history::History;
+use super::keyspace_map::MapCache;
 use super::options::Options;
 use super::series::Series;
 use super::stream::Streams;
@@ -25,6 +26,8 @@ pub struct Console {
     pub series: Mutex<Series>,
     /// The cache of recent events.
     pub history: History,
+    /// The recently built maps of keyspaces.
+    pub maps: MapCache,
     /// The state of the event streams.
     pub streams: Streams,
     /// Limits the number of concurrent connections.
@@ -47,6 +50,6 @@ impl Console {
             .await
             .ok()
             .and_then(|view| view.clone());
-        view.ok_or_else(|| Error::unavailable("the console is ending"))
+        view.ok_or_else(|| Error::unavailable("the console is shutting down"))
     }
 }

@@ -211,7 +211,7 @@ pub fn open(
 ) -> Result<Response, Error> {
     let crowded = |_| {
         Error::too_many_readers(format!(
-            "this console serves {MAX_STREAMS} streams already: ask for /api/v1/overview"
+            "this console is already serving its limit of {MAX_STREAMS} streams. Poll /api/v1/overview instead"
         ))
     };
     let _place = Arc::clone(&console.streams.permits).try_acquire_owned().map_err(crowded)?;

@@ -10,7 +10,8 @@ use metasrv_report::procedure::{ProcedureRow, describe_progress};
 use metasrv_report::status::Overview;
 use metasrv_report::survey::Survey;
 use metasrv_report::text::{Timestamp, unless_zero};
-use metasrv_report::verdict;
+use metasrv_report::{cure, verdict};
+use metasrv_settings::shell::quote;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
@@ -18,6 +19,7 @@ use super::error::Error;
 use super::fleet::{Entry, Fleet};
 use super::json::merge_json;
 use super::link::Link;
+use super::members::MemberRow;
 use super::watcher::{REPLICA_TIMEOUT, Report, freshest_standby};
 
 /// The verdict shown when the console cannot query the leader. `metactl status` fails with an error in that
@@ -48,6 +50,10 @@ pub struct View {
     pub survey: Survey,
     /// Reports of the responding replicas, nearest first.
     pub reports: Vec<Report>,
+    /// All replicas, including those that are missing or do not respond.
+    pub members: Vec<MemberRow>,
+    /// Wall-clock time of the last report from any replica. 0 if there was none.
+    pub reported_at_ms: u64,
     /// The latest node list. `None` until a replica has provided one.
     pub cached_fleet: Option<CachedFleet>,
     /// Time for which no leader has responded. `None` if there is a leader, or none has ever responded.
@@ -80,8 +86,8 @@ impl View {
     /// Builds the error that explains why there is no leader.
     pub fn no_leader(&self) -> Error {
         Error::no_leader(match verdict::etcd_cause(&self.survey) {
-            Some(cause) => format!("no leader, because {}", cause.text),
-            None => format!("no leader: {}", self.status.summary),
+            Some(cause) => format!("there is no leader, because {}", cause.text),
+            None => format!("there is no leader: {}", self.status.summary),
         })
     }
 
@@ -145,6 +151,7 @@ impl View {
         let zones =
             zones.iter().take(MAX_ZONES).map(|(zone, states)| json!({ "zone": zone, "datanodes": states }));
         let problems = self.survey.conditions().into_iter().filter(|(_, it)| it.severity != "warning");
+        let addrs: Vec<&str> = self.survey.replicas.iter().map(|replica| replica.addr.as_str()).collect();
         let more = json!({
             "problem_remedies": problems.map(|(_, it)| &it.remedy).collect::<BTreeSet<_>>(),
             "independent_warnings": self.status.independent_warnings,
@@ -153,6 +160,9 @@ impl View {
             "led_ms": head.and_then(|head| unless_zero(head.led_ms)),
             "leaderless_ms": self.leaderless_for.map(millis),
             "nodes_as_of": self.cached_fleet.as_ref().filter(|_| head.is_none()).map(|known| Timestamp(known.at_ms)),
+            "replicas_as_of": self.reports.is_empty().then_some(Timestamp(self.reported_at_ms)),
+            "members": self.members,
+            "metactl_export": format!("export METACTL_METASRV={}", quote(&addrs.join(","))),
             "datanodes": self.datanodes().count(),
             "zones": zones.collect::<Value>(),
             "etcd": self.etcd_object(),
@@ -162,6 +172,7 @@ impl View {
             "follower_lag_ms": self.highest_follower_lag_ms(),
             "maintenance": failovers.map(|it| it.maintenance),
             "failovers_causes": failovers.map(|it| verdict::cause_rows(it.causes.clone())),
+            "failovers_cure": failovers.and_then(|it| cure::choose(&verdict::cause_rows(it.causes.clone()))),
             "procedures": head.iter().flat_map(|head| &head.procedures).map(procedure).collect::<Value>(),
             "procedure_count": head.map(|head| head.procedure_count),
         });

@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use metasrv_proto::admin::{
     EtcdState, FollowerView, GetFailoverRequest, GetStatusRequest, GetStatusResponse, ListMembersRequest,
-    ListNodesRequest, ListProceduresRequest, Member, WatchOverviewRequest, WatchOverviewResponse,
+    ListNodesRequest, ListProceduresRequest, Member, MissingMember, WatchOverviewRequest,
+    WatchOverviewResponse,
 };
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
@@ -21,6 +22,9 @@ pub const REPLICA_TIMEOUT: Duration = Duration::from_secs(3);
 /// Interval between attempts to reconnect to a replica, and between polls of an older replica.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
+/// Number of reports after which the missing replicas are listed again, even if the members have not changed.
+const MISSING_REFRESH_REPORTS: u32 = 5;
+
 /// The latest state reported by one replica.
 #[derive(Clone)]
 pub struct Report {
@@ -30,6 +34,8 @@ pub struct Report {
     pub status: GetStatusResponse,
     /// The cluster members known to the replica.
     pub members: Vec<Member>,
+    /// The replicas that have left the election without being replaced.
+    pub missing: Vec<MissingMember>,
     /// The state of etcd. `None` if the replica does not use etcd or runs an older version.
     pub etcd: Option<EtcdState>,
     /// The state of the nodes. `None` unless the replica is the leader.
@@ -72,7 +78,7 @@ async fn forward_reports(
 ) -> Result<(), Status> {
     let brief = !attention.is_active();
     let link = with_timeout(replicas.connect(addr)).await?;
-    let ended = |_| Status::cancelled("the console has ended");
+    let ended = |_| Status::cancelled("the console has shut down");
     let (mut known, mut age) = (Fleet::default(), 0);
     let mut stream = loop {
         match with_timeout(link.overview().watch(WatchOverviewRequest { brief })).await {
@@ -83,25 +89,34 @@ async fn forward_reports(
             }
             Err(status) if status.code() == Code::Unimplemented => {
                 return Err(Status::permission_denied(
-                    "it is of an older version, which answers only operators",
+                    "the replica runs an older version, which accepts only operators",
                 ));
             }
             opened => break opened?.into_inner(),
         }
     };
+    // An older replica rejects another replica's `ListMembers`, and counts the rejection towards an alert.
+    let may_list_members = replicas.allow_legacy_calls || link.is_in_process();
+    let (mut missing, mut listed_members, mut reports) = (Vec::new(), Vec::new(), 0);
     while brief || attention.is_active() {
         let message = tokio::select! {
-            message = with_timeout(stream.message()) => message?.ok_or_else(|| Status::unavailable("it has ended"))?,
+            message = with_timeout(stream.message()) => message?.ok_or_else(|| Status::unavailable("the replica closed the connection"))?,
             () = attention.wait_until_active(), if brief && known.head.summed => break,
         };
         let WatchOverviewResponse { status, members, etcd, fleet } = message;
+        reports = (reports + 1) % MISSING_REFRESH_REPORTS;
+        if may_list_members && (reports == 0 || members != listed_members) {
+            let listed = with_timeout(link.admin().list_members(ListMembersRequest {})).await;
+            missing = listed.map(|listed| listed.into_inner().missing).unwrap_or_default();
+            listed_members.clone_from(&members);
+        }
         let leads = fleet.is_some();
         match fleet {
             Some(changes) => known.apply(changes),
             None => known = Fleet::default(),
         }
         let (status, fleet) = (status.unwrap_or_default(), leads.then(|| known.clone()));
-        let report = Report { link: link.clone(), status, members, etcd, fleet };
+        let report = Report { link: link.clone(), status, members, missing: missing.clone(), etcd, fleet };
         news.send((addr.to_owned(), Ok(report))).await.map_err(ended)?;
     }
     Ok(())
@@ -120,7 +135,8 @@ async fn poll_legacy_replica(link: &Link, known: &mut Fleet, age: &mut usize) ->
         let procedures = link.operations().list_procedures(ListProceduresRequest {}).await?;
         known.set_failovers_and_procedures(failovers.into_inner(), procedures.into_inner().procedures);
     }
-    Ok(Report { link: link.clone(), status, members, etcd: None, fleet: leads.then(|| known.clone()) })
+    let fleet = leads.then(|| known.clone());
+    Ok(Report { link: link.clone(), status, members, missing: Vec::new(), etcd: None, fleet })
 }
 
 /// Lists the nodes known to a leader, or the nodes that a standby has read from the store.
@@ -135,6 +151,6 @@ pub async fn list_nodes(link: &Link) -> Result<Fleet, Status> {
 
 /// Awaits a call, and fails with `DeadlineExceeded` after [`REPLICA_TIMEOUT`].
 pub async fn with_timeout<T>(call: impl Future<Output = Result<T, Status>>) -> Result<T, Status> {
-    let late = |_| Status::deadline_exceeded(format!("no answer for {} s", REPLICA_TIMEOUT.as_secs()));
+    let late = |_| Status::deadline_exceeded(format!("no response within {} s", REPLICA_TIMEOUT.as_secs()));
     timeout(REPLICA_TIMEOUT, call).await.map_err(late)?
 }

@@ -2,6 +2,9 @@
 
 const remembered = new Map();
 
+/** The name under which the access key is stored. A proxy may serve several consoles under different paths of one host. */
+export const KEY = `key ${location.pathname}`;
+
 /** Stores a value, persistently if localStorage is available. */
 export function remember(name, value) {
   remembered.set(name, value);
@@ -28,12 +31,15 @@ export function address(path, parameters = {}) {
 
 /** Sends a request and returns the response, or throws the API's error object. An error without a `status` did not come from the API. */
 export async function send(path, parameters, options = {}) {
-  const headers = { ...options.headers };
-  if (recall("key")) headers.Authorization = `Bearer ${recall("key")}`;
+  // The header tells the server that this is its own page, even if a proxy replaces Host.
+  const headers = { ...options.headers, "Metasrv-Origin": location.origin };
+  if (recall(KEY)) headers.Authorization = `Bearer ${recall(KEY)}`;
   const url = address(`api/v1/${path}`, { ...parameters, ids: "text" });
   const response = await fetch(url, { signal: AbortSignal.timeout(20_000), ...options, headers });
-  if (!response.ok) throw { ...(await response.json()).error, status: response.status };
-  return response;
+  if (response.ok) return response;
+  const { error } = await response.json().catch(() => ({}));
+  if (error?.code) throw { ...error, status: response.status };
+  throw { isFromProxy: true, message: `the server at ${location.host} returned HTTP ${response.status} instead of the console's data` };
 }
 
 export async function get(path, parameters, options) {
@@ -47,8 +53,8 @@ export async function post(action, fields) {
     return await get(`actions/${action}`, {}, { method: "POST", headers, body: JSON.stringify(fields) });
   } catch (error) {
     if (error.status) throw error;
-    if (fields.dry_run) throw { message: "the console does not answer. Nothing was changed" };
-    const message = "no answer came. It may have been done: look at the history before you repeat it";
+    if (fields.dry_run) throw { message: "the console is not responding. Nothing was changed" };
+    const message = "the console did not respond. The change may have been applied. Check the history before you retry";
     throw { code: "outcome_unknown", message, command: "metactl events --limit 10" };
   }
 }

@@ -13,9 +13,9 @@ export function h(selector, ...children) {
   return { tag, key, attributes, children };
 }
 
-/** Escapes control characters, including those that change the text direction. */
+/** Escapes control characters and invisible formatting, such as U+202E. Keeps the joiners that some scripts and emoji need. */
 export function visible(text) {
-  return String(text).replace(/[\p{Cc}\p{Bidi_Control}]/gu, (found) => `\\u{${found.codePointAt(0).toString(16)}}`);
+  return String(text).replace(/(?!\p{Join_Control})[\p{Cc}\p{Cf}\p{Zl}\p{Zp}]/gu, (found) => `\\u{${found.codePointAt(0).toString(16)}}`);
 }
 
 /** Flattens children into [name, child] pairs. A child's name is stable when its siblings are added or removed. */

@@ -28,7 +28,7 @@ export function followerColumn(regions) {
 
 /** Renders how many of `count` followers are warm, and their highest lag. `warm` is null without a leader. */
 export function followerCounts(count, warm, lagMs) {
-  if (!Number.isFinite(warm)) return badge("unknown", `${number(count)}, state not known`);
+  if (!Number.isFinite(warm)) return badge("unknown", `${number(count)}, state unknown`);
   const counts = badge(warm < count ? "loading" : "warm", `${number(warm)} of ${number(count)} warm`);
   return [counts, Number.isFinite(lagMs) && h("small", `lag up to ${lag(lagMs)}`)];
 }

@@ -1,17 +1,19 @@
 // The application shell: routing, the header, keyboard shortcuts and the scheduling of redraws.
 
 import { show } from "./actions.js";
-import { address, remember } from "./api.js";
+import { KEY, remember } from "./api.js";
 import * as balance from "./balance.js";
 import { h, patch, redraw, visible } from "./dom.js";
-import { clock, showsUtc, span, zone } from "./format.js";
+import { age, clock, showsUtc, span, zone } from "./format.js";
 import * as events from "./history.js";
 import * as keyspaces from "./keyspaces.js";
-import { follow, forgetUnused, isLive, live, silenceMs } from "./live.js";
+import { follow, forgetUnused, hasReplicas, isLive, live, silenceMs } from "./live.js";
 import * as nodes from "./nodes.js";
 import * as overview from "./overview.js";
-import { badge, failure, link, table } from "./parts.js";
+import { badge, command, failure, link, table } from "./parts.js";
 import * as regions from "./regions.js";
+import * as replicas from "./replicas.js";
+import * as search from "./search.js";
 import { headline, verdict } from "./verdict.js";
 
 const PAGES = [
@@ -23,20 +25,12 @@ const PAGES = [
   { path: "history", title: "History", key: "h", ...events },
 ];
 
+// Pages without a tab in the header.
+const OTHER_PAGES = [{ path: "replicas", list: replicas.list }, { path: "search", list: search.list }];
+
 function route() {
   const [, path, id, query] = location.hash.match(/^#?\/?(\w*)(?:\/([\w-]+))?\/?(?:\?(.*))?$/) ?? [];
-  return { page: PAGES.find((page) => page.path === path), id, query: Object.fromEntries(new URLSearchParams(query)) };
-}
-
-/** Handles the search box: `7` opens a region, `d2` a datanode, and other text searches hosts, addresses and zones. */
-function find(event) {
-  event.preventDefault();
-  const text = event.target.elements.find.value.trim();
-  const region = text.match(/^(?:r|region)? ?(\d+)$/i);
-  const node = text.match(/^(?:d|node|datanode)[ -]?(\d+)$/i);
-  if (region) location.hash = `/regions/${region[1]}`;
-  else location.hash = node ? `/nodes/${node[1]}` : address("/nodes", { find: text });
-  event.target.reset();
+  return { page: [...PAGES, ...OTHER_PAGES].find((page) => page.path === path), id, query: Object.fromEntries(new URLSearchParams(query)) };
 }
 
 function switchZone() {
@@ -46,34 +40,49 @@ function switchZone() {
 
 function showKeys() {
   const pages = PAGES.map((page) => [`g ${page.key}`, page.title]);
-  const keys = [["/", "Find a region, a datanode or a host"], ...pages, ["u", "Local time or UTC"], ["Esc", "Close a dialog"]];
-  show("Keys", table(keys, null, { Key: ([key]) => h("kbd", key), Does: ([, what]) => h("span", what) }));
+  const keys = [["/", search.HINT], ...pages, ["u", "Switch between local time and UTC"], ["Esc", "Close a dialog"]];
+  show("Keyboard shortcuts", table(keys, null, { Key: ([key]) => h("kbd", key), Action: ([, what]) => h("span", what) }));
+}
+
+/** Renders how current the page is. It is green only while a leader supplies the data. */
+function connection({ at, leader, replicas_as_of }) {
+  if (!isLive()) return badge("unknown", `No connection for ${span(silenceMs())}`);
+  if (!hasReplicas()) return badge("lost", replicas_as_of ? `data ${age(replicas_as_of)} old` : "no data");
+  return leader?.confirmed ? badge("alive", `live ${clock(at)}`) : badge("awaited", "no leader");
 }
 
 function header(current) {
   const { prefix, installation: id, at } = live.overview ?? {};
   const tab = (page) => h("a", { href: `#/${page.path}`, "aria-current": page === current && "page" }, page.title);
-  const search = h("input", { id: "find", placeholder: "find 7, d2, h2", "aria-label": "Find a region, a datanode or a host" });
-  const connection = isLive() ? badge("alive", `live ${clock(at)}`) : badge("unknown", `No connection for ${span(silenceMs())}`);
+  const input = h("input", { id: "find", placeholder: "Find 7, d2, a key…", title: search.HINT, "aria-label": search.HINT });
   return h("header", [
-    h("h1", link("", {}, "metasrv"), h("small", prefix, id && ` ${id.slice(0, 4)}…${id.slice(-4)}`)),
+    h("h1", link("", {}, "metasrv"), h("small", { title: id && `installation ${id}` }, prefix, id && ` ${id.slice(0, 4)}…${id.slice(-4)}`)),
     h("nav", PAGES.map(tab)),
-    h("form", { role: "search", onsubmit: find, autocomplete: "off" }, search),
-    h("span", { id: "connection" }, at && connection),
+    h("form", { role: "search", onsubmit: search.submit, autocomplete: "off" }, input),
+    h("span", { id: "connection" }, at && connection(live.overview)),
     h("button.quiet", { onclick: switchZone, title: "Switch between local time and UTC" }, zone()),
   ]);
 }
 
 function footer() {
   const { actor, may_change, why_not } = live.session;
-  const readOnly = why_not && [`Read-only: ${why_not}. For buttons, type `, h("code", "metactl console"), "."];
-  return h("footer", h("p", may_change ? `Buttons act as ${actor}.` : readOnly), h("p.keys", "Press ", h("kbd", "?"), " for keys"));
+  const readOnly = why_not && [`Read-only: ${why_not}. To make changes from a browser, run `, h("code", "metactl console"), "."];
+  const rights = h("p", may_change ? `Changes are recorded as made by ${actor}.` : readOnly);
+  const line = !live.playground && live.overview?.metactl_export;
+  const target = line &&
+    h("div", { id: "target" }, "To run the commands on this page, first point metactl at this cluster:", command(line));
+  const tls = line && location.protocol === "https:" &&
+    h("p", "With TLS, metactl also needs --tls-ca, and a certificate if the cluster requires one.");
+  return h("footer", h("div", target, tls, rights), h("p.keys", "Press ", h("kbd", "?"), " for shortcuts"));
 }
 
 function content({ page, id, query }) {
   if (live.error?.status === 403 || !live.overview) return live.error ? failure(live.error) : h("p.dim", "Connecting…");
   const own = (id ? page?.one?.(id, query) : page?.list(query)) ?? failure({ message: "there is no such page" });
-  return [verdict({ briefly: page !== PAGES[0] }), h("div.stack", { key: `${page?.path}/${id}`, class: !isLive() && "stale" }, own)];
+  return [
+    verdict({ briefly: page !== PAGES[0] }),
+    h("div.stack", { key: `${page?.path}/${id}`, class: !(isLive() && hasReplicas()) && "stale" }, own),
+  ];
 }
 
 let announced;
@@ -111,7 +120,7 @@ function onKey(event) {
 function takeKey() {
   const key = location.hash.match(/^#key=(\w+)/);
   if (!key) return;
-  remember("key", key[1]);
+  remember(KEY, key[1]);
   history.replaceState(null, "", "#/");
 }
 
@@ -128,6 +137,7 @@ function drawAfter(ms) {
 
 addEventListener("redraw", () => drawAfter(0));
 addEventListener("visibilitychange", redraw);
+addEventListener("resize", redraw);
 addEventListener("keydown", onKey);
 addEventListener("hashchange", () => {
   takeKey();

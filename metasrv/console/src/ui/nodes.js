@@ -2,12 +2,29 @@
 
 import * as actions from "./actions.js";
 import { address } from "./api.js";
+import { chart, curve, scaleTop } from "./chart.js";
 import { h } from "./dom.js";
 import { followerCounts } from "./followers.js";
-import { age, bytes, capital, clock, counted, number, rate, spaced, span } from "./format.js";
+import { age, bytes, clock, counted, number, rate, spaced, span } from "./format.js";
 import { related } from "./history.js";
 import { ask, live, now } from "./live.js";
-import { answered, badge, bar, card, clusterOf, curve, facts, filters, link, nodeLink, pager, regionLink, table, tone } from "./parts.js";
+import {
+  answered,
+  badge,
+  bar,
+  card,
+  clusterOf,
+  facts,
+  filters,
+  link,
+  nodeLink,
+  notice,
+  pager,
+  regionLink,
+  sentence,
+  table,
+  tone,
+} from "./parts.js";
 import { moving } from "./procedures.js";
 import { regionTable } from "./regions.js";
 import { banner, causes } from "./verdict.js";
@@ -34,14 +51,14 @@ function state(node) {
   const texts = {
     silent: node.silent_since && `silent ${(silentMs / 1000).toFixed(1)} s`,
     lost: node.silent_since ? `LOST ${span(silentMs)}` : "LOST",
-    restarting: `restarts, ${left}`,
+    restarting: `restarting, ${left}`,
   };
   const arriving = workAt(node, "to_node_id")[0];
   const notes = [
     node.problem,
     node.duty !== "open" && node.duty,
     node.restarting_ms && node.state !== "restarting" && `restart announced, ${left}`,
-    arriving && `region ${arriving.region_id} arrives, ${age(arriving.started_at)}`,
+    arriving && `region ${arriving.region_id} arriving for ${age(arriving.started_at)}`,
   ];
   const failure = node.failure && h("small", badge("lost", node.failure));
   return [badge(shownState(node), texts[node.state] ?? spaced(shownState(node))), failure, notes.map((note) => note && h("small", note))];
@@ -69,9 +86,13 @@ function followers(node) {
 
 function nodeTable(nodes, none) {
   const most = Math.max(...nodes.map((node) => node.regions));
+  // All rows share one scale and one time span, which the column's title states.
+  const curves = nodes.map((node) => live.loads[key(node)]?.curve ?? []);
+  const [top, length] = [scaleTop(curves.flat()), Math.max(0, ...curves.map((samples) => samples.length))];
+  const axes = length > 0 ? ` (last ${span(length * live.series.node_step_ms)}, 0 to ${rate(top)})` : "";
   const load = (node) => {
     const { wcus_per_second, curve: samples } = live.loads[key(node)] ?? node;
-    return h("div.beside", h("span", { "data-title": "writes" }, rate(wcus_per_second)), curve("write load", samples));
+    return h("div.beside", h("span", { "data-title": "writes" }, rate(wcus_per_second)), curve("write load", samples, top, { length }));
   };
   const copies = (node) => node.followers > 0 && h("div", { "data-title": "Followers" }, followers(node));
   const menu = (node) => {
@@ -85,7 +106,7 @@ function nodeTable(nodes, none) {
     State: state,
     Regions: (node) => holdings(node, most),
     ...(nodes.some((node) => node.followers) && { Followers: copies }),
-    "Write load": load,
+    [`Write load${axes}`]: load,
     "": (node) => h("div.beside.end", why(node), actions.mayChange() && menu(node)),
   };
   return table(nodes, key, columns, none);
@@ -112,33 +133,45 @@ export function fleet() {
   const all = Object.values(live.nodes).filter(Boolean);
   const rows = live.order.worst.map((key) => live.nodes[key]).filter(Boolean);
   const counts = [link("nodes", {}, counted(datanodes, "datanode")), " · ", link("regions", {}, counted(regions ?? 0, "region"))];
-  const many = rows.length < datanodes && [zones.map((each) => zone(each, all)), h("h3", `The ${rows.length} worst`)];
-  const none = leader?.confirmed ? "No datanode has connected yet." : "Not known without a leader.";
-  // Sort a short list by id, so that rows do not move. All of them are visible anyway.
-  const rowsInOrder = rows.length <= 8 ? rows.sort(byId) : rows;
-  return card({ id: "datanodes", ...dated("Datanodes", leader?.confirmed && h("span", counts)) }, many, nodeTable(rowsInOrder, none));
+  const many = rows.length < datanodes && [zones.map((each) => zone(each, all)), h("h3", `The ${rows.length} least healthy`)];
+  const none = leader?.confirmed ? "No datanode has connected yet." : "The datanodes are unknown without a leader.";
+  return card({ id: "datanodes", ...dated("Datanodes", leader?.confirmed && h("span", counts)) }, many, nodeTable(rows, none));
 }
 
 export function list(query) {
   const fields = [["find", "Host or address", "h2"], ["zone", "Zone", "z1"], ["state", "State", STATES]];
   const answer = ask("nodes", { ...query, role: "datanode", order: "worst" }, 2000);
-  const draw = ({ items, next }) => [nodeTable(items, "No datanode passes these filters."), pager("nodes", query, next)];
-  return card(dated("Datanodes, the worst first"), filters("nodes", query, fields), answered(answer, draw));
+  const draw = (data) => [notice(data) || nodeTable(data.items, "No datanodes match these filters."), pager("nodes", query, data.next)];
+  return card(dated("Datanodes, least healthy first"), filters("nodes", query, fields), answered(answer, draw));
 }
 
 function mayStop(node) {
   const name = `Datanode ${node.node_id}`;
-  const own = causes(live.overview.causes.filter((cause) => cause.node_id === node.node_id));
+  const own = causes(node.causes ?? [], node.cure);
   // Also check the live verdict, because `may_stop` may be several seconds old.
   const isSafe = node.may_stop && live.overview.verdict === "healthy";
-  const why = h("p", `${capital(isSafe === node.may_stop ? node.may_stop_why : live.overview.summary)}.`);
+  const why = h("p", sentence(isSafe === node.may_stop ? node.may_stop_why : live.overview.summary));
   const advice = isSafe && node.regions > 0 && h("p", "Drain it first, so that no write has to wait for a failover.");
-  const heading = isSafe ? `${name} may be stopped now` : `${name} should not be stopped now`;
-  if (["lost", "stopped"].includes(node.state)) return banner(node.state, { id: "may-stop" }, `${name} is ${node.state}`, own ?? why);
+  const heading = isSafe ? `${name} can be stopped now` : `${name} should not be stopped now`;
+  if (["lost", "stopped"].includes(node.state)) return banner(node.state, { id: "may-stop" }, `${name} is ${node.state}`, own || why);
   return banner(isSafe ? "healthy" : "planned", { id: "may-stop" }, heading, why, advice, own);
 }
 
-function busiest({ busiest, busiest_at }) {
+function hotRegions(regions) {
+  const hotKey = ({ hot_key, hot_key_truncated, hot_key_percent }) =>
+    hot_key && [h("code", hot_key, hot_key_truncated && "…"), h("small", `${hot_key_percent}% of the region's load`)];
+  const columns = {
+    Region: (region) => [regionLink(region.region_id), h("small", region.keyspace)],
+    Writes: (region) => rate(region.writes_per_second),
+    Reads: (region) => rate(region.reads_per_second),
+    "Hottest key": hotKey,
+  };
+  return card({ title: "Busiest regions" }, table(regions, (region) => region.region_id, columns));
+}
+
+/** Renders the busiest regions from the leader's live figures, or else from the stored statistics. */
+function busiest({ hot_regions, busiest, busiest_at }) {
+  if (hot_regions?.length > 0) return hotRegions(hot_regions);
   const columns = {
     Region: (region) => regionLink(region.region_id),
     Writes: (region) => number(region.wcus),
@@ -154,7 +187,7 @@ function busiest({ busiest, busiest_at }) {
 
 function details(node) {
   const series = ask("series", regionsOf(node)).data;
-  const load = (name, figure) => [name, h("strong", rate(node[figure])), curve(name, series?.[figure])];
+  const load = (name, figure) => [name, h("strong", rate(node[figure])), chart(name, series?.[figure], series?.step_ms)];
   const checks = [
     node.storage_check ? `storage check ${node.storage_check}` : "no storage check",
     node.stuck_regions > 0 && `, stuck writes in ${counted(node.stuck_regions, "region")}`,
@@ -164,16 +197,21 @@ function details(node) {
     node.fitness && ["Fitness", node.fitness, h("small", checks)],
     node.followers > 0 && ["Followers", followers(node)],
     ["Machine", node.host || node.hostname, node.zone && ` in ${node.zone}`, h("small", node.addr)],
-    ["Size", bytes(node.approximate_bytes), node.version && h("small", `version ${node.version}`)],
+    ["Version", node.version || "unknown", node.commit && h("small", "commit ", h("code", node.commit))],
+    ["Size", bytes(node.approximate_bytes)],
     load("Write load", "wcus_per_second"),
     load("Read load", "rcus_per_second"),
   ]);
+  const probe = node.port_probe_meaning && [
+    h("p.why", { id: "port-probe" }, h("strong", `Port probe: ${spaced(node.port_probe)}. `), sentence(node.port_probe_meaning)),
+    node.port_probe_advice && h("p", sentence(node.port_probe_advice)),
+  ];
   const limit = node.max_regions && `, limit ${number(node.max_regions)}`;
   const aside = link("regions", regionsOf(node), counted(node.regions, "region"), limit);
   const regions = card({ title: "Regions", aside }, answered(ask("regions", { ...regionsOf(node), limit: 20 }), regionTable));
-  const left = h("div.stack", card({ title: "Operate" }, actions.lines(actions.ofNode(node))), regions, busiest(node));
-  const right = h("div.stack", moving(workAt(node, "from_node_id")), related("What happened", { node: node.node_id }));
-  return [mayStop(node), card(dated(`Datanode ${node.node_id}`), about), h("div.columns", left, right)];
+  const left = h("div.stack", card({ title: "Actions" }, actions.lines(actions.ofNode(node))), regions, busiest(node));
+  const right = h("div.stack", moving(workAt(node, "from_node_id")), related("Recent events", { node: node.node_id }));
+  return [mayStop(node), card(dated(`Datanode ${node.node_id}`), about, probe), h("div.columns", left, right)];
 }
 
 export function one(id, { cluster }) {

@@ -2,10 +2,11 @@
 
 import { address } from "./api.js";
 import { h } from "./dom.js";
-import { capital, rate, spaced } from "./format.js";
+import { capital, spaced } from "./format.js";
+import { live } from "./live.js";
 
 const TONES = {
-  good: ["healthy", "alive", "confirmed", "up", "warm"],
+  good: ["healthy", "alive", "confirmed", "up", "warm", "leader", "standby"],
   warn: [
     "settling",
     "planned",
@@ -22,12 +23,26 @@ const TONES = {
     "pending",
     "absent",
   ],
-  bad: ["unhealthy", "lost", "in_doubt", "none", "killed", "ended", "impaired", "writes_stuck", "failed"],
+  bad: ["unhealthy", "lost", "in_doubt", "none", "killed", "ended", "impaired", "writes_stuck", "failed", "missing", "unreachable"],
 };
 
 /** Returns the CSS class that sets the shape and colour of a state. */
 export const tone = (state) => Object.keys(TONES).find((tone) => TONES[tone].includes(state)) ?? "plain";
 export const badge = (state, text = spaced(state)) => h("span.state", { class: tone(state) }, text);
+
+export const writerBadge = (writer) => badge(writer, writer === "none" ? "no writer" : spaced(writer) || "unknown");
+
+/** Renders a message from the server, in which backticks enclose code. Right-to-left text in it cannot reorder its neighbours. */
+export const prose = (text) =>
+  text && h("bdi", { dir: "ltr" }, text.split(/`([^`]+)`/).map((part, index) => index % 2 ? h("code", part) : part));
+export const sentence = (text) => prose(capital(text).replace(/\.?$/, "."));
+
+/** Renders the bounds of a key range. The end is exclusive. */
+export function keyRange({ start, end, hashed }) {
+  if (!start && !end) return "all keys";
+  const bound = (key, otherwise) => key ? h("code", key) : otherwise;
+  return [hashed ? "hashes from " : "from ", bound(start, "the start"), " to ", bound(end, "the end")];
+}
 
 export const link = (path, parameters, ...text) => h("a", { href: address(`#/${path}`, parameters) }, text);
 /** Returns the cluster id of a row as a URL parameter, or null for the default cluster. */
@@ -58,8 +73,10 @@ export function table(rows, key, columns, none = "None.") {
   return h("table", h("thead", head), h("tbody", rows.map((row, index) => h("tr", { key: key?.(row) ?? index }, cells(row)))));
 }
 
-/** Renders a shell command with a button that copies it. */
-export function command(line, button) {
+/** Renders a shell command with a button that copies it. In a playground, metactl gets the flags that reach the playground. */
+export function command(plain, button) {
+  const metactl = live.playground?.metactl ?? "metactl";
+  const line = plain.startsWith("metactl ") ? plain.replace(/(?<=^|&& )metactl(?= )/g, () => metactl) : plain;
   const copy = ({ currentTarget }) => {
     // The clipboard API is unavailable on plain HTTP. The selection also shows the user what was copied.
     getSelection().selectAllChildren(currentTarget.previousSibling);
@@ -71,10 +88,14 @@ export function command(line, button) {
   return h("div.command", { key: line }, h("code", words), copier, button);
 }
 
+/** Renders an error. `detail` is the API's message without the name of the invalid field. */
 export function failure(error) {
-  const message = error instanceof Error ? "the console does not answer" : error.message;
-  return h("div.failure", h("p", `${capital(message)}.`), error.command && command(error.command));
+  const message = error instanceof Error ? "the console is not responding" : error.detail ?? error.message;
+  return h("div.failure", h("p", sentence(message)), error.command && command(error.command));
 }
+
+/** Renders the `notice` of a response, which points out a filter that names nothing. */
+export const notice = (data) => data.notice && h("p.notice", { role: "status" }, sentence(data.notice));
 
 /** Renders a response with `draw` once it has arrived, and otherwise an error or a loading message. */
 export function answered({ data, error }, draw) {
@@ -92,7 +113,8 @@ export function pager(path, query, next) {
 export function filters(path, query, fields, submit = "Filter") {
   const onsubmit = (event) => {
     event.preventDefault();
-    location.hash = address(`/${path}`, { cluster: query.cluster, ...Object.fromEntries(new FormData(event.target)) });
+    const values = [...new FormData(event.target)].map(([name, value]) => [name, value.trim()]);
+    location.hash = address(`/${path}`, { cluster: query.cluster, ...Object.fromEntries(values) });
   };
   const input = (name, hint) => {
     if (!Array.isArray(hint)) return h("input", { name, value: query[name], placeholder: `e.g. ${hint}`, autocomplete: "off" });
@@ -112,29 +134,4 @@ export function bar(parts, whole) {
     return h("rect", { class: name, x: `${Math.min(end, 100) - width}%`, width: `${width}%`, height: "100%" });
   };
   return h("svg.bar", { "aria-hidden": "true" }, parts.map(part));
-}
-
-function trend(values) {
-  const mean = values.reduce((sum, value) => sum + value, 0) / values.length;
-  if (values.at(-1) > mean * 1.25) return "rising";
-  return values.at(-1) < mean * 0.8 ? "falling" : "steady";
-}
-
-/** Renders a chart of rates over time, newest on the right. A missing sample is a gap. Each mark is [sample index, text]. */
-export function curve(name, samples, marks = []) {
-  const known = (samples ?? []).filter(Number.isFinite);
-  if (known.length === 0) return null;
-  const top = Math.max(1, ...known) * 1.15;
-  const x = (index) => (100 * index / samples.length).toFixed(1);
-  let [line, area] = ["", ""];
-  samples.forEach((sample, index) => {
-    if (sample === null) return;
-    const y = (97 - 97 * sample / top).toFixed(1);
-    line += `${Number.isFinite(samples[index - 1]) ? "L" : "M"}${x(index)} ${y}H${x(index + 1)}`;
-    area += `M${x(index)} 100V${y}H${x(index + 1)}V100Z`;
-  });
-  const label = `${name} ${rate(samples.at(-1))}, ${trend(known)}`;
-  const mark = ([index, text]) => h("path.mark", { d: `M${x(index)} 0V100` }, h("title", text));
-  const frame = { viewBox: "0 0 100 100", preserveAspectRatio: "none", role: "img", "aria-label": label };
-  return h("svg.curve", frame, h("path.area", { d: area }), h("path.line", { d: line }), marks.map(mark));
 }

@@ -2,10 +2,11 @@
 
 import * as actions from "./actions.js";
 import { post } from "./api.js";
+import { chart } from "./chart.js";
 import { h } from "./dom.js";
 import { number } from "./format.js";
 import { isLive, live } from "./live.js";
-import { badge, card, curve, failure } from "./parts.js";
+import { badge, card, command, failure, prose } from "./parts.js";
 
 const VERBS = { up: ["Kill", "Pause"], paused: ["Kill", "Resume"], killed: ["Start"], ended: ["Start"] };
 
@@ -18,7 +19,7 @@ function process({ name, what, state }) {
     return h("button", { onclick, title: line(verb), "aria-label": `${verb} ${name}`, "data-action": "playground" }, verb);
   };
   const role = leader?.confirmed && leader.name === name ? h("strong", "leader") : h("span.dim", what);
-  const lines = h("small", verbs.map((verb) => h("code", `metasrv playground ${verb.toLowerCase()} ${name}`)));
+  const lines = h("small", verbs.map((verb) => h("code", line(verb))));
   return h(
     "li",
     { key: name },
@@ -34,17 +35,17 @@ function writer({ acknowledged, lost, longest_gap: gap, writes, marks, second })
   const shown = marks.map((mark) => [writes.length - (second - mark.second), mark.what]).filter(([index]) => index >= 0);
   const tally = [`${number(acknowledged)} acknowledged · `, badge(lost ? "lost" : "alive", `${number(lost)} lost`)];
   return [
-    h("p", { id: "writer" }, h("strong", tally, ` · longest gap ${number(gap.ms)} ms`), where && ` (${where})`),
-    curve("writes", writes, shown),
-    h("small", `Writes a second over ${writes.length} s`, shown.length > 0 && `. Marks: ${shown.map(([, what]) => what).join("; ")}`),
+    h("p", { id: "writer" }, h("strong", tally, ` · longest pause ${number(gap.ms)} ms`), where && ` (${where})`),
+    chart("writes", writes, 1000, shown),
+    h("small", "Writes per second", shown.length > 0 && `. Marks: ${shown.map(([, what]) => what).join("; ")}`),
   ];
 }
 
 export function playground() {
   const state = live.playground;
-  const tour = [h("h3", "Tour"), h("ol.tour", state.tour.map((step) => h("li", `${step}.`))), h("small", "Last: ", state.latest)];
-  const inFull = state.command !== "metasrv playground {}" &&
-    h("small", "In full: ", h("code", state.command.replace("{}", "kill leader")));
-  const processes = card({ title: "Playground" }, h("ul.processes", state.processes.map(process)), inFull);
-  return h("div.columns.mirrored", card({ title: "Writer", class: "writer" }, writer(state), tour), processes);
+  const tour = [h("h3", "Things to try"), h("ol.tour", state.tour.map((step) => h("li", prose(`${step}.`))))];
+  const latest = state.latest && h("small", "Latest event: ", state.latest);
+  const keys = state.try && [h("h3", "Put and get a key"), state.try.map((line) => command(line))];
+  const processes = card({ title: "Playground" }, h("ul.processes", state.processes.map(process)), keys);
+  return h("div.columns.mirrored", card({ title: "Writer", class: "writer" }, writer(state), tour, latest), processes);
 }

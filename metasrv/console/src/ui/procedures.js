@@ -11,11 +11,11 @@ export function moving(procedures, count = procedures.length) {
     const from = nodeLink(work, work.from_node_id);
     const isDrain = work.kind === "drain";
     const what = isDrain ? ["Drain of ", from] : [regionLink(work.region_id), " from ", from, " to ", nodeLink(work, work.to_node_id)];
-    const time = work.eta_ms === null && `; began ${age(work.started_at)} ago, time left not known yet`;
+    const time = work.eta_ms === null && `; started ${age(work.started_at)} ago, no estimate yet`;
     const progress = [isDrain && bar([["accent", work.done]], work.done + work.left), h("p.dim", work.progress, time)];
     return h("li", { key: work.procedure_id }, h("strong", what), progress, actions.lines([actions.cancel(work.procedure_id)]));
   };
   const items = procedures.filter((work) => !work.drain_id).slice(0, 5).map(item);
   const aside = h("span.dim", counted(count, "procedure"));
-  return items.length > 0 && card({ id: "moving", title: "Moving", aside }, h("ul.work", items));
+  return items.length > 0 && card({ id: "moving", title: "Running procedures", aside }, h("ul.work", items));
 }
