@@ -70,12 +70,22 @@ function locator(name, query) {
   return card({ title: "Locate a key" }, form, query.key && answered(ask("search", { q: query.key, keyspace: name }), draw));
 }
 
+let lastMap = {};
+
+/** Requests a strip's data. After a resize, returns the previous cells until the new ones arrive, so that the focus is kept. */
+function askMap(path, { from, count }) {
+  const [part, answer] = [`${path} ${from} ${count}`, ask(`${path}/map`, { after: from, count, cells: cellLimit() })];
+  if (answer.data || answer.error || lastMap.part !== part || Date.now() - lastMap.drawnAt > 2000) lastMap = { part, answer };
+  lastMap.drawnAt = Date.now();
+  return lastMap.answer;
+}
+
 /** Renders a keyspace. `from` and `count` in the query select the regions of one cell of the strip. */
 export function one(name, query) {
   const path = `keyspaces/${name}`;
   const after = query.after ?? query.from;
   const left = query.count ? Number(query.from ?? 0) + Number(query.count) - Number(after ?? 0) : Infinity;
-  const map = ask(`${path}/map`, { after: query.from, count: query.count, cells: cellLimit() });
+  const map = askMap(path, query);
   return answered(ask(path, { after, limit: Math.min(left, PAGE_SIZE) }), ({ items, next, keyspace }) => {
     const followers = keyspace.wanted_followers ? ` with ${counted(keyspace.wanted_followers, "follower")} each` : "";
     const aside = h("span.dim", `${keyspace.kind} · ${counted(keyspace.regions, "region")}${followers} · sharding: ${keyspace.auto}`);

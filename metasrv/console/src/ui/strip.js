@@ -82,7 +82,7 @@ function picture(name, { cells, hot_key }, top) {
     return h("a", attributes, [
       cell.regions === 1 && cellPx >= LABELLED_CELL_PX && h("span.id", cell.region_id),
       hotKey && h("span.hot", h("code", { class: index >= cells.length / 2 && "left" }, keyText(hotKey))),
-      hasBound && h("code.bound", cell.start ?? "start"),
+      hasBound && (cell.start ? h("code.bound", cell.start) : h("i.bound", "start")),
     ]);
   };
   const attributes = { id: "strip", class: cellPx < LABELLED_CELL_PX && "dense", role: "group", "aria-label": "Regions in key order" };

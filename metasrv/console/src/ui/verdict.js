@@ -18,7 +18,7 @@ export function headline() {
 /** Renders causes, and then the cure that the server chose for them. The advice comes first, because it holds the command's condition. */
 export function causes(list, cure) {
   const when = ({ member, actor, since, until }) => {
-    if (member) return ` (seen by ${member})`;
+    if (member) return ` (reported by ${member})`;
     return actor && until ? ` (until ${clock(until)})` : since && ` (since ${clock(since)})`;
   };
   const why = list.length > 0 && [h("dt", "Cause"), h("dd", list.map((cause) => h("p", prose(capital(cause.text)), when(cause))))];
