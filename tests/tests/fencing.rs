@@ -234,6 +234,29 @@ async fn a_datanode_without_such_a_storage_keeps_it_off_or_stays_out() {
     assert!(refused.message().contains("metactl fencing off"), "{refused:?}");
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_dry_run_predicts_the_switch_and_show_names_the_gain() {
+    let cluster = cluster(1).await;
+    let fleet = Fleet::start(7..=7, &cluster.addrs(), Duration::from_millis(200));
+    cluster.connected(&[1, 7]).await;
+    metactl::on(&cluster, "fencing on --dry-run").await.fails(5, &["would be refused", "datanode 7"]);
+    assert!(!metactl::on(&cluster, "fencing show").await.data.contains("metactl fencing on"));
+    drop(fleet);
+    cluster.connected(&[1]).await;
+    eventually(LONG, "`fencing show` offers the switch", async || {
+        let shown = metactl::on(&cluster, "fencing show").await.data;
+        if shown.contains("after 2s") && shown.contains("metactl fencing on") { Ok(()) } else { Err(shown) }
+    })
+    .await;
+    for (before, wanted) in [("off", "on"), ("on", "off")] {
+        let plan = metactl::on(&cluster, &format!("fencing {wanted} --dry-run -o json")).await.json();
+        let would = plan["would"].as_str().unwrap();
+        assert!(would.starts_with(&format!("switch fencing mode {wanted}:")), "{would}");
+        assert_eq!(metactl::on(&cluster, "fencing show -o json").await.json()["state"], before);
+        switch(&cluster, wanted == "on").await;
+    }
+}
+
 /// Each command returns once the datanode has applied it, so the replica may die at once.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_switch_is_in_force_when_metactl_reports_it() {

@@ -163,7 +163,11 @@ async fn the_drill_of_the_book() {
     assert_eq!(cluster.leader().await, next, "nobody outranks it");
 
     for node in &cluster.datanodes {
-        assert!(!node.process().log().contains("rejected a response from a deposed leader"), "datanode {}", node.id);
+        assert!(
+            !node.process().log().contains("rejected a response from a deposed leader"),
+            "datanode {}",
+            node.id
+        );
     }
     for replica in &cluster.replicas {
         assert!(!replica.process().log().contains("the store was rolled back"), "{}", replica.name);
@@ -221,7 +225,7 @@ async fn an_embedded_store_is_saved_and_restored_elsewhere() {
     cluster.create_regions(2, None).await;
     on_store(&cluster, "snapshot save a.snapshot")
         .await
-        .fails(1, &["another process has the store open", "end it first"]);
+        .fails(1, &["another process has the store open", "Stop the replica"]);
     stop_replicas(&mut cluster).await;
     on_store(&cluster, "snapshot save a.snapshot -o json").await.json();
     let absent = metactl::bare("snapshot save a.snapshot --embedded /nonexistent/dir").await;

@@ -146,7 +146,9 @@ async fn an_embedded_replica_leads_above_it_after_a_start() {
     let mut process = cluster.replicas[0].process.take().unwrap();
     let status = process.ended(LONG).await;
     assert_eq!(status.code(), Some(1));
-    assert!(process.log().contains("start again"), "{}", process.log());
+    let log = process.log();
+    // The second wording is that of the released versions.
+    assert!(log.contains("Restart the replica") || log.contains("start again"), "{log}");
     cluster.start_replica(0);
     assert_eq!(cluster.leader_after(500).await.term, 501);
 }

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use metasrv_proto::admin::{FencingRequest, FencingResponse};
+use metasrv_report::fencing::{ENABLE_COMMAND, describe_gain};
 use metasrv_report::text::cell;
 use serde::Serialize;
 
@@ -105,7 +106,21 @@ pub async fn run(session: &Session, command: FencingCommand) -> Result<(), Failu
         None => answer.await?,
         Some(_) => await_confirmation(session, session.run_change(answer, VERIFY_ADVICE).await?).await,
     };
-    print(&render_state(&response.into(), session.format)?)
+    let page = FencingPage::from(response);
+    print(&render_state(&page, session.format)?)?;
+    let is_text = matches!(session.format, Format::Table | Format::Wide);
+    if on.is_none() && is_text && page.state == "off" && page.waits_for.is_empty() {
+        print(&describe_offer(session).await.unwrap_or_default())?;
+    }
+    Ok(())
+}
+
+/// Describes what fencing mode would gain. Returns `None` unless the leader reports that it is available.
+async fn describe_offer(session: &Session) -> Option<String> {
+    let statuses = session.admin_with_half_time().status().await;
+    let summary =
+        statuses.into_iter().find_map(|(_, status)| status.ok()?.fencing.filter(|it| it.available))?;
+    Some(format!("\n{}\nTo switch it on, run: {ENABLE_COMMAND}\n", describe_gain(summary.lease_ms)))
 }
 
 /// Prints what switching fencing mode on or off would do. Only reads the state.

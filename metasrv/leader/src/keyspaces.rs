@@ -23,7 +23,6 @@ use metasrv_proto::admin::{
     ConfigureKeyspaceRequest, KeyRange, Keyspace, KeyspaceRecord, KeyspaceSettings, KeyspaceState,
     StoredEvent,
 };
-use metasrv_store::missing::format_named;
 use metasrv_store::schema::event;
 use metasrv_store::schema::keyspace::{keyspace_to_proto, settings_with_defaults};
 use metasrv_store::schema::record::{self, Versioned};
@@ -33,6 +32,7 @@ use metasrv_store::store::fenced::{CommitError, Write};
 
 use super::keyspace_table::{KeyspaceRecords, KnownKeyspace};
 use super::leader::Leader;
+use super::names::format_named;
 use super::node::MAX_DELETIONS_PER_TXN;
 use super::node_state::Node;
 use super::regions::{CreateError, NewRegions, RelocateError};

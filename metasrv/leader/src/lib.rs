@@ -18,10 +18,10 @@ mod leadership;
 mod loads;
 mod loop_channel;
 pub mod mailbox;
+mod names;
 mod node;
 mod node_state;
 mod node_table;
-mod not_found;
 mod old_leases;
 mod placement_table;
 mod placements;
@@ -60,10 +60,10 @@ pub use loop_channel::{
     ControlError, LeaderRequest, LoopHandle, MAX_TICK_GAP, NodeScheduling, QUEUE_CAPACITY, Reply, answer,
     call,
 };
+pub use names::{format_named, node_arguments};
 pub use node::{MAX_DELETIONS_PER_TXN, last_grant};
 pub use node_state::{Node, ProbeState};
 pub use node_table::NodeTable;
-pub use not_found::node_arguments;
 pub use placement_table::{Placement, PlacementTable};
 pub use placements::{FollowerSelection, PlacementChange};
 pub use ranges::{RangeRegion, SplitOrigin};

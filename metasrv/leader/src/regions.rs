@@ -13,7 +13,6 @@
 //! it.
 
 use std::collections::BTreeMap;
-use std::fmt::Write as _;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -24,7 +23,7 @@ use metasrv_core::grant::Reported;
 use metasrv_core::id::{ClusterId, Epoch, NodeId, NodeKey, RegionId, Role};
 use metasrv_core::impairment::Fitness;
 use metasrv_core::placement::{
-    Candidate, Exclusion, Needs, Placer, SchedulingState, admit_last_resorts, serves, suitable,
+    Candidate, Exclusion, Needs, Placer, SchedulingState, admit_last_resorts, describe_exclusions, serves,
 };
 use metasrv_proto::admin::{CounterRecord, KeyRange, StoredEvent};
 use metasrv_proto::meta::mailbox_message;
@@ -550,9 +549,6 @@ impl Leader {
 }
 
 /// Maximum number of candidates listed in a placement error. The node list serves an operator better beyond
-/// that.
-const MAX_LISTED_CANDIDATES: usize = 8;
-
 /// Formats a message that lists the placement candidates and the rule that excludes each. `except` is the
 /// node that the region is leaving.
 pub fn no_candidate_reason<'n>(
@@ -561,28 +557,12 @@ pub fn no_candidate_reason<'n>(
     except: Option<NodeId>,
     needs: impl Into<Needs<'n>>,
 ) -> String {
-    let needs @ Needs { storage, .. } = needs.into();
-    let suitable = suitable(candidates, except, storage);
-    let others: Vec<&Candidate> =
-        candidates.iter().filter(|candidate| except != Some(candidate.node)).collect();
     let other = if except.is_some() { "other " } else { "" };
-    if others.is_empty() {
+    if candidates.iter().all(|candidate| except == Some(candidate.node)) {
         return format!("there is no {other}datanode in cluster {cluster}");
     }
-    let mut why = format!("no {other}datanode of cluster {cluster} can take a region");
-    for (place, candidate) in others.iter().take(MAX_LISTED_CANDIDATES).enumerate() {
-        let separator = if place == 0 { ':' } else { ';' };
-        let node = candidate.node;
-        // Writing to a string does not fail.
-        let _ = match candidate.exclusion_for(except, suitable, needs) {
-            Some(by) => write!(why, "{separator} datanode {node}: {by}"),
-            None => write!(why, "{separator} datanode {node}: eligible again"),
-        };
-    }
-    if let Some(more) = others.len().checked_sub(MAX_LISTED_CANDIDATES).filter(|more| *more > 0) {
-        let _ = write!(why, "; and {more} more");
-    }
-    why
+    let reasons = describe_exclusions(candidates, except, needs);
+    format!("no {other}datanode of cluster {cluster} can take a region: {reasons}")
 }
 
 #[cfg(test)]
@@ -599,7 +579,7 @@ mod tests {
         let why = no_candidate_reason(&candidates, ClusterId(0), Some(NodeId(3)), "");
         assert_eq!(
             why,
-            "no other datanode of cluster 0 can take a region: datanode 1: it is cordoned; datanode 2: it is lost"
+            "no other datanode of cluster 0 can take a region: datanode 2 is lost; datanode 1 is cordoned"
         );
         assert_eq!(no_candidate_reason(&[], ClusterId(7), None, ""), "there is no datanode in cluster 7");
     }
@@ -610,6 +590,6 @@ mod tests {
             .map(|id| Candidate { scheduling: SchedulingState::Cordoned, ..Candidate::new(NodeId(id), 0) })
             .collect();
         let why = no_candidate_reason(&candidates, ClusterId(0), None, "");
-        assert!(why.ends_with("datanode 8: it is cordoned; and 12 more"), "{why}");
+        assert!(why.contains("datanodes 1, 2, ") && why.ends_with(" more are cordoned"), "{why}");
     }
 }

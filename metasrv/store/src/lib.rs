@@ -5,7 +5,6 @@
 pub mod etcd;
 pub mod installation;
 pub mod mirror;
-pub mod missing;
 pub mod routes;
 pub mod schema;
 pub mod snapshot;

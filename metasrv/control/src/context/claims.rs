@@ -50,6 +50,8 @@ pub struct Claims {
     by_owner: BTreeMap<ProcedureId, Vec<(ProcedureId, Claim)>>,
     /// The owner of each claim that has an internal id although it belongs to a procedure.
     owners: BTreeMap<ProcedureId, ProcedureId>,
+    /// The owners that `metactl procedure list` shows.
+    listed: BTreeSet<ProcedureId>,
     incoming: BTreeMap<NodeKey, usize>,
     outgoing: BTreeMap<NodeKey, usize>,
     draining: BTreeMap<NodeKey, usize>,
@@ -108,6 +110,11 @@ impl Claims {
         owner
     }
 
+    /// Records that operators can list and cancel `owner`, until it is released.
+    pub fn mark_listed(&mut self, owner: ProcedureId) {
+        self.listed.insert(owner);
+    }
+
     /// Releases all claims of `owner`.
     pub fn release(&mut self, owner: ProcedureId) {
         let is_migration = |(_, claim): &(ProcedureId, Claim)| claim.work.kind == Kind::Migration;
@@ -115,6 +122,7 @@ impl Claims {
         if self.by_owner.get(&owner).is_some_and(|claims| claims.iter().any(is_migration)) {
             self.bump_capacity_version();
         }
+        self.listed.remove(&owner);
         self.set(owner, Vec::new());
     }
 
@@ -134,10 +142,10 @@ impl Claims {
         self.admit(&[Claim::route(cluster, Kind::Failover, region)]).is_ok()
     }
 
-    /// Returns the migration of the region, including one that only cleans up. Splits, merges and failovers
-    /// have no record, so operators cannot list or cancel them, and their ids are never shown.
+    /// Returns the procedure that works on the region, including one that only cleans up. Splits, merges and failovers
+    /// are left out, because operators cannot list or cancel them.
     pub fn procedure_on(&self, region: RegionId) -> Option<ProcedureId> {
-        self.on_region(region).find(|(_, work)| work.kind == Kind::Migration).map(|(id, _)| self.owner(id))
+        self.on_region(region).map(|(id, _)| self.owner(id)).find(|owner| self.listed.contains(owner))
     }
 
     /// Returns whether work of this kind has claimed the region.
@@ -280,6 +288,7 @@ mod tests {
         assert_eq!((claims.outgoing(&node(1)), claims.incoming(&node(2))), (0, 0));
 
         let failover = claims.claim_failover(REGION, node(3));
+        claims.mark_listed(OWNER);
         assert_eq!(claims.procedure_on(REGION), Some(OWNER));
         claims.release(OWNER);
         assert_eq!((claims.procedure_on(REGION), claims.incoming(&node(3))), (None, 1));
@@ -296,7 +305,9 @@ mod tests {
         let both = [REGION, RegionId(8)].map(|region| Claim::route(CLUSTER, Kind::Range, region));
         claims.set(OWNER, both.to_vec());
         assert!(claims.has(Kind::Range, RegionId(8)));
-        assert_eq!(claims.procedure_on(RegionId(8)), None);
+        assert_eq!(claims.procedure_on(RegionId(8)), None, "the owner is not listed");
+        claims.mark_listed(OWNER);
+        assert_eq!(claims.procedure_on(RegionId(8)), Some(OWNER));
         assert_eq!(claims.admit(&both[1..]), Err(Refusal::RegionBusy(OWNER)));
         let version = claims.capacity_version();
         claims.release(OWNER);

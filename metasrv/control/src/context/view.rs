@@ -138,7 +138,7 @@ pub fn unclaimed_route(cx: &Context, region: RegionId) -> Result<(NodeKey, Epoch
 pub fn busy_reason(cx: &Context, region: RegionId) -> Option<String> {
     if let Some(id) = cx.claims.procedure_on(region) {
         Some(format!(
-            "procedure {id} is migrating region {region}. Wait for it to finish, or run \
+            "procedure {id} is changing region {region}. Wait for it to finish, or run \
              `metactl procedure cancel {id}`"
         ))
     } else if cx.claims.has(ProcedureKind::Range, region) {

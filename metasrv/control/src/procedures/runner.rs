@@ -16,12 +16,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use metasrv_base::actor;
+use metasrv_base::format::format_list;
 use metasrv_core::id::{ClusterId, Epoch, RegionId};
 use metasrv_core::procedure::{self as rules, Kind, ProcedureId, Refusal};
 use metasrv_core::sharding::SchedulingPause;
 use metasrv_core::time::BootTime;
 use metasrv_proto::admin::{CancelProcedureResponse, ProcedureView};
-use metasrv_store::missing::describe_existing;
 
 use super::instructions::Delivery;
 use super::transaction::{Batch, CommitFailure, DeferredQueue, RetryTimer, Transaction};
@@ -128,6 +128,14 @@ impl Run {
         self.update_claims(cx);
     }
 
+    /// Takes the first claims, and records whether operators can see the procedure.
+    fn register(&self, cx: &mut Context) {
+        self.update_claims(cx);
+        if self.procedure.describe().is_some() {
+            cx.claims.mark_listed(self.procedure.id());
+        }
+    }
+
     fn update_claims(&self, cx: &mut Context) {
         cx.claims.set(self.procedure.id(), self.procedure.claims());
     }
@@ -174,7 +182,7 @@ impl ProcedureRunner {
     pub fn new(cx: &mut Context, resumed: Vec<Resumed>) -> ProcedureRunner {
         let mut runner = ProcedureRunner::default();
         for run in resumed.into_iter().map(Run::new) {
-            run.update_claims(cx);
+            run.register(cx);
             runner.runs.insert(run.procedure.id(), run);
         }
         runner
@@ -219,7 +227,7 @@ impl ProcedureRunner {
             Origin::Scheduler { .. } => run.is_scheduled = true,
         }
         let id = run.procedure.id();
-        run.update_claims(cx);
+        run.register(cx);
         self.runs.insert(id, run);
         // The first step runs here, so that its events name the operator who sent the command.
         self.step(cx, id, now);
@@ -239,11 +247,13 @@ impl ProcedureRunner {
     }
 
     fn describe_missing(&self, id: ProcedureId) -> String {
-        let running: Vec<u64> = self.list().iter().map(|procedure| procedure.id).collect();
-        format!(
-            "procedure {id} is not running; {}",
-            describe_existing("running procedure", &running, running.len())
-        )
+        match &self.list()[..] {
+            [] => format!("procedure {id} is not running. No procedure is running"),
+            all => format!(
+                "procedure {id} is not running. Running procedures: {}",
+                format_list(all.iter().map(|it| it.id))
+            ),
+        }
     }
 
     /// Returns a running procedure that has a record.
@@ -462,7 +472,7 @@ impl ProcedureRunner {
 /// Checks that a procedure with these claims may start.
 fn admit(cx: &Context, claims: &[Claim]) -> Result<(), ControlError> {
     let Err(refusal) = cx.claims.admit(claims) else { return Ok(()) };
-    // The core names the owner of the claim, but only a migration has an id that operators can use.
+    // The core names the owner of the claim, but operators cannot use the id of a split or a failover.
     let busy = |claim: &Claim| match (&refusal, claim.work.claim) {
         (Refusal::RegionBusy(_), rules::Claim::Route(region) | rules::Claim::Remains(region)) => {
             view::busy_reason(cx, region)

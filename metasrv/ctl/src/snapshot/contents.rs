@@ -63,7 +63,7 @@ impl SnapshotSummary {
     pub fn render(&self, format: Format, now_ms: u64) -> String {
         let mut page = render_pairs(&[
             ("FILE", cell(&self.file)),
-            ("TAKEN", format!("{} ({})", self.taken_at.format_utc(), self.taken_at.age(now_ms))),
+            ("TAKEN", format!("{} ({})", self.taken_at.format_local(), self.taken_at.age(now_ms))),
             ("FROM", format!("{}, {}, revision {}", cell(&self.source), cell(&self.prefix), self.revision)),
             ("INSTALLATION", self.installation.to_string()),
             ("TERM", self.term.to_string()),

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use metasrv_base::actor;
 use metasrv_base::authorization::peer;
+use metasrv_base::format::unknown_name;
 use metasrv_control::ActiveLeader;
 use metasrv_core::id::ClusterId;
 use metasrv_core::keyspace::{BOUND_BYTES, InvalidKeyspace, MAX_INITIAL_REGIONS, check_bounds, check_name};
@@ -18,7 +19,6 @@ use metasrv_proto::admin::{
     LocateRequest, LocateResponse, MergeRequest, MergeResponse, MigrateRegionRequest, SplitRequest,
     SplitResponse,
 };
-use metasrv_store::missing;
 use metasrv_store::routes::{NotReady, RouteTable};
 use tonic::{Request, Response, Status};
 use tracing::Instrument as _;
@@ -350,5 +350,6 @@ impl Keyspaces for KeyspacesService {
 }
 
 fn not_found_status(routes: &RouteTable, name: &str) -> Status {
-    Status::not_found(missing::keyspace(name, routes.keyspace_names()))
+    let name: String = name.chars().take(64).collect();
+    Status::not_found(unknown_name("keyspace", &name, routes.keyspace_names()))
 }

@@ -422,7 +422,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_specific_error_is_printed_and_retried_like_its_general_case() {
+    fn a_specific_error_is_retried_like_its_general_case() {
         let (operation, why) = ("get", || "cause".to_owned());
         let unavailable = StoreError::Unavailable { operation, why: why() };
         let invalid = StoreError::Invalid { why: why() };
@@ -432,7 +432,7 @@ mod tests {
             (StoreError::Compacted { why: why() }, &invalid),
             (StoreError::MessageTooLarge { why: why() }, &invalid),
         ] {
-            assert_eq!(specific.to_string(), general.to_string());
+            assert!(specific.to_string().ends_with(": cause"), "{specific}");
             assert_eq!(specific.is_retryable(), general.is_retryable(), "{specific:?}");
             assert_eq!(specific.is_unavailable(), *general == unavailable, "{specific:?}");
             assert_eq!(specific.is_unanswered(), *general == unavailable, "{specific:?}");

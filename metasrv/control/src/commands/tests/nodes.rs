@@ -196,7 +196,7 @@ async fn a_dry_run_of_a_drain_names_every_move_and_begins_nothing() {
     for id in [2, 3] {
         world.cordon(id, true).await.unwrap();
     }
-    assert_refused(drain(false).await, "datanode 2: it is cordoned; datanode 3: it is cordoned");
+    assert_refused(drain(false).await, "datanodes 2 and 3 are cordoned");
     assert_eq!(drain(true).await.unwrap().stuck.len(), 4, "a dry run says it of each region");
     assert_eq!(world.event_kinds().await, ["node_cordoned", "node_cordoned"]);
     world.cordon(3, false).await.unwrap();
@@ -226,7 +226,7 @@ async fn a_process_that_is_about_to_end_is_drained_and_its_node_is_not_cordoned(
         let request = AnnounceRestartRequest { node_id: 1, for_ms, ..Default::default() };
         world.leader.control().send(request).await.unwrap()
     };
-    assert_refused(leave(1, 2).await, "another process");
+    assert_refused(leave(1, 2).await, "not come from the current process");
     maintain(true).await;
     assert_refused(leave(1, 1).await, "maintenance");
     maintain(false).await;

@@ -1,6 +1,6 @@
 //! Tests of creating, dropping, explaining and moving regions.
 
-use metasrv_proto::admin::{KeyRange, KeyspaceRecord, KeyspaceState};
+use metasrv_proto::admin::{KeyRange, KeyspaceRecord, KeyspaceState, MergeRequest, SplitRequest};
 use metasrv_store::schema::record::encode_route;
 
 use super::*;
@@ -14,7 +14,7 @@ async fn where_no_node_can_take_a_region_each_ones_reason_is_said() {
     world.advance(4, [1]).await;
     let refusal = world.create(new_regions(1)).await.unwrap_err();
     let expected =
-        "no datanode of cluster 0 can take a region: datanode 1: it is cordoned; datanode 2: it is suspect";
+        "no datanode of cluster 0 can take a region: datanode 2 is suspect; datanode 1 is cordoned";
     assert_eq!(refusal.to_string(), expected);
     assert_eq!(world.history().await.len(), 1, "nothing was created");
 }
@@ -183,14 +183,30 @@ async fn an_unknown_name_is_refused_with_the_names_that_exist() {
     };
     assert_eq!(
         message(world.drop_region(7).await.unwrap_err()),
-        "there is no region 7; the regions are 101 and 201"
+        "there is no region 7. Existing regions: 101, 201"
     );
-    let datanodes = "there is no datanode 9; the datanodes are 1 and 2";
+    let datanodes = "there is no datanode 9. Existing datanodes: 1, 2";
     assert_eq!(message(world.cordon(9, true).await.unwrap_err()), datanodes);
     assert_eq!(message(world.migrate(101, Some(9)).await.unwrap_err()), datanodes);
     let cancel = metasrv_proto::admin::CancelProcedureRequest { id: 9, reason: String::new() };
     let cancelled = world.leader.control().send(cancel).await;
-    assert_eq!(message(cancelled.unwrap_err()), "procedure 9 is not running; no running procedures exist");
+    assert_eq!(message(cancelled.unwrap_err()), "procedure 9 is not running. No procedure is running");
     let dropped = world.leader.drop_keyspace("ordres", "").await;
-    assert_eq!(dropped.unwrap_err().to_string(), "there is no keyspace ordres; no keyspaces exist");
+    assert_eq!(dropped.unwrap_err().to_string(), "there is no keyspace \"ordres\". There are no keyspaces");
+}
+
+#[tokio::test(start_paused = true)]
+async fn errors_about_the_bounds_of_a_hash_keyspace_speak_of_hashes() {
+    let world = World::new(1, 0).await;
+    let (name, cluster) = ("users".to_owned(), metasrv_core::id::ClusterId(0));
+    let (bounds, reason) = (Vec::new(), String::new());
+    let new = NewKeyspace { name, hashed: Some(2), bounds, cluster, settings: None, reason };
+    world.leader.create_keyspace(&world.pushers, new).await.unwrap();
+    let control = world.leader.control();
+    let split = SplitRequest { keyspace: "users".into(), at: "user-17".into(), ..SplitRequest::default() };
+    let error = control.send(split).await.unwrap_err().to_string();
+    assert!(error.contains("a hash of exactly 8 bytes") && error.ends_with("this one has 7"), "{error}");
+    let merge = MergeRequest { keyspace: "users".into(), at: "customer".into(), reason: String::new() };
+    let error = control.send(merge).await.unwrap_err().to_string();
+    assert!(error.contains("begins at 0x637573746f6d6572."), "{error}");
 }

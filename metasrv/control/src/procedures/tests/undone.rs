@@ -143,7 +143,7 @@ async fn a_source_that_restarts_leads_under_a_raised_epoch_and_the_migration_is_
     let history = world.history().await;
     let last = history.last().unwrap();
     assert_eq!(last.kind, "migration_undone");
-    assert!(last.why.contains("restarted") || last.why.contains("route was changed"), "{:?}", last.why);
+    assert!(last.why.contains("restarted") || last.why.contains("changed the route"), "{:?}", last.why);
     assert_eq!(world.received_at(1, "downgrade"), None);
     world.check(1).await;
 }
@@ -248,7 +248,7 @@ async fn a_region_that_is_being_moved_is_moved_by_nobody_else() {
     world.ignore("flush");
     world.migrate().await;
     world.wait_for_state("flushing").await;
-    assert_refused(world.try_migrate(REGION, Some(3)).await, "is migrating region");
+    assert_refused(world.try_migrate(REGION, Some(3)).await, "is changing region");
     assert_refused(world.try_migrate(RegionId(102), Some(1)).await, "already");
     world.ignore_nothing();
     world.wait_until_idle().await;
@@ -263,7 +263,8 @@ async fn a_target_that_fails_to_open_the_region_is_given_up_after_a_few_attempts
     world.migrate().await;
     tokio::time::sleep(millis(100)).await;
     assert_eq!(world.list_procedures().await[0].last_error, "datanode 2, open_candidate: refused");
-    assert_undone(&mut world, INITIAL_EPOCH, "failed to open the region; datanode 2 says: \"refused\"").await;
+    assert_undone(&mut world, INITIAL_EPOCH, "failed to open the region; datanode 2 reported: \"refused\"")
+        .await;
     assert!(world.now().since(began) < millis(10_000));
     world.check(1).await;
 }

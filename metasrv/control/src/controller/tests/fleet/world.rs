@@ -254,7 +254,7 @@ impl World {
     pub fn condition(&self, kind: Kind) -> Option<String> {
         let current = self.leader().metrics().found.current(self.now());
         let found = current.into_iter().find(|condition| condition.kind == kind)?;
-        Some(format!("{}: {} {}", found.subject, found.description, kind.remedy()))
+        Some(format!("{}: {} {}", found.subject, found.description, found.to_wire(self.now()).remedy))
     }
 
     /// Returns the verdict, and the code and datanode of each cause.
