@@ -140,7 +140,7 @@ async fn an_announced_restart_keeps_the_regions_and_its_record_goes_at_its_time(
     assert!(announce(60_000).await > 0);
     world.advance(30, [2]).await;
     let verdict = world.verdict(101).await;
-    assert!(verdict.contains("restarts as planned"), "{verdict}");
+    assert!(verdict.contains("has announced a restart, and has another"), "{verdict}");
     assert_eq!(world.leader.nodes().route_of(RegionId(101)).unwrap().0, node(1));
     world.advance(35, [2]).await;
     assert_eq!(world.leader.nodes().route_of(RegionId(101)).unwrap().0, node(2), "it waits for ever");
@@ -166,13 +166,13 @@ async fn a_node_that_is_about_to_restart_gets_no_regions_until_it_is_back() {
             ),
             "{named:?}"
         );
-        assert_refused(world.migrate(101, Some(2)).await, "its restart is announced");
+        assert_refused(world.migrate(101, Some(2)).await, "it has announced a restart");
         let request = ExplainRegionRequest { region_id: 101 };
         let explained = world.leader.control().send(request).await.unwrap();
         let opinion = explained.placement.iter().find(|opinion| opinion.node_id == 2).unwrap();
         assert_eq!(
             (opinion.outcome.as_str(), opinion.why.as_str()),
-            ("excluded", "its restart is announced")
+            ("excluded", "it has announced a restart")
         );
         world.change_leader().await;
         world.send_heartbeats(1..=3).await;

@@ -76,12 +76,12 @@ async fn a_route_that_was_changed_by_hand_is_not_dropped_unseen() {
 #[tokio::test(start_paused = true)]
 async fn an_explanation_says_who_holds_a_region_what_it_waits_for_and_where_it_would_go() {
     let world = World::new(3, 1).await;
-    assert!(world.verdict(101).await.contains("has not been told yet"));
+    assert!(world.verdict(101).await.contains("has not been instructed to open the region yet"));
     let reported =
         vec![metasrv_core::grant::Reported { region: RegionId(101), epoch: metasrv_core::id::Epoch(3) }];
     assert!(world.leader.grant(&node(1), process(1), reported).is_some());
     let verdict = world.verdict(101).await;
-    assert!(verdict.starts_with("datanode-1 leads it under epoch 3"), "{verdict}");
+    assert!(verdict.starts_with("datanode 1 holds the region under epoch 3"), "{verdict}");
 
     world.create(NewRegions { on: Some(NodeId(2)), ..new_regions(5) }).await.unwrap();
     world.cordon(3, true).await.unwrap();
@@ -96,7 +96,7 @@ async fn an_explanation_says_who_holds_a_region_what_it_waits_for_and_where_it_w
     // All datanodes go silent, so the brake engages and the explanation reports it.
     world.advance(6, []).await;
     let verdict = world.verdict(101).await;
-    assert!(verdict.contains("automatic failovers are paused: 3 of 3"), "{verdict}");
+    assert!(verdict.contains("failovers are on hold: 3 of 3"), "{verdict}");
     let failover = world.failover().await;
     assert_eq!((failover.verdict.as_str(), failover.nodes, failover.silent), ("hold", 3, 3));
     assert!(failover.waiting.iter().any(|stuck| stuck.region_id == 101), "{failover:?}");

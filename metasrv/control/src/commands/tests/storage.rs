@@ -82,7 +82,7 @@ async fn a_lost_nodes_regions_go_to_who_has_their_storage_and_else_they_wait() {
     world.advance(40, [2]).await;
     assert_eq!(world.owner(3), 3);
     let verdict = world.verdict(3).await;
-    assert!(verdict.contains("storage t") && verdict.contains("accept-loss"), "{verdict}");
+    assert!(verdict.contains("storage t, which no other live datanode has"), "{verdict}");
     let is_reported = || {
         format!("{:?}", world.leader.metrics().found.current(world.leader.clock().now()))
             .contains("storage t")
@@ -101,7 +101,10 @@ async fn a_node_that_comes_with_an_empty_disk_is_granted_nothing_that_was_on_the
     let granted = world.leader.grant(&node(1), world.process(1), Vec::new()).unwrap();
     assert_eq!(granted.to_open, [], "nor is it told to open them");
     let verdict = world.verdict(1).await;
-    assert!(verdict.contains("storage a") && verdict.contains("another storage"), "{verdict}");
+    assert!(
+        verdict.contains("storage a") && verdict.contains("does not have the storage that holds its data"),
+        "{verdict}"
+    );
     // The next leader also knows the regions' storage, and assigns them to a datanode that has it.
     world.change_leader().await;
     world.advance(20, [1]).await;
