@@ -60,7 +60,7 @@ impl RejectionLog {
         let others = std::mem::take(&mut told.suppressed);
         told.last = Some(now);
         drop(told);
-        tracing::warn!(peer = whom, reason, why, others, "refused by its certificate");
+        tracing::warn!(peer = whom, reason, why, others, "client refused by its certificate");
     }
 }
 
@@ -123,10 +123,11 @@ impl Authorizer {
             return Ok(());
         }
         let named = peer.0.as_deref().cloned().unwrap_or_default();
-        let why = format!("its certificate names {named}; this takes {wanted}");
+        let why =
+            format!("this call requires the identity {wanted}, but the client certificate names {named}");
         refusals.record("identity", &named.to_string(), &why);
         Err(Status::permission_denied(format!(
-            "{why} (a URI spiffe://DOMAIN/metasrv/{wanted} among the certificate's names)"
+            "{why}. Use a certificate with the URI name spiffe://DOMAIN/metasrv/{wanted}"
         )))
     }
 

@@ -71,7 +71,7 @@ fn main() -> ExitCode {
         && (with > MOST || with > MOST_OF_STATIC * without)
     {
         failures.push(format!(
-            "wanted are {MOST} times the mean at most, and {MOST_OF_STATIC} of what it is without rules"
+            "the limits are {MOST} times the mean, and {MOST_OF_STATIC} of the result without rules"
         ));
     }
     failures.extend(write(&figures).err().map(|error| format!("the figures could not be written: {error}")));

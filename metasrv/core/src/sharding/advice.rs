@@ -230,7 +230,7 @@ impl SchedulingPause {
     /// Returns a human-readable reason for the pause, as a clause. Remaining times are relative to `now`.
     pub fn describe(&self, now: BootTime) -> String {
         match self {
-            SchedulingPause::Maintenance => "maintenance is on".to_owned(),
+            SchedulingPause::Maintenance => "maintenance mode is on".to_owned(),
             SchedulingPause::Brake => "automatic failovers are paused or on hold".to_owned(),
             SchedulingPause::Failover => "regions are being failed over".to_owned(),
             SchedulingPause::Drain => "a datanode is being drained".to_owned(),

@@ -208,7 +208,7 @@ async fn sharding_stands_still_beside_everything_else() {
     };
     maintain(true).await;
     world.serve(WARM_UP_SECS, 1..=3).await;
-    world.assert_paused("maintenance is on").await;
+    world.assert_paused("maintenance mode is on").await;
     maintain(false).await;
     world.set_failover(Some(Order::PauseMs(31_000))).await.unwrap();
     world.serve(31, 1..=3).await;
@@ -336,7 +336,7 @@ async fn a_datanode_that_names_keyspaces_gets_no_other_region_by_any_path() {
 
     world.advance(20, 2..=4).await;
     assert_eq!(spread(), [0, 33, 0, 0]);
-    assert_contains(world.condition(Kind::NoSuccessor), "datanode 3: it serves only other keyspaces");
+    assert_contains(world.condition(Kind::NoSuccessor), "datanodes 3 and 4 serve only other keyspaces");
     let drain = DrainNodeRequest { node_id: 2, ..Default::default() };
     assert_refused(world.leader.control().send(drain).await, "only other keyspaces");
 }

@@ -11,7 +11,7 @@ use metasrv_core::time::BootTime;
 use super::members::{Absence, Members};
 use super::survey::Survey;
 
-/// Number of datanodes that are explained.
+/// Maximum number of datanodes that are explained, and of pinned regions that one explanation names.
 const MAX_EXPLAINED: usize = 8;
 
 /// Returns a sentence for each datanode that stays well below the fullest one.
@@ -105,7 +105,14 @@ pub fn shortfall(shortfall: &Shortfall, survey: &Survey<'_>) -> String {
             Some(survey.exclusion(survey.index_of(shortfall.node)?, *class)?.to_string())
         }
         Obstacle::Pinned => {
-            Some("regions are pinned, and `metactl region unpin REGION` lets them move".to_owned())
+            let pinned = survey.pinned_regions(shortfall.fullest).take(MAX_EXPLAINED);
+            let ids: Vec<String> = pinned.map(|region| region.to_string()).collect();
+            Some(match ids.is_empty() {
+                true => "the remaining regions are pinned".to_owned(),
+                false => {
+                    format!("regions are pinned, and `metactl region unpin {}` lets them move", ids.join(" "))
+                }
+            })
         }
         Obstacle::Spread => Some("a move would leave a group in fewer zones or on fewer hosts".to_owned()),
         _ => Some(

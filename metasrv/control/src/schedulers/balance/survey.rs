@@ -172,6 +172,16 @@ impl<'a> Survey<'a> {
         self.regions.push(region);
     }
 
+    /// Returns the regions of a datanode that stay only because they are pinned.
+    pub fn pinned_regions(&self, node: NodeId) -> impl Iterator<Item = RegionId> {
+        let index = self.index_of(node);
+        let pinned = self
+            .regions
+            .iter()
+            .filter(move |it| Some(it.node) == index && matches!(it.mobility, Mobility::Pinned));
+        pinned.map(|region| region.id)
+    }
+
     fn class_of(&mut self, group: Option<&Arc<str>>, keyspace_id: Option<u64>, has_followers: bool) -> usize {
         // Consecutive regions are usually of one class.
         let last = self.regions.last().map(|region| region.class);

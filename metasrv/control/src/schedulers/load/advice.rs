@@ -54,7 +54,8 @@ fn describe_pause(pause: &SchedulingPause, now: BootTime) -> String {
             until.since(now).as_secs()
         ),
         SchedulingPause::Maintenance => {
-            "Sharding waits while maintenance is on. To end it, run `metactl maintenance off`.".to_owned()
+            "Sharding waits while maintenance mode is on. To end it, run `metactl maintenance off`."
+                .to_owned()
         }
         SchedulingPause::Quiet { .. } => to_sentence(&pause.describe(now)),
         _ => format!("Sharding waits while {}.", pause.describe(now)),
