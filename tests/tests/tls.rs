@@ -169,11 +169,11 @@ async fn a_certificate_is_for_what_it_names_and_nothing_else() {
     for certificate in ["datanode-1", "frontend", "replica"] {
         let refused = secured.metactl(certificate, "region create --count 1 --timeout 5s").await;
         assert_ne!(refused.code, 0, "{certificate}: {refused:?}");
-        assert!(refused.said.contains("this takes admin"), "{certificate}: {refused:?}");
+        assert!(refused.said.contains("requires the identity admin"), "{certificate}: {refused:?}");
         for line in ["log-level trace", "keyspace create x --hash", "keyspace drop x --yes"] {
             let refused = secured.metactl(certificate, &format!("{line} --timeout 5s")).await;
             assert!(
-                refused.code != 0 && refused.said.contains("this takes admin"),
+                refused.code != 0 && refused.said.contains("requires the identity admin"),
                 "{certificate}, {line}: {refused:?}"
             );
         }
