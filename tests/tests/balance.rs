@@ -126,7 +126,7 @@ async fn advise_names_the_command_and_moves_nothing() {
 async fn off_and_reset_outlast_a_leader() {
     let mut cluster = with_short_rounds(1).replicas(2).start().await;
     cluster.connected(&[1]).await;
-    prints(&cluster, "member list", &["follower"]).await;
+    prints(&cluster, "member list", &["standby"]).await;
     let set = json(&cluster, "balance off --reason audit").await;
     assert!(set["mode"] == "off" && set["is_default"] == false && set["reason"] == "audit", "{set}");
     assert!(set["actor"].is_string(), "{set}");
@@ -144,7 +144,7 @@ async fn off_and_reset_outlast_a_leader() {
 
     let reset = json(&cluster, "balance reset").await;
     assert!(reset["mode"] == "on" && reset["is_default"] == true && reset["actor"].is_null(), "{reset}");
-    prints(&cluster, "member list", &["follower"]).await;
+    prints(&cluster, "member list", &["standby"]).await;
     done(&cluster, "leader transfer").await;
     assert_eq!(json(&cluster, "balance").await["is_default"], true);
     reaches(&cluster, &[3, 3]).await;
@@ -215,7 +215,7 @@ async fn doctor_names_an_advertised_port_that_nobody_listens_on() {
     let addr = format!("127.0.0.1:{}", free_port());
     join(&mut cluster, &["--advertise-addr", &addr]).await;
     for line in ["doctor", "status"] {
-        prints(&cluster, line, &["port_unreachable: datanode-2", &addr]).await;
+        prints(&cluster, line, &["port_unreachable: datanode 2", &addr]).await;
     }
     prints(&cluster, "node list", &[&format!("{addr} degraded")]).await;
     let node = json(&cluster, "node show 2").await;

@@ -299,7 +299,7 @@ async fn keys_without_a_writer_are_marked_after_a_rebalance() {
             };
             let ran = on(&cluster, line).await;
             let is_marked =
-                ran.data.contains("  none  ") && format!("{ran:?}").contains("has no working writer");
+                ran.data.contains("  none  ") && format!("{ran:?}").contains("has no healthy writer");
             if has(1, "confirmed", true) && has(2, "none", false) && is_marked {
                 Ok(())
             } else {

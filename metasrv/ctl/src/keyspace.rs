@@ -159,7 +159,7 @@ fn describe_down(down: usize, all: usize, noun: &str) -> Option<String> {
     let verb = if down == 1 { "has" } else { "have" };
     (down > 0).then(|| {
         format!(
-            "{down} of {} {verb} no working writer. For the cause, run `metactl status`.",
+            "{down} of {} {verb} no healthy writer. For the cause, run `metactl status`.",
             format_count(all, noun)
         )
     })
