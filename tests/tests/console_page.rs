@@ -98,7 +98,7 @@ async fn the_page_outlasts_the_leader_its_own_replica_and_etcd() {
     cluster.etcd.as_mut().unwrap().kill_member(0);
     for replica in 0..3 {
         browser.open(&url(&cluster, replica)).await;
-        browser.shows("#verdict.bad", &["Cause", "etcd", "Do"]).await;
+        browser.shows("#verdict.bad", &["etcd does not answer", "Start the etcd members"]).await;
         browser.shows("#leader", &["No leader for", "etcd is not responding"]).await;
         browser.until("$('#connection .warn')?.innerText === 'no leader'").await;
         browser.shows("#datanodes.stale", &["as of", "ago", "datanode 3", "4 regions"]).await;
@@ -129,7 +129,7 @@ async fn an_outage_shows_its_causes_and_the_command_that_ends_it() {
     browser
         .shows(
             "#verdict.bad",
-            &["4 of 12 regions have no writer", "datanode 2", "paused", "switch-of-rack-2"],
+            &["4 of 12 regions have no writer", "Datanode 2", "paused", "switch-of-rack-2"],
         )
         .await;
     browser
@@ -221,7 +221,7 @@ async fn an_operator_finds_answers_by_keyboard_and_drains_by_button() {
     done(&cluster, "node cordon 1").await;
     cluster.datanode(2).process().signal(Signal::STOP);
     browser.keys(ENTER).await;
-    browser.shows("#moving", &["Drain of datanode 3", "to go"]).await;
+    browser.shows("#moving", &["Drain of datanode 3", "regions moved"]).await;
     cluster.datanode(2).process().signal(Signal::CONT);
     browser.shows(".events", &["datanode 3 drained", "ops1@", "via console", "new disks"]).await;
     let told = on(&cluster, "events --actor ops1 --kind drain_begun -o json").await.rows();
@@ -424,7 +424,7 @@ async fn killing_the_leader_of_the_playground_loses_no_write() {
     let before = written(100).await;
     let leader = before["overview"]["leader"]["name"].as_str().unwrap();
     browser.click(&format!("[aria-label='Kill {leader}']")).await;
-    browser.shows("#events", &[&format!("{leader} ended")]).await;
+    browser.shows("#events", &[&format!("{leader} exited")]).await;
     // Each of the writer's 192 keys is read back before it is written again.
     written(written(0).await["playground"]["acknowledged"].as_u64().unwrap() + 250).await;
     browser

@@ -17,7 +17,7 @@ const PAUSE = action("Pause failovers", "failover pause --for 10m", "set_failove
 const RESUME = action("Resume failovers", "failover resume", "set_failover", { resume_ms: 0 });
 const OVERRIDE = {
   ...action("Override the brake", "failover resume --for 10m", "set_failover", {}, duration("resume_ms", "10m")),
-  condition: "The brake holds failovers. Override it only for datanodes that you have checked, if they are really down:",
+  condition: "The brake holds failovers. Check the affected datanodes, and override it only if they are really down:",
 };
 const MAINTAIN = action("Start maintenance", "maintenance on", "set_maintenance", { on: true });
 const END_MAINTENANCE = action("End maintenance", "maintenance off", "set_maintenance", { on: false });

@@ -194,7 +194,7 @@ function details(node) {
   ];
   const about = facts([
     ["State", state(live.nodes[key(node)] ?? node)],
-    node.fitness && ["Fitness", node.fitness, h("small", checks)],
+    node.fitness && node.state === "alive" && ["Fitness", node.fitness, h("small", checks)],
     node.followers > 0 && ["Followers", followers(node)],
     ["Machine", node.host || node.hostname, node.zone && ` in ${node.zone}`, h("small", node.addr)],
     ["Version", node.version || "unknown", node.commit && h("small", "commit ", h("code", node.commit))],

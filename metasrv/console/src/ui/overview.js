@@ -75,10 +75,11 @@ function summary(overview) {
   return h("section.card", { id: "summary", "aria-label": "Leader, etcd and load" }, facts(pairs));
 }
 
-/** Renders the warnings that the banner does not already show as causes, and the advice for all warnings. */
-function warnings({ warnings, independent_warnings, remedies, problem_remedies }) {
+/** Renders the warnings that the banner does not already show as causes, and their advice. An outage hides them. */
+function warnings({ verdict, warnings, independent_warnings, remedies, problem_remedies }) {
   const advice = remedies.filter((remedy) => !problem_remedies.includes(remedy)).map((remedy) => h("p.dim", prose(remedy)));
-  return warnings.length > 0 && card({ title: "Warnings" }, independent_warnings.map((warning) => h("p", prose(warning))), advice);
+  const items = independent_warnings.map((warning) => h("p", prose(warning)));
+  return verdict !== "unhealthy" && warnings.length > 0 && card({ id: "warnings", title: "Warnings" }, items, advice);
 }
 
 export function page() {

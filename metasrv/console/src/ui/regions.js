@@ -45,8 +45,7 @@ export function regionTable({ items }) {
     Datanode: (region) => [nodeLink(region), region.pinned && h("small", "pinned")],
     ...followerColumn(items),
     Epoch: (region) => region.epoch,
-    Group: group,
-    ...(items.some((region) => region.keyspace) && { Range: (region) => region.keyspace && h("small", keyRange(region)) }),
+    Group: (region) => [group(region), region.keyspace && h("small", keyRange(region))],
   };
   return dated(items[0], table(items, (region) => region.region_id, columns, "No regions."));
 }
