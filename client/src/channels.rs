@@ -12,7 +12,7 @@ use tonic::transport::{Channel, Endpoint};
 
 use crate::config::{KeepAlive, Timeouts, parse_address};
 use crate::error::{ClientError, TransportFailure, describe, sent_by_peer};
-use crate::probe::ConnectionFault;
+use crate::probe::{ConnectionFault, PROBE_TIMEOUT};
 
 /// Maximum number of cached connections. A cluster has only a few replicas, so more addresses can come only
 /// from bad leader hints.
@@ -27,8 +27,8 @@ pub(crate) struct ChannelPool {
     keep_alive: KeepAlive,
     dialer: Dialer,
     cached: Mutex<ChannelMap>,
-    /// The faults that probes have found within [`PROBE_LIFETIME`], by address.
-    faults: Mutex<HashMap<String, (Instant, ConnectionFault)>>,
+    /// The results of the probes within [`PROBE_LIFETIME`], by address.
+    faults: Mutex<HashMap<String, (Instant, Option<ConnectionFault>)>>,
 }
 
 #[derive(Default)]
@@ -71,16 +71,18 @@ impl ChannelPool {
             let mut faults = self.faults.lock().unwrap_or_else(PoisonError::into_inner);
             faults.retain(|_, (probed_at, _)| probed_at.elapsed() < PROBE_LIFETIME);
             if let Some((_, fault)) = faults.get(addr) {
-                return fault.with_advice();
+                return fault.as_ref().map_or(symptom, ConnectionFault::with_advice);
             }
         }
-        let Some(fault) = ConnectionFault::probe(&self.dialer, addr).await else { return symptom };
+        let started = Instant::now();
+        let fault = ConnectionFault::probe(&self.dialer, addr).await;
+        // A refusal or a timeout is not reused: the replica may be starting, and then fail for another cause.
+        let is_reusable = fault != Some(ConnectionFault::Refused) && started.elapsed() < PROBE_TIMEOUT;
         let mut faults = self.faults.lock().unwrap_or_else(PoisonError::into_inner);
-        // A refusal is not reused: the replica may restart, and the next symptom would have another cause.
-        if fault != ConnectionFault::Refused && faults.len() < MAX_POOLED_CHANNELS {
+        if is_reusable && faults.len() < MAX_POOLED_CHANNELS {
             faults.insert(addr.to_owned(), (Instant::now(), fault.clone()));
         }
-        fault.with_advice()
+        fault.as_ref().map_or(symptom, ConnectionFault::with_advice)
     }
 
     /// Returns whether the pool has a connection to `addr`.

@@ -7,16 +7,19 @@ use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use metasrv_tls::dial::dialed;
+use metasrv_tls::dial::{Connection, dialed};
 use metasrv_tls::server::reason;
 use metasrv_tls::{ClientTls, Dialer};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 
-/// Time limit of a probe, which takes at most five round trips.
-const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
+/// Time limit of a probe, which takes at most six round trips.
+pub(crate) const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The HTTP/2 connection preface, followed by an empty SETTINGS frame.
 const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
+
+/// A request that every HTTP/1 server responds to.
+const HTTP1_REQUEST: &[u8] = b"HEAD / HTTP/1.0\r\n\r\n";
 
 /// The reason why a client cannot use a gRPC port. The message describes the cause, without the address.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
@@ -62,7 +65,7 @@ impl ConnectionFault {
             };
             match dialer.tls() {
                 Some(tls) => probe_with_tls(dialer, tls, addr, connection).await,
-                None => match Protocol::detect(connection).await.ok()? {
+                None => match Protocol::detect_in_plaintext(dialer, addr, connection).await? {
                     Protocol::Http2 => None,
                     Protocol::Tls => Some(ConnectionFault::TlsRequired),
                     Protocol::Other(name) => Some(ConnectionFault::OtherProtocol(name)),
@@ -100,7 +103,7 @@ impl ConnectionFault {
     }
 }
 
-/// The protocol in which a server responds to the HTTP/2 preface.
+/// The protocol in which a server responds.
 enum Protocol {
     Http2,
     Tls,
@@ -108,9 +111,21 @@ enum Protocol {
 }
 
 impl Protocol {
-    async fn detect(mut connection: impl AsyncRead + AsyncWrite + Unpin) -> io::Result<Protocol> {
+    /// Sends the HTTP/2 preface on `connection`. Some HTTP/1 servers, including a replica's, close the
+    /// connection without a response, so this then sends an HTTP/1 request on a new connection.
+    async fn detect_in_plaintext(dialer: &Dialer, addr: &str, connection: Connection) -> Option<Protocol> {
+        match Protocol::detect(connection, HTTP2_PREFACE).await {
+            Ok(protocol) => Some(protocol),
+            Err(_) => Protocol::detect(dialer.connect(addr).await.ok()?, HTTP1_REQUEST).await.ok(),
+        }
+    }
+
+    async fn detect(
+        mut connection: impl AsyncRead + AsyncWrite + Unpin,
+        request: &[u8],
+    ) -> io::Result<Protocol> {
         // The write fails if the server has already closed the connection. Its response is still readable.
-        let _ = connection.write_all(HTTP2_PREFACE).await;
+        let _ = connection.write_all(request).await;
         let mut first = [0; 4];
         connection.read_exact(&mut first).await?;
         Ok(match &first {
@@ -143,7 +158,7 @@ async fn probe_with_tls(
     let error = match tls.connect(addr.rsplit_once(':')?.0, connection).await {
         // In TLS 1.3 the server rejects a client certificate only after the client's handshake has finished.
         Ok(secured) => {
-            return match Protocol::detect(secured).await {
+            return match Protocol::detect(secured, HTTP2_PREFACE).await {
                 Ok(Protocol::Other(name)) => Some(ConnectionFault::OtherProtocol(name)),
                 Err(error) if reason(&error) == Some("refused_by_peer") => Some(match tls.expires_at() {
                     Some(_) => ConnectionFault::CertificateRejected,
@@ -161,7 +176,7 @@ async fn probe_with_tls(
         }
         // The server shares no application protocol or TLS version with a gRPC client.
         Some("refused_by_peer") => Some(ConnectionFault::OtherProtocol("HTTPS or another TLS protocol")),
-        _ => match Protocol::detect(dialer.connect(addr).await.ok()?).await.ok()? {
+        _ => match Protocol::detect_in_plaintext(dialer, addr, dialer.connect(addr).await.ok()?).await? {
             Protocol::Http2 => Some(ConnectionFault::TlsUnsupported),
             Protocol::Other(name) => Some(ConnectionFault::OtherProtocol(name)),
             Protocol::Tls => None,
@@ -177,19 +192,24 @@ mod tests {
 
     #[tokio::test]
     async fn a_server_is_classified_by_its_first_bytes() {
-        let cases: [(&[u8], _); 5] = [
-            (b"\0\0\x12\x04\0", None),
-            (b"\x15\x03\x03\0\x02", Some(ConnectionFault::TlsRequired)),
-            (b"HTTP/1.1 400", Some(ConnectionFault::OtherProtocol("HTTP"))),
-            (b"SSH-2.0", Some(ConnectionFault::OtherProtocol("another protocol"))),
-            (b"", None),
+        let cases: [(&[&[u8]], _); 6] = [
+            (&[b"\0\0\x12\x04\0"], None),
+            (&[b"\x15\x03\x03\0\x02"], Some(ConnectionFault::TlsRequired)),
+            (&[b"HTTP/1.1 400"], Some(ConnectionFault::OtherProtocol("HTTP"))),
+            (&[b"", b"HTTP/1.0 200"], Some(ConnectionFault::OtherProtocol("HTTP"))),
+            (&[b"SSH-2.0"], Some(ConnectionFault::OtherProtocol("another protocol"))),
+            (&[b"", b""], None),
         ];
-        for (response, expected) in cases {
+        for (responses, expected) in cases {
             let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
             let (addr, dialer) = (listener.local_addr().unwrap().to_string(), Dialer::default());
-            let serve = async { listener.accept().await.unwrap().0.write_all(response).await.unwrap() };
+            let serve = async {
+                for response in responses {
+                    listener.accept().await.unwrap().0.write_all(response).await.unwrap();
+                }
+            };
             let ((), fault) = tokio::join!(serve, ConnectionFault::probe(&dialer, &addr));
-            assert_eq!(fault, expected, "{response:?}");
+            assert_eq!(fault, expected, "{responses:?}");
         }
     }
 }
