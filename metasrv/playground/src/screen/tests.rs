@@ -197,6 +197,6 @@ fn a_terminal_of_80_by_24_shows_the_whole_export_command() {
 #[test]
 fn an_export_command_with_certificates_is_shown_only_if_it_fits() {
     let snapshot = full_snapshot(Some(Path::new("/tmp/metasrv-playground-0/certificates")));
-    assert_eq!(frame(&snapshot, Colours::Off, size(24))[13], snapshot.commands.eval);
+    assert_eq!(frame(&snapshot, Colours::Off, size(24))[14], snapshot.commands.eval);
     assert!(frame(&snapshot, Colours::Off, size(40)).iter().any(|line| line.ends_with("/frontend.key")));
 }
