@@ -125,7 +125,10 @@ pub fn frame(snapshot: &Snapshot, colours: Colours, size: TerminalSize) -> Vec<S
     lines.push(paint.dim("EVENTS"));
     let event_room = size.height.saturating_sub(1 + lines.len());
     let events = snapshot.events.iter().skip(snapshot.events.len().saturating_sub(event_room));
-    lines.extend(events.map(|event| format!("{}  {}", paint.dim(&format_timestamp(event.at)), event.text)));
+    lines.extend(events.map(|event| {
+        let time = format_timestamp(event.at);
+        format!("{}  {}", paint.dim(&time), shorten(&event.text, size.width.saturating_sub(time.len() + 2)))
+    }));
     lines.truncate(size.height.saturating_sub(1));
     lines
 }
@@ -139,6 +142,14 @@ fn command_lines(commands: &ClusterCommands, width: usize, room: usize) -> Vec<S
     let export = wrap_command(&commands.export, width)
         .filter(|lines| lines.len() <= MIN_EXPORT_LINES.max(room.saturating_sub(others.len())));
     [export.unwrap_or_else(|| wrap(&commands.eval)), others].concat()
+}
+
+/// Cuts `text` to `width` columns, and marks a cut with an ellipsis.
+fn shorten(text: &str, width: usize) -> String {
+    if text.chars().count() <= width {
+        return text.to_owned();
+    }
+    text.chars().take(width.saturating_sub(1)).chain(['…']).collect()
 }
 
 /// Breaks prose into lines between words.

@@ -200,3 +200,10 @@ fn an_export_command_with_certificates_is_shown_only_if_it_fits() {
     assert_eq!(frame(&snapshot, Colours::Off, size(24))[14], snapshot.commands.eval);
     assert!(frame(&snapshot, Colours::Off, size(40)).iter().any(|line| line.ends_with("/frontend.key")));
 }
+
+#[test]
+fn a_long_event_is_cut_at_the_edge_of_the_terminal() {
+    let events = vec![Event { at: Duration::ZERO, text: "x".repeat(71) }];
+    let lines = frame(&Snapshot { events, ..snapshot() }, Colours::Off, size(24));
+    assert_eq!(lines.last().unwrap(), &format!("   +0.0s  {}…", "x".repeat(69)));
+}
