@@ -491,7 +491,7 @@ async fn a_keyspace_is_a_strip_that_marks_regions_without_a_writer() {
     cluster.datanode(holder).process.take().unwrap().kill();
     browser.go("/keyspaces/names?key=a").await;
     browser.shows("#unwritable", &["Keys that cannot be written", "Müller"]).await;
-    browser.until("$('#strip .down:nth-child(2)')?.ariaLabel.includes('no writer')").await;
+    browser.until("$('#strip a:nth-child(2):has(.down.quarters4)')?.ariaLabel.includes('no writer')").await;
     browser.shows("#ranges tbody tr:nth-child(2)", &["no writer"]).await;
     browser.shows("#owner", &["a is in region 2", "no writer"]).await;
     browser.check_layout("strip-outage").await;
@@ -500,7 +500,7 @@ async fn a_keyspace_is_a_strip_that_marks_regions_without_a_writer() {
     browser.check_layout("region-outage").await;
 
     browser.go("/keyspaces/many").await;
-    browser.until(&format!("{} && $('#strip .down') !== null", cells(128))).await;
+    browser.until(&format!("{} && $('#strip .down:not(.quarters4)') !== null", cells(128))).await;
     browser.check_layout("strip-many").await;
     browser.until(&cells(128)).await;
     browser.click("#strip a:last-child").await;

@@ -238,9 +238,9 @@ impl Action {
                 _ => "lift the failover pause. Regions of lost datanodes would fail over, unless the brake holds them".to_owned(),
             },
             Action::Maintenance(it) if it.on => {
-                "turn maintenance mode on. No region would move automatically, even if its datanode is lost".to_owned()
+                "switch maintenance mode on. No region would move automatically, even if its datanode is lost".to_owned()
             }
-            Action::Maintenance(_) => "turn maintenance mode off. Failovers and balancing would resume".to_owned(),
+            Action::Maintenance(_) => "switch maintenance mode off. Failovers and balancing would resume".to_owned(),
             Action::Cordon(it) if it.cordoned => {
                 format!("stop placing new regions on {}. Its current regions would stay", node(it.cluster_id, it.node_id)?)
             }

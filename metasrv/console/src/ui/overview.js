@@ -37,17 +37,22 @@ function standbys({ members = [], leader, etcd }) {
   return [h("strong", members.filter(isReady).map((member) => member.name).join(", ") || "none"), down];
 }
 
-const FENCING_STATES = { begins: "turning on", ends: "turning off" };
+const FENCING_STATES = { begins: "switching on", ends: "switching off" };
 
 function fencingState({ fencing }) {
   if (!fencing) return h("span.dim", "unknown");
-  return [h("strong", FENCING_STATES[fencing.state] ?? fencing.state), fencing.command && h("small", "could be turned on")];
+  return [h("strong", FENCING_STATES[fencing.state] ?? fencing.state), fencing.command && h("small", "can be switched on")];
 }
 
 /** Renders what fencing mode does, or what it would gain. */
 function fencingCard({ fencing }) {
   const text = fencing?.text && h("p", prose(capital(fencing.text)));
-  return text && card({ id: "fencing", title: "Fencing mode" }, text, fencing.command && command(fencing.command));
+  return text &&
+    card(
+      { id: "fencing", title: `Fencing mode is ${FENCING_STATES[fencing.state] ?? fencing.state}` },
+      text,
+      fencing.command && command(fencing.command),
+    );
 }
 
 function store({ etcd, causes }) {

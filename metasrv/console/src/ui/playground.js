@@ -10,6 +10,8 @@ import { badge, card, command, failure, prose } from "./parts.js";
 
 const VERBS = { up: ["Kill", "Pause"], paused: ["Kill", "Resume"], killed: ["Start"], ended: ["Start"] };
 
+const hasShortCommands = () => live.playground.command === "metasrv playground {}";
+
 function process({ name, what, state }) {
   const { leader } = live.overview;
   const verbs = VERBS[state] ?? [];
@@ -19,7 +21,8 @@ function process({ name, what, state }) {
     return h("button", { onclick, title: line(verb), "aria-label": `${verb} ${name}`, "data-action": "playground" }, verb);
   };
   const role = leader?.confirmed && leader.name === name ? h("strong", "leader") : h("span.dim", what);
-  const lines = h("small", verbs.map((verb) => h("code", line(verb))));
+  // With --dir, the commands are too long for a row. The card then shows one example.
+  const lines = hasShortCommands() && h("small", verbs.map((verb) => h("code", line(verb))));
   return h(
     "li",
     { key: name },
@@ -46,6 +49,7 @@ export function playground() {
   const tour = [h("h3", "Things to try"), h("ol.tour", state.tour.map((step) => h("li", prose(`${step}.`))))];
   const latest = state.latest && h("small", "Latest event: ", state.latest);
   const keys = state.try && [h("h3", "Put and get a key"), state.try.map((line) => command(line))];
-  const processes = card({ title: "Playground" }, h("ul.processes", state.processes.map(process)), keys);
-  return h("div.columns.mirrored", card({ title: "Writer", class: "writer" }, writer(state), tour, latest), processes);
+  const example = !hasShortCommands() && command(state.command.replace("{}", "kill leader"));
+  const processes = card({ title: "Playground" }, h("ul.processes", state.processes.map(process)), example, keys);
+  return h("div.columns.mirrored", card({ title: "Writer", class: "writer" }, writer(state), latest, tour), processes);
 }

@@ -81,7 +81,7 @@ function holders(id, query, region) {
   };
   const path = `regions/${id}`;
   const answer = ask(`${path}/history`, { at: typedTime(query.at), after: query.after }, SELDOM_MS);
-  const form = filters(path, query, [["at", "Time", "10m, 14:03 or 2026-12-18 14:03"]], "Look up");
+  const form = filters(path, query, [["at", "Time", "10m or 14:03"]], "Look up");
   const draw = ({ items, next }) => [table(items, null, columns), pager(path, query, next)];
   return card({ id: "holders", title: "Past and present datanodes" }, form, answered(answer, draw));
 }

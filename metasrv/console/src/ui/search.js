@@ -28,7 +28,7 @@ export async function submit(event) {
 
 /** Renders the region and the datanode that own a key. */
 export function owner(item) {
-  return [regionLink(item.region_id), " on ", nodeLink(item), " ", writerBadge(item.writer)];
+  return [regionLink(item.region_id), " on ", nodeLink(item), " · ", writerBadge(item.writer)];
 }
 
 export function list({ q }) {

@@ -10,8 +10,10 @@ import { badge, keyRange, link, nodeLink, regionLink } from "./parts.js";
 
 // Number of colours for loads above zero. style.css defines them.
 const LEVELS = 5;
+// Number of unwritable key ranges that are listed. A link leads to the rest.
+const LISTED_OUTAGES = 6;
 // Minimum widths in pixels: of a cell, of a cell that shows its region's id, and between two labelled bounds.
-const [CELL_PX, LABELLED_CELL_PX, BOUND_PX] = [9, 44, 150];
+const [CELL_PX, LABELLED_CELL_PX, BOUND_PX] = [9, 56, 150];
 
 const stripPx = () => Math.min(innerWidth, 1400) - 60;
 /** Returns the number of cells that fit. It is a power of two, so that browsers of similar widths share the server's cache. */
@@ -64,6 +66,8 @@ function picture(name, { cells, hot_key }, top) {
   const draw = (cell, index) => {
     const hotKey = covers(cell, hot_key?.position) && hot_key;
     const fault = cell.without_writer ? "down" : cell.in_doubt > 0 && "doubt";
+    // The hatching covers as many quarters of the cell as are affected: at least one, and all four only if every region is.
+    const quarters = Math.max(1, Math.floor(4 * (cell.without_writer + cell.in_doubt) / cell.regions));
     const level = cell.load === null ? "unknown" : `load${Math.ceil(LEVELS * cell.load / top)}`;
     const select = () => {
       selected = cell.position;
@@ -72,7 +76,7 @@ function picture(name, { cells, hot_key }, top) {
     const attributes = {
       key: cell.position,
       href: target(name, cell),
-      class: [fault || level, cell.position === selected && "selected"].filter(Boolean).join(" "),
+      class: [level, cell.position === selected && "selected"].filter(Boolean).join(" "),
       tabindex: cell === tabStop ? 0 : -1,
       "aria-label": label(cell, hotKey),
       onmouseenter: select,
@@ -80,7 +84,8 @@ function picture(name, { cells, hot_key }, top) {
     };
     const hasBound = index % cellsPerBound === 0 && (index === 0 || index + cellsPerBound <= cells.length);
     return h("a", attributes, [
-      cell.regions === 1 && cellPx >= LABELLED_CELL_PX && h("span.id", cell.region_id),
+      fault && h("span.fault", { class: `${fault} quarters${quarters}` }),
+      cell.regions === 1 && cellPx >= LABELLED_CELL_PX && h("span.id", cell.region_id, fault && (fault === "down" ? " ✖" : " ?")),
       hotKey && h("span.hot", h("code", { class: index >= cells.length / 2 && "left" }, keyText(hotKey))),
       hasBound && (cell.start ? h("code.bound", cell.start) : h("i.bound", "start")),
     ]);
@@ -97,7 +102,7 @@ function legend({ cells, hot_key }, top) {
     h("span", isGrouped ? "Load of the busiest region" : "Reads and writes"),
     h("span", "0", ramp, rate(top)),
     cells.some((cell) => cell.load === null && faults(cell).length === 0) && h("span", swatch("unknown"), "load unknown"),
-    h("span", swatch("down"), "no writer"),
+    h("span", swatch("down"), isGrouped ? "share without a writer" : "no writer"),
     cells.some((cell) => cell.in_doubt) && h("span", swatch("doubt"), "writer in doubt"),
     hot_key && h("span", "▼ hottest key"),
   ]);
@@ -105,11 +110,12 @@ function legend({ cells, hot_key }, top) {
 
 function hottest({ hot_key: key, load }) {
   if (!key) return load > 0 && h("p.dim", "No single key stands out in the busiest regions.");
-  const share = [` gets about ${rate(key.requests_per_second)}, ${key.percent}% of the load of `, regionLink(key.region_id)];
+  const share = [` gets about ${number(key.requests_per_second)} requests/s, ${key.percent}% of the load of `, regionLink(key.region_id)];
   return h("p", { id: "hot-key" }, h("strong", "Hottest key "), h("code", keyText(key)), share, " on ", nodeLink(key), ".");
 }
 
-function unwritable(name, { unwritable: runs, unwritable_count: count }) {
+function unwritable(name, { unwritable, unwritable_count: count }) {
+  const runs = unwritable.slice(0, LISTED_OUTAGES);
   const item = (run) => {
     const where = run.regions === 1
       ? [regionLink(run.region_id), " on ", nodeLink({}, run.node_id)]
