@@ -8,8 +8,8 @@ mod summary;
 use std::time::Duration;
 
 use metasrv_base::format::format_count;
-use metasrv_client::MetaClient;
-use metasrv_proto::admin::{FencingRequest, SplitRequest};
+use metasrv_client::{ClientError, MetaClient};
+use metasrv_proto::admin::{FencingRequest, SplitRequest, SplitResponse};
 use metasrv_proto::key_text::format_bound;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{sleep, timeout};
@@ -37,7 +37,10 @@ const ETCD_OUTAGE: Duration = Duration::from_secs(8);
 /// regions take longer.
 const FILL_TIME: Duration = Duration::from_secs(20);
 
-/// Interval at which the state of fencing mode is polled.
+/// Maximum number of attempts to split a region. Together they outlast a migration many times over.
+const MAX_SPLIT_ATTEMPTS: u32 = 50;
+
+/// Interval at which the state of fencing mode is polled, and a refused split is retried.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The steps of the tour, in order.
@@ -267,18 +270,18 @@ impl Tour {
     }
 
     async fn split_region(&mut self) -> Result<(), String> {
-        let keyspaces = self.client.keyspaces();
-        let shown = keyspaces.show(KEYSPACE).await.map_err(|error| error.to_string())?;
-        // A region cannot be split while it migrates. The route of such a region lists the target.
-        let mut resting = shown.routes.iter().filter(|route| route.followers.is_empty());
-        let at = resting.find_map(|route| route.range.as_ref()?.middle_of_hashes());
-        let at = at.ok_or_else(|| format!("keyspace {KEYSPACE} has no region that can be split"))?;
-        let request =
-            SplitRequest { keyspace: KEYSPACE.to_owned(), at, region_id: 0, reason: "tour".to_owned() };
-        let split = keyspaces.split(request).await.map_err(|error| error.to_string())?;
+        let mut attempts = 1;
+        let split = loop {
+            match split_any_region(&self.client).await {
+                // Balancing may have started to move the region. A refused split changes nothing.
+                Err(ClientError::Refused(_)) if attempts < MAX_SPLIT_ATTEMPTS => attempts += 1,
+                split => break split.map_err(|error| error.to_string())?,
+            }
+            sleep(POLL_INTERVAL).await;
+        };
         let (left, right, at) = (split.left_region_id, split.right_region_id, format_bound(&split.at, true));
-        self.send(TourMessage::Event(format!("region {left} was split at {at}; the new region is {right}")))
-            .await;
+        let text = format!("region {left} was split at {at}; the new region is {right}");
+        self.send(TourMessage::Event(text)).await;
         Ok(())
     }
 
@@ -339,6 +342,18 @@ impl Tour {
         // The receiver is gone if the playground is shutting down.
         let _ = self.messages.send(message).await;
     }
+}
+
+/// Splits the first region that is not migrating, in the middle of its hashes.
+async fn split_any_region(client: &MetaClient) -> Result<SplitResponse, ClientError> {
+    let shown = client.keyspaces().show(KEYSPACE).await?;
+    // The route of a migrating region lists the target as a follower.
+    let route = shown.routes.iter().min_by_key(|route| route.followers.len());
+    let at = route.and_then(|route| route.range.as_ref()?.middle_of_hashes());
+    let at =
+        at.ok_or_else(|| ClientError::NotFound(format!("keyspace {KEYSPACE} has no region to split")))?;
+    let request = SplitRequest { keyspace: KEYSPACE.to_owned(), at, region_id: 0, reason: "tour".to_owned() };
+    client.keyspaces().split(request).await
 }
 
 fn nodes(seen: &Observation) -> &[ObservedDatanode] {

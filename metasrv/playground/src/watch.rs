@@ -201,7 +201,7 @@ fn new_ticker(interval: Duration) -> Interval {
 /// # Errors
 /// Returns the client's error message. The keyspace may have been created despite the error.
 pub async fn create_regions(client: MetaClient, regions: u32) -> Result<(), String> {
-    let reason = "playground".to_owned();
+    let reason = "created at startup".to_owned();
     let request = CreateKeyspaceRequest {
         name: KEYSPACE.to_owned(),
         hashed: true,
