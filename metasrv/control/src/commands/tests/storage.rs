@@ -152,7 +152,7 @@ async fn migrations_and_drains_do_not_leave_the_storage() {
     assert_eq!(world.migrate(1, None).await, Ok(3));
     let request = DrainNodeRequest { node_id: 2, reason: "x".to_owned(), ..Default::default() };
     let drained = world.leader.control().send(request).await;
-    assert_refused(drained.map(drop), "does not have the region's data");
+    assert_refused(drained.map(drop), "datanodes 1 and 3 do not have the region's data");
 }
 
 /// Checks that an operator can migrate a region to an older datanode that reports no storage, so that an

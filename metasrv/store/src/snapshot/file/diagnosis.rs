@@ -82,14 +82,18 @@ fn diagnose_text(bytes: &[u8]) -> Option<Diagnosis> {
         filters.push(format!("tail -c +{}", start.saturating_add(1)));
     }
     let mut repaired = rest.to_vec();
-    match rest.get(FORMAT.len()..) {
-        Some([b'\r', b'\n', ..]) => {
+    let mut header = rest.split(|byte| *byte == b'\n').take_while(|line| !line.is_empty());
+    match rest.get(FORMAT.len()..).unwrap_or_default() {
+        [b'\r', next, ..] if *next != b'\n' && *next != b'\r' => {
+            causes.push("has CR line endings, as after a transfer as text");
+        }
+        [b' ' | b'\t', ..] => causes.push("has spaces at the end of its lines, as after editing it as text"),
+        _ if header.any(|line| line.ends_with(b"\r")) => {
             causes.push("has CRLF line endings, as after a transfer as text or through a terminal");
             filters.push(r"perl -pe 's/\r\n/\n/'".to_owned());
             let mut next = rest.iter().skip(1);
             repaired.retain(|byte| (next.next(), *byte) != (Some(&b'\n'), b'\r'));
         }
-        Some([b'\r', ..]) => causes.push("has CR line endings, as after a transfer as text"),
         _ => {}
     }
     if let Some(length) = stated_length(&repaired).filter(|length| *length < repaired.len()) {

@@ -116,6 +116,10 @@ fn no_repair_is_offered_if_a_conversion_destroyed_records() {
     let (why, filter) = diagnose(String::from_utf8_lossy(&bytes).replace('\n', "\r\n").as_bytes());
     assert!(why.contains("CRLF") && why.contains("damaged"), "{why}");
     assert_eq!(filter, None);
+    let text = String::from_utf8_lossy(&bytes);
+    assert!(diagnose(text.replace('\n', " \n").as_bytes()).0.contains("spaces at the end of its lines"));
+    assert!(diagnose(text.replace('\n', "\r").as_bytes()).0.contains("has CR line endings"));
+    assert!(diagnose(text.replace("/metasrv\n", "/metasrv\r\n").as_bytes()).0.contains("CRLF"));
     assert_eq!(diagnose(b"PK\x03\x04").0, "the file is a zip archive");
     assert!(diagnose(&bytes[..bytes.len() - 1]).0.contains("truncated"));
 }
