@@ -188,7 +188,8 @@ impl Column {
 fn split_words(text: &str, width: usize) -> Vec<&str> {
     let (mut words, mut rest) = (Vec::new(), text);
     while !rest.is_empty() {
-        let first_space = rest.find(' ').unwrap_or(rest.len());
+        let breaks = |(at, _): &(usize, &str)| !is_inside_duration(rest, *at);
+        let first_space = rest.match_indices(' ').find(breaks).map_or(rest.len(), |(at, _)| at);
         let span_end = rest.find('`').filter(|open| *open < first_space).and_then(|open| {
             let length = rest.get(open + 1..)?.find('`').filter(|length| *length <= MAX_SPAN_BYTES)?;
             let close = open + 1 + length;
@@ -200,6 +201,13 @@ fn split_words(text: &str, width: usize) -> Vec<&str> {
         rest = after.strip_prefix(' ').unwrap_or(after);
     }
     words
+}
+
+/// Returns whether the space at the byte offset `space` is inside a duration such as `0.5 s`.
+fn is_inside_duration(text: &str, space: usize) -> bool {
+    let (before, after) = text.split_at(space);
+    before.ends_with(|last: char| last.is_ascii_digit())
+        && after.strip_prefix(" s").is_some_and(|rest| !rest.starts_with(char::is_alphanumeric))
 }
 
 /// Returns the length in bytes of the longest prefix that fits `width` columns, but at least of one character.
@@ -263,6 +271,11 @@ mod tests {
             assert!(lines.iter().any(|line| line.contains("`metactl fencing on --reason x`.")), "{lines:?}");
             assert!(lines.iter().all(|line| line.len() <= width || line.contains("metactl")), "{lines:?}");
         }
+    }
+
+    #[test]
+    fn a_duration_stays_on_one_line() {
+        assert_eq!(wrap("after 0.5 s, 2 stay", 9), ["after", "0.5 s, 2", "stay"]);
     }
 
     #[test]

@@ -79,12 +79,14 @@ pub fn choose(causes: &[CauseRow]) -> Option<Cure> {
     })
 }
 
-/// Joins cures into one that has every condition, and every command once.
+/// Joins cures into one that has every sentence and every command once.
 fn chain(cures: impl Iterator<Item = Cure>) -> Option<Cure> {
     let (mut advice, mut commands) = (Vec::new(), Vec::new());
     for cure in cures {
-        if !advice.contains(&cure.advice) {
-            advice.push(cure.advice);
+        for sentence in cure.advice.split_inclusive(". ").map(|it| it.trim_end().to_owned()) {
+            if !advice.contains(&sentence) {
+                advice.push(sentence);
+            }
         }
         if let Some(command) = cure.command.filter(|command| !commands.contains(command)) {
             commands.push(command);

@@ -49,7 +49,7 @@ pub async fn the_zones_of_keyspaces_are_lifted(code: CauseCode) {
         shell(&cluster, &format!("metactl keyspace create {name} --hash --zones eu-2 --yes --wait")).await;
     }
     kill(&mut cluster, 2);
-    let phrases = ["keyspace odd is limited to zone eu-2", "if keyspace odd may run in any zone"];
+    let phrases = ["keyspace odd is limited to zone eu-2", "If keyspace odd may run in any zone"];
     let cure = format!("metactl keyspace set odd --zones any && metactl keyspace set {long} --zones any");
     diagnose(&cluster, code, &phrases).await.cures_with(&cluster, &cure).await;
 }

@@ -54,14 +54,24 @@ pub async fn regions_leave_an_impaired_datanode(code: CauseCode) {
     recovers(&cluster).await;
 }
 
-/// The override is offered only once a datanode passes its checks, and could take the regions.
 pub async fn regions_move_to_the_datanode_that_reaches_the_storage(code: CauseCode) {
     let cluster = start(quick(), 2).await;
     break_checks(&cluster, 1).await;
-    let second = break_checks(&cluster, 2).await;
-    let phrases = ["fails on 2 of 2 datanodes", "DO Repair the storage, or the network to it"];
-    diagnose(&cluster, code, &phrases).await.offers_no_command();
-    std::fs::remove_dir(second).unwrap();
     let phrases = ["fails on 1 of 2 datanodes", "can carry the load"];
     diagnose(&cluster, code, &phrases).await.cures_with(&cluster, "metactl failover resume --for 10m").await;
+}
+
+/// Goal: the override is not offered while it would move nothing. Method: both datanodes fail their checks. The
+/// first to recover is on probation, and receives no regions.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_storage_that_is_down_for_all_is_repaired() {
+    let cluster = start(quick(), 2).await;
+    let broken = [break_checks(&cluster, 1).await, break_checks(&cluster, 2).await];
+    for (path, failing) in broken.into_iter().zip(["fails on 2 of 2 datanodes", "fails on 1 of 2 datanodes"])
+    {
+        let phrases = [failing, "DO Repair the storage, or the network to it"];
+        diagnose(&cluster, CauseCode::StorageDown, &phrases).await.offers_no_command();
+        std::fs::remove_dir(path).unwrap();
+    }
+    recovers(&cluster).await;
 }

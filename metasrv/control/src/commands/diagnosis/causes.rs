@@ -82,7 +82,9 @@ impl Diagnosis<'_> {
             self.restart(key, node, region).unwrap_or_else(|| self.absence(key, node, region))
         } else if node.regions.get(&region).is_some_and(|route| route.awaits_recovery()) {
             restore_fault(cx, key, region)
-        } else if let Some(fault) = impairment::fault(cx, (key, node), region, self.holds_exited, now) {
+        } else if let Some(fault) =
+            impairment::fault(cx, (key, node), region, self.holds_exited, &self.targets, now)
+        {
             self.examine_evacuation(key, node, region, &fault.kind);
             fault
         } else {
@@ -151,8 +153,9 @@ impl Diagnosis<'_> {
         } else {
             let is_held = self.holds_apply(node.is_dead());
             self.is_held |= is_held;
+            let can_store = leader.metrics().store_out_of_space.get() == 0;
             let regions = self.in_scope(region, node.regions.keys().copied());
-            let moves = self.targets.check(cx, (key, node), regions, Source::Absent) && !is_held;
+            let moves = self.targets.check(cx, (key, node), regions, Source::Absent) && !is_held && can_store;
             let waited_for = if is_lost || node.is_dead() { silence } else { leader.timing().region_lease };
             let left = waited_for.saturating_sub(silence).max(leased_for);
             (FaultKind::Absent { absence: Absence::of_node(node), moves }, moves.then_some(left))
@@ -167,7 +170,7 @@ impl Diagnosis<'_> {
         if let FaultKind::StorageDown { can_override, .. } = kind {
             // The override also ends a pause, but not maintenance mode.
             self.is_held |= *can_override && is_in_maintenance;
-        } else if let Some(guard) = impairment::guard(self.cx, key, self.now) {
+        } else if let Some(guard) = impairment::guard(self.cx, key, &self.targets, self.now) {
             self.is_held |= is_in_maintenance
                 && matches!(guard.kind, FaultKind::EvacuationHeld { can_override: true, .. });
             self.add(guard);

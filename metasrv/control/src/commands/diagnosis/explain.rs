@@ -272,7 +272,9 @@ fn placement_opinions(
             (Outcome::Chosen { score }, Some(Outcome::Behind { score: next, by })) => {
                 ("best", compare(candidates, by, score, &next))
             }
-            (Outcome::Chosen { .. }, _) => ("best", "no other datanode can take the region".to_owned()),
+            (Outcome::Chosen { .. }, _) => {
+                ("best", "it is the only datanode that can take the region".to_owned())
+            }
             (Outcome::Behind { score, by }, _) => {
                 ("beaten", compare(candidates, *by, score, best.as_ref().unwrap_or(score)))
             }

@@ -273,12 +273,8 @@ impl Fault {
             (FaultKind::ChecksFail { .. } | FaultKind::EvacuationHeld { can_override: false, .. }, _) => {
                 manual(format!("Restore the access of {names} to the storage. If that is not possible, {stop}."))
             }
-            (FaultKind::EvacuationHeld { .. } | FaultKind::StorageDown { can_override: true, .. }, _) => (
-                "Repair the storage. Or, if the datanodes that still pass their checks can carry the load, move the \
-                 regions to them."
-                    .to_owned(),
-                OVERRIDE_COMMAND.to_owned(),
-            ),
+            (FaultKind::EvacuationHeld { .. }, _) => repair_or_override(names),
+            (FaultKind::StorageDown { can_override: true, .. }, _) => repair_or_override("the storage"),
             (FaultKind::StorageDown { .. }, _) => {
                 manual("Repair the storage, or the network to it. Writes then resume automatically.".to_owned())
             }
@@ -295,4 +291,12 @@ impl Fault {
             ),
         }
     }
+}
+
+/// Returns the advice and the command for regions that only the majority guard holds.
+fn repair_or_override(faulty: &str) -> (String, String) {
+    let advice = format!(
+        "Repair {faulty} if you can. If the working datanodes can carry the load, move the regions to them."
+    );
+    (advice, OVERRIDE_COMMAND.to_owned())
 }

@@ -7,6 +7,7 @@ use metasrv_core::time::BootTime;
 use metasrv_leader::Node;
 
 use super::faults::{Fault, FaultKind};
+use super::targets::TargetSearch;
 use super::wording::describe_node;
 use crate::context::Context;
 
@@ -17,11 +18,12 @@ pub fn fault(
     (key, node): (&NodeKey, &Node),
     region: RegionId,
     is_held: bool,
+    targets: &TargetSearch,
     now: BootTime,
 ) -> Option<Fault> {
     let vitals = node.write_health.vitals;
     if vitals.has_failed_check()
-        && let Some(outage) = outage(cx, key, node, now)
+        && let Some(outage) = outage(cx, key, node, targets, now)
     {
         return Some(outage);
     }
@@ -57,7 +59,7 @@ pub fn may_leave(cx: &Context, key: &NodeKey) -> bool {
 }
 
 /// Returns the guard that holds the regions of an impaired datanode, if there is one.
-pub fn guard(cx: &Context, key: &NodeKey, now: BootTime) -> Option<Fault> {
+pub fn guard(cx: &Context, key: &NodeKey, targets: &TargetSearch, now: BootTime) -> Option<Fault> {
     let decision = cx.impairment.decisions.get(key)?;
     let hold = decision.hold?;
     let (guard, left) = match hold {
@@ -66,20 +68,21 @@ pub fn guard(cx: &Context, key: &NodeKey, now: BootTime) -> Option<Fault> {
         Hold::NotFenced => ("not_fenced", None),
         _ => ("majority", None),
     };
-    let kind = FaultKind::EvacuationHeld { guard, can_override: can_override(decision) };
+    let kind = FaultKind::EvacuationHeld { guard, can_override: can_override(decision, key, targets) };
     Some(Fault { left, ..Fault::new(kind, key, hold.describe(now)) })
 }
 
-/// Returns whether only the majority guard holds the regions, and some datanode could take them.
-fn can_override(decision: &Decision) -> bool {
-    matches!(decision.hold, Some(Hold::StorageDown | Hold::Unconfirmed)) && !decision.targets.is_empty()
+/// Returns whether only the majority guard holds the regions, and a datanode that passes its checks could take them.
+fn can_override(decision: &Decision, key: &NodeKey, targets: &TargetSearch) -> bool {
+    matches!(decision.hold, Some(Hold::StorageDown | Hold::Unconfirmed))
+        && targets.has_eligible(key.cluster, &decision.targets)
 }
 
-fn outage(cx: &Context, key: &NodeKey, node: &Node, now: BootTime) -> Option<Fault> {
+fn outage(cx: &Context, key: &NodeKey, node: &Node, targets: &TargetSearch, now: BootTime) -> Option<Fault> {
     let storage = node.storage.to_string();
     let text = cx.impairment.outages.get(&(key.cluster, storage.clone()))?;
     let outage = cx.impairment.guards.get(&key.cluster)?.outage(&storage)?;
-    let can_override = cx.impairment.decisions.get(key).is_some_and(can_override);
+    let can_override = cx.impairment.decisions.get(key).is_some_and(|it| can_override(it, key, targets));
     let fault = Fault::new(FaultKind::StorageDown { storage, can_override }, key, text.clone());
     Some(Fault { lasted: Some(now.since(outage.since)), ..fault })
 }

@@ -48,6 +48,8 @@ type Class = (ClusterId, String, String, bool, Option<NodeId>);
 #[derive(Default)]
 pub struct TargetSearch {
     candidates: BTreeMap<ClusterId, Vec<Candidate>>,
+    /// The datanodes that can take regions without being a last resort. Only they receive evacuated regions.
+    eligible: BTreeSet<NodeKey>,
     results: BTreeMap<Class, Result<NodeId, Obstacle>>,
     scanned: usize,
     dead_ends: Vec<DeadEnd>,
@@ -80,9 +82,16 @@ impl TargetSearch {
     pub fn load(&mut self, cx: &Context, cluster: ClusterId, now: BootTime) {
         self.candidates.entry(cluster).or_insert_with(|| {
             let mut candidates = view::candidates(cx, cluster, now);
+            let eligible = candidates.iter().filter(|it| it.exclusion(None).is_none());
+            self.eligible.extend(eligible.map(|it| NodeKey::datanode(cluster, it.node)));
             admit_last_resorts(&mut candidates);
             candidates
         });
+    }
+
+    /// Returns whether one of `nodes` could receive evacuated regions.
+    pub fn has_eligible(&self, cluster: ClusterId, nodes: &BTreeSet<NodeId>) -> bool {
+        nodes.iter().any(|id| self.eligible.contains(&NodeKey::datanode(cluster, *id)))
     }
 
     /// Returns the datanode that could take the region. Reports nothing if there is none.
@@ -184,7 +193,10 @@ impl DeadEnd {
         if !fixes.is_empty() {
             let (conditions, commands): (Vec<&str>, Vec<&str>) =
                 fixes.iter().map(|(condition, command)| (condition.as_str(), command.as_str())).unzip();
-            return no_target(format!("{repair}. Or, {}.", conditions.join(", and ")), commands.join(" && "));
+            return no_target(
+                format!("{repair} if you can. {}", conditions.join(" ")),
+                commands.join(" && "),
+            );
         }
         let advice = format!("{repair}, or start another datanode{wanted}.");
         let ids: Vec<String> = self.regions.iter().take(MAX_LOSS_REGIONS).map(RegionId::to_string).collect();
@@ -252,11 +264,11 @@ fn find_fixes(candidate: &Candidate, from: &NodeKey, needs: Needs<'_>) -> Option
     let scheduling = if is_cordoned { SchedulingState::Schedulable } else { candidate.scheduling };
     place(&[Candidate { scheduling, ..candidate.clone() }], from, Needs { zones: &[], ..needs })?;
     let uncordon = is_cordoned.then(|| {
-        let condition = format!("if {} is fit for service, uncordon it", name_nodes(key.cluster, &[key.id]));
+        let condition = format!("If {} is fit for service, uncordon it.", name_nodes(key.cluster, &[key.id]));
         (condition, format!("metactl node uncordon {}", node_arguments(&key)))
     });
     let allow_zones = is_outside_zones.then(|| {
-        let condition = format!("if keyspace {} may run in any zone, lift its limit", needs.group);
+        let condition = format!("If keyspace {} may run in any zone, lift its limit.", needs.group);
         (condition, format!("metactl keyspace set {} --zones any", quote(needs.group)))
     });
     Some(uncordon.into_iter().chain(allow_zones).collect())
