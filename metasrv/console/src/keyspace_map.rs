@@ -35,7 +35,8 @@ const MAX_CACHED_MAPS: usize = 16;
 /// Minimum time for which a map is reused.
 const MIN_CACHE_TIME: Duration = Duration::from_secs(1);
 
-/// A map is reused for this multiple of the time that reading its regions took, which limits the leader's work.
+/// While the verdict is unchanged, a map is reused for this multiple of the time that reading its regions took.
+/// This limits the leader's work.
 const CACHE_TIME_FACTOR: u32 = 10;
 
 /// Time limit for reading the state of all regions. Leaves time for the routes within a request's 8 s.
@@ -52,8 +53,24 @@ struct MapRequest {
     cells: usize,
 }
 
-/// A map and the time at which it expires. The lock is held while the map is built.
-type Slot = Arc<tokio::sync::Mutex<Option<(Value, Instant)>>>;
+struct CachedMap {
+    map: Value,
+    built_at: Instant,
+    /// Time that the leader took to report the regions of a large keyspace.
+    cost: Duration,
+    /// The summary of the cluster's verdict when the map was built.
+    summary: String,
+}
+
+impl CachedMap {
+    fn is_fresh(&self, view: &View) -> bool {
+        let factor = if self.summary == view.status.summary { CACHE_TIME_FACTOR } else { 1 };
+        self.built_at.elapsed() < MIN_CACHE_TIME.max(self.cost * factor)
+    }
+}
+
+/// The lock is held while the map is built, so that concurrent requests wait for that map.
+type Slot = Arc<tokio::sync::Mutex<Option<CachedMap>>>;
 
 /// The recently built maps.
 #[derive(Default)]
@@ -75,11 +92,12 @@ impl MapCache {
         }
         let slot = self.slot(&request);
         let mut slot = slot.lock().await;
-        if let Some((map, _)) = slot.as_ref().filter(|(_, expiry)| Instant::now() < *expiry) {
-            return Ok(map.clone());
+        if let Some(cached) = slot.as_ref().filter(|cached| cached.is_fresh(view)) {
+            return Ok(cached.map.clone());
         }
         let (map, cost) = build(view, &request).await?;
-        *slot = Some((map.clone(), Instant::now() + MIN_CACHE_TIME.max(cost * CACHE_TIME_FACTOR)));
+        let summary = view.status.summary.clone();
+        *slot = Some(CachedMap { map: map.clone(), built_at: Instant::now(), cost, summary });
         Ok(map)
     }
 
