@@ -218,26 +218,28 @@ async fn without_a_leader_status_shows_what_followers_know() {
 
     cluster.etcd.as_ref().unwrap().pause_member(0);
     cluster.replicas[first.replica].process().signal(Signal::STOP);
-    let status = eventually(LONG, "all leases are over", async || {
-        let status = on(&cluster, "status -o json").await;
-        if status.code == 10 { Ok(status) } else { Err(status.data) }
-    })
-    .await;
+    let status =
+        eventually(LONG, "all leases have expired, and the last known leader is stale", async || {
+            let status = on(&cluster, "status -o json").await;
+            if status.code == 10 && status.document()["leader"].is_null() {
+                Ok(status)
+            } else {
+                Err(status.data)
+            }
+        })
+        .await;
     assert!(status.said.contains("unhealthy") && status.said.contains(&name), "{status:?}");
     let document = status.document();
     assert_eq!(document["healthy"], false);
-    assert_eq!(
-        (&document["leader"]["name"], &document["leader"]["confirmed"]),
-        (&name.into(), &false.into())
-    );
     assert_eq!((&document["nodes"], &document["regions"]), (&2.into(), &4.into()), "{document}");
     assert!(document["regions_writable"].is_null(), "only a leader knows: {document}");
     assert!(document["revision"].as_u64() > Some(0) && document["as_of_ms_ago"].is_u64(), "{document}");
     let leader = on(&cluster, "leader show").await;
-    assert_eq!(leader.code, 10, "{leader:?}");
-    assert_eq!(leader.data.lines().count(), 2, "whom the others name is shown: {leader:?}");
+    leader.fails(10, &[&format!("{name} led term")]);
+    let last_known = on(&cluster, "leader show -o json").await.document();
+    assert_eq!((&last_known["name"], &last_known["confirmed"]), (&name.into(), &false.into()));
     let nodes = on(&cluster, "node list --timeout 4s -o json").await;
-    assert!(nodes.said.contains("no leader answers") && nodes.said.contains("ago at revision"), "{nodes:?}");
+    assert!(nodes.said.contains("no leader responds") && nodes.said.contains("ago (revision"), "{nodes:?}");
     let regions = on(&cluster, "region list --node 2 --timeout 4s -o json").await.rows();
     let nodes = nodes.rows();
     assert_eq!((nodes.len(), regions.len()), (2, 2), "{nodes:?} {regions:?}");

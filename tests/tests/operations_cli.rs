@@ -213,6 +213,6 @@ async fn wait_ends_when_all_is_well_or_at_the_deadline() {
     let late = on(&cluster, "wait --for healthy --timeout 1s").await;
     late.fails(
         6,
-        &["waiting: 2 of 2 regions are being opened or moved", "not healthy within 1s", "metactl status"],
+        &["waiting: 2 of 2 regions are being opened or moved", "not healthy after 1s", "metactl status"],
     );
 }
