@@ -55,7 +55,7 @@ enum Command {
     /// The tour kills the leader, a datanode and etcd, adds a datanode, and splits a region. It takes about a
     /// minute, and exits with code 1 if an acknowledged write is lost.
     #[command(after_help = "Example:\n  metasrv playground tour --fencing off")]
-    #[command(mut_arg("limit", |limit| limit.hide(true)))]
+    #[command(mut_arg("limit", |limit| limit.help("Not accepted by the tour, which exits after its last step")))]
     Tour(RunArguments),
     /// Run a program as a child process that dies with the playground
     #[command(hide = true, name = child::TETHER_SUBCOMMAND)]
