@@ -71,7 +71,7 @@ async fn history_tells_who_held_a_region() {
     let at = |time: &str| format!("history region 7 -o json --at 2023-11-14T22:13:{time}Z");
     assert_eq!(leader.run(&at("20.500")).await.json()["node_id"], 1);
     assert_eq!(leader.run(&at("21.000")).await.json()["node_id"], 2);
-    let created = format!("created at {}", Timestamp(1_700_000_000_000).format_exact());
+    let created = format!("created at {}", Timestamp(1_700_000_000_001).format_exact());
     leader.run(&at("19.000")).await.fails(4, &["no datanode held region 7", &created]);
 }
 

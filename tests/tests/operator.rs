@@ -132,7 +132,8 @@ async fn a_dead_datanode_is_named_until_its_regions_are_written_to_elsewhere() {
     has(&doctor, &["2 faults", "Because of this: 6 of 12"]);
     assert!(doctor.ends_with(" metactl failover resume\n"), "{doctor}");
     let resumed = done(&cluster, "failover resume").await.data;
-    assert!(resumed.contains("6 regions will move") && !resumed.contains("paused"), "{resumed}");
+    has(&resumed, &["6 regions will move"]);
+    assert!(!resumed.contains("paused"), "{resumed}");
     healthy(&cluster).await;
 }
 
@@ -319,12 +320,12 @@ async fn a_terminal_gets_colours_tables_that_fit_and_ids() {
     has(&typed("metactl status").await, &["\u{1b}[32mHEALTHY"]);
     let fitted = typed("NO_COLOR=1 metactl node list -o wide").await;
     assert!(
-        fitted.contains("Left out")
+        fitted.contains("Columns that do not fit")
             && fitted.lines().all(|line| line.len() <= 60 && !line.contains('\u{1b}')),
         "{fitted}"
     );
     let piped = typed("metactl node list -o wide | cat").await;
-    assert!(!piped.contains("Left out") && !piped.contains('\u{1b}'), "{piped}");
+    assert!(!piped.contains("Columns that do not fit") && !piped.contains('\u{1b}'), "{piped}");
     let tab = "eval \"$(metactl completions bash)\"; COMP_WORDS=(metactl node drain ''); COMP_CWORD=3; _metactl metactl '' drain";
     assert_eq!(typed(&format!("{tab}; echo ${{COMPREPLY[*]}}")).await.trim(), "1 2 3");
 }

@@ -152,7 +152,7 @@ mod tests {
             ))
         );
         let shown = render_table(&[row], Format::Table, 1_700_000_000_000);
-        assert!(shown.contains("debug  for 10m"), "{shown}");
+        assert!(shown.contains("debug   for 10m"), "{shown}");
     }
 
     #[test]

@@ -157,7 +157,7 @@ pub async fn run(session: &Session) -> Result<(), Failure> {
     let text = match session.format {
         Format::Table => screen::render(&outcomes, screen_width()),
         Format::Wide => {
-            render_list(&outcomes, Format::Wide)? + &screen::render_cure(&outcomes, screen_width())
+            render_list(&outcomes, Format::Wide)? + &screen::render_cure(&outcomes, false, screen_width())
         }
         format => return print(&render_list(&outcomes, format)?).and(fail_on_faults(&outcomes)),
     };

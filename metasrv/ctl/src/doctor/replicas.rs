@@ -65,7 +65,8 @@ fn check_reachability(evidence: &Evidence, now_ms: u64) -> CheckOutcome {
         Some(format!("{name} does not respond at {error}"))
     });
     let mut found: Vec<String> = silent.collect();
-    let is_fault = !found.is_empty() || missing.iter().any(|gone| age(gone.since_ms) < MISSING_FAULT_MS);
+    let is_any_silent = !found.is_empty();
+    let is_fault = is_any_silent || missing.iter().any(|gone| age(gone.since_ms) < MISSING_FAULT_MS);
     let unqueried = missing
         .iter()
         .filter(|gone| survey.replicas.iter().all(|it| it.addr != gone.addr || it.status.is_ok()));
@@ -83,7 +84,7 @@ fn check_reachability(evidence: &Evidence, now_ms: u64) -> CheckOutcome {
             format!("{} responding", format_count(survey.replicas.len(), "replica")),
         );
     }
-    let remedy = match missing.is_empty() {
+    let remedy = match is_any_silent {
         true => {
             "Start the replica again. If `metasrv health` succeeds on its machine, correct its address or repair the network to it."
         }

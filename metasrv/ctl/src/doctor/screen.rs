@@ -85,16 +85,20 @@ pub fn render(outcomes: &[CheckOutcome], width: usize) -> String {
         counts += &format!(" ({})", cell(&format_list(warnings.iter().map(|it| it.first.name()))));
     }
     let summary = advice::wrap(&format!("{counts}. `metactl doctor -o wide` lists every check."), width);
-    advice::render_paragraphs(&paragraphs, width) + &summary.join("\n") + "\n" + &render_cure(outcomes, width)
+    advice::render_paragraphs(&paragraphs, width)
+        + &summary.join("\n")
+        + "\n"
+        + &render_cure(outcomes, faults.len() == 1, width)
 }
 
-/// Renders the block with the root cause and its cure. Returns an empty string if there is no fault.
-pub fn render_cure(outcomes: &[CheckOutcome], width: usize) -> String {
+/// Renders the block with the root cause and its cure. Returns an empty string if there is no fault. `is_named`
+/// means that the root cause stands alone above the block, and need not be repeated.
+pub fn render_cure(outcomes: &[CheckOutcome], is_named: bool, width: usize) -> String {
     let faults = findings(outcomes, CheckSeverity::Bad);
     let Some(root) = faults.first() else { return String::new() };
     let mut block = Block::default();
     if root.first.causes.is_empty() {
-        block.causes = vec![root.describe()];
+        block.causes.extend((!is_named).then(|| root.describe()));
         block.cure.clone_from(&root.first.cure);
     } else {
         // The causes of the health verdict share one cure, the same that `metactl status` offers.
