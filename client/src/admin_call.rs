@@ -22,7 +22,7 @@ use tonic::transport::Channel;
 use tonic::{Code, Status};
 
 use crate::client::{Leader, MetaClient};
-use crate::error::{ClientError, describe, group_by_reason, never_sent, sent_by_peer};
+use crate::error::{ClientError, describe, group_by_reason, never_sent, rounded, sent_by_peer};
 
 /// Metadata key in which a standby returns the leader's address.
 const LEADER_KEY: &str = "metasrv-leader";
@@ -130,7 +130,9 @@ impl AdminCaller {
                 Ok(Some((addr, Err(ReplicaCallError::NoResponse(error))))) => {
                     let why = match error {
                         ClientError::Transport { why, .. } => why,
-                        ClientError::TimedOut { .. } => format!("no response within {:.1?}", self.limit),
+                        ClientError::TimedOut { .. } => {
+                            format!("no response within {:?}", rounded(self.limit))
+                        }
                         other => other.to_string(),
                     };
                     lost.push((addr.to_owned(), why));

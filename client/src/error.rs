@@ -141,7 +141,7 @@ pub enum ClientError {
     },
 
     /// The deadline passed. The request was not executed, or is safe to repeat.
-    #[error("could not {what} within {after:?}: {why}")]
+    #[error("could not {what} within {:?}: {why}", rounded(*after))]
     TimedOut {
         /// Name of the operation that timed out.
         what: &'static str,
@@ -254,6 +254,13 @@ pub(crate) fn describe(status: &Status) -> String {
     }
 }
 
+/// Rounds a duration for a message: to a tenth of a second, or to a millisecond if it is under a second.
+pub(crate) fn rounded(duration: Duration) -> Duration {
+    let step_ms: u64 = if duration < Duration::from_secs(1) { 1 } else { 100 };
+    let micros = u64::try_from(duration.as_micros()).unwrap_or(u64::MAX);
+    Duration::from_millis(micros.saturating_add(step_ms * 500) / (step_ms * 1_000) * step_ms)
+}
+
 /// Formats pairs of address and reason as `a, b: reason; c: reason`. The text does not depend on their order.
 pub(crate) fn group_by_reason(mut failures: Vec<(String, String)>) -> String {
     failures.sort_unstable();
@@ -306,6 +313,15 @@ impl TransportFailure {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_timeout_is_printed_rounded() {
+        for (nanos, printed) in [(1_999_552_673, "2s"), (1_540_000_000, "1.5s"), (199_700_000, "200ms")] {
+            let after = Duration::from_nanos(nanos);
+            let error = ClientError::TimedOut { what: "list regions", after, why: "busy".to_owned() };
+            assert_eq!(error.to_string(), format!("could not list regions within {printed}: busy"));
+        }
+    }
 
     #[test]
     fn replicas_with_the_same_failure_are_listed_together() {

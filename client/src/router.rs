@@ -78,7 +78,7 @@ pub enum CallError {
     Failed(Status),
     /// No datanode accepted the request before the deadline, or the keyspace does not exist. The request was
     /// not executed.
-    #[error("no datanode accepted the request within {limit:?}: {why}")]
+    #[error("no datanode accepted the request within {:?}: {why}", crate::error::rounded(*limit))]
     TimedOut {
         /// Time for which the request was retried.
         limit: Duration,
