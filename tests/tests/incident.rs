@@ -51,7 +51,7 @@ async fn the_doctor_finds_nothing_and_then_what_was_broken() {
     assert_eq!(missing.code, 10, "{missing:?}");
     let document = missing.document();
     assert_eq!(document[0]["check"], "replicas", "the worst comes first: {document:#}");
-    assert!(document[0]["remedy"].as_str().unwrap().contains("metasrv health"));
+    assert!(document[0]["remedy"].as_str().unwrap().contains("metasrv health"), "{document:#}");
     let table = metactl::on(&cluster, "doctor").await;
     assert!(table.data.contains("BAD") && table.data.contains("DO ") && table.said.is_empty(), "{table:?}");
 
@@ -116,7 +116,9 @@ async fn more_is_logged_for_a_while_and_goes_by_itself() {
     .await;
     let back = metactl::on(&cluster, "log-level --cancel -o json").await.rows();
     assert!(back.iter().all(|row| row["filter"] == "info" && row["until"].is_null()), "{back:?}");
-    metactl::on(&cluster, "log-level debug --member nobody").await.fails(4, &["nobody", "metactl status"]);
+    metactl::on(&cluster, "log-level debug --member nobody")
+        .await
+        .fails(4, &["nobody", "metasrv-0, metasrv-1"]);
     metactl::on(&cluster, "log-level loud").await.fails(2, &["loud"]);
     metactl::on(&cluster, "log-level debug --for 25h").await.fails(2, &["1s to 24h"]);
 }
@@ -188,5 +190,5 @@ async fn a_bundle_has_what_could_be_had_and_says_what_not() {
         assert!(read(file).contains(part), "{file} has no {part}: {}", read(file));
     }
     let again = metactl::on(&cluster, &format!("debug bundle --directory {}", bundle.display())).await;
-    again.fails(1, &["cannot be made", "--directory"]);
+    again.fails(1, &["cannot create the directory", "--directory"]);
 }

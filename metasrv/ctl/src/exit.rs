@@ -173,9 +173,6 @@ fn advice_for(error: &ClientError) -> Option<&'static str> {
         ClientError::TimedOut { .. } => {
             Some("Try again with a longer --timeout, or run `metactl status` to find the cause.")
         }
-        ClientError::Unknown { .. } => {
-            Some("Before you try again, run `metactl events` to check whether the change was made.")
-        }
         _ => None,
     }
 }
@@ -237,7 +234,7 @@ mod tests {
         let lost =
             ClientError::Unknown { what: "create regions", why: "a:1 did not answer in time".to_owned() };
         let said = Failure::from(lost).to_string();
-        for part in ["create regions", "may or may not have been done", "a:1", "metactl events"] {
+        for part in ["create regions", "may or may not have been applied", "a:1", "metactl events"] {
             assert!(said.contains(part), "{part} is missing: {said}");
         }
     }

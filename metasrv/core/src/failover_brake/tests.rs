@@ -74,7 +74,7 @@ fn it_says_why_in_a_sentence() {
     let BrakeDecision::Paused { why } = brake.verdict(0, at(4_000)) else { panic!("it holds") };
     assert_eq!(why, PauseReason::CalmingDown { health: health(0, 6), until: at(13_000) });
     let said = why.describe(at(4_000)).to_string();
-    assert!(said.contains("0 of 6 are now, and failovers go on in 9.0 s"), "{said}");
+    assert!(said.contains("0 of 6 are silent now, so the brake releases in 9.0 s"), "{said}");
 }
 
 #[test]
