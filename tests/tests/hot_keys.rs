@@ -87,6 +87,11 @@ async fn a_key_that_is_only_read_is_named_until_its_load_stops() {
         wait_for_text(&cluster, "top", &["Key 'new york' of keyspace orders", "READS/S"]).await;
         wait_for_text(&cluster, &format!("node show {}", key["node_id"]), &["Busiest regions", "new york"])
             .await;
+        wait_for_text(&cluster, "keyspace show orders", &["Key 'new york' of keyspace orders"]).await;
+        wait_for_json(&cluster, "keyspace show orders", |rows| {
+            rows.as_array().is_some_and(|rows| rows.iter().any(|row| row["hot_key"] == "new york"))
+        })
+        .await;
         wait_for_text(&cluster, "keyspace advise orders", &["The hottest key is 'new york'"]).await;
         wait_for_text(&cluster, "events -o json", &["region_hot_key", "key 'new york' has"]).await;
 
