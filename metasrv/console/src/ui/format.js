@@ -8,7 +8,8 @@ const SHORT = new Intl.NumberFormat("en", { notation: "compact" });
 
 export const number = (value) => WHOLE.format(value);
 export const counted = (count, noun) => `${number(count)} ${noun}${count === 1 ? "" : "s"}`;
-export const capital = (text) => text.startsWith("etcd") ? text : text.replace(/^[a-z]+ /, (word) => word[0].toUpperCase() + word.slice(1));
+export const capital = (text) =>
+  /^(etcd|metasrv|metactl)/.test(text) ? text : text.replace(/^[a-z]+ /, (word) => word[0].toUpperCase() + word.slice(1));
 export const spaced = (name) => name?.replaceAll("_", " ");
 export const rate = (value) => Number.isFinite(value) ? `${SHORT.format(value).replace("K", "k")}/s` : "unknown";
 

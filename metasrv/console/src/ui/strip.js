@@ -68,7 +68,7 @@ function picture(name, { cells, hot_key }, top) {
     const fault = cell.without_writer ? "down" : cell.in_doubt > 0 && "doubt";
     // The hatching covers as many quarters of the cell as are affected: at least one, and all four only if every region is.
     const quarters = Math.max(1, Math.floor(4 * (cell.without_writer + cell.in_doubt) / cell.regions));
-    const level = cell.load === null ? "unknown" : `load${Math.ceil(LEVELS * cell.load / top)}`;
+    const level = cell.load === null && !fault ? "unknown" : `load${Math.ceil(LEVELS * cell.load / top)}`;
     const select = () => {
       selected = cell.position;
       redraw();
