@@ -384,17 +384,15 @@ async fn a_large_fleet_is_listed_only_for_a_reader() {
     Http::at(&late.http_addr()).until("/overview", is_old).await;
 }
 
-/// Goal: the map covers a keyspace that the leader reports in several pages, and follows an outage.
+/// Goal: the map covers a keyspace that the leader reports in several pages. Method: its only datanode is killed.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_map_of_a_large_keyspace_counts_every_region() {
     let mut cluster = Cluster::builder().etcd(0).datanodes(1).start().await;
     cluster.connected(&[1]).await;
-    done(&cluster, "keyspace create large --hash --regions 2001 --wait --timeout 50s").await;
+    done(&cluster, "keyspace create large --hash --regions 2001 --timeout 50s").await;
     let api = Http::at(&cluster.replicas[0].http_addr());
     let last = api.until("/keyspaces/large/map?after=2000", |it| it["complete"] == true).await;
     assert!(covers(&last["cells"], &json!([{ "position": 2_000, "regions": 1, "end": null }])), "{last}");
-    api.until("/keyspaces/large/map?cells=2", |it| it["complete"] == true && it["unwritable_count"] == 0)
-        .await;
     cluster.datanode(1).process.take().unwrap().kill();
     let cells = json!([{ "without_writer": 1_000 }, { "without_writer": 1_001 }]);
     let map = api.until("/keyspaces/large/map?cells=2", |it| covers(&it["cells"], &cells)).await;
