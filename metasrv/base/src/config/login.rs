@@ -129,7 +129,7 @@ mod tests {
         assert!(problems(&[etcd, (PASSWORD_FILE_SETTING, &path)]).starts_with("etcd-user: must be set"));
         let embedded =
             [("embedded", "/data"), (USER_SETTING, "metasrv"), (PASSWORD_FILE_SETTING, path.as_str())];
-        assert!(problems(&embedded).contains("is for etcd-endpoints"));
+        assert!(problems(&embedded).contains("applies only to etcd"));
         assert!(
             problems(&[etcd, (USER_SETTING, "metasrv"), (PASSWORD_FILE_SETTING, "/nonexistent")])
                 .contains("cannot be read")

@@ -135,9 +135,11 @@ fn names_and_prefixes() {
     }
     assert_eq!(checked(&[("embedded", "/d"), ("prefix", "/a/b")]).unwrap().prefix, "/a/b");
     // Keys under these prefixes would fall inside the key range of another installation, such as /db.
-    for (wrong, other) in
-        [("/db/v1", "so that /db as"), ("/db/v10/v1/region", "so that /db/v10 as"), ("/v1", "another one as")]
-    {
+    for (wrong, other) in [
+        ("/db/v1", "the prefix /db."),
+        ("/db/v10/v1/region", "the prefix /db/v10."),
+        ("/v1", "the prefix /."),
+    ] {
         assert!(problem("prefix", wrong).contains(other), "{}", problem("prefix", wrong));
     }
     assert!(checked(&[("embedded", "/d"), ("prefix", "/db/v10")]).is_ok());
