@@ -35,7 +35,7 @@ export const writerBadge = (writer) => badge(writer, writer === "none" ? "no wri
 /** Renders a message from the server, in which backticks enclose code. Right-to-left text in it cannot reorder its neighbours. */
 export const prose = (text) =>
   text && h("bdi", { dir: "ltr" }, text.split(/`([^`]+)`/).map((part, index) => index % 2 ? h("code", part) : part));
-export const sentence = (text) => prose(capital(text).replace(/\.?$/, "."));
+export const sentence = (text) => prose(capital(text).replace(/(?<![.?])$/, "."));
 
 /** Renders the bounds of a key range. The end is exclusive. */
 export function keyRange({ start, end, hashed }) {

@@ -38,7 +38,7 @@ function writer({ acknowledged, lost, longest_gap: gap, writes, marks, second })
   const shown = marks.map((mark) => [writes.length - (second - mark.second), mark.what]).filter(([index]) => index >= 0);
   const tally = [`${number(acknowledged)} acknowledged · `, badge(lost ? "lost" : "alive", `${number(lost)} lost`)];
   return [
-    h("p", { id: "writer" }, h("strong", tally, ` · longest pause ${number(gap.ms)} ms`), where && ` (${where})`),
+    h("p", { id: "writer" }, h("strong", tally, ` · longest pause ${gap.ms} ms`), where && ` (${where})`),
     chart("writes", writes, 1000, shown),
     h("small", "Writes per second", shown.length > 0 && `. Marks: ${shown.map(([, what]) => what).join("; ")}`),
   ];
