@@ -252,7 +252,7 @@ async fn what_ends_by_itself_is_told_and_what_is_not_writable_is_no_success() {
     playground.says(&["0 of 4 regions writable"]).await;
     let (status, said) = playground.ended().await;
     assert_eq!(status.code(), Some(1), "{said}");
-    assert!(said.contains("only 0 of 4 regions were writable at the end"), "{said}");
+    assert!(said.contains("error: 0 of 4 regions were writable at the end"), "{said}");
 }
 
 /// Goal: of several playgrounds the newest is spoken to unless another one is named, and each ends by SIGTERM or Ctrl-C

@@ -464,14 +464,14 @@ impl Playground {
         if !self.chronicle.was_writable() {
             let most = self.chronicle.max_writable();
             return Err(format!(
-                "at most {most} of {wanted} regions were writable when the playground stopped while {}",
+                "the playground stopped before every region was writable ({most} of {wanted}). Its state was: {}",
                 self.step.name()
             ));
         }
         if end == PlaygroundExit::TimeLimit && !self.chronicle.is_writable() {
             return Err(match &self.observation.leader {
                 Some(it) => {
-                    format!("only {} of {} regions were writable at the end", it.writable, it.regions)
+                    format!("{} of {} regions were writable at the end", it.writable, it.regions)
                 }
                 None => "the cluster had no leader at the end".to_owned(),
             });
