@@ -128,7 +128,7 @@ async fn a_panic_in_the_targets_open_undoes_the_migration() {
     let pair = Pair::start(Opening::Panics).await;
     let run = metactl::on(&pair.cluster, "region migrate 1 --to 2 --wait --timeout 60s").await;
     assert_eq!(run.code, 1, "{run:?}");
-    for part in ["preparing; last error: datanode 2", "undone: the target failed to open the region"] {
+    for part in ["preparing; last error: datanode 2", "failed: the target failed to open the region"] {
         assert!(run.said.contains(part), "{run:?}");
     }
     pair.cluster.all_writable(1, LONG).await;
