@@ -59,6 +59,40 @@ fn covers(ours: &Value, theirs: &Value) -> bool {
     }
 }
 
+/// Checks that unknown names get a notice, that ids and times are read as by `metactl`, and that the search finds each kind.
+async fn check_filters_and_search(cluster: &Cluster, api: &Http) {
+    for (route, notice) in [
+        (
+            "/regions?group=ordres",
+            "there is no group \"ordres\". Did you mean orders? Existing groups: logs, orders",
+        ),
+        ("/nodes?zone=eu", "there is no zone \"eu\". There are no zones"),
+        ("/nodes?find=nowhere", "there is no host \"nowhere\". Existing hosts: "),
+        ("/events?kind=node_gone", "there is no event kind \"node_gone\"."),
+        ("/events?grouped=true&actor=eve", "there is no recent actor \"eve\". Existing recent actors: "),
+        ("/events?node=d9", "there is no datanode 9. Existing datanodes: 1, 2, 3"),
+    ] {
+        let answer = api.until(route, |it| it["items"] == json!([])).await;
+        assert!(answer["notice"].as_str().is_some_and(|it| it.starts_with(notice)), "{route}: {answer}");
+    }
+    assert_eq!(api.get("/regions?group=logs&writer=none").await.1["notice"], Value::Null);
+    for route in ["/regions?node=d2", "/events?kind=region-created&since=10m&region=r7"] {
+        api.until(route, |it| it["items"][0].is_object() && it["notice"].is_null()).await;
+    }
+    for (text, kind) in [
+        ("7", "region"),
+        ("d2", "datanode"),
+        ("ord", "keyspace"),
+        ("metasrv-1", "replica"),
+        ("0x00ff", "key"),
+    ] {
+        api.until(&format!("/search?q={text}"), |it| it["items"][0]["kind"] == kind).await;
+    }
+    let located = on(cluster, "keyspace locate orders user-17 -o json").await.rows();
+    let found = api.get("/search?q=user-17&keyspace=orders").await.1;
+    assert_eq!(found["items"][0]["region_id"], located[0]["region_id"], "{found}");
+}
+
 /// Method: each route of a follower beside its command, and regions and nodes beside the leader's protobuf.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_api_says_what_metactl_and_grpc_say() {
@@ -115,36 +149,7 @@ async fn the_api_says_what_metactl_and_grpc_say() {
     assert_eq!(api.get("/regions/7?ids=text").await.1["region_id"], "7");
     let is_status = |text: &Value| text.as_str().unwrap().starts_with("HEALTHY  every region has a writer.");
     api.with("accept", "text/plain").until("/overview", is_status).await;
-    for (route, notice) in [
-        (
-            "/regions?group=ordres",
-            "there is no group \"ordres\". Did you mean orders? Existing groups: logs, orders",
-        ),
-        ("/nodes?zone=eu", "there is no zone \"eu\". There are no zones"),
-        ("/nodes?find=nowhere", "there is no host \"nowhere\". Existing hosts: "),
-        ("/events?kind=node_gone", "there is no event kind \"node_gone\"."),
-        ("/events?grouped=true&actor=eve", "there is no recent actor \"eve\". Existing recent actors: "),
-        ("/events?node=d9", "there is no datanode 9. Existing datanodes: 1, 2, 3"),
-    ] {
-        let answer = api.until(route, |it| it["items"] == json!([])).await;
-        assert!(answer["notice"].as_str().is_some_and(|it| it.starts_with(notice)), "{route}: {answer}");
-    }
-    assert_eq!(api.get("/regions?group=logs&writer=none").await.1["notice"], Value::Null);
-    for route in ["/regions?node=d2", "/events?kind=region-created&since=10m&region=r7"] {
-        api.until(route, |it| it["items"][0].is_object() && it["notice"].is_null()).await;
-    }
-    for (text, kind) in [
-        ("7", "region"),
-        ("d2", "datanode"),
-        ("ord", "keyspace"),
-        ("metasrv-1", "replica"),
-        ("0x00ff", "key"),
-    ] {
-        api.until(&format!("/search?q={text}"), |it| it["items"][0]["kind"] == kind).await;
-    }
-    let located = on(&cluster, "keyspace locate orders user-17 -o json").await.rows();
-    let found = api.get("/search?q=user-17&keyspace=orders").await.1;
-    assert_eq!(found["items"][0]["region_id"], located[0]["region_id"], "{found}");
+    check_filters_and_search(&cluster, &api).await;
     for (route, status, cause) in [
         ("/keyspaces/orders/map?cells=0", 400, "cells: must be from 1 to 256"),
         ("/search?q=0xz&keyspace=orders", 400, "is not a valid key"),
