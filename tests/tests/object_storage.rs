@@ -137,7 +137,11 @@ async fn each_mistake_at_the_start_names_its_cause_and_no_secret() {
             format!("http://127.0.0.1:{}", web.replicas[0].http_port),
             "is the S3 API of the server",
         ),
-        ("DATANODE_STORAGE_ENDPOINT", garage, "does not honour conditional writes: it ignored If-None-Match"),
+        (
+            "DATANODE_STORAGE_ENDPOINT",
+            garage,
+            "does not honour conditional writes: the server ignored If-None-Match",
+        ),
     ];
     for (name, value, expected) in cases {
         let said = refusal(&with(right.clone(), name, &value), "", 1).await;
