@@ -140,7 +140,7 @@ async fn a_restore_holds_keys_whose_region_is_missing() {
     assert!(status.code == 10 && status.data.contains("metactl snapshot confirm"), "{status:?}");
     assert_eq!(get(&cluster, "ann").await.as_deref(), Some("new"));
     let listed = run(&cluster, "snapshot confirm --dry-run").await;
-    assert!(listed.data.contains("[m, ) of keyspace names"), "{listed:?}");
+    assert!(listed.data.contains("the keys from m on in keyspace names"), "{listed:?}");
     // A read needs no lease, so the other region may not have one yet.
     eventually(LONG, "only the held region lacks a writer", async || {
         let regions = cluster.regions(0).await.unwrap();
