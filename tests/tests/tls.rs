@@ -61,7 +61,7 @@ async fn with_certificates_everything_works() {
     assert_eq!(healthy.code, 0, "{healthy:?}");
 
     let well = secured.metactl("admin", "doctor -o json --timeout 30s").await;
-    assert!(well.data.contains("valid for a week and more"), "{well:?}");
+    assert!(well.data.contains("valid for more than a week"), "{well:?}");
     let logged = secured.metactl("admin", "log-level debug --for 1s -o json").await.rows();
     assert!(logged.iter().all(|row| row["filter"] == "debug"), "{logged:?}");
     let file = secured.directory().join("a.snapshot");

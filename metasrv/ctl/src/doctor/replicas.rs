@@ -174,8 +174,8 @@ fn check_standby(evidence: &Evidence) -> CheckOutcome {
         _ if !candidates.is_empty() => CheckOutcome::warning(
             "standby",
             format!("running, but not in the election: {}", format_list(&candidates)),
-            "A replica stays out of the election if it cannot write to etcd, or does not respond to its own \
-             probes. Fix the error in its log.",
+            "This is normal for a second after a leadership transfer. Otherwise the replica cannot write to \
+             etcd, or does not respond to its own probes: fix the error in its log.",
         ),
         0 | 1 => CheckOutcome::warning(
             "standby",
