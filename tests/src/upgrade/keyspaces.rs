@@ -42,7 +42,7 @@ pub async fn run(old: &Programs, new: &Programs) -> Option<Duration> {
     }
     queue(new, &cluster, 1).await;
     cluster.connected(&[1]).await;
-    ask(new, &cluster, CREATE).await.fails(5, &["takes no regions of keyspaces"]);
+    ask(new, &cluster, CREATE).await.fails(5, &["does not check the keys of writes"]);
     cluster.start_datanode(2);
     cluster.start_replica(1);
     cluster.connected(&[1, 2]).await;
@@ -57,7 +57,7 @@ pub async fn run(old: &Programs, new: &Programs) -> Option<Duration> {
     let routes = ask(old, &cluster, "route list -o json").await.rows();
     assert!(routes.len() == 6 && routes.iter().all(|route| route["node_id"] == 2), "{routes:?}");
     let migrate = format!("region migrate {} --to 1", routes[0]["region_id"]);
-    ask(old, &cluster, &migrate).await.fails(5, &["takes no regions of keyspaces"]);
+    ask(old, &cluster, &migrate).await.fails(5, &["does not check the keys of writes"]);
     cluster.create_regions(1, Some(1)).await;
 
     for index in [1, 2] {
