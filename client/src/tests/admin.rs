@@ -97,11 +97,7 @@ impl Admin for Service {
         &self,
         _: Request<ListMembersRequest>,
     ) -> Result<Response<ListMembersResponse>, Status> {
-        Ok(Response::new(ListMembersResponse {
-            members: vec![Member::default()],
-            age_ms: Default::default(),
-            missing: Default::default(),
-        }))
+        Ok(Response::new(ListMembersResponse { members: vec![Member::default()], ..Default::default() }))
     }
 
     async fn transfer_leadership(

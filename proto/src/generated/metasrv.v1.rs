@@ -1610,8 +1610,9 @@ pub struct AdviseResponse {
 pub struct Advice {
     #[prost(string, tag = "1")]
     pub keyspace: ::prost::alloc::string::String,
-    /// The kind of advice: `stands_still` (sharding is paused), `split`, `move`, `merge`, `left_alone`, or
-    /// `failed` for a step that the leader tried without success.
+    /// The kind of advice: `stands_still` (sharding is paused), `split`, `move`, `merge`, `left_alone`,
+    /// `hot_key` for a region that has one and no other advice, or `failed` for a step that the leader tried
+    /// without success.
     #[prost(string, tag = "2")]
     pub action: ::prost::alloc::string::String,
     /// Id of the affected region, or 0 if there is none. For a merge, this is the surviving region.
@@ -3293,7 +3294,8 @@ pub struct Region {
     /// The keys that the region owns. Absent if the region belongs to no keyspace, and from older versions.
     #[prost(message, optional, tag = "19")]
     pub range: ::core::option::Option<KeyRange>,
-    /// The two parts of `load`. Absent if unknown.
+    /// The two parts of `load`. Also set for a datanode's 20 busiest regions outside keyspaces. Absent if
+    /// unknown.
     #[prost(uint64, optional, tag = "20")]
     pub reads_per_second: ::core::option::Option<u64>,
     #[prost(uint64, optional, tag = "21")]
@@ -8958,7 +8960,8 @@ pub struct ListBusiestRegionsResponse {
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListHotRegionsRequest {
-    /// Considers only the regions of this keyspace. Empty considers all keyspaces.
+    /// Considers only the regions of this keyspace. Empty considers all regions, but those outside keyspaces
+    /// have no hot key.
     #[prost(string, tag = "1")]
     pub keyspace: ::prost::alloc::string::String,
     /// Considers only the regions of this datanode of `cluster_id`.
