@@ -120,7 +120,7 @@ async fn a_write_that_was_allowed_and_comes_too_late_changes_nothing() {
     eventually(LONG, "the write is delayed", async || {
         let log = old.process().log();
         let stands =
-            log.lines().any(|line| line.contains("a write is delayed") && line.contains("/order/node/"));
+            log.lines().any(|line| line.contains("fault injected: a write") && line.contains("/order/node/"));
         if stands { Ok(()) } else { Err(log.lines().last().unwrap_or("").to_owned()) }
     })
     .await;
