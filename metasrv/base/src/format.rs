@@ -33,6 +33,12 @@ pub fn format_list<T: Display>(items: impl IntoIterator<Item = T>) -> String {
     if named.is_empty() { last } else { format!("{} and {last}", named.join(", ")) }
 }
 
+/// Formats names after their noun, for example `datanode 3` or `datanodes 3 and 4`.
+pub fn format_named<T: Display>(noun: &str, names: impl IntoIterator<Item = T>) -> String {
+    let names: Vec<T> = names.into_iter().collect();
+    format!("{noun}{} {}", if names.len() == 1 { "" } else { "s" }, format_list(names))
+}
+
 /// Maximum number of existing names that a message lists. Covers all event kinds.
 const MAX_LISTED_NAMES: usize = 80;
 

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use metasrv_base::clock::wall_clock_ms;
-use metasrv_base::format::{format_list, unknown_zones_warning};
+use metasrv_base::format::{format_list, format_named, unknown_zones_warning};
 use metasrv_core::grant::Reported;
 use metasrv_core::id::{ClusterId, Epoch, NodeKey, RegionId, Role};
 use metasrv_core::keyspace::{even_bounds, ranges};
@@ -32,7 +32,6 @@ use metasrv_store::store::fenced::{CommitError, Write};
 
 use super::keyspace_table::{KeyspaceRecords, KnownKeyspace};
 use super::leader::Leader;
-use super::names::format_named;
 use super::node::MAX_DELETIONS_PER_TXN;
 use super::node_state::Node;
 use super::regions::{CreateError, NewRegions, RelocateError};

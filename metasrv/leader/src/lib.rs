@@ -60,7 +60,7 @@ pub use loop_channel::{
     ControlError, LeaderRequest, LoopHandle, MAX_TICK_GAP, NodeScheduling, QUEUE_CAPACITY, Reply, answer,
     call,
 };
-pub use names::{format_named, node_arguments};
+pub use names::node_arguments;
 pub use node::{MAX_DELETIONS_PER_TXN, last_grant};
 pub use node_state::{Node, ProbeState};
 pub use node_table::NodeTable;

@@ -3,9 +3,8 @@
 //! The methods for an unknown name read the whole node table, so the caller must not hold one of its entries.
 
 use std::collections::BTreeSet;
-use std::fmt::Display;
 
-use metasrv_base::format::{format_list, unknown_id, unknown_name};
+use metasrv_base::format::{unknown_id, unknown_name};
 use metasrv_core::id::{ClusterId, NodeKey, RegionId, Role};
 
 use super::leader::Leader;
@@ -60,10 +59,4 @@ pub fn node_arguments(node: &NodeKey) -> String {
         0 => node.id.to_string(),
         cluster => format!("{} --cluster {cluster}", node.id),
     }
-}
-
-/// Formats names after their noun, for example `datanode 3` or `datanodes 3 and 4`.
-pub fn format_named<T: Display>(noun: &str, names: impl IntoIterator<Item = T>) -> String {
-    let names: Vec<T> = names.into_iter().collect();
-    format!("{noun}{} {}", if names.len() == 1 { "" } else { "s" }, format_list(names))
 }

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use metasrv_base::conditions::Kind;
-use metasrv_base::format::{format_count, format_list};
+use metasrv_base::format::{format_count, format_list, format_named};
 use metasrv_core::id::{ClusterId, NodeId, NodeKey, RegionId, Role};
 use metasrv_core::impairment::Fitness;
 use metasrv_core::placement::{Candidate, Needs, Reach, is_allowed, suitable};
@@ -23,7 +23,7 @@ use metasrv_core::time::BootTime;
 use crate::context::Context;
 use crate::context::tasks::Tasks;
 use crate::context::view::{self, LONG_WALK_REGIONS, REGIONS_PER_LOCK};
-use metasrv_leader::{KnownKeyspace, Leader, format_named, no_candidate_reason};
+use metasrv_leader::{KnownKeyspace, Leader, no_candidate_reason};
 
 /// The interval between two audits, for each region. An audit takes about a thousandth of it.
 const INTERVAL_PER_REGION: Duration = Duration::from_micros(100);

@@ -1,6 +1,6 @@
 //! The `doctor` checks for datanodes, regions, failovers, procedures and stored metadata.
 
-use metasrv_base::format::{format_count, format_list};
+use metasrv_base::format::{format_count, format_list, format_named};
 use metasrv_core::health_verdict::Verdict;
 use metasrv_proto::admin::{Node, ProcedureView};
 use metasrv_report::text::format_span;
@@ -25,7 +25,7 @@ pub fn name_datanodes(nodes: &[&Node]) -> String {
         0 => node.node_id.to_string(),
         cluster => format!("{} of cluster {cluster}", node.node_id),
     });
-    format!("datanode{} {}", if nodes.len() == 1 { "" } else { "s" }, format_list(ids))
+    format_named("datanode", ids)
 }
 
 /// Returns the `metactl node` command with this verb for a datanode.

@@ -1,6 +1,6 @@
 //! Builds the parts that the texts and commands of causes share.
 
-use metasrv_base::format::format_list;
+use metasrv_base::format::format_named;
 use metasrv_core::health_verdict::CauseCode;
 use metasrv_core::id::{ClusterId, NodeId, NodeKey};
 use metasrv_leader::Node;
@@ -23,9 +23,8 @@ pub fn describe_node(key: &NodeKey, node: &Node) -> String {
 
 /// Names datanodes, as in `datanode 3` or `datanodes 1 and 2 of cluster 7`.
 pub fn name_nodes(cluster: ClusterId, nodes: &[NodeId]) -> String {
-    let noun = if nodes.len() == 1 { "datanode" } else { "datanodes" };
     let cluster = if cluster.0 == 0 { String::new() } else { format!(" of cluster {cluster}") };
-    format!("{noun} {}{cluster}", format_list(nodes))
+    format!("{}{cluster}", format_named("datanode", nodes))
 }
 
 /// Formats an operator and a reason, as in `ops1: "kernel update"`.
