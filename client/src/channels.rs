@@ -59,7 +59,7 @@ impl ChannelPool {
         if sent_by_peer(status) {
             return describe(status);
         }
-        self.find_cause(addr, TransportFailure::of(status)).await
+        self.find_cause(addr, TransportFailure::from_error(status)).await
     }
 
     async fn find_cause(&self, addr: &str, failure: TransportFailure) -> String {
@@ -128,7 +128,7 @@ impl ChannelPool {
         match tokio::time::timeout(self.connect_timeout, self.dialer.connected(&endpoint, rest)).await {
             Ok(Ok(channel)) => Ok(channel),
             Ok(Err(error)) => {
-                let failure = TransportFailure::of(&error);
+                let failure = TransportFailure::from_error(&error);
                 Err(failed(self.find_cause(addr, failure).await))
             }
             Err(_) => Err(failed(format!("the connection timed out after {:?}", self.connect_timeout))),

@@ -239,7 +239,7 @@ pub(crate) fn never_sent(status: &Status) -> bool {
 /// Describes a failed call in one line: the peer's message, or the cause of the connection failure.
 pub(crate) fn describe(status: &Status) -> String {
     if !sent_by_peer(status) {
-        return TransportFailure::of(status).into_message();
+        return TransportFailure::from_error(status).into_message();
     }
     match (status.code(), status.message()) {
         (Code::Unimplemented, "") => {
@@ -281,7 +281,8 @@ pub(crate) enum TransportFailure {
 }
 
 impl TransportFailure {
-    pub(crate) fn of(error: &(dyn std::error::Error + 'static)) -> TransportFailure {
+    /// Classifies a transport error by its chain of causes.
+    pub(crate) fn from_error(error: &(dyn std::error::Error + 'static)) -> TransportFailure {
         let causes = || std::iter::successors(Some(error), |cause| cause.source());
         let any_hyper =
             |test: fn(&hyper::Error) -> bool| causes().filter_map(|cause| cause.downcast_ref()).any(test);

@@ -10,7 +10,7 @@ use tracing_subscriber::{EnvFilter, Layer as _};
 /// The format of log lines.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum LogFormat {
-    /// Lines for people, with colours on a terminal.
+    /// Human-readable log lines, coloured on a terminal.
     Text,
     /// One JSON object per line, with the same layout as in the log of a replica.
     Json,

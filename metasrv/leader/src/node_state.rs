@@ -174,7 +174,7 @@ pub enum ProbeState {
     Unresponsive(BootTime),
 }
 
-/// What this leader has observed about the port at a datanode's address. Outlives the datanode's processes.
+/// The results of this leader's probes of a datanode's port. Kept across restarts of the datanode.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct PortEvidence {
     /// Whether the port has ever responded to a probe. `None` if it has never accepted a connection.

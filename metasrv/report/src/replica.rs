@@ -111,7 +111,7 @@ impl From<&Replica> for ReplicaRow {
     }
 }
 
-/// Formats a replica's role for people. The API and JSON call a standby `follower`.
+/// Formats a replica's role for text output. The API and JSON call a standby `follower`.
 pub fn format_role(role: &str) -> String {
     if role == "follower" { "standby".to_owned() } else { cell(role) }
 }

@@ -3167,8 +3167,8 @@ pub struct Cause {
     /// The command that resolves the cause.
     #[prost(string, tag = "8")]
     pub command: ::prost::alloc::string::String,
-    /// What the operator must do or check: the condition under which `command` is safe, or the cure itself if no
-    /// command can resolve the cause.
+    /// Instructions for the operator: the condition under which `command` is safe, or the manual cure if
+    /// `command` is empty.
     #[prost(string, tag = "9")]
     pub advice: ::prost::alloc::string::String,
     /// All datanodes that share this cause, if there are several. `node_id` is the first of them.

@@ -1,4 +1,4 @@
-//! Renders the findings of `doctor` for people: root causes first, equal findings grouped, and one cure last.
+//! Renders the text output of `metactl doctor`: root causes first, equal findings grouped, and one cure last.
 
 use std::collections::BTreeSet;
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-/// What the writer observed during one step of the tour.
+/// The longest write pause and the lost writes of one step of the tour.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Measurement {
     /// The longest time that one write waited.

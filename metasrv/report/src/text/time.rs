@@ -1,4 +1,4 @@
-//! Formats and parses times for people. [`parse`] reads everything that [`format`] returns as the same time.
+//! Formats and parses the timestamps of text output. [`parse`] accepts every result of [`format`].
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
