@@ -45,8 +45,9 @@ async fn heartbeats_are_measured_beside_an_echo_etcd_and_zookeeper() {
         "bytes_per_region",
         "churn_rate_vs_steady",
         "etcd_txns_per_s",
-        "lane_cpu_us",
-        "lane_vs_udp_echo",
+        "lane_single_cpu_us",
+        "lane_single_vs_udp_echo",
+        "lane_single_cpu_vs_etcd_keepalive",
     ];
     let zookeeper = zookeeper::is_installed().map(|()| "cpu_vs_zookeeper_ping").ok();
     figures_of("steady", names.into_iter().chain(zookeeper)).await;
@@ -55,7 +56,11 @@ async fn heartbeats_are_measured_beside_an_echo_etcd_and_zookeeper() {
 /// Goal: a silent node is suspected, and bad datagrams move nothing.
 #[tokio::test(flavor = "multi_thread")]
 async fn silence_and_a_bad_network_are_measured() {
-    let figures = figures_of("silence,lossy", ["silence_noticed_ms", "lossy_missed_leases"]).await;
+    let figures = figures_of(
+        "silence,lossy",
+        ["default_fleet_cpu_percent", "silence_noticed_ms", "lossy_missed_leases"],
+    )
+    .await;
     assert_eq!(figures["lossy_moved_regions"], 0);
 }
 
@@ -110,6 +115,7 @@ async fn regions_on_a_bucket_are_measured() {
     let names = [
         "object_puts_vs_bare_engine",
         "object_failover_1gib_vs_empty",
+        "object_lease_failover_1gib_ms",
         "object_split_1gib_vs_empty",
         "object_resident_mib_at_4gib",
         "object_stored_over_live",

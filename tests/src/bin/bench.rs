@@ -4,7 +4,7 @@
 //! | --- | --- | --- |
 //! | `steady` | a steady heartbeat beside a bare echo, a lease in etcd, a session in ZooKeeper; memory; load of etcd | `load/steady.rs` |
 //! | `balance` | steady heartbeats of an even fleet, with balancing on and off in turns | `load/balance.rs` |
-//! | `silence`, `lossy` | how soon a silent node is suspected; ten minutes of bad datagrams | `load/silence.rs` |
+//! | `silence`, `lossy` | the cost of a fleet with default settings, and how soon a silent node is suspected; ten minutes of bad datagrams | `load/silence.rs` |
 //! | `storm` | a cold start with a million routes; a leader is killed under ten thousand nodes | `load/storm.rs` |
 //! | `router` | keys that a frontend's router finds a second; puts through it beside puts to a known address | `load/router.rs` |
 //! | `keyspace` | a cold start with a million routes in a keyspace, beside one without | `load/keyspace.rs` |

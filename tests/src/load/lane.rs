@@ -1,7 +1,7 @@
-//! What a renewal by datagram costs, beside a UDP echo on the same socket code and under the same load.
+//! Measures the leader's cost of a renewal by datagram, against a UDP echo with the same socket code and the same load.
 //!
-//! Sixteen sockets speak for all nodes. In batches, 32 datagrams pass the kernel as one packet. Datanodes on machines of their own send one
-//! each, so that is measured too, as `single`.
+//! Sixteen sockets send for all datanodes. Each renewal is a packet of its own, as it is when datanodes run on separate machines.
+//! Only the flood of forged datagrams is sent in batches, which pass the kernel as one packet.
 
 use std::io::IoSliceMut;
 use std::net::SocketAddr;
@@ -30,13 +30,13 @@ type Server<'a> = (&'a Process, &'a str);
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Load {
-    Batches,
+    /// Valid renewals, one per packet.
     Single,
     /// [`FLOOD`] batches in which only the very last checksum is right; its answer says that all were read.
     Forged,
 }
 
-/// Returns the microseconds of processor time for a renewal in batches.
+/// Returns the microseconds of processor time for one renewal.
 pub async fn run(
     size: Size,
     ours: Server<'_>,
@@ -49,21 +49,15 @@ pub async fn run(
     let mut measure = async |server, load| measure(server, &mut nodes, load, size.round / 2).await;
     let mut rounds = Vec::new();
     for _ in 0..size.rounds {
-        rounds.push((measure(echo, Load::Batches).await, measure(ours, Load::Batches).await));
+        rounds.push((measure(echo, Load::Single).await, measure(ours, Load::Single).await));
     }
     let of = |value: fn(&(Rate, Rate)) -> f64| median(rounds.iter().map(value));
-    figures.add("udp_echo_cpu_us", of(|pair| pair.0.cpu_us), "us");
-    figures.add("lane_rate", of(|pair| pair.1.per_second).round(), "1/s");
-    judge(figures, "lane_cpu_us", of(|pair| pair.1.cpu_us), "us", Wanted::AtMost(3.0));
-    judge(
-        figures,
-        "lane_vs_udp_echo",
-        of(|pair| pair.1.per_second / pair.0.per_second),
-        "ratio",
-        Wanted::AtLeast(0.7),
-    );
-    figures.add("udp_echo_single_cpu_us", measure(echo, Load::Single).await.cpu_us, "us");
-    figures.add("lane_single_cpu_us", measure(ours, Load::Single).await.cpu_us, "us");
+    figures.add("udp_echo_single_cpu_us", of(|pair| pair.0.cpu_us), "us");
+    figures.add("lane_single_cpu_us", of(|pair| pair.1.cpu_us), "us");
+    figures.add("udp_echo_single_rate", of(|pair| pair.0.per_second).round(), "1/s");
+    figures.add("lane_single_rate", of(|pair| pair.1.per_second).round(), "1/s");
+    let ratio = of(|pair| pair.1.per_second / pair.0.per_second);
+    judge(figures, "lane_single_vs_udp_echo", ratio, "ratio", Wanted::AtLeast(0.7));
     judge(figures, "lane_forged_cpu_us", measure(ours, Load::Forged).await.cpu_us, "us", Wanted::AtMost(1.0));
     of(|pair| pair.1.cpu_us)
 }

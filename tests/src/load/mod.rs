@@ -42,7 +42,7 @@ pub struct Size {
     pub round: Duration,
     /// How often.
     pub rounds: usize,
-    /// How long it is measured with a heartbeat a second.
+    /// Total length of the rounds with one heartbeat a second.
     pub paced: Duration,
 }
 
@@ -52,7 +52,7 @@ pub const FULL: Size = Size {
     some: 100,
     many: 1_000,
     round: Duration::from_secs(5),
-    rounds: 3,
+    rounds: 5,
     paced: Duration::from_secs(15),
 };
 

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use super::count;
 use super::crowd::{Crowd, Tempo};
+use super::{Size, count};
 use crate::process::Process;
 use crate::wait::now;
 
@@ -36,6 +36,17 @@ pub async fn measure(server: &Process, crowd: &mut Crowd, tempo: Tempo, length: 
         cpu_us: cpu.as_secs_f64() * 1e6 / calls,
         bytes: (count(after.bytes.0 - done.bytes.0) / calls, count(after.bytes.1 - done.bytes.1) / calls),
     }
+}
+
+/// Measures `size.rounds` rounds in which each client sends one request per `interval`. Returns the round with the median cost.
+pub async fn measure_paced(server: &Process, crowd: &mut Crowd, interval: Duration, size: Size) -> Rate {
+    let length = size.paced.div_f64(size.rounds as f64);
+    let mut rounds = Vec::new();
+    for _ in 0..size.rounds {
+        rounds.push(measure(server, crowd, Tempo::Every(interval), length).await);
+    }
+    rounds.sort_by(|one, other| one.cpu_us.total_cmp(&other.cpu_us));
+    rounds.get(rounds.len() / 2).copied().unwrap_or_default()
 }
 
 /// One of two crowds that are measured in turns.

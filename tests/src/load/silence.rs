@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 
+use super::rate::median;
 use super::{Wanted, count, judge, millis};
 use crate::cluster::Cluster;
 use crate::figures::Figures;
@@ -43,13 +44,31 @@ pub async fn metric(cluster: &Cluster, name: &str) -> f64 {
     cluster.replicas[0].metric(&format!("metasrv_lane_{name}")).await.expect("a metric of the lane")
 }
 
+/// Measures the leader's processor time under a healthy fleet, as the median of five rounds.
+async fn measure_default_cost(cluster: &Cluster, figures: &mut Figures) {
+    let length = Duration::from_millis(if figures.of_a_quick_run { 200 } else { 4_000 });
+    let leader = cluster.replicas[0].process();
+    let (mut percents, mut rates) = (Vec::new(), Vec::new());
+    for _ in 0..5 {
+        let (datagrams, cpu, began) = (metric(cluster, "datagrams_total").await, leader.cpu_time(), now());
+        sleep(length).await;
+        let took = now().since(began);
+        percents.push((leader.cpu_time() - cpu).div_duration_f64(took) * 100.0);
+        rates.push((metric(cluster, "datagrams_total").await - datagrams) / took.as_secs_f64());
+    }
+    figures.add("default_fleet_cpu_percent", median(percents), "%");
+    figures.add("default_fleet_datagrams_per_s", median(rates).round(), "1/s");
+}
+
 /// One datanode after another falls silent, while other programs keep half of the processors busy.
 pub async fn silence(figures: &mut Figures) {
     let (size, rounds) = if figures.of_a_quick_run { (10, 1) } else { (1_000, 100) };
+    let (cluster, nodes) = fleet(size).await;
+    println!("{size} datanodes on the SDK with default settings, which send heartbeats and datagrams:");
+    measure_default_cost(&cluster, figures).await;
     println!(
         "{size} datanodes, of which {rounds} fall silent one after another: until the leader suspects it:"
     );
-    let (cluster, nodes) = fleet(size).await;
     let half = std::thread::available_parallelism().map_or(1, |cores| cores.get() / 2);
     let spin = |number| {
         Process::start(

@@ -387,22 +387,21 @@ async fn large_region(server: &S3Server, size: Size, figures: &mut Figures) -> R
     let small = setup.keyspace("small", []).await?;
     small.put(&key(0), b"v").await?;
     setup.grow().await;
-    setup.enable_fencing().await?;
     println!(
-        "The longest wait of a writer, with fencing on and {LATENCY:?} added to each request. The large region has {} MiB in its log:",
+        "The longest wait of a writer, with {LATENCY:?} added to each request. The large region has {} MiB in its log. Fencing mode is off:",
         size.recent_mib
     );
-    let (mut failovers, mut splits) = (Vec::new(), Vec::new());
-    for _ in 0..size.rounds {
-        let pauses = (
-            failover(&mut setup, &large, &small, size.recent_mib).await?,
-            failover(&mut setup, &small, &large, 0).await?,
-        );
-        println!("  kill: {} ms with {} MiB, {} ms with one key", pauses.0, size.region_mib, pauses.1);
-        failovers.push(pauses);
-    }
+    let names = [
+        "object_lease_failover_1gib_ms",
+        "object_lease_failover_empty_ms",
+        "object_lease_failover_1gib_vs_empty",
+    ];
+    compare(figures, names, "ms", &failovers(&mut setup, size, &large, &small).await?, Wanted::AtMost(2.0));
+    setup.enable_fencing().await?;
+    println!("The same in fencing mode:");
     let names = ["object_failover_1gib_ms", "object_failover_empty_ms", "object_failover_1gib_vs_empty"];
-    compare(figures, names, "ms", &failovers, Wanted::AtMost(2.0));
+    compare(figures, names, "ms", &failovers(&mut setup, size, &large, &small).await?, Wanted::AtMost(2.0));
+    let mut splits = Vec::new();
     for _ in 0..size.rounds {
         let pauses = (
             split(&setup, size, "large", &large, size.recent_mib).await?,
@@ -455,6 +454,23 @@ async fn migrate(setup: &Setup, keyspace: &Keyspace) -> Result<(), String> {
 
 async fn migration(setup: &Setup, keyspace: &Keyspace) -> Result<f64, String> {
     pause_of(keyspace, migrate(setup, keyspace)).await
+}
+
+/// Returns the pauses of the large and of the small region after a kill, in each round.
+async fn failovers(
+    setup: &mut Setup,
+    size: Size,
+    large: &Keyspace,
+    small: &Keyspace,
+) -> Result<Vec<(f64, f64)>, String> {
+    let mut rounds = Vec::new();
+    for _ in 0..size.rounds {
+        let pauses =
+            (failover(setup, large, small, size.recent_mib).await?, failover(setup, small, large, 0).await?);
+        println!("  kill: {} ms with {} MiB, {} ms with one key", pauses.0, size.region_mib, pauses.1);
+        rounds.push(pauses);
+    }
+    Ok(rounds)
 }
 
 /// Kills the datanode of `measured`, which must not also have `other`.

@@ -148,18 +148,25 @@ pub async fn run(figures: &mut Figures) {
         "{CLIENTS} clients, {connections} connections, {ACCOUNTS} accounts in {REGIONS} regions on one node:"
     );
     for (name, operation, goal) in [
-        ("shard_writes_vs_plain_sql", Operation::Write, 0.7),
-        ("shard_strict_reads_vs_plain_sql", Operation::StrictRead, 3.0),
-        ("shard_bounded_reads_vs_plain_sql", Operation::BoundedRead, 20.0),
+        ("shard_writes", Operation::Write, 0.7),
+        ("shard_strict_reads", Operation::StrictRead, 3.0),
+        ("shard_bounded_reads", Operation::BoundedRead, 20.0),
     ] {
-        let mut ratios = Vec::new();
+        let mut rates = Vec::new();
         for round in 1..=rounds {
             let plain = sides.rate(operation, false, length).await;
             let layer = sides.rate(operation, true, length).await;
             println!("round {round}: {layer:.0} a second on the layer, {plain:.0} in plain SQL");
-            ratios.push(layer / plain);
+            rates.push((layer, plain));
         }
-        judge(figures, name, median(ratios), "ratio", Wanted::AtLeast(goal));
+        figures.add(&format!("{name}_per_s"), median(rates.iter().map(|rate| rate.0)).round(), "1/s");
+        figures.add(
+            &format!("{name}_plain_sql_per_s"),
+            median(rates.iter().map(|rate| rate.1)).round(),
+            "1/s",
+        );
+        let ratio = median(rates.iter().map(|(layer, plain)| layer / plain));
+        judge(figures, &format!("{name}_vs_plain_sql"), ratio, "ratio", Wanted::AtLeast(goal));
     }
     let surplus =
         "SELECT ((SELECT sum(balance - 1) FROM accounts) - (SELECT count(*) FROM deposits))::bigint";

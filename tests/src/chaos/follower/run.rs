@@ -131,6 +131,12 @@ impl Trial<'_> {
             Figure::millis("cold_failover_ms", cold.pause),
             Figure::new("cold_failover_vs_empty", cold.pause.div_duration_f64(empty.pause), "ratio"),
         ]);
+        if let Some(rounds) = self.rounds(FollowerFault::Failover) {
+            world.set_fencing("off").await?;
+            let by_lease = kill(world, "cold, fencing mode off", rounds).await?;
+            self.figures.push(Figure::millis("cold_lease_failover_ms", by_lease.pause));
+            world.set_fencing("on").await?;
+        }
         world.set_followers(1).await?;
         if let Some(warm) = self.kill_warm(world).await? {
             self.figures.extend([

@@ -23,7 +23,7 @@ use crate::ports::free_port;
 use crate::process::Process;
 use crate::replica::Replica;
 use crate::wait::now;
-use crate::{http, space};
+use crate::{http, metactl, space};
 
 /// Interval between the puts to the first datanode's region, which is the resolution of a failover's pause.
 const WATCHED_PUT_INTERVAL: Duration = Duration::from_millis(5);
@@ -129,6 +129,16 @@ impl World {
         if let Some(process) = self.fleet.members[index].process.take() {
             process.kill();
         }
+    }
+
+    /// Switches fencing mode `on` or `off`, and waits until the switch is complete.
+    pub async fn set_fencing(&self, state: &str) -> Result<(), String> {
+        reach("fencing mode is switched", async || {
+            self.fleet.metactl(&format!("fencing {state}")).await?;
+            let shown = metactl::on(&self.fleet.cluster, "fencing show -o json").await.document();
+            if shown["state"] == state { Ok(()) } else { Err(shown.to_string()) }
+        })
+        .await
     }
 
     /// Sets the number of followers of each region, and waits until they are warm.
