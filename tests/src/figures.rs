@@ -7,6 +7,11 @@ use serde_json::{Number, Value};
 
 use crate::binaries::target_directory;
 
+/// Returns the directory for figures and reports, which may not exist yet.
+pub fn figures_directory() -> PathBuf {
+    target_directory().join("figures")
+}
+
 /// The figures of one command.
 #[derive(Default)]
 pub struct Figures {
@@ -45,7 +50,7 @@ impl Figures {
 
     /// Writes them to `figures/COMMAND.json` in the target directory and says where that is.
     pub fn write(&self, command: &str) -> std::io::Result<PathBuf> {
-        let directory = target_directory().join("figures");
+        let directory = figures_directory();
         std::fs::create_dir_all(&directory)?;
         let path = directory.join(format!("{command}.json"));
         let mut text = serde_json::to_string_pretty(&self.values)?;

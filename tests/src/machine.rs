@@ -74,7 +74,7 @@ pub fn build() -> String {
         output.status.success().then(|| String::from_utf8_lossy(&output.stdout).trim().to_owned())
     };
     let commit = said(&["rev-parse", "--short", "HEAD"]);
-    // The pages are written by what this is for.
+    // The manual is not part of a build.
     let changed = said(&["status", "--porcelain", "--untracked-files=no", "--", ":!/docs"]);
     let mark = if changed.is_some_and(|changed| !changed.is_empty()) { "+" } else { "" };
     commit.map_or("–".to_owned(), |commit| commit + mark)

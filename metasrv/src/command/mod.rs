@@ -72,7 +72,7 @@ enum Command {
 struct Serve {
     #[command(flatten)]
     settings: Flags,
-    /// Serve fault injection endpoints on the HTTP port: see docs/fault-matrix.md
+    /// Serve fault injection endpoints on the HTTP port (for `make chaos`)
     #[arg(long, hide = true)]
     fault_injection: bool,
     /// Evaluate region load at this interval, and scale all sharding delays to match (for tests and the playground)

@@ -7,7 +7,7 @@
 //! `follower-` measures warm failovers and follower reads on a directory and on PostgreSQL (`tests/src/chaos/follower/`).
 //!
 //! Prints a line for each round, the figures, and a table for each world; writes `figures/chaos.json` in the target directory,
-//! and after all faults of a world its page: docs/fault-matrix.md, docs/fault-matrix-regions.md. The exit code says whether
+//! and after all faults of a world its report there: `leader-faults.md` or `region-faults.md`. The exit code says whether
 //! safety held; times are met or missed.
 
 use std::process::ExitCode;
@@ -53,7 +53,7 @@ struct Options {
     /// A small world and one round of each: whether it works, not how well
     #[arg(long)]
     quick: bool,
-    /// Write the pages in docs/ also after a run of less than everything
+    /// Write the reports in target/figures even after a partial run
     #[arg(long)]
     write: bool,
     /// For `mixed`: the seed of the first round's schedule [default: random]

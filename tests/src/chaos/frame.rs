@@ -9,7 +9,7 @@ use super::order::{Kind, Order, Row};
 use super::servers::Servers;
 use super::summary::table;
 use super::world::Scale;
-use crate::figures::Figures;
+use crate::figures::{Figures, figures_directory};
 use crate::machine;
 
 /// Limit on the attempts at a fault, as a multiple of its requested rounds.
@@ -74,7 +74,7 @@ type Rounds<F, M> = BTreeMap<F, Vec<M>>;
 /// Renders a page from the rows, the safety counters, the scale, the machine's description and the previous page.
 type RenderPage<F, S> = fn(&[Row<F>], &S, Scale, &str, &str) -> String;
 
-/// How a run turns its results into figures, a table and a page in `docs/`.
+/// How a run turns its results into figures, a table and a report in `target/figures`.
 pub struct Report<F, M, S> {
     /// The headings of the table.
     pub columns: &'static [&'static str],
@@ -126,7 +126,7 @@ impl<F: Kind, M, S> Results<F, M, S> {
             let path = (report.page_path)();
             let previous = std::fs::read_to_string(&path).unwrap_or_default();
             let page = (report.page)(&rows, &safety, order.scale(), &machine::description(), &previous);
-            match std::fs::write(&path, page) {
+            match std::fs::create_dir_all(figures_directory()).and_then(|()| std::fs::write(&path, page)) {
                 Ok(()) => eprintln!("written to {}", path.display()),
                 Err(error) => eprintln!("error: {}: {error}", path.display()),
             }

@@ -1,15 +1,16 @@
-//! docs/fault-matrix.md: the table of a run, with what it means and how to repeat it.
+//! The report of a run of leader and etcd faults: `figures/leader-faults.md` in the target directory.
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use super::order::table_of_page;
 use super::summary::{COLUMNS, Row, Safety};
 use super::world::Scale;
+use crate::figures::figures_directory;
 
 /// What the page says of words. The table and the machine go above it, and change with each run.
 const DEFINITIONS: &str = "\
 *Gap* is the time between two accepted heartbeats of a datanode: 1,000 without a fault. *Serving* runs from the fault to the next leader's first
-response. [tests/CHAOS.md](../tests/CHAOS.md) describes each fault and column.
+response. tests/CHAOS.md describes each fault and column.
 ";
 
 /// The page of a run, with the rows of the page before it that this run has nothing to say about.
@@ -37,13 +38,7 @@ pub fn page(rows: &[Row], safety: &Safety, scale: Scale, machine: &str, before: 
     text
 }
 
-/// Where the page stands.
+/// Returns the path of the report.
 pub fn path() -> PathBuf {
-    beside("fault-matrix.md")
-}
-
-/// Where a page of this name stands.
-pub fn beside(name: &str) -> PathBuf {
-    let top = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap_or(Path::new("."));
-    top.join("docs").join(name)
+    figures_directory().join("leader-faults.md")
 }

@@ -1,16 +1,16 @@
-//! docs/fault-matrix-regions.md: the table of a run, with what it means and how to repeat it.
+//! The report of a run of datanode faults: `figures/region-faults.md` in the target directory.
 
 use std::path::PathBuf;
 
 use super::summary::{COLUMNS, Row, Safety};
 use crate::chaos::order::table_of_page;
-use crate::chaos::page::beside;
 use crate::chaos::world::Scale;
+use crate::figures::figures_directory;
 
 /// What the page says of words. The table and the machine go above it, and change with each run.
 const DEFINITIONS: &str = "\
 *Gap* is the longest time between two acknowledged puts to a region, including the writer's own pace.
-[tests/CHAOS.md](../tests/CHAOS.md) describes each fault and column.
+tests/CHAOS.md describes each fault and column.
 ";
 
 /// The page of a run, with the rows of the page before it that this run has nothing to say about.
@@ -44,7 +44,7 @@ pub fn page(rows: &[Row], safety: &Safety, scale: Scale, machine: &str, before: 
     text
 }
 
-/// Where the page stands.
+/// Returns the path of the report.
 pub fn path() -> PathBuf {
-    beside("fault-matrix-regions.md")
+    figures_directory().join("region-faults.md")
 }
