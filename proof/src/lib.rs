@@ -1,8 +1,11 @@
-//! The model: a search through everything that leases, elections and moves of regions can do within stated bounds.
+//! The model checker. It explores the possible orders of events in small clusters, and checks that no order
+//! gives a region two writers or loses an acknowledged write.
 //!
-//! What is searched is the core itself ([`metasrv_core_proof`] is `metasrv-core`, compiled once more with switches that
-//! remove a rule). The models here are the world around it: etcd, the network, the clocks, and as little of the shell as
-//! carries the core's decisions from one to another. What the shell guards by itself is in [`slip`].
+//! The models call the production decision logic: [`metasrv_core_proof`] is `metasrv-core`, compiled with
+//! switches that disable one safety rule at a time. The models supply etcd, the network, the clocks, and a
+//! simplified copy of the code that calls the core. [`slip`] lists the mistakes that such code could make.
+//!
+//! This crate is for contributors. Start with `proof/README.md`, and run the checker with `make model`.
 
 pub mod clock;
 pub mod election;

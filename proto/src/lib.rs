@@ -1,5 +1,8 @@
-//! The wire protocol of metasrv, in two protobuf packages. [`meta`] is compatible with the public GreptimeDB
-//! heartbeat protocol, and [`metasrv`] is specific to metasrv.
+//! The wire protocol of metasrv, in two protobuf packages. [`meta`] is compatible with the public heartbeat
+//! protocol of the GreptimeDB database, and [`metasrv`] is specific to metasrv.
+//!
+//! Depend on this crate only to call the gRPC API directly, as `docs/api.md` describes. Most programs use
+//! `metasrv-client` or `datanode` instead.
 //!
 //! `src/generated/` is generated from `proto/**/*.proto` and checked in. `tests/generated.rs` checks that it
 //! is current, and rewrites it when `UPDATE_GENERATED=1` is set.

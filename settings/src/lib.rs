@@ -1,8 +1,8 @@
-//! Parses settings from flags, environment variables and files. `metasrv`, `metactl` and `datanode` share
-//! these rules, so a value means the same to all three.
+//! Parses settings from flags, environment variables and files. `metasrv`, `metactl` and `datanode` all use
+//! this crate, so they interpret a value in the same way.
 //!
-//! Each error message states the problem and what to write instead. [`Settings::subject`] supplies its
-//! prefix: the setting's name, value and source.
+//! Each error message states the problem and what to write instead. The message begins with the setting's
+//! name, value and source, which [`Settings::subject`] supplies.
 
 pub mod address;
 pub mod build;

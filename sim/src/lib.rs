@@ -1,10 +1,13 @@
-//! Whole clusters in virtual time: the real server and the real SDK, over a model etcd and a faulty network, repeatable by a
-//! seed.
+//! A deterministic simulation of whole clusters. It runs the real server and the real SDK in virtual time, on a
+//! simulated network and a model of etcd.
 //!
-//! A run has one thread and one seed. Each process of the cluster has a tokio runtime of its own, driven a tick at a time; what it
-//! opens and accepts goes over a simulated network; its clock is one that drifts; its random numbers come from the seed. Faults
-//! happen for a while, and after each tick every invariant is looked at; then everything is healed, and all has to be well within
-//! a bound. The same seed gives the same run, byte by byte.
+//! Each simulated process has its own tokio runtime and its own drifting clock. One thread advances all
+//! processes, a tick at a time. All randomness comes from one seed, so the same seed repeats a run exactly.
+//!
+//! A run injects faults and checks every invariant after each tick. It then removes the faults, and requires
+//! the cluster to recover within a time limit.
+//!
+//! This crate is for contributors. Start with `sim/README.md`, and run the simulation with `make sim`.
 
 pub mod catalog;
 pub mod copies;

@@ -1,4 +1,7 @@
-//! The system under test, as a user meets it: processes on free ports, spoken to by gRPC, HTTP and signals.
+//! Support code for the system tests, the chaos tests and the benchmarks.
+//!
+//! The tests start real processes on free ports, and use them as a user would: through gRPC, HTTP and signals.
+//! This crate is for contributors. Start with [`cluster`]. The tests themselves are in `tests/tests/`.
 
 // A harness reports by panicking: the test that uses it fails with that message.
 #![allow(clippy::panic)]

@@ -1,5 +1,7 @@
 //! A key-value storage for metasrv's regions on an S3-compatible bucket.
 //!
+//! Use this crate to build a datanode that keeps its data in a bucket, without writing a storage engine.
+//!
 //! [`ObjectRegions`] implements [`RegionServer`](datanode::RegionServer). Each region is one [SlateDB](slatedb) database, plus a small
 //! record that binds the database to metasrv's epochs. Datanodes share nothing but the bucket. `docs/object-storage.md` is the manual,
 //! and `docs/bucket-layout.md` explains the protocol.

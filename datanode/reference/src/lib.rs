@@ -1,7 +1,9 @@
 //! The reference datanode, `datanode run`: a key-value store built on the SDK's public API.
 //!
-//! Each region is a persistent key-value store in a directory or on a bucket, and accepts writes only while
-//! its lease allows them. This file parses the command line, and starts, runs and drains the datanode.
+//! Each region is a persistent key-value store in a directory or on a bucket. The user's guide is
+//! `docs/datanode.md`. To write your own datanode, depend on the `datanode` crate instead of this one.
+//!
+//! This file parses the command line, and starts, runs and drains the datanode.
 
 mod backend;
 #[cfg_attr(not(feature = "object"), path = "bucket/absent.rs")]

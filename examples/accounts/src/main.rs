@@ -1,4 +1,5 @@
-//! Accounts with their balances in memory and PostgreSQL behind them. Any process takes any request:
+//! An example service that keeps account balances in memory and persists them in PostgreSQL. The tutorial is
+//! `docs/embedding.md`. You can send any request to any process of the service:
 //!
 //! ```text
 //! curl -X PUT -d 100 127.0.0.1:7001/accounts/ada/deposits/first    a negative amount withdraws

@@ -1,3 +1,3 @@
-//! The part of this example that `examples/queue` also uses.
+//! The fenced log file of the `embed` example. It is a library so that `examples/queue` can use it too.
 
 pub mod log;

@@ -1,14 +1,14 @@
-//! A sharded key-value service. Start it three times, then ask any of them:
+//! An example of the low-level API: a sharded key-value service. Start three processes, then send requests to any of them:
 //!
 //! ```text
-//! embed 1 127.0.0.1:7001 127.0.0.1:3002 /tmp/pairs       id, own address, metasrv, a directory that all of them see
+//! embed 1 127.0.0.1:7001 127.0.0.1:3002 /tmp/pairs       id, own address, metasrv, a shared directory
 //! metactl keyspace create pairs --hash --wait
 //! embed ask 127.0.0.1:7001 put user-17 hello             or send that line over TCP
 //! embed ready 7001                                       a readiness probe, at $POD_IP or 127.0.0.1
 //! ```
 //!
 //! This file has the server and the routing, `store.rs` implements `RegionServer`, and `log.rs` fences the files.
-//! The log is in the package's library. In a copy with another package name, change the imports of `embed::log` to that name.
+//! The log is in the package's library. If you copy and rename the package, change the imports of `embed::log` to match.
 
 mod store;
 #[cfg(test)]

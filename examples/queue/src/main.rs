@@ -1,5 +1,7 @@
-//! A partitioned message queue. Unlike `examples/embed` it names regions by their ids, must not repeat a write, and
-//! runs under a supervisor, so that a crash costs no wait for leases.
+//! An example of the low-level API: a partitioned message queue. Read `examples/embed` first.
+//!
+//! The queue addresses regions by id instead of by key, and must never repeat a write. It runs under a
+//! supervisor, so that the failover after a crash does not wait for leases to expire.
 
 mod partitions;
 

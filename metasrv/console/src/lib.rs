@@ -2,6 +2,8 @@
 //!
 //! Replicas, `metactl console` and the playground all serve this console, with different [`Options`]. The
 //! console gets all its data over gRPC, and formats it with [`metasrv_report`].
+//!
+//! This crate is internal to metasrv. The user's guide is `docs/console.md`.
 
 mod access;
 mod actions;

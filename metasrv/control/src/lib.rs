@@ -1,8 +1,8 @@
 //! The leader's control loop, which fails over, moves, splits and merges regions.
 //!
-//! Schedulers propose, one function admits (`ProcedureRunner::submit`), and one runner executes. Each module
-//! imports only from those after it in this order: `controller`, `commands`, `state`, `schedulers`,
-//! `monitors`, `failover`, `procedures`, `context`.
+//! Schedulers propose changes. `ProcedureRunner::submit` accepts or rejects each proposal, and the runner
+//! executes the accepted ones. Start reading at `controller`. Each module imports only from those after it in
+//! this order: `controller`, `commands`, `state`, `schedulers`, `monitors`, `failover`, `procedures`, `context`.
 //!
 //! This crate is internal to metasrv, and its API may change with any commit.
 

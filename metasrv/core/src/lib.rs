@@ -4,6 +4,8 @@
 //! Nothing in this crate reads a clock, draws a random number, logs or blocks. The current time and any
 //! random input are arguments, and iteration order is deterministic. The server and the datanode execute the
 //! decisions made here. The same functions also run in the simulator and the model checker.
+//!
+//! Applications should depend on `datanode` or `metasrv-client` instead of this crate.
 
 pub mod backlog;
 pub mod backoff;

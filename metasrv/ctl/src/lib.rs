@@ -6,6 +6,8 @@
 //!
 //! Output that the web console also shows is built in [`metasrv_report`]. JSON field names are a stable
 //! interface, documented in docs/metactl-json.md.
+//!
+//! This crate is internal to metasrv. To manage a cluster from Rust, use `metasrv-client`.
 
 mod balance;
 mod bundle;

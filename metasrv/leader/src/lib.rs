@@ -1,4 +1,5 @@
-//! The state that a replica holds only while it is the leader. Losing leadership drops the [`Leader`].
+//! The state that a replica holds only while it is the leader. Start reading at [`Leader`], which the replica
+//! drops when it loses leadership.
 //!
 //! This crate is internal to metasrv, and its API may change with any commit.
 

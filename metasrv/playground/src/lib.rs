@@ -1,6 +1,9 @@
 //! `metasrv playground`: runs a complete cluster on the local machine, for exploration and fault injection.
 //!
-//! The playground uses metasrv only through the client, like any other tool. The server has no code for it.
+//! The playground uses metasrv only through the client library, like any other tool. The server contains no
+//! special code for the playground.
+//!
+//! This crate is internal to metasrv. The tutorial is `docs/first-cluster.md`.
 
 mod certificates;
 mod child;

@@ -2,6 +2,8 @@
 //!
 //! Both tools use this crate, so their output cannot disagree. The crate only formats responses from replicas
 //! and sends no requests. JSON field names are a stable interface, documented in docs/metactl-json.md.
+//!
+//! This crate is internal to metasrv, and its Rust API may change with any commit.
 
 pub mod advice;
 pub mod balance;

@@ -1,4 +1,5 @@
-//! The metadata store of metasrv: etcd, the embedded store, records, mirrors, routes and snapshots.
+//! The metadata store of metasrv, on etcd or embedded in a single replica. This crate also has the formats of
+//! the stored records, the standbys' copies of the metadata (mirrors), the route table and snapshots.
 //!
 //! This crate is internal to metasrv, and its API may change with any commit.
 

@@ -1,4 +1,6 @@
-//! The part of protoc's command line that the build scripts of dependencies use, over protox.
+//! A replacement for `protoc`, so that building metasrv needs no installed protobuf compiler.
+//!
+//! It compiles with the protox crate, and supports only the flags that the build scripts of dependencies use.
 
 use std::error::Error;
 use std::path::PathBuf;
