@@ -50,7 +50,7 @@ def check_refusal_on_a_volume() -> None:
 def install(run: Path) -> None:
     keys = run / "keys.env"
     keys.write_text(f"AWS_ACCESS_KEY_ID={ACCESS_KEY}\nAWS_SECRET_ACCESS_KEY={SECRET_KEY}\n")
-    commands = manual("helm install", ("object-storage",)).replace("keys.env", str(keys))
+    commands = manual("datanodes.bucket.url").replace("keys.env", str(keys))
     sh(f"{commands.rstrip()} --set datanodes.bucket.endpoint=http://{S3_ADDR} --wait")
     sh(f"{METACTL} region create --count 12 --wait")
 

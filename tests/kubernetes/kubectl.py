@@ -23,10 +23,10 @@ def sh(lines: str, stdin: str = "") -> str:
     return done.stdout
 
 
-def manual(phrase: str, pages: tuple[str, ...] = ("deploy", "kubernetes")) -> str:
-    """The one block of commands in these pages of the manual that has this phrase."""
-    text = "".join(Path(f"docs/{page}.md").read_text() for page in pages)
-    [block] = [block.removeprefix("sh") for block in text.split("```")[1::2] if phrase in block]
+def manual(phrase: str) -> str:
+    """Returns the only `sh` block of the manual's Kubernetes pages that contains `phrase`."""
+    text = "".join(page.read_text() for page in Path("docs").glob("kubernetes*.md"))
+    [block] = [block.removeprefix("sh") for block in text.split("```")[1::2] if block.startswith("sh\n") and phrase in block]
     return block
 
 

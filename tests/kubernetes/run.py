@@ -122,7 +122,7 @@ def uncached() -> dict:
 
 
 def tls() -> dict:
-    sh("deploy/kubernetes/dev-secrets.sh | kubectl apply -f -")
+    sh(manual("dev-secrets.sh"))
     install("deploy/kubernetes/overlays/dev-tls")
     replace_pods(writer := Writer(tls=True))
     return {"tls_gap_max_ms": max(writer.gaps.values()), "lost_puts": writer.lost}
@@ -167,7 +167,7 @@ def production() -> dict:
 
 def embed() -> dict:
     """The chart, and datanodes that a user brings."""
-    sh(manual("helm install") + manual("examples/embed/kubernetes.yaml"))
+    sh(manual("datanodes.enabled=false") + manual("examples/embed/kubernetes.yaml"))
     ask = "kubectl -n pairs exec pairs-1 -- embed ask pairs:7001"
     for number in range(12):
         sh(f"{ask} put key-{number} {number}")
