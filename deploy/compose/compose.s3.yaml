@@ -1,12 +1,12 @@
-# A cluster whose 3 datanodes share nothing but a bucket, with an S3 server, 3 metasrv and 1 etcd. Use it instead of compose.yaml, under
-# a project name of its own:
+# A cluster of 3 datanodes that share only a bucket, with an S3 server, 3 metasrv replicas and 1 etcd member. Use this file instead of
+# compose.yaml, with its own project name:
 #
 #   docker compose -p metasrv-s3 -f compose.s3.yaml up -d
 #   docker compose -p metasrv-s3 -f compose.s3.yaml exec metasrv-1 metactl keyspace create users --hash
 #   docker compose -p metasrv-s3 -f compose.s3.yaml exec datanode-1 datanode put --keyspace users ada 1815
 #
-# Versions, ports and the S3 server's keys are in .env. The S3 server and etcd are single processes, so this is for trying out.
-# docs/object-storage.md has the rest.
+# Images, ports and the S3 server's keys are in .env. Use this only for trials: the S3 server and etcd are single processes.
+# See docs/object-storage.md.
 
 x-usual: &usual
   restart: unless-stopped
@@ -36,7 +36,7 @@ x-metasrv: &metasrv
 
 x-metasrv-environment: &metasrv-environment
   METASRV_CONFIG: /etc/metasrv/metasrv.toml
-  # The reference datanodes fence, so failovers need not wait for leases. Applies only to a new installation.
+  # The reference datanodes' storage rejects stale writers, so fencing mode is safe. This applies only to a new installation.
   METASRV_INITIAL_FENCING: "on"
   METASRV_ETCD_ENDPOINTS: http://etcd-1:2379
   METACTL_METASRV: metasrv-1:3002,metasrv-2:3002,metasrv-3:3002
@@ -72,7 +72,7 @@ services:
     image: ${S3_IMAGE}
     entrypoint: ["minio"]
     command: ["server", "--quiet", "--certs-dir", "/tmp/certificates", "/data"]
-    # The engine creates this directory in the volume, and MinIO takes each directory there for a bucket.
+    # Docker creates this directory in the volume, and MinIO treats each directory there as a bucket.
     working_dir: /data/metasrv
     environment:
       MINIO_ROOT_USER: ${S3_ACCESS_KEY}
@@ -184,7 +184,7 @@ services:
 networks:
   metasrv: {}
 
-# No name is shared with compose.yaml, so this file never opens that cluster's data.
+# These volume names differ from those in compose.yaml, so the two clusters never share data.
 volumes:
   s3: {}
   s3-etcd-1: {}

@@ -1,11 +1,11 @@
-# compose.yaml with certificates: those of an authority of its own, which the service `certificates` makes before the others
-# start. What is in here is TLS on the gRPC ports of metasrv and of the datanodes, with a certificate on both sides.
+# Adds mutual TLS to the gRPC ports of the replicas and datanodes in compose.yaml. The service `certificates` creates a CA and all
+# certificates before the other services start.
 #
 #   docker compose -f compose.yaml -f compose.tls.yaml up -d
 #   docker compose -f compose.yaml -f compose.tls.yaml exec metasrv-1 metactl status
 #
-# HTTP stays plain, for Prometheus, and so does the way to etcd: both are inside this machine's own network. With each `up` the
-# certificates are made anew, signed by the same authority, and taken up without a restart.
+# HTTP and the connections to etcd stay unencrypted, because they do not leave this machine. Each `up` issues new certificates from the
+# same CA, and the processes load them without a restart.
 
 x-metasrv-tls: &metasrv-tls
   METASRV_TLS_CA: /etc/metasrv/tls/ca.pem
@@ -35,7 +35,7 @@ services:
     command:
       - cert
       - dev
-      # A directory of the image that belongs to its user, so that the volume does as well.
+      # The image's user owns this directory, so it also owns a volume that is mounted here.
       - --directory=/var/lib/datanode
       - --hosts=localhost,127.0.0.1,metasrv-1,metasrv-2,metasrv-3,datanode-1,datanode-2,datanode-3,datanode-4,datanode-5
       - --nodes=1,2,3,4,5

@@ -1,14 +1,14 @@
-# A whole cluster on one machine: 3 etcd, 3 metasrv, 3 reference datanodes.
+# A whole cluster on one machine: 3 etcd members, 3 metasrv replicas and 3 reference datanodes.
 #
 #   docker compose up -d                       docker compose --profile observe up -d     with Prometheus and Grafana
 #   metactl --metasrv 127.0.0.1:3002,127.0.0.1:3012,127.0.0.1:3022 status
 #   docker compose exec metasrv-1 metactl status
 #   docker compose up -d datanode-4            adds a datanode, which metasrv fills
 #
-# docker-compose 1.29 and Compose v2 read it alike. Versions and ports are in .env; settings of the replicas are in
-# ../metasrv.toml. What to do with it: docs/deploy.md. One machine is one failure domain: this is for trying out.
+# This file works with Compose v2 and docker-compose 1.29. Images and ports are in .env, and the replicas' settings are in
+# ../metasrv.toml. Use it only for trials, because the cluster fails with its one machine. See docs/deploy.md.
 
-# What holds for all of our containers.
+# Settings that the etcd, metasrv and datanode containers share.
 x-usual: &usual
   restart: unless-stopped
   read_only: true
@@ -19,8 +19,8 @@ x-usual: &usual
 x-etcd: &etcd
   <<: *usual
   image: ${ETCD_IMAGE}
-  # The image has no shell. A key is read, which need not be there: `endpoint health` says no while etcd is out of space, and then no
-  # replica would start. Members do not wait for one another, or none would start either.
+  # The check reads a key, which need not exist. `endpoint health` would fail while etcd is out of space, and then no replica would
+  # start. Members must not depend on each other, because none becomes healthy alone.
   healthcheck:
     test: ["CMD", "etcdctl", "--endpoints=http://127.0.0.1:2379", "get", "health"]
     interval: 3s
@@ -31,16 +31,15 @@ x-etcd: &etcd
 
 x-etcd-environment: &etcd-environment
   ETCD_DATA_DIR: /var/lib/etcd
-  # To etcd, this is every address, also those of IPv6.
+  # etcd treats 0.0.0.0 as all addresses, including IPv6.
   ETCD_LISTEN_CLIENT_URLS: http://0.0.0.0:2379
   ETCD_LISTEN_PEER_URLS: http://0.0.0.0:2380
   ETCD_INITIAL_CLUSTER: etcd-1=http://etcd-1:2380,etcd-2=http://etcd-2:2380,etcd-3=http://etcd-3:2380
   ETCD_INITIAL_CLUSTER_TOKEN: metasrv
   ETCD_INITIAL_CLUSTER_STATE: new
-  # A member that was cut off asks before it campaigns, and does not cost the others their leader.
+  # With pre-vote, a member that returns from a network partition does not force an election.
   ETCD_PRE_VOTE: "true"
-  # Ten thousand datanodes write 2 GiB of history in 40 minutes: docs/sizing.md. Without compaction the database grows until its quota
-  # refuses writes.
+  # Without compaction, etcd's history grows until it reaches the quota, and then etcd refuses writes. See docs/etcd.md.
   ETCD_AUTO_COMPACTION_MODE: periodic
   ETCD_AUTO_COMPACTION_RETENTION: 5m
   ETCD_QUOTA_BACKEND_BYTES: "8589934592"
@@ -55,19 +54,19 @@ x-metasrv: &metasrv
     etcd-3: {condition: service_healthy}
   volumes:
     - ../metasrv.toml:/etc/metasrv/metasrv.toml:ro
-  # Ready, so that datanodes start when somebody leads; a follower that knows the leader is ready.
+  # Datanodes wait for this check, so they start once there is a leader. A standby is ready when it knows the leader.
   healthcheck:
     test: ["CMD", "metasrv", "health", "--ready"]
     interval: 3s
     timeout: 3s
     retries: 5
     start_period: 30s
-  # A replica hands over and ends within 10 s.
+  # A replica hands over leadership and exits within 10 s.
   stop_grace_period: 15s
 
 x-metasrv-environment: &metasrv-environment
   METASRV_CONFIG: /etc/metasrv/metasrv.toml
-  # The reference datanodes fence, so failovers need not wait for leases. Applies only to a new installation.
+  # The reference datanodes' storage rejects stale writers, so fencing mode is safe. This applies only to a new installation.
   METASRV_INITIAL_FENCING: "on"
   METASRV_ETCD_ENDPOINTS: http://etcd-1:2379,http://etcd-2:2379,http://etcd-3:2379
   # For metactl in the container.
@@ -89,14 +88,14 @@ x-datanode: &datanode
     timeout: 3s
     retries: 5
     start_period: 30s
-  # Its regions move to other datanodes for 8 s at most, before it ends.
+  # On SIGTERM, a datanode spends up to 8 s handing over its regions.
   stop_grace_period: 15s
 
 x-datanode-environment: &datanode-environment
   DATANODE_METASRV: metasrv-1:3002,metasrv-2:3002,metasrv-3:3002
   DATANODE_GRPC_ADDR: "[::]:4001"
   DATANODE_DATA: /var/lib/datanode
-  # One file system for all: a region that moves finds its files.
+  # All datanodes share this volume, so that any of them can open any region.
   DATANODE_SHARED: /var/lib/regions
 
 services:
@@ -130,8 +129,8 @@ services:
 
   metasrv-1:
     <<: *metasrv
-    # Here alone: six services that build one image side by side get into one another's way. It stands before the others, which
-    # docker-compose 1.29 takes in the order of this file.
+    # Only this service builds the image, because concurrent builds of one image conflict. Keep it before the other services that use the
+    # image: docker-compose 1.29 processes them in file order.
     build:
       context: ../..
       dockerfile: deploy/docker/Dockerfile
@@ -224,7 +223,7 @@ services:
     restart: unless-stopped
     networks: [metasrv]
     environment:
-      # Whoever reaches the port, which is on 127.0.0.1 only, may look.
+      # Anyone who reaches the port can view the dashboards. The port is published only on 127.0.0.1.
       GF_AUTH_ANONYMOUS_ENABLED: "true"
       GF_AUTH_ANONYMOUS_ORG_ROLE: Viewer
       GF_ANALYTICS_REPORTING_ENABLED: "false"

@@ -1,4 +1,4 @@
-# Prometheus of the profile `observe`: every replica, and etcd.
+# Prometheus configuration for the profile `observe`. It scrapes all replicas and etcd.
 global:
   scrape_interval: 5s
   evaluation_interval: 5s

@@ -1,15 +1,15 @@
 #!/bin/sh
-# Makes the images of deploy/compose without a registry, from Debian packages and from binaries built on this machine:
+# Builds the images for deploy/compose without a registry, from Debian packages and from binaries built on this machine:
 #
-#   metasrv-base:offline   libc6 and libgcc-s1 and nothing else, as distroless/cc is
+#   metasrv-base:offline   only libc6 and libgcc-s1, like distroless/cc
 #   metasrv-etcd:offline   etcd and etcdctl on top of it
 #   metasrv-s3:offline     MinIO on top of it, if `make s3` has installed it
 #   metasrv:offline        the last stage of deploy/docker/Dockerfile on the same base
 #
-#   deploy/docker/offline.sh [DIRECTORY]     where metasrv, metactl and datanode are; target/release by default
+#   deploy/docker/offline.sh [DIRECTORY]     DIRECTORY holds metasrv, metactl and datanode (default: target/release)
 #
-# The packages are unpacked and not installed (no debootstrap): no package's script runs, no root is needed, and it takes
-# seconds. Base and etcd are made once; `docker rmi metasrv-base:offline metasrv-etcd:offline` and they are made anew.
+# The packages are unpacked, not installed, so no package script runs and root is not needed. The base and etcd images are built only
+# once. To rebuild them, first run `docker rmi metasrv-base:offline metasrv-etcd:offline`.
 set -eu
 
 top=$(cd "$(dirname "$0")/../.." && pwd)
@@ -51,12 +51,12 @@ unpack() {
         dpkg-deb -x "$package" "$into"
     done
     rm -r "$work/packages"
-    # Of the documentation only the licences stay.
+    # Keep only the licences from the documentation.
     find "$into/usr/share" -mindepth 1 -maxdepth 1 ! -name doc -exec rm -r {} +
     find "$into/usr/share/doc" -type f ! -name copyright -delete
 }
 
-# An image of exactly this directory.
+# Creates an image from the contents of a directory.
 import() {
     tar -C "$1" --owner=0 --group=0 --numeric-owner -c . | docker import "$3" "$4" - "$2" >/dev/null
 }
@@ -64,7 +64,7 @@ import() {
 if ! docker image inspect "$base" >/dev/null 2>&1; then
     root=$work/base
     unpack "$root" libc6 libgcc-s1
-    # Character sets, and locales: nothing here asks for them.
+    # The programs need no character sets or locales.
     find "$root" -type d -name gconv -prune -exec rm -r {} +
     mkdir -p "$root/etc" "$root/tmp" "$root/usr/local/bin"
     chmod 1777 "$root/tmp"
@@ -74,7 +74,7 @@ if ! docker image inspect "$base" >/dev/null 2>&1; then
     import "$root" "$base" --change 'ENV PATH=/usr/local/bin:/usr/bin:/bin'
 fi
 
-# The builder without BuildKit is the one that needs no plugin.
+# Use the classic builder, because BuildKit needs a plugin.
 build() {
     DOCKER_BUILDKIT=0 docker build --quiet --build-arg BASE="$base" --tag "$1" "$2" >/dev/null 2>"$work/said" || {
         cat "$work/said" >&2
@@ -85,7 +85,7 @@ build() {
 if ! docker image inspect "$etcd" >/dev/null 2>&1; then
     unpack "$work/etcd-packages" etcd-server etcd-client
     mkdir "$work/etcd"
-    # Kubernetes' probes ask for paths that the etcd of an older release does not have. Its client is new enough for what is asked here.
+    # The Kubernetes probes use HTTP paths that older etcd servers lack. An older etcdctl is sufficient.
     newer=$top/tools/install-current-etcd.sh
     if [ -e "$newer" ] && sh "$newer" "$work/current-etcd"; then
         mv "$work/current-etcd/usr/bin/etcd" "$work/etcd-packages/usr/bin/etcd"
@@ -116,11 +116,11 @@ mkdir -p "$work/image/out/bin" "$work/image/out/lib/datanode" "$work/image/out/l
 for program in metasrv metactl datanode; do
     strip -o "$work/image/out/bin/$program" "$binaries/$program"
 done
-# The same last stage, from this machine's binaries instead of a builder's.
+# Build the Dockerfile's last stage from this machine's binaries.
 sed -e '/^FROM .* AS build$/,/^FROM \${BASE}$/ { /^FROM \${BASE}$/!d }' \
     -e 's|^COPY --from=build \(.*\)/out/|COPY \1out/|' -e '/^ARG BUILDER=/d' \
     "$top/deploy/docker/Dockerfile" >"$work/image/Dockerfile"
 build "$image" "$work/image"
 
-# What the image weighs, base included.
+# Print the image's size, including its base.
 docker image inspect --format '{{.Size}}' "$image" | awk '{ printf "figure image_mib %.1f MiB\n", $1 / 1048576 }'

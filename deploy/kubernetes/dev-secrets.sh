@@ -1,10 +1,10 @@
 #!/bin/sh
-# The namespace and the Secrets of overlays/dev-tls and overlays/observe-tls, as YAML: an authority of their own, and what it
-# signs. To try out with, and for nothing else. Needs metactl and kubectl on the PATH; nothing is applied.
+# Prints the namespace and the Secrets for overlays/dev-tls and overlays/observe-tls as YAML, with certificates from a new CA.
+# Use them only for trials. The script needs metactl and kubectl in PATH, and applies nothing itself:
 #
 #   deploy/kubernetes/dev-secrets.sh | kubectl apply -f -
 #
-# A datanode's certificate names its id. DATANODES is the highest id that gets one, and so the most that the StatefulSet can be scaled to.
+# Each datanode needs a certificate for its id. DATANODES (default 9) is the highest id that gets one, so it limits scaling.
 set -eu
 
 namespace=${NAMESPACE:-metasrv}
@@ -12,7 +12,7 @@ datanodes=$(seq "${DATANODES:-9}")
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 
-# Every name by which somebody reaches one of them. A certificate with a pattern for one label of two is not accepted.
+# List every host name in full, because clients reject a wildcard such as *.metasrv-peers.
 hosts=localhost,127.0.0.1,metasrv,metasrv.$namespace.svc
 for number in 0 1 2; do
     hosts=$hosts,metasrv-$number.metasrv-peers,metasrv-$number.metasrv-peers.$namespace.svc
@@ -32,7 +32,7 @@ secret() {
 holder() {
     secret "$1" --from-file=ca.crt="$work/ca.pem" --from-file=tls.crt="$work/$2.pem" --from-file=tls.key="$work/$2.key"
 }
-# The pods' standard of security is set by the namespace that the overlay brings: this one is the same.
+# Use the overlay's own namespace manifest, which sets the Pod Security Standard.
 cat "$(dirname "$0")/base/metasrv/namespace.yaml"
 echo ---
 holder metasrv-tls replica

@@ -1,27 +1,28 @@
-# These defaults give the objects of overlays/dev. Names are fixed: install one release in a namespace.
+# These defaults produce the same objects as overlays/dev. Object names are fixed, so install only one release per namespace.
 
-# Of replicas and reference datanodes.
+# The image of the replicas and the reference datanodes.
 image:
   repository: metasrv
   tag: dev
 imagePullSecrets: []
 
 replicas: 3
-# A replica waits for a machine of its own.
+# If true, each replica must run on a different machine, and stays Pending until one is available.
 separateMachines: false
-# Set no limit of CPU: a throttled leader renews nothing.
+# Do not set a CPU limit: a throttled leader cannot renew leases.
 resources:
   requests: {cpu: 10m, memory: 256Mi}
   limits: {memory: 1Gi}
-# Settings of docs/configuration.md, such as {region-lease: 10s, balance-delay: 5m}.
-# With the reference datanodes, initial-fencing defaults to on. If your own datanodes fence (docs/fencing.md), set {initial-fencing: on}.
+# The replicas' settings, such as {region-lease: 10s, balance-delay: 5m}. See docs/configuration.md.
+# With the reference datanodes, initial-fencing defaults to on. With your own, set {initial-fencing: on} if their storage rejects stale
+# writers. See docs/fencing.md.
 settings: {}
 
-# Of all volumes. Empty: the cluster's default.
+# The storage class of all volumes. If empty, the cluster's default is used.
 storageClass: ""
 
 etcd:
-  # URLs of your own etcd. Empty: the chart runs three members, which nothing backs up.
+  # The URLs of your own etcd. If empty, the chart runs three etcd members, without backups.
   endpoints: []
   image:
     repository: quay.io/coreos/etcd
@@ -31,41 +32,42 @@ etcd:
     limits: {memory: 1Gi}
   storage: 20Gi
 
-# Reference datanodes, to try metasrv out with.
+# The reference datanodes, a sharded key-value store. Disable them if you run your own datanodes.
 datanodes:
   enabled: true
-  # Raise this to scale out. metasrv moves regions to the new datanodes: docs/balancing.md.
+  # Raise this to scale out. metasrv then moves regions to the new datanodes. See docs/kubernetes-operations.md.
   replicas: 3
   # The most regions that metasrv places on one datanode. 0: no limit.
   maxRegions: 0
   resources:
     requests: {cpu: 10m, memory: 128Mi}
     limits: {memory: 512Mi}
-  # The volume that they share, unless they have a bucket.
+  # The size of the volume that the datanodes share. Unused with a bucket.
   storage: 5Gi
-  # With a URL, the regions are on this bucket, and the datanodes spread over the machines: docs/object-storage.md.
+  # If url is set, the regions are stored in this bucket, and the datanodes spread over the machines. See docs/kubernetes-helm.md.
   bucket:
     # s3://BUCKET/PREFIX
     url: ""
-    # The S3 server. Empty: AWS.
+    # The URL of the S3 server. Leave it empty for AWS.
     endpoint: ""
     region: us-east-1
     # Your Secret with AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.
     secret: datanode-storage
-    # Raise the memory limit together with these.
+    # If you raise these two, raise the memory limit above by the same amount.
     cache: 64MiB
     writeBuffer: 64MiB
 
 tls:
-  # Takes the Secret metasrv-tls, and etcd-tls and datanode-tls for those of the chart. Replicas show their certificate to an etcd with https://.
+  # Needs the Secret metasrv-tls. The chart's etcd also needs etcd-tls, and its datanodes need datanode-tls. If etcd's URLs start with
+  # https://, the replicas present their own certificate to etcd. See docs/kubernetes-tls.md.
   enabled: false
-  # Advertise NAME@IP:PORT. Switch it off for clients that only take HOST:PORT: docs/kubernetes.md.
+  # Advertise NAME@IP:PORT. Set this to false if a client accepts only HOST:PORT. See docs/kubernetes.md.
   byAddress: true
-  # An Issuer of cert-manager, which then makes the Secrets of replicas, operators and Prometheus.
+  # The name of a cert-manager Issuer. If set, cert-manager creates the Secrets for the replicas, metactl and Prometheus.
   issuer: ""
 
 # ServiceMonitor, alerts and dashboard, for the Prometheus operator.
 monitoring:
   enabled: false
-  # What your Prometheus selects.
+  # The labels by which your Prometheus selects these objects.
   labels: {release: kube-prometheus-stack}

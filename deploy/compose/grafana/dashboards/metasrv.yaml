@@ -1,4 +1,4 @@
-# Every dashboard (JSON) of deploy/grafana is shown.
+# Loads all dashboards in deploy/grafana.
 apiVersion: 1
 providers:
   - name: metasrv

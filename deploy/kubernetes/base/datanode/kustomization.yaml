@@ -1,5 +1,4 @@
-# Three reference datanodes, to try metasrv out with. In production, datanodes are your own program; what to take over from
-# here is in docs/kubernetes.md.
+# Three reference datanodes. To run your own program as a datanode, see docs/kubernetes-datanodes.md.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources:

@@ -1,10 +1,10 @@
-# Where the regions are, for all datanodes. It stands in for object storage, and has to be one file system of one machine.
+# The volume that holds the regions of all datanodes. It must be a local file system on one machine.
 apiVersion: v1
 kind: PersistentVolumeClaim
 metadata:
   name: regions
   annotations:
-    # Like the volumes of etcd, whose routes name these regions.
+    # Keep the volume on uninstall. etcd's volumes are kept too, and their routes refer to these regions.
     helm.sh/resource-policy: keep
   labels:
     app.kubernetes.io/name: datanode

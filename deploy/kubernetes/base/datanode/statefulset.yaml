@@ -9,7 +9,7 @@ spec:
   serviceName: datanode-peers
   # Pods are created together, so the first start waits for no readiness. An update still replaces one pod at a time.
   podManagementPolicy: Parallel
-  # A node's id is its ordinal, and 0 is no id of a node: datanode-1, datanode-2, datanode-3.
+  # A datanode's id is its ordinal. Ids start at 1, so the pods are datanode-1, datanode-2 and datanode-3.
   ordinals:
     start: 1
   selector:
@@ -24,7 +24,7 @@ spec:
       serviceAccountName: datanode
       automountServiceAccountToken: false
       enableServiceLinks: false
-      # On SIGTERM it hands its regions over, within 8 s. So it needs no preStop.
+      # On SIGTERM, a datanode hands over its regions within 8 s, so it needs no preStop hook.
       terminationGracePeriodSeconds: 15
       securityContext:
         runAsNonRoot: true
@@ -34,7 +34,7 @@ spec:
         fsGroupChangePolicy: OnRootMismatch
         seccompProfile:
           type: RuntimeDefault
-      # The regions are one file system of one machine, so all of them run there.
+      # The regions are on a local file system, so all datanodes must run on the same machine.
       affinity:
         podAffinity:
           requiredDuringSchedulingIgnoredDuringExecution:
@@ -52,17 +52,17 @@ spec:
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
             - name: POD_NAMESPACE
               valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
-            # The ordinal, and with it the volume and the name in DNS: the same after every restart.
+            # The ordinal stays the same across restarts, as do the pod's volume and DNS name.
             - name: DATANODE_NODE_ID
               valueFrom: {fieldRef: {fieldPath: "metadata.labels['apps.kubernetes.io/pod-index']"}}
             - name: DATANODE_HOST
               valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
             - name: DATANODE_METASRV
-              # First the Service: its address stays, while a new pod's name may lead to its old address for half a minute.
+              # The Service comes first, because its address is fixed. A replaced pod's name can resolve to its old address for 30 s.
               value: metasrv:3002,metasrv-0.metasrv-peers:3002,metasrv-1.metasrv-peers:3002,metasrv-2.metasrv-peers:3002
             - name: DATANODE_GRPC_ADDR
               value: "[::]:4001"
-            # Not its name, which DNS caches lead to the previous pod for half a minute.
+            # Advertise the IP address, because DNS caches can resolve the pod's name to its old address for 30 s.
             - name: POD_IP
               valueFrom: {fieldRef: {fieldPath: status.podIP}}
             - name: DATANODE_ADVERTISE_ADDR
@@ -103,7 +103,7 @@ spec:
         - name: regions
           persistentVolumeClaim:
             claimName: regions
-  # A node's own directory: its lock, and its identity.
+  # Each datanode's private directory, which holds its lock and its identity.
   volumeClaimTemplates:
     - metadata:
         name: data

@@ -1,4 +1,4 @@
-# A small etcd of three members, to try metasrv out with. It is neither backed up nor encrypted.
+# A three-member etcd for trials. It has no backups and no encryption.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources:

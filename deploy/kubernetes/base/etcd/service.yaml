@@ -1,4 +1,4 @@
-# Names of the pods. An etcd that was created with these as peer addresses keeps them.
+# DNS names for the pods. An etcd cluster that was created with these names as peer addresses still needs them.
 apiVersion: v1
 kind: Service
 metadata:
@@ -14,8 +14,8 @@ spec:
     - {name: client, port: 2379, targetPort: client}
     - {name: peer, port: 2380, targetPort: peer}
 ---
-# An address for each member that outlives its pod: a pod's own name is unknown, or stale, for as long as DNS caches it. Members have to find
-# each other before any of them is ready.
+# A fixed address for each member, because DNS caches can hold a missing or stale record for a replaced pod. The addresses also cover
+# pods that are not ready, because members must find each other before they can become ready.
 apiVersion: v1
 kind: Service
 metadata:

@@ -7,7 +7,7 @@ metadata:
 spec:
   replicas: 3
   serviceName: etcd-peers
-  # One member alone never gets ready, so none may wait for another.
+  # Start all members together, because none becomes ready alone.
   podManagementPolicy: Parallel
   selector:
     matchLabels:
@@ -41,7 +41,7 @@ spec:
           image: etcd
           command: ["/usr/local/bin/etcd"]
           args:
-            # To etcd, 0.0.0.0 is every address, also those of IPv6; [::] would not do where the kernel has no IPv6.
+            # etcd treats 0.0.0.0 as all addresses, including IPv6. [::] would fail on a kernel without IPv6.
             - --name=$(POD_NAME)
             - --data-dir=/var/lib/etcd/data
             - --listen-client-urls=http://0.0.0.0:2379
@@ -50,24 +50,23 @@ spec:
             - --initial-advertise-peer-urls=http://$(POD_NAME):2380
             - --initial-cluster=etcd-0=http://etcd-0:2380,etcd-1=http://etcd-1:2380,etcd-2=http://etcd-2:2380
             - --initial-cluster-token=metasrv
-            # A member that was cut off asks before it campaigns, and does not cost the others their leader.
+            # With pre-vote, a member that returns from a network partition does not force an election.
             - --pre-vote=true
-            # Ten thousand datanodes write 2 GiB of history in 40 minutes: docs/sizing.md. Without compaction the database grows until its
-            # quota refuses writes.
+            # Without compaction, etcd's history grows until it reaches the quota, and then etcd refuses writes. See docs/etcd.md.
             - --auto-compaction-mode=periodic
             - --auto-compaction-retention=5m
             - --quota-backend-bytes=8589934592
           env:
             - name: POD_NAME
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
-          # For a member that has lost its volume: docs/kubernetes.md.
+          # Lets a member that has lost its volume rejoin. See docs/kubernetes-operations.md.
           envFrom:
             - configMapRef: {name: etcd-join, optional: true}
           ports:
             - {name: client, containerPort: 2379}
             - {name: peer, containerPort: 2380}
-          # The member works, with or without the others, and with or without space: /health says no while etcd is out of space, and a
-          # restart makes none. etcd has these paths since 3.5.11 and 3.4.29.
+          # /livez succeeds without a quorum and without free space. /health would fail while etcd is out of space, which a restart
+          # does not fix. etcd has /livez and /readyz since 3.5.11 and 3.4.29.
           startupProbe:
             httpGet: {path: /livez, port: client}
             periodSeconds: 2
@@ -82,7 +81,7 @@ spec:
             periodSeconds: 5
             timeoutSeconds: 5
           resources:
-            # To try out on any machine. The file of the database is read through memory.
+            # Small enough for a trial on any machine. etcd maps its database file into memory, so a larger database needs more.
             requests: {cpu: 10m, memory: 256Mi}
             limits: {memory: 1Gi}
           securityContext:
@@ -99,5 +98,5 @@ spec:
         accessModes: [ReadWriteOnce]
         resources:
           requests:
-            # The quota, the log, and a snapshot beside them.
+            # Room for the quota, the write-ahead log and one snapshot.
             storage: 20Gi

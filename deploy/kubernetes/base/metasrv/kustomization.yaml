@@ -1,4 +1,4 @@
-# Three replicas of metasrv. Overlays bring a ConfigMap `metasrv-etcd` with the endpoints of etcd.
+# Three metasrv replicas. Each overlay must provide a ConfigMap `metasrv-etcd` with etcd's endpoints.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources:
@@ -8,7 +8,7 @@ resources:
   - statefulset.yaml
   - poddisruptionbudget.yaml
   - networkpolicy.yaml
-# Its name ends with a hash of its content: a change of the file is a rolling restart.
+# The ConfigMap's name ends with a hash of its content, so changing the file causes a rolling restart.
 configMapGenerator:
   - name: metasrv-config
     files: [metasrv.toml]

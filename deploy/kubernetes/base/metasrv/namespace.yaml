@@ -3,6 +3,6 @@ kind: Namespace
 metadata:
   name: metasrv
   labels:
-    # Every pod here is refused that is not as restricted as ours are.
+    # Kubernetes rejects any pod in this namespace that does not meet the `restricted` standard.
     pod-security.kubernetes.io/enforce: restricted
     pod-security.kubernetes.io/warn: restricted

@@ -1,5 +1,5 @@
-# Who may speak to replicas: each other, datanodes, pods of any namespace that are labelled as clients, and Prometheus. Probes come
-# from the node and are not subject to it.
+# Admits other replicas, datanodes, Prometheus, and pods in any namespace that have the client label. The kubelet's probes come from
+# the node, so this policy does not apply to them.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
@@ -43,7 +43,7 @@ spec:
           podSelector:
             matchLabels:
               metasrv/datanode: "true"
-    # etcd, wherever it is.
+    # etcd, inside or outside the cluster.
     - ports:
         - {protocol: TCP, port: 2379}
     # The collector of otlp-endpoint, on its default port.

@@ -1,4 +1,4 @@
-# No role is bound to it, and no pod gets its token: metasrv does not speak to Kubernetes.
+# metasrv does not use the Kubernetes API, so this account has no role, and no pod mounts its token.
 apiVersion: v1
 kind: ServiceAccount
 metadata:

@@ -1,5 +1,5 @@
-# Names of the replicas, metasrv-0.metasrv-peers and so on, whether they are ready or not: replicas have to find each other,
-# and nodes their leader, just when something is wrong.
+# DNS names for the replicas, such as metasrv-0.metasrv-peers. They include replicas that are not ready, because replicas and
+# datanodes must find the leader during a fault too.
 apiVersion: v1
 kind: Service
 metadata:
@@ -16,7 +16,7 @@ spec:
     - {name: grpc, port: 3002, targetPort: grpc, appProtocol: kubernetes.io/h2c}
     - {name: http, port: 3003, targetPort: http}
 ---
-# Any replica that is ready, for metactl and for whoever wants to know who leads.
+# Reaches any ready replica. metactl and other clients use it to find the leader.
 apiVersion: v1
 kind: Service
 metadata:

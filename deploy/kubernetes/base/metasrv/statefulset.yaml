@@ -7,7 +7,7 @@ metadata:
 spec:
   replicas: 3
   serviceName: metasrv-peers
-  # All start at once; updates still go one by one, each waiting for the one before to be ready.
+  # All pods start together. An update still replaces one pod at a time, and waits until it is ready.
   podManagementPolicy: Parallel
   selector:
     matchLabels:
@@ -21,7 +21,7 @@ spec:
       automountServiceAccountToken: false
       # Otherwise the Service `metasrv` gives every pod variables METASRV_PORT, METASRV_SERVICE_HOST and so on, which look like settings.
       enableServiceLinks: false
-      # preStop takes 3 s, hand-over and drain 10 s at most.
+      # preStop takes 3 s, and handing over leadership and closing connections take at most 10 s.
       terminationGracePeriodSeconds: 30
       securityContext:
         runAsNonRoot: true
@@ -49,7 +49,7 @@ spec:
               valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
             - name: METASRV_NAME
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
-            # Not its name, which DNS caches lead to the previous pod for half a minute.
+            # Advertise the IP address, because DNS caches can resolve the pod's name to its old address for 30 s.
             - name: POD_IP
               valueFrom: {fieldRef: {fieldPath: status.podIP}}
             - name: METASRV_ADVERTISE_ADDR
@@ -62,7 +62,7 @@ spec:
           ports:
             - {name: grpc, containerPort: 3002}
             - {name: http, containerPort: 3003}
-          # The process works. None of these asks for etcd: an outage there must not restart every replica.
+          # /livez does not depend on etcd, so an etcd outage does not restart the replicas.
           startupProbe:
             httpGet: {path: /livez, port: http}
             periodSeconds: 2
@@ -73,7 +73,7 @@ spec:
             periodSeconds: 5
             timeoutSeconds: 3
             failureThreshold: 6
-          # A follower that knows the leader is ready: ready is never "leads".
+          # A replica need not lead to be ready. A standby is ready when it knows the leader.
           readinessProbe:
             httpGet: {path: /readyz, port: http}
             periodSeconds: 2
@@ -81,14 +81,14 @@ spec:
             failureThreshold: 3
           lifecycle:
             preStop:
-              # The Service forgets this replica while it still answers; then SIGTERM: it hands leadership over, tells its
-              # streams who leads, and ends.
+              # Gives the Service time to remove this replica while it still answers. On SIGTERM, the replica then hands over
+              # leadership, tells its clients who leads, and exits.
               sleep:
                 seconds: 3
           resources:
-            # To try out on any machine; `production` asks for more.
+            # Small enough for a trial on any machine. The `production` overlay requests more.
             requests: {cpu: 10m, memory: 256Mi}
-            # No limit of CPU: a throttled leader renews nothing.
+            # Do not set a CPU limit: a throttled leader cannot renew leases.
             limits: {memory: 1Gi}
           securityContext:
             allowPrivilegeEscalation: false

@@ -1,5 +1,5 @@
-# Of every replica, for both sides of its connections. It names the Services and each pod. The common name is the user that an etcd
-# with authentication takes a replica for: docs/etcd.md.
+# The replicas' certificate, used as both server and client. It names the Services and each pod. If etcd requires authentication, the
+# common name is the etcd user. See docs/etcd.md.
 apiVersion: cert-manager.io/v1
 kind: Certificate
 metadata:
@@ -23,7 +23,7 @@ spec:
     - metasrv-2.metasrv-peers.metasrv.svc
   uris: ["spiffe://metasrv.example/metasrv/replica"]
 ---
-# Of operators: metactl.
+# The operators' certificate, for metactl.
 apiVersion: cert-manager.io/v1
 kind: Certificate
 metadata:
@@ -37,7 +37,7 @@ spec:
   usages: [digital signature, client auth]
   uris: ["spiffe://metasrv.example/metasrv/admin"]
 ---
-# Of Prometheus: it names nobody, and may read metrics.
+# The certificate for Prometheus. It has no identity URI, because reading metrics needs none.
 apiVersion: cert-manager.io/v1
 kind: Certificate
 metadata:

@@ -1,5 +1,5 @@
-# The Secrets of `components/tls`, made and renewed by cert-manager: over `production`, with an Issuer of yours by the name
-# `metasrv`. The URIs are what docs/tls.md asks for; put your domain in the place of metasrv.example.
+# Lets cert-manager issue and renew the Secrets for `components/tls`. It needs an Issuer named `metasrv`. In certificates.yaml, replace
+# metasrv.example with your domain. See docs/kubernetes-tls.md.
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 resources:

@@ -4,9 +4,9 @@
 - {op: add, path: /spec/template/spec/containers/0/env/-, value: {name: DATANODE_TLS_CERTIFICATE, value: /etc/datanode-tls/$(DATANODE_NODE_ID).crt}}
 - {op: add, path: /spec/template/spec/containers/0/env/-, value: {name: DATANODE_TLS_KEY, value: /etc/datanode-tls/$(DATANODE_NODE_ID).key}}
 - {op: add, path: /spec/template/spec/containers/0/volumeMounts/-, value: {name: tls, mountPath: /etc/datanode-tls, readOnly: true}}
-# Readable by the group alone, which is the pod's fsGroup.
+# Only root and the pod's fsGroup can read the keys.
 - {op: add, path: /spec/template/spec/volumes/-, value: {name: tls, secret: {secretName: datanode-tls, defaultMode: 0440}}}
-# A kubelet's gRPC probes know no TLS: the program asks itself.
+# The kubelet's gRPC probes do not support TLS, so these probes run `datanode health` instead.
 - {op: remove, path: /spec/template/spec/containers/0/startupProbe/grpc}
 - {op: add, path: /spec/template/spec/containers/0/startupProbe/exec, value: {command: [datanode, health, --live]}}
 - {op: remove, path: /spec/template/spec/containers/0/livenessProbe/grpc}

@@ -6,12 +6,12 @@
 - {op: add, path: /spec/template/spec/containers/0/args/-, value: "--cert-file=/etc/etcd-tls/tls.crt"}
 - {op: add, path: /spec/template/spec/containers/0/args/-, value: "--key-file=/etc/etcd-tls/tls.key"}
 - {op: add, path: /spec/template/spec/containers/0/args/-, value: "--client-cert-auth"}
-# A kubelet has no certificate. Nothing but health and metrics is served here, and nobody is let in by the NetworkPolicy.
+# The kubelet has no certificate, so it probes a plain port. That port serves only health and metrics, and the NetworkPolicy blocks it.
 - {op: add, path: /spec/template/spec/containers/0/args/-, value: "--listen-metrics-urls=http://0.0.0.0:2381"}
 - {op: add, path: /spec/template/spec/containers/0/ports/-, value: {name: health, containerPort: 2381}}
 - {op: replace, path: /spec/template/spec/containers/0/startupProbe/httpGet/port, value: health}
 - {op: replace, path: /spec/template/spec/containers/0/livenessProbe/httpGet/port, value: health}
 - {op: replace, path: /spec/template/spec/containers/0/readinessProbe/httpGet/port, value: health}
 - {op: add, path: /spec/template/spec/containers/0/volumeMounts/-, value: {name: tls, mountPath: /etc/etcd-tls, readOnly: true}}
-# Readable by the group alone, which is the pod's fsGroup.
+# Only root and the pod's fsGroup can read the keys.
 - {op: add, path: /spec/template/spec/volumes, value: [{name: tls, secret: {secretName: etcd-tls, defaultMode: 0440}}]}

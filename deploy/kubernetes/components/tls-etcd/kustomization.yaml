@@ -1,8 +1,8 @@
-# TLS between metasrv and etcd, with certificates on both sides; over `dev`, beside `components/tls`, whose certificate metasrv
-# shows. Where etcd is run elsewhere, take metasrv.yaml alone, and https:// in `endpoints`.
+# Mutual TLS between the replicas and etcd. Add it to `dev` together with `components/tls`, whose certificate the replicas present.
+# If you run your own etcd, use only the patch metasrv.yaml, and write `endpoints` with https://.
 #
-# etcd's own is the Secret `etcd-tls` (ca.crt, tls.crt, tls.key). Members speak plain among themselves: nobody else is let in to that
-# port by the NetworkPolicy.
+# etcd's certificate is in the Secret `etcd-tls` (ca.crt, tls.crt, tls.key). Traffic between etcd members is not encrypted, but the
+# NetworkPolicy admits only members to that port.
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 patches:

@@ -1,5 +1,5 @@
-# Prometheus scrapes replicas that have `components/tls`: over `observe`. The Secret `metasrv-scrape-tls` (ca.crt, tls.crt, tls.key) is
-# in this namespace; any certificate of the authority will do, it need not name anybody.
+# Add this to `observe` if the replicas use `components/tls`. It needs the Secret `metasrv-scrape-tls` (ca.crt, tls.crt, tls.key) in this
+# namespace. Any certificate from the replicas' CA works, even without an identity URI.
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 patches:

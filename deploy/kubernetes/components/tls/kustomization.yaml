@@ -1,10 +1,10 @@
-# TLS on the ports of metasrv, and certificates of whoever connects: docs/tls.md. Over `dev` or `production`:
+# Mutual TLS on the replicas' ports. See docs/kubernetes-tls.md. Add it to `dev` or `production`:
 #
 #   components: [../../components/tls]
 #
-# The certificate is the Secret `metasrv-tls` (ca.crt, tls.crt, tls.key, as cert-manager names them); a kubelet mounts a new one by
-# itself, and replicas take it up without a restart. The Secret `metasrv-admin-tls` may be there: then `kubectl exec metasrv-0 --
-# metactl` works, for everybody who may exec.
+# The replicas' certificate is in the Secret `metasrv-tls` (ca.crt, tls.crt, tls.key). When the Secret changes, the replicas load it
+# without a restart. The Secret `metasrv-admin-tls` is optional. If it exists, anyone who may run `kubectl exec` in a replica's pod can
+# use metactl there with full rights.
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 patches:

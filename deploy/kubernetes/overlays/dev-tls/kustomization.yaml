@@ -1,6 +1,6 @@
-# `dev` with certificates on both sides of every connection, but those between the members of etcd.
+# `dev` with mutual TLS on all connections, except those between etcd members.
 #
-#   deploy/kubernetes/dev-secrets.sh | kubectl apply -f -      # once: an authority of its own, and what it signs
+#   deploy/kubernetes/dev-secrets.sh | kubectl apply -f -      # once: creates a CA and the certificates
 #   kubectl apply -k deploy/kubernetes/overlays/dev-tls
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization

@@ -1,4 +1,4 @@
-# Everything in one namespace, to try it out: 3 metasrv, 3 etcd, 3 reference datanodes.
+# A trial cluster in one namespace: 3 metasrv replicas, 3 etcd members and 3 reference datanodes.
 #
 #   kubectl apply -k deploy/kubernetes/overlays/dev
 apiVersion: kustomize.config.k8s.io/v1beta1
@@ -13,7 +13,7 @@ configMapGenerator:
     literals:
       - endpoints=http://etcd-0:2379,http://etcd-1:2379,http://etcd-2:2379
 patches:
-  # The reference datanodes fence, so failovers need not wait for leases. Applies only to a new installation.
+  # The reference datanodes' storage rejects stale writers, so fencing mode is safe. This applies only to a new installation.
   - target: {kind: StatefulSet, name: metasrv}
     patch: |
       - {op: add, path: /spec/template/spec/containers/0/env/-, value: {name: METASRV_INITIAL_FENCING, value: "on"}}

@@ -1,9 +1,9 @@
-# For the Prometheus operator, beside `dev` or `production`: what to scrape, when to call somebody, what to look at.
+# A ServiceMonitor, alert rules and a dashboard for the Prometheus operator. Apply this in addition to `dev` or `production`.
 #
 #   kubectl apply -k deploy/kubernetes/overlays/observe
 #
-# An operator takes only objects with the labels that its Prometheus selects. With the chart kube-prometheus-stack that is `release`, with
-# the name that the chart was installed by; put yours below, or there are no metrics, no alerts, and no error:
+# Prometheus silently ignores objects that lack the labels that it selects. The chart kube-prometheus-stack selects the label `release`,
+# whose value is that chart's release name. Set your label below. This command shows it:
 #
 #   kubectl get prometheus --all-namespaces -o jsonpath='{.items[*].spec.serviceMonitorSelector}'
 apiVersion: kustomize.config.k8s.io/v1beta1

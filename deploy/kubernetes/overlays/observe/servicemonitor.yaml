@@ -1,4 +1,4 @@
-# Every replica, ready or not, by way of the headless Service.
+# Scrapes every replica through the headless Service, including replicas that are not ready.
 apiVersion: monitoring.coreos.com/v1
 kind: ServiceMonitor
 metadata:
@@ -10,7 +10,7 @@ spec:
     matchLabels:
       app.kubernetes.io/name: metasrv
       app.kubernetes.io/component: peers
-  # Jobs are named by this label of the Service: metasrv.
+  # The job takes its name, metasrv, from this label of the Service.
   jobLabel: app.kubernetes.io/name
   endpoints:
     - port: http

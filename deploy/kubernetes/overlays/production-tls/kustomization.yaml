@@ -1,5 +1,5 @@
-# `production` with certificates that cert-manager makes and renews: bring an Issuer `metasrv` into the namespace, and put your
-# names into components/cert-manager. With an etcd that wants certificates too, add the patch of components/tls-etcd/metasrv.yaml.
+# `production` with certificates from cert-manager. Create an Issuer `metasrv` in the namespace, and set your domain in
+# components/cert-manager. If etcd uses TLS, add the patch components/tls-etcd/metasrv.yaml. See docs/kubernetes-tls.md.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 namespace: metasrv
@@ -8,5 +8,5 @@ resources:
 components:
   - ../../components/tls
   - ../../components/cert-manager
-  # Add this as soon as all clients understand NAME@IP:PORT, which those of commit 2e0ff25 do not.
+  # Add this once all clients support NAME@IP:PORT. Clients built from commit 2e0ff25 do not.
   # - ../../components/tls-by-address

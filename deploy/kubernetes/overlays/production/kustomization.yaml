@@ -1,6 +1,6 @@
-# Replicas of metasrv on an etcd that is run elsewhere. Datanodes are your own program.
+# Only the metasrv replicas. You provide etcd and the datanodes.
 #
-# Before the first `kubectl apply -k`: name your etcd and your image here.
+# Before the first `kubectl apply -k`, set your etcd endpoints and your image below.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 namespace: metasrv

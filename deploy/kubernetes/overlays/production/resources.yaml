@@ -1,5 +1,5 @@
-# A heartbeat that lists 100 regions costs a leader about 0.1 ms of CPU (README.md); a takeover wants a whole core for a moment.
-# Any replica may lead, so all are alike. docs/sizing.md says how much memory your fleet needs.
+# A takeover briefly needs a whole core. Any replica can become the leader, so all get the same resources.
+# See docs/sizing.md for the memory that your cluster needs.
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:

@@ -1,5 +1,5 @@
-# Two replicas on one machine would go together, so they wait for another one. Zones are preferred and not demanded: machines without a
-# label for theirs, which most clusters of one's own have, would take no replica at all.
+# Each replica requires its own machine, because two replicas on one machine would fail together. Separate zones are only preferred.
+# Requiring them would keep all replicas off machines without a zone label, which are common in self-hosted clusters.
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:

@@ -3,7 +3,8 @@
 #   kubectl apply -k deploy/kubernetes/overlays/s3
 #   kubectl -n metasrv create secret generic datanode-storage --from-env-file=keys.env
 #
-# keys.env sets AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY. This does not move the data of an existing `dev`: docs/object-storage.md.
+# keys.env sets AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY. Applying this over an existing `dev` does not move its data to the bucket.
+# See docs/kubernetes-helm.md.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources:
@@ -15,7 +16,7 @@ patches:
     patch: |
       # The bucket and the prefix.
       - {op: replace, path: /spec/template/spec/containers/0/env/9/value, value: "s3://my-bucket/metasrv"}
-      # The S3 server. Empty: AWS.
+      # The URL of the S3 server. Leave it empty for AWS.
       - {op: replace, path: /spec/template/spec/containers/0/env/10/value, value: ""}
       # The bucket's region.
       - {op: replace, path: /spec/template/spec/containers/0/env/11/value, value: us-east-1}
