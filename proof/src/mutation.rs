@@ -1,7 +1,7 @@
 //! The searches, and which of them must miss which rule.
 //!
 //! Each rule that the core carries, and each mistake that a shell could make, is tried in the scope that is to find it, in
-//! one thread: the number of states and steps is the same each time, and proof/README.md states it.
+//! one thread: the number of states and steps is the same each time.
 
 use metasrv_core_proof::guard::Rule;
 
@@ -335,7 +335,7 @@ impl Mutation {
         search_in(self.scope(), without, slip, Effort { threads: 1, most: Some(BUDGET) })
     }
 
-    /// Its line in proof/README.md.
+    /// Its row in the output of `make mutations-of-model`.
     pub fn row(self, outcome: &Outcome) -> String {
         let (found, steps) = match (&outcome.broken, outcome.never()) {
             (Some(broken), _) => (broken.invariant.to_owned(), broken.steps.len().to_string()),

@@ -1,5 +1,5 @@
 //! The model in a few seconds: small searches without a flaw, mutations that must be found, and that
-//! proof/README.md says of all mutations what they are. `make model` is the whole of it.
+//! proof/docs lists every mutation. `make model` is the whole of it.
 
 // A test fails by panicking.
 #![allow(clippy::unwrap_used, clippy::panic)]
@@ -111,15 +111,20 @@ fn removed_rules_are_missed() {
     }
 }
 
-/// Goal: the table of proof/README.md names every mutation, what it says, and the search that finds it, and nothing else.
-/// Method: the rows of the table, without the columns that only a search knows.
+/// The first three cells of each row in the table of mutations on a page of proof/docs.
+fn rows(page: &str) -> Vec<Vec<String>> {
+    let text = std::fs::read_to_string(format!("{}/docs/{page}", env!("CARGO_MANIFEST_DIR"))).unwrap();
+    let cells = |line: &str| line.split('|').skip(1).take(3).map(|it| it.trim().to_owned()).collect();
+    let (_, table) = text.split_once("| mutation |").unwrap_or_else(|| panic!("{page} has no table"));
+    table.lines().skip(2).take_while(|line| line.starts_with("| `")).map(cells).collect()
+}
+
+/// Goal: the tables of proof/docs name every mutation, what it says, and the search that finds it, and nothing else.
+/// Method: the rows of the tables, without the column that only a search knows.
 #[test]
 fn the_book_lists_every_mutation() {
-    let book = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../proof/README.md")).unwrap();
-    let cells =
-        |line: &str| line.split('|').skip(1).take(3).map(|it| it.trim().to_owned()).collect::<Vec<_>>();
-    let (_, table) = book.split_once("| mutation |").expect("proof/README.md has the table");
-    let rows = table.lines().skip(2).take_while(|line| line.starts_with("| `")).map(cells);
+    let pages = ["rules.md", "leases.md", "fencing.md", "splits-and-merges.md", "followers.md"];
+    let rows = pages.into_iter().flat_map(rows);
     let expected = Mutation::all().map(|mutation| {
         vec![format!("`{}`", mutation.name()), mutation.says().to_owned(), mutation.scope().name.to_owned()]
     });

@@ -7,25 +7,25 @@ use clap::ValueEnum;
 /// A mistake.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
 pub enum Plant {
-    /// Datanodes' clocks are slower than ρ allows: their rights last longer than their grantors account for.
+    /// Datanodes' clocks run slower than the drift bound allows, so their leases last longer than the leader expects.
     SlowNodes,
     /// Replicas' clocks drift beyond the allowed bound, so a leader keeps leading after its etcd lease has expired.
     SlowReplicas,
     /// A process's clock stops while the process is paused, as `CLOCK_MONOTONIC` does during a suspend, so its leases expire late.
     SuspendUncounted,
-    /// The store does not compare the fence, as if leaders wrote without one.
+    /// The model etcd ignores the condition on the leader's election key.
     Unfenced,
-    /// The store does not compare the revisions of what is changed.
+    /// The model etcd ignores the conditions on the revisions of records.
     RevisionIgnored,
-    /// The store ends leases long before their TTL, as if leadership lasted longer than it.
+    /// The model etcd expires leases long before their TTL.
     LeaseEndsEarly,
-    /// Datanodes' storage accepts older writers, though it is relied on to refuse them.
+    /// The storage accepts writes with an old epoch although fencing mode is on.
     OlderAccepted,
-    /// Pairs of another region are taken over again, though that was done.
+    /// A datanode repeats a take-over that was already complete.
     TakesOverAgain,
-    /// A datanode writes to a region before it has taken over what it has to.
+    /// A datanode writes to a region without performing its pending take-over.
     TakesOverNothing,
-    /// The store leaves out a new route where another one changes in the same transaction.
+    /// The model etcd applies only part of a split, and drops the new route.
     SplitsInPieces,
     /// One `follow` in ten succeeds without reading the storage.
     FollowReadsNothing,

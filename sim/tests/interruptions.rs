@@ -67,13 +67,14 @@ fn the_counting_runs_find_the_steps_of_a_take_over() {
 }
 
 #[test]
-fn every_rule_has_a_mutation_and_the_readme_lists_it() {
+fn every_rule_has_a_mutation_and_the_page_lists_it() {
     for rule in Rule::INTERRUPTIONS {
         assert!(mutations::ALL.iter().any(|mutation| mutation.without.contains(rule)), "{rule:?}");
     }
-    let readme = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/README.md")).unwrap();
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/interruptions.md");
+    let page = std::fs::read_to_string(path).unwrap();
     for mutation in mutations::ALL {
         let row = format!("| `{}` | `{}` | {} |", mutation.name(), mutation.cases, mutation.failure);
-        assert!(readme.contains(&row), "sim/README.md lacks {row}");
+        assert!(page.contains(&row), "sim/docs/interruptions.md lacks {row}");
     }
 }

@@ -79,10 +79,10 @@ fn no_rule_can_be_removed_as_it_is_built() {
     assert!(why.contains("WritesAreFenced cannot be removed here"), "{why}");
 }
 
-/// The rows of a table of sim/README.md that begins with this cell: the first two cells of each.
-fn rows(first: &str) -> Vec<(String, String)> {
-    let book = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../sim/README.md")).unwrap();
-    let (_, table) = book.split_once(&format!("| {first} |")).expect("sim/README.md has the table");
+/// The first two cells of each row in the table of mutations on a page of sim/docs.
+fn rows(page: &str) -> Vec<(String, String)> {
+    let book = std::fs::read_to_string(format!("{}/docs/{page}", env!("CARGO_MANIFEST_DIR"))).unwrap();
+    let (_, table) = book.split_once("| mutation |").unwrap_or_else(|| panic!("{page} has no table"));
     let cells = |line: &str| {
         let mut cells = line.split('|').skip(1).map(|it| it.trim().to_owned());
         (cells.next().unwrap_or_default(), cells.next().unwrap_or_default())
@@ -90,14 +90,14 @@ fn rows(first: &str) -> Vec<(String, String)> {
     table.lines().skip(2).take_while(|line| line.starts_with("| `")).map(cells).collect()
 }
 
-/// Goal: sim/README.md says of each rule and each mistake what finds it. Method: the names and what they stand for, in the tables
+/// Goal: sim/docs says of each rule and each mistake what finds it. Method: the names and what they stand for, in the tables
 /// of the simulation and of the tests; what the script tries.
 #[test]
 fn the_book_lists_every_mutation() {
     let simulated = Mutation::all().map(|mutation| (format!("`{}`", mutation.name()), mutation.says()));
-    assert_eq!(rows("simulated"), simulated.collect::<Vec<_>>());
+    assert_eq!(rows("mutations.md"), simulated.collect::<Vec<_>>());
     let tested = Rule::TESTS.iter().map(|rule| (format!("`{}`", rule.name()), rule.says().to_owned()));
-    assert_eq!(rows("tested"), tested.collect::<Vec<_>>());
+    assert_eq!(rows("mutations-tests.md"), tested.collect::<Vec<_>>());
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../tools/mutations-of-tests.sh");
     let script = std::fs::read_to_string(script).unwrap();
     let tried: Vec<&str> =

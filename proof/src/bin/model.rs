@@ -79,7 +79,7 @@ fn exhaust_all(arguments: &Arguments, figures: &mut BTreeMap<String, u64>, failu
     figure(figures, "model_seconds", took.as_secs(), "s");
 }
 
-/// Every mutation, as the rows of proof/README.md.
+/// Every mutation, as one table row each.
 fn mutate_all(arguments: &Arguments, figures: &mut BTreeMap<String, u64>, failures: &mut Vec<String>) {
     let (mut tried, mut slips, mut survived) = (0, 0, 0);
     for mutation in Mutation::all().filter(|mutation| arguments.wants(mutation.scope())) {

@@ -1,4 +1,4 @@
-//! What must always be so, and what must be seen to happen. The numbers are those of proof/README.md.
+//! What must always be so, and what must be seen to happen. The numbers are those of proof/docs/leases.md.
 
 use metasrv_core_proof::election::seen::Stands;
 use stateright::Property;

@@ -1,6 +1,6 @@
 //! What must always be so, and what must be seen to happen: bounds in which nobody ever leads prove nothing.
 //!
-//! The numbers are those of proof/README.md.
+//! The numbers are those of proof/docs/leases.md.
 
 use stateright::Property;
 

@@ -174,7 +174,7 @@ fn say(report: &Report, took: Duration) -> bool {
     failed == 0 && (unreached.is_empty() || !demanded)
 }
 
-/// Each of them, from the same seed on, until one finds it: as the rows of sim/README.md.
+/// Each of them, from the same seed on, until one finds it: as one table row each.
 fn mutations(arguments: &Arguments) -> Result<bool, String> {
     let first = arguments.from.unwrap_or(1);
     let (mut tried, mut survived, mut most) = (0, 0, 0);
