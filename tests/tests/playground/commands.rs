@@ -1,4 +1,5 @@
-//! The commands that the playground and the README offer, run as printed.
+//! The commands that the playground, the README and the first tutorial offer, run as printed.
+//! `tests/manual/tutorials.py` runs the remaining steps of those pages.
 
 use std::path::Path;
 use std::process::{Command, Output};
@@ -56,7 +57,8 @@ async fn fencing_state(place: &Place) -> String {
     serde_json::from_str::<serde_json::Value>(&shown).unwrap()["state"].as_str().unwrap().to_owned()
 }
 
-/// Goal: the commands of the playground, its console and the README work against a default playground.
+/// Goal: the commands of the playground, its console, the README and the tutorial's table work against a
+/// default playground.
 /// Method: each is run by a shell, as printed.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_printed_commands_and_those_of_the_readme_work() {
@@ -66,16 +68,20 @@ async fn the_printed_commands_and_those_of_the_readme_work() {
     assert_eq!(fencing_state(place).await, "on");
 
     let readme = std::fs::read_to_string(top().join("README.md")).unwrap();
-    let block = readme.split("```sh\n").find(|block| block.starts_with("eval ")).unwrap();
-    let (eval, rest) = block.split("```").next().unwrap().split_once('\n').unwrap();
+    let typed = readme.lines().filter_map(|line| line.strip_prefix("$ "));
+    let mut typed = typed.skip_while(|command| !command.starts_with("eval "));
+    let [eval, put, get] = [(); 3].map(|()| typed.next().unwrap());
     let run = |command: &str| shell(place, &[eval, REQUIRE_EXPORT, command]);
-    assert!(run(rest).ends_with("world\n"));
+    run(put);
+    assert!(run(get).ends_with("world\n"));
     eventually(LONG, "top names the hot key", async || {
         let shown = run("metactl top");
         if shown.contains("popular") { Ok(()) } else { Err(shown) }
     })
     .await;
-    let rows = readme.lines().skip_while(|line| *line != "| to | type |").take_while(|line| !line.is_empty());
+    let tutorial = std::fs::read_to_string(top().join("docs/first-cluster.md")).unwrap();
+    let table = tutorial.lines().skip_while(|line| *line != "| Goal | Command |");
+    let rows = table.take_while(|line| !line.is_empty());
     let quoted = rows.flat_map(|row| row.split('`').skip(1).step_by(2));
     let commands: Vec<&str> =
         quoted.filter(|it| it.starts_with("metactl ") || it.starts_with("metasrv ")).collect();
