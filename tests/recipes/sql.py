@@ -1,4 +1,4 @@
-"""Runs the SQL recipes of docs/fencing.md against real servers.
+"""Runs the SQL recipes of docs/fencing-databases.md against real servers.
 
     pip install 'psycopg[binary]' pymysql
     python tests/recipes/sql.py postgresql SOCKET_DIRECTORY
@@ -22,7 +22,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
-PAGE = Path(__file__).parents[2] / "docs/fencing.md"
+PAGE = Path(__file__).parents[2] / "docs/fencing-databases.md"
 DATABASE = "fencing_recipe"
 WRITERS = 16
 OPEN_LIMIT_SECONDS = 10
@@ -34,7 +34,7 @@ class Server:
     def __init__(self, kind: str, socket: str) -> None:
         self.is_postgres, self.socket = kind == "postgresql", socket
         self.driver = importlib.import_module("psycopg" if self.is_postgres else "pymysql")
-        block = PAGE.read_text().split("### PostgreSQL" if self.is_postgres else "### MariaDB")[1].split("```")[1]
+        block = PAGE.read_text().split("## PostgreSQL" if self.is_postgres else "## MariaDB")[1].split("```")[1]
         sections = re.split(r"^-- (\w+)$", block, flags=re.MULTILINE)[1:]
         self.recipe = dict(zip(sections[::2], sections[1::2], strict=True))
 
