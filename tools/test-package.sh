@@ -22,7 +22,7 @@ for install in 'dpkg -i /dist/*.deb' 'groupadd metasrv; dpkg -i /dist/*.deb' 'ta
     echo "== $install"
     docker run --rm --interactive --init --network none --volume "$dist:/dist:ro" --env "INSTALL=$install" $image sh -eu <<'END'
 eval "$INSTALL"
-systemd-analyze verify --man=no metasrv.service datanode.service
+systemd-analyze verify --man=no metasrv.service datanode.service metasrv-snapshot.service metasrv-snapshot.timer
 metasrv config check --config "$(find /etc /usr/local/etc -name metasrv.toml)"
 metasrv playground --for 20s </dev/null >/log || { cat /log; exit 1; }
 metasrv playground --for 40s </dev/null >/log &

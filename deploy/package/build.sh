@@ -2,11 +2,14 @@
 # Makes a Debian package and a tar archive of built programs. Needs dpkg-deb and binutils, and no root.
 #
 #   deploy/package/build.sh PROGRAMS OUT
+#
+# PACKAGE_GZIP_LEVEL=1 compresses faster than the default of 9.
 set -eu
 umask 022
 
 programs=${1:?the directory of metasrv, metactl and datanode}
 out=${2:?where to put the packages}
+level=${PACKAGE_GZIP_LEVEL:-9}
 here=$(cd "$(dirname "$0")" && pwd)
 top=$here/../..
 for tool in dpkg-deb strip objdump; do
@@ -46,6 +49,7 @@ done
 for unit in metasrv datanode; do
     cat "$here/$unit.service" "$here/sandbox.conf" >"$root/usr/lib/systemd/system/$unit.service"
 done
+install -m 644 -t "$root/usr/lib/systemd/system" "$here/metasrv-snapshot.service" "$here/metasrv-snapshot.timer"
 install -D -m 644 -t "$root/etc/metasrv" "$here/metasrv.toml" "$here/datanode.env"
 cp -r "$top/README.md" "$top/CHANGELOG.md" "$top/docs" "$share/doc/metasrv"
 cp "$top/LICENSE" "$share/doc/metasrv/copyright"
@@ -57,7 +61,7 @@ archive=metasrv-$version-linux-$(uname -m)
 cp -r "$root/usr" "$work/$archive"
 cp -r "$root/etc" "$work/$archive"
 sed -i 's|/usr/bin/|/usr/local/bin/|; s|/etc/metasrv/|/usr/local/etc/metasrv/|' "$work/$archive"/lib/systemd/system/*
-tar -C "$work" --owner=0 --group=0 --sort=name -czf "$out/$archive.tar.gz" "$archive"
+tar -C "$work" --owner=0 --group=0 --sort=name -I "gzip -$level" -cf "$out/$archive.tar.gz" "$archive"
 
 install -D -m 755 -t "$root/DEBIAN" "$here/postinst" "$here/prerm"
 (cd "$root" && find etc -type f -printf '/%p\n' >DEBIAN/conffiles && find usr -type f -exec md5sum {} + >DEBIAN/md5sums)
@@ -68,6 +72,7 @@ Architecture: $(dpkg --print-architecture)
 Maintainer: ${DEBFULLNAME:-The metasrv developers} <${DEBEMAIL:-metasrv@example.org}>
 Installed-Size: $(du -sk "$root" | cut -f1)
 Depends: libc6 (>= $libc), libgcc-s1, passwd
+Recommends: ca-certificates
 Suggests: etcd-server
 Section: database
 Priority: optional
@@ -75,5 +80,5 @@ Description: control plane for sharded storage systems
  Leases each shard to one storage node for writing, and moves shards when a
  node fails or is drained. Contains the server, metactl, and a reference node.
 END
-dpkg-deb --root-owner-group -Zgzip --build "$root" "$out" >/dev/null
+dpkg-deb --root-owner-group -Zgzip -z"$level" --build "$root" "$out" >/dev/null
 ls "$out"/metasrv[-_]"$version"*
