@@ -196,7 +196,7 @@ impl EtcdElection {
     /// # Errors
     /// Fails if etcd rejects the read or does not respond in time.
     pub async fn candidates(&self, name: &str) -> Result<Page, StoreError> {
-        let read = self.queue.call_with_retry("read the election queue", CALL_TIMEOUT, |client| {
+        let read = self.queue.call_with_retry("read the queue", CALL_TIMEOUT, |client| {
             let prefix = format!("{name}/");
             let options = GetOptions::new().with_prefix().with_sort(SortTarget::Create, SortOrder::Ascend);
             async move { kv(&client).get(prefix, Some(options)).await }
@@ -215,7 +215,7 @@ impl EtcdElection {
     pub async fn watch_candidates(&self, name: &str) -> Result<mpsc::Receiver<()>, StoreError> {
         let mut watch = self
             .queue
-            .call_with_retry("watch the election queue", CALL_TIMEOUT, |client| {
+            .call_with_retry("watch the queue", CALL_TIMEOUT, |client| {
                 let prefix = format!("{name}/");
                 let options = WatchOptions::new().with_prefix();
                 async move { client.watch_client().watch(prefix, Some(options)).await }
