@@ -3,7 +3,8 @@
 .DEFAULT_GOAL := help
 .PHONY: help run test check test-current-etcd test-export test-compose test-upgrade lint fmt build bench scale chaos sim model sharding mutations mutations-of-model \
 	mutations-of-sim mutations-of-tests mutants coverage etcd zookeeper deploy-tools promtool dashboard-picture \
-	python-example package test-package crates test-kubernetes helm chromium nginx page-tools lint-page fmt-page lint-tools lint-python s3 interruptions postgres
+	python-example package test-package crates test-kubernetes helm chromium nginx page-tools lint-page fmt-page lint-tools lint-python s3 interruptions postgres \
+	test-manual test-machines reference curl
 
 CARGO ?= cargo
 TARGET := $(abspath $(or $(CARGO_TARGET_DIR),target))
@@ -11,43 +12,44 @@ TARGET := $(abspath $(or $(CARGO_TARGET_DIR),target))
 HAS_NEXTEST := $(shell $(CARGO) nextest --version >/dev/null 2>&1 && echo yes)
 
 help:
-	@echo 'make run      a whole cluster on this machine, live; ARGS="--embedded" without etcd, ARGS="--for 20s" for so long'
-	@echo 'make test     everything that decides whether a change lands'
-	@echo 'make check    clippy and the tests of one crate, without etcd, Python or a browser: P=control, P=datanode-object;'
-	@echo '              ARGS=failover for the tests with that word in their name; P=datanode-postgres needs make postgres'
-	@echo 'make test-current-etcd  election, failover and what is relied on of etcd, on a current etcd beside that of the system'
-	@echo 'make test-export    the export of spans, which is built by a feature of its own'
-	@echo 'make test-compose   deploy/compose and examples/accounts in real containers: needs a Docker engine with docker compose or docker-compose;'
-	@echo '              ARGS="--tool docker-compose" for one of them; images are built here, from Debian packages'
-	@echo 'make test-upgrade   this build beside each released commit in one cluster, and a rolling upgrade under load; BASE=COMMIT for one'
-	@echo 'make test-kubernetes  overlays and chart on real clusters, under a writer; ARGS="dev" for one case'
-	@echo 'make package  a Debian package and a tar archive, in target/dist'
-	@echo 'make test-package   installs both in containers without a toolchain, and kills a datanode under a writer'
-	@echo 'make crates   cargo package of every public crate'
-	@echo 'make lint     formatting and clippy for Rust, ruff and mypy for Python; make lint-python for Python alone'
-	@echo 'make lint-page  the same for the page of the web console; make fmt-page formats it'
-	@echo 'make bench    figures, side by side with a bare echo, etcd and ZooKeeper; ARGS="--only steady,storm" for parts of it,'
-	@echo '              ARGS="--only object" for regions on a bucket, ARGS="--only shard" for the shard layer on PostgreSQL,'
-	@echo '              ARGS="--only balance" for what the planner costs a leader of an even fleet,'
-	@echo '              ARGS="--nodes 1000" for fewer nodes, ARGS="--quick" for whether it works'
-	@echo 'make scale    100,000 regions on 100 datanodes, and what they cost; ARGS="--quick" for whether it works'
-	@echo 'make chaos    real faults and what they cost, three hours; FAULT=leader-kill or FAULT=etcd- for some, ROUNDS=3, ARGS="--quick"'
-	@echo '              FAULT=region- for those of regions: datanodes lost, regions moved, nodes drained'
-	@echo '              FAULT=keyspace- for regions that are split and merged under writers'
-	@echo '              FAULT=fleet- for balancing and hanging storages, on S3 and PostgreSQL, about ten minutes; ARGS="--storage postgres" for one'
-	@echo '              FAULT=follower- for warm failovers and follower reads, on a directory and PostgreSQL; ARGS="--storage directory" for one'
-	@echo '              FAULT=mixed for overlapping faults and a linearizability check, four minutes; ARGS="--seed 7" repeats a schedule,'
-	@echo '              ARGS="--storage s3" runs it on a bucket, ARGS="--no-followers" without followers'
-	@echo 'make interruptions  stops a split, a merge and a migration before every storage operation, on both storages'
-	@echo 'make sim      whole clusters in virtual time, a seed each; SEEDS=2000 for more, SEED=7 for one, ARGS="--trace" for its lines'
-	@echo 'make model    searches every state of leases and moves within bounds, then removes each rule; ARGS="--steps" for the traces'
-	@echo 'make sharding what splits, moves and merges make of uneven loads, in virtual time; a minute; ARGS="--seeds 3" for less'
-	@echo 'make mutations  removes each rule of the model, of the simulation (BUDGET=250 seeds each) and of what tests guard'
-	@echo 'make mutants  is there a test for each decision of the core? takes an hour; ARGS="-f metasrv/core/src/lease.rs" for a file'
-	@echo 'make coverage which lines of the core its own tests run; a minute'
-	@echo 'make dashboard-picture  docs/dashboard.png: every panel, from a cluster that something happens to; takes three minutes'
-	@echo 'make fmt      formats everything'
-	@echo 'make build    the programs: target/debug/metasrv, metactl, datanode'
+	@echo 'Run and build'
+	@echo '  make run                run a cluster on this machine; ARGS="--embedded" needs no etcd, ARGS="--for 20s" stops by itself'
+	@echo '  make build              build metasrv, metactl and datanode into target/debug'
+	@echo '  make package            build a Debian package and a tar archive into target/dist'
+	@echo '  make crates             run cargo package for every public crate'
+	@echo 'Test'
+	@echo '  make test               run the linters and all tests that need no containers'
+	@echo '  make check P=control    run clippy and the tests of one crate; ARGS=failover selects tests by name;'
+	@echo '                          P=datanode-postgres needs make postgres'
+	@echo '  make test-manual        run the commands of the README and the tutorials'
+	@echo '  make test-machines      follow the install, scale and backup pages in containers (root, Docker)'
+	@echo '  make test-compose       run deploy/compose and examples/accounts in containers (Docker); ARGS="--tool docker-compose"'
+	@echo '  make test-kubernetes    run the overlays and the chart on real clusters (root, Docker); ARGS=dev runs one case'
+	@echo '  make test-package       install the package and the archive in containers, and kill a datanode under a writer'
+	@echo '  make test-upgrade       run this build beside each released commit, and a rolling upgrade; BASE=COMMIT picks one'
+	@echo '  make test-current-etcd  run the election, failover and etcd tests on a current etcd release'
+	@echo '  make test-export        test the export of traces, which is behind a Cargo feature'
+	@echo 'Lint and generate'
+	@echo '  make lint               run rustfmt, clippy, ruff and mypy; make lint-python checks Python only'
+	@echo '  make lint-page          lint the page of the web console; make fmt-page formats it'
+	@echo '  make fmt                format Rust and Python'
+	@echo '  make reference          regenerate the reference pages in docs/'
+	@echo '  make dashboard-picture  redraw docs/dashboard.png from a live cluster'
+	@echo 'Measure (docs/benchmarks.md; ARGS=--quick only checks that a measurement works)'
+	@echo '  make bench              measure against etcd, ZooKeeper, the bare engine and plain SQL; ARGS="--only steady,storm"'
+	@echo '                          selects parts, ARGS="--nodes 1000" uses fewer datanodes, ARGS=--help lists the parts'
+	@echo '  make scale              create, list and drain 100,000 regions on 100 datanodes'
+	@echo '  make chaos              inject real faults and measure the pauses; ROUNDS=5 sets the rounds of each fault'
+	@echo '                          FAULT=leader-kill selects one fault. These prefixes select a group:'
+	@echo '                          leader-, etcd-, region-, keyspace-, fleet-, follower-, mixed (tests/CHAOS.md)'
+	@echo '  make sharding           simulate sharding by load in virtual time; ARGS="--seeds 3" runs fewer seeds'
+	@echo 'Verify the protocol'
+	@echo '  make model              model-check the protocol, then remove each rule; ARGS=--steps prints the traces'
+	@echo '  make sim                simulate clusters under random faults; SEEDS=2000 runs more, SEED=7 one, ARGS=--trace logs it'
+	@echo '  make interruptions      interrupt a split, a merge and a migration before each storage operation'
+	@echo '  make mutations          remove each safety rule, and check that a test fails; BUDGET=250 sets the seeds per rule'
+	@echo '  make mutants            run cargo-mutants on the core; ARGS="-f metasrv/core/src/lease.rs" selects a file'
+	@echo '  make coverage           list the lines of the core that its tests run'
 
 build:
 	$(CARGO) build -p metasrv -p datanode-reference --bins
@@ -62,6 +64,9 @@ run: $(if $(findstring --embedded,$(ARGS)),,etcd)
 # `.ci/run` does.
 EVERYTHING := --workspace --all-targets
 
+# The same for release builds: all measurements and container tests share one build.
+RELEASE_PROGRAMS := -p metasrv -p datanode-reference -p metasrv-tests -p accounts --bins
+
 # Runs a command and prints its time.
 STAGE := sh tools/stage.sh
 
@@ -69,9 +74,12 @@ STAGE := sh tools/stage.sh
 # `--lib` ignores `test = false`, so it would run the core's tests again in the proof's copy of the core.
 UNIT_TESTS := --workspace --exclude metasrv-core-proof --lib --bins
 
+# Checks the manual's Rust blocks, and runs the commands of the README and the tutorials.
+TEST_MANUAL := python3 tests/manual/snippets.py && python3 tests/manual/tutorials.py
+
 # Tests that start programs find them here, built once, before any of them runs.
 test: export METASRV_BIN_DIR := $(TARGET)/debug
-test: lint lint-page etcd postgres python-example deploy-tools promtool chromium nginx s3
+test: lint lint-page etcd postgres python-example deploy-tools promtool chromium nginx curl s3
 	$(STAGE) 'make test: build' $(CARGO) build $(EVERYTHING)
 	$(STAGE) 'make test: doc tests' $(CARGO) test --workspace --doc --quiet
 ifeq ($(HAS_NEXTEST),yes)
@@ -82,8 +90,26 @@ else
 	$(STAGE) 'make test: integration and cluster tests' $(CARGO) test --workspace --test '*' --no-fail-fast -- --test-threads=2 || status=$$?; \
 	exit $$status
 endif
+	$(STAGE) 'make test: manual' sh -c '$(TEST_MANUAL)'
 	@[ -x $(TARGET)/s3/bin/minio ] || echo 'note: no S3 server is installed, so these were skipped: the tests on a real bucket in' \
 		'object_storage::, chaos_mixed:: and bench::. The stores in memory and in a directory were tested.'
+
+test-manual: export METASRV_BIN_DIR := $(TARGET)/debug
+test-manual: etcd postgres curl
+	$(CARGO) build $(EVERYTHING)
+	$(TEST_MANUAL)
+
+# Follows docs/install-on-machines.md and the other how-to pages in containers. Needs root and Docker.
+test-machines: export METASRV_BIN_DIR := $(TARGET)/debug
+test-machines: etcd s3
+	$(CARGO) build $(EVERYTHING)
+	python3 tests/manual/machines.py $(ARGS)
+
+# Rewrites the generated sections of the reference pages.
+reference: export METASRV_BIN_DIR := $(TARGET)/debug
+reference:
+	$(CARGO) build $(EVERYTHING)
+	UPDATE_GOLDEN=1 $(CARGO) test --workspace --test system reference::
 
 # The first run for a crate compiles its dependencies again, with that crate's features.
 check:
@@ -131,18 +157,18 @@ fmt-page: page-tools
 	$(PAGE_FMT)
 
 bench: etcd postgres zookeeper chromium s3
-	$(CARGO) build --release -p metasrv -p datanode-reference -p metasrv-tests --bins
+	$(CARGO) build --release $(RELEASE_PROGRAMS)
 	METASRV_BIN_DIR=$(TARGET)/release $(TARGET)/release/bench $(ARGS)
 
 scale: etcd
-	$(CARGO) build --release -p metasrv -p metasrv-tests --bins
+	$(CARGO) build --release $(RELEASE_PROGRAMS)
 	METASRV_BIN_DIR=$(TARGET)/release $(TARGET)/release/scale $(ARGS)
 
 # Network namespaces need root. The fleet and follower faults use none, but need storages and the example service. No FAULT includes them.
 FLEET_FAULTS := $(filter fleet-%,$(or $(FAULT),fleet-))
 ACCOUNTS_FAULTS := $(FLEET_FAULTS) $(filter follower-%,$(FAULT))
 chaos: etcd $(if $(findstring s3,$(ARGS))$(FLEET_FAULTS),s3) $(if $(strip $(ACCOUNTS_FAULTS)),postgres)
-	$(CARGO) build --release -p metasrv -p datanode-reference -p metasrv-tests $(if $(strip $(ACCOUNTS_FAULTS)),-p accounts) --bins
+	$(CARGO) build --release $(RELEASE_PROGRAMS)
 	METASRV_BIN_DIR=$(TARGET)/release $(TARGET)/release/chaos \
 		$(if $(FAULT),--fault $(FAULT)) $(if $(ROUNDS),--rounds $(ROUNDS)) $(ARGS)
 
@@ -153,15 +179,14 @@ test-export:
 # In debug where time is short: the programs are there already, and figures are those of debug builds.
 PROFILE ?= release
 test-compose: s3 postgres
-	$(CARGO) build $(if $(filter debug,$(PROFILE)),$(EVERYTHING),--profile $(PROFILE) -p metasrv -p datanode-reference -p metasrv-tests -p accounts \
-		--bin metasrv --bin metactl --bin datanode --bin compose --bin accounts)
+	$(CARGO) build $(if $(filter debug,$(PROFILE)),$(EVERYTHING),--profile $(PROFILE) $(RELEASE_PROGRAMS))
 	METASRV_BIN_DIR=$(TARGET)/$(PROFILE) $(TARGET)/$(PROFILE)/compose $(ARGS)
 	tools/test-accounts-compose.sh $(TARGET)/$(PROFILE)
 
 # Needs root, Docker, and micromamba or conda. Programs and images stay in target/kubernetes.
 test-kubernetes: etcd helm s3
 	@sh tools/install-conda.sh $(TARGET)/kubernetes/programs $(foreach part,server node client,kubernetes-$(part)=1.34.3) coredns=1.8.4 cni-plugins=1.3.0
-	$(CARGO) build --release -p metasrv -p datanode-reference -p metasrv-tests --bins
+	$(CARGO) build --release $(RELEASE_PROGRAMS)
 	$(CARGO) build -p embed
 	tests/kubernetes/images.sh $(TARGET)
 	PATH="$(TARGET)/release:$(TARGET)/helm/bin:$(TARGET)/s3/bin:$$PATH" tests/kubernetes/run.py $(TARGET) $(ARGS)
@@ -227,7 +252,7 @@ mutations-of-sim:
 mutations-of-tests:
 	CARGO=$(CARGO) sh tools/mutations-of-tests.sh
 
-# Ends with the number of mutants that no test noticed: proof/README.md lists them.
+# Ends with the number of mutants that no test noticed: target/mutants.out/missed.txt lists them.
 mutants:
 	@$(CARGO) mutants --version >/dev/null 2>&1 || { echo 'cargo-mutants is not installed: cargo install cargo-mutants --locked'; exit 1; }
 	$(CARGO) mutants -p metasrv-core -o $(TARGET) $(ARGS) -- --lib || true
@@ -254,9 +279,9 @@ postgres:
 chromium:
 	@sh tools/install-chromium.sh
 
-# The proxy that the console is tested behind.
-nginx:
-	@sh tools/install-nginx.sh
+# The console is tested behind nginx, and the tutorials use curl.
+nginx curl:
+	@sh tools/install-program.sh $@
 
 lint-tools:
 	@sh tools/install-python.sh $(TARGET)/lint-tools tools/lint-tools.txt

@@ -1,6 +1,6 @@
 #!/bin/sh
 # Rules that neither the model nor the simulation sees missed: the tests named here must fail without them, and pass with them.
-# Prints the rows of sim/README.md and the figures. Needs cargo; CARGO says which.
+# Prints one row for each rule (sim/docs/mutations-tests.md), and the figures. Needs cargo; CARGO says which.
 set -u
 cargo=${CARGO:-cargo}
 tried=0
