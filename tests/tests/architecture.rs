@@ -187,6 +187,7 @@ fn allowed_dependencies() -> BTreeMap<&'static str, &'static [&'static str]> {
                 "metasrv-tls",
                 "metasrv-settings",
                 "metasrv-base",
+                "metasrv-console",
                 "metasrv-report",
                 "metasrv",
                 "datanode",

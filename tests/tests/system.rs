@@ -72,6 +72,7 @@ mod placement;
 mod playground;
 mod put_stream;
 mod recovery;
+mod reference;
 mod region_sets;
 mod regions;
 mod rolling;

@@ -44,11 +44,11 @@ impl Severity {
 }
 
 macro_rules! kinds {
-    ($($(#[$meta:meta])* $kind:ident = $name:literal $severity:ident $title:literal $remedy:literal;)*) => {
-        /// The kinds of conditions. Their names are stable, and `docs/runbook.md` has a row for each.
+    ($($(#[doc = $doc:literal])+ $kind:ident = $name:literal $severity:ident $title:literal $remedy:literal;)*) => {
+        /// The kinds of conditions. Their names are stable, and `docs/conditions.md` is generated from this list.
         #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
         pub enum Kind {
-            $($(#[$meta])* $kind,)*
+            $($(#[doc = $doc])+ $kind,)*
         }
 
         impl Kind {
@@ -58,6 +58,13 @@ macro_rules! kinds {
             /// Returns the stable name that tools, metrics and alerts use.
             pub fn name(self) -> &'static str {
                 match self { $(Kind::$kind => $name),* }
+            }
+
+            /// Returns the doc comment of this kind, from which `docs/conditions.md` is generated.
+            pub fn description(self) -> &'static str {
+                match self {
+                    $(Kind::$kind => concat!($($doc),+).trim_ascii_start(),)*
+                }
             }
 
             /// Returns the severity of this kind of condition.
@@ -79,28 +86,29 @@ macro_rules! kinds {
 }
 
 kinds! {
-    /// Datanodes of another installation are trying to connect.
+    /// Datanodes that belong to another installation of metasrv are trying to connect.
     OtherInstallation = "other_installation" Bad
         "node belongs to another installation"
         "If etcd was emptied or replaced, stop all replicas and restore a snapshot with `metactl snapshot \
          restore` (docs/backup.md). Otherwise, point the node at its own cluster, or restart it with an empty \
          --data directory to join this one.";
-    /// The store has no installation record, although an installation is known to exist.
+    /// The store has no installation record, although the cluster is known to have had one. The store was
+    /// emptied, or it is the wrong store.
     InstallationMissing = "installation_missing" Bad
         "installation is missing from the store"
         "If --etcd-endpoints or --prefix is wrong, correct it. If etcd lost its data, stop all replicas and \
          restore a snapshot with `metactl snapshot restore` (docs/backup.md). To discard the old cluster \
          instead, restart the replicas with --new-installation.";
-    /// Two live processes use one node id.
+    /// Two running datanodes use the same node id.
     DuplicateNodeId = "duplicate_node_id" Bad
         "two datanodes use the same id"
         "Stop one of the two processes, or restart it with an unused --node-id and its own empty --data \
          directory.";
-    /// Two replicas use the same name.
+    /// Two replicas use the same name or address.
     DuplicateReplicaName = "duplicate_replica_name" Warning
         "two replicas use the same name or address"
         "Restart one of the two replicas with its own --name and --advertise-addr.";
-    /// Fencing is on, but a replica of an older version that does not support it could become leader.
+    /// Fencing mode is on, but a replica whose version does not support it could become the leader.
     ReplicaTooOld = "replica_too_old" Warning
         "replica is too old for fencing mode"
         "Upgrade or stop the older replica, or switch fencing mode off before that replica leads.";
@@ -113,7 +121,7 @@ kinds! {
         "datanodes do not report their storage"
         "Implement RegionServer::storage in the embedder. Without it, a region can move to a datanode that \
          lacks its data.";
-    /// Regions cannot fail over, because no live datanode has their storage.
+    /// Some regions cannot fail over, because no live datanode has their storage.
     StorageMissing = "storage_missing" Bad
         "no live datanode has the storage of some regions"
         "Start a datanode with that storage. If the storage is lost for good, `metactl region accept-loss` \
@@ -123,7 +131,7 @@ kinds! {
         "datanode cannot open regions"
         "Fix the error that the datanode reports, usually a full or failing disk. The regions then open \
          automatically.";
-    /// The store rejects writes, or is unusable.
+    /// The metadata store rejects writes, or is unusable.
     StoreFailed = "store_failed" Bad
         "metadata store rejects writes"
         "Free space on the disk of the embedded store, or repair the disk. Writes then resume automatically.";
@@ -136,12 +144,12 @@ kinds! {
     EtcdVersion = "etcd_version" Warning
         "etcd version has known bugs"
         "Upgrade etcd to 3.4.42, 3.5.28, 3.6.9 or a later patch release before production use.";
-    /// A stored record is corrupt, so the object that it describes is ignored.
+    /// A record in the metadata store is corrupt, so metasrv ignores the object that the record describes.
     RecordUnreadable = "record_unreadable" Bad
         "stored record is corrupt"
         "Repair or delete the record in the store. Then reload the records with `metactl leader transfer`, or \
          restart the replica if there is only one.";
-    /// No more connections can be accepted.
+    /// A replica cannot accept any more connections.
     ConnectionsExhausted = "connections_exhausted" Bad
         "replica cannot accept more connections"
         "Restart the replica with a higher limit of open files (ulimit -n, LimitNOFILE), or stop the client \
@@ -150,21 +158,22 @@ kinds! {
     EtcdClusterMismatch = "etcd_cluster_mismatch" Bad
         "etcd endpoints belong to different clusters"
         "List only the members of one etcd cluster in --etcd-endpoints, and restart the replica.";
-    /// Two live datanodes report one storage id on different file systems.
+    /// Two live datanodes report the same storage id, but use different file systems. One of them runs on a
+    /// copy of the storage.
     StorageCopied = "storage_copied" Warning
         "datanode runs on a copy of a storage"
         "Mount the original storage on this datanode and restart it. To use the copy as a separate storage, \
          start with an empty directory.";
-    /// The regions of one keyspace are in several storages.
+    /// The regions of one keyspace are spread over several storages.
     KeyspaceSpansStorages = "keyspace_spans_storages" Warning
         "keyspace has regions in several storages"
         "If the datanodes run different services, start each with --keyspaces and the names of its own \
          keyspaces. Then create the keyspace again.";
-    /// No other datanode could take these regions in a failover.
+    /// Some regions could not fail over, because no other datanode is able to take them.
     NoSuccessor = "no_successor" Warning
         "regions have no failover target"
         "Start another datanode with the same storage, in a zone that the regions may use.";
-    /// Regions are on datanodes outside their keyspace's zones.
+    /// Some regions are on datanodes outside the zones that their keyspace allows.
     OutsideZones = "outside_zones" Warning
         "regions are outside their keyspace's zones"
         "Start a datanode in one of the keyspace's zones, and migrate the regions to it. Alternatively, allow \
@@ -177,32 +186,33 @@ kinds! {
     NodeImpaired = "node_impaired" Warning
         "datanode is impaired"
         "Restore the datanode's access to its storage, or stop the datanode so that its regions fail over.";
-    /// Writes of a datanode have begun, and none of a region has ended for five seconds.
+    /// A region on a datanode has writes in flight, and has finished no write for five seconds.
     WritesStuck = "writes_stuck" Warning
         "datanode has stuck writes"
         "Repair the datanode's storage, or stop the datanode so that its regions fail over.";
-    /// At least half of a storage's datanodes fail their storage checks.
+    /// At least half of the datanodes on one storage fail their storage checks.
     StorageDown = "storage_down" Warning
         "storage is down"
         "Repair the storage, or the network to it. Override the brake only if the other datanodes reach the \
          storage and can carry the load.";
-    /// The planner has moves, but only advises.
+    /// Regions are spread unevenly. Balancing has planned moves, but is set to give advice only.
     FleetUneven = "fleet_uneven" Warning
         "regions are spread unevenly over the datanodes"
         "Switch balancing on to move the regions, or off to keep them in place and end this warning.";
-    /// Datanodes stay uneven, because each possible move would take a group out of a zone or host.
+    /// Regions stay unevenly spread, because every possible move would leave a group of regions in fewer
+    /// zones or on fewer hosts.
     BalanceBlocked = "balance_blocked" Warning
         "zones or hosts prevent balancing"
         "Add datanodes to the zones or hosts whose datanodes hold the most regions.";
-    /// Regions have fewer warm followers than their settings ask for.
+    /// Some regions have fewer warm (up-to-date) followers than their settings ask for.
     FollowersMissing = "followers_missing" Warning
         "regions have fewer warm followers than wanted"
         "Start the absent datanodes, or add a datanode with the same storage.";
-    /// Followers are wanted, but a replica of an older version that ignores them could become leader.
+    /// Followers are configured, but a replica whose version ignores them could become the leader.
     FollowersUnsupported = "followers_unsupported" Warning
         "replica is too old for followers"
         "Upgrade or stop the older replica. While that replica leads, datanodes close their followers.";
-    /// Fencing is on, but some datanodes stop writing when their leases expire.
+    /// Fencing mode is on, but some datanodes still stop writing when their leases expire.
     LeaseBoundDatanodes = "lease_bound_datanodes" Warning
         "datanodes depend on leases although fencing mode is on"
         "Return true from RegionServer::writes_until_refused in the embedder, once its storage passes \
@@ -212,7 +222,8 @@ kinds! {
         "automatic sharding keeps failing"
         "Fix the reported error, and the step is retried automatically. If one key causes most of the load, \
          spread that key in the application.";
-    /// After a restore, keys are held because the storage does not show which region has their newest values.
+    /// After a restore, some keys are not served, because the storage does not show which region has their
+    /// newest values.
     RestoreHeld = "restore_held" Bad
         "keys are held after a restore"
         "Put the missing regions back into the storage. If they are lost, confirm the restore to serve the \
@@ -396,17 +407,13 @@ mod tests {
         assert_eq!(advice(&wire[1]), Kind::OutsideZones.remedy());
     }
 
-    /// Checks that each kind has a unique name, a remedy and a row in the runbook.
+    /// Checks that each kind has a unique name and title, and a remedy.
     #[test]
-    fn each_kind_has_a_name_of_its_own_a_remedy_and_a_line_in_the_runbook() {
-        let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/runbook.md");
-        let page = std::fs::read_to_string(page).unwrap();
+    fn each_kind_has_a_name_of_its_own_and_a_remedy() {
         let names: BTreeSet<&str> = Kind::ALL.iter().map(|kind| kind.name()).collect();
         let titles: BTreeSet<&str> = Kind::ALL.iter().map(|kind| kind.title()).collect();
         assert_eq!((names.len(), titles.len()), (Kind::ALL.len(), Kind::ALL.len()));
         for kind in Kind::ALL {
-            let row = format!("| `{}` | {} |", kind.name(), kind.severity().name());
-            assert!(page.contains(&row), "docs/runbook.md has no row that begins with {row}");
             assert!(kind.remedy().ends_with('.'), "{}", kind.name());
         }
     }

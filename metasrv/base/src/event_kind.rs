@@ -1,11 +1,12 @@
-//! The kinds of events in the history. Their names are stored and sent as strings, and `docs/events.md` lists them.
+//! The kinds of events in the history. Their names are stored and sent as strings, and `docs/events.md` is generated
+//! from the list below.
 
 macro_rules! event_kinds {
-    ($($(#[$meta:meta])* $kind:ident = $name:literal;)*) => {
+    ($($(#[doc = $doc:literal])+ $kind:ident = $name:literal;)*) => {
         /// The kind of an event in the history.
         #[derive(Clone, PartialEq, Eq, Debug)]
         pub enum EventKind {
-            $($(#[$meta])* $kind,)*
+            $($(#[doc = $doc])+ $kind,)*
             /// A kind that this version does not know, written by another version.
             Other(String),
         }
@@ -19,6 +20,14 @@ macro_rules! event_kinds {
                 match self {
                     $(EventKind::$kind => $name,)*
                     EventKind::Other(name) => name,
+                }
+            }
+
+            /// Returns the doc comment of this kind, from which `docs/events.md` is generated.
+            pub fn description(&self) -> &'static str {
+                match self {
+                    $(EventKind::$kind => concat!($($doc),+).trim_ascii_start(),)*
+                    EventKind::Other(_) => "This version does not know the kind.",
                 }
             }
         }
@@ -35,31 +44,35 @@ macro_rules! event_kinds {
 }
 
 event_kinds! {
-    /// A region's route was added.
+    /// A region was created. A split also creates a region, and so does undoing a merge.
     RegionCreated = "region_created";
-    /// A region's route was removed.
+    /// A region was removed. A merge also removes a region, and so does undoing a split.
     RegionDropped = "region_dropped";
     /// A region was split in two.
     RegionSplit = "region_split";
-    /// A region took over the keys of its neighbour.
+    /// A region took over the keys of its neighbour in a merge.
     RegionMerged = "region_merged";
-    /// A split or merge could not finish, and the region has its former range again.
+    /// A split or merge could not finish, so the region has its former key range again.
     TakeOverUndone = "take_over_undone";
-    /// After a restore, a region got the range that the storage has, or was released for writing.
+    /// After a restore, a region was given the key range that its storage records, or was released for
+    /// writing.
     RegionRecovered = "region_recovered";
-    /// After a restore, a region waits for an operator.
+    /// After a restore, a region accepts no writes until an operator intervenes.
     RegionHeld = "region_held";
-    /// One key has nearly all the load of a region.
+    /// One key causes over 90% of the load of a busy region. The event names the key, and repeats at most
+    /// every 30 minutes.
     RegionHotKey = "region_hot_key";
-    /// A region left a datanode that is lost, is impaired, or cannot serve it.
+    /// A region was assigned to another datanode, because its datanode is lost, is impaired or cannot serve
+    /// it.
     RegionFailedOver = "region_failed_over";
-    /// All regions that were failed over from a datanode are writable again.
+    /// All regions that failed over from one datanode accept writes again.
     RegionsWritable = "regions_writable";
-    /// A region stays on its datanode under a higher epoch.
+    /// A region stays on its datanode, but with a higher epoch. This follows a restart of the datanode, a
+    /// restore, or a migration that was rolled back.
     RegionEpochRaised = "region_epoch_raised";
-    /// A datanode cannot open a region, or gave it up.
+    /// A datanode could not open a region, or stopped serving it.
     RegionOpenFailed = "region_open_failed";
-    /// An operator gave up the data of a region.
+    /// An operator accepted the loss of a region's data, so that the region can be opened again.
     RegionLossAccepted = "region_loss_accepted";
     /// A keyspace was created.
     KeyspaceCreated = "keyspace_created";
@@ -67,17 +80,17 @@ event_kinds! {
     KeyspaceChanged = "keyspace_changed";
     /// A keyspace was dropped.
     KeyspaceDropped = "keyspace_dropped";
-    /// A migration began.
+    /// A migration started to move a region between two live datanodes.
     MigrationBegun = "migration_begun";
-    /// A migration changed the route.
+    /// A migration changed the region's route to the target datanode.
     RegionMigrated = "region_migrated";
-    /// A migration finished.
+    /// A migration finished, and the region was closed on the source datanode.
     MigrationDone = "migration_done";
-    /// A migration was rolled back.
+    /// A migration was rolled back, so the region stays on the source datanode.
     MigrationUndone = "migration_undone";
-    /// A drain began.
+    /// A drain started to move all regions off a datanode. An operator or the stopping datanode requested it.
     DrainBegun = "drain_begun";
-    /// A drain emptied its datanode.
+    /// A drain finished, and the datanode has no regions left.
     DrainDone = "drain_done";
     /// A drain ended before its datanode was empty.
     DrainCancelled = "drain_cancelled";
@@ -85,73 +98,74 @@ event_kinds! {
     NodeJoined = "node_joined";
     /// A datanode exited or went silent without notice.
     NodeLost = "node_lost";
-    /// A datanode came back.
+    /// A lost datanode connected again.
     NodeReturned = "node_returned";
-    /// A datanode failed five storage checks or port probes in a row, and gets no regions.
+    /// A datanode failed five storage checks or port probes in a row, so it gets no new regions.
     NodeImpaired = "node_impaired";
-    /// An impaired datanode has passed its probation, and gets regions again.
+    /// An impaired datanode has passed its checks for long enough, and can get regions again.
     NodeRecovered = "node_recovered";
-    /// A datanode reported regions whose writes do not end.
+    /// A datanode reported regions whose writes do not finish.
     WritesStuck = "writes_stuck";
     /// The leader cannot connect to the advertised port of a datanode that sends heartbeats.
     PortUnreachable = "port_unreachable";
-    /// At least half of a storage's datanodes fail their checks, so no region leaves them.
+    /// At least half of the datanodes on one storage fail their storage checks. Their regions are not moved,
+    /// because the storage itself seems to be down.
     StorageDown = "storage_down";
-    /// Most datanodes of a storage that was down have passed their checks for 30 s.
+    /// A storage that was down works again: most of its datanodes have passed their checks for 30 s.
     StorageRecovered = "storage_recovered";
     /// An operator set the mode of automatic balancing.
     BalanceChanged = "balance_changed";
-    /// An operator set the number of followers of regions outside any keyspace.
+    /// An operator set the number of followers for regions that belong to no keyspace.
     FollowersSet = "followers_set";
-    /// An operator let automatic balancing move a region that was placed by name.
+    /// An operator allowed automatic balancing to move a region that was pinned to its datanode.
     RegionUnpinned = "region_unpinned";
-    /// A datanode was not admitted.
+    /// The leader refused to admit a datanode.
     NodeRefused = "node_refused";
-    /// A process was refused because another one serves under its node id.
+    /// The leader refused a process, because another running process has the same node id.
     DuplicateNodeId = "duplicate_node_id";
-    /// A datanode's process has certainly exited.
+    /// The leader learned for certain that a datanode's process has exited.
     ProcessEnded = "process_ended";
-    /// A datanode was cordoned, and gets no new regions.
+    /// A datanode was cordoned, so it gets no new regions.
     NodeCordoned = "node_cordoned";
-    /// A datanode was uncordoned, and can get new regions again.
+    /// A datanode was uncordoned, so it can get new regions again.
     NodeUncordoned = "node_uncordoned";
-    /// An operator removed a datanode.
+    /// An operator removed a datanode from the cluster.
     NodeDecommissioned = "node_decommissioned";
-    /// The leader removed an empty datanode that was silent for a day.
+    /// The leader removed a datanode that had no regions, was not cordoned, and had been silent for a day.
     NodeForgotten = "node_forgotten";
-    /// The regions of a datanode wait for its restart.
+    /// A datanode's restart was announced, so its regions wait for it instead of failing over.
     RestartAnnounced = "restart_announced";
     /// An operator withdrew an announced restart.
     RestartWithdrawn = "restart_withdrawn";
-    /// An announced restart finished or expired. This kind is only logged.
+    /// An announced restart finished or expired. This kind appears only in the log, not in the history.
     RestartOver = "restart_over";
-    /// A replica began to lead.
+    /// A replica became the leader.
     LeaderChanged = "leader_changed";
-    /// An operator requested a handover of leadership.
+    /// An operator asked the leader to hand leadership to another replica.
     TransferRequested = "transfer_requested";
-    /// An operator requested that a procedure be cancelled.
+    /// An operator asked to cancel a migration or a drain.
     CancelRequested = "cancel_requested";
     /// An operator paused failovers.
     FailoverPaused = "failover_paused";
-    /// An operator resumed failovers.
+    /// An operator resumed failovers. The brake may still hold them.
     FailoverResumed = "failover_resumed";
     /// Maintenance mode was switched on.
     MaintenanceOn = "maintenance_on";
     /// Maintenance mode was switched off.
     MaintenanceOff = "maintenance_off";
-    /// Fencing was switched on.
+    /// Fencing mode was switched on, by an operator or by the setting `initial-fencing`.
     FencingOn = "fencing_on";
-    /// Fencing was switched off.
+    /// Fencing mode was switched off.
     FencingOff = "fencing_off";
-    /// Failovers stopped because too many datanodes are silent.
+    /// The brake began to hold failovers, because too many datanodes are silent at once.
     BrakeEngaged = "brake_engaged";
-    /// The failover brake was released or overridden.
+    /// The brake stopped holding failovers, because enough datanodes returned or an operator overrode it.
     BrakeReleased = "brake_released";
-    /// A snapshot was restored.
+    /// The metadata was restored from a snapshot. The actor is the `USER@HOST` that ran `metactl`.
     StoreRestored = "store_restored";
-    /// An operator released held keys and cleared the warnings of a restore.
+    /// An operator confirmed a restore, which releases the held keys and clears the restore's warnings.
     RestoreConfirmed = "restore_confirmed";
-    /// Placeholder for a damaged record of the history. This kind is never stored.
+    /// A record of the history is damaged. This kind is shown in its place, and is never stored.
     Unreadable = "unreadable";
 }
 
@@ -179,8 +193,6 @@ impl EventKind {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeSet;
-
     use super::*;
 
     #[test]
@@ -206,15 +218,5 @@ mod tests {
         for kind in EventKind::KNOWN {
             assert_eq!(kind.begins_procedure(), kind.as_str().ends_with("_begun"), "{kind:?}");
         }
-    }
-
-    #[test]
-    fn the_documentation_lists_exactly_the_known_kinds() {
-        let rows = include_str!("../../../docs/events.md").lines().filter(|line| line.starts_with("| `"));
-        let first_cells = rows.filter_map(|row| row.split('|').nth(1));
-        let documented: BTreeSet<&str> =
-            first_cells.flat_map(|cell| cell.split('`').skip(1).step_by(2)).collect();
-        let known: BTreeSet<&str> = EventKind::KNOWN.iter().map(EventKind::as_str).collect();
-        assert_eq!(documented, known);
     }
 }

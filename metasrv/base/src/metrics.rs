@@ -2,8 +2,11 @@
 //!
 //! The list below is the only place where a metric gets its name, its labels and its HELP. Names follow Prometheus'
 //! conventions: the prefix `metasrv_`, base units, `_total` for counters. A field is the name without prefix, unit
-//! and `_total`. `docs/metrics.md` repeats the list for operators, and a test compares the two.
+//! and `_total`. `docs/metrics.md` is generated from the list.
 
+mod labels;
+
+pub use labels::Values;
 use metasrv_settings::build;
 use prometheus::{
     Encoder, Gauge, Histogram, HistogramOpts, HistogramVec, IntCounter, IntCounterVec, IntGauge, IntGaugeVec,
@@ -27,8 +30,12 @@ pub struct Family {
     pub kind: &'static str,
     /// The names of the metric's labels.
     pub labels: &'static [&'static str],
-    /// The metric's HELP text, as one sentence.
+    /// The values of each label, in the order of `labels`.
+    pub values: &'static [Values],
+    /// The metric's HELP text.
     pub help: &'static str,
+    /// The heading under which `docs/metrics.md` lists the metric.
+    pub topic: &'static str,
 }
 
 /// A metric type that can be created from its [`Family`] declaration.
@@ -78,182 +85,229 @@ announced!(HistogramVec, "histogram", |f| HistogramVec::new(histogram(f), f.labe
     .observe(0.1));
 
 macro_rules! metrics {
-    ($($field:ident: $kind:ident [$($label:literal),*] $name:literal $help:literal;)*) => {
+    ($($topic:literal {
+        $($field:ident: $kind:ident [$($label:literal: $values:ident),*] $name:literal $help:literal;)*
+    })*) => {
         /// The metrics of one replica.
         pub struct Metrics {
             /// The registry that `/metrics` renders.
             pub registry: Registry,
             /// The replica's active conditions, which tools show and the `conditions` metric counts.
             pub found: Conditions,
-            $(#[doc = $help] pub $field: $kind,)*
+            $($(#[doc = $help] pub $field: $kind,)*)*
         }
 
         /// Every metric, in the order of `docs/metrics.md`.
         pub const FAMILIES: &[Family] = &[
-            $(Family { name: $name, kind: <$kind as Announced>::KIND, labels: &[$($label),*], help: $help },)*
+            $($(Family {
+                name: $name,
+                kind: <$kind as Announced>::KIND,
+                labels: &[$($label),*],
+                values: &[$(labels::$values),*],
+                help: $help,
+                topic: $topic,
+            },)*)*
         ];
 
         impl Metrics {
             fn build() -> Result<Metrics, prometheus::Error> {
                 let registry = Registry::new();
                 let mut families = FAMILIES.iter();
-                $(let $field = <$kind as Announced>::make(families.next().ok_or(prometheus::Error::AlreadyReg)?)?;
-                registry.register(Box::new($field.clone()))?;)*
-                Ok(Metrics { registry, found: Conditions::default(), $($field),* })
+                $($(let $field = <$kind as Announced>::make(families.next().ok_or(prometheus::Error::AlreadyReg)?)?;
+                registry.register(Box::new($field.clone()))?;)*)*
+                Ok(Metrics { registry, found: Conditions::default(), $($($field,)*)* })
             }
 
             /// Makes every family appear in the output.
             #[cfg(test)]
             fn touch(&self) {
-                $(self.$field.touch(&[$($label),*]);)*
+                $($(self.$field.touch(&[$($label),*]);)*)*
             }
         }
     };
 }
 
 metrics! {
-    build_info: IntGaugeVec ["version", "commit"] "metasrv_build_info"
-        "Always 1. The labels are the version and the commit of the running build.";
-    ready: IntGauge [] "metasrv_ready"
-        "1 while /readyz reports this replica as ready, else 0.";
-    verdict: IntGaugeVec ["verdict"] "metasrv_verdict"
-        "1 for the current verdict: healthy, settling, planned or unhealthy. All are 0 on a standby that knows the leader.";
-    conditions: IntGaugeVec ["condition"] "metasrv_conditions"
-        "Faults that this replica sees now; docs/runbook.md lists them.";
-    region_lists_wanted: IntCounter [] "metasrv_region_lists_wanted_total"
-        "Heartbeats whose digest of regions did not match, so that the full list was requested.";
-    streams: IntGauge [] "metasrv_streams"
-        "Heartbeat streams that are open.";
-    pushers: IntGaugeVec ["role"] "metasrv_pushers"
-        "Connected nodes that can receive instructions, by role.";
-    heartbeats: IntCounterVec ["role", "result"] "metasrv_heartbeats_total"
-        "Heartbeats answered, by the node's role and the result.";
-    heartbeat_duration: Histogram [] "metasrv_heartbeat_duration_seconds"
-        "Time to handle one heartbeat.";
-    heartbeat_interval: Gauge [] "metasrv_heartbeat_interval_seconds"
-        "The interval that the leader sets; longer than configured beyond full-rate-nodes.";
-    connections_ended: IntCounterVec ["reason"] "metasrv_connections_ended_total"
-        "Connections to the gRPC port that were closed unserved: silent (no request), or exhausted (no file descriptor).";
-    heartbeat_refused: IntCounterVec ["reason"] "metasrv_heartbeat_refused_total"
-        "Heartbeat streams closed because of an invalid request, by reason.";
-    lane_nodes: IntGauge [] "metasrv_lane_nodes"
-        "Datanodes that renew their leases by UDP.";
-    lane_datagrams: IntCounterVec ["outcome"] "metasrv_lane_datagrams_total"
-        "Datagrams received: renewed, declined (the stream must renew), repeated (or overtaken), or invalid.";
-    lane_questions: IntCounter [] "metasrv_lane_questions_total"
-        "Heartbeats requested on a datanode's stream because its datagrams had stopped.";
-    lane_suspicions: IntCounter [] "metasrv_lane_suspicions_total"
-        "Heartbeats that were requested after a datanode's datagrams had stopped, and did not arrive in time.";
-    leader: IntGauge [] "metasrv_leader"
-        "1 while this replica leads, else 0.";
-    term: IntGauge [] "metasrv_term"
-        "The last term that this replica led; 0 if it never did.";
-    elections: IntCounterVec ["outcome"] "metasrv_elections_total"
-        "Finished election campaigns of this replica, by outcome.";
-    step_downs: IntCounterVec ["reason"] "metasrv_step_downs_total"
-        "Times that this replica stepped down as leader, by reason.";
-    renewals_withheld: IntCounter [] "metasrv_renewals_withheld_total"
-        "Renewals of the election lease that were skipped, because the leader did not answer its own probe heartbeat.";
-    depositions: IntCounterVec ["evidence"] "metasrv_depositions_total"
-        "Leaders whose lease this replica revoked: their process had exited, or a majority of replicas got no response from them.";
-    takeovers: IntCounterVec ["state"] "metasrv_takeovers_total"
-        "Terms that this replica began, by the source of its state: its mirror, or a full read of the store (list).";
-    takeover_duration: Histogram [] "metasrv_takeover_duration_seconds"
-        "Time from a confirmed election win until this replica leads.";
-    mirror_revision: IntGauge [] "metasrv_mirror_revision"
-        "Store revision of this replica's mirror, or 0 while the mirror is empty.";
-    mirror_age: IntGauge [] "metasrv_mirror_age_seconds"
-        "Whole seconds since the mirror was last known to be current.";
-    mirror_restarts: IntCounterVec ["reason"] "metasrv_mirror_restarts_total"
-        "Times that the mirror was reloaded, by the reason.";
-    route_watchers: IntGauge [] "metasrv_route_watchers"
-        "Open streams that watch routes.";
-    route_watches: IntCounterVec ["began"] "metasrv_route_watches_total"
-        "Route watches started: resumed, with a snapshot, with another snapshot later, or refused.";
-    route_changes: IntCounter [] "metasrv_route_changes_total"
-        "Route changes that this replica has received.";
-    route_board_revision: IntGauge [] "metasrv_route_board_revision"
-        "Store revision of the routes that this replica serves, or 0 until it has loaded them.";
-    route_board_restarts: IntCounterVec ["reason"] "metasrv_route_board_restarts_total"
-        "Times that the routes were reloaded for their watchers, by the reason.";
-    nodes: IntGaugeVec ["health"] "metasrv_nodes"
-        "Datanodes by their health, as the leader sees them; lost ones count while they hold regions.";
-    regions: IntGauge [] "metasrv_regions"
-        "Regions that have a route, as the leader knows them.";
-    region_grants: IntCounter [] "metasrv_region_grants_total"
-        "Region leases granted or renewed.";
-    regions_closeable: IntCounter [] "metasrv_regions_closeable_total"
-        "Reports of a region by a datanode to which that region is not routed.";
-    regions_waiting: IntGauge [] "metasrv_regions_waiting"
-        "Regions of lost or stopped datanodes that wait for a failover.";
-    regions_past_lease: IntGauge [] "metasrv_regions_past_lease"
-        "Regions whose silent datanode may still write without a lease, because fencing mode is on.";
-    failovers_held: IntGaugeVec ["why"] "metasrv_failovers_held"
-        "1 while automatic failovers are held, by the reason, else 0.";
-    failovers: IntCounter [] "metasrv_region_failovers_total"
-        "Regions that failed over to another datanode.";
-    instructions: IntCounterVec ["action", "outcome"] "metasrv_instructions_total"
-        "Instructions to datanodes, by action and outcome.";
-    mailbox_messages: IntCounterVec ["outcome"] "metasrv_mailbox_messages_total"
-        "Replies to mailbox messages, by whether they were still awaited.";
-    fenced_writes: IntCounterVec ["outcome"] "metasrv_fenced_writes_total"
-        "Transactions that only the leader may write, by their outcome.";
-    write_behind_keys: IntGauge [] "metasrv_write_behind_keys"
-        "Keys that are queued for asynchronous writes.";
-    write_behind_bytes: IntGauge [] "metasrv_write_behind_bytes"
-        "Bytes of the keys and values that are queued for asynchronous writes.";
-    write_behind_transactions: IntCounterVec ["outcome"] "metasrv_write_behind_transactions_total"
-        "Transactions of the write-behind, by their outcome.";
-    write_behind_lag_seconds: Histogram [] "metasrv_write_behind_lag_seconds"
-        "Time from a record's arrival in the write-behind to its commit, of the oldest record in each transaction.";
-    write_behind_refused: IntCounter [] "metasrv_write_behind_refused_total"
-        "Records that the write-behind rejected because its queue was full.";
-    procedures: IntGaugeVec ["kind"] "metasrv_procedures"
-        "Running migrations and drains, as the leader knows them.";
-    migrations: IntCounterVec ["outcome"] "metasrv_migrations_total"
-        "Migrations that ended in this leader's term, by their outcome.";
-    balance_moves: IntCounterVec ["rule", "outcome"] "metasrv_balance_moves_total"
-        "Automatic moves by the rule that wanted them (zones, capacity, count, load), and by outcome: done or failed.";
-    balance_pending_moves: IntGauge [] "metasrv_balance_pending_moves"
-        "Moves by zones, capacity and count that the planner wants and has not started, at most 100 per cluster.";
-    followers: IntGaugeVec ["state"] "metasrv_followers"
-        "Followers that the settings ask for (wanted), and those of them that are warm, loading or failed.";
-    follower_lag: Gauge [] "metasrv_follower_lag_max_seconds"
-        "The highest lag that a connected datanode has reported for its followers.";
-    follower_failovers: IntCounterVec ["target"] "metasrv_follower_failovers_total"
-        "Failovers of regions with followers, by the state of the target's copy: warm, loading or cold.";
-    nodes_unfit: IntGaugeVec ["state"] "metasrv_nodes_unfit"
-        "Live datanodes that get no regions because of failed storage checks or port probes: impaired, or on probation.";
-    regions_stuck: IntGauge [] "metasrv_regions_stuck"
-        "Regions that have writes in flight, none of which has ended for five seconds.";
-    evacuations: IntCounter [] "metasrv_evacuations_total"
-        "Regions that failed over from an impaired datanode. They also count as failovers.";
-    fleet_load: IntGauge [] "metasrv_fleet_load"
-        "Reads and writes of all live datanodes, in units per second.";
-    fleet_highest_level: Gauge [] "metasrv_fleet_highest_level"
-        "Load of the busiest datanode as a multiple of its share by weight, or 0 without load.";
-    fleet_spare_nodes: IntGauge [] "metasrv_fleet_spare_nodes"
-        "Number of the largest datanodes that could fail before the regions of a storage no longer fit, or -1 if they do not fit now.";
-    sharding_steps: IntCounterVec ["step", "outcome"] "metasrv_sharding_steps_total"
-        "Splits, merges and moves by load: done, begun (moves), refused, or only advised. Advice counts once per evaluation.";
-    migration_stopped: Histogram [] "metasrv_migration_stopped_seconds"
-        "Time from the stored decision that a region's node stops writing to the commit of its new route.";
-    store_out_of_space: IntGauge [] "metasrv_store_out_of_space"
-        "1 if the store refused this replica's last write for lack of space, else 0.";
-    etcd_size: IntGauge [] "metasrv_etcd_size_bytes"
-        "Size of the largest database among etcd's members; 0 if no member reports its size.";
-    etcd_quota: IntGauge [] "metasrv_etcd_quota_bytes"
-        "The quota of that member; 0 before etcd 3.6.";
-    etcd_requests: IntCounterVec ["operation", "outcome"] "metasrv_etcd_requests_total"
-        "Requests to etcd, by operation and outcome.";
-    etcd_request_duration: HistogramVec ["operation"] "metasrv_etcd_request_duration_seconds"
-        "Time that requests to etcd take, by operation.";
-    tls_refused: IntCounterVec ["reason"] "metasrv_tls_refused_total"
-        "Connections and calls refused because of their certificate, by the reason.";
-    tls_certificate_expiry: IntGauge [] "metasrv_tls_certificate_expiry_timestamp_seconds"
-        "Expiry time of this replica's certificate, in seconds since 1970; 0 without TLS.";
-    admin_requests: IntCounterVec ["method", "code"] "metasrv_admin_requests_total"
-        "Calls of the Admin, Operations and Inspection services, by method and gRPC status.";
+    "Health" {
+        build_info: IntGaugeVec ["version": VERSION, "commit": COMMIT] "metasrv_build_info"
+            "Always 1. The labels identify the running build.";
+        ready: IntGauge [] "metasrv_ready"
+            "1 if /readyz reports this replica as ready, else 0.";
+        verdict: IntGaugeVec ["verdict": VERDICT] "metasrv_verdict"
+            "1 for the cluster's current health verdict, else 0. A standby that knows the leader reports 0 \
+             for every verdict.";
+        conditions: IntGaugeVec ["condition": CONDITION] "metasrv_conditions"
+            "Number of active conditions (faults) of each kind that this replica has detected.";
+    }
+    "Heartbeats" {
+        streams: IntGauge [] "metasrv_streams"
+            "Number of open heartbeat streams.";
+        pushers: IntGaugeVec ["role": ROLE] "metasrv_pushers"
+            "Number of connected nodes to which the leader can send instructions.";
+        heartbeats: IntCounterVec ["role": ROLE, "result": HEARTBEAT_RESULT] "metasrv_heartbeats_total"
+            "Heartbeats that this replica has answered.";
+        heartbeat_duration: Histogram [] "metasrv_heartbeat_duration_seconds"
+            "Time to handle one heartbeat.";
+        heartbeat_interval: Gauge [] "metasrv_heartbeat_interval_seconds"
+            "Heartbeat interval that the leader tells nodes to use. The interval grows when there are more \
+             nodes than the setting full-rate-nodes.";
+        heartbeat_refused: IntCounterVec ["reason": HEARTBEAT_REFUSAL] "metasrv_heartbeat_refused_total"
+            "Heartbeat streams that this replica refused or closed with an error.";
+        region_lists_wanted: IntCounter [] "metasrv_region_lists_wanted_total"
+            "Times that the leader asked a datanode for its full list of regions, because the digest in a \
+             heartbeat did not match.";
+        lane_nodes: IntGauge [] "metasrv_lane_nodes"
+            "Number of datanodes that renew their leases by UDP.";
+        lane_datagrams: IntCounterVec ["outcome": DATAGRAM_OUTCOME] "metasrv_lane_datagrams_total"
+            "UDP datagrams that this replica received for lease renewal.";
+        lane_questions: IntCounter [] "metasrv_lane_questions_total"
+            "Times that the leader asked a datanode for an immediate heartbeat, because its UDP datagrams \
+             had stopped.";
+        lane_suspicions: IntCounter [] "metasrv_lane_suspicions_total"
+            "Times that a datanode's UDP datagrams had stopped, and the heartbeat that the leader then asked \
+             for did not arrive in time.";
+    }
+    "Leader election" {
+        leader: IntGauge [] "metasrv_leader"
+            "1 if this replica is the leader, else 0.";
+        term: IntGauge [] "metasrv_term"
+            "Number of the last term in which this replica was the leader, or 0 if it has never led.";
+        elections: IntCounterVec ["outcome": ELECTION_OUTCOME] "metasrv_elections_total"
+            "Election campaigns that this replica has finished.";
+        step_downs: IntCounterVec ["reason": STEP_DOWN] "metasrv_step_downs_total"
+            "Times that this replica stopped being the leader.";
+        renewals_withheld: IntCounter [] "metasrv_renewals_withheld_total"
+            "Times that the leader did not renew its election lease, because a probe heartbeat to its own \
+             port got no response.";
+        depositions: IntCounterVec ["evidence": DEPOSITION_EVIDENCE] "metasrv_depositions_total"
+            "Times that this replica revoked the election lease of a failed leader.";
+        takeovers: IntCounterVec ["state": TAKEOVER_SOURCE] "metasrv_takeovers_total"
+            "Times that this replica loaded the metadata to start leading.";
+        takeover_duration: Histogram [] "metasrv_takeover_duration_seconds"
+            "Time from winning an election until this replica leads.";
+        mirror_revision: IntGauge [] "metasrv_mirror_revision"
+            "Store revision of the mirror, which is a standby's copy of the metadata. 0 while the mirror is \
+             empty.";
+        mirror_age: IntGauge [] "metasrv_mirror_age_seconds"
+            "Whole seconds since the mirror was last known to be up to date.";
+        mirror_restarts: IntCounterVec ["reason": RELOAD] "metasrv_mirror_restarts_total"
+            "Times that this replica had to restart the updates of its mirror.";
+    }
+    "Routes" {
+        route_watchers: IntGauge [] "metasrv_route_watchers"
+            "Number of open streams on which clients watch routes.";
+        route_watches: IntCounterVec ["began": WATCH_START] "metasrv_route_watches_total"
+            "Requests of clients to watch routes, by how the watch started.";
+        route_changes: IntCounter [] "metasrv_route_changes_total"
+            "Route changes that this replica has received from the store.";
+        route_board_revision: IntGauge [] "metasrv_route_board_revision"
+            "Store revision of the routes that this replica serves. 0 until the routes are loaded.";
+        route_board_restarts: IntCounterVec ["reason": RELOAD] "metasrv_route_board_restarts_total"
+            "Times that this replica had to restart the updates of the routes that it serves.";
+    }
+    "Datanodes, regions and failover" {
+        nodes: IntGaugeVec ["health": NODE_HEALTH] "metasrv_nodes"
+            "Number of datanodes in each state of health.";
+        nodes_unfit: IntGaugeVec ["state": UNFIT_STATE] "metasrv_nodes_unfit"
+            "Number of live datanodes that get no new regions, because they failed storage checks or port \
+             probes.";
+        regions: IntGauge [] "metasrv_regions"
+            "Number of regions that have a route.";
+        region_grants: IntCounter [] "metasrv_region_grants_total"
+            "Region leases that the leader granted or renewed.";
+        regions_closeable: IntCounter [] "metasrv_regions_closeable_total"
+            "Times that a datanode reported a region that is not routed to it.";
+        regions_waiting: IntGauge [] "metasrv_regions_waiting"
+            "Number of regions that wait for a failover, because their datanode is lost or has stopped.";
+        regions_past_lease: IntGauge [] "metasrv_regions_past_lease"
+            "Number of waiting regions whose silent datanode may still be writing without a lease, as \
+             fencing mode allows.";
+        regions_stuck: IntGauge [] "metasrv_regions_stuck"
+            "Number of regions that have writes in flight and have finished no write for five seconds.";
+        failovers_held: IntGaugeVec ["why": FAILOVER_HOLD] "metasrv_failovers_held"
+            "1 for the reason why automatic failovers are on hold, else 0.";
+        failovers: IntCounter [] "metasrv_region_failovers_total"
+            "Regions that failed over to another datanode.";
+        evacuations: IntCounter [] "metasrv_evacuations_total"
+            "Regions that failed over from an impaired datanode. Each is also counted as a failover.";
+        instructions: IntCounterVec ["action": INSTRUCTION, "outcome": INSTRUCTION_OUTCOME]
+            "metasrv_instructions_total"
+            "Instructions from the leader to datanodes.";
+        mailbox_messages: IntCounterVec ["outcome": REPLY] "metasrv_mailbox_messages_total"
+            "Replies of nodes to the leader's instructions.";
+    }
+    "Migrations, balancing and sharding" {
+        procedures: IntGaugeVec ["kind": PROCEDURE] "metasrv_procedures"
+            "Number of running migrations and drains.";
+        migrations: IntCounterVec ["outcome": MIGRATION_OUTCOME] "metasrv_migrations_total"
+            "Migrations that ended while this replica was the leader.";
+        migration_stopped: Histogram [] "metasrv_migration_stopped_seconds"
+            "Write pause of a migration, from the stored decision to stop the source until the new route is \
+             committed. Migrations in fencing mode are not counted.";
+        balance_moves: IntCounterVec ["rule": BALANCE_RULE, "outcome": MOVE_OUTCOME]
+            "metasrv_balance_moves_total"
+            "Moves of regions that automatic balancing attempted.";
+        balance_pending_moves: IntGauge [] "metasrv_balance_pending_moves"
+            "Number of planned balancing moves that have not started, up to 100 per cluster. Moves to even \
+             out load are not counted.";
+        sharding_steps: IntCounterVec ["step": SHARDING_STEP, "outcome": SHARDING_OUTCOME]
+            "metasrv_sharding_steps_total"
+            "Splits, merges and moves that automatic sharding attempted or recommended.";
+        fleet_load: IntGauge [] "metasrv_fleet_load"
+            "Total read and write load of all live datanodes, in load units per second.";
+        fleet_highest_level: Gauge [] "metasrv_fleet_highest_level"
+            "Load of the busiest datanode, divided by its fair share according to its weight. 0 if there is \
+             no load.";
+        fleet_spare_nodes: IntGauge [] "metasrv_fleet_spare_nodes"
+            "Number of datanodes that can fail, largest first, before the others have no room for their \
+             regions. -1 if the regions already exceed the capacity.";
+    }
+    "Followers" {
+        followers: IntGaugeVec ["state": FOLLOWER_STATE] "metasrv_followers"
+            "Number of followers (read-only copies of regions) in each state.";
+        follower_lag: Gauge [] "metasrv_follower_lag_max_seconds"
+            "Highest lag of a follower that any connected datanode has reported.";
+        follower_failovers: IntCounterVec ["target": FAILOVER_TARGET] "metasrv_follower_failovers_total"
+            "Failovers of regions that have followers, by the state of the copy on the new datanode.";
+    }
+    "Metadata store" {
+        fenced_writes: IntCounterVec ["outcome": COMMIT_OUTCOME] "metasrv_fenced_writes_total"
+            "Transactions that this replica tried to write to the store as the leader.";
+        write_behind_keys: IntGauge [] "metasrv_write_behind_keys"
+            "Number of keys in the write-behind, the queue of records that the leader writes asynchronously.";
+        write_behind_bytes: IntGauge [] "metasrv_write_behind_bytes"
+            "Size of the keys and values in the write-behind queue.";
+        write_behind_transactions: IntCounterVec ["outcome": BATCH_OUTCOME]
+            "metasrv_write_behind_transactions_total"
+            "Batches from the write-behind queue that the leader tried to write.";
+        write_behind_lag_seconds: Histogram [] "metasrv_write_behind_lag_seconds"
+            "Time that the oldest record of each batch spent in the write-behind queue until its commit.";
+        write_behind_refused: IntCounter [] "metasrv_write_behind_refused_total"
+            "Records that were not queued, because the write-behind queue was full.";
+        store_out_of_space: IntGauge [] "metasrv_store_out_of_space"
+            "1 if the store refused this replica's last write for lack of space, else 0.";
+        etcd_size: IntGauge [] "metasrv_etcd_size_bytes"
+            "Database size of the etcd member with the largest database. 0 if no member reports its size.";
+        etcd_quota: IntGauge [] "metasrv_etcd_quota_bytes"
+            "Space quota of the etcd member with the largest database. 0 with etcd older than 3.6, which \
+             does not report it.";
+        etcd_requests: IntCounterVec ["operation": ETCD_OPERATION, "outcome": ETCD_OUTCOME]
+            "metasrv_etcd_requests_total"
+            "Requests that this replica sent to etcd.";
+        etcd_request_duration: HistogramVec ["operation": ETCD_OPERATION]
+            "metasrv_etcd_request_duration_seconds"
+            "Duration of a request to etcd, including its retries.";
+    }
+    "Connections and calls" {
+        connections_ended: IntCounterVec ["reason": CONNECTION_END] "metasrv_connections_ended_total"
+            "Connections to the gRPC port that this replica closed without serving a request.";
+        tls_refused: IntCounterVec ["reason": TLS_REFUSAL] "metasrv_tls_refused_total"
+            "Connections and calls that were refused because of TLS or a certificate.";
+        tls_certificate_expiry: IntGauge [] "metasrv_tls_certificate_expiry_timestamp_seconds"
+            "Time at which this replica's certificate expires, in seconds since 1970. 0 without TLS.";
+        admin_requests: IntCounterVec ["method": METHOD, "code": CODE] "metasrv_admin_requests_total"
+            "Calls of the administrative gRPC services, such as Admin, Operations and Inspection.";
+    }
 }
 
 impl Metrics {
@@ -321,7 +375,7 @@ mod tests {
 
     #[test]
     fn names_follow_the_conventions() {
-        for Family { name, kind, labels, help } in FAMILIES {
+        for Family { name, kind, labels, help, .. } in FAMILIES {
             let plain = |text: &str| text.chars().all(|c| c.is_ascii_lowercase() || c == '_');
             assert!(name.starts_with("metasrv_") && plain(name), "{name}");
             assert_eq!(
@@ -337,20 +391,5 @@ mod tests {
             }
         }
         assert_eq!(FAMILIES.iter().map(|family| family.name).collect::<BTreeSet<_>>().len(), FAMILIES.len());
-    }
-
-    #[test]
-    fn the_page_for_operators_lists_the_same() {
-        let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/metrics.md");
-        let page = std::fs::read_to_string(page).unwrap();
-        let listed: Vec<&str> = page.lines().filter(|line| line.starts_with("| `metasrv_")).collect();
-        let expected: Vec<String> = FAMILIES
-            .iter()
-            .map(|Family { name, kind, labels, help }| {
-                let labels: Vec<String> = labels.iter().map(|label| format!("`{label}`")).collect();
-                format!("| `{name}` | {kind} | {} | {help} |", labels.join(", "))
-            })
-            .collect();
-        assert_eq!(listed, expected, "docs/metrics.md should list:\n{}", expected.join("\n"));
     }
 }

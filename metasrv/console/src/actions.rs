@@ -22,25 +22,13 @@ use serde_json::{Map, Value, json};
 use tokio::time::timeout;
 use tonic::Status;
 
+use super::catalog::ACTIONS;
 use super::error::Error;
 use super::json::merge_json;
 use super::link::Link;
 use super::query::{is_id, number, parse_node_id, parse_region_id};
 use super::view::View;
 use super::{nodes, regions};
-
-/// The name of each action, and the fields that it accepts in addition to `reason` and `dry_run`.
-pub const ACTIONS: [(&str, &str); 9] = [
-    ("set_failover", "pause_ms resume_ms"),
-    ("set_maintenance", "on"),
-    ("cordon_node", "node_id cluster_id cordoned"),
-    ("drain_node", "node_id cluster_id"),
-    ("announce_restart", "node_id cluster_id for_ms"),
-    ("migrate_region", "region_id to_node"),
-    ("rebalance", "cluster_id"),
-    ("cancel_procedure", "id"),
-    ("transfer_leadership", "to"),
-];
 
 /// Timeout of an action. Equal to the timeout of `metactl`.
 const ACTION_TIMEOUT: Duration = Duration::from_secs(15);
@@ -117,8 +105,8 @@ impl Action {
     fn parse(name: &str, fields: &Fields) -> Result<Action, Error> {
         let unknown =
             || Error::not_found(format!("there is no action {name}. GET /api/v1 lists the actions"));
-        let (_, own) = ACTIONS.into_iter().find(|(known, _)| *known == name).ok_or_else(unknown)?;
-        let known: Vec<&str> = own.split(' ').chain(["reason", "dry_run"]).collect();
+        let action = ACTIONS.into_iter().find(|action| action.name == name).ok_or_else(unknown)?;
+        let known: Vec<&str> = action.field_names().collect();
         // Reject unknown fields, so that a misspelled `dry_run` does not apply the change.
         if let Some(other) = fields.0.keys().find(|field| !known.contains(&field.as_str())) {
             let message = format!("no such field. This action accepts {}", known.join(", "));

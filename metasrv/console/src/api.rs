@@ -19,6 +19,7 @@ use serde_json::{Value, json};
 use tokio::time::timeout;
 
 use super::access::{Session, header};
+use super::catalog::{ACTIONS, READ_ROUTES};
 use super::error::Error;
 use super::query::{Query, parse_node_id, parse_region_id};
 use super::site::check_site;
@@ -48,28 +49,6 @@ const HEADERS: [(&str, &str); 6] = [
     ("referrer-policy", "same-origin"),
     ("cache-control", "no-store"),
     ("connection", "close"),
-];
-
-/// The read-only routes below `/api/v1`, each with its query parameters.
-const READ_ROUTES: [(&str, &str); 18] = [
-    ("", ""),
-    ("/overview", "snapshot"),
-    ("/stream", ""),
-    ("/session", ""),
-    ("/nodes", "health state role zone find order limit after"),
-    ("/nodes/{id}", "cluster"),
-    ("/regions", "writer node cluster group limit after"),
-    ("/regions/{id}", ""),
-    ("/regions/{id}/history", "at limit after"),
-    ("/keyspaces", "limit after"),
-    ("/keyspaces/{id}", "limit after"),
-    ("/keyspaces/{id}/advice", "limit after"),
-    ("/keyspaces/{id}/map", "cells after count"),
-    ("/search", "q keyspace"),
-    ("/events", "kind node region actor since until find grouped group limit after"),
-    ("/procedures", "limit after"),
-    ("/balance", "cluster"),
-    ("/series", "node cluster"),
 ];
 
 /// Builds the router for the console's page and API.
@@ -155,13 +134,13 @@ async fn handle_read(
     let mut segments: Vec<&str> = path.split('/').collect();
     let id = segments.get_mut(2).map_or("", |id| std::mem::replace(id, "{id}"));
     let pattern = segments.join("/");
-    let Some((route, parameters)) = READ_ROUTES.into_iter().find(|(route, _)| *route == pattern) else {
+    let Some(route) = READ_ROUTES.into_iter().find(|route| route.name == pattern) else {
         return Err(Error::not_found(format!("there is no route {path}. GET /api/v1 lists the routes")));
     };
-    let query = &Query::parse(&request.uri, parameters)?;
+    let query = &Query::parse(&request.uri, &route.parameter_names().collect::<Vec<_>>().join(" "))?;
     let (ids, view) = (query.ids()?, &console.view().await?);
     let accepts = |media_type| header(&request.headers, "accept").contains(media_type);
-    let answer = match route {
+    let answer = match route.name {
         "/stream" => {
             return stream::open(
                 console,
@@ -203,11 +182,11 @@ async fn handle_read(
 }
 
 fn index() -> Value {
-    let route = |method: &str, path: String, names: &str| json!({ "method": method, "path": path, "parameters": names.split_whitespace().collect::<Value>() });
-    let reads = READ_ROUTES.map(|(path, names)| route("GET", format!("/api/v1{path}"), names));
-    let changes = actions::ACTIONS.map(|(name, fields)| {
-        route("POST", format!("/api/v1/actions/{name}"), &format!("{fields} reason dry_run"))
-    });
+    let route = |method: &str, path: String, names: Value| json!({ "method": method, "path": path, "parameters": names });
+    let reads =
+        READ_ROUTES.map(|it| route("GET", format!("/api/v1{}", it.name), it.parameter_names().collect()));
+    let changes =
+        ACTIONS.map(|it| route("POST", format!("/api/v1/actions/{}", it.name), it.field_names().collect()));
     json!({ "routes": reads.into_iter().chain(changes).collect::<Value>() })
 }
 

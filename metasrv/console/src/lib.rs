@@ -9,6 +9,7 @@ mod access;
 mod actions;
 mod activity;
 mod api;
+pub mod catalog;
 mod error;
 mod events;
 mod feed;

@@ -1,4 +1,4 @@
-//! Builds and parses the keys of the metadata store. `docs/keys.md` lists them.
+//! Builds and parses the keys of the metadata store. [`super::layout`] describes them.
 //!
 //! All keys share one prefix and one schema version. Numbers are padded to twenty digits, so that keys sort
 //! in numeric order.

@@ -3,6 +3,7 @@
 pub mod event;
 pub mod keys;
 pub mod keyspace;
+pub mod layout;
 pub mod procedure_record;
 pub mod record;
 pub mod region;

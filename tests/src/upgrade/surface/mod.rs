@@ -77,7 +77,8 @@ fn events(sources: &Path) -> BTreeSet<String> {
 /// Name and type of each metric as it is served, and its labels as the book has them: a test keeps the book equal to the registry.
 fn metrics(served: &str, book: &[Vec<String>]) -> BTreeSet<String> {
     let names = served.lines().filter_map(|line| line.strip_prefix("# TYPE ")).map(str::to_owned);
-    let labels = book.iter().flat_map(|row| {
+    // The page also has tables of label values, whose rows begin with the name of a label.
+    let labels = book.iter().filter(|row| row[0].starts_with("`metasrv_")).flat_map(|row| {
         let name = quoted(&row[0]).remove(0);
         quoted(&row[2]).into_iter().map(move |label| format!("{name} has the label {label}"))
     });

@@ -1,0 +1,246 @@
+//! The labels of the metrics, with the meaning of each value. `docs/metrics.md` is generated from them, and a
+//! test compares the values with those that the code exports.
+
+/// The values that a label can have.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Values {
+    /// A fixed set. Each entry is a value and its meaning.
+    Listed(&'static [(&'static str, &'static str)]),
+    /// A set that is not listed here. The text describes it.
+    Described(&'static str),
+}
+
+use Values::{Described, Listed};
+
+pub(super) const VERSION: Values = Described("The version of metasrv, as `metasrv --version` prints it.");
+
+pub(super) const COMMIT: Values = Described("The Git commit from which metasrv was built.");
+
+pub(super) const VERDICT: Values = Listed(&[
+    ("healthy", "Every region has a confirmed writer."),
+    ("settling", "Some regions are opening, moving or unconfirmed, but no writer is missing."),
+    ("planned", "Writers are missing only on datanodes that announced a restart."),
+    ("unhealthy", "A region may have no writer, or this replica reports a condition with severity `bad`."),
+]);
+
+pub(super) const CONDITION: Values = Described("The name of a condition, such as `storage_down`.");
+
+pub(super) const ROLE: Values = Listed(&[
+    ("datanode", "A process that holds regions."),
+    ("frontend", "A client that routes keys to datanodes."),
+    ("flownode", "A stream-processing node of GreptimeDB. It sends heartbeats, but holds no regions."),
+]);
+
+pub(super) const HEARTBEAT_RESULT: Values = Listed(&[
+    ("ok", "The leader accepted the heartbeat."),
+    ("error", "The heartbeat failed, and its stream was closed."),
+    ("not_leader", "This replica does not lead, and told the node so."),
+]);
+
+pub(super) const HEARTBEAT_REFUSAL: Values = Listed(&[
+    ("invalid_argument", "The heartbeat was malformed."),
+    ("resource_exhausted", "A limit was exceeded, such as the size of a message."),
+    ("too_slow", "The node missed a deadline, for example because it stopped reading its responses."),
+    ("replaced", "Another stream or another process uses the same node id."),
+    ("identity", "The node's certificate does not permit this heartbeat."),
+    ("other_installation", "The node belongs to another installation of metasrv."),
+    ("internal", "Any other error occurred."),
+]);
+
+pub(super) const CONNECTION_END: Values = Listed(&[
+    ("silent", "The client did not complete the TLS or HTTP/2 handshake in time."),
+    ("exhausted", "The replica had no file descriptor left for the connection."),
+]);
+
+pub(super) const DATAGRAM_OUTCOME: Values = Listed(&[
+    ("renewed", "The leader renewed the datanode's leases."),
+    ("declined", "The leases were not renewed. The datanode must renew them on its heartbeat stream."),
+    ("repeated", "The datagram was a duplicate, or a newer datagram had already arrived."),
+    ("invalid", "The datagram was malformed, or failed authentication."),
+]);
+
+pub(super) const ELECTION_OUTCOME: Values = Listed(&[
+    ("won", "This replica became the leader."),
+    ("lost", "The campaign ended before this replica became the leader."),
+]);
+
+pub(super) const STEP_DOWN: Values = Listed(&[
+    ("deadline_passed", "The leader could not renew its election lease in time."),
+    ("lease_gone", "etcd reported that the election lease no longer exists."),
+    ("fence_lost", "The leader's election key no longer exists in the store."),
+    ("term_not_raised", "The transaction that starts the new term failed."),
+    ("task_died", "A background task that the leader needs has stopped."),
+    ("unproved", "The leader's probes of its own port kept failing, and another replica could lead."),
+    ("handed_over", "The leader handed leadership to another replica."),
+]);
+
+pub(super) const DEPOSITION_EVIDENCE: Values = Listed(&[
+    ("gone", "The leader's port refused connections, so its process had exited."),
+    ("silent", "A majority of the replicas got no response from the leader."),
+]);
+
+pub(super) const TAKEOVER_SOURCE: Values = Listed(&[
+    ("mirror", "The new leader started from its own copy of the metadata."),
+    ("list", "The new leader had to read all metadata from the store."),
+]);
+
+pub(super) const RELOAD: Values = Listed(&[
+    ("list", "Reading the keys from the store failed."),
+    ("watch", "The watch on the store could not be opened, or ended."),
+    ("compacted", "The store had already compacted the changes that the watch needed."),
+    ("silent", "The watch sent nothing for too long, while the store changed or was unreachable."),
+    ("behind", "The etcd member that served the watch lagged behind its cluster."),
+    ("quiet", "The store changed, but no watched key did for 10 s. This is normal on a shared etcd."),
+    ("order", "The watch delivered a change out of order."),
+    ("set_back", "The store's revision went down, because the store was restored from a backup."),
+    ("taken", "This replica became the leader, and took its state from the mirror."),
+]);
+
+pub(super) const WATCH_START: Values = Listed(&[
+    ("resumed", "The client continued from the revision that it already had."),
+    ("snapshot", "The client first received all routes."),
+    ("again", "A running watch had to receive all routes again."),
+    ("refused", "The replica had too many watchers, or was not ready to serve routes."),
+]);
+
+pub(super) const NODE_HEALTH: Values = Listed(&[
+    ("alive", "The datanode's heartbeats arrive on time."),
+    ("suspect", "The datanode's heartbeats are overdue, but it is not lost yet."),
+    ("lost", "The leader considers the datanode dead. It is counted only while it still has regions."),
+]);
+
+pub(super) const UNFIT_STATE: Values = Listed(&[
+    ("impaired", "The datanode failed five storage checks or port probes in a row."),
+    ("probation", "The datanode was impaired, and has not passed its checks for long enough yet."),
+]);
+
+pub(super) const FAILOVER_HOLD: Values = Listed(&[
+    ("paused", "An operator paused failovers."),
+    ("maintenance", "Maintenance mode is on."),
+    ("too_many_silent", "The brake holds failovers, because too many datanodes are silent at once."),
+    ("calming_down", "Enough datanodes have returned, and the brake waits briefly before it releases."),
+    ("stalled", "The leader itself stalled, so missing heartbeats do not show that a datanode failed."),
+]);
+
+pub(super) const INSTRUCTION: Values = Listed(&[
+    ("open_regions", "Open regions for writing."),
+    ("open_candidate", "Open a region read-only, as the target of a migration."),
+    ("flush", "Write a region's in-memory data to the storage."),
+    ("downgrade", "Stop writing to a region."),
+    ("pause", "Hold back new writes to a region briefly."),
+    ("catch_up", "Read the writes that the source of a migration has made."),
+    ("upgrade", "Start writing to a migrated region."),
+    ("close", "Close a region."),
+    ("follow_regions", "Open followers of regions."),
+    ("close_followers", "Close followers of regions."),
+]);
+
+pub(super) const INSTRUCTION_OUTCOME: Values = Listed(&[
+    ("sent", "The leader sent the instruction, and did not wait for a reply."),
+    ("not_sent", "The leader could not send the instruction."),
+    ("replied", "The datanode replied in time."),
+    ("timed_out", "The datanode did not reply in time."),
+]);
+
+pub(super) const REPLY: Values = Listed(&[
+    ("reply", "The leader was waiting for the reply."),
+    ("reply_unawaited", "The leader was not waiting for the reply, for example after a timeout."),
+]);
+
+pub(super) const COMMIT_OUTCOME: Values = Listed(&[
+    ("done", "The transaction was committed."),
+    ("term_over", "This replica had stopped leading, so nothing was written."),
+    ("leadership_ended", "This replica stopped leading during the write, so the outcome is unknown."),
+    ("conflict", "Another writer had changed one of the records, so nothing was written."),
+    ("refused", "The store rejected the transaction or was unreachable, so nothing was written."),
+]);
+
+pub(super) const BATCH_OUTCOME: Values = Listed(&[
+    ("done", "The batch was committed."),
+    ("conflict", "One of the records had changed in the store. The batch is retried."),
+    ("refused", "The store was unavailable or full. The batch is retried."),
+    ("dropped", "The store will never accept the batch, so the leader discarded it."),
+    ("ended", "This replica stopped leading."),
+]);
+
+pub(super) const PROCEDURE: Values = Listed(&[
+    ("migration", "One region moves between two live datanodes."),
+    ("drain", "All regions move off one datanode."),
+]);
+
+pub(super) const MIGRATION_OUTCOME: Values = Listed(&[
+    ("done", "The region moved to the target datanode."),
+    ("undone", "The migration was rolled back."),
+]);
+
+pub(super) const BALANCE_RULE: Values = Listed(&[
+    ("zones", "The region was in a zone that its keyspace does not allow."),
+    ("capacity", "The source datanode had more regions than its limit."),
+    ("count", "The source datanode had more regions than the target, relative to their weights."),
+    ("load", "The source datanode was overloaded, or the target was underloaded."),
+]);
+
+pub(super) const MOVE_OUTCOME: Values =
+    Listed(&[("done", "The region moved."), ("failed", "The move was refused or rolled back.")]);
+
+pub(super) const FOLLOWER_STATE: Values = Listed(&[
+    ("wanted", "All followers that the settings ask for, in any state."),
+    ("warm", "Followers that are loaded and up to date."),
+    ("loading", "Followers that are still loading, or that lag too far behind."),
+    ("failed", "Followers that failed to open or to update three times in a row."),
+]);
+
+pub(super) const FAILOVER_TARGET: Values = Listed(&[
+    ("warm", "The new datanode had an up-to-date follower of the region."),
+    ("loading", "The new datanode had a follower that was still loading or lagging."),
+    ("cold", "The new datanode had no usable follower of the region."),
+]);
+
+pub(super) const SHARDING_STEP: Values = Listed(&[
+    ("split", "Split a region in two."),
+    ("merge", "Merge two neighbouring regions."),
+    ("move", "Move a region to another datanode."),
+]);
+
+pub(super) const SHARDING_OUTCOME: Values = Listed(&[
+    ("done", "A split or merge succeeded."),
+    ("begun", "A move started. `metasrv_migrations_total` counts how it ends."),
+    ("refused", "The step was refused or failed."),
+    ("advised", "The leader only recommended the step. Each evaluation counts the advice again."),
+]);
+
+pub(super) const ETCD_OPERATION: Values = Listed(&[
+    ("commit", "Write a transaction."),
+    ("get", "Read individual keys."),
+    ("list", "Read a range of keys."),
+    ("read_the_revision", "Read etcd's current revision, to check that a watch is up to date."),
+    ("grant_a_lease", "Create an election lease."),
+    ("keep_a_lease_alive", "Renew an election lease."),
+    ("revoke_a_lease", "Revoke an election lease."),
+    ("read_the_election_key", "Check that this replica's election key exists."),
+    ("read_the_queue", "Read the list of replicas that stand for election."),
+    ("watch_the_queue", "Open a watch on the list of replicas that stand for election."),
+]);
+
+pub(super) const ETCD_OUTCOME: Values = Listed(&[
+    ("ok", "The request succeeded."),
+    ("refused", "etcd rejected the request."),
+    ("unavailable", "etcd was unavailable, and the request had no effect."),
+    ("unknown", "No definite response arrived, so the request may have had an effect."),
+]);
+
+pub(super) const TLS_REFUSAL: Values = Listed(&[
+    ("no_certificate", "The client presented no certificate."),
+    ("expired", "The client's certificate has expired."),
+    ("not_valid_yet", "The client's certificate is not valid yet."),
+    ("unknown_issuer", "The client's certificate is not signed by a trusted authority."),
+    ("invalid_certificate", "The client's certificate is invalid for another reason."),
+    ("not_tls", "The client did not speak TLS."),
+    ("refused_by_peer", "The client aborted the handshake, usually over the replica's certificate."),
+    ("handshake", "The TLS handshake failed for another reason."),
+    ("identity", "The certificate is valid, but its identity may not make this call."),
+]);
+
+pub(super) const METHOD: Values = Described("The call's name in snake case, such as `get_status`.");
+
+pub(super) const CODE: Values = Described("The gRPC status code, such as `Ok` or `FailedPrecondition`.");

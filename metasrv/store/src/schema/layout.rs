@@ -1,0 +1,122 @@
+//! Describes each kind of key that [`Keys`](super::keys::Keys) builds. `docs/keys.md` is generated from this
+//! list, and a test compares it with the keys that are built.
+
+/// One kind of key in the metadata store.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct KeyKind {
+    /// The key below `PREFIX/v1/`. Words in capitals are placeholders.
+    pub pattern: &'static str,
+    /// The message of `record.proto` that the key's value holds.
+    pub record: &'static str,
+    /// What the record means, and how long it exists.
+    pub description: &'static str,
+}
+
+/// Every kind of key.
+pub const LAYOUT: &[KeyKind] = &[
+    KeyKind {
+        pattern: "installation",
+        record: "InstallationRecord",
+        description: "The installation's random id, and whether automatic balancing is on by default.",
+    },
+    KeyKind {
+        pattern: "election/LEASE",
+        record: "CandidateRecord",
+        description: "A replica that stands for election. etcd deletes the key when the replica's lease \
+                      ends.",
+    },
+    KeyKind {
+        pattern: "election/embedded",
+        record: "CandidateRecord",
+        description: "The only replica of an installation that runs without etcd.",
+    },
+    KeyKind { pattern: "term/current", record: "CounterRecord", description: "The highest term so far." },
+    KeyKind {
+        pattern: "term/record/TERM",
+        record: "TermRecord",
+        description: "The lease lengths that the leader of a term used. The key is kept until all leases of \
+                      that term have expired.",
+    },
+    KeyKind {
+        pattern: "term/spare/TERM",
+        record: "SpareRecord",
+        description: "A term that a standby has reserved. The standby starts the term by deleting the key, \
+                      which works even if etcd is full.",
+    },
+    KeyKind {
+        pattern: "term/restore",
+        record: "RestoreRecord",
+        description: "Marks an unfinished restore. No replica can become the leader while the key exists.",
+    },
+    KeyKind {
+        pattern: "backup/recovery",
+        record: "RecoveryRecord",
+        description: "The state after a restore: the storages that were compared with the snapshot, and the \
+                      warnings that an operator must confirm.",
+    },
+    KeyKind {
+        pattern: "node/ROLE/CLUSTER/ID",
+        record: "NodeRecord",
+        description: "The one process that may get leases under this node id.",
+    },
+    KeyKind {
+        pattern: "lease/ROLE/CLUSTER/ID",
+        record: "NodeLeaseRecord",
+        description: "A node's address and the time of its last activity. The leader updates the key once \
+                      per `region-lease`.",
+    },
+    KeyKind {
+        pattern: "stats/CLUSTER/ID",
+        record: "StatsRecord",
+        description: "A datanode's statistics. The leader updates the key every ten heartbeats.",
+    },
+    KeyKind {
+        pattern: "region/REGION",
+        record: "RouteRecord",
+        description: "A region's route: its datanode, its epoch, its key range, and whether it is pinned.",
+    },
+    KeyKind {
+        pattern: "placement/REGION",
+        record: "PlacementRecord",
+        description: "The datanodes that keep a copy of a region with followers, including its writer. For \
+                      a region outside any keyspace, the record also holds the wanted number of followers. \
+                      The key is deleted when the region is dropped or needs no followers.",
+    },
+    KeyKind {
+        pattern: "keyspace/NAME",
+        record: "KeyspaceRecord",
+        description: "A keyspace's kind and settings.",
+    },
+    KeyKind {
+        pattern: "sequence/region",
+        record: "CounterRecord",
+        description: "The last region id that was allocated. An id is never given to another region. A \
+                      merged region gets its id back if the merge is undone, or after a restore.",
+    },
+    KeyKind {
+        pattern: "order/node/CLUSTER/ID",
+        record: "NodeOrderRecord",
+        description: "Whether a datanode is cordoned, has announced a restart, or is decommissioned.",
+    },
+    KeyKind {
+        pattern: "order/fencing",
+        record: "FencingRecord",
+        description: "Records that fencing mode is on, or is being switched off.",
+    },
+    KeyKind {
+        pattern: "order/failover",
+        record: "FailoverOrderRecord",
+        description: "Whether failovers are paused, and whether maintenance mode is on.",
+    },
+    KeyKind {
+        pattern: "order/balance",
+        record: "BalanceOrderRecord",
+        description: "The mode of automatic balancing, if an operator has set one.",
+    },
+    KeyKind {
+        pattern: "procedure/ID",
+        record: "ProcedureRecord",
+        description: "A running migration or drain.",
+    },
+    KeyKind { pattern: "timeline/ID", record: "EventsRecord", description: "The events of one transaction." },
+];
