@@ -63,7 +63,7 @@ impl KeyspaceFlags {
 pub struct PutOptions {
     /// The key: text, or 0x and hexadecimal digits
     key: String,
-    /// The value, stored verbatim; - reads it from standard input
+    /// The value, which is stored verbatim. `-` reads the value from standard input
     #[arg(allow_negative_numbers = true)]
     value: String,
     #[command(flatten)]
@@ -78,7 +78,7 @@ pub struct GetOptions {
     /// Print the value without a newline after it
     #[arg(long)]
     raw: bool,
-    /// Allow a follower to serve the read, with data up to this old [default: a strict read]
+    /// Allow a follower to serve the read, with data up to this old [default: read from the writer]
     #[arg(long, value_name = "DURATION", value_parser = value::duration)]
     max_age: Option<Duration>,
     #[command(flatten)]

@@ -17,7 +17,7 @@ const SETTINGS: &[Setting] = &[
         "metasrv",
         "HOST:PORT,…",
         None,
-        "Addresses of metasrv replicas; a subset is enough. Required by `run`. Other commands fall back to \
+        "Addresses of one or more metasrv replicas. Required by `run`. Other commands fall back to \
          METACTL_METASRV, then to 127.0.0.1:3002",
     ),
     setting("grpc-addr", "IP:PORT", Some("127.0.0.1:4001"), "Address to listen on for gRPC"),
@@ -31,7 +31,7 @@ const SETTINGS: &[Setting] = &[
         "data",
         "DIR",
         None,
-        "Private directory of this datanode; only one process may use it at a time [required]",
+        "Private directory of this datanode. Only one process may use it at a time [required]",
     ),
     setting(
         "shared",
@@ -58,49 +58,72 @@ const SETTINGS: &[Setting] = &[
         "commit-interval",
         "DURATION",
         Some("100ms"),
-        "With --storage: average time between two log writes of a busy region",
+        "With --storage: average time between two log writes of a busy region, at most 500ms",
     ),
     setting(
         "cache",
         "SIZE",
         Some("256MiB"),
-        "With --storage: size of the block cache that all regions share",
+        "With --storage: size of the block cache that all regions share, at least 1MiB",
     ),
     setting(
         "write-buffer",
         "SIZE",
         Some("256MiB"),
-        "With --storage: size of the write buffer that all regions share",
+        "With --storage: size of the write buffer that all regions share, at least 16MiB",
     ),
     setting(
         "gc-delay",
         "DURATION",
         Some("15m"),
-        "With --storage: time before replaced objects are deleted; use the same value on all datanodes",
+        "With --storage: time before replaced objects are deleted, from 3s to 7d. Use the same value on all \
+         datanodes",
     ),
-    setting("zone", "NAME", None, "Zone of this datanode, for placement"),
-    setting("host", "NAME", None, "Machine of this datanode, for placement [default: the host name]"),
-    setting("weight", "N", Some("1"), "Capacity relative to the other datanodes"),
-    setting("max-regions", "N", Some("0"), "Maximum number of regions on this datanode; 0 means no limit"),
-    setting("keyspaces", "NAME,…", None, "Serve only the regions of these keyspaces [default: all regions]"),
+    setting("zone", "NAME", None, "Zone of this datanode. metasrv spreads regions over zones"),
+    setting(
+        "host",
+        "NAME",
+        None,
+        "Machine of this datanode. metasrv spreads regions over machines [default: the host name]",
+    ),
+    setting(
+        "weight",
+        "N",
+        Some("1"),
+        "Capacity relative to the other datanodes. metactl shows this number multiplied by 100",
+    ),
+    setting(
+        "max-regions",
+        "N",
+        Some("0"),
+        "Maximum number of regions on this datanode, even during a failover. 0 means no limit",
+    ),
+    setting(
+        "keyspaces",
+        "NAME,…",
+        None,
+        "Serve only the regions of these keyspaces, at most 64 [default: all regions]",
+    ),
     setting(
         "follow-interval",
         "DURATION",
         None,
-        "Time between two storage reads of a follower, from 10ms to 10m [default: 1s; with --storage 30s]",
+        "Time between two storage reads of a follower, from 10ms to 10m [default: 1s, or 30s with \
+         --storage]",
     ),
     setting(
         "warm-up-limit",
         "DURATION",
         Some("10m"),
-        "Maximum time for which `datanode health --ready` waits for followers to load",
+        "Maximum time for which `datanode health --ready` waits for followers to load. With 0s, it never \
+         waits",
     ),
     setting("write-intervals", "FILE", None, "Record every acknowledged write in this file, for tests"),
     setting(
         "shutdown-timeout",
         "DURATION",
         Some("8s"),
-        "Maximum time to move regions to other datanodes after SIGTERM; 0s exits immediately",
+        "Maximum time to move regions to other datanodes after SIGTERM. With 0s, the datanode exits at once",
     ),
     setting(
         "supervised",
@@ -108,7 +131,7 @@ const SETTINGS: &[Setting] = &[
         None,
         "Run under a supervisor process, which reports a crash to metasrv and restarts the datanode",
     ),
-    setting("tls-ca", "FILE", None, "CA certificates for verifying metasrv (PEM); enables TLS"),
+    setting("tls-ca", "FILE", None, "CA certificates for verifying metasrv (PEM). Enables TLS"),
     setting(
         "tls-certificate",
         "FILE",
@@ -129,9 +152,9 @@ const SETTINGS: &[Setting] = &[
         "renewal-lane",
         "auto|off",
         Some("auto"),
-        "Also renew leases over UDP, on the same port number as metasrv's gRPC port",
+        "With `auto`, also renew leases over UDP, on the same port number as metasrv's gRPC port",
     ),
-    setting("cluster-id", "N", Some("0"), "Id of the cluster; datanode ids are unique within a cluster"),
+    setting("cluster-id", "N", Some("0"), "Id of the cluster, which is a namespace for datanode ids"),
     setting(
         "heartbeat-interval",
         "DURATION",
@@ -149,7 +172,7 @@ const SETTINGS: &[Setting] = &[
         "otlp-endpoint",
         "URL",
         None,
-        "Export spans to this collector with OTLP over gRPC; needs a build with the cargo feature otlp",
+        "Export spans to this OTLP/gRPC collector. Needs a build with the cargo feature otlp",
     ),
 ];
 

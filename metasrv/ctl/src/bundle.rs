@@ -29,6 +29,7 @@ const MAX_EVENTS: u32 = 2_000;
 /// One file of a debug bundle. The JSON field names are stable.
 #[derive(Serialize)]
 struct BundleEntry {
+    /// Name of the file in the bundle.
     file: String,
     /// The reason why the file is missing. Null if it was written.
     missing: Option<String>,
@@ -37,9 +38,13 @@ struct BundleEntry {
 /// The summary of a finished debug bundle.
 #[derive(Serialize)]
 struct Bundle {
+    /// The directory that contains the bundle.
     directory: String,
+    /// Number of files that were written.
     files: usize,
+    /// Number of files that could not be collected.
     missing: usize,
+    /// Every file of the bundle, including the missing ones.
     parts: Vec<BundleEntry>,
 }
 

@@ -23,7 +23,9 @@ use crate::{fencing, node, procedure, survey};
 /// The output of a dry run. The JSON field names are stable.
 #[derive(Serialize)]
 struct DryRunPlan {
+    /// Always true.
     dry_run: bool,
+    /// What the command would do, in words.
     would: String,
 }
 

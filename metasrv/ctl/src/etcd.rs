@@ -16,14 +16,19 @@ use crate::store;
 struct ReclaimPage {
     /// The revision below which etcd's history was discarded.
     revision: i64,
+    /// The members of etcd that were defragmented.
     members: Vec<MemberRow>,
+    /// Number of etcd's alarms that were cleared.
     cleared_alarms: usize,
 }
 
 #[derive(Serialize)]
 struct MemberRow {
+    /// URL of the etcd member.
     endpoint: String,
+    /// Size of the member's database before defragmentation.
     bytes_before: u64,
+    /// Size of the member's database after defragmentation.
     bytes_after: u64,
 }
 

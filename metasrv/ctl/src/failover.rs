@@ -26,19 +26,24 @@ const VERIFY_ADVICE: &str = "Run `metactl failover show` to check whether the ch
 /// The failover state, as `metactl failover` prints it.
 #[derive(Serialize)]
 struct FailoverPage {
-    /// One of `proceed`, `reaped_only` and `hold`.
+    /// `proceed` (failovers run), `reaped_only` (only datanodes that have certainly exited fail over) or
+    /// `hold` (no failover runs).
     verdict: String,
     /// The reason why failovers are held. Empty if they proceed.
     why: String,
-    /// Number of datanodes that hold regions. `silent` counts those among them that send no heartbeats.
+    /// Number of datanodes that hold regions.
     nodes: u64,
+    /// Number of those datanodes that send no heartbeats.
     silent: u64,
     /// The end of the operator's pause. Null if failovers are not paused.
     paused_until: Timestamp,
     /// The time until which the brake on mass failovers is overridden. Null if there is no override.
     resumed_until: Timestamp,
+    /// Whether maintenance mode is on, in which no region moves automatically.
     maintenance: bool,
+    /// The `--reason` of the last command that changed these settings.
     reason: String,
+    /// The leader's term.
     term: u64,
     /// Regions of lost datanodes that wait for failover.
     waiting: Vec<StuckRow>,

@@ -24,20 +24,24 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The fencing state, as `metactl fencing` prints it.
 #[derive(Serialize)]
 struct FencingPage {
-    /// One of `off`, `begins`, `on` and `ends`.
+    /// The state of fencing mode: `off`, `begins` (being switched on), `on`, or `ends` (being switched off,
+    /// until every datanode obeys its leases again).
     state: String,
+    /// The leader's term.
     term: u64,
-    /// In state `off`, the obstacles to turning fencing on. Otherwise, the datanodes that have not confirmed
-    /// the change.
+    /// In the state `off`, the obstacles to switching the mode on. Otherwise, the datanodes that have not
+    /// confirmed the change.
     waits_for: Vec<String>,
-    /// Datanodes that stop writing when their leases expire, even while fencing is on.
+    /// Datanodes that stop writing when their leases expire, even while fencing mode is on.
     lease_bound_nodes: Vec<String>,
 }
 
 /// The output of a dry run. The JSON field names are stable.
 #[derive(Serialize)]
 struct FencingPlan {
+    /// Always true.
     dry_run: bool,
+    /// What the command would do, in words.
     would: String,
 }
 

@@ -26,8 +26,11 @@ const UPGRADE_ADVICE: &str =
 /// The result of `metactl region set`.
 #[derive(Serialize)]
 struct SetRow {
+    /// Number of regions that the command selected.
     regions: u64,
+    /// Number of selected regions that had a different setting before.
     changed: u64,
+    /// Number of followers that each selected region should have now.
     wanted_followers: u32,
 }
 

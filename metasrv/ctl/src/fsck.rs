@@ -19,9 +19,11 @@ use crate::store;
 /// The result of a consistency check of the store.
 #[derive(Serialize)]
 struct FsckReport {
-    /// The store revision that was checked.
+    /// The revision of the metadata that was checked.
     revision: u64,
+    /// Number of records that were checked.
     records: u64,
+    /// The inconsistencies that were found.
     findings: Vec<FindingRow>,
 }
 

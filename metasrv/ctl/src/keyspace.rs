@@ -45,11 +45,14 @@ const HOT_KEY_QUERY_TIMEOUT: Duration = Duration::from_millis(1_500);
 struct ChangedRow {
     /// The first key of the region that was created by the split, or removed by the merge.
     at: String,
+    /// After a split, the id of the region with the keys below `at`. After a merge, the id of the region that
+    /// has all keys.
     region_id: u64,
-    /// The region created by a split, which holds the keys from `at` on. Null after a merge.
+    /// Id of the region that the split created, with the keys from `at` on. Null after a merge.
     new_region_id: Option<u64>,
-    /// The region removed by a merge. Null after a split.
+    /// Id of the region that the merge removed. Null after a split.
     merged_region_id: Option<u64>,
+    /// The epoch of the resulting regions.
     epoch: u64,
 }
 
@@ -74,8 +77,11 @@ fn format_id(id: Option<u64>) -> String {
 /// The result of dropping a keyspace.
 #[derive(Serialize)]
 struct DroppedRow {
+    /// Name of the keyspace.
     name: String,
+    /// Number of regions that were dropped.
     regions: u64,
+    /// Always true.
     dropped: bool,
 }
 

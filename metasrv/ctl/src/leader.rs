@@ -16,8 +16,11 @@ use crate::survey;
 /// The new leader after a leadership transfer.
 #[derive(Serialize)]
 struct TransferRow {
+    /// Name of the new leader.
     name: String,
+    /// Address of the new leader.
     addr: String,
+    /// The new leader's term.
     term: u64,
     /// The term that the previous leader gave up.
     ended_term: u64,

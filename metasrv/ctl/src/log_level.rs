@@ -20,13 +20,17 @@ use crate::survey::{self, Replica};
 /// The log filter of one replica. The JSON field names are stable.
 #[derive(Serialize)]
 struct LogRow {
+    /// Name of the replica. Null if unknown.
     name: Option<String>,
+    /// Address at which the replica was queried.
     addr: String,
-    /// The log filter that applies now.
+    /// The log filter that applies now. Null if the replica did not respond.
     filter: Option<String>,
+    /// The replica's setting `log-level`. Null if the replica did not respond.
     configured: Option<String>,
-    /// The time at which the override ends. Null if the configured filter applies.
+    /// Time at which the configured filter is restored. Null if that filter applies already.
     until: Timestamp,
+    /// The error message if the replica did not respond.
     error: Option<String>,
 }
 

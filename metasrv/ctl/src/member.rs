@@ -16,16 +16,22 @@ use crate::watch::Screen;
 /// One row of `metactl member list`.
 #[derive(Serialize)]
 struct MemberRow {
+    /// Name of the replica.
     name: String,
+    /// Address at which others reach the replica.
     addr: String,
+    /// `leader`, or `follower` for a standby.
     role: String,
     /// The leader's term. 0 for standbys.
     term: u64,
+    /// The replica's version.
     version: String,
+    /// Time at which the replica's process started.
     started_at: Timestamp,
     /// The commit that the replica was built from. Empty if unknown.
     commit: String,
-    /// Age of the list if no replica can read the election. 0 if the list is current.
+    /// 0 if the list is current. If no replica can reach etcd, the age of the list, which then shows no
+    /// leader.
     age_ms: u64,
 }
 

@@ -23,8 +23,9 @@ use crate::session::{PollResult, Session, WaitOutcome};
 /// The result of `metactl procedure cancel`.
 #[derive(Serialize)]
 struct CancelRow {
+    /// Id of the procedure.
     procedure_id: u64,
-    /// Whether cancellation was requested. A migration is rolled back before it ends.
+    /// Always true. A cancelled migration keeps running until it is rolled back.
     cancelling: bool,
 }
 

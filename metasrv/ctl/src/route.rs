@@ -34,14 +34,22 @@ const STATE_QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 /// One row of `metactl route list`. JSON fields appear in this order.
 #[derive(Serialize)]
 struct RouteRow {
+    /// Id of the region.
     region_id: u64,
+    /// Id of the datanode that holds the region.
     node_id: u64,
+    /// Address of that datanode. Empty if unknown.
     node_addr: String,
+    /// The region's epoch, which increases whenever the region gets a new writer.
     epoch: u64,
+    /// Label of the region's group. Empty if it has none.
     group: String,
+    /// The revision of the metadata at which the route last changed.
     revision: u64,
-    /// One of `serving`, `moving`, `leader_ended` and `unknown`.
+    /// `serving`, `moving` (a migration is running), `leader_ended` (the process of the region's datanode has
+    /// exited) or `unknown` (the replica does not report it).
     state: &'static str,
+    /// The datanodes that have a read-only copy of the region. A migration's target comes first.
     followers: Vec<Follower>,
     /// The age of the route. Present only if no replica reaches etcd.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -51,12 +59,16 @@ struct RouteRow {
 /// A datanode that has the region open without the right to write.
 #[derive(Serialize)]
 struct Follower {
+    /// Id of the datanode.
     node_id: u64,
+    /// Address of the datanode.
     node_addr: String,
     /// Whether a running migration moves the region to this datanode.
     is_target: bool,
-    /// The follower's state, as in `metactl region list`. Null if the datanode is only a migration's target.
+    /// The follower's state, as in `metactl region list`. `unknown` in `route watch`, and without a leader.
+    /// Null if the datanode is only a migration's target.
     state: Option<String>,
+    /// The most by which the follower may be behind the writer. Null unless the follower is warm.
     lag_ms: Option<u64>,
 }
 
@@ -156,10 +168,12 @@ fn format_followers(followers: &[Follower]) -> String {
 /// One line of `metactl route watch`.
 #[derive(Serialize)]
 struct RouteUpdate {
+    /// Time at which `metactl` received the update.
     at: Timestamp,
-    /// `changed`, `dropped`, or `known` for a full listing, which is printed at the start and after missed
-    /// changes.
+    /// `changed`, `dropped`, or `known` for a line of a full listing. All routes are listed at the start, and
+    /// again if the watch has missed changes.
     change: &'static str,
+    /// Id of the region.
     region_id: u64,
     /// The region's route. Absent if the region was dropped.
     #[serde(flatten)]
@@ -169,12 +183,19 @@ struct RouteUpdate {
 /// The route fields in a line of `metactl route watch`.
 #[derive(Serialize)]
 struct RouteDetails {
+    /// Id of the datanode that holds the region.
     node_id: u64,
+    /// Address of that datanode. Empty if unknown.
     node_addr: String,
+    /// The region's epoch, which increases whenever the region gets a new writer.
     epoch: u64,
+    /// Label of the region's group. Empty if it has none.
     group: String,
+    /// The revision of the metadata at which the route last changed.
     revision: u64,
+    /// The route's state, as in `metactl route list`.
     state: &'static str,
+    /// The datanodes that have a read-only copy of the region. A migration's target comes first.
     followers: Vec<Follower>,
 }
 

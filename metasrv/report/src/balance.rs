@@ -13,12 +13,15 @@ const MAX_LISTED_MOVES: usize = 100;
 /// The mode of automatic balancing, and who set it. The JSON field names are stable.
 #[derive(Serialize)]
 pub struct BalanceSetting {
-    /// One of `on`, `advise` and `off`.
+    /// The balancing mode: `on`, `advise` or `off`. See docs/balancing.md.
     mode: String,
-    /// Whether the installation's default applies. `actor`, `reason` and `since` are then null.
+    /// Whether the installation's default mode applies, because no operator has set one.
     is_default: bool,
+    /// The operator who set the mode. Null for the default mode.
     actor: Option<String>,
+    /// The `--reason` with which the mode was set. Null for the default mode.
     reason: Option<String>,
+    /// Time at which the mode was set. Null for the default mode.
     since: Timestamp,
 }
 
@@ -29,24 +32,28 @@ pub struct BalancePlan {
     setting: BalanceSetting,
     /// One sentence that states whether regions move and, if not, why.
     summary: String,
-    /// The reason why the planner starts no move now. Null if it may start one.
+    /// The reason why balancing starts no move now. Null if it may start one.
     paused: Option<String>,
-    /// Number of running migrations. The plan counts them as done.
+    /// Number of running migrations. The plan assumes that they succeed.
     running: u64,
-    /// The next moves. In the modes `advise` and `off`, the moves that `on` would make.
+    /// The next moves, at most 100. In the modes `advise` and `off`, the moves that `on` would make.
     moves: Vec<BalanceMoveRow>,
-    /// Datanodes and regions that the plan does not even out, each with the reason.
+    /// The datanodes and regions that balancing ignores, each with the reason.
     left_out: Vec<String>,
 }
 
 /// One move that the planner wants.
 #[derive(Serialize)]
 struct BalanceMoveRow {
+    /// Id of the region to move.
     region_id: u64,
+    /// Id of the datanode that holds the region now.
     from_node_id: u64,
+    /// Id of the target datanode.
     to_node_id: u64,
-    /// One of `zones`, `capacity`, `count` and `load`.
+    /// The balancing rule that asks for the move: `zones`, `capacity`, `count` or `load`.
     rule: String,
+    /// The reason for the move, with its figures.
     why: String,
 }
 

@@ -31,9 +31,9 @@ const OBSTACLES: [CauseCode; 7] = [
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
 #[non_exhaustive]
 pub struct Cure {
-    /// The condition under which `command` is safe, or what a person must do if there is no command.
+    /// The condition under which `command` is safe. If there is no command, what a person must do.
     pub advice: String,
-    /// A shell command that runs as printed. Null if only a person can cure the fault, or it ends by itself.
+    /// A shell command that runs as printed. Null if the fault needs a person, or ends by itself.
     pub command: Option<String>,
 }
 

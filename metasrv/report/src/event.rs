@@ -21,22 +21,34 @@ pub const MAX_REORDER_DELAY: Duration = Duration::from_secs(15);
 /// One entry of the event log.
 #[derive(Serialize)]
 pub struct EventRow {
+    /// Id of the event. Ids increase over time. Events that were stored together share an id.
     id: u64,
+    /// Term of the leader that recorded the event.
     term: u64,
+    /// Time of the event, by that leader's clock.
     at: Timestamp,
+    /// The kind of event, such as `node_lost`. See docs/events.md.
     kind: String,
+    /// Id of the cluster (namespace) that the datanode ids belong to.
     cluster_id: u64,
-    /// The region that the event concerns. Null if it concerns none.
+    /// Id of the region that the event concerns, if any.
     region_id: Option<u64>,
+    /// Id of the datanode that the event concerns, if any. For a move, the region's new datanode.
     node_id: Option<u64>,
+    /// For a move, the id of the region's previous datanode.
     from_node_id: Option<u64>,
+    /// The region's epoch after the event, if the event has one.
     epoch: Option<u64>,
+    /// Id of the migration or drain that the event belongs to, if any.
     procedure_id: Option<u64>,
+    /// The reason for the event, in words.
     why: String,
-    /// Id of the event that caused this one.
+    /// Id of the event that caused this one, if any.
     cause_id: Option<u64>,
-    /// The user or component that caused the event. Null if an older version wrote the event.
+    /// The user who asked for the change, or `metasrv` for an automatic decision. Null if an older version
+    /// recorded the event.
     actor: Option<String>,
+    /// Whether `actor` is authenticated: the name comes from a certificate, or is `metasrv` itself.
     actor_verified: bool,
     /// `console` if the change was made in the web console, otherwise null.
     via: Option<String>,

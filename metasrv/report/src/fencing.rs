@@ -14,13 +14,14 @@ pub const ENABLE_COMMAND: &str = "metactl fencing on";
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
 #[non_exhaustive]
 pub struct FencingRow {
-    /// One of `off`, `begins`, `on` and `ends`.
+    /// The state of fencing mode: `off`, `begins` (being switched on), `on` or `ends` (being switched off).
     pub state: String,
-    /// Whether the mode is off although the storages of all datanodes fence.
+    /// Whether the mode is off although every datanode's storage supports fencing.
     pub available: bool,
-    /// The meaning of the state, in full sentences. If `available` is set, includes what the mode would gain.
+    /// The meaning of the state, in full sentences. If `available` is true, the text says what the mode would
+    /// gain.
     pub text: String,
-    /// The command that switches the mode on. Null unless `available` is set.
+    /// The command that switches the mode on. Null unless `available` is true.
     pub command: Option<&'static str>,
 }
 

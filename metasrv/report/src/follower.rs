@@ -14,10 +14,12 @@ const COARSE_LAG_MS: u64 = 60_000;
 /// One follower of a region. JSON fields appear in this order.
 #[derive(Serialize)]
 pub struct FollowerRow {
+    /// Id of the datanode that has the follower.
     node_id: u64,
-    /// One of `warm`, `loading`, `failed`, `pending`, `absent` and `unknown`.
+    /// The follower's state: `warm`, `loading`, `failed`, `pending`, `absent`, or `unknown` without a leader.
+    /// See docs/followers.md.
     state: String,
-    /// An upper bound of the follower's lag. Null unless the follower is warm.
+    /// The most by which the follower may be behind the writer. Null unless the follower is warm.
     lag_ms: Option<u64>,
     /// The last error of a failed follower. Null in the other states.
     error: Option<String>,
@@ -33,8 +35,10 @@ impl From<RegionFollower> for FollowerRow {
 /// The wanted and the assigned followers of a region. Rows include these JSON fields.
 #[derive(Serialize)]
 pub struct Followers {
-    /// Null if the followers come from a route, which does not have the wanted number.
+    /// Number of followers that the region should have, from its own setting or its keyspace's. Null if
+    /// `keyspace show` got no response from a leader.
     wanted_followers: Option<u32>,
+    /// The followers that are assigned to the region.
     followers: Vec<FollowerRow>,
 }
 

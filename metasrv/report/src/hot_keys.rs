@@ -15,16 +15,21 @@ const MAX_CELL_KEY_CHARS: usize = 40;
 /// One of the busiest regions. JSON fields appear in this order.
 #[derive(Serialize)]
 pub struct HotRegionRow {
+    /// Id of the region.
     region_id: u64,
+    /// Id of the cluster (namespace) of the region's datanode.
     cluster_id: u64,
+    /// Id of the datanode that holds the region.
     node_id: u64,
     #[serde(flatten)]
     bounds: KeyBounds,
+    /// The region's reads per second. Null if unknown.
     reads_per_second: Option<u64>,
+    /// The region's writes per second. Null if unknown.
     writes_per_second: Option<u64>,
     /// The region's most requested key. Null if no key stands out, or the datanode has reported none.
     hot_key: Option<String>,
-    /// The key's share of the region's reads and writes.
+    /// The share of the region's reads and writes that go to `hot_key`. Null without such a key.
     hot_key_percent: Option<u32>,
     /// Whether `hot_key` is only the beginning of a longer key.
     hot_key_truncated: bool,
@@ -103,11 +108,11 @@ pub struct HotKey {
     pub keyspace: Option<String>,
     /// Id of the key's region.
     pub region_id: u64,
-    /// The cluster of the region's datanode.
+    /// Id of the cluster (namespace) of the region's datanode.
     pub cluster_id: u64,
     /// Id of the region's datanode.
     pub node_id: u64,
-    /// The key's share of the region's reads and writes.
+    /// The share of the region's reads and writes that go to this key.
     pub percent: u32,
     /// An estimate of the key's reads and writes per second.
     pub requests_per_second: u64,

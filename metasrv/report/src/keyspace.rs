@@ -12,23 +12,28 @@ use super::text::{Timestamp, cell, format_count, format_size, non_empty, unless_
 /// One row of `metactl keyspace list`. JSON fields appear in this order.
 #[derive(Serialize)]
 pub struct KeyspaceRow {
+    /// Name of the keyspace.
     name: String,
-    /// The kind of partitioning: `hash` or `range`.
+    /// How keys are divided among regions: `hash` or `range`.
     kind: &'static str,
+    /// Number of regions in the keyspace.
     regions: u64,
     /// False while the keyspace is being created or dropped.
     complete: bool,
+    /// Time at which the keyspace was created.
     created_at: Timestamp,
+    /// The `--reason` with which the keyspace was created.
     reason: String,
-    /// The auto-sharding mode: `on`, `advise` or `off`. Null, like `weight` and `max_bytes`, if the replica
-    /// reports no settings.
+    /// The mode of sharding by load: `on`, `advise` or `off`. Null if the replica's version is too old to
+    /// report it.
     auto: Option<&'static str>,
+    /// Weight of the keyspace's load, where 100 is normal. Null whenever `auto` is null.
     weight: Option<u32>,
-    /// Size above which a region is split. 0 means no limit.
+    /// Size above which a region is split. 0 means no limit. Null whenever `auto` is null.
     max_bytes: Option<u64>,
     /// Zones in which the keyspace's regions may be placed. Empty means any zone.
     zones: Vec<String>,
-    /// Wanted number of followers of each region. Null whenever `auto` is.
+    /// Number of followers that each region should have. Null whenever `auto` is null.
     wanted_followers: Option<u32>,
 }
 
@@ -105,24 +110,29 @@ impl From<Keyspace> for KeyspaceRow {
 /// The key range of a region, and the datanode that holds the region.
 #[derive(Serialize)]
 pub struct RangeRow {
-    /// The first key of the range. Null if there is no lower bound.
+    /// The region's first key, or its first hash in a hash keyspace. Null if there is no lower bound.
     start: Option<String>,
-    /// The first key of the next region. Null if there is no upper bound.
+    /// The first key or hash of the next region. Null if there is no upper bound.
     end: Option<String>,
+    /// Id of the region.
     region_id: u64,
+    /// Id of the datanode that holds the region.
     node_id: u64,
+    /// Address of that datanode.
     node_addr: String,
+    /// The region's epoch, which increases whenever the region gets a new writer.
     epoch: u64,
-    /// Reads and writes per second. Null, like `bytes`, if no leader reported a value.
+    /// The region's reads and writes per second. Null if no leader reported them.
     load: Option<u64>,
+    /// The region's size. Null if no leader reported it.
     bytes: Option<u64>,
     #[serde(flatten)]
     followers: Followers,
     /// Whether the region can be written.
     #[serde(flatten)]
     pub writer: WriterState,
-    /// The region's most requested key. Null unless the region is among the busiest, and one key stands out
-    /// that is short enough to be sampled whole.
+    /// The region's most requested key, reported only for the 10 busiest regions. Null if no key stands out,
+    /// or if the key is too long to report in full.
     pub hot_key: Option<String>,
 }
 
@@ -189,8 +199,10 @@ pub fn find_region(regions: &[Region], id: u64) -> Option<&Region> {
 /// The state of a region's writer, as the leader reports it. Both fields are null without a leader.
 #[derive(Serialize, Default)]
 pub struct WriterState {
-    /// The state's name, as in `metactl region list`. Null also if the leader has an older version.
+    /// State of the region's writer, as in `metactl region list`. Null without a leader, or from an older
+    /// one.
     writer: Option<String>,
+    /// Whether the region accepts writes. Null without a leader.
     writable: Option<bool>,
 }
 
@@ -226,18 +238,23 @@ impl WriterState {
 /// sharding is paused.
 #[derive(Serialize)]
 pub struct AdviceRow {
+    /// Name of the keyspace.
     keyspace: String,
-    /// One of `stands_still`, `split`, `move`, `merge`, `left_alone`, `hot_key` and `failed`.
+    /// A step (`split`, `move` or `merge`), or a note: `stands_still` (sharding is waiting), `left_alone` (a
+    /// busy region that stays as it is), `hot_key` (a region with a hot key), or `failed` (the leader tried a
+    /// step without success).
     action: String,
+    /// Id of the region that the item concerns, if any. For `merge`, the region that gets the keys of both.
     region_id: Option<u64>,
-    /// For `merge`, the region that is merged away.
+    /// For `merge`, the id of the region that is removed.
     merged_region_id: Option<u64>,
-    /// For `move`, the target datanode.
+    /// For `move`, the id of the target datanode.
     to_node_id: Option<u64>,
     /// Reads and writes per second, scaled by the keyspace's weight.
     load: Option<u64>,
-    /// Whether the leader performs this step automatically.
+    /// Whether the leader takes this step automatically, because the keyspace has `--auto on`.
     taken: bool,
+    /// The reason for the item, with its figures.
     why: String,
 }
 

@@ -10,11 +10,11 @@ use super::text::cell;
 /// The current leader of the metasrv cluster.
 #[derive(Serialize, Clone, PartialEq, Eq, Debug)]
 pub struct LeaderRow {
-    /// The leader's replica name.
+    /// Name of the replica that leads.
     pub name: String,
     /// The leader's address.
     pub addr: String,
-    /// The leader's term.
+    /// The leader's term. Each new leader gets a higher one.
     pub term: u64,
     /// Whether the replica itself reports that it leads. If false, only standbys name it, and it may be down.
     pub confirmed: bool,

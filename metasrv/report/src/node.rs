@@ -11,52 +11,69 @@ use super::text::{HexId, Timestamp, cell, format_count, format_span, non_empty, 
 /// One row of `metactl node list`. JSON fields appear in this order.
 #[derive(Serialize)]
 pub struct NodeRow {
+    /// Id of the node. A frontend's id can be too large for a JSON parser that uses floating point.
     node_id: u64,
+    /// Id of the cluster (namespace) that the node belongs to.
     cluster_id: u64,
+    /// `datanode`, `frontend`, or `flownode` (a stream-processing node of GreptimeDB).
     role: String,
-    /// The node's address.
+    /// Address at which the node serves requests.
     pub addr: String,
-    /// Start time of the node's process, in milliseconds since 1970. Mainly used to identify the process.
+    /// Start time of the node's process, in milliseconds since 1970. 0 if no process has connected yet. This
+    /// is not a region's epoch.
     node_epoch: u64,
+    /// A random number that identifies the node's process. All zeros if the node sends none.
     incarnation_nonce: HexId,
-    /// Whether the node is connected to the leader. Null if a standby served the list.
+    /// Whether the node has a heartbeat stream to the leader. Null if a standby served the list.
     connected: Option<bool>,
+    /// Time of the node's last heartbeat.
     last_activity: Timestamp,
+    /// Number of regions that are assigned to the node.
     regions: u64,
     /// Number of the node's regions that accept writes. Null if a standby served the list.
     regions_writable: Option<u64>,
-    /// Number of heartbeats in the node's persisted stats. Null if a standby served the list, because
-    /// standbys do not read stats.
+    /// Number of heartbeats in the node's stored statistics. Null if a standby served the list.
     pub persisted_stats: Option<u64>,
-    /// Leader term in which the node's lease was last persisted. 0 if it was never persisted.
+    /// The leader's term in which the node's lease record was last stored. 0 if it was never stored.
     persisted_term: u64,
+    /// The version that the node reports.
     version: String,
+    /// The host name that the node reports.
     hostname: String,
+    /// The node's zone, which placement uses to spread regions. Empty if the node has none.
     zone: String,
+    /// The node's machine, which placement uses to spread regions.
     host: String,
-    /// The node's placement weight, 100 by default. Null if unknown.
+    /// The node's relative capacity. 100 is the default, and equals `datanode run --weight 1`. Null if
+    /// unknown.
     weight: Option<u32>,
-    /// The node's health: `alive`, `suspect` or `lost`. Null if a standby served the list.
+    /// Whether the node's heartbeats arrive: `alive`, `suspect` or `lost`. Null if a standby served the list.
     pub health: Option<String>,
-    /// The node's scheduling state: `open`, `cordoned` or `draining`. Null if unknown.
+    /// `open` (may get regions), `cordoned` (gets no new regions) or `draining` (gives its regions away).
+    /// Null if unknown.
     duty: Option<String>,
-    /// Time for which failover still waits for the node's announced restart. Null if no restart is announced.
+    /// Remaining time for which failover waits for the node's announced restart. Null if no restart is
+    /// announced.
     restarting_ms: Option<u64>,
     /// Id of the storage that holds the node's regions. Null if the node does not report one.
     storage: Option<String>,
-    /// Store revision of the standby that served the list. Null if the leader served it.
+    /// Revision of the metadata that the standby has. Null if the leader served the list.
     revision: Option<u64>,
+    /// Age of the standby's metadata. Null if the leader served the list.
     as_of_ms_ago: Option<u64>,
-    /// The node's read load. The next two fields are its write load and total region size. All three are null
-    /// if the node is silent or has not reported them yet.
+    /// The node's read load, in read capacity units per second. Null if the node is silent or has not
+    /// reported it yet.
     rcus_per_second: Option<u64>,
+    /// The node's write load, in write capacity units per second. Null if the node is silent or has not
+    /// reported it yet.
     wcus_per_second: Option<u64>,
+    /// Total size of the node's regions. Null if the node is silent or has not reported it yet.
     approximate_bytes: Option<u64>,
     #[serde(flatten)]
     fitness: NodeFitness,
     /// Number of followers that are assigned to the datanode.
     followers: u64,
-    /// Number of those followers that are warm. Null if a standby served the list.
+    /// Number of the datanode's followers that are warm. Null if a standby served the list.
     followers_warm: Option<u64>,
     /// The highest lag of the datanode's followers. Null if it has reported none.
     follower_lag_ms: Option<u64>,
@@ -64,7 +81,8 @@ pub struct NodeRow {
     takes_followers: Option<bool>,
     /// The commit that the node was built from. Null if unknown.
     commit: Option<String>,
-    /// The state of the leader's probe of the datanode's port: see [`describe_port_probe`]. Null if unknown.
+    /// Result of the leader's probe of the datanode's port: `unknown`, `fencing_off`, `responding`,
+    /// `verified`, `silent`, `proxied` or `unreachable`. Null if not reported. See docs/failover.md.
     pub port_probe: Option<String>,
 }
 
@@ -127,11 +145,12 @@ pub fn describe_port_probe(value: &str) -> Option<PortProbe> {
 pub struct NodeFitness {
     /// Maximum number of regions that metasrv places on the datanode. Null if there is no limit.
     pub max_regions: Option<u32>,
-    /// One of `sound`, `impaired` and `probation`. Null if the leader does not report it.
+    /// `sound`, `impaired` (its storage checks or its port fail) or `probation` (was impaired less than a
+    /// minute ago). An impaired datanode's `health` stays `alive`. Null from a standby or an older leader.
     pub fitness: Option<String>,
     /// Result of the latest storage check: `passed` or `failed`. Null if the datanode reports none.
     pub storage_check: Option<String>,
-    /// Number of regions whose writes are stuck. Null whenever `fitness` is.
+    /// Number of the datanode's regions whose writes do not complete. Null whenever `fitness` is null.
     pub stuck_regions: Option<u64>,
     /// Description of failed storage checks, stuck writes or a dead port. Null if there are none.
     pub problem: Option<String>,

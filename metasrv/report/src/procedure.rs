@@ -9,24 +9,31 @@ use super::text::{Timestamp, cell, format_count, format_estimate, unless_zero};
 /// A running migration or drain.
 #[derive(Serialize)]
 pub struct ProcedureRow {
+    /// Id of the procedure.
     procedure_id: u64,
     /// Either `migration` or `drain`.
     kind: String,
+    /// Id of the cluster (namespace) that the datanode ids belong to.
     cluster_id: u64,
-    /// The region being migrated. Null for a drain.
+    /// Id of the region being migrated. Null for a drain.
     region_id: Option<u64>,
+    /// Id of the datanode that gives regions away.
     from_node_id: Option<u64>,
-    /// The target datanode. Null for a drain, or if no target is chosen yet.
+    /// Id of the target datanode. Null for a drain, or if no target is chosen yet.
     to_node_id: Option<u64>,
+    /// The step that the procedure has reached.
     state: String,
+    /// Time at which the procedure started.
     started_at: Timestamp,
+    /// The reason why the procedure was started.
     reason: String,
     /// Id of the drain that started this migration. Null if no drain did.
     drain_id: Option<u64>,
-    /// Number of regions that a drain has moved. `left` and `in_flight` count the remaining and the moving
-    /// ones. All three are null for a migration.
+    /// Number of regions that the drain has moved. Null for a migration.
     done: Option<u64>,
+    /// Number of regions that the drain still has to move. Null for a migration.
     left: Option<u64>,
+    /// Number of regions that the drain is moving now. Null for a migration.
     in_flight: Option<u64>,
     /// Estimated time to completion. Null if unknown.
     eta_ms: Option<u64>,
@@ -132,13 +139,15 @@ pub fn describe_progress(view: &ProcedureView) -> String {
 /// The plan of a drain that was started, or that was requested as a dry run.
 #[derive(Serialize)]
 pub struct DrainPlan {
+    /// Id of the datanode to drain.
     node_id: u64,
+    /// Id of the datanode's cluster (namespace).
     cluster_id: u64,
-    /// Id of the drain procedure. Null for a dry run.
+    /// Id of the drain. Null for a dry run and for `plan drain`.
     procedure_id: Option<u64>,
     /// Estimated duration of the whole drain. Null if no migration has been timed yet.
     eta_ms: Option<u64>,
-    /// The current target of each region.
+    /// The datanode to which each region would move now.
     moves: Vec<MoveRow>,
     /// Regions that cannot be moved.
     stuck: Vec<StuckRow>,
@@ -189,8 +198,11 @@ impl DrainPlan {
 /// A planned or started move of a region between two datanodes.
 #[derive(Serialize)]
 pub struct MoveRow {
+    /// Id of the region that moves.
     region_id: u64,
+    /// Id of the datanode that the region leaves.
     from_node_id: u64,
+    /// Id of the target datanode.
     to_node_id: u64,
 }
 

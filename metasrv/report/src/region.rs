@@ -15,44 +15,61 @@ use super::verdict::{self, CauseRow};
 /// One row of `metactl region list`. JSON fields appear in this order.
 #[derive(Serialize)]
 pub struct RegionRow {
+    /// Id of the region.
     region_id: u64,
+    /// Id of the cluster (namespace) of the region's datanode.
     cluster_id: u64,
+    /// Id of the datanode that holds the region.
     node_id: u64,
+    /// Address of that datanode.
     node_addr: String,
+    /// The region's epoch, which increases whenever the region gets a new writer.
     epoch: u64,
-    /// Whether the region accepts writes. Null if a standby served the list.
+    /// Whether the region's datanode has a valid lease and still sends heartbeats. Null if a standby served
+    /// the list.
     writable: Option<bool>,
+    /// State of the region's lease: `unreported` (the datanode was not told to open the region yet),
+    /// `opening`, `leased`, `expired`, `silent` (the lease is valid, but heartbeats have stopped),
+    /// `without_data` (the datanode has another storage than the region), or `unknown` (a standby served the
+    /// list).
     state: String,
+    /// Time at which the region was created.
     created_at: Timestamp,
+    /// The `--reason` with which the region was created.
     reason: String,
     /// Label of the region's group. Empty if it has none.
     group: String,
-    /// Id of the storage that holds the region's data. Empty if unknown or not assigned yet.
+    /// Id of the storage that holds the region's data. Empty if no datanode has reported it.
     storage: String,
     /// The reason why the datanode failed to open the region, or gave it up. Empty if nothing failed.
     failure: String,
-    /// Store revision of the standby that served the list. Null if the leader served it.
+    /// Revision of the metadata that the standby has. Null if the leader served the list.
     revision: Option<u64>,
+    /// Age of the standby's metadata. Null if the leader served the list.
     as_of_ms_ago: Option<u64>,
-    /// State of the region's writer, such as `confirmed`. Null if a standby served the list.
+    /// State of the region's writer: `confirmed`, `unconfirmed`, `in_doubt`, `opening`, `moving` or `none`.
+    /// Null if a standby served the list. See docs/health.md.
     writer: Option<String>,
-    /// Whether the region was placed by name, so that no automatic move by count takes it.
+    /// Whether an operator chose the region's datanode with `--on` or `--to`. Automatic balancing by count
+    /// does not move such a region.
     pinned: bool,
     #[serde(flatten)]
     followers: Followers,
     #[serde(flatten)]
     bounds: KeyBounds,
-    /// Null, like `writes_per_second`, if the leader does not know the region's current load.
+    /// The region's reads per second. Null if its datanode is silent or has not reported them.
     reads_per_second: Option<u64>,
+    /// The region's writes per second. Null if its datanode is silent or has not reported them.
     writes_per_second: Option<u64>,
 }
 
 /// The keyspace and the key range of a region. Rows include these JSON fields.
 #[derive(Serialize)]
 pub struct KeyBounds {
-    /// Null if the region belongs to no keyspace, or an older replica served the list.
+    /// Name of the region's keyspace. Null if the region belongs to none, or an older replica served the
+    /// list.
     keyspace: Option<String>,
-    /// The first key or hash of the range. Null if there is no lower bound.
+    /// The region's first key, or its first hash in a hash keyspace. Null if there is no lower bound.
     start: Option<String>,
     /// The first key or hash of the next region. Null if there is no upper bound.
     end: Option<String>,
@@ -238,17 +255,23 @@ fn format_rate(per_second: Option<u64>) -> String {
 /// The output of `metactl why region`: a region's state, placement candidates and recent events.
 #[derive(Serialize)]
 pub struct RegionExplanation {
+    /// Id of the region.
     region_id: u64,
+    /// Id of the cluster (namespace) of the region's datanode.
     cluster_id: u64,
+    /// Id of the datanode that holds the region.
     node_id: u64,
+    /// The region's epoch, which increases whenever the region gets a new writer.
     epoch: u64,
+    /// Label of the region's group. Empty if it has none.
     group: String,
     /// Health of the region's datanode: `alive`, `suspect` or `lost`.
     node_health: String,
+    /// One sentence that explains why the region stays on its datanode, or what it waits for.
     verdict: String,
-    /// Id of the procedure that is running on the region. Null if there is none.
+    /// Id of the migration that is running on the region. Null if there is none.
     procedure_id: Option<u64>,
-    /// Every candidate datanode for the region, best first.
+    /// Every datanode that was considered for the region, best first.
     placement: Vec<PlacementRow>,
     /// The most recent events about the region, newest first.
     events: Vec<EventRow>,
@@ -265,10 +288,14 @@ pub struct RegionExplanation {
 /// The placement algorithm's rating of one datanode for a region.
 #[derive(Serialize)]
 pub struct PlacementRow {
+    /// Id of the datanode.
     node_id: u64,
-    /// One of `holds`, `best`, `beaten` and `excluded`.
+    /// `holds` (has the region now), `best` (would get it next), `beaten` (another datanode is better) or
+    /// `excluded` (cannot take it).
     outcome: String,
+    /// The placement rule that decided the outcome, in words.
     why: String,
+    /// Number of regions that the datanode holds.
     regions: u64,
 }
 

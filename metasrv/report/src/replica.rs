@@ -9,19 +9,26 @@ use super::text::{cell, format_ago, format_count};
 /// The status that one replica reports about itself.
 #[derive(Serialize)]
 pub struct ReplicaRow {
+    /// Address at which the replica was queried.
     addr: String,
+    /// Whether the replica responded.
     answers: bool,
+    /// Name of the replica. Null if it did not respond.
     name: Option<String>,
+    /// `leader`, `follower` (which here means a standby) or `candidate`. Null if the replica did not respond.
     role: Option<String>,
     /// Term of the leader that this replica knows. Null if it knows no leader.
     term: Option<u64>,
+    /// Name of the leader that this replica knows. Null if it knows no leader.
     leader_name: Option<String>,
+    /// Address of the leader that this replica knows. Null if it knows no leader.
     leader_addr: Option<String>,
     /// Age of this replica's information about the leader. Null for the leader itself.
     seen_ms_ago: Option<u64>,
-    /// The standby's store revision. `as_of_ms_ago` is the time since that revision was known to be current.
-    /// Both are null for the leader.
+    /// Revision of the metadata that the standby has. Null for the leader, and until the standby has loaded
+    /// the metadata.
     revision: Option<u64>,
+    /// Age of the standby's metadata. Null whenever `revision` is null.
     as_of_ms_ago: Option<u64>,
     /// The error message if the replica did not respond.
     pub error: Option<String>,

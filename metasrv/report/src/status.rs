@@ -23,10 +23,12 @@ const MAX_EXAMPLES: usize = 3;
 /// A summary of the cluster's health, as `metactl status` shows it.
 #[derive(Serialize)]
 pub struct Overview {
-    /// Whether every region accepts writes, meaning that the verdict is `healthy` or `settling`.
+    /// Whether the verdict is `healthy` or `settling`.
     pub healthy: bool,
-    /// The health verdict: `healthy`, `settling`, `planned` or `unhealthy`.
+    /// The cluster's health: `healthy`, `settling`, `planned` or `unhealthy`. The exit code of `status`
+    /// follows this field. See docs/health.md.
     pub verdict: &'static str,
+    /// Time since which the verdict has been the same.
     verdict_since: Timestamp,
     /// One sentence that explains the verdict.
     pub summary: String,
@@ -35,36 +37,44 @@ pub struct Overview {
     summary_is_problem: bool,
     /// The causes of the verdict, primary cause first.
     pub causes: Vec<CauseRow>,
+    /// Number of regions whose writer is `unconfirmed`: a new leader has no heartbeat from their datanode
+    /// yet.
     regions_unconfirmed: u64,
+    /// Number of regions whose writer is `in_doubt`: their datanode may have stopped writing.
     regions_in_doubt: u64,
+    /// Number of regions that have no writer.
     regions_without_writer: u64,
     /// Descriptions of the problems that make the cluster unhealthy.
     pub problems: Vec<String>,
-    /// Descriptions of conditions that do no harm now, but would make another fault worse.
+    /// Descriptions of conditions that do no harm now, but would make another fault worse. The table format
+    /// omits a warning that repeats a cause.
     pub warnings: Vec<String>,
     /// The warnings whose fault is not also among the causes. The console shows only these.
     #[serde(skip)]
     pub independent_warnings: Vec<String>,
     /// One sentence of advice for each problem and warning, in the order in which they were reported.
     pub remedies: Vec<String>,
-    /// The current leader. Null if no replica leads or names a leader.
+    /// The current leader. Null if no replica has a current view of the election.
     leader: Option<LeaderRow>,
     /// The leader's counts. Without a leader, only node and region counts from a standby.
     #[serde(flatten)]
     counts: ClusterCounts,
-    /// Store revision of the standby that supplied the counts. Null if they come from the leader or are
-    /// missing.
+    /// Revision of the metadata of the standby that supplied the counts. Null unless a standby supplied them.
     revision: Option<u64>,
+    /// Age of that standby's metadata. Null whenever `revision` is null.
     as_of_ms_ago: Option<u64>,
-    /// Whether failovers proceed in cluster 0. Null if no leader reported it.
+    /// Whether failovers proceed in cluster 0, like `verdict` of `metactl failover show`. Null without a
+    /// leader.
     pub failovers: Option<String>,
     /// The reason why failovers are held. Empty if they proceed.
     pub failovers_why: String,
+    /// The state that each replica reports about itself.
     replicas: Vec<ReplicaRow>,
-    /// The one action that ends the fault. Null if there is no fault.
+    /// The one action that ends the fault, which `status` prints last. Null if there is no fault.
     pub cure: Option<Cure>,
-    /// The state of fencing mode. Null without a leader, and for a leader of an older version.
+    /// The state of fencing mode. Null without a leader, or from an older one.
     pub fencing: Option<FencingRow>,
+    /// Replicas that have left the election and were not replaced.
     missing_replicas: Vec<MissingReplica>,
     #[serde(skip)]
     findings: Findings,
@@ -76,27 +86,39 @@ pub struct Overview {
 /// A replica that has left the election without being replaced.
 #[derive(Serialize)]
 struct MissingReplica {
+    /// Name of the replica.
     name: String,
+    /// The replica's last address.
     addr: String,
+    /// Time since which the replica has been missing.
     since: Timestamp,
 }
 
 /// Cluster-wide counts from the leader. Without a leader, each is null or comes from a standby.
 #[derive(Serialize, Default)]
 struct ClusterCounts {
+    /// The random id of the installation. Null without a leader.
     installation: Option<HexId>,
+    /// Number of known nodes. Without a leader, a standby supplies the number.
     nodes: Option<u64>,
+    /// Number of nodes that have a heartbeat stream to the leader. Null without a leader.
     nodes_connected: Option<u64>,
+    /// Number of regions. Without a leader, a standby supplies the number.
     regions: Option<u64>,
+    /// Number of regions whose lease may still be valid. Null without a leader.
     regions_writable: Option<u64>,
+    /// Number of heartbeats that the leader has processed in its term. Null without a leader.
     heartbeats: Option<u64>,
-    /// The heartbeat interval sent to nodes. Exceeds `configured_interval_ms` if the leader has slowed
-    /// heartbeats for a large fleet.
+    /// The heartbeat interval that the leader tells nodes to use. Exceeds `configured_interval_ms` if there
+    /// are more datanodes than the setting `full-rate-nodes`.
     heartbeat_interval_ms: Option<u64>,
+    /// The leader's setting `heartbeat-interval`.
     configured_interval_ms: Option<u64>,
+    /// Number of datanodes that renew their leases over UDP. Null if the leader has no renewal lane.
     nodes_on_lane: Option<u64>,
-    /// Wanted number of followers, summed over all regions. `followers_warm` counts those that are warm.
+    /// Number of followers that all regions together should have. Null without a leader.
     followers_wanted: Option<u64>,
+    /// Number of followers that are warm. Null without a leader.
     followers_warm: Option<u64>,
 }
 

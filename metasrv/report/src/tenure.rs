@@ -10,6 +10,7 @@ use super::text::{Timestamp, cell, format_count, unless_zero};
 /// A period during which one datanode held a region.
 #[derive(Serialize, Clone, PartialEq, Eq, Debug)]
 pub struct Tenure {
+    /// Id of the region.
     region_id: u64,
     /// Id of the datanode that held the region.
     pub node_id: u64,
@@ -21,8 +22,11 @@ pub struct Tenure {
     pub until: Timestamp,
     /// Kind of the event that began the period. Null if the event log no longer has that event.
     began_with: Option<String>,
+    /// Term of the leader that recorded that event. Null if unknown.
     term: Option<u64>,
+    /// Id of the migration that began the period, if any.
     procedure_id: Option<u64>,
+    /// The reason why the datanode got the region, in words.
     why: String,
 }
 

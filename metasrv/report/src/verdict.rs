@@ -13,20 +13,26 @@ use super::text::{Timestamp, non_empty, unless_zero};
 /// One cause of a health verdict. The JSON field names are stable, and fields that do not apply are null.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
 pub struct CauseRow {
-    /// The stable name of the cause's [`CauseCode`].
+    /// The stable name of the cause, such as `node_lost`. See docs/health.md.
     pub code: String,
     /// A description of the cause, in one or two sentences.
     pub text: String,
+    /// Time at which the cause began, if known.
     since: Timestamp,
+    /// Time at which the cause is expected to end, if known.
     until: Timestamp,
+    /// Id of the affected datanode, if any.
     node_id: Option<u64>,
+    /// Name of the affected replica, if any.
     member: Option<String>,
+    /// The operator whose setting is the cause, if any.
     actor: Option<String>,
-    /// The command that cures the cause. Null if only a person can cure it, or it ends by itself.
+    /// A command that fixes the cause, and runs as printed. Null if the cause needs a person, or ends by
+    /// itself.
     pub command: Option<String>,
-    /// The condition under which `command` is safe, or what a person must do if there is no command.
+    /// The condition under which `command` is safe. If there is no command, what a person must do.
     pub advice: Option<String>,
-    /// The datanodes that share the cause. `node_id` is the first of them.
+    /// Ids of the datanodes that share the cause, at most 1,000. `node_id` is the first of them.
     pub node_ids: Vec<u64>,
 }
 

@@ -78,11 +78,10 @@ struct Serve {
     /// Evaluate region load at this interval, and scale all sharding delays to match (for tests and the playground)
     #[arg(long, hide = true, value_name = "DURATION", value_parser = metasrv_settings::value::duration)]
     sharding_round: Option<Duration>,
-    /// Start a new installation if etcd has none, or one without regions, even if nodes or replicas belong to
-    /// another
+    /// Start a new installation, even though running nodes or replicas belong to an earlier one
     ///
-    /// Datanodes of another installation are still rejected. The flag applies to one installation, so omit it
-    /// at the next start.
+    /// Has an effect only if etcd holds no installation, or one without regions. Datanodes of the earlier
+    /// installation are still rejected. Omit the flag at the next start.
     #[arg(long, env = "METASRV_NEW_INSTALLATION", value_parser = FalseyValueParser::new(), hide_env_values = true)]
     new_installation: bool,
 }

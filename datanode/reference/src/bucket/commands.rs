@@ -32,7 +32,7 @@ pub struct SweepOptions {
     /// regions
     #[arg(long, value_name = "DURATION", default_value = "7d", value_parser = value::duration)]
     keep: Duration,
-    /// Delete the data; without this flag the command only reports
+    /// Delete the data. Without this flag, the command only reports
     #[arg(long)]
     yes: bool,
     #[command(flatten)]

@@ -18,42 +18,75 @@ const OTHER_VARIABLES: [&str; 5] =
 
 /// Every setting, in the order in which help and documentation list them.
 pub const SETTINGS: &[Setting] = &[
-    setting("name", "NAME", None, "Name of this replica [default: the host name and the gRPC port]"),
-    setting("grpc-addr", "IP:PORT", Some("127.0.0.1:3002"), "Listen address for gRPC"),
+    setting(
+        "name",
+        "NAME",
+        None,
+        "Name of this replica, unique among the replicas: 1 to 63 characters [default: the host name and \
+         the gRPC port]",
+    ),
+    setting(
+        "grpc-addr",
+        "IP:PORT",
+        Some("127.0.0.1:3002"),
+        "Listen address for gRPC. [::]:PORT listens on all IPv4 and IPv6 addresses",
+    ),
     setting(
         "http-addr",
         "IP:PORT",
         Some("127.0.0.1:3003"),
-        "Listen address for the console, /livez, /readyz and /metrics",
+        "Listen address for the console, /livez, /readyz and /metrics. Must differ from grpc-addr",
     ),
     setting(
         "console",
         "read|operate|off",
         Some("read"),
-        "Mode of the web console. operate adds actions for clients with an operator certificate",
+        "Mode of the web console. `read` is read-only, and `operate` adds actions for clients with an \
+         operator certificate",
     ),
     setting("console-hosts", "NAME,…", None, "Additional host names at which browsers reach the console"),
     setting(
         "advertise-addr",
         "HOST:PORT",
         None,
-        "Address at which nodes and other replicas reach this replica's gRPC port [default: grpc-addr]",
+        "Address at which nodes and other replicas reach this replica's gRPC port. Required if grpc-addr is \
+         a wildcard address, such as 0.0.0.0 [default: grpc-addr]",
     ),
-    setting("etcd-endpoints", "URL,…", None, "Members of the etcd cluster, such as http://10.0.0.1:2379"),
+    setting(
+        "etcd-endpoints",
+        "URL,…",
+        None,
+        "Members of the etcd cluster, such as http://10.0.0.1:2379. Use http for all, or https for all",
+    ),
     setting(
         "embedded",
         "DIR",
         None,
         "Store the metadata in this directory instead of etcd. Allows only one replica",
     ),
-    setting("prefix", "/PREFIX", Some("/metasrv"), "Prefix of every key in the store"),
-    setting("etcd-lease-ttl", "DURATION", Some("5s"), "TTL of the leader's etcd lease"),
-    setting("heartbeat-interval", "DURATION", Some("1s"), "Time between two heartbeats of a node"),
+    setting(
+        "prefix",
+        "/PREFIX",
+        Some("/metasrv"),
+        "Prefix of every key in the metadata store: at most 128 bytes, without a segment named v1",
+    ),
+    setting(
+        "etcd-lease-ttl",
+        "DURATION",
+        Some("5s"),
+        "Time to live of the leader's lease in etcd: whole seconds, from 2s to 1h",
+    ),
+    setting(
+        "heartbeat-interval",
+        "DURATION",
+        Some("1s"),
+        "Time between two heartbeats of a node: at least 50ms",
+    ),
     setting(
         "full-rate-nodes",
         "COUNT",
         Some("10000"),
-        "Number of datanodes above which the heartbeat interval grows, up to two fifths of region-lease",
+        "With more datanodes than this, the heartbeat interval grows, up to two fifths of region-lease",
     ),
     setting(
         "balance-delay",
@@ -71,13 +104,14 @@ pub const SETTINGS: &[Setting] = &[
         "renewal-lane",
         "auto|off",
         Some("auto"),
-        "Also renew leases over UDP, on the same port number as gRPC",
+        "With `auto`, datanodes also renew their leases over UDP, on the same port number as gRPC",
     ),
     setting(
         "region-lease",
         "DURATION",
         Some("5s"),
-        "How long a datanode may write to a region without renewal",
+        "How long a datanode may write to a region without renewal: from 1s to 1h, and at least twice \
+         heartbeat-interval",
     ),
     setting(
         "initial-fencing",
@@ -98,7 +132,12 @@ pub const SETTINGS: &[Setting] = &[
         "This replica's certificate, for its ports and for other replicas (PEM)",
     ),
     setting("tls-key", "FILE", None, "The certificate's private key (PEM)"),
-    setting("tls-clients", "required|none", Some("required"), "Whether clients must present a certificate"),
+    setting(
+        "tls-clients",
+        "required|none",
+        Some("required"),
+        "Whether clients must present a certificate. With `none`, every client may do everything",
+    ),
     setting("tls-http", "on|off", Some("on"), "Use TLS on the HTTP port too, if the gRPC port uses TLS"),
     setting(
         "etcd-tls-ca",
@@ -114,9 +153,9 @@ pub const SETTINGS: &[Setting] = &[
         "log-level",
         "LEVEL",
         Some("info"),
-        "Log level: off, error, warn, info, debug or trace. Per module: warn,metasrv=debug",
+        "Log level: off, error, warn, info, debug or trace. Can be set by module, as in warn,metasrv=debug",
     ),
-    setting("log-format", "FORMAT", Some("text"), "Log format: text or json"),
+    setting("log-format", "FORMAT", Some("text"), "Format of the log on stderr: text or json"),
     setting(
         "otlp-endpoint",
         "URL",

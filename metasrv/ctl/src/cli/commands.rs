@@ -21,7 +21,7 @@ pub(super) fn followers_parser() -> clap::builder::RangedI64ValueParser<u32> {
 /// The `--reason` flag of commands that change the cluster.
 #[derive(Args, Clone, PartialEq, Eq, Debug)]
 pub struct ReasonArg {
-    /// Reason for the change, recorded in the event log
+    /// Reason for the change, recorded in the event log. At most 1024 bytes
     #[arg(long, value_name = "TEXT", default_value = "", hide_default_value = true)]
     pub reason: String,
 }
@@ -122,7 +122,7 @@ pub enum LeaderCommand {
 pub enum NodeCommand {
     /// List every node, with its lease and its regions
     List(WatchArg),
-    /// Show one datanode
+    /// Show one datanode, its five busiest regions, and whether it can fail over quickly
     Show {
         /// The datanode to show.
         #[command(flatten)]
@@ -150,6 +150,8 @@ pub enum NodeCommand {
         why: ReasonArg,
     },
     /// Move all regions away from a datanode
+    ///
+    /// The datanode is cordoned first, and stays cordoned until you run `metactl node uncordon`.
     Drain(DrainArgs),
     /// Remove a cordoned, empty and stopped datanode permanently
     Decommission(DecommissionArgs),
@@ -207,6 +209,8 @@ pub struct RestartArgs {
 #[derive(Subcommand)]
 pub enum RegionCommand {
     /// Create regions and list them
+    ///
+    /// The regions belong to no keyspace, so metasrv maps no keys to them. They are created in cluster 0.
     Create(CreateRegionsArgs),
     /// List regions and their writers
     List {
@@ -227,14 +231,21 @@ pub enum RegionCommand {
         watch: WatchArg,
     },
     /// Set the number of followers of regions that belong to no keyspace
+    ///
+    /// The command returns before the new followers have loaded their data.
     Set(SetRegionsArgs),
     /// Move a live region to another datanode
     Migrate(MigrateArgs),
     /// Let automatic balancing move regions that --on or --to has pinned
+    ///
+    /// Regions are unpinned 100 at a time. After an error, the regions that were printed stay unpinned.
     Unpin(UnpinArgs),
     /// Drop a region. Its data stays in the storage
     Drop(DropRegionArgs),
     /// Reopen regions whose storage is lost, without the lost data. This cannot be undone
+    ///
+    /// The command holds the failover of the regions. It then waits up to 60 s for their last leases to
+    /// expire, and for an interrupted split or merge to be rolled back.
     AcceptLoss(AcceptLossArgs),
 }
 
@@ -279,7 +290,7 @@ pub struct AcceptLossArgs {
 /// The arguments of `metactl region create`.
 #[derive(Args)]
 pub struct CreateRegionsArgs {
-    /// Number of regions to create
+    /// Number of regions to create: 1 to 10000
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=MAX_REGIONS))]
     pub count: u32,
     /// Pin the new regions to this datanode [default: spread them by zone, host and load]
@@ -306,7 +317,7 @@ pub struct SetRegionsArgs {
     /// The regions' ids, up to 1000
     #[arg(value_name = "REGION", value_parser = region_id, group = "which")]
     pub regions: Vec<u64>,
-    /// All regions that are now in this group
+    /// Select all regions that are now in this group
     #[arg(long, value_name = "LABEL", group = "which")]
     #[arg(value_parser = clap::builder::NonEmptyStringValueParser::new())]
     pub group: Option<String>,
@@ -386,6 +397,8 @@ pub enum FailoverCommand {
         why: ReasonArg,
     },
     /// Resume paused failovers, or override the brake
+    ///
+    /// The brake holds failovers when many datanodes go silent together, which suggests a network fault.
     Resume {
         /// Also override the brake for this duration: 1s to 24h. Use it only if the silent datanodes are really
         /// down
@@ -404,13 +417,16 @@ pub enum FencingCommand {
     Show,
     /// Turn fencing mode on, so that writes continue while metasrv or etcd is down
     ///
-    /// The storage of every datanode must reject writers with an older epoch.
+    /// The storage of every datanode must reject writers with an older epoch. The command waits up to
+    /// 8 s for the datanodes to confirm the change.
     On {
         /// The reason to record in the event log.
         #[command(flatten)]
         why: ReasonArg,
     },
     /// Turn fencing mode off, so that datanodes stop writing when their leases expire
+    ///
+    /// The command waits up to 8 s for the datanodes to confirm the change.
     Off {
         /// The reason to record in the event log.
         #[command(flatten)]
@@ -421,15 +437,17 @@ pub enum FencingCommand {
 /// The subcommands of `metactl balance`.
 #[derive(Subcommand)]
 pub enum BalanceCommand {
-    /// Show the mode, and the next moves or why there are none (the default)
+    /// Show the balancing mode, and the next moves or why there are none
+    ///
+    /// `metactl balance` without a subcommand does the same.
     Show {
         /// Id of the cluster (namespace) whose moves to show
         #[arg(long, value_name = "CLUSTER", default_value_t = 0)]
         cluster: u64,
     },
-    /// Move regions automatically until the datanodes are even
+    /// Move regions automatically until they are spread evenly over the datanodes
     On(ReasonArg),
-    /// Warn if the datanodes are uneven, but move no regions
+    /// Warn in `metactl status` if regions are spread unevenly, but move none
     ///
     /// Regions of keyspaces with `--auto on` still move by load.
     Advise(ReasonArg),
@@ -461,7 +479,7 @@ pub struct RebalanceArgs {
     /// Show which regions would move, and move none
     #[arg(long)]
     pub dry_run: bool,
-    /// Wait until the moved regions are writable
+    /// Wait until the moved regions are writable. Exits with 1 if a move is rolled back
     #[arg(long)]
     pub wait: bool,
     /// The reason to record in the event log.

@@ -32,7 +32,7 @@ pub struct GlobalArgs {
 #[derive(Args, Clone, Default)]
 #[command(next_help_heading = "Flags of every command")]
 pub struct TlsFlags {
-    /// CA certificates for verifying metasrv (PEM); enables TLS
+    /// CA certificates for verifying metasrv (PEM). Enables TLS
     #[arg(long, global = true, env = "METACTL_TLS_CA", value_name = "FILE", value_parser = value::path_parser())]
     pub tls_ca: Option<PathBuf>,
     /// The operator's client certificate (PEM)

@@ -33,7 +33,7 @@ pub struct TopArgs {
     /// Print one screen and exit, even on a terminal
     #[arg(long)]
     pub once: bool,
-    /// Number of datanodes to show, the busiest first
+    /// Number of datanodes to show. Those with a fault come first, then the busiest
     #[arg(long, value_name = "N", default_value_t = 20, value_parser = clap::value_parser!(u64).range(1..=10_000))]
     pub nodes: u64,
 }

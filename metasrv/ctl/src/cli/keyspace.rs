@@ -70,7 +70,7 @@ pub struct CreateKeyspace {
     /// Keep keys sorted, so that neighbouring keys share a region
     #[arg(long, group = "kind")]
     pub range: bool,
-    /// With --hash: the number of regions [default: 16 for each datanode]
+    /// With --hash: the number of regions, at most 10000 [default: 16 for each datanode]
     #[arg(long, value_name = "N", conflicts_with = "range")]
     #[arg(value_parser = clap::value_parser!(u32).range(1..=MAX_REGIONS))]
     pub regions: Option<u32>,
@@ -126,10 +126,10 @@ pub enum AutoMode {
 /// The flags for a keyspace's load-based sharding and placement.
 #[derive(Args, Debug)]
 pub struct KeyspaceSettingsArgs {
-    /// Whether regions are split, moved and merged by load
+    /// Whether regions are split, moved and merged by load. A new keyspace starts with `advise`
     #[arg(long, value_enum)]
     pub auto: Option<AutoMode>,
-    /// Weight of this keyspace's load, where 100 is normal
+    /// How much this keyspace's load counts in sharding: 1 to 10000. A new keyspace starts with 100
     #[arg(long, value_name = "N")]
     #[arg(value_parser = clap::value_parser!(u32).range(1..=MAX_WEIGHT))]
     pub weight: Option<u32>,
@@ -170,8 +170,7 @@ pub struct SplitRegion {
     /// The keyspace's name
     #[arg(value_name = "NAME")]
     pub name: String,
-    /// The first key of the new region. A hash keyspace hashes a text key, and takes 0x and 16 digits as a
-    /// hash
+    /// The first key of the new region. In a hash keyspace, give a key, or a hash as 0x and 16 digits
     #[arg(long, value_name = "KEY", group = "where")]
     pub at: Option<String>,
     /// Whether the key is literal text.
@@ -195,8 +194,8 @@ pub struct MergeRegions {
     /// The keyspace's name
     #[arg(value_name = "NAME")]
     pub name: String,
-    /// The bound to remove, from the column FROM of `keyspace show`. The region before it takes over the
-    /// keys
+    /// The first key of the region to remove, as in the column FROM of `keyspace show`. The preceding region
+    /// takes over its keys
     #[arg(long, value_name = "KEY")]
     pub at: String,
     /// Whether the key is literal text.

@@ -61,12 +61,16 @@ pub enum Command {
     /// Exits with 10 if the cluster is unhealthy.
     Status(WatchArg),
     /// Show the hottest key and the busiest regions and datanodes
+    ///
+    /// Also shows the latency of etcd. On a terminal, the screen refreshes until Ctrl-C.
     Top(TopArgs),
     /// Run all health checks, and suggest fixes
     ///
     /// Exits with 10 if a check finds a fault.
     Doctor,
     /// Serve the web console on this machine, with your permissions
+    ///
+    /// Prints a link to the console, which includes its action buttons and its JSON API.
     Console,
     /// Inspect the replicas of metasrv
     Member {
@@ -117,6 +121,9 @@ pub enum Command {
         command: FencingCommand,
     },
     /// Switch maintenance mode, in which no region moves automatically
+    ///
+    /// Maintenance mode holds failovers, sharding by load, balancing and `metactl rebalance`. `metactl region
+    /// migrate` still works.
     Maintenance {
         /// Whether to turn maintenance mode on or off
         #[arg(value_enum)]
@@ -132,6 +139,9 @@ pub enum Command {
         command: Option<BalanceCommand>,
     },
     /// Run the balancing planner once, and start up to 10 moves
+    ///
+    /// Works in every balancing mode, and also moves pinned regions. The output names the datanodes and
+    /// regions that the planner ignores, with the reasons.
     Rebalance(RebalanceArgs),
     /// List, show or cancel running migrations and drains
     Procedure {
@@ -183,6 +193,8 @@ pub enum Command {
         command: DebugCommand,
     },
     /// Print a replica's recent log
+    ///
+    /// A replica keeps the last 5 MB of its log in memory.
     Logs(LogsArgs),
     /// Change the log level of every replica temporarily
     LogLevel(LogLevelArgs),

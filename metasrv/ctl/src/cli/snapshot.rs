@@ -14,7 +14,7 @@ use super::value;
 pub enum SnapshotCommand {
     /// Save all stored metadata, read at one revision, to a file
     Save {
-        /// The snapshot file; an existing one is replaced once the new one is complete. `-` is stdout
+        /// The snapshot file, or `-` for stdout. An existing file is replaced once the new one is complete
         #[arg(value_name = "FILE")]
         file: PathBuf,
         /// The metadata store to read.
@@ -25,7 +25,7 @@ pub enum SnapshotCommand {
     ///
     /// Exits with 1 if the file is damaged, and with 10 if its records are inconsistent.
     Show {
-        /// The snapshot file; `-` is stdin
+        /// The snapshot file, or `-` for stdin
         #[arg(value_name = "FILE")]
         file: PathBuf,
     },
@@ -35,7 +35,8 @@ pub enum SnapshotCommand {
     Restore(Box<Restore>),
     /// Release the keys that are held after a restore, and clear its warnings
     ///
-    /// The keys are served with the values that the storage still has.
+    /// After a restore, metasrv holds back keys whose newer region is missing from the storage. Once released,
+    /// the keys have the values that the storage still has, and the missing region's writes are lost.
     Confirm {
         /// List the held keys and the warnings, and change nothing
         #[arg(long = "dry-run")]
@@ -49,7 +50,7 @@ pub enum SnapshotCommand {
 /// The arguments of `metactl snapshot restore`.
 #[derive(Args)]
 pub struct Restore {
-    /// The snapshot file; `-` is stdin
+    /// The snapshot file, or `-` for stdin
     #[arg(value_name = "FILE")]
     pub file: PathBuf,
     /// The metadata store to restore into.

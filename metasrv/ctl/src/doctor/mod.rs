@@ -49,9 +49,13 @@ impl CheckSeverity {
 /// The result of one health check. The JSON field names are stable.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
 pub struct CheckOutcome {
-    /// The stable name of the check.
+    /// The stable name of the check: `etcd`, `conditions`, `replicas`, `leader`, `standby`, `versions`,
+    /// `ready`, `mirrors`, `space`, `certificates`, `backlog`, `clocks`, `configuration`, `log`, `regions`,
+    /// `nodes`, `fencing`, `port_probe`, `failovers`, `waiting`, `procedures`, `stored`, or `followers` if
+    /// any are wanted. A name can occur several times.
     pub check: &'static str,
-    /// The severity of the result.
+    /// `ok`, `warning` (the cluster works, but another fault would do more harm than it should) or `bad`
+    /// (part of the cluster does not work).
     pub verdict: CheckSeverity,
     /// A description of what the check found.
     pub what: String,
@@ -59,7 +63,7 @@ pub struct CheckOutcome {
     pub remedy: Option<String>,
     /// The name of the check whose fault explains this result. Null for an independent finding.
     pub because_of: Option<&'static str>,
-    /// A command that fixes the problem, and runs as printed. Null if only a person can fix it.
+    /// A command that fixes the problem, and runs as printed. Null if there is no such command.
     pub command: Option<String>,
     /// The causes of the cluster's health verdict that belong to this check.
     pub causes: Vec<CauseRow>,

@@ -26,10 +26,15 @@ const MAX_BYTES_PER_CALL: usize = 256 << 10;
 /// The region and datanode that hold a key.
 #[derive(Serialize)]
 struct LocatedRow {
+    /// The key, in the notation that `metactl` accepts.
     key: String,
+    /// Id of the region that contains the key.
     region_id: u64,
+    /// Id of the datanode that holds the region.
     node_id: u64,
+    /// Address of that datanode.
     node_addr: String,
+    /// The region's epoch, which increases whenever the region gets a new writer.
     epoch: u64,
     /// The age of the route. Present only if no replica reaches etcd.
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -16,8 +16,11 @@ use crate::session::Session;
 /// The result of cordoning or uncordoning a datanode.
 #[derive(Serialize)]
 struct CordonRow {
+    /// Id of the datanode.
     node_id: u64,
+    /// Id of the datanode's cluster (namespace).
     cluster_id: u64,
+    /// Whether the datanode is cordoned now.
     cordoned: bool,
 }
 
@@ -40,8 +43,11 @@ impl Row for CordonRow {
 /// The result of decommissioning a datanode.
 #[derive(Serialize)]
 struct DecommissionRow {
+    /// Id of the datanode.
     node_id: u64,
+    /// Id of the datanode's cluster (namespace).
     cluster_id: u64,
+    /// Always true.
     decommissioned: bool,
 }
 
@@ -64,7 +70,9 @@ impl Row for DecommissionRow {
 /// The result of announcing or cancelling a datanode's restart.
 #[derive(Serialize)]
 struct RestartRow {
+    /// Id of the datanode.
     node_id: u64,
+    /// Id of the datanode's cluster (namespace).
     cluster_id: u64,
     /// The time until which failover waits for the datanode. Null if no restart is announced.
     restarting_until: Timestamp,

@@ -14,9 +14,13 @@ use crate::session::{PollResult, Session};
 /// The result of starting a migration.
 #[derive(Serialize)]
 struct MigrationRow {
+    /// Id of the region that moves.
     region_id: u64,
+    /// Id of the migration that was started.
     procedure_id: u64,
+    /// Id of the datanode that the region leaves.
     from_node_id: u64,
+    /// Id of the target datanode.
     to_node_id: u64,
 }
 
@@ -36,9 +40,11 @@ impl Row for MigrationRow {
 /// The result of dropping a region.
 #[derive(Serialize)]
 struct DropRow {
+    /// Id of the dropped region.
     region_id: u64,
     /// The last epoch of the dropped region.
     epoch: u64,
+    /// Always true.
     dropped: bool,
 }
 

@@ -23,19 +23,21 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 /// The data loss of one region, and whether it was accepted.
 #[derive(Serialize)]
 struct LossRow {
+    /// Id of the region.
     region_id: u64,
     /// Whether the region's data was given up. False after a dry run, or if `refusal` is set.
     given_up: bool,
     /// Id of the storage that held the region's data. Empty if unknown.
     storage: String,
-    /// The datanode that last led the region. `last_node_heard` is the time of its last contact.
+    /// Id of the datanode that last held the region.
     last_node_id: u64,
+    /// Time of the last contact with that datanode.
     last_node_heard: Timestamp,
     /// The region's size as its datanode last reported it. Null if unknown.
     approximate_bytes: Option<u64>,
     /// The epoch up to which all writes are lost.
     epoch: u64,
-    /// The datanode on which the region restarts. Null if there is none.
+    /// Id of the datanode on which the region reopens. Null if there is none.
     to_node_id: Option<u64>,
     /// The reason why the leader refused to give up the data. Null if it did not refuse.
     refusal: Option<String>,

@@ -18,7 +18,9 @@ const MAX_REGIONS_PER_CALL: usize = 100;
 /// A region that is not pinned any more.
 #[derive(Serialize)]
 struct UnpinRow {
+    /// Id of the region.
     region_id: u64,
+    /// Whether the region was pinned before the command.
     was_pinned: bool,
 }
 

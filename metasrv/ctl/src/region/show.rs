@@ -24,7 +24,7 @@ struct RegionPage {
     node_health: Option<String>,
     /// The reason why the region stays on its datanode, or what it waits for. Null if no leader responded.
     verdict: Option<String>,
-    /// Id of the procedure that is running on the region. Null if there is none.
+    /// Id of the migration that is running on the region. Null if there is none.
     procedure_id: Option<u64>,
     #[serde(skip)]
     range: Option<KeyRange>,

@@ -13,15 +13,22 @@ use crate::session::Session;
 /// The output of `metactl snapshot confirm`. The JSON field names are stable.
 #[derive(Serialize)]
 struct Confirmation {
+    /// Whether the command ran with `--dry-run`, and so changed nothing.
     dry_run: bool,
+    /// The regions whose keys were held back after the restore.
     held: Vec<HeldRegion>,
+    /// The warnings that the restore left.
     warnings: Vec<String>,
+    /// Number of regions that the leader has not compared with their storage yet. These regions stay closed,
+    /// and the command exits with 5.
     pending_regions: u64,
 }
 
 #[derive(Serialize)]
 struct HeldRegion {
+    /// Id of the region.
     region_id: u64,
+    /// The reason why the region's keys were held back.
     why: String,
 }
 

@@ -14,21 +14,37 @@ use crate::output::{render_pairs, render_table};
 /// A summary of a snapshot file. The JSON field names are stable.
 #[derive(Serialize)]
 pub struct SnapshotSummary {
+    /// Path of the snapshot file.
     file: String,
+    /// Size of the file.
     bytes: u64,
+    /// The checksum from the file's header.
     sha256: String,
+    /// The key prefix from which the snapshot was taken.
     prefix: String,
+    /// Id of the installation from which the snapshot was taken.
     installation: HexId,
+    /// The store that was read: `etcd` with the id of the etcd cluster, or `embedded`.
     source: String,
+    /// The revision of the metadata that was saved.
     revision: i64,
+    /// Time at which the snapshot was taken.
     taken_at: Timestamp,
+    /// The program that took the snapshot.
     taken_by: String,
+    /// The highest term of a leader in the snapshot.
     term: u64,
+    /// The highest epoch of a region in the snapshot.
     highest_epoch: u64,
+    /// The highest region id that had been assigned.
     last_region_id: u64,
+    /// Number of records in the snapshot.
     records: u64,
+    /// Number of regions in the snapshot.
     regions: u64,
+    /// Number of nodes in the snapshot.
     nodes: u64,
+    /// Number of migrations and drains that were running.
     procedures: u64,
     /// The inconsistencies that `metactl fsck` would find in the snapshot.
     pub findings: Vec<FindingRow>,

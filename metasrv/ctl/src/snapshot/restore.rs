@@ -29,14 +29,24 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 /// The result of a completed restore. The JSON field names are stable.
 #[derive(Serialize)]
 struct RestoreReport {
+    /// Path of the snapshot file.
     file: String,
+    /// The snapshot's checksum.
     sha256: String,
+    /// The key prefix into which the snapshot was restored.
     prefix: String,
+    /// Number of records that are stored now.
     records: u64,
+    /// The next leader gets a term above this number.
     terms_above: u64,
+    /// Every region reopens with this epoch or a higher one.
     epoch: u64,
+    /// New regions get ids above this number.
     region_ids_above: u64,
+    /// Number of migrations and drains that were running when the snapshot was taken. A restore does not
+    /// continue them.
     procedures_left_out: u64,
+    /// Whether the command continued an interrupted restore of the same file.
     resumed: bool,
     #[serde(flatten)]
     comparison: KeyspaceComparison,
@@ -45,7 +55,9 @@ struct RestoreReport {
 /// The result of `snapshot restore --dry-run`. The JSON field names are stable.
 #[derive(Serialize)]
 struct RestorePlan {
+    /// Always true.
     dry_run: bool,
+    /// What the command would do, in words.
     would: String,
     #[serde(flatten)]
     comparison: KeyspaceComparison,
@@ -54,16 +66,23 @@ struct RestorePlan {
 /// The differences between the keyspaces in the store and in the snapshot. Exactly one field is null.
 #[derive(Serialize)]
 struct KeyspaceComparison {
+    /// The keyspaces that changed after the snapshot was taken. Null if the store was not compared with the
+    /// snapshot.
     changed_keyspaces: Option<Vec<KeyspaceRow>>,
+    /// The reason why the store was not compared with the snapshot. Null if it was compared.
     not_compared: Option<String>,
 }
 
 /// A keyspace that changed after the snapshot was taken.
 #[derive(Serialize)]
 struct KeyspaceRow {
+    /// Name of the keyspace.
     name: String,
+    /// What happened after the snapshot: any of `split`, `merged`, `created` and `dropped`.
     changes: Vec<&'static str>,
+    /// Number of the keyspace's regions in the snapshot.
     regions_in_snapshot: usize,
+    /// Number of the keyspace's regions in the store before the restore.
     regions_in_store: usize,
 }
 

@@ -33,21 +33,31 @@ pub struct TopSample {
 /// One screen of `metactl top`. The JSON field names are stable.
 #[derive(Serialize)]
 pub struct TopView {
+    /// Name of the replica that leads.
     leader_name: String,
+    /// The leader's term.
     term: u64,
+    /// Number of known nodes.
     nodes: u64,
+    /// Number of nodes that have a heartbeat stream to the leader.
     nodes_connected: u64,
+    /// Number of regions.
     regions: u64,
+    /// Number of regions that accept writes.
     regions_writable: u64,
+    /// Heartbeats of all nodes per second, measured over one second.
     heartbeats_per_second: f64,
+    /// The etcd requests of each replica that uses etcd.
     etcd: Vec<EtcdRow>,
+    /// At most `--nodes` datanodes: first those with a fault, then the busiest.
     datanodes: Vec<NodeRow>,
-    /// The sum over all datanodes, also those that are not listed. The same holds for `writes_per_second`.
+    /// Reads per second of all datanodes, including those that are not listed.
     reads_per_second: u64,
+    /// Writes per second of all datanodes, including those that are not listed.
     writes_per_second: u64,
-    /// Null if no key stands out.
+    /// The most requested key. Null if no key stands out.
     hottest_key: Option<HotKey>,
-    /// The busiest regions, busiest first. Null if the leader is too old to list them.
+    /// The busiest regions, at most 20, busiest first. Null if the leader is too old to list them.
     hot_regions: Option<Vec<HotRegionRow>>,
     /// The sentence that names the hottest key, or explains why there is none.
     #[serde(skip)]
@@ -57,7 +67,9 @@ pub struct TopView {
 /// The rate and latency of one replica's etcd requests.
 #[derive(Serialize)]
 struct EtcdRow {
+    /// Name of the replica.
     replica: String,
+    /// The replica's requests to etcd per second.
     requests_per_second: f64,
     /// Rate of requests that got no response or had an unknown outcome.
     failed_per_second: f64,
@@ -68,19 +80,29 @@ struct EtcdRow {
 /// The load, heartbeat rate and region counts of one datanode.
 #[derive(Serialize)]
 struct NodeRow {
+    /// Id of the datanode.
     node_id: u64,
+    /// Id of the datanode's cluster (namespace).
     cluster_id: u64,
+    /// Address at which the datanode serves requests.
     addr: String,
+    /// Whether the datanode's heartbeats arrive: `alive`, `suspect` or `lost`.
     health: String,
+    /// `open` (may get regions), `cordoned` (gets no new regions) or `draining` (gives its regions away).
     duty: String,
+    /// Whether the datanode has a heartbeat stream to the leader.
     connected: bool,
+    /// The datanode's heartbeats per second.
     heartbeats_per_second: f64,
+    /// Number of regions that are assigned to the datanode.
     regions: u64,
+    /// Number of the datanode's regions that accept writes.
     regions_writable: u64,
     #[serde(flatten)]
     fitness: NodeFitness,
-    /// Null, like `writes_per_second`, if the datanode is silent or has not reported its load yet.
+    /// The datanode's reads per second. Null if it is silent or has not reported them yet.
     reads_per_second: Option<u64>,
+    /// The datanode's writes per second. Null if it is silent or has not reported them yet.
     writes_per_second: Option<u64>,
 }
 
