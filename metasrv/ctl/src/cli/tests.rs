@@ -1,4 +1,5 @@
-//! Tests of which command lines are accepted and rejected, and that docs/metactl.md covers every command.
+//! Tests of which command lines are accepted and rejected, and that docs/metactl-commands.md covers every
+//! command.
 
 use std::time::Duration;
 
@@ -32,11 +33,12 @@ fn the_definition_is_consistent() {
     Cli::command().debug_assert();
 }
 
-/// Checks that docs/metactl.md has a table row and an example for every command that clap defines.
+/// Checks that the reference has a section and an example for every command that clap defines. The reference is
+/// generated from `--help`, so this fails for a command that the help omits.
 #[test]
 fn the_book_names_every_command_and_has_an_example_of_it() {
-    let page =
-        std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/metactl.md")).unwrap();
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/metactl-commands.md");
+    let page = std::fs::read_to_string(path).unwrap();
     let commands = commands();
     assert!(commands.len() >= 30, "{commands:?}");
     let starts = |line: &str, command: &str| {
@@ -44,11 +46,11 @@ fn the_book_names_every_command_and_has_an_example_of_it() {
             .is_some_and(|rest| rest.is_empty() || !rest.starts_with(char::is_alphanumeric))
     };
     for command in commands {
-        let row = page.lines().any(|line| line.strip_prefix("| `").is_some_and(|row| starts(row, &command)));
-        assert!(row, "docs/metactl.md has no row for `{command}`");
+        let has_section = page.contains(&format!("# {command}\n"));
+        assert!(has_section, "docs/metactl-commands.md has no section for `{command}`");
         let examples = page.split("```").skip(1).step_by(2);
         let shown = examples.flat_map(str::lines).any(|line| starts(line, &command));
-        assert!(shown, "docs/metactl.md has no example of `{command}`");
+        assert!(shown, "docs/metactl-commands.md has no example of `{command}`");
     }
 }
 

@@ -1,0 +1,22 @@
+//! Generates the table of a replica's settings from `SETTINGS`.
+
+use metasrv::config::setting::SETTINGS;
+
+use super::check_generated;
+use super::commands::help::Flag;
+
+#[test]
+fn the_settings_match_their_page() {
+    let mut lines = vec![
+        "| setting | value | default | description |".to_owned(),
+        "| --- | --- | --- | --- |".to_owned(),
+    ];
+    for setting in SETTINGS {
+        // A default that is derived from other values is part of the help text.
+        let flag = Flag::parse(setting.name, setting.help);
+        let default = setting.default.map_or_else(|| flag.default_cell(), |value| format!("`{value}`"));
+        let value = setting.value.replace('|', "\\|");
+        lines.push(format!("| `{}` | `{value}` | {default} | {} |", setting.name, flag.description()));
+    }
+    check_generated("docs/configuration.md", "settings", &lines.join("\n"));
+}
