@@ -30,11 +30,13 @@ fn background(kind: Kind) -> &'static str {
         Kind::StorageNotNamed => "[Storage in the low-level API](low-level-api-storage.md)",
         Kind::StorageMissing | Kind::OpeningsFail | Kind::NoSuccessor => "[Failover](failover.md)",
         Kind::StorageCopied => "[Copies of a disk](failover-disk-copies.md)",
-        Kind::PortUnreachable => "[The port probe](failover.md#the-port-probe)",
+        Kind::PortUnreachable => "[The port probe](failover-detection.md#the-port-probe)",
         Kind::StoreFailed | Kind::RecordUnreadable => "[Keys in the metadata store](keys.md)",
         Kind::StoreRefuses | Kind::EtcdVersion | Kind::EtcdClusterMismatch => "[etcd](etcd.md)",
         Kind::ConnectionsExhausted => "[Sizing](sizing.md)",
-        Kind::KeyspaceSpansStorages | Kind::OutsideZones => "[Keyspaces](keyspaces.md)",
+        Kind::KeyspaceSpansStorages | Kind::OutsideZones => {
+            "[Placement of a keyspace](keyspaces-placement.md)"
+        }
         Kind::NodeImpaired | Kind::WritesStuck | Kind::StorageDown => {
             "[Impaired datanodes](balancing-impaired.md)"
         }
