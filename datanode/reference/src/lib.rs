@@ -217,7 +217,13 @@ pub fn main() -> ExitCode {
 /// Runs a command other than `run` on a single-threaded runtime.
 fn run_command(command: impl Future<Output = Result<(), CommandFailure>>) -> ExitCode {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    match runtime.map_err(runtime_failure).and_then(|runtime| runtime.block_on(command)) {
+    let result = runtime.map_err(runtime_failure).and_then(|runtime| {
+        let result = runtime.block_on(command);
+        // Dropping the runtime would wait for name lookups, and that of a dead machine can hang.
+        runtime.shutdown_background();
+        result
+    });
+    match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(CommandFailure { code, why }) => report_failure(code, &why),
     }

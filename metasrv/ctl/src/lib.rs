@@ -74,18 +74,25 @@ pub fn main() -> ExitCode {
             return if error.use_stderr() { Exit::Usage.into() } else { ExitCode::SUCCESS };
         }
     };
-    // One thread is enough for a few concurrent calls.
-    let result = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
-        Ok(runtime) => runtime.block_on(run(cli)),
-        Err(error) => Err(Failure::new(Exit::Failed, format!("cannot start the async runtime: {error}"))),
-    };
-    match result {
+    match block_on(run(cli)) {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => {
             failure.print();
             failure.exit.into()
         }
     }
+}
+
+/// Runs a command on a single-threaded runtime, which is enough for a few concurrent calls.
+fn block_on(command: impl Future<Output = Result<(), Failure>>) -> Result<(), Failure> {
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .map_err(|error| Failure::new(Exit::Failed, format!("cannot start the async runtime: {error}")))?;
+    let result = runtime.block_on(command);
+    // Dropping the runtime would wait for name lookups, and that of a dead machine can hang.
+    runtime.shutdown_background();
+    result
 }
 
 async fn run(ParsedCli { mut cli, dry_run, may_use_playground }: ParsedCli) -> Result<(), Failure> {
@@ -240,5 +247,27 @@ async fn run_procedure_command(session: &Session, command: ProcedureCommand) -> 
             watch::show(session, watch, async |session| procedure::show(session, id).await).await
         }
         ProcedureCommand::Cancel { id, why } => procedure::cancel(session, id, why).await,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::mpsc;
+    use std::time::Duration;
+
+    /// A name lookup runs as a blocking task. The command must return while such a task still runs.
+    #[test]
+    fn a_command_returns_without_waiting_for_a_name_lookup() {
+        let ((started, has_started), (release, released)) = (mpsc::channel(), mpsc::channel());
+        let result = super::block_on(async {
+            tokio::task::spawn_blocking(move || {
+                started.send(()).unwrap();
+                released.recv_timeout(Duration::from_secs(20))
+            });
+            has_started.recv().unwrap();
+            Ok(())
+        });
+        assert!(result.is_ok());
+        assert!(release.send(()).is_ok(), "the command waited until the lookup had ended");
     }
 }
