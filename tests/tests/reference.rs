@@ -1,7 +1,7 @@
 //! The reference pages are generated from the code. Each test here builds sections of a page, and compares them with the page.
 //!
 //! After a change to the code, rewrite the sections with
-//! `UPDATE_GOLDEN=1 cargo nextest run --workspace --test system -E 'test(/^reference::/)'`.
+//! `make reference`.
 
 use std::fs::File;
 use std::io::{Read, Seek, Write};
@@ -16,8 +16,7 @@ mod keys;
 mod metrics;
 mod settings;
 
-const REGENERATE: &str =
-    "UPDATE_GOLDEN=1 cargo nextest run --workspace --test system -E 'test(/^reference::/)'";
+const REGENERATE: &str = "make reference";
 
 fn repository() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap().to_owned()
