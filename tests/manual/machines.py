@@ -39,7 +39,7 @@ TARGET = Path(os.environ.get("CARGO_TARGET_DIR", ROOT / "target")).resolve()
 PROGRAMS = Path(os.environ.get("METASRV_BIN_DIR", TARGET / "debug")).resolve()
 CLUSTER = ["db1", "db2", "db3"]
 BUCKET_HOST = "s3.example.com"
-KEYS_PER_PAGE = 12
+KEYS_PER_PAGE = 8
 
 # These pages end before the cluster has a keyspace.
 FIRST_PAGES = [

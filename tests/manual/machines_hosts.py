@@ -130,6 +130,7 @@ class Network:
         self.name = f"metasrv-machines-{secrets.token_hex(3)}"
         self.files = files
         self.machines: dict[str, Machine] = {}
+        self.dead: set[str] = set()
         run("docker", "network", "create", "--internal", self.name)
 
     def boot(self, host: str) -> Machine:
@@ -138,6 +139,7 @@ class Network:
         options = ["--name", container, "--label", self.name, "--hostname", host, "--env", "container=docker"]
         # The name server on loopback does not exist, so no query for an unknown name leaves the network.
         options += ["--network", self.name, "--network-alias", host, "--dns", "127.0.0.1"]
+        options += ["--dns-option", "timeout:1", "--dns-option", "attempts:1"]
         # The sandbox of the units needs mount namespaces.
         options += ["--cap-add", "SYS_ADMIN", "--security-opt", "apparmor=unconfined"]
         options += ["--tmpfs", "/run:exec", "--tmpfs", "/tmp:exec", "--volume", f"{self.files}:/mnt:ro"]
@@ -146,11 +148,19 @@ class Network:
         run("docker", "run", "--detach", *options, IMAGE, "sh", "-ec", INIT)
         machine = self.machines[host] = Machine(container)
         retry(lambda: machine.check("systemctl is-active ssh"))
+        if host in self.dead:
+            self.dead.remove(host)
+            for other in self.machines.values():
+                other.check(f'hosts=$(grep -v " {host}$" /etc/hosts); echo "$hosts" >/etc/hosts')
         return machine
 
     def destroy(self, host: str) -> None:
-        """Kills all processes of a machine at once, and deletes its disk."""
+        """Kills all processes of a machine at once, and deletes its disk. Its name keeps resolving, as in real DNS."""
         machine = self.machines.pop(host)
+        address = machine.check("hostname -i").split()[0]
+        self.dead.add(host)
+        for other in self.machines.values():
+            other.check(f"echo '{address} {host}' >>/etc/hosts")
         run("docker", "rm", "--force", "--volumes", machine.container)
         machine.close()
 
