@@ -1,6 +1,6 @@
 //! `make chaos [FAULT=…] [ROUNDS=…]`: real faults, and what they cost the whole system, measured from outside.
 //!
-//! Those of leaders and of etcd have one world, with a thousand datanodes (`tests/src/chaos/`), those whose names begin with
+//! Those of leaders and of etcd have one world, with 200 datanodes (`tests/src/chaos/`), those whose names begin with
 //! `region-` another one, with regions that are written to (`tests/src/chaos/region/`), and `keyspace-` a third one, whose regions are split and merged
 //! (`tests/src/chaos/keyspace/`). `mixed` overlaps all kinds of faults, and checks each key for linearizability (`tests/src/chaos/mixed/`).
 //! `fleet-` measures balancing and gray failures on an S3 server and on PostgreSQL (`tests/src/chaos/fleet/`).

@@ -66,7 +66,8 @@ pub enum Fault {
 
 impl Kind for Fault {
     const EVERY: &'static [Fault] = &Fault::ALL;
-    const FULL: Scale = Scale { nodes: 1_000, regions: 20 };
+    // Each datanode sends ten datagrams a second. A thousand datanodes saturate two cores, and lose their streams.
+    const FULL: Scale = Scale { nodes: 200, regions: 20 };
     const QUICK: Scale = Scale { nodes: 50, regions: 4 };
 
     fn name(self) -> &'static str {

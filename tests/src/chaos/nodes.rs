@@ -2,7 +2,7 @@
 //! nothing but their epochs. A response handler, as an embedder would add one, tells the ledger of every accepted
 //! heartbeat.
 //!
-//! A thousand nodes are a thousand machines elsewhere; here they share the processors with the servers that are measured.
+//! In production, each datanode has its own machine. Here they share the processors with the servers that are measured.
 //! So they run on threads of their own, in a place of the network of their own, at a low priority: what they do at the same time delays themselves, not the others.
 
 use std::collections::BTreeMap;

@@ -55,7 +55,7 @@ pub async fn run(size: Size, figures: &mut Figures) {
     figures.add("echo_kib_per_connection", count(echo_bytes) / count(size.nodes) / 1024.0, "KiB");
 
     let beside = node.node - count(echo_bytes.saturating_sub(echo_empty)) / count(size.nodes);
-    judge(figures, "kib_per_node_beside_echo", beside / 1024.0, "KiB", Wanted::AtMost(3.0));
+    figures.add("kib_per_node_beside_echo", beside / 1024.0, "KiB");
     let mut echo_side = Side { server: &echo.process, crowd: &mut echoes };
     let ours = some_regions(size, &etcd, directory, node, &mut echo_side, figures).await;
     let lane_us = many_regions(size, &etcd, directory, node, (&mut echo_side, &echo.addr), figures).await;

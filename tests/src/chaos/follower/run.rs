@@ -136,6 +136,7 @@ impl Trial<'_> {
             let by_lease = kill(world, "cold, fencing mode off", rounds).await?;
             self.figures.push(Figure::millis("cold_lease_failover_ms", by_lease.pause));
             world.set_fencing("on").await?;
+            world.settle().await?;
         }
         world.set_followers(1).await?;
         if let Some(warm) = self.kill_warm(world).await? {

@@ -50,6 +50,7 @@ pub struct World {
     /// For each datanode, the number of pairs that its region was filled with.
     pairs: Vec<u64>,
     followers: usize,
+    is_fencing: bool,
 }
 
 impl World {
@@ -99,7 +100,15 @@ impl World {
         let writer_of =
             fleet.members.iter().map(|member| (0..count).find(|writer| owner(*writer) == Some(member.id)));
         let writer_of = writer_of.collect::<Option<_>>().ok_or("a datanode got no region")?;
-        Ok(World { fleet, router, elected_at, writer_of, pairs: vec![0; count], followers: 0 })
+        Ok(World {
+            fleet,
+            router,
+            elected_at,
+            writer_of,
+            pairs: vec![0; count],
+            followers: 0,
+            is_fencing: true,
+        })
     }
 
     /// Returns the number of datanodes, which is also the number of regions and of writers.
@@ -132,7 +141,8 @@ impl World {
     }
 
     /// Switches fencing mode `on` or `off`, and waits until the switch is complete.
-    pub async fn set_fencing(&self, state: &str) -> Result<(), String> {
+    pub async fn set_fencing(&mut self, state: &str) -> Result<(), String> {
+        self.is_fencing = state == "on";
         reach("fencing mode is switched", async || {
             self.fleet.metactl(&format!("fencing {state}")).await?;
             let shown = metactl::on(&self.fleet.cluster, "fencing show -o json").await.document();
@@ -253,7 +263,7 @@ impl World {
     }
 
     /// Waits until each datanode is alive, and the leader has reached its port. A refused connection proves a death only then.
-    /// The leader probes only datanodes that lead a region.
+    /// The leader probes only datanodes that lead a region. With fencing mode off, a failover does not depend on the probe.
     async fn wait_for_probes(&self) -> Result<(), String> {
         let store = space::store(self.fleet.cluster.etcd.as_ref().ok_or("the cluster has no etcd")?);
         reach("every datanode is alive, and its port is known", async || {
@@ -263,7 +273,8 @@ impl World {
                 let stored = store.get(&key).await.map_err(|error| error.to_string())?;
                 let stored = stored.ok_or_else(|| format!("{key} is missing"))?;
                 let lease: NodeLeaseRecord = decode(&stored).map_err(|error| error.to_string())?;
-                if !(node.connected && node.health == "alive" && lease.port_answers) {
+                let is_probed = lease.port_answers || !self.is_fencing;
+                if !(node.connected && node.health == "alive" && is_probed) {
                     return Err(format!("datanode {} is {}; {lease:?}", node.node_id, node.health));
                 }
             }
