@@ -258,7 +258,8 @@ mod tests {
     /// A name lookup runs as a blocking task. The command must return while such a task still runs.
     #[test]
     fn a_command_returns_without_waiting_for_a_name_lookup() {
-        let ((started, has_started), (release, released)) = (mpsc::channel(), mpsc::channel());
+        let (started, has_started) = mpsc::sync_channel(1);
+        let (release, released) = mpsc::sync_channel(1);
         let result = super::block_on(async {
             tokio::task::spawn_blocking(move || {
                 started.send(()).unwrap();
