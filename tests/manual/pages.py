@@ -14,7 +14,9 @@ ROOT = Path(__file__).resolve().parents[2]
 # Stands for omitted text within a line, or for omitted lines.
 ELLIPSIS = "…"
 
-BLOCK = re.compile(r"^(?:<!-- test: (?P<options>[^\n]*?) -->\n\n?)?```(?P<language>\w*)\n(?P<text>.*?)^```$", re.MULTILINE | re.DOTALL)
+BLOCK = re.compile(
+    r"^(?:<!-- test: (?P<options>[^\n]*?) -->\n\n?)?```(?P<language>\w*)\n(?P<text>.*?)^```$", re.MULTILINE | re.DOTALL
+)
 HEREDOC = re.compile(r"<<-?\s*['\"]?(\w+)")
 NUMBER = re.compile(r"\d+(?:[.,:]\d+)*(?: ?(?:µs|ms|s|m|h)\b)?")
 
