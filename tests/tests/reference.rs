@@ -1,12 +1,13 @@
 //! The reference pages are generated from the code. Each test here builds sections of a page, and compares them with the page.
 //!
-//! After a change to the code, rewrite the sections with
-//! `make reference`.
+//! After a change to the code, rewrite the sections with `make reference`.
 
 use std::fs::File;
 use std::io::{Read, Seek, Write};
 use std::ops::Range;
-use std::path::{Path, PathBuf};
+use std::path::Path;
+
+use metasrv_tests::manifests::tools::top;
 
 mod commands;
 mod conditions;
@@ -18,10 +19,6 @@ mod settings;
 
 const REGENERATE: &str = "make reference";
 
-fn repository() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap().to_owned()
-}
-
 /// Compares `text` with a generated section of `page`, whose path is relative to the repository. With
 /// `UPDATE_GOLDEN=1`, rewrites the section instead.
 ///
@@ -29,7 +26,7 @@ fn repository() -> PathBuf {
 /// An empty line separates it from each of them, so that a table ends before the second one.
 fn check_generated(page: &str, section: &str, text: &str) {
     let update = std::env::var_os("UPDATE_GOLDEN").is_some_and(|value| value == "1");
-    if let Err(why) = compare_or_update(&repository().join(page), section, text, update) {
+    if let Err(why) = compare_or_update(&top().join(page), section, text, update) {
         panic!("{page}: {why}");
     }
 }

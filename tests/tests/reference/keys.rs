@@ -7,7 +7,7 @@ use metasrv::schema::layout::LAYOUT;
 use metasrv_core::id::{ClusterId, NodeId, NodeKey, RegionId, Term};
 use metasrv_core::procedure::ProcedureId;
 
-use super::{check_generated, repository, table};
+use super::{check_generated, table, top};
 
 #[test]
 fn the_keys_page_matches_the_code() {
@@ -19,7 +19,7 @@ fn the_keys_page_matches_the_code() {
 
 #[test]
 fn every_documented_record_exists() {
-    let schema = std::fs::read_to_string(repository().join("proto/proto/metasrv/v1/record.proto")).unwrap();
+    let schema = std::fs::read_to_string(top().join("proto/proto/metasrv/v1/record.proto")).unwrap();
     for kind in LAYOUT {
         assert!(
             schema.contains(&format!("message {} {{", kind.record)),

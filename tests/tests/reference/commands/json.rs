@@ -8,7 +8,7 @@ use metasrv_tests::cluster::Cluster;
 use metasrv_tests::metactl::on;
 use serde_json::Value;
 
-use super::super::{check_generated, repository};
+use super::super::{check_generated, top};
 use super::help;
 
 /// How a command prints its struct.
@@ -147,7 +147,7 @@ impl Objects {
     fn read() -> Objects {
         let mut objects = Objects(Vec::new());
         for folder in ["report/src", "ctl/src"] {
-            objects.add(&repository().join("metasrv"), folder);
+            objects.add(&top().join("metasrv"), folder);
         }
         objects
     }
