@@ -335,7 +335,7 @@ impl Mutation {
         search_in(self.scope(), without, slip, Effort { threads: 1, most: Some(BUDGET) })
     }
 
-    /// Its row in the output of `make mutations-of-model`.
+    /// Formats this mutation and its outcome as a row of the table that `make mutations-of-model` prints.
     pub fn row(self, outcome: &Outcome) -> String {
         let (found, steps) = match (&outcome.broken, outcome.never()) {
             (Some(broken), _) => (broken.invariant.to_owned(), broken.steps.len().to_string()),

@@ -25,7 +25,7 @@ use crate::{fencing, node, procedure, survey};
 struct DryRunPlan {
     /// Always true.
     dry_run: bool,
-    /// What the command would do, in words.
+    /// A description of the change that the command would make.
     would: String,
 }
 

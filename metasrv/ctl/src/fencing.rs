@@ -41,7 +41,7 @@ struct FencingPage {
 struct FencingPlan {
     /// Always true.
     dry_run: bool,
-    /// What the command would do, in words.
+    /// A description of the change that the command would make.
     would: String,
 }
 

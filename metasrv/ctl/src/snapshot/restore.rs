@@ -57,7 +57,7 @@ struct RestoreReport {
 struct RestorePlan {
     /// Always true.
     dry_run: bool,
-    /// What the command would do, in words.
+    /// A description of the change that the command would make.
     would: String,
     #[serde(flatten)]
     comparison: KeyspaceComparison,
