@@ -280,7 +280,15 @@ async fn followers_serve_the_new_ranges_after_a_split_and_a_merge() {
     world.orders.put("i", b"second").await.unwrap();
     assert_read("i", "second").await;
     assert_read("e", "second").await;
-    assert_eq!((world.warm(1).await.len(), world.placement_records().await.len()), (3, 3));
+    assert_eq!(world.warm(1).await.len(), 3);
+    // The leader deletes the record of the merged region only after two passes have found no route for it.
+    eventually(LONG, "each region has one placement record", async || {
+        match world.placement_records().await {
+            records if records.len() == 3 => Ok(()),
+            records => Err(format!("{records:?}")),
+        }
+    })
+    .await;
     world.wait_for_open_followers(3).await;
     world.metactl("fsck").await;
 }
