@@ -20,8 +20,7 @@ fi
 # An existing group must not fail the installation.
 for install in 'dpkg -i /dist/*.deb' 'groupadd metasrv; dpkg -i /dist/*.deb' 'tar -C /usr/local --strip-components=1 -xzf /dist/*.tar.gz'; do
     echo "== $install"
-    # The playground starts in fencing mode, which needs a local file system. A container's own can be FUSE.
-    docker run --rm --interactive --init --network none --tmpfs /tmp --volume "$dist:/dist:ro" --env "INSTALL=$install" $image sh -eu <<'END'
+    docker run --rm --interactive --init --network none --volume "$dist:/dist:ro" --env "INSTALL=$install" $image sh -eu <<'END'
 eval "$INSTALL"
 systemd-analyze verify --man=no metasrv.service datanode.service metasrv-snapshot.service metasrv-snapshot.timer
 metasrv config check --config "$(find /etc /usr/local/etc -name metasrv.toml)"

@@ -5,13 +5,9 @@ use std::io::{Error, ErrorKind, Result, Write as _};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
+use metasrv_core::file_system;
 use metasrv_proto::admin::DirectoryLock;
 use rustix::fs::{FlockOperation, flock, fstatfs};
-
-/// Magic numbers of the file systems whose locks the local kernel manages: ext, xfs, btrfs, tmpfs, overlayfs,
-/// zfs, f2fs.
-const LOCAL_FILE_SYSTEMS: [u64; 7] =
-    [0xEF53, 0x5846_5342, 0x9123_683E, 0x0102_1994, 0x794C_7630, 0x2FC1_2FC1, 0xF2F5_2010];
 
 /// File that holds the kernel's boot id, which changes with each boot.
 const BOOT_ID_PATH: &str = "/proc/sys/kernel/random/boot_id";
@@ -193,7 +189,7 @@ pub(crate) fn boot_id() -> Option<String> {
 /// zfs or f2fs. Returns `false` if the path cannot be opened.
 pub fn is_local(path: &Path) -> bool {
     let kind = File::open(path).ok().and_then(|file| u64::try_from(fstatfs(&file).ok()?.f_type).ok());
-    kind.is_some_and(|kind| LOCAL_FILE_SYSTEMS.contains(&kind))
+    kind.is_some_and(file_system::is_local)
 }
 
 /// Reads the installation id from a data directory without locking it. Returns 0 if none is recorded yet.

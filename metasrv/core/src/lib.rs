@@ -15,6 +15,7 @@ pub mod digest;
 pub mod election;
 pub mod failover;
 pub mod failover_brake;
+pub mod file_system;
 pub mod follower;
 pub mod grant;
 pub mod guard;

@@ -10,6 +10,7 @@ mod child;
 mod chronicle;
 mod cluster;
 mod control;
+mod fencing;
 mod hints;
 mod output;
 mod page;
@@ -27,7 +28,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use clap::{ArgAction, Args, Subcommand};
+use clap::{Args, Subcommand};
 use metasrv_settings::value;
 
 use cluster::{PlaygroundSize, RequestedStore};
@@ -81,9 +82,10 @@ struct RunArguments {
     /// Run without etcd: one replica with an embedded store
     #[arg(long, conflicts_with = "replicas")]
     embedded: bool,
-    /// Start with fencing mode on or off. With off, failovers wait for leases to expire
-    #[arg(long, value_name = "on|off", default_value = "on", action = ArgAction::Set, value_parser = parse_switch)]
-    fencing: bool,
+    /// Start with fencing mode on or off. With off, failovers wait for leases to expire [default: on if
+    /// the directory is on a local file system]
+    #[arg(long, value_name = "on|off", value_parser = parse_switch)]
+    fencing: Option<bool>,
     /// Use mutual TLS on every connection
     #[arg(long)]
     tls: bool,
@@ -199,7 +201,8 @@ mod tests {
         let options = options(parse("").unwrap().run);
         assert_eq!((options.size.replicas, options.size.datanodes, options.regions), (3, 3, 12));
         assert_eq!(options.limit, None);
-        assert!(options.fencing && !super::options(parse("--fencing off").unwrap().run).fencing);
+        assert_eq!(options.fencing, None);
+        assert_eq!(super::options(parse("--fencing off").unwrap().run).fencing, Some(false));
         assert_eq!(options.data, DataRetention::Removed);
         let embedded = super::options(parse("--embedded --for 20s --keep").unwrap().run);
         assert_eq!(embedded.store, RequestedStore::Embedded);

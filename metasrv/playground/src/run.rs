@@ -20,6 +20,7 @@ use super::child::{Child, ChildChange, ChildKind};
 use super::chronicle::{Chronicle, format_seconds};
 use super::cluster::{Cluster, ETCD_INSTALL_HINT, PlaygroundSize, Programs, RequestedStore};
 use super::control::{Answer, PendingControlRequest, Request};
+use super::fencing::FencingMode;
 use super::hints::{ClusterCommands, Hints};
 use super::output::Output;
 use super::page::ConsoleSection;
@@ -53,8 +54,8 @@ pub struct Options {
     pub regions: u32,
     /// The metadata store that the replicas use.
     pub store: RequestedStore,
-    /// Whether the cluster starts with fencing mode on.
-    pub fencing: bool,
+    /// Whether the cluster starts with fencing mode on. `None` turns it on if the data directory allows it.
+    pub fencing: Option<bool>,
     /// Whether every connection uses mutual TLS.
     pub tls: bool,
     /// How long to run after startup has finished. `None` runs until a signal arrives.
@@ -111,11 +112,13 @@ async fn run_cluster(
     home: &mut PlaygroundHome,
     signals: &mut Signals,
 ) -> Result<(), String> {
+    let mode = FencingMode::choose(options.fencing, &home.data)?;
+    let fencing = mode == FencingMode::On;
     let certificates = match options.tls {
         true => Some(Certificates::generate(&home.data, size.max_datanodes())?),
         false => None,
     };
-    let cluster = Cluster::plan(programs, size, options.fencing, &home.data, certificates.as_ref())?;
+    let cluster = Cluster::plan(programs, size, fencing, &home.data, certificates.as_ref())?;
     let client = watch::client(cluster.metasrv_addrs(), certificates.as_ref())?;
     let (seen_sender, seen) = watching::channel(Observation::default());
     let (asked_sender, asked) = mpsc::channel(QUEUE_CAPACITY);
@@ -144,7 +147,7 @@ async fn run_cluster(
     let hints = Hints::new(options.dir.as_deref());
     let tour = Tour {
         setup: TourSetup {
-            fencing: options.fencing,
+            fencing,
             replicas: size.replicas,
             datanodes: size.datanodes,
             regions: options.regions,
@@ -179,6 +182,9 @@ async fn run_cluster(
             .output
             .print_line("etcd is not in PATH, so the playground runs one replica with an embedded store.");
         playground.output.print_line(ETCD_INSTALL_HINT);
+    }
+    for line in mode.notice() {
+        playground.output.print_line(line);
     }
     let ended = playground.run_loop(seen, asked, tour, signals).await;
     playground.shut_down(signals).await;

@@ -109,6 +109,38 @@ async fn the_printed_commands_work_with_tls_and_without_fencing_mode() {
     playground.says(&["datanode 4 joined"]).await;
 }
 
+/// Goal: on a file system where the storage cannot fence, the playground falls back to leases, and rejects
+/// `--fencing on` at once. Method: ramfs, which is not known to be local, in a mount namespace.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_directory_that_cannot_fence_falls_back_to_leases() {
+    let place = Place::new();
+    let mount_point = place.top.path().join("ramfs");
+    std::fs::create_dir(&mount_point).unwrap();
+    let on_ramfs = |command: &str| {
+        let script = format!("mount -t ramfs none \"$1\" && export TMPDIR=\"$1\" && exec {command}");
+        let mut unshare = Command::new("unshare");
+        unshare.args(["-rm", "sh", "-c", &script]).arg(binary("metasrv")).arg(&mount_point);
+        unshare.env_remove("METASRV_PLAYGROUND_DIR").output()
+    };
+    if !on_ramfs("true").is_ok_and(|it| it.status.success()) {
+        eprintln!("skipped: this user cannot mount a file system in a namespace");
+        return;
+    }
+
+    let default = on_ramfs("\"$0\" playground --embedded --for 3s").unwrap();
+    let shown = text(&default.stdout);
+    assert!(default.status.success(), "{shown}{}", text(&default.stderr));
+    assert!(
+        shown.contains("Fencing mode is off, because") && shown.contains("writable (12 of 12)"),
+        "{shown}"
+    );
+
+    let forced = on_ramfs("\"$0\" playground --embedded --for 3s --fencing on").unwrap();
+    let error = text(&forced.stderr);
+    assert_eq!(forced.status.code(), Some(1), "{error}");
+    assert!(error.contains("needs a local file system") && error.contains("--dir"), "{error}");
+}
+
 /// Goal: without the export command, `metactl` uses the playground on a terminal and reports that. A script is
 /// never redirected. Method: a network namespace, in which nothing can listen at the default address.
 #[tokio::test(flavor = "multi_thread")]
