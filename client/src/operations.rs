@@ -127,7 +127,8 @@ impl OperationsClient {
     /// Reads or sets the fencing mode, in which datanodes keep writing while metasrv is unavailable.
     pub async fn fencing(&self, request: FencingRequest) -> Result<FencingResponse, ClientError> {
         let call = async |mut stub: Stub<TracedChannel>| stub.fencing(request.clone()).await;
-        self.call_leader("set the fencing mode", Idempotency::Idempotent, call).await
+        let action = if request.on.is_some() { "set the fencing mode" } else { "read the fencing mode" };
+        self.call_leader(action, Idempotency::Idempotent, call).await
     }
 
     /// Confirms a restore from a snapshot: releases the keys that the leader is holding back, and clears the

@@ -293,14 +293,15 @@ impl fmt::Display for PauseReasonDisplay<'_> {
                 health.nodes,
                 if *allowed == 1 { "is" } else { "are" },
             ),
-            PauseReason::CalmingDown { health, until } => write!(
-                f,
-                "many datanodes went silent together. Only {} of {} {} silent now, so the brake releases in {:.1} s",
-                health.silent,
-                health.nodes,
-                if health.silent == 1 { "is" } else { "are" },
-                left(*until),
-            ),
+            PauseReason::CalmingDown { health, until } => {
+                f.write_str("many datanodes went silent together. ")?;
+                match health.silent {
+                    0 => f.write_str("None is")?,
+                    1 => f.write_str("Only 1 is")?,
+                    silent => write!(f, "Only {silent} of {} are", health.nodes)?,
+                }
+                write!(f, " silent now, so the brake releases in {:.1} s", left(*until))
+            }
         }
     }
 }

@@ -74,7 +74,12 @@ fn it_says_why_in_a_sentence() {
     let BrakeDecision::Paused { why } = brake.verdict(0, at(4_000)) else { panic!("it holds") };
     assert_eq!(why, PauseReason::CalmingDown { health: health(0, 6), until: at(13_000) });
     let said = why.describe(at(4_000)).to_string();
-    assert!(said.contains("0 of 6 are silent now, so the brake releases in 9.0 s"), "{said}");
+    assert!(said.contains("None is silent now, so the brake releases in 9.0 s"), "{said}");
+    for (silent, expected) in [(1, ". Only 1 is silent now, so"), (2, ". Only 2 of 8 are silent now, so")] {
+        let why = PauseReason::CalmingDown { health: health(silent, 8), until: at(13_000) };
+        let said = why.describe(at(4_000)).to_string();
+        assert!(said.contains(expected), "{said}");
+    }
 }
 
 #[test]

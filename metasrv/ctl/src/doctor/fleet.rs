@@ -131,7 +131,7 @@ fn check_failovers(evidence: &Evidence) -> CheckOutcome {
         "proceed" => CheckOutcome::ok("failovers", "neither paused nor held"),
         _ if failover.paused_until_ms > 0 => CheckOutcome::warning(
             "failovers",
-            format!("paused by an operator: {}", failover.why),
+            failover.why.clone(),
             "Wait for the pause to expire, or end it now.",
         )
         .with_command("metactl failover resume".to_owned()),

@@ -168,8 +168,9 @@ fn each_thing_that_is_wrong_is_found_by_its_check_with_a_remedy() {
             failover(it).verdict = "hold".to_owned();
             failover(it).why = "half are silent".to_owned();
         }),
-        ("failovers", CheckSeverity::Warning, "paused", |it| {
+        ("failovers", CheckSeverity::Warning, "paused by an operator for another 9.0 s", |it| {
             failover(it).verdict = "hold".to_owned();
+            failover(it).why = "paused by an operator for another 9.0 s".to_owned();
             failover(it).paused_until_ms = 1;
         }),
         ("failovers", CheckSeverity::Warning, "maintenance", |it| failover(it).maintenance = true),

@@ -57,7 +57,8 @@ struct AssessorState {
     /// Duration of the last etcd outage, and the time at which it was last observed.
     last_outage: Option<(Duration, BootTime)>,
     regions: u64,
-    writes_go_on: bool,
+    /// Whether fencing mode lets datanodes write without leases. `None` until the metadata has been read.
+    writes_go_on: Option<bool>,
     /// The last verdict, and the wall-clock time in milliseconds since which it has held.
     verdict: Option<(Verdict, u64)>,
 }
@@ -120,11 +121,19 @@ impl Assessor {
         let AssessorState { last_leader: led, regions, writes_go_on, .. } = self.state().clone();
         let left = led.map_or(Duration::ZERO, |(.., at)| (at + self.region_lease).since(now));
         let all = format_count(regions, "region");
-        let (verdict, what) = if writes_go_on {
+        let (verdict, what) = if writes_go_on == Some(true) {
             (
                 Verdict::Settling,
                 format!(
                     "Datanodes keep writing to {all}, because fencing mode is on, but no region can move"
+                ),
+            )
+        } else if left.is_zero() && writes_go_on.is_none() {
+            let name = &self.name;
+            (
+                Verdict::Unhealthy,
+                format!(
+                    "Replica {name} has not read the metadata, so it cannot tell whether datanodes write"
                 ),
             )
         } else if left.is_zero() {
@@ -248,8 +257,8 @@ impl Assessor {
         };
         let mut known = self.state();
         known.last_leader = led.or(known.last_leader.take());
-        if let Some(state) = state {
-            (known.regions, known.writes_go_on) = state;
+        if let Some((regions, writes_go_on)) = state {
+            (known.regions, known.writes_go_on) = (regions, Some(writes_go_on));
         }
     }
 
