@@ -119,7 +119,7 @@ kinds! {
     /// Datanodes do not report which storage holds their regions.
     StorageNotNamed = "storage_not_named" Warning
         "datanodes do not report their storage"
-        "Implement RegionServer::storage in the embedder. Without it, a region can move to a datanode that \
+        "Implement RegionServer::storage in your datanode. Without it, a region can move to a datanode that \
          lacks its data.";
     /// Some regions cannot fail over, because no live datanode has their storage.
     StorageMissing = "storage_missing" Bad
@@ -182,7 +182,7 @@ kinds! {
     PortUnreachable = "port_unreachable" Warning
         "leader cannot connect to a datanode's port"
         "Correct the datanode's --advertise-addr, or open that port to clients and to every replica.";
-    /// A datanode has failed five storage checks in a row.
+    /// A datanode has failed five storage checks in a row. A storage check is a small test write.
     NodeImpaired = "node_impaired" Warning
         "datanode is impaired"
         "Restore the datanode's access to its storage, or stop the datanode so that its regions fail over.";
@@ -190,7 +190,7 @@ kinds! {
     WritesStuck = "writes_stuck" Warning
         "datanode has stuck writes"
         "Repair the datanode's storage, or stop the datanode so that its regions fail over.";
-    /// At least half of the datanodes on one storage fail their storage checks.
+    /// At least half of the datanodes on one storage fail storage checks or port probes.
     StorageDown = "storage_down" Warning
         "storage is down"
         "Repair the storage, or the network to it. Override the brake only if the other datanodes reach the \
@@ -215,7 +215,7 @@ kinds! {
     /// Fencing mode is on, but some datanodes still stop writing when their leases expire.
     LeaseBoundDatanodes = "lease_bound_datanodes" Warning
         "datanodes depend on leases although fencing mode is on"
-        "Return true from RegionServer::writes_until_refused in the embedder, once its storage passes \
+        "Return true from RegionServer::writes_until_refused in your datanode, once its storage passes \
          fencing::test.";
     /// An automatic split, merge or move keeps failing.
     ShardingFails = "sharding_fails" Warning

@@ -108,8 +108,8 @@ event_kinds! {
     WritesStuck = "writes_stuck";
     /// The leader cannot connect to the advertised port of a datanode that sends heartbeats.
     PortUnreachable = "port_unreachable";
-    /// At least half of the datanodes on one storage fail their storage checks. Their regions are not moved,
-    /// because the storage itself seems to be down.
+    /// At least half of the datanodes on one storage fail storage checks or port probes. Their regions are
+    /// not moved, because the storage itself seems to be down.
     StorageDown = "storage_down";
     /// A storage that was down works again: most of its datanodes have passed their checks for 30 s.
     StorageRecovered = "storage_recovered";

@@ -44,7 +44,7 @@ pub enum Command {
     /// Resume a paused process
     #[command(after_help = "Example:\n  metasrv playground resume d1")]
     Resume(ProcessSelector),
-    /// Add a datanode, which the leader fills within seconds
+    /// Add a datanode. The leader moves regions to it within seconds
     #[command(after_help = "Example:\n  metasrv playground add")]
     Add(PlaygroundSelector),
     /// Print the log of a process

@@ -244,7 +244,7 @@ pub enum RegionCommand {
     Drop(DropRegionArgs),
     /// Reopen regions whose storage is lost, without the lost data. This cannot be undone
     ///
-    /// The command holds the failover of the regions. It then waits up to 60 s for their last leases to
+    /// The command suspends failover for the regions. It then waits up to 60 s for their last leases to
     /// expire, and for an interrupted split or merge to be rolled back.
     AcceptLoss(AcceptLossArgs),
 }
@@ -413,7 +413,7 @@ pub enum FailoverCommand {
 /// The subcommands of `metactl fencing`.
 #[derive(Subcommand)]
 pub enum FencingCommand {
-    /// Show whether fencing mode is on, and what it would gain
+    /// Show whether fencing mode is on, and the effect of turning it on
     Show,
     /// Turn fencing mode on, so that writes continue while metasrv or etcd is down
     ///

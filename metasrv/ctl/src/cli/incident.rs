@@ -38,8 +38,13 @@ pub struct TopArgs {
     pub nodes: u64,
 }
 
+/// The help of `--reason` for `metactl log-level`, which records no event.
+const LOG_LEVEL_REASON_HELP: &str =
+    "Reason for the change, written to the replicas' logs. At most 1024 bytes";
+
 /// The arguments of `metactl log-level`.
 #[derive(Args, Clone, PartialEq, Eq, Debug)]
+#[command(mut_arg("reason", |arg| arg.help(LOG_LEVEL_REASON_HELP)))]
 pub struct LogLevelArgs {
     /// One of off, error, warn, info, debug and trace, or levels by module, such as
     /// info,metasrv::election=debug. Omit the level to show the current one

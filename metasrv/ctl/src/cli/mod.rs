@@ -56,7 +56,7 @@ pub struct Cli {
 /// The top-level commands of `metactl`.
 #[derive(Subcommand)]
 pub enum Command {
-    /// Show the cluster's health, and the cure if it is unhealthy
+    /// Show the cluster's health, and how to fix it if it is unhealthy
     ///
     /// Exits with 10 if the cluster is unhealthy.
     Status(WatchArg),
@@ -122,8 +122,8 @@ pub enum Command {
     },
     /// Switch maintenance mode, in which no region moves automatically
     ///
-    /// Maintenance mode holds failovers, sharding by load, balancing and `metactl rebalance`. `metactl region
-    /// migrate` still works.
+    /// Maintenance mode suspends failovers, sharding by load, balancing and `metactl rebalance`.
+    /// `metactl region migrate` still works.
     Maintenance {
         /// Whether to turn maintenance mode on or off
         #[arg(value_enum)]

@@ -33,10 +33,10 @@ pub enum SnapshotCommand {
     ///
     /// Stop all replicas first. If the restore is interrupted, run it again.
     Restore(Box<Restore>),
-    /// Release the keys that are held after a restore, and clear its warnings
+    /// Confirm a restore, to release its held keys and clear its warnings
     ///
-    /// After a restore, metasrv holds back keys whose newer region is missing from the storage. Once released,
-    /// the keys have the values that the storage still has, and the missing region's writes are lost.
+    /// A key is held (not served) if a split moved it to a region that is missing from the storage. Once
+    /// released, the key has its value from before the split. Later writes to the key are lost.
     Confirm {
         /// List the held keys and the warnings, and change nothing
         #[arg(long = "dry-run")]
