@@ -4,7 +4,7 @@
 //!
 //! [`ObjectRegions`] implements [`RegionServer`](datanode::RegionServer). Each region is one [SlateDB](slatedb) database, plus a small
 //! record that binds the database to metasrv's epochs. Datanodes share nothing but the bucket. `docs/object-storage.md` is the manual,
-//! and `docs/bucket-layout.md` explains the protocol.
+//! and `docs/bucket-layout-protocol.md` explains the protocol.
 //!
 //! ```no_run
 //! use std::sync::Arc;

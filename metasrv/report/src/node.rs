@@ -82,7 +82,8 @@ pub struct NodeRow {
     /// The commit that the node was built from. Null if unknown.
     commit: Option<String>,
     /// Result of the leader's probe of the datanode's port: `unknown`, `fencing_off`, `responding`,
-    /// `verified`, `silent`, `proxied` or `unreachable`. Null if not reported. See docs/failover.md.
+    /// `verified`, `silent`, `proxied` or `unreachable`. Null if not reported. See
+    /// docs/failover-detection.md.
     pub port_probe: Option<String>,
 }
 

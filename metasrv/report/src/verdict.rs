@@ -13,7 +13,7 @@ use super::text::{Timestamp, non_empty, unless_zero};
 /// One cause of a health verdict. The JSON field names are stable, and fields that do not apply are null.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
 pub struct CauseRow {
-    /// The stable name of the cause, such as `node_lost`. See docs/health.md.
+    /// The stable name of the cause, such as `node_lost`. See docs/health-causes.md.
     pub code: String,
     /// A description of the cause, in one or two sentences.
     pub text: String,

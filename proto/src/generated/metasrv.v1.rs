@@ -1313,7 +1313,7 @@ pub struct SampledKey {
     pub truncated: bool,
 }
 /// Allows a datanode to renew its leases over UDP, at the address of this heartbeat stream and while the
-/// stream lasts. docs/api.md describes the datagrams.
+/// stream lasts. docs/api-extensions.md describes the datagrams.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct LaneOffer {
     #[prost(fixed64, tag = "1")]
@@ -3422,7 +3422,7 @@ pub struct Node {
     #[prost(bool, tag = "35")]
     pub takes_followers: bool,
     /// How the leader's probe of the datanode's port behaves, which decides whether failover can be faster than
-    /// the lease. docs/failover.md lists the values. Empty from a standby, and for other roles.
+    /// the lease. docs/failover-detection.md lists the values. Empty from a standby, and for other roles.
     #[prost(string, tag = "36")]
     pub port_probe: ::prost::alloc::string::String,
     /// The commit that the node was built from. Empty if the node reports none.
@@ -3580,7 +3580,7 @@ pub struct FencingSummary {
 /// A problem that a replica has detected.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Condition {
-    /// Stable name of the problem, such as `other_installation` or `duplicate_node_id`. docs/runbook.md lists
+    /// Stable name of the problem, such as `other_installation` or `duplicate_node_id`. docs/conditions.md lists
     /// all names.
     #[prost(string, tag = "1")]
     pub name: ::prost::alloc::string::String,

@@ -1,5 +1,5 @@
-//! Test doubles: a minimal route watch client that follows `docs/routes.md`, and a simulated store that logs
-//! its events.
+//! Test doubles: a minimal route watch client that follows `docs/routes-stream.md`, and a simulated store
+//! that logs its events.
 
 use std::collections::BTreeMap;
 
