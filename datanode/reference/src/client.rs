@@ -78,7 +78,8 @@ pub struct GetOptions {
     /// Print the value without a newline after it
     #[arg(long)]
     raw: bool,
-    /// Allow a follower to serve the read, with data up to this old [default: read from the writer]
+    /// Allow a follower (a read-only copy of the region) to serve the read, if its data is at most this old
+    /// [default: read from the writer]
     #[arg(long, value_name = "DURATION", value_parser = value::duration)]
     max_age: Option<Duration>,
     #[command(flatten)]

@@ -53,12 +53,13 @@ const SETTINGS: &[Setting] = &[
         None,
         "URL of the S3 server, if it is not AWS [default: AWS_ENDPOINT_URL]",
     ),
-    setting("storage-region", "NAME", None, "The bucket's region [default: AWS_REGION, or us-east-1]"),
+    setting("storage-region", "NAME", None, "The bucket's AWS region [default: AWS_REGION, or us-east-1]"),
     setting(
         "commit-interval",
         "DURATION",
         Some("100ms"),
-        "With --storage: average time between two log writes of a busy region, at most 500ms",
+        "With --storage: average time between two batches of writes that a busy region sends to the bucket, \
+         at most 500ms",
     ),
     setting(
         "cache",
@@ -76,8 +77,8 @@ const SETTINGS: &[Setting] = &[
         "gc-delay",
         "DURATION",
         Some("15m"),
-        "With --storage: time before replaced objects are deleted, from 3s to 7d. Use the same value on all \
-         datanodes",
+        "With --storage: time for which objects that are no longer needed stay in the bucket, from 3s to 7d. \
+         Use the same value on all datanodes",
     ),
     setting("zone", "NAME", None, "Zone of this datanode. metasrv spreads regions over zones"),
     setting(
@@ -108,8 +109,8 @@ const SETTINGS: &[Setting] = &[
         "follow-interval",
         "DURATION",
         None,
-        "Time between two storage reads of a follower, from 10ms to 10m [default: 1s, or 30s with \
-         --storage]",
+        "Time between two reads of the storage by a follower (a read-only copy of a region), from 10ms to \
+         10m [default: 1s, or 30s with --storage]",
     ),
     setting(
         "warm-up-limit",
@@ -172,7 +173,7 @@ const SETTINGS: &[Setting] = &[
         "otlp-endpoint",
         "URL",
         None,
-        "Export spans to this OTLP/gRPC collector. Needs a build with the cargo feature otlp",
+        "Export trace spans to this OTLP/gRPC collector. Needs a build with the cargo feature otlp",
     ),
 ];
 

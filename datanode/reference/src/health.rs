@@ -36,11 +36,12 @@ pub struct HealthOptions {
     /// because metasrv is unreachable
     #[arg(long, short)]
     verbose: bool,
-    /// Succeed even during an outage of the storage, for a probe that restarts the datanode
+    /// Succeed even during an outage of the storage. Use this for a liveness probe, whose failure restarts
+    /// the datanode
     #[arg(long)]
     live: bool,
-    /// Also fail while the followers assigned at startup are still loading, for a probe that paces a
-    /// rolling restart
+    /// Also fail while the followers assigned at startup are still loading. Use this for a readiness probe,
+    /// so that a rolling restart waits for them
     #[arg(long)]
     ready: bool,
     #[command(flatten)]

@@ -114,7 +114,7 @@ enum Command {
     #[command(subcommand)]
     #[command(after_help = "Example:\n  datanode storage check --storage s3://my-bucket/regions")]
     Storage(bucket::StorageCommand),
-    /// List the segment files of all regions as JSON, and check that they are consistent
+    /// List the data files (segments) of all regions as JSON, and check that they are consistent
     #[command(after_help = "Example:\n  datanode inspect regions")]
     Inspect(InspectOptions),
     /// Check whether the datanode on this machine is serving. Exits with 1 if it is not

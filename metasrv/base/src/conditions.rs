@@ -92,8 +92,9 @@ kinds! {
         "If etcd was emptied or replaced, stop all replicas and restore a snapshot with `metactl snapshot \
          restore` (docs/backup.md). Otherwise, point the node at its own cluster, or restart it with an empty \
          --data directory to join this one.";
-    /// The store has no installation record, although the cluster is known to have had one. The store was
-    /// emptied, or it is the wrong store.
+    /// The metadata store lacks the record that identifies this installation of metasrv, although the cluster
+    /// is known to have had one. The metadata store was emptied, or the replica is connected to the wrong
+    /// one.
     InstallationMissing = "installation_missing" Bad
         "installation is missing from the store"
         "If --etcd-endpoints or --prefix is wrong, correct it. If etcd lost its data, stop all replicas and \
@@ -147,8 +148,8 @@ kinds! {
     /// A record in the metadata store is corrupt, so metasrv ignores the object that the record describes.
     RecordUnreadable = "record_unreadable" Bad
         "stored record is corrupt"
-        "Repair or delete the record in the store. Then reload the records with `metactl leader transfer`, or \
-         restart the replica if there is only one.";
+        "Repair or delete the record in the metadata store. Then reload the records with `metactl leader \
+         transfer`, or restart the replica if there is only one.";
     /// A replica cannot accept any more connections.
     ConnectionsExhausted = "connections_exhausted" Bad
         "replica cannot accept more connections"
@@ -169,7 +170,8 @@ kinds! {
         "keyspace has regions in several storages"
         "If the datanodes run different services, start each with --keyspaces and the names of its own \
          keyspaces. Then create the keyspace again.";
-    /// Some regions could not fail over, because no other datanode is able to take them.
+    /// If their datanode failed, some regions could not fail over, because no other datanode is able to take
+    /// them.
     NoSuccessor = "no_successor" Warning
         "regions have no failover target"
         "Start another datanode with the same storage, in a zone that the regions may use.";
@@ -190,25 +192,29 @@ kinds! {
     WritesStuck = "writes_stuck" Warning
         "datanode has stuck writes"
         "Repair the datanode's storage, or stop the datanode so that its regions fail over.";
-    /// At least half of the datanodes on one storage fail storage checks or port probes.
+    /// At least half of the datanodes on one storage fail their test writes to it, or cannot be reached at
+    /// their ports.
     StorageDown = "storage_down" Warning
         "storage is down"
-        "Repair the storage, or the network to it. Override the brake only if the other datanodes reach the \
+        "Repair the storage, or the network to it. Force failovers only if the other datanodes reach the \
          storage and can carry the load.";
-    /// Regions are spread unevenly. Balancing has planned moves, but is set to give advice only.
+    /// Regions are spread unevenly over the datanodes. Automatic balancing has planned moves, but does not
+    /// make them, because its mode is `advise`.
     FleetUneven = "fleet_uneven" Warning
         "regions are spread unevenly over the datanodes"
         "Switch balancing on to move the regions, or off to keep them in place and end this warning.";
-    /// Regions stay unevenly spread, because every possible move would leave a group of regions in fewer
-    /// zones or on fewer hosts.
+    /// Regions stay unevenly spread, because every possible move would concentrate a group of related regions
+    /// in fewer zones or on fewer hosts.
     BalanceBlocked = "balance_blocked" Warning
         "zones or hosts prevent balancing"
         "Add datanodes to the zones or hosts whose datanodes hold the most regions.";
-    /// Some regions have fewer warm (up-to-date) followers than their settings ask for.
+    /// Some regions have fewer warm followers than configured. A warm follower is an up-to-date, read-only
+    /// copy of a region on another datanode.
     FollowersMissing = "followers_missing" Warning
         "regions have fewer warm followers than wanted"
         "Start the absent datanodes, or add a datanode with the same storage.";
-    /// Followers are configured, but a replica whose version ignores them could become the leader.
+    /// Followers (read-only copies of regions) are configured, but a replica whose version ignores them could
+    /// become the leader.
     FollowersUnsupported = "followers_unsupported" Warning
         "replica is too old for followers"
         "Upgrade or stop the older replica. While that replica leads, datanodes close their followers.";
@@ -221,14 +227,14 @@ kinds! {
     ShardingFails = "sharding_fails" Warning
         "automatic sharding keeps failing"
         "Fix the reported error, and the step is retried automatically. If one key causes most of the load, \
-         spread that key in the application.";
-    /// After a restore, some keys are not served, because the storage does not show which region has their
-    /// newest values.
+         spread that key's load over several keys in the application.";
+    /// After a snapshot was restored, some keys are not served, because the storage does not show which
+    /// region has their newest values.
     RestoreHeld = "restore_held" Bad
         "keys are held after a restore"
         "Put the missing regions back into the storage. If they are lost, confirm the restore to serve the \
          remaining values.";
-    /// A restore may have hidden writes that are newer than the snapshot.
+    /// A snapshot was restored, and some writes that were made after the snapshot may no longer be visible.
     RestoreUnconfirmed = "restore_unconfirmed" Warning
         "restore may have hidden newer writes"
         "Check the data as docs/backup.md describes, then confirm the restore.";

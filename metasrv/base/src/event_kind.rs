@@ -54,25 +54,26 @@ event_kinds! {
     RegionMerged = "region_merged";
     /// A split or merge could not finish, so the region has its former key range again.
     TakeOverUndone = "take_over_undone";
-    /// After a restore, a region was given the key range that its storage records, or was released for
-    /// writing.
+    /// After a snapshot was restored, a region was given the key range that its storage records, or was
+    /// allowed to accept writes again.
     RegionRecovered = "region_recovered";
-    /// After a restore, a region accepts no writes until an operator intervenes.
+    /// After a snapshot was restored, a region accepts no writes until an operator intervenes.
     RegionHeld = "region_held";
     /// One key causes over 90% of the load of a busy region. The event names the key, and repeats at most
     /// every 30 minutes.
     RegionHotKey = "region_hot_key";
-    /// A region was assigned to another datanode, because its datanode is lost, is impaired or cannot serve
-    /// it.
+    /// A region was assigned to another datanode, because its datanode is considered dead, is impaired or
+    /// cannot serve it.
     RegionFailedOver = "region_failed_over";
     /// All regions that failed over from one datanode accept writes again.
     RegionsWritable = "regions_writable";
-    /// A region stays on its datanode, but with a higher epoch. This follows a restart of the datanode, a
-    /// restore, or a migration that was rolled back.
+    /// A region stays on its datanode, but with a higher epoch. The epoch is raised after a restart of the
+    /// datanode, a restore of a snapshot, or a migration that was rolled back.
     RegionEpochRaised = "region_epoch_raised";
     /// A datanode could not open a region, or stopped serving it.
     RegionOpenFailed = "region_open_failed";
-    /// An operator accepted the loss of a region's data, so that the region can be opened again.
+    /// An operator accepted the loss of a region's data with `metactl region accept-loss`, so that the region
+    /// can be opened again.
     RegionLossAccepted = "region_loss_accepted";
     /// A keyspace was created.
     KeyspaceCreated = "keyspace_created";
@@ -82,7 +83,7 @@ event_kinds! {
     KeyspaceDropped = "keyspace_dropped";
     /// A migration started to move a region between two live datanodes.
     MigrationBegun = "migration_begun";
-    /// A migration changed the region's route to the target datanode.
+    /// A migration assigned a region to the target datanode.
     RegionMigrated = "region_migrated";
     /// A migration finished, and the region was closed on the source datanode.
     MigrationDone = "migration_done";
@@ -96,26 +97,29 @@ event_kinds! {
     DrainCancelled = "drain_cancelled";
     /// A datanode connected for the first time.
     NodeJoined = "node_joined";
-    /// A datanode exited or went silent without notice.
+    /// A datanode exited or went silent without an announcement, and the leader considers it dead.
     NodeLost = "node_lost";
-    /// A lost datanode connected again.
+    /// A datanode that the leader considered dead connected again.
     NodeReturned = "node_returned";
-    /// A datanode failed five storage checks or port probes in a row, so it gets no new regions.
+    /// Five of a datanode's test writes to its storage, or five probes of its port, failed in a row. The
+    /// datanode is now impaired, and gets no new regions.
     NodeImpaired = "node_impaired";
-    /// An impaired datanode has passed its checks for long enough, and can get regions again.
+    /// An impaired datanode has passed its storage checks and port probes for long enough (normally 60 s),
+    /// and can get regions again.
     NodeRecovered = "node_recovered";
     /// A datanode reported regions whose writes do not finish.
     WritesStuck = "writes_stuck";
     /// The leader cannot connect to the advertised port of a datanode that sends heartbeats.
     PortUnreachable = "port_unreachable";
-    /// At least half of the datanodes on one storage fail storage checks or port probes. Their regions are
-    /// not moved, because the storage itself seems to be down.
+    /// At least half of the datanodes on one storage fail their test writes to it, or cannot be reached at
+    /// their ports. Their regions are not moved, because the storage itself seems to be down.
     StorageDown = "storage_down";
-    /// A storage that was down works again: most of its datanodes have passed their checks for 30 s.
+    /// A storage that was down works again: most of its datanodes have passed their storage checks and port
+    /// probes for 30 s.
     StorageRecovered = "storage_recovered";
     /// An operator set the mode of automatic balancing.
     BalanceChanged = "balance_changed";
-    /// An operator set the number of followers for regions that belong to no keyspace.
+    /// An operator set the number of followers (read-only copies) for regions that belong to no keyspace.
     FollowersSet = "followers_set";
     /// An operator allowed automatic balancing to move a region that was pinned to its datanode.
     RegionUnpinned = "region_unpinned";
@@ -137,7 +141,8 @@ event_kinds! {
     RestartAnnounced = "restart_announced";
     /// An operator withdrew an announced restart.
     RestartWithdrawn = "restart_withdrawn";
-    /// An announced restart finished or expired. This kind appears only in the log, not in the history.
+    /// An announced restart finished or expired. This kind appears only in the leader's log, not in `metactl
+    /// events`.
     RestartOver = "restart_over";
     /// A replica became the leader.
     LeaderChanged = "leader_changed";
@@ -147,7 +152,7 @@ event_kinds! {
     CancelRequested = "cancel_requested";
     /// An operator paused failovers.
     FailoverPaused = "failover_paused";
-    /// An operator resumed failovers. The brake may still hold them.
+    /// An operator resumed failovers. The failover brake still holds them if too many datanodes are silent.
     FailoverResumed = "failover_resumed";
     /// Maintenance mode was switched on.
     MaintenanceOn = "maintenance_on";
@@ -157,15 +162,19 @@ event_kinds! {
     FencingOn = "fencing_on";
     /// Fencing mode was switched off.
     FencingOff = "fencing_off";
-    /// The brake began to hold failovers, because too many datanodes are silent at once.
+    /// The failover brake began to hold all failovers, because so many datanodes are silent at once that a
+    /// network fault is likely.
     BrakeEngaged = "brake_engaged";
-    /// The brake stopped holding failovers, because enough datanodes returned or an operator overrode it.
+    /// The failover brake stopped holding failovers, because enough datanodes returned or an operator
+    /// overrode it.
     BrakeReleased = "brake_released";
     /// The metadata was restored from a snapshot. The actor is the `USER@HOST` that ran `metactl`.
     StoreRestored = "store_restored";
-    /// An operator confirmed a restore, which releases the held keys and clears the restore's warnings.
+    /// An operator ran `metactl snapshot confirm`. Keys that were not served since the restore are served
+    /// again, and the restore's warnings are cleared.
     RestoreConfirmed = "restore_confirmed";
-    /// A record of the history is damaged. This kind is shown in its place, and is never stored.
+    /// A stored event is damaged and cannot be read. This kind is shown in its place, and is never stored
+    /// itself.
     Unreadable = "unreadable";
 }
 

@@ -134,8 +134,8 @@ metrics! {
         ready: IntGauge [] "metasrv_ready"
             "1 if /readyz reports this replica as ready, else 0.";
         verdict: IntGaugeVec ["verdict": VERDICT] "metasrv_verdict"
-            "1 for the cluster's current health verdict, else 0. A standby that knows the leader reports 0 \
-             for every verdict.";
+            "The cluster's overall health: 1 for the current verdict, and 0 for the others. A standby that \
+             knows the leader reports 0 for every verdict.";
         conditions: IntGaugeVec ["condition": CONDITION] "metasrv_conditions"
             "Number of active conditions (faults) of each kind that this replica has detected.";
     }
@@ -154,8 +154,8 @@ metrics! {
         heartbeat_refused: IntCounterVec ["reason": HEARTBEAT_REFUSAL] "metasrv_heartbeat_refused_total"
             "Heartbeat streams that this replica refused or closed with an error.";
         region_lists_wanted: IntCounter [] "metasrv_region_lists_wanted_total"
-            "Times that the leader asked a datanode for its full list of regions, because the digest in a \
-             heartbeat did not match.";
+            "Times that the leader asked a datanode for its full list of regions, because the digest \
+             (checksum) of that list in a heartbeat was not the expected one.";
         lane_nodes: IntGauge [] "metasrv_lane_nodes"
             "Number of datanodes that renew their leases by UDP.";
         lane_datagrams: IntCounterVec ["outcome": DATAGRAM_OUTCOME] "metasrv_lane_datagrams_total"
@@ -171,65 +171,70 @@ metrics! {
         leader: IntGauge [] "metasrv_leader"
             "1 if this replica is the leader, else 0.";
         term: IntGauge [] "metasrv_term"
-            "Number of the last term in which this replica was the leader, or 0 if it has never led.";
+            "Term (election number) in which this replica last was the leader, or 0 if it has never led.";
         elections: IntCounterVec ["outcome": ELECTION_OUTCOME] "metasrv_elections_total"
             "Election campaigns that this replica has finished.";
         step_downs: IntCounterVec ["reason": STEP_DOWN] "metasrv_step_downs_total"
             "Times that this replica stopped being the leader.";
         renewals_withheld: IntCounter [] "metasrv_renewals_withheld_total"
-            "Times that the leader did not renew its election lease, because a probe heartbeat to its own \
-             port got no response.";
+            "Times that the leader did not renew the etcd lease that keeps it in office, because a heartbeat \
+             that it sent to its own port got no response.";
         depositions: IntCounterVec ["evidence": DEPOSITION_EVIDENCE] "metasrv_depositions_total"
-            "Times that this replica revoked the election lease of a failed leader.";
+            "Times that this replica revoked a failed leader's etcd lease, so that a new leader could be \
+             elected sooner.";
         takeovers: IntCounterVec ["state": TAKEOVER_SOURCE] "metasrv_takeovers_total"
             "Times that this replica loaded the metadata to start leading.";
         takeover_duration: Histogram [] "metasrv_takeover_duration_seconds"
             "Time from winning an election until this replica leads.";
         mirror_revision: IntGauge [] "metasrv_mirror_revision"
-            "Store revision of the mirror, which is a standby's copy of the metadata. 0 while the mirror is \
-             empty.";
+            "Metadata store revision of the mirror, which is a standby's in-memory copy of the metadata. 0 \
+             while the mirror is empty.";
         mirror_age: IntGauge [] "metasrv_mirror_age_seconds"
-            "Whole seconds since the mirror was last known to be up to date.";
+            "Whole seconds since this standby's copy of the metadata (the mirror) was last known to be up to \
+             date.";
         mirror_restarts: IntCounterVec ["reason": RELOAD] "metasrv_mirror_restarts_total"
-            "Times that this replica had to restart the updates of its mirror.";
+            "Times that this replica had to restart the watch that updates its copy of the metadata (the \
+             mirror).";
     }
     "Routes" {
         route_watchers: IntGauge [] "metasrv_route_watchers"
-            "Number of open streams on which clients watch routes.";
+            "Number of open streams on which clients watch routes. A route names the datanode that holds a \
+             region.";
         route_watches: IntCounterVec ["began": WATCH_START] "metasrv_route_watches_total"
             "Requests of clients to watch routes, by how the watch started.";
         route_changes: IntCounter [] "metasrv_route_changes_total"
-            "Route changes that this replica has received from the store.";
+            "Route changes that this replica has received from the metadata store.";
         route_board_revision: IntGauge [] "metasrv_route_board_revision"
-            "Store revision of the routes that this replica serves. 0 until the routes are loaded.";
+            "Metadata store revision of the routes that this replica serves. 0 until the routes are loaded.";
         route_board_restarts: IntCounterVec ["reason": RELOAD] "metasrv_route_board_restarts_total"
-            "Times that this replica had to restart the updates of the routes that it serves.";
+            "Times that this replica had to restart the watch that updates the routes that it serves.";
     }
     "Datanodes, regions and failover" {
         nodes: IntGaugeVec ["health": NODE_HEALTH] "metasrv_nodes"
             "Number of datanodes in each state of health.";
         nodes_unfit: IntGaugeVec ["state": UNFIT_STATE] "metasrv_nodes_unfit"
-            "Number of live datanodes that get no new regions, because they failed storage checks or port \
-             probes.";
+            "Number of live datanodes that get no new regions, because their test writes to the storage \
+             failed, or the leader could not connect to their ports.";
         regions: IntGauge [] "metasrv_regions"
-            "Number of regions that have a route.";
+            "Number of regions that are assigned to a datanode.";
         region_grants: IntCounter [] "metasrv_region_grants_total"
             "Region leases that the leader granted or renewed.";
         regions_closeable: IntCounter [] "metasrv_regions_closeable_total"
-            "Times that a datanode reported a region that is not routed to it.";
+            "Times that a datanode reported an open region that is not assigned to it.";
         regions_waiting: IntGauge [] "metasrv_regions_waiting"
             "Number of regions that wait for a failover, because their datanode is lost or has stopped.";
         regions_past_lease: IntGauge [] "metasrv_regions_past_lease"
-            "Number of waiting regions whose silent datanode may still be writing without a lease, as \
-             fencing mode allows.";
+            "Number of regions that wait for a failover while their silent datanode may still be writing \
+             without a lease, as fencing mode allows.";
         regions_stuck: IntGauge [] "metasrv_regions_stuck"
             "Number of regions that have writes in flight and have finished no write for five seconds.";
         failovers_held: IntGaugeVec ["why": FAILOVER_HOLD] "metasrv_failovers_held"
-            "1 for the reason why automatic failovers are on hold, else 0.";
+            "1 if automatic failovers are on hold for the reason in the label, else 0.";
         failovers: IntCounter [] "metasrv_region_failovers_total"
             "Regions that failed over to another datanode.";
         evacuations: IntCounter [] "metasrv_evacuations_total"
-            "Regions that failed over from an impaired datanode. Each is also counted as a failover.";
+            "Regions that failed over from an impaired datanode, which sends heartbeats but cannot write or \
+             cannot be reached. Each is also counted as a failover.";
         instructions: IntCounterVec ["action": INSTRUCTION, "outcome": INSTRUCTION_OUTCOME]
             "metasrv_instructions_total"
             "Instructions from the leader to datanodes.";
@@ -242,8 +247,8 @@ metrics! {
         migrations: IntCounterVec ["outcome": MIGRATION_OUTCOME] "metasrv_migrations_total"
             "Migrations that ended while this replica was the leader.";
         migration_stopped: Histogram [] "metasrv_migration_stopped_seconds"
-            "Write pause of a migration, from the stored decision to stop the source until the new route is \
-             committed. Migrations in fencing mode are not counted.";
+            "Write pause of a migration, from when the leader stores its decision to stop writes on the \
+             source datanode until it commits the new route. Migrations in fencing mode are not counted.";
         balance_moves: IntCounterVec ["rule": BALANCE_RULE, "outcome": MOVE_OUTCOME]
             "metasrv_balance_moves_total"
             "Moves of regions that automatic balancing attempted.";
@@ -254,10 +259,11 @@ metrics! {
             "metasrv_sharding_steps_total"
             "Splits, merges and moves that automatic sharding attempted or recommended.";
         fleet_load: IntGauge [] "metasrv_fleet_load"
-            "Total read and write load of all live datanodes, in load units per second.";
+            "Total read and write load of all live datanodes, per second. The datanode's program defines the \
+             unit, such as one request.";
         fleet_highest_level: Gauge [] "metasrv_fleet_highest_level"
-            "Load of the busiest datanode, divided by its fair share according to its weight. 0 if there is \
-             no load.";
+            "Load of the busiest datanode, divided by the share of the total load that corresponds to its \
+             weight. 0 if there is no load.";
         fleet_spare_nodes: IntGauge [] "metasrv_fleet_spare_nodes"
             "Number of datanodes that can fail, largest first, before the others have no room for their \
              regions. -1 if the regions already exceed the capacity.";
@@ -266,15 +272,17 @@ metrics! {
         followers: IntGaugeVec ["state": FOLLOWER_STATE] "metasrv_followers"
             "Number of followers (read-only copies of regions) in each state.";
         follower_lag: Gauge [] "metasrv_follower_lag_max_seconds"
-            "Highest lag of a follower that any connected datanode has reported.";
+            "Longest time by which a follower may be behind its writer, as reported by the connected \
+             datanodes.";
         follower_failovers: IntCounterVec ["target": FAILOVER_TARGET] "metasrv_follower_failovers_total"
             "Failovers of regions that have followers, by the state of the copy on the new datanode.";
     }
     "Metadata store" {
         fenced_writes: IntCounterVec ["outcome": COMMIT_OUTCOME] "metasrv_fenced_writes_total"
-            "Transactions that this replica tried to write to the store as the leader.";
+            "Transactions that this replica tried to write to the metadata store as the leader.";
         write_behind_keys: IntGauge [] "metasrv_write_behind_keys"
-            "Number of keys in the write-behind, the queue of records that the leader writes asynchronously.";
+            "Number of keys in the write-behind queue, which holds the records that the leader writes to the \
+             metadata store asynchronously.";
         write_behind_bytes: IntGauge [] "metasrv_write_behind_bytes"
             "Size of the keys and values in the write-behind queue.";
         write_behind_transactions: IntCounterVec ["outcome": BATCH_OUTCOME]
@@ -285,7 +293,7 @@ metrics! {
         write_behind_refused: IntCounter [] "metasrv_write_behind_refused_total"
             "Records that were not queued, because the write-behind queue was full.";
         store_out_of_space: IntGauge [] "metasrv_store_out_of_space"
-            "1 if the store refused this replica's last write for lack of space, else 0.";
+            "1 if the metadata store refused this replica's last write for lack of space, else 0.";
         etcd_size: IntGauge [] "metasrv_etcd_size_bytes"
             "Database size of the etcd member with the largest database. 0 if no member reports its size.";
         etcd_quota: IntGauge [] "metasrv_etcd_quota_bytes"

@@ -31,13 +31,14 @@ impl Endpoint {
 
 const LIMIT: Parameter = ("limit", "The number of items on a page.");
 const AFTER: Parameter = ("after", "The field `next` of the previous page.");
-const CLUSTER: Parameter = ("cluster", "The cluster's id. The default is 0.");
+const CLUSTER: Parameter =
+    ("cluster", "The cluster id, which is a namespace for datanode ids. The default is 0.");
 const NODE_ID: Parameter = ("node_id", "Required. The datanode's id.");
 const CLUSTER_ID: Parameter = ("cluster_id", CLUSTER.1);
 
 /// The fields that every action accepts.
 pub const ACTION_FIELDS: [Parameter; 2] = [
-    ("reason", "A note of up to 1,024 bytes, which is stored in the history."),
+    ("reason", "A note of up to 1,024 bytes, which is stored in the cluster's event history."),
     ("dry_run", "With `true`, the response describes what the action would do, and nothing changes."),
 ];
 
@@ -53,7 +54,10 @@ pub const READ_ROUTES: [Endpoint; 18] = [
         name: "/overview",
         description: "Returns the cluster's health, replicas, load and running procedures.",
         metactl: Some("status"),
-        parameters: &[("snapshot", "With `true`, returns one snapshot of `/stream` instead.")],
+        parameters: &[(
+            "snapshot",
+            "With `true`, returns instead the full state that `/stream` sends in its `snapshot` event.",
+        )],
     },
     Endpoint {
         name: "/stream",
@@ -77,7 +81,7 @@ pub const READ_ROUTES: [Endpoint; 18] = [
             (
                 "state",
                 "Selects nodes by state: `alive`, `awaited`, `silent`, `lost`, `stopped`, `restarting` or \
-                 `unknown`.",
+                 `unknown`. A datanode is `awaited` while a new leader waits for it to connect.",
             ),
             ("role", "Selects nodes by role: `datanode`, `frontend` or `flownode`."),
             ("zone", "Selects the nodes in this zone."),
@@ -104,7 +108,7 @@ pub const READ_ROUTES: [Endpoint; 18] = [
                  `opening`, `moving` or `none`.",
             ),
             ("node", "Selects the regions of this datanode."),
-            ("cluster", "Selects the regions of this cluster."),
+            ("cluster", "Selects the regions whose datanodes have this cluster id."),
             ("group", "Selects the regions of this group or keyspace."),
             LIMIT,
             AFTER,
@@ -142,8 +146,8 @@ pub const READ_ROUTES: [Endpoint; 18] = [
     },
     Endpoint {
         name: "/keyspaces/{id}/map",
-        description: "Summarizes the keyspace's regions in key order. Neighbouring regions are combined \
-                      into cells.",
+        description: "Summarizes the keyspace's regions in key order. Each item, called a cell, combines one \
+                      or more neighbouring regions.",
         metactl: None,
         parameters: &[
             ("cells", "The maximum number of cells, up to 256. The default is 128."),
@@ -175,10 +179,14 @@ pub const READ_ROUTES: [Endpoint; 18] = [
             ("find", "Selects events whose explanation contains this text."),
             (
                 "grouped",
-                "With `true`, returns one item for each cause, newest first, like the table of `metactl \
-                 events`.",
+                "With `true`, combines each event and the events that it caused into one item, like the \
+                 table of `metactl events`. The newest item comes first.",
             ),
-            ("group", "Lists the events of one grouped item. Pass the item's field `group`."),
+            (
+                "group",
+                "Lists the events that `grouped=true` combined into one item. Pass that item's field \
+                 `group`.",
+            ),
             LIMIT,
             AFTER,
         ],
@@ -211,13 +219,14 @@ pub const READ_ROUTES: [Endpoint; 18] = [
 pub const ACTIONS: [Endpoint; 9] = [
     Endpoint {
         name: "set_failover",
-        description: "Pauses or resumes automatic failovers. Give exactly one of the two fields.",
+        description: "Pauses or resumes automatic failovers. Give either `pause_ms` or `resume_ms`.",
         metactl: Some("failover"),
         parameters: &[
             ("pause_ms", "Pauses failovers for this long."),
             (
                 "resume_ms",
-                "With 0, ends the pause. A longer duration also overrides the brake for that long.",
+                "With 0, ends the pause. A duration above 0 also overrides the failover brake for that long, \
+                 so that failovers run even if many datanodes are silent.",
             ),
         ],
     },
@@ -226,7 +235,7 @@ pub const ACTIONS: [Endpoint; 9] = [
         description: "Switches maintenance mode on or off. In maintenance mode, no region moves \
                       automatically.",
         metactl: Some("maintenance"),
-        parameters: &[("on", "Required. `true` switches the mode on, and `false` switches it off.")],
+        parameters: &[("on", "Required. `true` switches maintenance mode on, and `false` switches it off.")],
     },
     Endpoint {
         name: "cordon_node",
@@ -251,7 +260,11 @@ pub const ACTIONS: [Endpoint; 9] = [
         parameters: &[
             NODE_ID,
             CLUSTER_ID,
-            ("for_ms", "Required. The longest time to wait for the datanode. 0 withdraws the announcement."),
+            (
+                "for_ms",
+                "Required. The longest time to delay the failover. 0 withdraws an earlier announcement of a \
+                 restart.",
+            ),
         ],
     },
     Endpoint {
@@ -265,7 +278,7 @@ pub const ACTIONS: [Endpoint; 9] = [
     },
     Endpoint {
         name: "rebalance",
-        description: "Moves regions once, to even out the datanodes.",
+        description: "Starts one round of moves that spread the regions more evenly over the datanodes.",
         metactl: Some("rebalance"),
         parameters: &[CLUSTER_ID],
     },
@@ -281,8 +294,8 @@ pub const ACTIONS: [Endpoint; 9] = [
         metactl: Some("leader transfer"),
         parameters: &[(
             "to",
-            "The name of the replica that should lead. By default, the next replica in the election \
-                 leads.",
+            "The name of the replica that should lead. By default, the standby that is next in the election \
+             queue leads.",
         )],
     },
 ];

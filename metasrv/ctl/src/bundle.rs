@@ -31,7 +31,7 @@ const MAX_EVENTS: u32 = 2_000;
 struct BundleEntry {
     /// Name of the file in the bundle.
     file: String,
-    /// The reason why the file is missing. Null if it was written.
+    /// The reason why the file could not be collected. Null if it was written.
     missing: Option<String>,
 }
 
@@ -44,7 +44,7 @@ struct Bundle {
     files: usize,
     /// Number of files that could not be collected.
     missing: usize,
-    /// Every file of the bundle, including the missing ones.
+    /// Every file of the bundle, including those that could not be collected.
     parts: Vec<BundleEntry>,
 }
 

@@ -26,30 +26,31 @@ const VERIFY_ADVICE: &str = "Run `metactl failover show` to check whether the ch
 /// The failover state, as `metactl failover` prints it.
 #[derive(Serialize)]
 struct FailoverPage {
-    /// `proceed` (failovers run), `reaped_only` (only datanodes that have certainly exited fail over) or
-    /// `hold` (no failover runs).
+    /// `proceed` (failovers run), `reaped_only` (regions fail over only from datanodes that have certainly
+    /// exited) or `hold` (no failover runs).
     verdict: String,
-    /// The reason why failovers are held. Empty if they proceed.
+    /// The reason why failovers are on hold. Empty if they proceed.
     why: String,
     /// Number of datanodes that hold regions.
     nodes: u64,
-    /// Number of those datanodes that send no heartbeats.
+    /// Number of datanodes that hold regions, but send no heartbeats.
     silent: u64,
-    /// The end of the operator's pause. Null if failovers are not paused.
+    /// Time at which an operator's pause of failovers ends. Null if failovers are not paused.
     paused_until: Timestamp,
-    /// The time until which the brake on mass failovers is overridden. Null if there is no override.
+    /// The time until which an operator has overridden the failover brake, which holds failovers when many
+    /// datanodes go silent together. Null if there is no override.
     resumed_until: Timestamp,
     /// Whether maintenance mode is on, in which no region moves automatically.
     maintenance: bool,
-    /// The `--reason` of the last command that changed these settings.
+    /// The `--reason` of the last command that paused or resumed failovers, or switched maintenance mode.
     reason: String,
-    /// The leader's term.
+    /// The leader's term, a number that increases with each election.
     term: u64,
     /// Regions of lost datanodes that wait for failover.
     waiting: Vec<StuckRow>,
     #[serde(skip)]
     waiting_groups: Vec<WaitingGroup>,
-    /// The reasons why regions wait and failovers are held, primary cause first.
+    /// The reasons why regions have no writer and have not failed over, with the primary reason first.
     causes: Vec<CauseRow>,
 }
 

@@ -27,10 +27,10 @@ struct FencingPage {
     /// The state of fencing mode: `off`, `begins` (being switched on), `on`, or `ends` (being switched off,
     /// until every datanode obeys its leases again).
     state: String,
-    /// The leader's term.
+    /// The leader's term, a number that increases with each election.
     term: u64,
-    /// In the state `off`, the obstacles to switching the mode on. Otherwise, the datanodes that have not
-    /// confirmed the change.
+    /// In the state `off`, the reasons why fencing mode cannot be switched on. In the other states, the
+    /// datanodes that have not confirmed the switch.
     waits_for: Vec<String>,
     /// Datanodes that stop writing when their leases expire, even while fencing mode is on.
     lease_bound_nodes: Vec<String>,

@@ -28,7 +28,7 @@ const UPGRADE_ADVICE: &str =
 struct SetRow {
     /// Number of regions that the command selected.
     regions: u64,
-    /// Number of selected regions that had a different setting before.
+    /// Number of selected regions whose number of followers the command changed.
     changed: u64,
     /// Number of followers that each selected region should have now.
     wanted_followers: u32,

@@ -20,9 +20,9 @@ struct TransferRow {
     name: String,
     /// Address of the new leader.
     addr: String,
-    /// The new leader's term.
+    /// The new leader's term, a number that increases with each election.
     term: u64,
-    /// The term that the previous leader gave up.
+    /// The previous leader's term, which the transfer ended.
     ended_term: u64,
 }
 

@@ -28,7 +28,7 @@ struct LogRow {
     filter: Option<String>,
     /// The replica's setting `log-level`. Null if the replica did not respond.
     configured: Option<String>,
-    /// Time at which the configured filter is restored. Null if that filter applies already.
+    /// Time at which the configured filter is restored. Null if the configured filter applies already.
     until: Timestamp,
     /// The error message if the replica did not respond.
     error: Option<String>,

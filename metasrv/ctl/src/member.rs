@@ -22,7 +22,7 @@ struct MemberRow {
     addr: String,
     /// `leader`, or `follower` for a standby.
     role: String,
-    /// The leader's term. 0 for standbys.
+    /// The leader's term (election number). 0 for standbys.
     term: u64,
     /// The replica's version.
     version: String,
@@ -30,8 +30,8 @@ struct MemberRow {
     started_at: Timestamp,
     /// The commit that the replica was built from. Empty if unknown.
     commit: String,
-    /// 0 if the list is current. If no replica can reach etcd, the age of the list, which then shows no
-    /// leader.
+    /// Age of the member list. 0 unless no replica can reach etcd, in which case the list may be out of date
+    /// and shows no leader.
     age_ms: u64,
 }
 

@@ -23,7 +23,7 @@ use crate::session::{PollResult, Session, WaitOutcome};
 /// The result of `metactl procedure cancel`.
 #[derive(Serialize)]
 struct CancelRow {
-    /// Id of the procedure.
+    /// Id of the procedure, which is a migration or a drain.
     procedure_id: u64,
     /// Always true. A cancelled migration keeps running until it is rolled back.
     cancelling: bool,
@@ -203,7 +203,7 @@ pub async fn wait_for_writers<T>(
         WaitOutcome::Interrupted(so_far) => (Exit::Failed, format!("waiting was interrupted: {so_far}")),
     };
     Err(Failure::new(exit, format!("{} has ended, but {so_far}", work.name()))
-        .with_advice("`metactl status` shows the cause and the cure."))
+        .with_advice("`metactl status` shows the cause and how to fix it."))
 }
 
 async fn poll_for_end(

@@ -38,11 +38,12 @@ struct RouteRow {
     region_id: u64,
     /// Id of the datanode that holds the region.
     node_id: u64,
-    /// Address of that datanode. Empty if unknown.
+    /// Address of the datanode that holds the region. Empty if unknown.
     node_addr: String,
     /// The region's epoch, which increases whenever the region gets a new writer.
     epoch: u64,
-    /// Label of the region's group. Empty if it has none.
+    /// The region's group, a label for related regions that metasrv spreads over zones and hosts. Empty if
+    /// the region has none.
     group: String,
     /// The revision of the metadata at which the route last changed.
     revision: u64,
@@ -51,7 +52,7 @@ struct RouteRow {
     state: &'static str,
     /// The datanodes that have a read-only copy of the region. A migration's target comes first.
     followers: Vec<Follower>,
-    /// The age of the route. Present only if no replica reaches etcd.
+    /// Age of the replica's copy of the route. Present only if no replica can reach etcd.
     #[serde(skip_serializing_if = "Option::is_none")]
     age_ms: Option<u64>,
 }
@@ -65,10 +66,10 @@ struct Follower {
     node_addr: String,
     /// Whether a running migration moves the region to this datanode.
     is_target: bool,
-    /// The follower's state, as in `metactl region list`. `unknown` in `route watch`, and without a leader.
-    /// Null if the datanode is only a migration's target.
+    /// The follower's state, as in `metactl region list`. Always `unknown` in `route watch`, and while there
+    /// is no leader. Null if the datanode is only a migration's target.
     state: Option<String>,
-    /// The most by which the follower may be behind the writer. Null unless the follower is warm.
+    /// The longest time by which the follower may be behind the writer. Null unless `state` is `warm`.
     lag_ms: Option<u64>,
 }
 
@@ -185,11 +186,12 @@ struct RouteUpdate {
 struct RouteDetails {
     /// Id of the datanode that holds the region.
     node_id: u64,
-    /// Address of that datanode. Empty if unknown.
+    /// Address of the datanode that holds the region. Empty if unknown.
     node_addr: String,
     /// The region's epoch, which increases whenever the region gets a new writer.
     epoch: u64,
-    /// Label of the region's group. Empty if it has none.
+    /// The region's group, a label for related regions that metasrv spreads over zones and hosts. Empty if
+    /// the region has none.
     group: String,
     /// The revision of the metadata at which the route last changed.
     revision: u64,

@@ -79,7 +79,7 @@ struct RunArguments {
     /// Number of regions
     #[arg(long, value_name = "N", default_value_t = 12, value_parser = clap::value_parser!(u32).range(1..=10_000))]
     regions: u32,
-    /// Run without etcd: one replica with an embedded store
+    /// Run without etcd: one replica that keeps its metadata in a local file
     #[arg(long, conflicts_with = "replicas")]
     embedded: bool,
     /// Start with fencing mode on or off. With off, failovers wait for leases to expire [default: on if
@@ -105,8 +105,8 @@ struct RunArguments {
 /// The `--dir` option, shared by all playground commands.
 #[derive(Args)]
 struct RegistryArgs {
-    /// Directory in which playgrounds register and keep their data [default: metasrv-playground-UID in the
-    /// system's temporary directory]
+    /// Directory in which running playgrounds are listed and keep their data [default: metasrv-playground-UID
+    /// in the system's temporary directory]
     #[arg(long, value_name = "DIR", env = DIR_ENV_VAR, hide_env_values = true)]
     dir: Option<PathBuf>,
 }

@@ -34,7 +34,7 @@ pub struct BalancePlan {
     summary: String,
     /// The reason why balancing starts no move now. Null if it may start one.
     paused: Option<String>,
-    /// Number of running migrations. The plan assumes that they succeed.
+    /// Number of running migrations. The list `moves` assumes that they succeed.
     running: u64,
     /// The next moves, at most 100. In the modes `advise` and `off`, the moves that `on` would make.
     moves: Vec<BalanceMoveRow>,
@@ -53,7 +53,7 @@ struct BalanceMoveRow {
     to_node_id: u64,
     /// The balancing rule that asks for the move: `zones`, `capacity`, `count` or `load`.
     rule: String,
-    /// The reason for the move, with its figures.
+    /// The reason for the move, with the numbers on which it is based.
     why: String,
 }
 

@@ -31,9 +31,11 @@ const OBSTACLES: [CauseCode; 7] = [
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
 #[non_exhaustive]
 pub struct Cure {
-    /// The condition under which `command` is safe. If there is no command, what a person must do.
+    /// Text that says when `command` is safe to run. If there is no command, the text says what to do
+    /// instead.
     pub advice: String,
-    /// A shell command that runs as printed. Null if the fault needs a person, or ends by itself.
+    /// A shell command that fixes the fault, and that you can run as printed. Null if the fault needs a
+    /// manual repair, or will end by itself.
     pub command: Option<String>,
 }
 

@@ -25,11 +25,12 @@ pub struct EventRow {
     id: u64,
     /// Term of the leader that recorded the event.
     term: u64,
-    /// Time of the event, by that leader's clock.
+    /// Time of the event, by the clock of the leader that recorded it.
     at: Timestamp,
     /// The kind of event, such as `node_lost`. See docs/events.md.
     kind: String,
-    /// Id of the cluster (namespace) that the datanode ids belong to.
+    /// Cluster id of the datanodes in this object. A cluster id is a namespace for datanode ids, and usually
+    /// 0.
     cluster_id: u64,
     /// Id of the region that the event concerns, if any.
     region_id: Option<u64>,

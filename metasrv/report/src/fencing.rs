@@ -16,12 +16,12 @@ pub const ENABLE_COMMAND: &str = "metactl fencing on";
 pub struct FencingRow {
     /// The state of fencing mode: `off`, `begins` (being switched on), `on` or `ends` (being switched off).
     pub state: String,
-    /// Whether the mode is off although every datanode's storage supports fencing.
+    /// Whether fencing mode is off although every datanode's storage supports fencing.
     pub available: bool,
-    /// The meaning of the state, in full sentences. If `available` is true, the text says what the mode would
-    /// gain.
+    /// An explanation of `state`, in full sentences. If `available` is true, the text gives the benefits of
+    /// switching fencing mode on.
     pub text: String,
-    /// The command that switches the mode on. Null unless `available` is true.
+    /// The command that switches fencing mode on. Null unless `available` is true.
     pub command: Option<&'static str>,
 }
 

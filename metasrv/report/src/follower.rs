@@ -19,7 +19,7 @@ pub struct FollowerRow {
     /// The follower's state: `warm`, `loading`, `failed`, `pending`, `absent`, or `unknown` without a leader.
     /// See docs/followers.md.
     state: String,
-    /// The most by which the follower may be behind the writer. Null unless the follower is warm.
+    /// The longest time by which the follower may be behind the writer. Null unless `state` is `warm`.
     lag_ms: Option<u64>,
     /// The last error of a failed follower. Null in the other states.
     error: Option<String>,
@@ -35,10 +35,10 @@ impl From<RegionFollower> for FollowerRow {
 /// The wanted and the assigned followers of a region. Rows include these JSON fields.
 #[derive(Serialize)]
 pub struct Followers {
-    /// Number of followers that the region should have, from its own setting or its keyspace's. Null if
-    /// `keyspace show` got no response from a leader.
+    /// Number of followers (read-only copies) that the region should have, from its own setting or its
+    /// keyspace's. Null only in `keyspace show`, if no leader responded.
     wanted_followers: Option<u32>,
-    /// The followers that are assigned to the region.
+    /// The region's followers, which are read-only copies on other datanodes.
     followers: Vec<FollowerRow>,
 }
 

@@ -17,7 +17,7 @@ const MAX_CELL_KEY_CHARS: usize = 40;
 pub struct HotRegionRow {
     /// Id of the region.
     region_id: u64,
-    /// Id of the cluster (namespace) of the region's datanode.
+    /// Cluster id of the region's datanode. A cluster id is a namespace for datanode ids, and usually 0.
     cluster_id: u64,
     /// Id of the datanode that holds the region.
     node_id: u64,
@@ -27,7 +27,8 @@ pub struct HotRegionRow {
     reads_per_second: Option<u64>,
     /// The region's writes per second. Null if unknown.
     writes_per_second: Option<u64>,
-    /// The region's most requested key. Null if no key stands out, or the datanode has reported none.
+    /// The region's most requested key. Null if no key gets a large share of the requests, or if the datanode
+    /// has reported none.
     hot_key: Option<String>,
     /// The share of the region's reads and writes that go to `hot_key`. Null without such a key.
     hot_key_percent: Option<u32>,
@@ -100,7 +101,7 @@ impl From<HotRegion> for HotRegionRow {
 #[derive(Serialize, Clone, PartialEq, Eq, Debug)]
 #[non_exhaustive]
 pub struct HotKey {
-    /// The key, in the notation that `metactl` accepts.
+    /// The key, as text or as `0x` and hexadecimal digits.
     pub key: String,
     /// Whether `key` is only the beginning of a longer key.
     pub truncated: bool,
@@ -108,7 +109,7 @@ pub struct HotKey {
     pub keyspace: Option<String>,
     /// Id of the key's region.
     pub region_id: u64,
-    /// Id of the cluster (namespace) of the region's datanode.
+    /// Cluster id of the region's datanode. A cluster id is a namespace for datanode ids, and usually 0.
     pub cluster_id: u64,
     /// Id of the region's datanode.
     pub node_id: u64,

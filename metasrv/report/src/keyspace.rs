@@ -24,10 +24,11 @@ pub struct KeyspaceRow {
     created_at: Timestamp,
     /// The `--reason` with which the keyspace was created.
     reason: String,
-    /// The mode of sharding by load: `on`, `advise` or `off`. Null if the replica's version is too old to
-    /// report it.
+    /// Whether regions are split, moved and merged automatically by load: `on`, `advise` or `off`. Null if
+    /// the replica's version is too old to report it.
     auto: Option<&'static str>,
-    /// Weight of the keyspace's load, where 100 is normal. Null whenever `auto` is null.
+    /// How much the keyspace's load counts in automatic sharding, relative to other keyspaces. The default
+    /// is 100. Null whenever `auto` is null.
     weight: Option<u32>,
     /// Size above which a region is split. 0 means no limit. Null whenever `auto` is null.
     max_bytes: Option<u64>,
@@ -110,15 +111,16 @@ impl From<Keyspace> for KeyspaceRow {
 /// The key range of a region, and the datanode that holds the region.
 #[derive(Serialize)]
 pub struct RangeRow {
-    /// The region's first key, or its first hash in a hash keyspace. Null if there is no lower bound.
+    /// The region's first key, or its first hash in a hash keyspace. Null for a region whose range has no
+    /// lower limit.
     start: Option<String>,
-    /// The first key or hash of the next region. Null if there is no upper bound.
+    /// The first key or hash of the next region. Null for a region whose range has no upper limit.
     end: Option<String>,
     /// Id of the region.
     region_id: u64,
     /// Id of the datanode that holds the region.
     node_id: u64,
-    /// Address of that datanode.
+    /// Address of the datanode that holds the region.
     node_addr: String,
     /// The region's epoch, which increases whenever the region gets a new writer.
     epoch: u64,
@@ -131,8 +133,8 @@ pub struct RangeRow {
     /// Whether the region can be written.
     #[serde(flatten)]
     pub writer: WriterState,
-    /// The region's most requested key, reported only for the 10 busiest regions. Null if no key stands out,
-    /// or if the key is too long to report in full.
+    /// The region's most requested key, reported only for the 10 busiest regions. Null if no key gets a large
+    /// share of the requests, or if the key is too long to report in full.
     pub hot_key: Option<String>,
 }
 
@@ -199,8 +201,8 @@ pub fn find_region(regions: &[Region], id: u64) -> Option<&Region> {
 /// The state of a region's writer, as the leader reports it. Both fields are null without a leader.
 #[derive(Serialize, Default)]
 pub struct WriterState {
-    /// State of the region's writer, as in `metactl region list`. Null without a leader, or from an older
-    /// one.
+    /// State of the region's writer, as in `metactl region list`. Null if there is no leader, or if its
+    /// version is too old to report this field.
     writer: Option<String>,
     /// Whether the region accepts writes. Null without a leader.
     writable: Option<bool>,
@@ -240,11 +242,12 @@ impl WriterState {
 pub struct AdviceRow {
     /// Name of the keyspace.
     keyspace: String,
-    /// A step (`split`, `move` or `merge`), or a note: `stands_still` (sharding is waiting), `left_alone` (a
-    /// busy region that stays as it is), `hot_key` (a region with a hot key), or `failed` (the leader tried a
-    /// step without success).
+    /// A recommended step (`split`, `move` or `merge`), or a note: `stands_still` (automatic sharding is
+    /// waiting, and `why` says for what), `left_alone` (a busy region that stays as it is), `hot_key` (one
+    /// key gets a large share of a region's requests), or `failed` (the leader tried a step without success).
     action: String,
-    /// Id of the region that the item concerns, if any. For `merge`, the region that gets the keys of both.
+    /// Id of the region that the step or note concerns, if any. For `merge`, the region that gets the keys of
+    /// both.
     region_id: Option<u64>,
     /// For `merge`, the id of the region that is removed.
     merged_region_id: Option<u64>,
@@ -254,7 +257,7 @@ pub struct AdviceRow {
     load: Option<u64>,
     /// Whether the leader takes this step automatically, because the keyspace has `--auto on`.
     taken: bool,
-    /// The reason for the item, with its figures.
+    /// The reason for the step or note, with the numbers on which it is based.
     why: String,
 }
 

@@ -14,9 +14,10 @@ pub struct LeaderRow {
     pub name: String,
     /// The leader's address.
     pub addr: String,
-    /// The leader's term. Each new leader gets a higher one.
+    /// The leader's term, a number that increases with each election.
     pub term: u64,
-    /// Whether the replica itself reports that it leads. If false, only standbys name it, and it may be down.
+    /// Whether the named replica itself reports that it leads. If false, only standbys report it as the
+    /// leader, and it may be down.
     pub confirmed: bool,
 }
 

@@ -13,7 +13,7 @@ use super::text::{HexId, Timestamp, cell, format_count, format_span, non_empty, 
 pub struct NodeRow {
     /// Id of the node. A frontend's id can be too large for a JSON parser that uses floating point.
     node_id: u64,
-    /// Id of the cluster (namespace) that the node belongs to.
+    /// The node's cluster id, which is a namespace for node ids and usually 0.
     cluster_id: u64,
     /// `datanode`, `frontend`, or `flownode` (a stream-processing node of GreptimeDB).
     role: String,
@@ -32,57 +32,62 @@ pub struct NodeRow {
     regions: u64,
     /// Number of the node's regions that accept writes. Null if a standby served the list.
     regions_writable: Option<u64>,
-    /// Number of heartbeats in the node's stored statistics. Null if a standby served the list.
+    /// Number of heartbeats whose statistics are in the node's record in the metadata store. Null if a
+    /// standby served the list.
     pub persisted_stats: Option<u64>,
-    /// The leader's term in which the node's lease record was last stored. 0 if it was never stored.
+    /// Term of the leader that last wrote the node's address and activity time to the metadata store. 0 if no
+    /// leader has written them.
     persisted_term: u64,
     /// The version that the node reports.
     version: String,
     /// The host name that the node reports.
     hostname: String,
-    /// The node's zone, which placement uses to spread regions. Empty if the node has none.
+    /// The node's zone, such as a rack. metasrv spreads regions over zones. Empty if the node has none.
     zone: String,
-    /// The node's machine, which placement uses to spread regions.
+    /// The node's machine. metasrv spreads regions over machines.
     host: String,
-    /// The node's relative capacity. 100 is the default, and equals `datanode run --weight 1`. Null if
-    /// unknown.
+    /// The node's capacity relative to other nodes. The default is 100, which corresponds to `datanode run
+    /// --weight 1`. Null if unknown.
     weight: Option<u32>,
     /// Whether the node's heartbeats arrive: `alive`, `suspect` or `lost`. Null if a standby served the list.
     pub health: Option<String>,
-    /// `open` (may get regions), `cordoned` (gets no new regions) or `draining` (gives its regions away).
-    /// Null if unknown.
+    /// `open` (may get regions), `cordoned` (gets no new regions) or `draining` (its regions are being moved
+    /// away). Null if unknown.
     duty: Option<String>,
-    /// Remaining time for which failover waits for the node's announced restart. Null if no restart is
-    /// announced.
+    /// Time left until the node's announced restart expires. Until then, its regions do not fail over. Null
+    /// if no restart is announced.
     restarting_ms: Option<u64>,
     /// Id of the storage that holds the node's regions. Null if the node does not report one.
     storage: Option<String>,
-    /// Revision of the metadata that the standby has. Null if the leader served the list.
+    /// If a standby served the list, the revision of its copy of the metadata. Null if the leader served the
+    /// list.
     revision: Option<u64>,
-    /// Age of the standby's metadata. Null if the leader served the list.
+    /// If a standby served the list, the age of its copy of the metadata. Null if the leader served the list.
     as_of_ms_ago: Option<u64>,
-    /// The node's read load, in read capacity units per second. Null if the node is silent or has not
-    /// reported it yet.
+    /// The node's read load, in read capacity units (as the datanode counts its reads) per second. Null if
+    /// the node is silent or has not reported it yet.
     rcus_per_second: Option<u64>,
-    /// The node's write load, in write capacity units per second. Null if the node is silent or has not
-    /// reported it yet.
+    /// The node's write load, in write capacity units (as the datanode counts its writes) per second. Null if
+    /// the node is silent or has not reported it yet.
     wcus_per_second: Option<u64>,
     /// Total size of the node's regions. Null if the node is silent or has not reported it yet.
     approximate_bytes: Option<u64>,
     #[serde(flatten)]
     fitness: NodeFitness,
-    /// Number of followers that are assigned to the datanode.
+    /// Number of followers (read-only copies of regions) that are assigned to the datanode.
     followers: u64,
-    /// Number of the datanode's followers that are warm. Null if a standby served the list.
+    /// Number of the datanode's followers that are warm, meaning loaded and up to date. Null if a standby
+    /// served the list.
     followers_warm: Option<u64>,
-    /// The highest lag of the datanode's followers. Null if it has reported none.
+    /// The longest time by which one of the datanode's followers may be behind its writer. Null if it has
+    /// reported none.
     follower_lag_ms: Option<u64>,
     /// Whether the datanode's process supports followers. Null if a standby served the list.
     takes_followers: Option<bool>,
     /// The commit that the node was built from. Null if unknown.
     commit: Option<String>,
-    /// Result of the leader's probe of the datanode's port: `unknown`, `fencing_off`, `responding`,
-    /// `verified`, `silent`, `proxied` or `unreachable`. Null if not reported. See
+    /// Result of the leader's attempts to connect to the datanode's port: `unknown`, `fencing_off`,
+    /// `responding`, `verified`, `silent`, `proxied` or `unreachable`. Null if not reported. See
     /// docs/failover-detection.md.
     pub port_probe: Option<String>,
 }
@@ -146,14 +151,16 @@ pub fn describe_port_probe(value: &str) -> Option<PortProbe> {
 pub struct NodeFitness {
     /// Maximum number of regions that metasrv places on the datanode. Null if there is no limit.
     pub max_regions: Option<u32>,
-    /// `sound`, `impaired` (its storage checks or its port fail) or `probation` (was impaired less than a
-    /// minute ago). An impaired datanode's `health` stays `alive`. Null from a standby or an older leader.
+    /// `sound`, `impaired` (its test writes to the storage fail, or its port is unreachable) or `probation`
+    /// (was impaired less than a minute ago). An impaired datanode's `health` stays `alive`. Null if a
+    /// standby served the list, or if the leader's version is too old to report this field.
     pub fitness: Option<String>,
-    /// Result of the latest storage check: `passed` or `failed`. Null if the datanode reports none.
+    /// Result of the datanode's latest test write to its storage: `passed` or `failed`. Null if the datanode
+    /// reports none.
     pub storage_check: Option<String>,
     /// Number of the datanode's regions whose writes do not complete. Null whenever `fitness` is null.
     pub stuck_regions: Option<u64>,
-    /// Description of failed storage checks, stuck writes or a dead port. Null if there are none.
+    /// Description of failed storage checks, stuck writes or an unreachable port. Null if there are none.
     pub problem: Option<String>,
     /// The result of [`fault_name`].
     #[serde(skip)]

@@ -9,15 +9,16 @@ use super::text::{Timestamp, cell, format_count, format_estimate, unless_zero};
 /// A running migration or drain.
 #[derive(Serialize)]
 pub struct ProcedureRow {
-    /// Id of the procedure.
+    /// Id of the procedure, which is a migration or a drain.
     procedure_id: u64,
     /// Either `migration` or `drain`.
     kind: String,
-    /// Id of the cluster (namespace) that the datanode ids belong to.
+    /// Cluster id of the datanodes in this object. A cluster id is a namespace for datanode ids, and usually
+    /// 0.
     cluster_id: u64,
     /// Id of the region being migrated. Null for a drain.
     region_id: Option<u64>,
-    /// Id of the datanode that gives regions away.
+    /// Id of the datanode from which regions move away.
     from_node_id: Option<u64>,
     /// Id of the target datanode. Null for a drain, or if no target is chosen yet.
     to_node_id: Option<u64>,
@@ -141,11 +142,12 @@ pub fn describe_progress(view: &ProcedureView) -> String {
 pub struct DrainPlan {
     /// Id of the datanode to drain.
     node_id: u64,
-    /// Id of the datanode's cluster (namespace).
+    /// The datanode's cluster id, which is a namespace for datanode ids and usually 0.
     cluster_id: u64,
-    /// Id of the drain. Null for a dry run and for `plan drain`.
+    /// Id of the drain, as `metactl procedure list` shows it. Null for a dry run and for `plan drain`.
     procedure_id: Option<u64>,
-    /// Estimated duration of the whole drain. Null if no migration has been timed yet.
+    /// Estimated duration of the whole drain. Null if the leader has not yet measured how long a migration
+    /// takes.
     eta_ms: Option<u64>,
     /// The datanode to which each region would move now.
     moves: Vec<MoveRow>,

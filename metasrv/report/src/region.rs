@@ -17,11 +17,11 @@ use super::verdict::{self, CauseRow};
 pub struct RegionRow {
     /// Id of the region.
     region_id: u64,
-    /// Id of the cluster (namespace) of the region's datanode.
+    /// Cluster id of the region's datanode. A cluster id is a namespace for datanode ids, and usually 0.
     cluster_id: u64,
     /// Id of the datanode that holds the region.
     node_id: u64,
-    /// Address of that datanode.
+    /// Address of the datanode that holds the region.
     node_addr: String,
     /// The region's epoch, which increases whenever the region gets a new writer.
     epoch: u64,
@@ -30,28 +30,31 @@ pub struct RegionRow {
     writable: Option<bool>,
     /// State of the region's lease: `unreported` (the datanode was not told to open the region yet),
     /// `opening`, `leased`, `expired`, `silent` (the lease is valid, but heartbeats have stopped),
-    /// `without_data` (the datanode has another storage than the region), or `unknown` (a standby served the
-    /// list).
+    /// `without_data` (the datanode's storage is not the one that holds the region's data), or `unknown` (a
+    /// standby served the list).
     state: String,
     /// Time at which the region was created.
     created_at: Timestamp,
     /// The `--reason` with which the region was created.
     reason: String,
-    /// Label of the region's group. Empty if it has none.
+    /// The region's group, a label for related regions that metasrv spreads over zones and hosts. Empty if
+    /// the region has none.
     group: String,
     /// Id of the storage that holds the region's data. Empty if no datanode has reported it.
     storage: String,
-    /// The reason why the datanode failed to open the region, or gave it up. Empty if nothing failed.
+    /// The reason why the datanode failed to open the region, or reported that it can no longer write to it.
+    /// Empty if nothing failed.
     failure: String,
-    /// Revision of the metadata that the standby has. Null if the leader served the list.
+    /// If a standby served the list, the revision of its copy of the metadata. Null if the leader served the
+    /// list.
     revision: Option<u64>,
-    /// Age of the standby's metadata. Null if the leader served the list.
+    /// If a standby served the list, the age of its copy of the metadata. Null if the leader served the list.
     as_of_ms_ago: Option<u64>,
     /// State of the region's writer: `confirmed`, `unconfirmed`, `in_doubt`, `opening`, `moving` or `none`.
     /// Null if a standby served the list. See docs/health.md.
     writer: Option<String>,
-    /// Whether an operator chose the region's datanode with `--on` or `--to`. Automatic balancing by count
-    /// does not move such a region.
+    /// Whether an operator chose the region's datanode with `--on` or `--to`. Automatic balancing does not
+    /// move a pinned region to even out the number of regions per datanode.
     pinned: bool,
     #[serde(flatten)]
     followers: Followers,
@@ -66,12 +69,13 @@ pub struct RegionRow {
 /// The keyspace and the key range of a region. Rows include these JSON fields.
 #[derive(Serialize)]
 pub struct KeyBounds {
-    /// Name of the region's keyspace. Null if the region belongs to none, or an older replica served the
-    /// list.
+    /// Name of the region's keyspace. Null if the region belongs to none, or if the replica's version is too
+    /// old to report this field.
     keyspace: Option<String>,
-    /// The region's first key, or its first hash in a hash keyspace. Null if there is no lower bound.
+    /// The region's first key, or its first hash in a hash keyspace. Null for a region whose range has no
+    /// lower limit.
     start: Option<String>,
-    /// The first key or hash of the next region. Null if there is no upper bound.
+    /// The first key or hash of the next region. Null for a region whose range has no upper limit.
     end: Option<String>,
 }
 
@@ -257,13 +261,14 @@ fn format_rate(per_second: Option<u64>) -> String {
 pub struct RegionExplanation {
     /// Id of the region.
     region_id: u64,
-    /// Id of the cluster (namespace) of the region's datanode.
+    /// Cluster id of the region's datanode. A cluster id is a namespace for datanode ids, and usually 0.
     cluster_id: u64,
     /// Id of the datanode that holds the region.
     node_id: u64,
     /// The region's epoch, which increases whenever the region gets a new writer.
     epoch: u64,
-    /// Label of the region's group. Empty if it has none.
+    /// The region's group, a label for related regions that metasrv spreads over zones and hosts. Empty if
+    /// the region has none.
     group: String,
     /// Health of the region's datanode: `alive`, `suspect` or `lost`.
     node_health: String,
@@ -271,15 +276,15 @@ pub struct RegionExplanation {
     verdict: String,
     /// Id of the migration that is running on the region. Null if there is none.
     procedure_id: Option<u64>,
-    /// Every datanode that was considered for the region, best first.
+    /// Every datanode that the leader considered as a place for the region, best first.
     placement: Vec<PlacementRow>,
     /// The most recent events about the region, newest first.
     events: Vec<EventRow>,
     /// State of the region's writer, as in `metactl region list`.
     writer: String,
-    /// The reasons why the region has no writer, primary cause first.
+    /// The reasons why the region has no writer, with the primary reason first.
     causes: Vec<CauseRow>,
-    /// Whether the region is pinned, as in `metactl region list`.
+    /// Whether an operator pinned the region to its datanode, as in `metactl region list`.
     pinned: bool,
     #[serde(flatten)]
     followers: Followers,

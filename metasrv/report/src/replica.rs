@@ -25,10 +25,10 @@ pub struct ReplicaRow {
     leader_addr: Option<String>,
     /// Age of this replica's information about the leader. Null for the leader itself.
     seen_ms_ago: Option<u64>,
-    /// Revision of the metadata that the standby has. Null for the leader, and until the standby has loaded
+    /// Revision of this standby's copy of the metadata. Null for the leader, and until the standby has loaded
     /// the metadata.
     revision: Option<u64>,
-    /// Age of the standby's metadata. Null whenever `revision` is null.
+    /// Age of this standby's copy of the metadata. Null whenever `revision` is null.
     as_of_ms_ago: Option<u64>,
     /// The error message if the replica did not respond.
     pub error: Option<String>,

@@ -35,7 +35,7 @@ pub struct Overview {
     /// Whether the summary is a problem that a replica reports, instead of the state of the writers.
     #[serde(skip)]
     summary_is_problem: bool,
-    /// The causes of the verdict, primary cause first.
+    /// The reasons why regions have no writer, with the primary reason first.
     pub causes: Vec<CauseRow>,
     /// Number of regions whose writer is `unconfirmed`: a new leader has no heartbeat from their datanode
     /// yet.
@@ -46,8 +46,8 @@ pub struct Overview {
     regions_without_writer: u64,
     /// Descriptions of the problems that make the cluster unhealthy.
     pub problems: Vec<String>,
-    /// Descriptions of conditions that do no harm now, but would make another fault worse. The table format
-    /// omits a warning that repeats a cause.
+    /// Descriptions of problems that do no harm now, but would make another fault worse. With `-o table`, a
+    /// warning that repeats an entry of `causes` is omitted.
     pub warnings: Vec<String>,
     /// The warnings whose fault is not also among the causes. The console shows only these.
     #[serde(skip)]
@@ -59,22 +59,24 @@ pub struct Overview {
     /// The leader's counts. Without a leader, only node and region counts from a standby.
     #[serde(flatten)]
     counts: ClusterCounts,
-    /// Revision of the metadata of the standby that supplied the counts. Null unless a standby supplied them.
+    /// If a standby supplied `nodes` and `regions`, the revision of its copy of the metadata. Otherwise null.
     revision: Option<u64>,
-    /// Age of that standby's metadata. Null whenever `revision` is null.
+    /// If a standby supplied `nodes` and `regions`, the age of its copy of the metadata. Null whenever
+    /// `revision` is null.
     as_of_ms_ago: Option<u64>,
-    /// Whether failovers proceed in cluster 0, like `verdict` of `metactl failover show`. Null without a
-    /// leader.
+    /// Whether failovers proceed for the datanodes with cluster id 0. The values are those of the field
+    /// `verdict` of `metactl failover show`. Null without a leader.
     pub failovers: Option<String>,
-    /// The reason why failovers are held. Empty if they proceed.
+    /// The reason why failovers are on hold. Empty if they proceed.
     pub failovers_why: String,
     /// The state that each replica reports about itself.
     replicas: Vec<ReplicaRow>,
-    /// The one action that ends the fault, which `status` prints last. Null if there is no fault.
+    /// The recommended fix for the current fault, which `status` prints last. Null if there is no fault.
     pub cure: Option<Cure>,
-    /// The state of fencing mode. Null without a leader, or from an older one.
+    /// The state of fencing mode. Null if there is no leader, or if its version is too old to report this
+    /// field.
     pub fencing: Option<FencingRow>,
-    /// Replicas that have left the election and were not replaced.
+    /// Replicas that no longer take part in the leader election, and that no new replica has replaced.
     missing_replicas: Vec<MissingReplica>,
     #[serde(skip)]
     findings: Findings,
@@ -90,14 +92,14 @@ struct MissingReplica {
     name: String,
     /// The replica's last address.
     addr: String,
-    /// Time since which the replica has been missing.
+    /// Time since which the replica has not taken part in the leader election.
     since: Timestamp,
 }
 
 /// Cluster-wide counts from the leader. Without a leader, each is null or comes from a standby.
 #[derive(Serialize, Default)]
 struct ClusterCounts {
-    /// The random id of the installation. Null without a leader.
+    /// The random id of the installation, which is this deployment of metasrv. Null without a leader.
     installation: Option<HexId>,
     /// Number of known nodes. Without a leader, a standby supplies the number.
     nodes: Option<u64>,
@@ -107,18 +109,19 @@ struct ClusterCounts {
     regions: Option<u64>,
     /// Number of regions whose lease may still be valid. Null without a leader.
     regions_writable: Option<u64>,
-    /// Number of heartbeats that the leader has processed in its term. Null without a leader.
+    /// Number of heartbeats that the leader has processed since its election. Null without a leader.
     heartbeats: Option<u64>,
     /// The heartbeat interval that the leader tells nodes to use. Exceeds `configured_interval_ms` if there
     /// are more datanodes than the setting `full-rate-nodes`.
     heartbeat_interval_ms: Option<u64>,
     /// The leader's setting `heartbeat-interval`.
     configured_interval_ms: Option<u64>,
-    /// Number of datanodes that renew their leases over UDP. Null if the leader has no renewal lane.
+    /// Number of datanodes that renew their leases over UDP. Null if the leader does not accept UDP renewals.
     nodes_on_lane: Option<u64>,
-    /// Number of followers that all regions together should have. Null without a leader.
+    /// Number of followers (read-only copies of regions) that all regions together should have. Null without
+    /// a leader.
     followers_wanted: Option<u64>,
-    /// Number of followers that are warm. Null without a leader.
+    /// Number of followers that are warm, meaning loaded and up to date. Null without a leader.
     followers_warm: Option<u64>,
 }
 

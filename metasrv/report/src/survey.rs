@@ -62,7 +62,7 @@ pub struct ReportedLeader {
     pub name: String,
     /// The leader's address, as other replicas report it.
     pub addr: String,
-    /// The leader's term.
+    /// The leader's term, a number that increases with each election.
     pub term: u64,
 }
 

@@ -14,17 +14,18 @@ pub struct Tenure {
     region_id: u64,
     /// Id of the datanode that held the region.
     pub node_id: u64,
-    /// The region's epoch during the period. Null if unknown.
+    /// The region's epoch while this datanode held it. Null if unknown.
     pub epoch: Option<u64>,
-    /// Start of the period. Null if it began before the oldest retained event.
+    /// Time at which the datanode got the region. Null if that was before the oldest retained event.
     pub from: Timestamp,
-    /// End of the period. Null if the datanode still holds the region.
+    /// Time at which the datanode stopped holding the region. Null if the datanode still holds the region.
     pub until: Timestamp,
-    /// Kind of the event that began the period. Null if the event log no longer has that event.
+    /// Kind of the event with which the datanode got the region. Null if the event log no longer has that
+    /// event.
     began_with: Option<String>,
-    /// Term of the leader that recorded that event. Null if unknown.
+    /// Term of the leader that recorded the event in `began_with`. Null if unknown.
     term: Option<u64>,
-    /// Id of the migration that began the period, if any.
+    /// Id of the migration that moved the region to this datanode, if any.
     procedure_id: Option<u64>,
     /// The reason why the datanode got the region, in words.
     why: String,

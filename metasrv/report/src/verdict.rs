@@ -13,26 +13,31 @@ use super::text::{Timestamp, non_empty, unless_zero};
 /// One cause of a health verdict. The JSON field names are stable, and fields that do not apply are null.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
 pub struct CauseRow {
-    /// The stable name of the cause, such as `node_lost`. See docs/health-causes.md.
+    /// The stable name of the cause, such as `node_lost`. A cause is a reason why a region has no writer. See
+    /// docs/health-causes.md.
     pub code: String,
     /// A description of the cause, in one or two sentences.
     pub text: String,
-    /// Time at which the cause began, if known.
+    /// Time since which this reason has applied, such as the time at which a datanode went silent. Null if
+    /// unknown.
     since: Timestamp,
-    /// Time at which the cause is expected to end, if known.
+    /// Time at which this reason is expected to stop applying, such as the end of a failover pause. For
+    /// `node_lost`, the time at which the regions will move. Null if unknown.
     until: Timestamp,
     /// Id of the affected datanode, if any.
     node_id: Option<u64>,
     /// Name of the affected replica, if any.
     member: Option<String>,
-    /// The operator whose setting is the cause, if any.
+    /// The operator whose command keeps the regions without a writer, for example by pausing failovers. Null
+    /// if there is none.
     actor: Option<String>,
-    /// A command that fixes the cause, and runs as printed. Null if the cause needs a person, or ends by
-    /// itself.
+    /// A command that fixes the problem, and that you can run as printed. Null if the problem needs a manual
+    /// repair, or will end by itself.
     pub command: Option<String>,
-    /// The condition under which `command` is safe. If there is no command, what a person must do.
+    /// Text that says when `command` is safe to run. If there is no command, the text says what to do
+    /// instead.
     pub advice: Option<String>,
-    /// Ids of the datanodes that share the cause, at most 1,000. `node_id` is the first of them.
+    /// Ids of all datanodes that have this problem, at most 1,000. `node_id` is the first of them.
     pub node_ids: Vec<u64>,
 }
 

@@ -80,8 +80,9 @@ struct Serve {
     sharding_round: Option<Duration>,
     /// Start a new installation, even though running nodes or replicas belong to an earlier one
     ///
-    /// Has an effect only if etcd holds no installation, or one without regions. Datanodes of the earlier
-    /// installation are still rejected. Omit the flag at the next start.
+    /// An installation is one deployment of metasrv, with its own id and metadata. The flag has an effect
+    /// only if etcd holds no installation, or one without regions. Datanodes of the earlier installation are
+    /// still rejected. Omit the flag at the next start.
     #[arg(long, env = "METASRV_NEW_INSTALLATION", value_parser = FalseyValueParser::new(), hide_env_values = true)]
     new_installation: bool,
 }

@@ -28,8 +28,8 @@ pub enum StorageCommand {
 /// The flags of `datanode storage sweep`.
 #[derive(Args)]
 pub struct SweepOptions {
-    /// Keep regions that were open within this time. Restoring an older snapshot cannot bring back swept
-    /// regions
+    /// Keep the data of regions that were open within this time. Restoring an older snapshot cannot bring
+    /// back data that this command has deleted
     #[arg(long, value_name = "DURATION", default_value = "7d", value_parser = value::duration)]
     keep: Duration,
     /// Delete the data. Without this flag, the command only reports

@@ -56,7 +56,8 @@ pub const SETTINGS: &[Setting] = &[
         "etcd-endpoints",
         "URL,…",
         None,
-        "Members of the etcd cluster, such as http://10.0.0.1:2379. Use http for all, or https for all",
+        "Members of the etcd cluster, such as http://10.0.0.1:2379. The URLs must all use http, or all use \
+         https",
     ),
     setting(
         "embedded",
@@ -68,7 +69,7 @@ pub const SETTINGS: &[Setting] = &[
         "prefix",
         "/PREFIX",
         Some("/metasrv"),
-        "Prefix of every key in the metadata store: at most 128 bytes, without a segment named v1",
+        "Prefix of every key in the metadata store: at most 128 bytes, and no part between slashes may be v1",
     ),
     setting(
         "etcd-lease-ttl",
@@ -86,19 +87,21 @@ pub const SETTINGS: &[Setting] = &[
         "full-rate-nodes",
         "COUNT",
         Some("10000"),
-        "With more datanodes than this, the heartbeat interval grows, up to two fifths of region-lease",
+        "If there are more datanodes than this number, the leader lengthens the heartbeat interval, up to \
+         two fifths of region-lease",
     ),
     setting(
         "balance-delay",
         "DURATION",
         None,
-        "Time after a datanode's start before it takes part in balancing [default: 60s]",
+        "Time after a datanode's start before automatic balancing includes it [default: 60s]",
     ),
     setting(
         "follower-replace-after",
         "DURATION",
         None,
-        "Time after which the followers on an absent datanode are replaced [default: 5m]",
+        "Time for which a datanode may be absent before its followers (read-only copies of regions) are \
+         recreated on other datanodes [default: 5m]",
     ),
     setting(
         "renewal-lane",
@@ -136,7 +139,8 @@ pub const SETTINGS: &[Setting] = &[
         "tls-clients",
         "required|none",
         Some("required"),
-        "Whether clients must present a certificate. With `none`, every client may do everything",
+        "Whether clients must present a certificate. With `none`, clients are not authenticated, and every \
+         client may make every call",
     ),
     setting("tls-http", "on|off", Some("on"), "Use TLS on the HTTP port too, if the gRPC port uses TLS"),
     setting(
@@ -160,7 +164,7 @@ pub const SETTINGS: &[Setting] = &[
         "otlp-endpoint",
         "URL",
         None,
-        "Export spans to this OTLP/gRPC collector. Needs a build with the cargo feature otlp",
+        "Export trace spans to this OTLP/gRPC collector. Needs a build with the cargo feature otlp",
     ),
 ];
 

@@ -17,9 +17,13 @@ pub(super) const VERSION: Values = Described("The version of metasrv, as `metasr
 pub(super) const COMMIT: Values = Described("The Git commit from which metasrv was built.");
 
 pub(super) const VERDICT: Values = Listed(&[
-    ("healthy", "Every region has a confirmed writer."),
-    ("settling", "Some regions are opening, moving or unconfirmed, but no writer is missing."),
-    ("planned", "Writers are missing only on datanodes that announced a restart."),
+    ("healthy", "Every region has a writer that responds and has a renewed lease."),
+    (
+        "settling",
+        "Some regions are opening, moving or not yet confirmed by a new leader, but none has lost its \
+         writer.",
+    ),
+    ("planned", "The only regions without a writer are on datanodes whose restart was announced."),
     ("unhealthy", "A region may have no writer, or this replica reports a condition with severity `bad`."),
 ]);
 
@@ -65,12 +69,15 @@ pub(super) const ELECTION_OUTCOME: Values = Listed(&[
 ]);
 
 pub(super) const STEP_DOWN: Values = Listed(&[
-    ("deadline_passed", "The leader could not renew its election lease in time."),
-    ("lease_gone", "etcd reported that the election lease no longer exists."),
-    ("fence_lost", "The leader's election key no longer exists in the store."),
-    ("term_not_raised", "The transaction that starts the new term failed."),
+    ("deadline_passed", "The leader could not renew its lease in etcd in time."),
+    ("lease_gone", "etcd reported that the leader's lease no longer exists."),
+    ("fence_lost", "The leader's election key no longer exists in the metadata store."),
+    ("term_not_raised", "This replica won the election, but the transaction that starts its term failed."),
     ("task_died", "A background task that the leader needs has stopped."),
-    ("unproved", "The leader's probes of its own port kept failing, and another replica could lead."),
+    (
+        "unproved",
+        "The heartbeats that the leader sent to its own port kept failing, and another replica could lead.",
+    ),
     ("handed_over", "The leader handed leadership to another replica."),
 ]);
 
@@ -81,19 +88,23 @@ pub(super) const DEPOSITION_EVIDENCE: Values = Listed(&[
 
 pub(super) const TAKEOVER_SOURCE: Values = Listed(&[
     ("mirror", "The new leader started from its own copy of the metadata."),
-    ("list", "The new leader had to read all metadata from the store."),
+    ("list", "The new leader had to read all records from the metadata store."),
 ]);
 
 pub(super) const RELOAD: Values = Listed(&[
-    ("list", "Reading the keys from the store failed."),
-    ("watch", "The watch on the store could not be opened, or ended."),
-    ("compacted", "The store had already compacted the changes that the watch needed."),
-    ("silent", "The watch sent nothing for too long, while the store changed or was unreachable."),
+    ("list", "Reading the keys from the metadata store failed."),
+    ("watch", "The watch on the metadata store could not be opened, or ended."),
+    ("compacted", "The metadata store had already compacted the changes that the watch needed."),
+    ("silent", "The watch sent nothing for too long, while the metadata store changed or was unreachable."),
     ("behind", "The etcd member that served the watch lagged behind its cluster."),
-    ("quiet", "The store changed, but no watched key did for 10 s. This is normal on a shared etcd."),
+    (
+        "quiet",
+        "For 10 s, only keys outside the watch changed. This is normal if other applications use the same \
+         etcd.",
+    ),
     ("order", "The watch delivered a change out of order."),
-    ("set_back", "The store's revision went down, because the store was restored from a backup."),
-    ("taken", "This replica became the leader, and took its state from the mirror."),
+    ("set_back", "The metadata store's revision went down, because it was restored from a backup."),
+    ("taken", "This replica became the leader, and took over its in-memory copy of the metadata."),
 ]);
 
 pub(super) const WATCH_START: Values = Listed(&[
@@ -105,20 +116,33 @@ pub(super) const WATCH_START: Values = Listed(&[
 
 pub(super) const NODE_HEALTH: Values = Listed(&[
     ("alive", "The datanode's heartbeats arrive on time."),
-    ("suspect", "The datanode's heartbeats are overdue, but it is not lost yet."),
+    ("suspect", "The datanode's heartbeats are overdue, but the leader does not consider it dead yet."),
     ("lost", "The leader considers the datanode dead. It is counted only while it still has regions."),
 ]);
 
 pub(super) const UNFIT_STATE: Values = Listed(&[
-    ("impaired", "The datanode failed five storage checks or port probes in a row."),
-    ("probation", "The datanode was impaired, and has not passed its checks for long enough yet."),
+    (
+        "impaired",
+        "Five of the datanode's test writes to its storage, or five probes of its port, failed in a row.",
+    ),
+    (
+        "probation",
+        "The datanode was impaired, and has not yet passed its storage checks and port probes for 60 s.",
+    ),
 ]);
 
 pub(super) const FAILOVER_HOLD: Values = Listed(&[
     ("paused", "An operator paused failovers."),
     ("maintenance", "Maintenance mode is on."),
-    ("too_many_silent", "The brake holds failovers, because too many datanodes are silent at once."),
-    ("calming_down", "Enough datanodes have returned, and the brake waits briefly before it releases."),
+    (
+        "too_many_silent",
+        "The failover brake is engaged: so many datanodes are silent at once that a network fault is likely.",
+    ),
+    (
+        "calming_down",
+        "Enough datanodes have returned, and the failover brake waits 10 s before it lets failovers \
+         continue.",
+    ),
     ("stalled", "The leader itself stalled, so missing heartbeats do not show that a datanode failed."),
 ]);
 
@@ -128,7 +152,7 @@ pub(super) const INSTRUCTION: Values = Listed(&[
     ("flush", "Write a region's in-memory data to the storage."),
     ("downgrade", "Stop writing to a region."),
     ("pause", "Hold back new writes to a region briefly."),
-    ("catch_up", "Read the writes that the source of a migration has made."),
+    ("catch_up", "On the target of a migration, read the writes that the source datanode has made."),
     ("upgrade", "Start writing to a migrated region."),
     ("close", "Close a region."),
     ("follow_regions", "Open followers of regions."),
@@ -152,14 +176,14 @@ pub(super) const COMMIT_OUTCOME: Values = Listed(&[
     ("term_over", "This replica had stopped leading, so nothing was written."),
     ("leadership_ended", "This replica stopped leading during the write, so the outcome is unknown."),
     ("conflict", "Another writer had changed one of the records, so nothing was written."),
-    ("refused", "The store rejected the transaction or was unreachable, so nothing was written."),
+    ("refused", "The metadata store rejected the transaction or was unreachable, so nothing was written."),
 ]);
 
 pub(super) const BATCH_OUTCOME: Values = Listed(&[
     ("done", "The batch was committed."),
-    ("conflict", "One of the records had changed in the store. The batch is retried."),
-    ("refused", "The store was unavailable or full. The batch is retried."),
-    ("dropped", "The store will never accept the batch, so the leader discarded it."),
+    ("conflict", "One of the records had changed in the metadata store. The batch is retried."),
+    ("refused", "The metadata store was unavailable or full. The batch is retried."),
+    ("dropped", "The metadata store will never accept the batch, so the leader discarded it."),
     ("ended", "This replica stopped leading."),
 ]);
 
@@ -184,7 +208,7 @@ pub(super) const MOVE_OUTCOME: Values =
     Listed(&[("done", "The region moved."), ("failed", "The move was refused or rolled back.")]);
 
 pub(super) const FOLLOWER_STATE: Values = Listed(&[
-    ("wanted", "All followers that the settings ask for, in any state."),
+    ("wanted", "All configured followers, in any state."),
     ("warm", "Followers that are loaded and up to date."),
     ("loading", "Followers that are still loading, or that lag too far behind."),
     ("failed", "Followers that failed to open or to update three times in a row."),
@@ -206,7 +230,11 @@ pub(super) const SHARDING_OUTCOME: Values = Listed(&[
     ("done", "A split or merge succeeded."),
     ("begun", "A move started. `metasrv_migrations_total` counts how it ends."),
     ("refused", "The step was refused or failed."),
-    ("advised", "The leader only recommended the step. Each evaluation counts the advice again."),
+    (
+        "advised",
+        "The leader only recommended the step. The step is counted again each time that the leader repeats \
+         the recommendation.",
+    ),
 ]);
 
 pub(super) const ETCD_OPERATION: Values = Listed(&[
@@ -214,9 +242,9 @@ pub(super) const ETCD_OPERATION: Values = Listed(&[
     ("get", "Read individual keys."),
     ("list", "Read a range of keys."),
     ("read_the_revision", "Read etcd's current revision, to check that a watch is up to date."),
-    ("grant_a_lease", "Create an election lease."),
-    ("keep_a_lease_alive", "Renew an election lease."),
-    ("revoke_a_lease", "Revoke an election lease."),
+    ("grant_a_lease", "Create the etcd lease with which a replica stands for election."),
+    ("keep_a_lease_alive", "Renew the etcd lease with which a replica stands for election."),
+    ("revoke_a_lease", "Revoke the etcd lease with which a replica stands for election."),
     ("read_the_election_key", "Check that this replica's election key exists."),
     ("read_the_queue", "Read the list of replicas that stand for election."),
     ("watch_the_queue", "Open a watch on the list of replicas that stand for election."),
@@ -236,7 +264,10 @@ pub(super) const TLS_REFUSAL: Values = Listed(&[
     ("unknown_issuer", "The client's certificate is not signed by a trusted authority."),
     ("invalid_certificate", "The client's certificate is invalid for another reason."),
     ("not_tls", "The client did not speak TLS."),
-    ("refused_by_peer", "The client aborted the handshake, usually over the replica's certificate."),
+    (
+        "refused_by_peer",
+        "The client aborted the handshake, usually because it rejected the replica's certificate.",
+    ),
     ("handshake", "The TLS handshake failed for another reason."),
     ("identity", "The certificate is valid, but its identity may not make this call."),
 ]);

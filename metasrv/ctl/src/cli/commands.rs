@@ -41,7 +41,7 @@ struct NodeWords {
     /// The datanode's id, such as 3, d3 or datanode-3
     #[arg(value_name = "NODE", value_parser = node_in_cluster)]
     node: (u64, Option<u64>),
-    /// Id of the datanode's cluster (namespace) [default: 0]
+    /// The datanode's cluster id, which is a namespace for datanode ids [default: 0]
     #[arg(long, value_name = "CLUSTER")]
     cluster: Option<u64>,
 }
@@ -210,7 +210,8 @@ pub struct RestartArgs {
 pub enum RegionCommand {
     /// Create regions and list them
     ///
-    /// The regions belong to no keyspace, so metasrv maps no keys to them. They are created in cluster 0.
+    /// The regions belong to no keyspace, so metasrv maps no keys to them. They are created on datanodes with
+    /// cluster id 0.
     Create(CreateRegionsArgs),
     /// List regions and their writers
     List {
@@ -273,7 +274,7 @@ pub struct AcceptLossArgs {
     /// The regions' ids
     #[arg(value_name = "REGION", value_parser = region_id, required = true)]
     pub regions: Vec<u64>,
-    /// Reason for permanently giving up the regions' data, recorded in the event log
+    /// Reason for accepting the permanent loss of the regions' data, recorded in the event log
     #[arg(
         long,
         value_name = "TEXT",
@@ -293,13 +294,15 @@ pub struct CreateRegionsArgs {
     /// Number of regions to create: 1 to 10000
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=MAX_REGIONS))]
     pub count: u32,
-    /// Pin the new regions to this datanode [default: spread them by zone, host and load]
+    /// Create the regions on this datanode, and pin them there so that balancing by region count does not
+    /// move them [default: spread them by zone, host and load]
     #[arg(long, value_name = "NODE", value_parser = value::parse_node_id)]
     pub on: Option<u64>,
-    /// Group of the new regions, such as a table's name. A group is spread over zones and hosts
+    /// Group of the new regions, such as a table's name. metasrv spreads the regions of a group over zones
+    /// and hosts
     #[arg(long, value_name = "LABEL", default_value = "", hide_default_value = true)]
     pub group: String,
-    /// Number of warm read-only copies of each region, on other datanodes: 0 to 4
+    /// Number of preloaded read-only copies of each region, on other datanodes: 0 to 4
     #[arg(long, value_name = "N", value_parser = followers_parser(), default_value_t = 0)]
     pub followers: u32,
     /// The reason to record in the event log.
@@ -325,7 +328,7 @@ pub struct SetRegionsArgs {
     #[arg(long, value_name = "CLUSTER", default_value_t = 0)]
     #[arg(conflicts_with = "regions")]
     pub cluster: u64,
-    /// Number of warm read-only copies of each region, on other datanodes: 0 to 4
+    /// Number of preloaded read-only copies of each region, on other datanodes: 0 to 4
     #[arg(long, value_name = "N", value_parser = followers_parser())]
     pub followers: u32,
     /// The reason to record in the event log.
@@ -396,12 +399,12 @@ pub enum FailoverCommand {
         #[command(flatten)]
         why: ReasonArg,
     },
-    /// Resume paused failovers, or override the brake
+    /// Resume paused failovers, or override the failover brake
     ///
     /// The brake holds failovers when many datanodes go silent together, which suggests a network fault.
     Resume {
-        /// Also override the brake for this duration: 1s to 24h. Use it only if the silent datanodes are really
-        /// down
+        /// Also override the failover brake for this duration: 1s to 24h. Use it only if the silent datanodes
+        /// are really down
         #[arg(long = "for", value_name = "DURATION", value_parser = value::parse_failover_duration)]
         time: Option<Duration>,
         /// The reason to record in the event log.
@@ -455,7 +458,7 @@ pub enum BalanceCommand {
     ///
     /// Regions of keyspaces with `--auto on` still move by load.
     Off(ReasonArg),
-    /// Return to the default mode
+    /// Return to the default balancing mode
     ///
     /// The default is `on`, or `advise` if an older version created the installation.
     Reset(ReasonArg),
@@ -492,7 +495,7 @@ pub struct RebalanceArgs {
 pub enum ProcedureCommand {
     /// List running migrations and drains
     List(WatchArg),
-    /// Show one running procedure
+    /// Show one running migration or drain
     Show {
         /// The procedure's id
         #[arg(value_name = "PROCEDURE", value_parser = procedure_id)]
@@ -526,7 +529,7 @@ pub enum PlanCommand {
 /// A condition that `metactl wait` can wait for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
 pub enum WaitCondition {
-    /// The writer of every region is confirmed
+    /// Every region has a writer that responds and has a renewed lease
     Healthy,
     /// A leader responds
     Leader,
@@ -537,7 +540,7 @@ pub enum WaitCondition {
 /// The subcommands of `metactl route`.
 #[derive(Subcommand)]
 pub enum RouteCommand {
-    /// List the route of each region, from any replica
+    /// List the route (datanode and epoch) of each region. Works without a leader
     List {
         /// Only the route of this region
         #[arg(long, value_name = "REGION", value_parser = region_id)]
@@ -545,7 +548,7 @@ pub enum RouteCommand {
     },
     /// Show all routes, and then every change until Ctrl-C
     ///
-    /// --timeout covers only the first listing.
+    /// --timeout limits only the wait for the initial list.
     Watch {
         /// Only the route of this region
         #[arg(long, value_name = "REGION", value_parser = region_id)]

@@ -21,7 +21,7 @@ pub enum DebugCommand {
         /// The output directory, which must not exist yet [default: metasrv-debug-TIME]
         #[arg(long, value_name = "DIR", value_parser = value::path_parser())]
         directory: Option<PathBuf>,
-        /// Collect state and metrics twice, with this interval: 1s to 1h
+        /// Collect state and metrics twice, this far apart: 1s to 1h
         #[arg(long = "for", value_name = "DURATION", value_parser = value::parse_restart_duration)]
         period: Option<Duration>,
     },
@@ -93,10 +93,10 @@ pub struct EventsArgs {
     /// Only events of these kinds, such as node_lost
     #[arg(long, value_name = "KIND,…", value_delimiter = ',')]
     pub kind: Vec<String>,
-    /// Only events caused by this user. Automatic decisions have the name metasrv
+    /// Only events caused by this user. For automatic decisions, use the name metasrv
     #[arg(long, value_name = "NAME")]
     pub actor: Option<String>,
-    /// Print one line per event, instead of one per cause
+    /// Print each event on its own line, instead of combining an event with those that it caused
     #[arg(long)]
     pub each: bool,
     /// Only events about this region
@@ -128,7 +128,7 @@ pub enum HistoryCommand {
 /// The subcommands of `metactl why`.
 #[derive(Subcommand)]
 pub enum WhyCommand {
-    /// Explain a region's placement, and show where it would move
+    /// Explain why a region is on its datanode, and show where it would move next
     Region {
         /// The region's id
         #[arg(value_name = "REGION", value_parser = region_id)]

@@ -36,7 +36,7 @@ pub enum KeyspaceCommand {
         #[command(flatten)]
         watch: WatchArg,
     },
-    /// Show the region, datanode and writer of keys
+    /// Show the region and datanode of each key, and the state of its writer
     Locate(LocateKeys),
     /// Split a region in two. Both parts stay on the same datanode
     Split(SplitRegion),
@@ -44,7 +44,7 @@ pub enum KeyspaceCommand {
     Merge(MergeRegions),
     /// Change a keyspace's zones, followers and automatic sharding
     Set(SetKeyspace),
-    /// Show the next load-based splits, moves and merges, and what blocks further ones
+    /// Show the splits, moves and merges that would even out the load, and what prevents others
     Advise {
         /// The keyspace to show advice for [default: all]
         #[arg(value_name = "NAME", default_value = "", hide_default_value = true)]
@@ -107,7 +107,7 @@ pub struct LocateKeys {
     /// Whether keys are literal text.
     #[command(flatten)]
     pub literal: TextArg,
-    /// Take the keys as hashes, such as the bounds that `keyspace show` prints for a hash keyspace
+    /// Take the keys as hashes, such as the range boundaries that `keyspace show` prints for a hash keyspace
     #[arg(long, conflicts_with = "text")]
     pub hash: bool,
 }
@@ -129,7 +129,8 @@ pub struct KeyspaceSettingsArgs {
     /// Whether regions are split, moved and merged by load. A new keyspace starts with `advise`
     #[arg(long, value_enum)]
     pub auto: Option<AutoMode>,
-    /// How much this keyspace's load counts in sharding: 1 to 10000. A new keyspace starts with 100
+    /// How much this keyspace's load counts in automatic sharding, relative to other keyspaces: 1 to 10000. A
+    /// new keyspace starts with 100
     #[arg(long, value_name = "N")]
     #[arg(value_parser = clap::value_parser!(u32).range(1..=MAX_WEIGHT))]
     pub weight: Option<u32>,
@@ -139,7 +140,7 @@ pub struct KeyspaceSettingsArgs {
     /// Place the keyspace's regions only in these zones. `any` allows all zones
     #[arg(long, value_name = "ZONE,…", value_delimiter = ',')]
     pub zones: Option<Vec<String>>,
-    /// Number of warm read-only copies of each region, on other datanodes: 0 to 4
+    /// Number of preloaded read-only copies of each region, on other datanodes: 0 to 4
     #[arg(long, value_name = "N", value_parser = followers_parser())]
     pub followers: Option<u32>,
 }
@@ -158,7 +159,7 @@ pub struct SetKeyspace {
     /// The reason to record in the event log.
     #[command(flatten)]
     pub why: ReasonArg,
-    /// Skip the confirmation prompt for a zone that has no datanode
+    /// Skip the confirmation prompt that appears if --zones names a zone without datanodes
     #[arg(long)]
     pub yes: bool,
 }

@@ -102,7 +102,7 @@ pub enum Command {
         #[command(subcommand)]
         command: KeyspaceCommand,
     },
-    /// Show the routes that frontends receive
+    /// Show the routes, which tell clients each region's datanode
     Route {
         /// The `route` subcommand to run.
         #[command(subcommand)]
@@ -138,10 +138,10 @@ pub enum Command {
         #[command(subcommand)]
         command: Option<BalanceCommand>,
     },
-    /// Run the balancing planner once, and start up to 10 moves
+    /// Start up to 10 moves that spread the regions more evenly
     ///
     /// Works in every balancing mode, and also moves pinned regions. The output names the datanodes and
-    /// regions that the planner ignores, with the reasons.
+    /// regions that balancing ignores, with the reasons.
     Rebalance(RebalanceArgs),
     /// List, show or cancel running migrations and drains
     Procedure {
@@ -149,7 +149,7 @@ pub enum Command {
         #[command(subcommand)]
         command: ProcedureCommand,
     },
-    /// List events with their reasons and actors
+    /// List past events, with their reasons and who caused them
     Events(EventsArgs),
     /// Show which datanode held a region, and when
     History {
@@ -171,8 +171,8 @@ pub enum Command {
     },
     /// Check the stored metadata for consistency
     ///
-    /// Uses a replica, or reads the store directly if a flag names one. Exits with 10 if records are
-    /// inconsistent.
+    /// The check runs through a replica. If a flag names etcd or an embedded store, the command reads that
+    /// store directly. Exits with 10 if records are inconsistent.
     Fsck(Box<StoreFlags>),
     /// Back up and restore the metadata store
     Snapshot {

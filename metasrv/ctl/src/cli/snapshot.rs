@@ -33,10 +33,11 @@ pub enum SnapshotCommand {
     ///
     /// Stop all replicas first. If the restore is interrupted, run it again.
     Restore(Box<Restore>),
-    /// Confirm a restore, to release its held keys and clear its warnings
+    /// Confirm a restore, to serve the keys that it blocked and clear its warnings
     ///
-    /// A key is held (not served) if a split moved it to a region that is missing from the storage. Once
-    /// released, the key has its value from before the split. Later writes to the key are lost.
+    /// After a restore, a key is held (not served) if a split moved it to a region that is missing from the
+    /// storage. Once you confirm, the key is served with its value from before the split. Any writes to the
+    /// key since the split are lost.
     Confirm {
         /// List the held keys and the warnings, and change nothing
         #[arg(long = "dry-run")]
@@ -56,17 +57,18 @@ pub struct Restore {
     /// The metadata store to restore into.
     #[command(flatten)]
     pub store: StoreFlags,
-    /// Replace everything that the store holds under this prefix
+    /// Replace everything that the metadata store holds under --prefix
     #[arg(long)]
     pub replace: bool,
-    /// Replace the data even though it belongs to another installation, which has this id
+    /// Replace the existing metadata even though it belongs to another installation of metasrv. Give that
+    /// installation's id
     #[arg(long, value_name = "HEX", requires = "replace", value_parser = value::parse_installation)]
     pub replace_installation: Option<u64>,
     /// Restore the snapshot even if its records are inconsistent
     #[arg(long)]
     pub accept_findings: bool,
-    /// Maximum time for which a datanode may hold a lease granted before the restore: etcd-lease-ttl plus
-    /// region-lease [default: the longest that is recorded]
+    /// Wait at least this long for leases from before the restore to expire. Give the sum of the settings
+    /// etcd-lease-ttl and region-lease [default: the longest such sum that earlier leaders recorded]
     #[arg(long, value_name = "DURATION", value_parser = value::parse_age, default_value = "0s", hide_default_value = true)]
     pub wait: Duration,
     /// Skip the confirmation prompt

@@ -51,8 +51,8 @@ impl CheckSeverity {
 pub struct CheckOutcome {
     /// The stable name of the check: `etcd`, `conditions`, `replicas`, `leader`, `standby`, `versions`,
     /// `ready`, `mirrors`, `space`, `certificates`, `backlog`, `clocks`, `configuration`, `log`, `regions`,
-    /// `nodes`, `fencing`, `port_probe`, `failovers`, `waiting`, `procedures`, `stored`, or `followers` if
-    /// any are wanted. A name can occur several times.
+    /// `nodes`, `fencing`, `port_probe`, `failovers`, `waiting`, `procedures`, `stored`, or `followers` (only
+    /// if followers are configured). A name can occur several times.
     pub check: &'static str,
     /// `ok`, `warning` (the cluster works, but another fault would do more harm than it should) or `bad`
     /// (part of the cluster does not work).
@@ -63,9 +63,9 @@ pub struct CheckOutcome {
     pub remedy: Option<String>,
     /// The name of the check whose fault explains this result. Null for an independent finding.
     pub because_of: Option<&'static str>,
-    /// A command that fixes the problem, and runs as printed. Null if there is no such command.
+    /// A command that fixes the problem, and that you can run as printed. Null if there is no such command.
     pub command: Option<String>,
-    /// The causes of the cluster's health verdict that belong to this check.
+    /// The reasons why regions have no writer, limited to those that concern this check.
     pub causes: Vec<CauseRow>,
     /// The name by which results are grouped and linked to root causes: the name of a condition, `ready/` with
     /// the name of a readiness check, `prefix`, or otherwise the name of the check.

@@ -26,22 +26,22 @@ const MAX_BYTES_PER_CALL: usize = 256 << 10;
 /// The region and datanode that hold a key.
 #[derive(Serialize)]
 struct LocatedRow {
-    /// The key, in the notation that `metactl` accepts.
+    /// The key, as text or as `0x` and hexadecimal digits.
     key: String,
     /// Id of the region that contains the key.
     region_id: u64,
     /// Id of the datanode that holds the region.
     node_id: u64,
-    /// Address of that datanode.
+    /// Address of the datanode that holds the region.
     node_addr: String,
     /// The region's epoch, which increases whenever the region gets a new writer.
     epoch: u64,
-    /// The age of the route. Present only if no replica reaches etcd.
+    /// Age of the replica's copy of the route. Present only if no replica can reach etcd.
     #[serde(skip_serializing_if = "Option::is_none")]
     age_ms: Option<u64>,
     #[serde(flatten)]
     writer: WriterState,
-    /// The key's hash, which the bounds of a hash keyspace refer to. Null in a range keyspace.
+    /// The key's hash, which determines its region in a hash keyspace. Null in a range keyspace.
     hash: Option<String>,
 }
 

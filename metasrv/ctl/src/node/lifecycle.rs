@@ -18,9 +18,9 @@ use crate::session::Session;
 struct CordonRow {
     /// Id of the datanode.
     node_id: u64,
-    /// Id of the datanode's cluster (namespace).
+    /// The datanode's cluster id, which is a namespace for datanode ids and usually 0.
     cluster_id: u64,
-    /// Whether the datanode is cordoned now.
+    /// Whether the datanode is now cordoned, so that it gets no new regions.
     cordoned: bool,
 }
 
@@ -45,7 +45,7 @@ impl Row for CordonRow {
 struct DecommissionRow {
     /// Id of the datanode.
     node_id: u64,
-    /// Id of the datanode's cluster (namespace).
+    /// The datanode's cluster id, which is a namespace for datanode ids and usually 0.
     cluster_id: u64,
     /// Always true.
     decommissioned: bool,
@@ -72,9 +72,10 @@ impl Row for DecommissionRow {
 struct RestartRow {
     /// Id of the datanode.
     node_id: u64,
-    /// Id of the datanode's cluster (namespace).
+    /// The datanode's cluster id, which is a namespace for datanode ids and usually 0.
     cluster_id: u64,
-    /// The time until which failover waits for the datanode. Null if no restart is announced.
+    /// The time until which the datanode's regions do not fail over, because its restart is announced. Null
+    /// if no restart is announced.
     restarting_until: Timestamp,
 }
 

@@ -27,7 +27,7 @@ const BUSIEST_REGIONS: u32 = 5;
 struct NodePage {
     #[serde(flatten)]
     node: NodeRow,
-    /// The datanode's five busiest regions, busiest first. Null if no leader listed them.
+    /// The datanode's five busiest regions, busiest first. Null if no leader responded with the list.
     hot_regions: Option<Vec<HotRegionRow>>,
 }
 

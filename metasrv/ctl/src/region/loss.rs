@@ -25,21 +25,22 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 struct LossRow {
     /// Id of the region.
     region_id: u64,
-    /// Whether the region's data was given up. False after a dry run, or if `refusal` is set.
+    /// Whether the leader accepted the loss of the region's data. False after a dry run, or if `refusal` is
+    /// set.
     given_up: bool,
     /// Id of the storage that held the region's data. Empty if unknown.
     storage: String,
     /// Id of the datanode that last held the region.
     last_node_id: u64,
-    /// Time of the last contact with that datanode.
+    /// Time of the last contact with the datanode `last_node_id`.
     last_node_heard: Timestamp,
     /// The region's size as its datanode last reported it. Null if unknown.
     approximate_bytes: Option<u64>,
-    /// The epoch up to which all writes are lost.
+    /// All writes that the region accepted in this epoch or an earlier one are lost.
     epoch: u64,
     /// Id of the datanode on which the region reopens. Null if there is none.
     to_node_id: Option<u64>,
-    /// The reason why the leader refused to give up the data. Null if it did not refuse.
+    /// The reason why the leader refused to accept the loss of the data. Null if it did not refuse.
     refusal: Option<String>,
 }
 

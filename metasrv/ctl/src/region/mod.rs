@@ -116,7 +116,7 @@ fn check_writers_are_known(flag: &str, list: &RegionList) -> Result<(), Failure>
         return Ok(());
     }
     let (why, advice) = match list.follower {
-        Some(_) => ("no replica leads", "Run `metactl status` to see the cause and the cure."),
+        Some(_) => ("no replica leads", "Run `metactl status` to see the cause and how to fix it."),
         None => (
             "the leader's version does not report them",
             "Run `metactl region list`, and read the column WRITABLE.",

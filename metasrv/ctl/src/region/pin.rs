@@ -20,7 +20,7 @@ const MAX_REGIONS_PER_CALL: usize = 100;
 struct UnpinRow {
     /// Id of the region.
     region_id: u64,
-    /// Whether the region was pinned before the command.
+    /// Whether the region was pinned to its datanode before the command.
     was_pinned: bool,
 }
 

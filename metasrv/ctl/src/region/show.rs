@@ -22,7 +22,8 @@ struct RegionPage {
     region: RegionRow,
     /// Health of the region's datanode: `alive`, `suspect` or `lost`. Null if no leader responded.
     node_health: Option<String>,
-    /// The reason why the region stays on its datanode, or what it waits for. Null if no leader responded.
+    /// One sentence that explains why the region stays on its datanode, or what it waits for. Null if no
+    /// leader responded.
     verdict: Option<String>,
     /// Id of the migration that is running on the region. Null if there is none.
     procedure_id: Option<u64>,

@@ -15,9 +15,10 @@ use crate::session::Session;
 struct Confirmation {
     /// Whether the command ran with `--dry-run`, and so changed nothing.
     dry_run: bool,
-    /// The regions whose keys were held back after the restore.
+    /// The regions whose keys were not served after the restore, because the storage does not show which
+    /// region has their newest values.
     held: Vec<HeldRegion>,
-    /// The warnings that the restore left.
+    /// Warnings that the restore may have hidden writes that are newer than the snapshot.
     warnings: Vec<String>,
     /// Number of regions that the leader has not compared with their storage yet. These regions stay closed,
     /// and the command exits with 5.
@@ -28,7 +29,7 @@ struct Confirmation {
 struct HeldRegion {
     /// Id of the region.
     region_id: u64,
-    /// The reason why the region's keys were held back.
+    /// The reason why the region's keys were not served after the restore.
     why: String,
 }
 

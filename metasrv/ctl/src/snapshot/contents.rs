@@ -24,7 +24,7 @@ pub struct SnapshotSummary {
     prefix: String,
     /// Id of the installation from which the snapshot was taken.
     installation: HexId,
-    /// The store that was read: `etcd` with the id of the etcd cluster, or `embedded`.
+    /// The metadata store that was read: `etcd` with the id of the etcd cluster, or `embedded`.
     source: String,
     /// The revision of the metadata that was saved.
     revision: i64,

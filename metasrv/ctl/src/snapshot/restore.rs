@@ -37,7 +37,7 @@ struct RestoreReport {
     prefix: String,
     /// Number of records that are stored now.
     records: u64,
-    /// The next leader gets a term above this number.
+    /// The next leader's term (election number) will be above this number.
     terms_above: u64,
     /// Every region reopens with this epoch or a higher one.
     epoch: u64,
@@ -66,10 +66,10 @@ struct RestorePlan {
 /// The differences between the keyspaces in the store and in the snapshot. Exactly one field is null.
 #[derive(Serialize)]
 struct KeyspaceComparison {
-    /// The keyspaces that changed after the snapshot was taken. Null if the store was not compared with the
-    /// snapshot.
+    /// The keyspaces that changed after the snapshot was taken. Null if the existing metadata was not
+    /// compared with the snapshot.
     changed_keyspaces: Option<Vec<KeyspaceRow>>,
-    /// The reason why the store was not compared with the snapshot. Null if it was compared.
+    /// The reason why the existing metadata was not compared with the snapshot. Null if it was compared.
     not_compared: Option<String>,
 }
 
@@ -82,7 +82,7 @@ struct KeyspaceRow {
     changes: Vec<&'static str>,
     /// Number of the keyspace's regions in the snapshot.
     regions_in_snapshot: usize,
-    /// Number of the keyspace's regions in the store before the restore.
+    /// Number of the keyspace's regions in the metadata store before the restore.
     regions_in_store: usize,
 }
 

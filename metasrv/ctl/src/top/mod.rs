@@ -79,7 +79,7 @@ async fn take_sample(session: &Session) -> Result<TopSample, Failure> {
             Exit::Unhealthy,
             "no replica leads, and only the leader knows the current load",
         )
-        .with_advice("Run `metactl status` to see the cause and the cure."));
+        .with_advice("Run `metactl status` to see the cause and how to fix it."));
     };
     let inspection = session.client.inspection();
     let answering = survey.replicas.iter().filter(|replica| replica.status.is_ok());

@@ -35,7 +35,7 @@ pub struct TopSample {
 pub struct TopView {
     /// Name of the replica that leads.
     leader_name: String,
-    /// The leader's term.
+    /// The leader's term, a number that increases with each election.
     term: u64,
     /// Number of known nodes.
     nodes: u64,
@@ -55,9 +55,9 @@ pub struct TopView {
     reads_per_second: u64,
     /// Writes per second of all datanodes, including those that are not listed.
     writes_per_second: u64,
-    /// The most requested key. Null if no key stands out.
+    /// The most requested key. Null if no key gets a large share of its region's requests.
     hottest_key: Option<HotKey>,
-    /// The busiest regions, at most 20, busiest first. Null if the leader is too old to list them.
+    /// The busiest regions, at most 20, busiest first. Null if the leader's version is too old to list them.
     hot_regions: Option<Vec<HotRegionRow>>,
     /// The sentence that names the hottest key, or explains why there is none.
     #[serde(skip)]
@@ -82,13 +82,14 @@ struct EtcdRow {
 struct NodeRow {
     /// Id of the datanode.
     node_id: u64,
-    /// Id of the datanode's cluster (namespace).
+    /// The datanode's cluster id, which is a namespace for datanode ids and usually 0.
     cluster_id: u64,
     /// Address at which the datanode serves requests.
     addr: String,
     /// Whether the datanode's heartbeats arrive: `alive`, `suspect` or `lost`.
     health: String,
-    /// `open` (may get regions), `cordoned` (gets no new regions) or `draining` (gives its regions away).
+    /// `open` (may get regions), `cordoned` (gets no new regions) or `draining` (its regions are being moved
+    /// away).
     duty: String,
     /// Whether the datanode has a heartbeat stream to the leader.
     connected: bool,

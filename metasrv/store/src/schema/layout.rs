@@ -17,7 +17,8 @@ pub const LAYOUT: &[KeyKind] = &[
     KeyKind {
         pattern: "installation",
         record: "InstallationRecord",
-        description: "The installation's random id, and whether automatic balancing is on by default.",
+        description: "The random id of this deployment of metasrv, and whether automatic balancing is on by \
+                      default.",
     },
     KeyKind {
         pattern: "election/LEASE",
@@ -30,7 +31,11 @@ pub const LAYOUT: &[KeyKind] = &[
         record: "CandidateRecord",
         description: "The only replica of an installation that runs without etcd.",
     },
-    KeyKind { pattern: "term/current", record: "CounterRecord", description: "The highest term so far." },
+    KeyKind {
+        pattern: "term/current",
+        record: "CounterRecord",
+        description: "The highest term so far. The term is a number that increases with each election.",
+    },
     KeyKind {
         pattern: "term/record/TERM",
         record: "TermRecord",
@@ -40,30 +45,31 @@ pub const LAYOUT: &[KeyKind] = &[
     KeyKind {
         pattern: "term/spare/TERM",
         record: "SpareRecord",
-        description: "A term that a standby has reserved. The standby starts the term by deleting the key, \
-                      which works even if etcd is full.",
+        description: "A term that a standby has reserved in advance. If the standby wins an election, it \
+                      starts the term by deleting the key, which works even if etcd is full.",
     },
     KeyKind {
         pattern: "term/restore",
         record: "RestoreRecord",
-        description: "Marks an unfinished restore. No replica can become the leader while the key exists.",
+        description: "Marks an unfinished restore of a snapshot. No replica can become the leader while the \
+                      key exists.",
     },
     KeyKind {
         pattern: "backup/recovery",
         record: "RecoveryRecord",
-        description: "The state after a restore: the storages that were compared with the snapshot, and the \
-                      warnings that an operator must confirm.",
+        description: "The progress after a snapshot was restored: the storages that the leader has compared \
+                      with the snapshot, and the warnings that an operator must confirm.",
     },
     KeyKind {
         pattern: "node/ROLE/CLUSTER/ID",
         record: "NodeRecord",
-        description: "The one process that may get leases under this node id.",
+        description: "Identifies the one process that may get leases under this node id.",
     },
     KeyKind {
         pattern: "lease/ROLE/CLUSTER/ID",
         record: "NodeLeaseRecord",
         description: "A node's address and the time of its last activity. The leader updates the key once \
-                      per `region-lease`.",
+                      per lease period (the setting `region-lease`).",
     },
     KeyKind {
         pattern: "stats/CLUSTER/ID",
@@ -73,25 +79,28 @@ pub const LAYOUT: &[KeyKind] = &[
     KeyKind {
         pattern: "region/REGION",
         record: "RouteRecord",
-        description: "A region's route: its datanode, its epoch, its key range, and whether it is pinned.",
+        description: "A region's route: its datanode, its epoch, its key range, and whether an operator \
+                      pinned it to that datanode.",
     },
     KeyKind {
         pattern: "placement/REGION",
         record: "PlacementRecord",
-        description: "The datanodes that keep a copy of a region with followers, including its writer. For \
-                      a region outside any keyspace, the record also holds the wanted number of followers. \
-                      The key is deleted when the region is dropped or needs no followers.",
+        description: "For a region with followers (read-only copies), the datanodes that keep a copy, \
+                      including the region's writer. For a region outside any keyspace, the record also \
+                      holds the wanted number of followers. The key is deleted when the region is dropped or \
+                      needs no followers.",
     },
     KeyKind {
         pattern: "keyspace/NAME",
         record: "KeyspaceRecord",
-        description: "A keyspace's kind and settings.",
+        description: "A keyspace's kind (hash or range) and settings.",
     },
     KeyKind {
         pattern: "sequence/region",
         record: "CounterRecord",
         description: "The last region id that was allocated. An id is never given to another region. A \
-                      merged region gets its id back if the merge is undone, or after a restore.",
+                      region that a merge removed gets its id back if the merge is undone, or after a \
+                      snapshot is restored.",
     },
     KeyKind {
         pattern: "order/node/CLUSTER/ID",
@@ -118,5 +127,9 @@ pub const LAYOUT: &[KeyKind] = &[
         record: "ProcedureRecord",
         description: "A running migration or drain.",
     },
-    KeyKind { pattern: "timeline/ID", record: "EventsRecord", description: "The events of one transaction." },
+    KeyKind {
+        pattern: "timeline/ID",
+        record: "EventsRecord",
+        description: "The events that one transaction added to the cluster's history.",
+    },
 ];
