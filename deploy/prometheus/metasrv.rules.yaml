@@ -110,7 +110,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: 'A replica has detected a fault: {{ $labels.condition }}.'
-          description: 'Run `metactl status` for the details and the cure.'
+          description: 'Run `metactl status` for the details and the fix.'
           runbook_url: docs/runbook.md#metasrvconditionbad
       - alert: MetasrvHeartbeatsRefused
         expr: 'sum by (job, namespace, cluster, env, installation, reason) (rate(metasrv_heartbeat_refused_total[5m])) > 0.1'
@@ -215,7 +215,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: 'metasrv has been unhealthy for longer than a failover takes.'
-          description: 'Regions have no writer, or the leader has found a fault. Run `metactl status` for the cause and the cure.'
+          description: 'Regions have no writer, or the leader has found a fault. Run `metactl status` for the cause and the fix.'
           runbook_url: docs/runbook.md#metasrvunhealthy
       - alert: MetasrvShardingRefused
         expr: 'sum by (job, namespace, cluster, env, installation, step) (increase(metasrv_sharding_steps_total{outcome="refused"}[1h])) > 4'

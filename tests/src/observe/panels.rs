@@ -48,7 +48,7 @@ pub const ROWS: &[Row] = &[
 const HEALTH: &[Panel] = &[
     panel(
         ("Unhealthy", Number, "none", Always),
-        "1 while the verdict is unhealthy. `metactl status` names the cause and the cure.",
+        "1 while the verdict is unhealthy. `metactl status` names the cause and the fix.",
         &[("max(metasrv_verdict{@,verdict=\"unhealthy\"})", "")],
     ),
     panel(
