@@ -52,7 +52,7 @@ rules! {
         UnknownEndCostsTtl = "a new leader waits one more TTL if the previous leader did not resign",
         SuccessorWaitsForGrants = "a restarted datanode waits until the current leader's leases to its old process have expired",
         SuccessorWaitsForTerms = "a restarted datanode waits until earlier leaders' leases to its old process have expired",
-        EndOfTheRecorded = "a restarted datanode need not wait for old leases only if its registered process has exited",
+        EndOfTheRecorded = "the leader skips the wait for a restarted datanode's old leases only if the registered process has exited",
         MoveWaitsForGrants = "a region moves only after the current leader's last lease on it has expired",
         MoveWaitsForTerms = "a region moves only after the leases of earlier leaders have expired",
         CertificateOfTheHolder = "proof that a process has exited frees only the regions of that process",
