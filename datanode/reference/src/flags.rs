@@ -17,7 +17,7 @@ const SETTINGS: &[Setting] = &[
         "metasrv",
         "HOST:PORT,…",
         None,
-        "Addresses of one or more metasrv replicas. Required by `run`. Other commands fall back to \
+        "Addresses of one or more metasrv replicas. Required by `datanode run`. Other commands default to \
          METACTL_METASRV, then to 127.0.0.1:3002",
     ),
     setting("grpc-addr", "IP:PORT", Some("127.0.0.1:4001"), "Address to listen on for gRPC"),
@@ -80,12 +80,19 @@ const SETTINGS: &[Setting] = &[
         "With --storage: time for which objects that are no longer needed stay in the bucket, from 3s to 7d. \
          Use the same value on all datanodes",
     ),
-    setting("zone", "NAME", None, "Zone of this datanode. metasrv spreads regions over zones"),
+    setting(
+        "zone",
+        "NAME",
+        None,
+        "Zone of this datanode: a label for datanodes that can fail together, such as those in one rack. \
+         metasrv spreads regions over zones",
+    ),
     setting(
         "host",
         "NAME",
         None,
-        "Machine of this datanode. metasrv spreads regions over machines [default: the host name]",
+        "Name of the machine on which this datanode runs. metasrv spreads regions over machines [default: \
+         the host name]",
     ),
     setting(
         "weight",
@@ -109,15 +116,15 @@ const SETTINGS: &[Setting] = &[
         "follow-interval",
         "DURATION",
         None,
-        "Time between two reads of the storage by a follower (a read-only copy of a region), from 10ms to \
+        "How often a follower (a read-only copy of a region) reads new writes from the storage, from 10ms to \
          10m [default: 1s, or 30s with --storage]",
     ),
     setting(
         "warm-up-limit",
         "DURATION",
         Some("10m"),
-        "Maximum time for which `datanode health --ready` waits for followers to load. With 0s, it never \
-         waits",
+        "Maximum time for which `datanode health --ready` fails because followers (read-only copies of \
+         regions) are still loading. With 0s, the check never waits for followers",
     ),
     setting("write-intervals", "FILE", None, "Record every acknowledged write in this file, for tests"),
     setting(
@@ -137,8 +144,8 @@ const SETTINGS: &[Setting] = &[
         "tls-certificate",
         "FILE",
         None,
-        "Certificate to present (PEM). For `run`, it must name the datanode's id, and enables TLS on the \
-         datanode's port",
+        "Certificate to present (PEM). With `datanode run`, the certificate must name the datanode's id, and \
+         it enables TLS on the datanode's port",
     ),
     setting("tls-key", "FILE", None, "The certificate's private key (PEM)"),
     setting(
@@ -160,7 +167,8 @@ const SETTINGS: &[Setting] = &[
         "heartbeat-interval",
         "DURATION",
         Some("1s"),
-        "Time between heartbeats, until metasrv sets its own interval",
+        "Time between heartbeats, used only until the metasrv leader tells the datanode which interval to \
+         use",
     ),
     setting(
         "log-level",

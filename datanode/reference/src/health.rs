@@ -40,8 +40,9 @@ pub struct HealthOptions {
     /// the datanode
     #[arg(long)]
     live: bool,
-    /// Also fail while the followers assigned at startup are still loading. Use this for a readiness probe,
-    /// so that a rolling restart waits for them
+    /// Also fail while the datanode is still loading the followers (read-only copies of regions) that it was
+    /// assigned at startup. Use this for a readiness probe, so that a rolling restart waits for those
+    /// followers
     #[arg(long)]
     ready: bool,
     #[command(flatten)]

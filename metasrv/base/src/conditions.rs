@@ -86,15 +86,16 @@ macro_rules! kinds {
 }
 
 kinds! {
-    /// Datanodes that belong to another installation of metasrv are trying to connect.
+    /// Datanodes that belong to another installation of metasrv (a deployment with its own metadata) are
+    /// trying to connect.
     OtherInstallation = "other_installation" Bad
         "node belongs to another installation"
         "If etcd was emptied or replaced, stop all replicas and restore a snapshot with `metactl snapshot \
          restore` (docs/backup.md). Otherwise, point the node at its own cluster, or restart it with an empty \
          --data directory to join this one.";
-    /// The metadata store lacks the record that identifies this installation of metasrv, although the cluster
-    /// is known to have had one. The metadata store was emptied, or the replica is connected to the wrong
-    /// one.
+    /// The metadata store should contain a record with the id of this installation (deployment) of metasrv,
+    /// but that record is missing. Either the metadata store was emptied, or the replica is connected to the
+    /// wrong metadata store.
     InstallationMissing = "installation_missing" Bad
         "installation is missing from the store"
         "If --etcd-endpoints or --prefix is wrong, correct it. If etcd lost its data, stop all replicas and \
@@ -122,11 +123,11 @@ kinds! {
         "datanodes do not report their storage"
         "Implement RegionServer::storage in your datanode. Without it, a region can move to a datanode that \
          lacks its data.";
-    /// Some regions cannot fail over, because no live datanode has their storage.
+    /// Some regions cannot fail over, because no live datanode uses the storage that holds their data.
     StorageMissing = "storage_missing" Bad
         "no live datanode has the storage of some regions"
-        "Start a datanode with that storage. If the storage is lost for good, `metactl region accept-loss` \
-         reopens the regions without their data.";
+        "Start a datanode that uses the regions' storage. If the storage is lost for good, `metactl region \
+         accept-loss` reopens the regions without their data.";
     /// A datanode cannot open regions.
     OpeningsFail = "openings_fail" Bad
         "datanode cannot open regions"
@@ -155,7 +156,7 @@ kinds! {
         "replica cannot accept more connections"
         "Restart the replica with a higher limit of open files (ulimit -n, LimitNOFILE), or stop the client \
          that opens the connections.";
-    /// The configured endpoints belong to different etcd clusters.
+    /// The URLs in a replica's setting `etcd-endpoints` belong to different etcd clusters.
     EtcdClusterMismatch = "etcd_cluster_mismatch" Bad
         "etcd endpoints belong to different clusters"
         "List only the members of one etcd cluster in --etcd-endpoints, and restart the replica.";
@@ -163,18 +164,18 @@ kinds! {
     /// copy of the storage.
     StorageCopied = "storage_copied" Warning
         "datanode runs on a copy of a storage"
-        "Mount the original storage on this datanode and restart it. To use the copy as a separate storage, \
-         start with an empty directory.";
-    /// The regions of one keyspace are spread over several storages.
+        "Mount the original storage on this datanode and restart it. To give the datanode a separate storage \
+         instead, restart it with an empty directory.";
+    /// The regions of one keyspace (a named set of keys) are spread over several storages, such as different
+    /// directories, buckets or databases.
     KeyspaceSpansStorages = "keyspace_spans_storages" Warning
         "keyspace has regions in several storages"
         "If the datanodes run different services, start each with --keyspaces and the names of its own \
          keyspaces. Then create the keyspace again.";
-    /// If their datanode failed, some regions could not fail over, because no other datanode is able to take
-    /// them.
+    /// Some regions have nowhere to fail over to: if their datanode fails, no other datanode can take them.
     NoSuccessor = "no_successor" Warning
         "regions have no failover target"
-        "Start another datanode with the same storage, in a zone that the regions may use.";
+        "Start another datanode that uses the regions' storage, in a zone that the regions may use.";
     /// Some regions are on datanodes outside the zones that their keyspace allows.
     OutsideZones = "outside_zones" Warning
         "regions are outside their keyspace's zones"
@@ -184,7 +185,8 @@ kinds! {
     PortUnreachable = "port_unreachable" Warning
         "leader cannot connect to a datanode's port"
         "Correct the datanode's --advertise-addr, or open that port to clients and to every replica.";
-    /// A datanode has failed five storage checks in a row. A storage check is a small test write.
+    /// A datanode has failed five storage checks in a row. In a storage check, the datanode makes a small
+    /// test write to its storage.
     NodeImpaired = "node_impaired" Warning
         "datanode is impaired"
         "Restore the datanode's access to its storage, or stop the datanode so that its regions fail over.";
@@ -199,7 +201,7 @@ kinds! {
         "Repair the storage, or the network to it. Force failovers only if the other datanodes reach the \
          storage and can carry the load.";
     /// Regions are spread unevenly over the datanodes. Automatic balancing has planned moves, but does not
-    /// make them, because its mode is `advise`.
+    /// make them, because its mode is `advise`, in which it only warns.
     FleetUneven = "fleet_uneven" Warning
         "regions are spread unevenly over the datanodes"
         "Switch balancing on to move the regions, or off to keep them in place and end this warning.";
@@ -212,7 +214,7 @@ kinds! {
     /// copy of a region on another datanode.
     FollowersMissing = "followers_missing" Warning
         "regions have fewer warm followers than wanted"
-        "Start the absent datanodes, or add a datanode with the same storage.";
+        "Start the datanodes that are down, or add a datanode that uses the regions' storage.";
     /// Followers (read-only copies of regions) are configured, but a replica whose version ignores them could
     /// become the leader.
     FollowersUnsupported = "followers_unsupported" Warning
@@ -223,17 +225,17 @@ kinds! {
         "datanodes depend on leases although fencing mode is on"
         "Return true from RegionServer::writes_until_refused in your datanode, once its storage passes \
          fencing::test.";
-    /// An automatic split, merge or move keeps failing.
+    /// Automatic sharding keeps failing to split, merge or move a region.
     ShardingFails = "sharding_fails" Warning
         "automatic sharding keeps failing"
-        "Fix the reported error, and the step is retried automatically. If one key causes most of the load, \
-         spread that key's load over several keys in the application.";
+        "Fix the reported error. The leader retries the split, merge or move automatically. If one key \
+         causes most of the load, spread that key's load over several keys in the application.";
     /// After a snapshot was restored, some keys are not served, because the storage does not show which
     /// region has their newest values.
     RestoreHeld = "restore_held" Bad
         "keys are held after a restore"
-        "Put the missing regions back into the storage. If they are lost, confirm the restore to serve the \
-         remaining values.";
+        "Put the missing regions' files back into the storage. If the files are lost, confirm the restore to \
+         serve the keys' older values.";
     /// A snapshot was restored, and some writes that were made after the snapshot may no longer be visible.
     RestoreUnconfirmed = "restore_unconfirmed" Warning
         "restore may have hidden newer writes"

@@ -54,16 +54,17 @@ event_kinds! {
     RegionMerged = "region_merged";
     /// A split or merge could not finish, so the region has its former key range again.
     TakeOverUndone = "take_over_undone";
-    /// After a snapshot was restored, a region was given the key range that its storage records, or was
-    /// allowed to accept writes again.
+    /// After a restore from a snapshot, the leader either changed a region's key range to match the
+    /// datanodes' storage, or let the region accept writes again.
     RegionRecovered = "region_recovered";
-    /// After a snapshot was restored, a region accepts no writes until an operator intervenes.
+    /// After a restore from a snapshot, the leader keeps a region from accepting writes until an operator
+    /// intervenes. The condition `restore_held` describes the fix.
     RegionHeld = "region_held";
     /// One key causes over 90% of the load of a busy region. The event names the key, and repeats at most
     /// every 30 minutes.
     RegionHotKey = "region_hot_key";
-    /// A region was assigned to another datanode, because its datanode is considered dead, is impaired or
-    /// cannot serve it.
+    /// A region was assigned to another datanode, because its previous datanode is considered dead, is
+    /// impaired (cannot write or be reached), or cannot serve the region.
     RegionFailedOver = "region_failed_over";
     /// All regions that failed over from one datanode accept writes again.
     RegionsWritable = "regions_writable";
@@ -97,15 +98,16 @@ event_kinds! {
     DrainCancelled = "drain_cancelled";
     /// A datanode connected for the first time.
     NodeJoined = "node_joined";
-    /// A datanode exited or went silent without an announcement, and the leader considers it dead.
+    /// A datanode exited or stopped sending heartbeats without an announced restart or shutdown, and the
+    /// leader considers it dead.
     NodeLost = "node_lost";
     /// A datanode that the leader considered dead connected again.
     NodeReturned = "node_returned";
-    /// Five of a datanode's test writes to its storage, or five probes of its port, failed in a row. The
-    /// datanode is now impaired, and gets no new regions.
+    /// A datanode failed five test writes to its storage in a row, or the leader failed five times in a row
+    /// to connect to the datanode's port. The datanode is now impaired, and gets no new regions.
     NodeImpaired = "node_impaired";
-    /// An impaired datanode has passed its storage checks and port probes for long enough (normally 60 s),
-    /// and can get regions again.
+    /// A datanode that was impaired (unable to write to its storage or to accept connections) has worked for
+    /// long enough, normally 60 s, and can get regions again.
     NodeRecovered = "node_recovered";
     /// A datanode reported regions whose writes do not finish.
     WritesStuck = "writes_stuck";
@@ -114,8 +116,8 @@ event_kinds! {
     /// At least half of the datanodes on one storage fail their test writes to it, or cannot be reached at
     /// their ports. Their regions are not moved, because the storage itself seems to be down.
     StorageDown = "storage_down";
-    /// A storage that was down works again: most of its datanodes have passed their storage checks and port
-    /// probes for 30 s.
+    /// A storage that was down works again: for 30 s, most of its datanodes have completed their test writes
+    /// and accepted the leader's connections.
     StorageRecovered = "storage_recovered";
     /// An operator set the mode of automatic balancing.
     BalanceChanged = "balance_changed";
@@ -123,7 +125,7 @@ event_kinds! {
     FollowersSet = "followers_set";
     /// An operator allowed automatic balancing to move a region that was pinned to its datanode.
     RegionUnpinned = "region_unpinned";
-    /// The leader refused to admit a datanode.
+    /// The leader rejected a datanode that tried to connect. The event's `why` gives the reason.
     NodeRefused = "node_refused";
     /// The leader refused a process, because another running process has the same node id.
     DuplicateNodeId = "duplicate_node_id";
@@ -139,10 +141,11 @@ event_kinds! {
     NodeForgotten = "node_forgotten";
     /// A datanode's restart was announced, so its regions wait for it instead of failing over.
     RestartAnnounced = "restart_announced";
-    /// An operator withdrew an announced restart.
+    /// An operator withdrew the announcement of a datanode's restart, so the datanode's regions can fail over
+    /// again.
     RestartWithdrawn = "restart_withdrawn";
-    /// An announced restart finished or expired. This kind appears only in the leader's log, not in `metactl
-    /// events`.
+    /// A datanode finished its announced restart, or the time allowed for that restart ran out. This kind
+    /// appears only in the leader's log, not in `metactl events`.
     RestartOver = "restart_over";
     /// A replica became the leader.
     LeaderChanged = "leader_changed";
@@ -152,29 +155,31 @@ event_kinds! {
     CancelRequested = "cancel_requested";
     /// An operator paused failovers.
     FailoverPaused = "failover_paused";
-    /// An operator resumed failovers. The failover brake still holds them if too many datanodes are silent.
+    /// An operator resumed failovers. If too many datanodes are silent at once, the failover brake still
+    /// blocks failovers.
     FailoverResumed = "failover_resumed";
-    /// Maintenance mode was switched on.
+    /// Maintenance mode was switched on, so no region moves automatically.
     MaintenanceOn = "maintenance_on";
-    /// Maintenance mode was switched off.
+    /// Maintenance mode was switched off, so regions can move automatically again.
     MaintenanceOff = "maintenance_off";
     /// Fencing mode was switched on, by an operator or by the setting `initial-fencing`.
     FencingOn = "fencing_on";
     /// Fencing mode was switched off.
     FencingOff = "fencing_off";
-    /// The failover brake began to hold all failovers, because so many datanodes are silent at once that a
-    /// network fault is likely.
+    /// The leader began to block all failovers, because so many datanodes are silent at once that a network
+    /// fault is likely. This safeguard is called the failover brake.
     BrakeEngaged = "brake_engaged";
-    /// The failover brake stopped holding failovers, because enough datanodes returned or an operator
-    /// overrode it.
+    /// The failover brake, which blocks failovers while many datanodes are silent at once, was released.
+    /// Either enough of those datanodes returned, or an operator overrode the brake.
     BrakeReleased = "brake_released";
-    /// The metadata was restored from a snapshot. The actor is the `USER@HOST` that ran `metactl`.
+    /// The metadata was restored from a snapshot. The event's `actor` is the `USER@HOST` that ran `metactl
+    /// snapshot restore`.
     StoreRestored = "store_restored";
-    /// An operator ran `metactl snapshot confirm`. Keys that were not served since the restore are served
-    /// again, and the restore's warnings are cleared.
+    /// An operator ran `metactl snapshot confirm`. The command unblocks the keys that could not be served
+    /// after a restore from a snapshot, and clears the warnings about that restore.
     RestoreConfirmed = "restore_confirmed";
-    /// A stored event is damaged and cannot be read. This kind is shown in its place, and is never stored
-    /// itself.
+    /// A stored event is damaged and cannot be read. The history shows `unreadable` in place of the damaged
+    /// event. No event is ever stored with this kind.
     Unreadable = "unreadable";
 }
 

@@ -161,11 +161,11 @@ metrics! {
         lane_datagrams: IntCounterVec ["outcome": DATAGRAM_OUTCOME] "metasrv_lane_datagrams_total"
             "UDP datagrams that this replica received for lease renewal.";
         lane_questions: IntCounter [] "metasrv_lane_questions_total"
-            "Times that the leader asked a datanode for an immediate heartbeat, because its UDP datagrams \
-             had stopped.";
+            "Times that the leader asked a datanode for an immediate heartbeat, because the datanode's lease \
+             renewals over UDP had stopped.";
         lane_suspicions: IntCounter [] "metasrv_lane_suspicions_total"
-            "Times that a datanode's UDP datagrams had stopped, and the heartbeat that the leader then asked \
-             for did not arrive in time.";
+            "Times that a datanode's lease renewals over UDP had stopped, and the heartbeat that the leader \
+             then asked for did not arrive in time.";
     }
     "Leader election" {
         leader: IntGauge [] "metasrv_leader"
@@ -220,7 +220,8 @@ metrics! {
         region_grants: IntCounter [] "metasrv_region_grants_total"
             "Region leases that the leader granted or renewed.";
         regions_closeable: IntCounter [] "metasrv_regions_closeable_total"
-            "Times that a datanode reported an open region that is not assigned to it.";
+            "Times that a datanode reported having a region open, although the region is not assigned to \
+             that datanode.";
         regions_waiting: IntGauge [] "metasrv_regions_waiting"
             "Number of regions that wait for a failover, because their datanode is lost or has stopped.";
         regions_past_lease: IntGauge [] "metasrv_regions_past_lease"
@@ -247,8 +248,9 @@ metrics! {
         migrations: IntCounterVec ["outcome": MIGRATION_OUTCOME] "metasrv_migrations_total"
             "Migrations that ended while this replica was the leader.";
         migration_stopped: Histogram [] "metasrv_migration_stopped_seconds"
-            "Write pause of a migration, from when the leader stores its decision to stop writes on the \
-             source datanode until it commits the new route. Migrations in fencing mode are not counted.";
+            "Time for which a migration pauses a region's writes. It starts when the leader records its \
+             decision to stop writes on the source datanode, and ends when the leader commits the region's \
+             new route. Migrations in fencing mode are not counted.";
         balance_moves: IntCounterVec ["rule": BALANCE_RULE, "outcome": MOVE_OUTCOME]
             "metasrv_balance_moves_total"
             "Moves of regions that automatic balancing attempted.";
@@ -262,20 +264,21 @@ metrics! {
             "Total read and write load of all live datanodes, per second. The datanode's program defines the \
              unit, such as one request.";
         fleet_highest_level: Gauge [] "metasrv_fleet_highest_level"
-            "Load of the busiest datanode, divided by the share of the total load that corresponds to its \
-             weight. 0 if there is no load.";
+            "Load of the busiest datanode divided by its fair share of the total load, where shares are \
+             proportional to the datanodes' weights. 1 means an even load, and 0 means no load.";
         fleet_spare_nodes: IntGauge [] "metasrv_fleet_spare_nodes"
-            "Number of datanodes that can fail, largest first, before the others have no room for their \
-             regions. -1 if the regions already exceed the capacity.";
+            "Number of datanodes that can fail while the others still have room for all regions, assuming \
+             that the largest fail first. -1 if there is already too little room.";
     }
     "Followers" {
         followers: IntGaugeVec ["state": FOLLOWER_STATE] "metasrv_followers"
             "Number of followers (read-only copies of regions) in each state.";
         follower_lag: Gauge [] "metasrv_follower_lag_max_seconds"
-            "Longest time by which a follower may be behind its writer, as reported by the connected \
-             datanodes.";
+            "Longest time by which a follower (a read-only copy of a region) may lag behind the region's \
+             writer, as reported by the connected datanodes.";
         follower_failovers: IntCounterVec ["target": FAILOVER_TARGET] "metasrv_follower_failovers_total"
-            "Failovers of regions that have followers, by the state of the copy on the new datanode.";
+            "Failovers of regions that have followers (read-only copies), by whether the region's new \
+             datanode had an up-to-date follower.";
     }
     "Metadata store" {
         fenced_writes: IntCounterVec ["outcome": COMMIT_OUTCOME] "metasrv_fenced_writes_total"
@@ -284,14 +287,17 @@ metrics! {
             "Number of keys in the write-behind queue, which holds the records that the leader writes to the \
              metadata store asynchronously.";
         write_behind_bytes: IntGauge [] "metasrv_write_behind_bytes"
-            "Size of the keys and values in the write-behind queue.";
+            "Size of the keys and values that the leader has queued to write to the metadata store \
+             asynchronously.";
         write_behind_transactions: IntCounterVec ["outcome": BATCH_OUTCOME]
             "metasrv_write_behind_transactions_total"
-            "Batches from the write-behind queue that the leader tried to write.";
+            "Batches of queued records that the leader tried to write to the metadata store asynchronously.";
         write_behind_lag_seconds: Histogram [] "metasrv_write_behind_lag_seconds"
-            "Time that the oldest record of each batch spent in the write-behind queue until its commit.";
+            "For each batch that the leader writes to the metadata store asynchronously, the time from \
+             queuing its oldest record until the commit.";
         write_behind_refused: IntCounter [] "metasrv_write_behind_refused_total"
-            "Records that were not queued, because the write-behind queue was full.";
+            "Records that the leader could not queue for an asynchronous write to the metadata store, \
+             because the queue was full.";
         store_out_of_space: IntGauge [] "metasrv_store_out_of_space"
             "1 if the metadata store refused this replica's last write for lack of space, else 0.";
         etcd_size: IntGauge [] "metasrv_etcd_size_bytes"

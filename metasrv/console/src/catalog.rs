@@ -30,7 +30,7 @@ impl Endpoint {
 }
 
 const LIMIT: Parameter = ("limit", "The number of items on a page.");
-const AFTER: Parameter = ("after", "The field `next` of the previous page.");
+const AFTER: Parameter = ("after", "Where to continue: pass the value of `next` from the previous page.");
 const CLUSTER: Parameter =
     ("cluster", "The cluster id, which is a namespace for datanode ids. The default is 0.");
 const NODE_ID: Parameter = ("node_id", "Required. The datanode's id.");
@@ -56,7 +56,8 @@ pub const READ_ROUTES: [Endpoint; 18] = [
         metactl: Some("status"),
         parameters: &[(
             "snapshot",
-            "With `true`, returns instead the full state that `/stream` sends in its `snapshot` event.",
+            "With `true`, returns the cluster's full state instead of the overview, as in the `snapshot` \
+             event of `/stream`.",
         )],
     },
     Endpoint {
@@ -151,8 +152,8 @@ pub const READ_ROUTES: [Endpoint; 18] = [
         metactl: None,
         parameters: &[
             ("cells", "The maximum number of cells, up to 256. The default is 128."),
-            ("after", "The number of regions to skip."),
-            ("count", "The maximum number of regions to cover."),
+            ("after", "The number of regions to skip, counted from the start of the keyspace."),
+            ("count", "The maximum number of regions to include in the summary."),
         ],
     },
     Endpoint {
@@ -161,7 +162,7 @@ pub const READ_ROUTES: [Endpoint; 18] = [
         metactl: None,
         parameters: &[
             ("q", "The text to search for."),
-            ("keyspace", "Treats `q` only as a key, and locates it in this keyspace."),
+            ("keyspace", "Searches only for the region that owns the key `q` in this keyspace."),
         ],
     },
     Endpoint {
@@ -173,7 +174,7 @@ pub const READ_ROUTES: [Endpoint; 18] = [
             ("kind", "Selects events by kind, such as `node_lost`."),
             ("node", "Selects the events of this datanode."),
             ("region", "Selects the events of this region."),
-            ("actor", "Selects the events that this actor caused."),
+            ("actor", "Selects the events that this user caused. `metasrv` selects automatic decisions."),
             ("since", "Selects events at or after this time."),
             ("until", "Selects events at or before this time."),
             ("find", "Selects events whose explanation contains this text."),
@@ -244,12 +245,15 @@ pub const ACTIONS: [Endpoint; 9] = [
         parameters: &[
             NODE_ID,
             CLUSTER_ID,
-            ("cordoned", "Required. `true` cordons the datanode, and `false` uncordons it."),
+            (
+                "cordoned",
+                "Required. `true` stops placing new regions on the datanode, and `false` allows them again.",
+            ),
         ],
     },
     Endpoint {
         name: "drain_node",
-        description: "Cordons a datanode, and moves all its regions to other datanodes.",
+        description: "Stops placing new regions on a datanode, and moves all its regions to other datanodes.",
         metactl: Some("node drain"),
         parameters: &[NODE_ID, CLUSTER_ID],
     },
@@ -294,8 +298,8 @@ pub const ACTIONS: [Endpoint; 9] = [
         metactl: Some("leader transfer"),
         parameters: &[(
             "to",
-            "The name of the replica that should lead. By default, the standby that is next in the election \
-             queue leads.",
+            "The name of the replica that should lead. By default, the standby that has waited longest in \
+             the election takes over.",
         )],
     },
 ];

@@ -30,7 +30,7 @@ struct FencingPage {
     /// The leader's term, a number that increases with each election.
     term: u64,
     /// In the state `off`, the reasons why fencing mode cannot be switched on. In the other states, the
-    /// datanodes that have not confirmed the switch.
+    /// datanodes that have not yet confirmed the change of mode.
     waits_for: Vec<String>,
     /// Datanodes that stop writing when their leases expire, even while fencing mode is on.
     lease_bound_nodes: Vec<String>,

@@ -28,7 +28,8 @@ struct LogRow {
     filter: Option<String>,
     /// The replica's setting `log-level`. Null if the replica did not respond.
     configured: Option<String>,
-    /// Time at which the configured filter is restored. Null if the configured filter applies already.
+    /// Time at which the temporary log filter ends, and the one in `configured` applies again. Null if no
+    /// temporary filter is set.
     until: Timestamp,
     /// The error message if the replica did not respond.
     error: Option<String>,

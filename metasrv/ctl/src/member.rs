@@ -30,8 +30,8 @@ struct MemberRow {
     started_at: Timestamp,
     /// The commit that the replica was built from. Empty if unknown.
     commit: String,
-    /// Age of the member list. 0 unless no replica can reach etcd, in which case the list may be out of date
-    /// and shows no leader.
+    /// Age of this list of replicas. The age is above 0 only if no replica can reach etcd. The list may then
+    /// be out of date, and shows no leader.
     age_ms: u64,
 }
 

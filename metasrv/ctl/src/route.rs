@@ -50,9 +50,10 @@ struct RouteRow {
     /// `serving`, `moving` (a migration is running), `leader_ended` (the process of the region's datanode has
     /// exited) or `unknown` (the replica does not report it).
     state: &'static str,
-    /// The datanodes that have a read-only copy of the region. A migration's target comes first.
+    /// The datanodes that have a read-only copy of the region. If the region is migrating, the datanode to
+    /// which it moves comes first.
     followers: Vec<Follower>,
-    /// Age of the replica's copy of the route. Present only if no replica can reach etcd.
+    /// Age of the cached route with which the replica responded. Present only if no replica can reach etcd.
     #[serde(skip_serializing_if = "Option::is_none")]
     age_ms: Option<u64>,
 }
@@ -67,7 +68,7 @@ struct Follower {
     /// Whether a running migration moves the region to this datanode.
     is_target: bool,
     /// The follower's state, as in `metactl region list`. Always `unknown` in `route watch`, and while there
-    /// is no leader. Null if the datanode is only a migration's target.
+    /// is no leader. Null if the datanode has a copy only because the region is migrating to it.
     state: Option<String>,
     /// The longest time by which the follower may be behind the writer. Null unless `state` is `warm`.
     lag_ms: Option<u64>,
@@ -171,8 +172,9 @@ fn format_followers(followers: &[Follower]) -> String {
 struct RouteUpdate {
     /// Time at which `metactl` received the update.
     at: Timestamp,
-    /// `changed`, `dropped`, or `known` for a line of a full listing. All routes are listed at the start, and
-    /// again if the watch has missed changes.
+    /// `changed` (the route changed), `dropped` (the region was dropped) or `known` (the line is part of a
+    /// listing of all routes). The command lists all routes when it starts, and again if it has missed
+    /// changes.
     change: &'static str,
     /// Id of the region.
     region_id: u64,
@@ -197,7 +199,8 @@ struct RouteDetails {
     revision: u64,
     /// The route's state, as in `metactl route list`.
     state: &'static str,
-    /// The datanodes that have a read-only copy of the region. A migration's target comes first.
+    /// The datanodes that have a read-only copy of the region. If the region is migrating, the datanode to
+    /// which it moves comes first.
     followers: Vec<Follower>,
 }
 

@@ -82,14 +82,14 @@ struct RunArguments {
     /// Run without etcd: one replica that keeps its metadata in a local file
     #[arg(long, conflicts_with = "replicas")]
     embedded: bool,
-    /// Start with fencing mode on or off. With off, failovers wait for leases to expire [default: on if
-    /// the directory is on a local file system]
+    /// Start with fencing mode on or off. With off, failovers wait for leases to expire [default: on if --dir
+    /// is on a local file system]
     #[arg(long, value_name = "on|off", value_parser = parse_switch)]
     fencing: Option<bool>,
     /// Use mutual TLS on every connection
     #[arg(long)]
     tls: bool,
-    /// Exit this long after startup, with code 0 if every region is writable and no write was lost
+    /// Exit this long after startup. The exit code is 0 if every region is writable and no write was lost
     #[arg(long = "for", value_name = "DURATION", value_parser = value::duration)]
     limit: Option<Duration>,
     /// Keep logs and data after exit

@@ -13,7 +13,8 @@ const MAX_LISTED_MOVES: usize = 100;
 /// The mode of automatic balancing, and who set it. The JSON field names are stable.
 #[derive(Serialize)]
 pub struct BalanceSetting {
-    /// The balancing mode: `on`, `advise` or `off`. See docs/balancing.md.
+    /// The mode of automatic balancing: `on`, `advise` (warn about an uneven spread, but move nothing) or
+    /// `off`. See docs/balancing.md.
     mode: String,
     /// Whether the installation's default mode applies, because no operator has set one.
     is_default: bool,
@@ -34,7 +35,7 @@ pub struct BalancePlan {
     summary: String,
     /// The reason why balancing starts no move now. Null if it may start one.
     paused: Option<String>,
-    /// Number of running migrations. The list `moves` assumes that they succeed.
+    /// Number of running migrations. The plan in `moves` assumes that these migrations will succeed.
     running: u64,
     /// The next moves, at most 100. In the modes `advise` and `off`, the moves that `on` would make.
     moves: Vec<BalanceMoveRow>,
@@ -51,7 +52,9 @@ struct BalanceMoveRow {
     from_node_id: u64,
     /// Id of the target datanode.
     to_node_id: u64,
-    /// The balancing rule that asks for the move: `zones`, `capacity`, `count` or `load`.
+    /// The purpose of the move: `zones` (leave a zone that the keyspace does not allow), `capacity` (relieve
+    /// a datanode that exceeds its region limit), `count` (even out the number of regions) or `load` (even
+    /// out the load).
     rule: String,
     /// The reason for the move, with the numbers on which it is based.
     why: String,

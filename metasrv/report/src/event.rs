@@ -21,7 +21,7 @@ pub const MAX_REORDER_DELAY: Duration = Duration::from_secs(15);
 /// One entry of the event log.
 #[derive(Serialize)]
 pub struct EventRow {
-    /// Id of the event. Ids increase over time. Events that were stored together share an id.
+    /// Id of the event. Ids increase over time. Events that were stored in one transaction share an id.
     id: u64,
     /// Term of the leader that recorded the event.
     term: u64,
@@ -29,8 +29,8 @@ pub struct EventRow {
     at: Timestamp,
     /// The kind of event, such as `node_lost`. See docs/events.md.
     kind: String,
-    /// Cluster id of the datanodes in this object. A cluster id is a namespace for datanode ids, and usually
-    /// 0.
+    /// Cluster id of the datanodes that the other fields name. A cluster id is a namespace for datanode ids,
+    /// and usually 0.
     cluster_id: u64,
     /// Id of the region that the event concerns, if any.
     region_id: Option<u64>,

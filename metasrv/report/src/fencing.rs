@@ -16,7 +16,7 @@ pub const ENABLE_COMMAND: &str = "metactl fencing on";
 pub struct FencingRow {
     /// The state of fencing mode: `off`, `begins` (being switched on), `on` or `ends` (being switched off).
     pub state: String,
-    /// Whether fencing mode is off although every datanode's storage supports fencing.
+    /// Whether fencing mode could be switched on: it is off, and every datanode's storage supports fencing.
     pub available: bool,
     /// An explanation of `state`, in full sentences. If `available` is true, the text gives the benefits of
     /// switching fencing mode on.

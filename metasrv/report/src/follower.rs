@@ -35,8 +35,8 @@ impl From<RegionFollower> for FollowerRow {
 /// The wanted and the assigned followers of a region. Rows include these JSON fields.
 #[derive(Serialize)]
 pub struct Followers {
-    /// Number of followers (read-only copies) that the region should have, from its own setting or its
-    /// keyspace's. Null only in `keyspace show`, if no leader responded.
+    /// Number of followers (read-only copies) that the region should have, as configured for the region or
+    /// its keyspace. Null only in `keyspace show`, if no leader responded.
     wanted_followers: Option<u32>,
     /// The region's followers, which are read-only copies on other datanodes.
     followers: Vec<FollowerRow>,

@@ -24,8 +24,8 @@ pub struct KeyspaceRow {
     created_at: Timestamp,
     /// The `--reason` with which the keyspace was created.
     reason: String,
-    /// Whether regions are split, moved and merged automatically by load: `on`, `advise` or `off`. Null if
-    /// the replica's version is too old to report it.
+    /// Whether regions are split, moved and merged automatically by load: `on`, `advise` (the steps are only
+    /// recommended) or `off`. Null if the replica's version is too old to report it.
     auto: Option<&'static str>,
     /// How much the keyspace's load counts in automatic sharding, relative to other keyspaces. The default
     /// is 100. Null whenever `auto` is null.
@@ -253,7 +253,8 @@ pub struct AdviceRow {
     merged_region_id: Option<u64>,
     /// For `move`, the id of the target datanode.
     to_node_id: Option<u64>,
-    /// Reads and writes per second, scaled by the keyspace's weight.
+    /// The load that the step or note concerns, in reads and writes per second, scaled by the keyspace's
+    /// `--weight`.
     load: Option<u64>,
     /// Whether the leader takes this step automatically, because the keyspace has `--auto on`.
     taken: bool,

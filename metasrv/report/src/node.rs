@@ -32,8 +32,8 @@ pub struct NodeRow {
     regions: u64,
     /// Number of the node's regions that accept writes. Null if a standby served the list.
     regions_writable: Option<u64>,
-    /// Number of heartbeats whose statistics are in the node's record in the metadata store. Null if a
-    /// standby served the list.
+    /// Number of the node's heartbeats whose statistics the metadata store currently holds. Null if a standby
+    /// served the list.
     pub persisted_stats: Option<u64>,
     /// Term of the leader that last wrote the node's address and activity time to the metadata store. 0 if no
     /// leader has written them.
@@ -54,8 +54,8 @@ pub struct NodeRow {
     /// `open` (may get regions), `cordoned` (gets no new regions) or `draining` (its regions are being moved
     /// away). Null if unknown.
     duty: Option<String>,
-    /// Time left until the node's announced restart expires. Until then, its regions do not fail over. Null
-    /// if no restart is announced.
+    /// Time for which the leader still delays the failover of the node's regions, because a restart of the
+    /// node was announced. Null if no restart is announced.
     restarting_ms: Option<u64>,
     /// Id of the storage that holds the node's regions. Null if the node does not report one.
     storage: Option<String>,
@@ -152,15 +152,17 @@ pub struct NodeFitness {
     /// Maximum number of regions that metasrv places on the datanode. Null if there is no limit.
     pub max_regions: Option<u32>,
     /// `sound`, `impaired` (its test writes to the storage fail, or its port is unreachable) or `probation`
-    /// (was impaired less than a minute ago). An impaired datanode's `health` stays `alive`. Null if a
-    /// standby served the list, or if the leader's version is too old to report this field.
+    /// (was impaired less than a minute ago). An impaired datanode still sends heartbeats, so its field
+    /// `health` stays `alive`. Null if a standby served the list, or if the leader's version is too old to
+    /// report this field.
     pub fitness: Option<String>,
     /// Result of the datanode's latest test write to its storage: `passed` or `failed`. Null if the datanode
     /// reports none.
     pub storage_check: Option<String>,
     /// Number of the datanode's regions whose writes do not complete. Null whenever `fitness` is null.
     pub stuck_regions: Option<u64>,
-    /// Description of failed storage checks, stuck writes or an unreachable port. Null if there are none.
+    /// Description of the datanode's faults: failed test writes to its storage, writes that do not complete,
+    /// or an unreachable port. Null if there are none.
     pub problem: Option<String>,
     /// The result of [`fault_name`].
     #[serde(skip)]

@@ -13,8 +13,8 @@ pub struct ProcedureRow {
     procedure_id: u64,
     /// Either `migration` or `drain`.
     kind: String,
-    /// Cluster id of the datanodes in this object. A cluster id is a namespace for datanode ids, and usually
-    /// 0.
+    /// Cluster id of the datanodes that the other fields name. A cluster id is a namespace for datanode ids,
+    /// and usually 0.
     cluster_id: u64,
     /// Id of the region being migrated. Null for a drain.
     region_id: Option<u64>,
@@ -149,7 +149,7 @@ pub struct DrainPlan {
     /// Estimated duration of the whole drain. Null if the leader has not yet measured how long a migration
     /// takes.
     eta_ms: Option<u64>,
-    /// The datanode to which each region would move now.
+    /// The planned moves: for each region, the datanode that the leader would choose for it now.
     moves: Vec<MoveRow>,
     /// Regions that cannot be moved.
     stuck: Vec<StuckRow>,

@@ -295,8 +295,8 @@ pub struct RegionExplanation {
 pub struct PlacementRow {
     /// Id of the datanode.
     node_id: u64,
-    /// `holds` (has the region now), `best` (would get it next), `beaten` (another datanode is better) or
-    /// `excluded` (cannot take it).
+    /// The datanode's standing as a place for the region: `holds` (has the region now), `best` (would get it
+    /// next), `beaten` (another datanode is better) or `excluded` (cannot take it).
     outcome: String,
     /// The placement rule that decided the outcome, in words.
     why: String,

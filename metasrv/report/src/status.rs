@@ -23,12 +23,13 @@ const MAX_EXAMPLES: usize = 3;
 /// A summary of the cluster's health, as `metactl status` shows it.
 #[derive(Serialize)]
 pub struct Overview {
-    /// Whether the verdict is `healthy` or `settling`.
+    /// Whether `verdict` is `healthy`, or `settling` (some regions are briefly opening, moving or not yet
+    /// confirmed by a new leader).
     pub healthy: bool,
     /// The cluster's health: `healthy`, `settling`, `planned` or `unhealthy`. The exit code of `status`
     /// follows this field. See docs/health.md.
     pub verdict: &'static str,
-    /// Time since which the verdict has been the same.
+    /// Time at which `verdict` got its current value.
     verdict_since: Timestamp,
     /// One sentence that explains the verdict.
     pub summary: String,
@@ -37,8 +38,8 @@ pub struct Overview {
     summary_is_problem: bool,
     /// The reasons why regions have no writer, with the primary reason first.
     pub causes: Vec<CauseRow>,
-    /// Number of regions whose writer is `unconfirmed`: a new leader has no heartbeat from their datanode
-    /// yet.
+    /// Number of regions whose datanode has not yet sent a heartbeat to a newly elected leader. Their
+    /// `writer` is `unconfirmed`.
     regions_unconfirmed: u64,
     /// Number of regions whose writer is `in_doubt`: their datanode may have stopped writing.
     regions_in_doubt: u64,
@@ -64,8 +65,8 @@ pub struct Overview {
     /// If a standby supplied `nodes` and `regions`, the age of its copy of the metadata. Null whenever
     /// `revision` is null.
     as_of_ms_ago: Option<u64>,
-    /// Whether failovers proceed for the datanodes with cluster id 0. The values are those of the field
-    /// `verdict` of `metactl failover show`. Null without a leader.
+    /// Whether failovers proceed for the datanodes with the default cluster id, 0. The value is `proceed`,
+    /// `reaped_only` or `hold`, as in the field `verdict` of `metactl failover show`. Null without a leader.
     pub failovers: Option<String>,
     /// The reason why failovers are on hold. Empty if they proceed.
     pub failovers_why: String,
@@ -101,11 +102,11 @@ struct MissingReplica {
 struct ClusterCounts {
     /// The random id of the installation, which is this deployment of metasrv. Null without a leader.
     installation: Option<HexId>,
-    /// Number of known nodes. Without a leader, a standby supplies the number.
+    /// Number of known nodes. If there is no leader, the number comes from a standby's copy of the metadata.
     nodes: Option<u64>,
     /// Number of nodes that have a heartbeat stream to the leader. Null without a leader.
     nodes_connected: Option<u64>,
-    /// Number of regions. Without a leader, a standby supplies the number.
+    /// Number of regions. If there is no leader, the number comes from a standby's copy of the metadata.
     regions: Option<u64>,
     /// Number of regions whose lease may still be valid. Null without a leader.
     regions_writable: Option<u64>,

@@ -82,7 +82,7 @@ struct Serve {
     ///
     /// An installation is one deployment of metasrv, with its own id and metadata. The flag has an effect
     /// only if etcd holds no installation, or one without regions. Datanodes of the earlier installation are
-    /// still rejected. Omit the flag at the next start.
+    /// still rejected. Once the new installation exists, start the replica without this flag.
     #[arg(long, env = "METASRV_NEW_INSTALLATION", value_parser = FalseyValueParser::new(), hide_env_values = true)]
     new_installation: bool,
 }

@@ -94,7 +94,8 @@ pub const SETTINGS: &[Setting] = &[
         "balance-delay",
         "DURATION",
         None,
-        "Time after a datanode's start before automatic balancing includes it [default: 60s]",
+        "Time that automatic balancing waits after a datanode starts, before it moves regions to or from \
+         that datanode [default: 60s]",
     ),
     setting(
         "follower-replace-after",

@@ -104,11 +104,17 @@ pub(super) const RELOAD: Values = Listed(&[
     ),
     ("order", "The watch delivered a change out of order."),
     ("set_back", "The metadata store's revision went down, because it was restored from a backup."),
-    ("taken", "This replica became the leader, and took over its in-memory copy of the metadata."),
+    (
+        "taken",
+        "This replica became the leader, and used its in-memory copy of the metadata as its initial state.",
+    ),
 ]);
 
 pub(super) const WATCH_START: Values = Listed(&[
-    ("resumed", "The client continued from the revision that it already had."),
+    (
+        "resumed",
+        "The client already had the routes up to some revision, and received only the later changes.",
+    ),
     ("snapshot", "The client first received all routes."),
     ("again", "A running watch had to receive all routes again."),
     ("refused", "The replica had too many watchers, or was not ready to serve routes."),
@@ -123,12 +129,10 @@ pub(super) const NODE_HEALTH: Values = Listed(&[
 pub(super) const UNFIT_STATE: Values = Listed(&[
     (
         "impaired",
-        "Five of the datanode's test writes to its storage, or five probes of its port, failed in a row.",
+        "Five test writes to the datanode's storage, or five attempts to connect to its port, failed in a \
+         row.",
     ),
-    (
-        "probation",
-        "The datanode was impaired, and has not yet passed its storage checks and port probes for 60 s.",
-    ),
+    ("probation", "The datanode recovered from the state `impaired` less than 60 s ago."),
 ]);
 
 pub(super) const FAILOVER_HOLD: Values = Listed(&[
@@ -140,10 +144,12 @@ pub(super) const FAILOVER_HOLD: Values = Listed(&[
     ),
     (
         "calming_down",
-        "Enough datanodes have returned, and the failover brake waits 10 s before it lets failovers \
-         continue.",
+        "Many datanodes were silent at once. Enough have returned, and failovers continue after a 10 s wait.",
     ),
-    ("stalled", "The leader itself stalled, so missing heartbeats do not show that a datanode failed."),
+    (
+        "stalled",
+        "The leader's own process stalled, so missing heartbeats do not prove that a datanode failed.",
+    ),
 ]);
 
 pub(super) const INSTRUCTION: Values = Listed(&[
@@ -167,8 +173,11 @@ pub(super) const INSTRUCTION_OUTCOME: Values = Listed(&[
 ]);
 
 pub(super) const REPLY: Values = Listed(&[
-    ("reply", "The leader was waiting for the reply."),
-    ("reply_unawaited", "The leader was not waiting for the reply, for example after a timeout."),
+    ("reply", "The reply arrived while the leader was waiting for it."),
+    (
+        "reply_unawaited",
+        "The reply arrived while the leader was not waiting for it, for example after a timeout.",
+    ),
 ]);
 
 pub(super) const COMMIT_OUTCOME: Values = Listed(&[
@@ -184,7 +193,7 @@ pub(super) const BATCH_OUTCOME: Values = Listed(&[
     ("conflict", "One of the records had changed in the metadata store. The batch is retried."),
     ("refused", "The metadata store was unavailable or full. The batch is retried."),
     ("dropped", "The metadata store will never accept the batch, so the leader discarded it."),
-    ("ended", "This replica stopped leading."),
+    ("ended", "This replica stopped leading before the batch was known to be committed."),
 ]);
 
 pub(super) const PROCEDURE: Values = Listed(&[
@@ -199,7 +208,7 @@ pub(super) const MIGRATION_OUTCOME: Values = Listed(&[
 
 pub(super) const BALANCE_RULE: Values = Listed(&[
     ("zones", "The region was in a zone that its keyspace does not allow."),
-    ("capacity", "The source datanode had more regions than its limit."),
+    ("capacity", "The source datanode had more regions than its limit, such as `--max-regions`."),
     ("count", "The source datanode had more regions than the target, relative to their weights."),
     ("load", "The source datanode was overloaded, or the target was underloaded."),
 ]);
@@ -208,7 +217,7 @@ pub(super) const MOVE_OUTCOME: Values =
     Listed(&[("done", "The region moved."), ("failed", "The move was refused or rolled back.")]);
 
 pub(super) const FOLLOWER_STATE: Values = Listed(&[
-    ("wanted", "All configured followers, in any state."),
+    ("wanted", "The number of followers that all regions together should have."),
     ("warm", "Followers that are loaded and up to date."),
     ("loading", "Followers that are still loading, or that lag too far behind."),
     ("failed", "Followers that failed to open or to update three times in a row."),
@@ -242,9 +251,9 @@ pub(super) const ETCD_OPERATION: Values = Listed(&[
     ("get", "Read individual keys."),
     ("list", "Read a range of keys."),
     ("read_the_revision", "Read etcd's current revision, to check that a watch is up to date."),
-    ("grant_a_lease", "Create the etcd lease with which a replica stands for election."),
-    ("keep_a_lease_alive", "Renew the etcd lease with which a replica stands for election."),
-    ("revoke_a_lease", "Revoke the etcd lease with which a replica stands for election."),
+    ("grant_a_lease", "Create the etcd lease that keeps a replica in the leader election."),
+    ("keep_a_lease_alive", "Renew the etcd lease that keeps a replica in the leader election."),
+    ("revoke_a_lease", "Revoke the etcd lease that keeps a replica in the leader election."),
     ("read_the_election_key", "Check that this replica's election key exists."),
     ("read_the_queue", "Read the list of replicas that stand for election."),
     ("watch_the_queue", "Open a watch on the list of replicas that stand for election."),

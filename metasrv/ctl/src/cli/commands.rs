@@ -104,7 +104,7 @@ pub enum MemberCommand {
 /// The subcommands of `metactl leader`.
 #[derive(Subcommand)]
 pub enum LeaderCommand {
-    /// Show the leader and its term
+    /// Show the leader and its term (election number)
     Show,
     /// Transfer leadership, wait for the new leader, and show it
     Transfer {
@@ -120,9 +120,9 @@ pub enum LeaderCommand {
 /// The subcommands of `metactl node`.
 #[derive(Subcommand)]
 pub enum NodeCommand {
-    /// List every node, with its lease and its regions
+    /// List every node, with its state and its number of regions
     List(WatchArg),
-    /// Show one datanode, its five busiest regions, and whether it can fail over quickly
+    /// Show one datanode, its five busiest regions, and how soon a crash would be detected
     Show {
         /// The datanode to show.
         #[command(flatten)]
@@ -151,7 +151,8 @@ pub enum NodeCommand {
     },
     /// Move all regions away from a datanode
     ///
-    /// The datanode is cordoned first, and stays cordoned until you run `metactl node uncordon`.
+    /// The datanode is first cordoned, so that it gets no new regions. It stays cordoned until you run
+    /// `metactl node uncordon`.
     Drain(DrainArgs),
     /// Remove a cordoned, empty and stopped datanode permanently
     Decommission(DecommissionArgs),
@@ -231,15 +232,16 @@ pub enum RegionCommand {
         #[command(flatten)]
         watch: WatchArg,
     },
-    /// Set the number of followers of regions that belong to no keyspace
+    /// Set the number of followers (read-only copies) of regions outside any keyspace
     ///
     /// The command returns before the new followers have loaded their data.
     Set(SetRegionsArgs),
-    /// Move a live region to another datanode
+    /// Move a region from one running datanode to another
     Migrate(MigrateArgs),
-    /// Let automatic balancing move regions that --on or --to has pinned
+    /// Let automatic balancing move regions that you placed with --on or --to
     ///
-    /// Regions are unpinned 100 at a time. After an error, the regions that were printed stay unpinned.
+    /// The command unpins 100 regions at a time. If it fails partway, the regions that it has already printed
+    /// stay unpinned.
     Unpin(UnpinArgs),
     /// Drop a region. Its data stays in the storage
     Drop(DropRegionArgs),
@@ -440,7 +442,7 @@ pub enum FencingCommand {
 /// The subcommands of `metactl balance`.
 #[derive(Subcommand)]
 pub enum BalanceCommand {
-    /// Show the balancing mode, and the next moves or why there are none
+    /// Show the balancing mode and the planned moves, or why no move is planned
     ///
     /// `metactl balance` without a subcommand does the same.
     Show {

@@ -21,7 +21,7 @@ pub enum DebugCommand {
         /// The output directory, which must not exist yet [default: metasrv-debug-TIME]
         #[arg(long, value_name = "DIR", value_parser = value::path_parser())]
         directory: Option<PathBuf>,
-        /// Collect state and metrics twice, this far apart: 1s to 1h
+        /// Collect the state and the metrics a second time after this delay: 1s to 1h
         #[arg(long = "for", value_name = "DURATION", value_parser = value::parse_restart_duration)]
         period: Option<Duration>,
     },

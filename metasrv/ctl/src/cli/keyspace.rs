@@ -44,7 +44,7 @@ pub enum KeyspaceCommand {
     Merge(MergeRegions),
     /// Change a keyspace's zones, followers and automatic sharding
     Set(SetKeyspace),
-    /// Show the splits, moves and merges that would even out the load, and what prevents others
+    /// Show the splits, moves and merges that would even out the load, and any obstacles to them
     Advise {
         /// The keyspace to show advice for [default: all]
         #[arg(value_name = "NAME", default_value = "", hide_default_value = true)]
@@ -177,7 +177,7 @@ pub struct SplitRegion {
     /// Whether the key is literal text.
     #[command(flatten)]
     pub literal: TextArg,
-    /// Split this region at the key that halves its load
+    /// Split this region at the key that divides its load in half
     #[arg(long, value_name = "ID", group = "where")]
     #[arg(value_parser = metasrv_settings::value::region_id)]
     pub region: Option<u64>,

@@ -70,7 +70,7 @@ pub enum Command {
     Doctor,
     /// Serve the web console on this machine, with your permissions
     ///
-    /// Prints a link to the console, which includes its action buttons and its JSON API.
+    /// Prints a link to the console. The console's action buttons and JSON API are available at that address.
     Console,
     /// Inspect the replicas of metasrv
     Member {
@@ -171,8 +171,8 @@ pub enum Command {
     },
     /// Check the stored metadata for consistency
     ///
-    /// The check runs through a replica. If a flag names etcd or an embedded store, the command reads that
-    /// store directly. Exits with 10 if records are inconsistent.
+    /// By default, the check runs through a running replica. With --etcd-endpoints or --embedded, the command
+    /// reads the metadata store directly. Exits with 10 if records are inconsistent.
     Fsck(Box<StoreFlags>),
     /// Back up and restore the metadata store
     Snapshot {

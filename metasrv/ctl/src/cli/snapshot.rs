@@ -33,7 +33,7 @@ pub enum SnapshotCommand {
     ///
     /// Stop all replicas first. If the restore is interrupted, run it again.
     Restore(Box<Restore>),
-    /// Confirm a restore, to serve the keys that it blocked and clear its warnings
+    /// Serve the keys that are blocked after a restore, and clear the restore's warnings
     ///
     /// After a restore, a key is held (not served) if a split moved it to a region that is missing from the
     /// storage. Once you confirm, the key is served with its value from before the split. Any writes to the
@@ -68,7 +68,8 @@ pub struct Restore {
     #[arg(long)]
     pub accept_findings: bool,
     /// Wait at least this long for leases from before the restore to expire. Give the sum of the settings
-    /// etcd-lease-ttl and region-lease [default: the longest such sum that earlier leaders recorded]
+    /// etcd-lease-ttl and region-lease [default: the longest sum of these settings that earlier leaders
+    /// recorded]
     #[arg(long, value_name = "DURATION", value_parser = value::parse_age, default_value = "0s", hide_default_value = true)]
     pub wait: Duration,
     /// Skip the confirmation prompt

@@ -61,11 +61,12 @@ pub struct CheckOutcome {
     pub what: String,
     /// Advice on how to fix the problem. Null if no action is needed.
     pub remedy: Option<String>,
-    /// The name of the check whose fault explains this result. Null for an independent finding.
+    /// If this problem is a consequence of one that another check found, the name of that check. Otherwise
+    /// null.
     pub because_of: Option<&'static str>,
     /// A command that fixes the problem, and that you can run as printed. Null if there is no such command.
     pub command: Option<String>,
-    /// The reasons why regions have no writer, limited to those that concern this check.
+    /// The reasons why regions have no writer. Only the reasons that relate to this check are listed.
     pub causes: Vec<CauseRow>,
     /// The name by which results are grouped and linked to root causes: the name of a condition, `ready/` with
     /// the name of a readiness check, `prefix`, or otherwise the name of the check.

@@ -18,10 +18,10 @@ struct Confirmation {
     /// The regions whose keys were not served after the restore, because the storage does not show which
     /// region has their newest values.
     held: Vec<HeldRegion>,
-    /// Warnings that the restore may have hidden writes that are newer than the snapshot.
+    /// Warnings that clients may no longer see some writes that were made after the snapshot was taken.
     warnings: Vec<String>,
-    /// Number of regions that the leader has not compared with their storage yet. These regions stay closed,
-    /// and the command exits with 5.
+    /// Number of restored regions that the leader has not yet checked against the datanodes' storage. These
+    /// regions stay closed, and the command exits with 5.
     pending_regions: u64,
 }
 

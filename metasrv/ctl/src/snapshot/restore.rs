@@ -39,7 +39,7 @@ struct RestoreReport {
     records: u64,
     /// The next leader's term (election number) will be above this number.
     terms_above: u64,
-    /// Every region reopens with this epoch or a higher one.
+    /// After the restore, every region reopens with this epoch or a higher one.
     epoch: u64,
     /// New regions get ids above this number.
     region_ids_above: u64,
@@ -66,10 +66,11 @@ struct RestorePlan {
 /// The differences between the keyspaces in the store and in the snapshot. Exactly one field is null.
 #[derive(Serialize)]
 struct KeyspaceComparison {
-    /// The keyspaces that changed after the snapshot was taken. Null if the existing metadata was not
-    /// compared with the snapshot.
+    /// The keyspaces that changed after the snapshot was taken. Null if the command did not compare the
+    /// snapshot with the metadata that it replaces.
     changed_keyspaces: Option<Vec<KeyspaceRow>>,
-    /// The reason why the existing metadata was not compared with the snapshot. Null if it was compared.
+    /// The reason why the command did not compare the snapshot with the metadata that it replaces. Null if it
+    /// did compare them.
     not_compared: Option<String>,
 }
 

@@ -39,8 +39,8 @@ pub const LAYOUT: &[KeyKind] = &[
     KeyKind {
         pattern: "term/record/TERM",
         record: "TermRecord",
-        description: "The lease lengths that the leader of a term used. The key is kept until all leases of \
-                      that term have expired.",
+        description: "The lease durations that the leader of this term used, so that later leaders know when \
+                      its leases expire. The key is kept until all those leases have expired.",
     },
     KeyKind {
         pattern: "term/spare/TERM",
@@ -57,8 +57,9 @@ pub const LAYOUT: &[KeyKind] = &[
     KeyKind {
         pattern: "backup/recovery",
         record: "RecoveryRecord",
-        description: "The progress after a snapshot was restored: the storages that the leader has compared \
-                      with the snapshot, and the warnings that an operator must confirm.",
+        description: "The state of the recovery after a restore from a snapshot. The record lists the \
+                      datanode storages that the leader has compared with the snapshot, and the warnings \
+                      that an operator must confirm.",
     },
     KeyKind {
         pattern: "node/ROLE/CLUSTER/ID",
@@ -98,9 +99,9 @@ pub const LAYOUT: &[KeyKind] = &[
     KeyKind {
         pattern: "sequence/region",
         record: "CounterRecord",
-        description: "The last region id that was allocated. An id is never given to another region. A \
-                      region that a merge removed gets its id back if the merge is undone, or after a \
-                      snapshot is restored.",
+        description: "The last region id that was allocated. An id is never given to another region. If \
+                      undoing a merge or restoring a snapshot brings back a region that a merge removed, the \
+                      region has its old id.",
     },
     KeyKind {
         pattern: "order/node/CLUSTER/ID",
