@@ -162,7 +162,7 @@ spec:
           labels: {severity: warning}
           annotations:
             summary: 'Background writes to etcd are delayed.'
-            description: 'The leases and statistics of nodes reach etcd seconds late, so a new leader would start with older data.'
+            description: 'The statistics and last-activity times of nodes reach etcd seconds late, so a new leader would start with older data.'
             runbook_url: docs/runbook.md#metasrvwritebehindlags
         - alert: MetasrvWriteBehindFull
           expr: 'increase(metasrv_write_behind_refused_total[5m]) > 0'
