@@ -62,7 +62,7 @@ fn check_reachability(evidence: &Evidence, now_ms: u64) -> CheckOutcome {
         let members = survey.members().iter().map(|it| (&it.name, &it.addr));
         let mut known = members.chain(missing.iter().map(|it| (&it.name, &it.addr)));
         let name = known.find(|(_, addr)| **addr == replica.addr).map_or("a replica", |(name, _)| name);
-        Some(format!("{name} does not respond at {error}"))
+        Some(format!("{name} at {} is unreachable: {error}", replica.addr))
     });
     let mut found: Vec<String> = silent.collect();
     let is_any_silent = !found.is_empty();
@@ -86,7 +86,8 @@ fn check_reachability(evidence: &Evidence, now_ms: u64) -> CheckOutcome {
     }
     let remedy = match is_any_silent {
         true => {
-            "Start the replica again. If `metasrv health` succeeds on its machine, correct its address or repair the network to it."
+            "Start the replica again, or another one in its place if its machine is lost. If `metasrv health` \
+             succeeds on its machine, correct its address or repair the network to it."
         }
         false => {
             "Start the replica again, or another one in its place. If it was removed on purpose, no action is \

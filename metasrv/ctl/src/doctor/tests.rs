@@ -108,7 +108,7 @@ fn failover(evidence: &mut Evidence) -> &mut GetFailoverResponse {
 #[test]
 fn each_thing_that_is_wrong_is_found_by_its_check_with_a_remedy() {
     let spoiled: &[(&str, CheckSeverity, &str, InjectFault)] = &[
-        ("replicas", CheckSeverity::Bad, "m3:3002", |it| {
+        ("replicas", CheckSeverity::Bad, "at m3:3002 is unreachable: ", |it| {
             it.survey.replicas.push(unreachable_replica("m3"));
             it.inspected.push(Err("refused".to_owned()));
         }),

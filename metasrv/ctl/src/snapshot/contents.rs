@@ -32,7 +32,7 @@ pub struct SnapshotSummary {
     taken_at: Timestamp,
     /// The program that took the snapshot.
     taken_by: String,
-    /// The highest term of a leader in the snapshot.
+    /// The highest term (election number) in the snapshot, including terms that standbys have reserved.
     term: u64,
     /// The highest epoch of a region in the snapshot.
     highest_epoch: u64,

@@ -146,7 +146,7 @@ pub async fn plan(args: &RestoreArgs, format: Format) -> Result<(), Failure> {
     let place = if args.replace { "in place of the store's content" } else { "into an empty store" };
     let (records, findings) =
         (format_count(checked.records, "record"), format_count(checked.findings.len(), "finding"));
-    let would = format!("write {records} with {findings} {place}, if no replica is running");
+    let would = format!("restore a snapshot of {records} with {findings} {place}, if no replica is running");
     let compared = async {
         let opened = store::open(&args.store, IfMissing::Fail).await?;
         let stored = opened.store.list(&opened.keys.all()).await.map_err(store::store_failure)?;
