@@ -56,8 +56,8 @@ pub const READ_ROUTES: [Endpoint; 18] = [
         metactl: Some("status"),
         parameters: &[(
             "snapshot",
-            "With `true`, returns the cluster's full state instead of the overview, as in the `snapshot` \
-             event of `/stream`.",
+            "With `true`, returns the cluster's full state instead of the overview. The format is that of \
+             the `snapshot` event of `/stream`.",
         )],
     },
     Endpoint {
@@ -87,7 +87,7 @@ pub const READ_ROUTES: [Endpoint; 18] = [
             ("role", "Selects nodes by role: `datanode`, `frontend` or `flownode`."),
             ("zone", "Selects the nodes in this zone."),
             ("find", "Selects nodes whose host, address or zone contains this text."),
-            ("order", "Sorts by `id` (the default), or with `worst`, puts the least healthy nodes first."),
+            ("order", "The sort order: `id` (the default) or `worst` (least healthy nodes first)."),
             LIMIT,
             AFTER,
         ],
@@ -185,8 +185,8 @@ pub const READ_ROUTES: [Endpoint; 18] = [
             ),
             (
                 "group",
-                "Lists the events that `grouped=true` combined into one item. Pass that item's field \
-                 `group`.",
+                "Expands one item of a `grouped=true` response into its events. Pass the value of that \
+                 item's `group` field.",
             ),
             LIMIT,
             AFTER,
@@ -226,8 +226,8 @@ pub const ACTIONS: [Endpoint; 9] = [
             ("pause_ms", "Pauses failovers for this long."),
             (
                 "resume_ms",
-                "With 0, ends the pause. A duration above 0 also overrides the failover brake for that long, \
-                 so that failovers run even if many datanodes are silent.",
+                "Ends the pause. A duration above 0 also overrides the failover brake for that long. The \
+                 brake blocks failovers when many datanodes go silent together.",
             ),
         ],
     },

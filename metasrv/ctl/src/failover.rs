@@ -26,8 +26,9 @@ const VERIFY_ADVICE: &str = "Run `metactl failover show` to check whether the ch
 /// The failover state, as `metactl failover` prints it.
 #[derive(Serialize)]
 struct FailoverPage {
-    /// `proceed` (failovers run), `reaped_only` (regions fail over only from datanodes that have certainly
-    /// exited) or `hold` (no failover runs).
+    /// `proceed` (failovers run), `hold` (no failover runs) or `reaped_only`. With `reaped_only`, a region
+    /// fails over only if a supervisor has reported the exit of its datanode, or if that datanode is known to
+    /// be unable to serve the region.
     verdict: String,
     /// The reason why failovers are on hold. Empty if they proceed.
     why: String,
@@ -37,10 +38,10 @@ struct FailoverPage {
     silent: u64,
     /// Time at which an operator's pause of failovers ends. Null if failovers are not paused.
     paused_until: Timestamp,
-    /// The time until which an operator has overridden the failover brake, which holds failovers when many
+    /// Time at which an operator's override of the failover brake ends. The brake blocks failovers when many
     /// datanodes go silent together. Null if there is no override.
     resumed_until: Timestamp,
-    /// Whether maintenance mode is on, in which no region moves automatically.
+    /// Whether maintenance mode is on. In that mode, no region moves automatically.
     maintenance: bool,
     /// The `--reason` of the last command that paused or resumed failovers, or switched maintenance mode.
     reason: String,

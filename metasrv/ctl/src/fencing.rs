@@ -24,8 +24,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The fencing state, as `metactl fencing` prints it.
 #[derive(Serialize)]
 struct FencingPage {
-    /// The state of fencing mode: `off`, `begins` (being switched on), `on`, or `ends` (being switched off,
-    /// until every datanode obeys its leases again).
+    /// The state of fencing mode: `off`, `begins` (being switched on), `on`, or `ends` (being switched off).
+    /// The state stays `ends` until every datanode has confirmed that it will stop writing when its leases
+    /// expire.
     state: String,
     /// The leader's term, a number that increases with each election.
     term: u64,

@@ -26,7 +26,7 @@ struct LogRow {
     addr: String,
     /// The log filter that applies now. Null if the replica did not respond.
     filter: Option<String>,
-    /// The replica's setting `log-level`. Null if the replica did not respond.
+    /// The log filter from the replica's `log-level` setting. Null if the replica did not respond.
     configured: Option<String>,
     /// Time at which the temporary log filter ends, and the one in `configured` applies again. Null if no
     /// temporary filter is set.

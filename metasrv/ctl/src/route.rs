@@ -48,12 +48,12 @@ struct RouteRow {
     /// The revision of the metadata at which the route last changed.
     revision: u64,
     /// `serving`, `moving` (a migration is running), `leader_ended` (the process of the region's datanode has
-    /// exited) or `unknown` (the replica does not report it).
+    /// exited) or `unknown` (the replica's version is too old to report the state).
     state: &'static str,
     /// The datanodes that have a read-only copy of the region. If the region is migrating, the datanode to
     /// which it moves comes first.
     followers: Vec<Follower>,
-    /// Age of the cached route with which the replica responded. Present only if no replica can reach etcd.
+    /// Age of the replica's cached copy of the route. Present only if no replica can reach etcd.
     #[serde(skip_serializing_if = "Option::is_none")]
     age_ms: Option<u64>,
 }
@@ -70,7 +70,7 @@ struct Follower {
     /// The follower's state, as in `metactl region list`. Always `unknown` in `route watch`, and while there
     /// is no leader. Null if the datanode has a copy only because the region is migrating to it.
     state: Option<String>,
-    /// The longest time by which the follower may be behind the writer. Null unless `state` is `warm`.
+    /// Upper bound on how far the follower lags behind the region's writer. Null unless `state` is `warm`.
     lag_ms: Option<u64>,
 }
 

@@ -37,7 +37,8 @@ pub struct BalancePlan {
     paused: Option<String>,
     /// Number of running migrations. The plan in `moves` assumes that these migrations will succeed.
     running: u64,
-    /// The next moves, at most 100. In the modes `advise` and `off`, the moves that `on` would make.
+    /// The next planned moves, at most 100. If `mode` is `advise` or `off`, the list shows what balancing
+    /// would do if it were on.
     moves: Vec<BalanceMoveRow>,
     /// The datanodes and regions that balancing ignores, each with the reason.
     left_out: Vec<String>,

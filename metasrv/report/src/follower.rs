@@ -16,10 +16,10 @@ const COARSE_LAG_MS: u64 = 60_000;
 pub struct FollowerRow {
     /// Id of the datanode that has the follower.
     node_id: u64,
-    /// The follower's state: `warm`, `loading`, `failed`, `pending`, `absent`, or `unknown` without a leader.
-    /// See docs/followers.md.
+    /// The follower's state: `warm`, `loading`, `failed`, `pending`, `absent` or `unknown`. The state is
+    /// `unknown` while there is no leader. See docs/followers.md.
     state: String,
-    /// The longest time by which the follower may be behind the writer. Null unless `state` is `warm`.
+    /// Upper bound on how far the follower lags behind the region's writer. Null unless `state` is `warm`.
     lag_ms: Option<u64>,
     /// The last error of a failed follower. Null in the other states.
     error: Option<String>,
@@ -36,7 +36,7 @@ impl From<RegionFollower> for FollowerRow {
 #[derive(Serialize)]
 pub struct Followers {
     /// Number of followers (read-only copies) that the region should have, as configured for the region or
-    /// its keyspace. Null only in `keyspace show`, if no leader responded.
+    /// its keyspace. Always set, except that `keyspace show` prints null if no leader responded.
     wanted_followers: Option<u32>,
     /// The region's followers, which are read-only copies on other datanodes.
     followers: Vec<FollowerRow>,

@@ -30,7 +30,7 @@ pub struct HotRegionRow {
     /// The region's most requested key. Null if no key gets a large share of the requests, or if the datanode
     /// has reported none.
     hot_key: Option<String>,
-    /// The share of the region's reads and writes that go to `hot_key`. Null without such a key.
+    /// The share of the region's reads and writes that go to `hot_key`. Null if `hot_key` is null.
     hot_key_percent: Option<u32>,
     /// Whether `hot_key` is only the beginning of a longer key.
     hot_key_truncated: bool,

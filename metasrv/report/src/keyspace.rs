@@ -27,14 +27,16 @@ pub struct KeyspaceRow {
     /// Whether regions are split, moved and merged automatically by load: `on`, `advise` (the steps are only
     /// recommended) or `off`. Null if the replica's version is too old to report it.
     auto: Option<&'static str>,
-    /// How much the keyspace's load counts in automatic sharding, relative to other keyspaces. The default
-    /// is 100. Null whenever `auto` is null.
+    /// How much the keyspace's load counts in automatic sharding, relative to other keyspaces. The default is
+    /// 100. Null if the replica's version is too old to report this field.
     weight: Option<u32>,
-    /// Size above which a region is split. 0 means no limit. Null whenever `auto` is null.
+    /// Size above which a region is split. 0 means no limit. Null if the replica's version is too old to
+    /// report this field.
     max_bytes: Option<u64>,
     /// Zones in which the keyspace's regions may be placed. Empty means any zone.
     zones: Vec<String>,
-    /// Number of followers that each region should have. Null whenever `auto` is null.
+    /// Number of followers that each region should have. Null if the replica's version is too old to report
+    /// this field.
     wanted_followers: Option<u32>,
 }
 
@@ -242,12 +244,13 @@ impl WriterState {
 pub struct AdviceRow {
     /// Name of the keyspace.
     keyspace: String,
-    /// A recommended step (`split`, `move` or `merge`), or a note: `stands_still` (automatic sharding is
-    /// waiting, and `why` says for what), `left_alone` (a busy region that stays as it is), `hot_key` (one
-    /// key gets a large share of a region's requests), or `failed` (the leader tried a step without success).
+    /// Either a recommended step or a note. The steps are `split`, `move` and `merge`. The notes are
+    /// `stands_still` (automatic sharding is waiting, for the reason in `why`), `left_alone` (the leader
+    /// plans no step for a busy region), `hot_key` (one key gets a large share of a region's requests) and
+    /// `failed` (the leader tried a step without success).
     action: String,
-    /// Id of the region that the step or note concerns, if any. For `merge`, the region that gets the keys of
-    /// both.
+    /// Id of the region that the step or note concerns, if any. For `merge`, the region that remains after
+    /// the merge.
     region_id: Option<u64>,
     /// For `merge`, the id of the region that is removed.
     merged_region_id: Option<u64>,

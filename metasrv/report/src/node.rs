@@ -32,8 +32,8 @@ pub struct NodeRow {
     regions: u64,
     /// Number of the node's regions that accept writes. Null if a standby served the list.
     regions_writable: Option<u64>,
-    /// Number of the node's heartbeats whose statistics the metadata store currently holds. Null if a standby
-    /// served the list.
+    /// Number of statistics samples that the metadata store holds for the node. Each sample comes from one
+    /// heartbeat. Null if a standby served the list.
     pub persisted_stats: Option<u64>,
     /// Term of the leader that last wrote the node's address and activity time to the metadata store. 0 if no
     /// leader has written them.
@@ -54,8 +54,8 @@ pub struct NodeRow {
     /// `open` (may get regions), `cordoned` (gets no new regions) or `draining` (its regions are being moved
     /// away). Null if unknown.
     duty: Option<String>,
-    /// Time for which the leader still delays the failover of the node's regions, because a restart of the
-    /// node was announced. Null if no restart is announced.
+    /// Time left until the deadline of the node's announced restart. The node's regions do not fail over
+    /// before that deadline. Null if no restart is announced.
     restarting_ms: Option<u64>,
     /// Id of the storage that holds the node's regions. Null if the node does not report one.
     storage: Option<String>,
@@ -64,11 +64,11 @@ pub struct NodeRow {
     revision: Option<u64>,
     /// If a standby served the list, the age of its copy of the metadata. Null if the leader served the list.
     as_of_ms_ago: Option<u64>,
-    /// The node's read load, in read capacity units (as the datanode counts its reads) per second. Null if
-    /// the node is silent or has not reported it yet.
+    /// The node's read load, in read capacity units per second. The datanode decides how many units a read
+    /// counts for. Null if the node is silent or has not reported its load yet.
     rcus_per_second: Option<u64>,
-    /// The node's write load, in write capacity units (as the datanode counts its writes) per second. Null if
-    /// the node is silent or has not reported it yet.
+    /// The node's write load, in write capacity units per second. The datanode decides how many units a write
+    /// counts for. Null if the node is silent or has not reported its load yet.
     wcus_per_second: Option<u64>,
     /// Total size of the node's regions. Null if the node is silent or has not reported it yet.
     approximate_bytes: Option<u64>,
@@ -79,8 +79,8 @@ pub struct NodeRow {
     /// Number of the datanode's followers that are warm, meaning loaded and up to date. Null if a standby
     /// served the list.
     followers_warm: Option<u64>,
-    /// The longest time by which one of the datanode's followers may be behind its writer. Null if it has
-    /// reported none.
+    /// The highest lag among the followers on this datanode. Lag is how far a follower may be behind its
+    /// region's writer. Null if the datanode has reported no lag.
     follower_lag_ms: Option<u64>,
     /// Whether the datanode's process supports followers. Null if a standby served the list.
     takes_followers: Option<bool>,
@@ -151,13 +151,13 @@ pub fn describe_port_probe(value: &str) -> Option<PortProbe> {
 pub struct NodeFitness {
     /// Maximum number of regions that metasrv places on the datanode. Null if there is no limit.
     pub max_regions: Option<u32>,
-    /// `sound`, `impaired` (its test writes to the storage fail, or its port is unreachable) or `probation`
-    /// (was impaired less than a minute ago). An impaired datanode still sends heartbeats, so its field
-    /// `health` stays `alive`. Null if a standby served the list, or if the leader's version is too old to
-    /// report this field.
+    /// The datanode's condition: `sound`, `impaired` (its storage fails test writes, or its port is
+    /// unreachable) or `probation` (it was impaired less than a minute ago). An impaired datanode still sends
+    /// heartbeats, so its `health` stays `alive`. Null if a standby served the list, or if the leader's
+    /// version is too old to report this field.
     pub fitness: Option<String>,
     /// Result of the datanode's latest test write to its storage: `passed` or `failed`. Null if the datanode
-    /// reports none.
+    /// reports no test writes.
     pub storage_check: Option<String>,
     /// Number of the datanode's regions whose writes do not complete. Null whenever `fitness` is null.
     pub stuck_regions: Option<u64>,

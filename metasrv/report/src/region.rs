@@ -42,8 +42,8 @@ pub struct RegionRow {
     group: String,
     /// Id of the storage that holds the region's data. Empty if no datanode has reported it.
     storage: String,
-    /// The reason why the datanode failed to open the region, or reported that it can no longer write to it.
-    /// Empty if nothing failed.
+    /// The error that the datanode reported when it could not open the region, or could no longer write to
+    /// the region. Empty if nothing failed.
     failure: String,
     /// If a standby served the list, the revision of its copy of the metadata. Null if the leader served the
     /// list.
@@ -53,8 +53,8 @@ pub struct RegionRow {
     /// State of the region's writer: `confirmed`, `unconfirmed`, `in_doubt`, `opening`, `moving` or `none`.
     /// Null if a standby served the list. See docs/health.md.
     writer: Option<String>,
-    /// Whether an operator chose the region's datanode with `--on` or `--to`. Automatic balancing does not
-    /// move a pinned region to even out the number of regions per datanode.
+    /// Whether an operator chose the region's datanode with `--on` or `--to`. When automatic balancing evens
+    /// out the number of regions per datanode, it skips pinned regions.
     pinned: bool,
     #[serde(flatten)]
     followers: Followers,
@@ -69,8 +69,8 @@ pub struct RegionRow {
 /// The keyspace and the key range of a region. Rows include these JSON fields.
 #[derive(Serialize)]
 pub struct KeyBounds {
-    /// Name of the region's keyspace. Null if the region belongs to none, or if the replica's version is too
-    /// old to report this field.
+    /// Name of the region's keyspace. Null if the region is not in a keyspace, or if the replica's version is
+    /// too old to report this field.
     keyspace: Option<String>,
     /// The region's first key, or its first hash in a hash keyspace. Null for a region whose range has no
     /// lower limit.
@@ -295,8 +295,8 @@ pub struct RegionExplanation {
 pub struct PlacementRow {
     /// Id of the datanode.
     node_id: u64,
-    /// The datanode's standing as a place for the region: `holds` (has the region now), `best` (would get it
-    /// next), `beaten` (another datanode is better) or `excluded` (cannot take it).
+    /// How the leader rates this datanode for the region: `holds` (has the region now), `best` (would get the
+    /// region if it moved), `beaten` (another datanode is better) or `excluded` (cannot take the region).
     outcome: String,
     /// The placement rule that decided the outcome, in words.
     why: String,

@@ -23,8 +23,8 @@ const MAX_EXAMPLES: usize = 3;
 /// A summary of the cluster's health, as `metactl status` shows it.
 #[derive(Serialize)]
 pub struct Overview {
-    /// Whether `verdict` is `healthy`, or `settling` (some regions are briefly opening, moving or not yet
-    /// confirmed by a new leader).
+    /// True if `verdict` is `healthy` or `settling`. `settling` means that some regions are briefly opening,
+    /// moving or not yet confirmed by a new leader.
     pub healthy: bool,
     /// The cluster's health: `healthy`, `settling`, `planned` or `unhealthy`. The exit code of `status`
     /// follows this field. See docs/health.md.
@@ -53,9 +53,11 @@ pub struct Overview {
     /// The warnings whose fault is not also among the causes. The console shows only these.
     #[serde(skip)]
     pub independent_warnings: Vec<String>,
-    /// One sentence of advice for each problem and warning, in the order in which they were reported.
+    /// Advice for the problems and warnings that the replicas report, one sentence per entry. Identical
+    /// advice is listed only once.
     pub remedies: Vec<String>,
-    /// The current leader. Null if no replica has a current view of the election.
+    /// The current leader. If no replica reports that it leads, this is the leader that the standbys name.
+    /// Null if they name no leader, or if every responding standby's information is at least 3 s old.
     leader: Option<LeaderRow>,
     /// The leader's counts. Without a leader, only node and region counts from a standby.
     #[serde(flatten)]
@@ -77,7 +79,7 @@ pub struct Overview {
     /// The state of fencing mode. Null if there is no leader, or if its version is too old to report this
     /// field.
     pub fencing: Option<FencingRow>,
-    /// Replicas that no longer take part in the leader election, and that no new replica has replaced.
+    /// Replicas that have left the leader election and have not been replaced.
     missing_replicas: Vec<MissingReplica>,
     #[serde(skip)]
     findings: Findings,
@@ -93,7 +95,7 @@ struct MissingReplica {
     name: String,
     /// The replica's last address.
     addr: String,
-    /// Time since which the replica has not taken part in the leader election.
+    /// Time at which the replica left the leader election.
     since: Timestamp,
 }
 
@@ -108,12 +110,13 @@ struct ClusterCounts {
     nodes_connected: Option<u64>,
     /// Number of regions. If there is no leader, the number comes from a standby's copy of the metadata.
     regions: Option<u64>,
-    /// Number of regions whose lease may still be valid. Null without a leader.
+    /// Number of regions that accept writes. A region counts only if its datanode has a valid lease and still
+    /// sends heartbeats. Null without a leader.
     regions_writable: Option<u64>,
     /// Number of heartbeats that the leader has processed since its election. Null without a leader.
     heartbeats: Option<u64>,
-    /// The heartbeat interval that the leader tells nodes to use. Exceeds `configured_interval_ms` if there
-    /// are more datanodes than the setting `full-rate-nodes`.
+    /// The heartbeat interval that the leader tells nodes to use. The leader lengthens the interval beyond
+    /// `configured_interval_ms` if the number of datanodes exceeds the `full-rate-nodes` setting.
     heartbeat_interval_ms: Option<u64>,
     /// The leader's setting `heartbeat-interval`.
     configured_interval_ms: Option<u64>,

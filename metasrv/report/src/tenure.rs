@@ -20,8 +20,8 @@ pub struct Tenure {
     pub from: Timestamp,
     /// Time at which the datanode stopped holding the region. Null if the datanode still holds the region.
     pub until: Timestamp,
-    /// Kind of the event with which the datanode got the region. Null if the event log no longer has that
-    /// event.
+    /// Kind of the event that assigned the region to this datanode, such as `region_failed_over`. Null if the
+    /// event log no longer has that event.
     began_with: Option<String>,
     /// Term of the leader that recorded the event in `began_with`. Null if unknown.
     term: Option<u64>,

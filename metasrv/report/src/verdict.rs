@@ -18,18 +18,17 @@ pub struct CauseRow {
     pub code: String,
     /// A description of the cause, in one or two sentences.
     pub text: String,
-    /// Time since which this reason has applied, such as the time at which a datanode went silent. Null if
-    /// unknown.
+    /// Time at which the cause began, for example when a datanode went silent. Null if unknown.
     since: Timestamp,
-    /// Time at which this reason is expected to stop applying, such as the end of a failover pause. For
+    /// Time at which the cause is expected to end, for example when a failover pause expires. For
     /// `node_lost`, the time at which the regions will move. Null if unknown.
     until: Timestamp,
     /// Id of the affected datanode, if any.
     node_id: Option<u64>,
     /// Name of the affected replica, if any.
     member: Option<String>,
-    /// The operator whose command keeps the regions without a writer, for example by pausing failovers. Null
-    /// if there is none.
+    /// The operator who is responsible for this cause, for example the one who paused failovers. Null if no
+    /// operator's command is involved.
     actor: Option<String>,
     /// A command that fixes the problem, and that you can run as printed. Null if the problem needs a manual
     /// repair, or will end by itself.

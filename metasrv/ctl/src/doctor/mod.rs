@@ -54,15 +54,15 @@ pub struct CheckOutcome {
     /// `nodes`, `fencing`, `port_probe`, `failovers`, `waiting`, `procedures`, `stored`, or `followers` (only
     /// if followers are configured). A name can occur several times.
     pub check: &'static str,
-    /// `ok`, `warning` (the cluster works, but another fault would do more harm than it should) or `bad`
-    /// (part of the cluster does not work).
+    /// `ok`, `warning` (the cluster works, but is more vulnerable to the next fault) or `bad` (part of the
+    /// cluster does not work).
     pub verdict: CheckSeverity,
     /// A description of what the check found.
     pub what: String,
     /// Advice on how to fix the problem. Null if no action is needed.
     pub remedy: Option<String>,
-    /// If this problem is a consequence of one that another check found, the name of that check. Otherwise
-    /// null.
+    /// Name of the check that found the root cause of this problem. Null unless another check found the root
+    /// cause.
     pub because_of: Option<&'static str>,
     /// A command that fixes the problem, and that you can run as printed. Null if there is no such command.
     pub command: Option<String>,

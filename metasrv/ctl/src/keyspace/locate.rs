@@ -36,7 +36,7 @@ struct LocatedRow {
     node_addr: String,
     /// The region's epoch, which increases whenever the region gets a new writer.
     epoch: u64,
-    /// Age of the cached route with which the replica responded. Present only if no replica can reach etcd.
+    /// Age of the replica's cached copy of the route. Present only if no replica can reach etcd.
     #[serde(skip_serializing_if = "Option::is_none")]
     age_ms: Option<u64>,
     #[serde(flatten)]

@@ -74,8 +74,8 @@ struct RestartRow {
     node_id: u64,
     /// The datanode's cluster id, which is a namespace for datanode ids and usually 0.
     cluster_id: u64,
-    /// The time until which the datanode's regions do not fail over, because its restart is announced. Null
-    /// if no restart is announced.
+    /// Deadline of the datanode's announced restart. Its regions do not fail over before this time. Null if
+    /// no restart is announced.
     restarting_until: Timestamp,
 }
 

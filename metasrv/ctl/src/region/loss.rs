@@ -38,7 +38,8 @@ struct LossRow {
     approximate_bytes: Option<u64>,
     /// All writes that the region accepted in this epoch or an earlier one are lost.
     epoch: u64,
-    /// Id of the datanode on which the region reopens without the lost data. Null if there is none.
+    /// Id of the datanode on which the region reopens without the lost data. Null if no datanode can take the
+    /// region.
     to_node_id: Option<u64>,
     /// The reason why the leader refused to accept the loss of the data. Null if it did not refuse.
     refusal: Option<String>,

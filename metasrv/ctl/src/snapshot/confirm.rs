@@ -15,8 +15,8 @@ use crate::session::Session;
 struct Confirmation {
     /// Whether the command ran with `--dry-run`, and so changed nothing.
     dry_run: bool,
-    /// The regions whose keys were not served after the restore, because the storage does not show which
-    /// region has their newest values.
+    /// The regions whose keys the leader blocked after the restore. The leader blocks keys if it cannot tell
+    /// from the storage which region has their newest values.
     held: Vec<HeldRegion>,
     /// Warnings that clients may no longer see some writes that were made after the snapshot was taken.
     warnings: Vec<String>,
@@ -29,7 +29,7 @@ struct Confirmation {
 struct HeldRegion {
     /// Id of the region.
     region_id: u64,
-    /// The reason why the region's keys were not served after the restore.
+    /// The reason why the leader blocked the region's keys after the restore.
     why: String,
 }
 

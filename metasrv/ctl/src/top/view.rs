@@ -71,7 +71,7 @@ struct EtcdRow {
     replica: String,
     /// The replica's requests to etcd per second.
     requests_per_second: f64,
-    /// Rate of requests that got no response or had an unknown outcome.
+    /// Number of etcd requests per second that got no response or had an unknown outcome.
     failed_per_second: f64,
     /// Mean request latency. Null if there were no requests.
     mean_ms: Option<f64>,

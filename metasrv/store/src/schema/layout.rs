@@ -39,14 +39,15 @@ pub const LAYOUT: &[KeyKind] = &[
     KeyKind {
         pattern: "term/record/TERM",
         record: "TermRecord",
-        description: "The lease durations that the leader of this term used, so that later leaders know when \
-                      its leases expire. The key is kept until all those leases have expired.",
+        description: "The lease durations that the leader of this term used. Later leaders use them to work \
+                      out when the leases granted in this term expire. The key is kept until all those \
+                      leases have expired.",
     },
     KeyKind {
         pattern: "term/spare/TERM",
         record: "SpareRecord",
         description: "A term that a standby has reserved in advance. If the standby wins an election, it \
-                      starts the term by deleting the key, which works even if etcd is full.",
+                      starts the term by deleting this key. A delete succeeds even if etcd is full.",
     },
     KeyKind {
         pattern: "term/restore",
@@ -57,9 +58,9 @@ pub const LAYOUT: &[KeyKind] = &[
     KeyKind {
         pattern: "backup/recovery",
         record: "RecoveryRecord",
-        description: "The state of the recovery after a restore from a snapshot. The record lists the \
-                      datanode storages that the leader has compared with the snapshot, and the warnings \
-                      that an operator must confirm.",
+        description: "The state of the recovery after a restore from a snapshot. The leader compares the \
+                      restored routes with each storage that the datanodes use. The record lists the \
+                      storages already compared, and the warnings that an operator must confirm.",
     },
     KeyKind {
         pattern: "node/ROLE/CLUSTER/ID",
@@ -86,10 +87,9 @@ pub const LAYOUT: &[KeyKind] = &[
     KeyKind {
         pattern: "placement/REGION",
         record: "PlacementRecord",
-        description: "For a region with followers (read-only copies), the datanodes that keep a copy, \
-                      including the region's writer. For a region outside any keyspace, the record also \
-                      holds the wanted number of followers. The key is deleted when the region is dropped or \
-                      needs no followers.",
+        description: "The datanodes that hold a region's writer and its followers (read-only copies). For a \
+                      region outside any keyspace, the record also holds the wanted number of followers. The \
+                      key is deleted when the region is dropped or needs no followers.",
     },
     KeyKind {
         pattern: "keyspace/NAME",
@@ -99,9 +99,9 @@ pub const LAYOUT: &[KeyKind] = &[
     KeyKind {
         pattern: "sequence/region",
         record: "CounterRecord",
-        description: "The last region id that was allocated. An id is never given to another region. If \
-                      undoing a merge or restoring a snapshot brings back a region that a merge removed, the \
-                      region has its old id.",
+        description: "The last region id that was allocated. An id is never given to another region. A \
+                      region that a merge removed comes back with its old id if the merge is undone or an \
+                      earlier snapshot is restored.",
     },
     KeyKind {
         pattern: "order/node/CLUSTER/ID",
