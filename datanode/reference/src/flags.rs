@@ -17,8 +17,8 @@ const SETTINGS: &[Setting] = &[
         "metasrv",
         "HOST:PORT,…",
         None,
-        "Addresses of one or more metasrv replicas. Required by `datanode run`. Other commands default to \
-         METACTL_METASRV, then to 127.0.0.1:3002",
+        "Addresses of one or more metasrv replicas. Required by `datanode run`. For other commands, the \
+         default is METACTL_METASRV if it is set, and otherwise 127.0.0.1:3002",
     ),
     setting("grpc-addr", "IP:PORT", Some("127.0.0.1:4001"), "Address to listen on for gRPC"),
     setting(
@@ -58,8 +58,8 @@ const SETTINGS: &[Setting] = &[
         "commit-interval",
         "DURATION",
         Some("100ms"),
-        "With --storage: average time between two batches of writes that a busy region sends to the bucket, \
-         at most 500ms",
+        "With --storage: how often, on average, a busy region sends a batch of writes to the bucket. At most \
+         500ms",
     ),
     setting(
         "cache",
@@ -77,8 +77,8 @@ const SETTINGS: &[Setting] = &[
         "gc-delay",
         "DURATION",
         Some("15m"),
-        "With --storage: time for which objects that are no longer needed stay in the bucket, from 3s to 7d. \
-         Use the same value on all datanodes",
+        "With --storage: how long an obsolete object stays in the bucket before it is deleted, from 3s to \
+         7d. Use the same value on all datanodes",
     ),
     setting(
         "zone",
@@ -110,7 +110,7 @@ const SETTINGS: &[Setting] = &[
         "keyspaces",
         "NAME,…",
         None,
-        "Serve only the regions of these keyspaces, at most 64 [default: all regions]",
+        "Serve only the regions of these keyspaces. Takes up to 64 names [default: all regions]",
     ),
     setting(
         "follow-interval",
@@ -123,8 +123,8 @@ const SETTINGS: &[Setting] = &[
         "warm-up-limit",
         "DURATION",
         Some("10m"),
-        "Maximum time for which `datanode health --ready` fails because followers (read-only copies of \
-         regions) are still loading. With 0s, the check never waits for followers",
+        "`datanode health --ready` fails while followers (read-only copies of regions) are still loading, \
+         but for at most this long. With 0s, the check never waits for followers",
     ),
     setting("write-intervals", "FILE", None, "Record every acknowledged write in this file, for tests"),
     setting(
@@ -152,9 +152,9 @@ const SETTINGS: &[Setting] = &[
         "tls-clients",
         "MODE",
         Some("required"),
-        "TLS on the datanode's port, if it has a certificate: `required` demands a client certificate, \
-         `none` accepts any TLS client, and `off` disables TLS \
-         [possible values: required, none, off]",
+        "TLS mode of the datanode's port. Applies only if the datanode has a certificate. `required` demands \
+         a client certificate, `none` accepts any TLS client, and `off` disables TLS [possible values: \
+         required, none, off]",
     ),
     setting(
         "renewal-lane",

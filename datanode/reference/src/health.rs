@@ -36,8 +36,8 @@ pub struct HealthOptions {
     /// because metasrv is unreachable
     #[arg(long, short)]
     verbose: bool,
-    /// Succeed even during an outage of the storage. Use this for a liveness probe, whose failure restarts
-    /// the datanode
+    /// Succeed even during an outage of the storage. Use this for a liveness probe, so that a storage outage
+    /// does not get the datanode restarted
     #[arg(long)]
     live: bool,
     /// Also fail while the datanode is still loading the followers (read-only copies of regions) that it was

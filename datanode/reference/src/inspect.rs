@@ -23,7 +23,7 @@ use super::segment::{SegmentPart, Segments};
 /// The arguments of `datanode inspect`.
 #[derive(Args, Debug)]
 pub struct InspectOptions {
-    /// The directory that stores the regions: the --shared of `datanode run`
+    /// The directory that stores the regions, as given to `datanode run --shared`
     #[arg(value_name = "DIR")]
     shared: PathBuf,
 }

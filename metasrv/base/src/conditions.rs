@@ -110,7 +110,8 @@ kinds! {
     DuplicateReplicaName = "duplicate_replica_name" Warning
         "two replicas use the same name or address"
         "Restart one of the two replicas with its own --name and --advertise-addr.";
-    /// Fencing mode is on, but a replica whose version does not support it could become the leader.
+    /// Fencing mode is on, but a replica is too old to support fencing mode. That replica could become the
+    /// leader.
     ReplicaTooOld = "replica_too_old" Warning
         "replica is too old for fencing mode"
         "Upgrade or stop the older replica, or switch fencing mode off before that replica leads.";
@@ -140,13 +141,14 @@ kinds! {
     /// etcd denies this replica's requests.
     StoreRefuses = "store_refuses" Bad
         "etcd denies the replica's requests"
-        "Correct the replica's etcd credentials, or grant its etcd role readwrite on the prefix \
-         (docs/etcd.md, Authentication).";
+        "Correct the replica's etcd credentials, or give its etcd role the permission readwrite on metasrv's \
+         key prefix (docs/etcd.md, Authentication).";
     /// The etcd version has known bugs that affect leader election.
     EtcdVersion = "etcd_version" Warning
         "etcd version has known bugs"
         "Upgrade etcd to 3.4.42, 3.5.28, 3.6.9 or a later patch release before production use.";
-    /// A record in the metadata store is corrupt, so metasrv ignores the object that the record describes.
+    /// A record in the metadata store is corrupt, so metasrv ignores whatever the record describes, such as a
+    /// region.
     RecordUnreadable = "record_unreadable" Bad
         "stored record is corrupt"
         "Repair or delete the record in the metadata store. Then reload the records with `metactl leader \
@@ -164,14 +166,14 @@ kinds! {
     /// copy of the storage.
     StorageCopied = "storage_copied" Warning
         "datanode runs on a copy of a storage"
-        "Mount the original storage on this datanode and restart it. To give the datanode a separate storage \
-         instead, restart it with an empty directory.";
+        "Mount the original storage on the datanode that has the copy, and restart that datanode. To give \
+         the datanode a separate storage instead, restart it with an empty directory.";
     /// The regions of one keyspace (a named set of keys) are spread over several storages, such as different
     /// directories, buckets or databases.
     KeyspaceSpansStorages = "keyspace_spans_storages" Warning
         "keyspace has regions in several storages"
-        "If the datanodes run different services, start each with --keyspaces and the names of its own \
-         keyspaces. Then create the keyspace again.";
+        "If the datanodes run different services, start each datanode with --keyspaces, listing only the \
+         keyspaces of its service. Then create the keyspace again.";
     /// Some regions have nowhere to fail over to: if their datanode fails, no other datanode can take them.
     NoSuccessor = "no_successor" Warning
         "regions have no failover target"
@@ -190,23 +192,23 @@ kinds! {
     NodeImpaired = "node_impaired" Warning
         "datanode is impaired"
         "Restore the datanode's access to its storage, or stop the datanode so that its regions fail over.";
-    /// A region on a datanode has writes in flight, and has finished no write for five seconds.
+    /// A region has writes in flight on its datanode, but no write has finished for five seconds.
     WritesStuck = "writes_stuck" Warning
         "datanode has stuck writes"
         "Repair the datanode's storage, or stop the datanode so that its regions fail over.";
-    /// At least half of the datanodes on one storage fail their test writes to it, or cannot be reached at
-    /// their ports.
+    /// A storage seems to be down. At least half of the datanodes that use it either fail their test writes
+    /// or cannot be reached at their ports.
     StorageDown = "storage_down" Warning
         "storage is down"
         "Repair the storage, or the network to it. Force failovers only if the other datanodes reach the \
          storage and can carry the load.";
-    /// Regions are spread unevenly over the datanodes. Automatic balancing has planned moves, but does not
-    /// make them, because its mode is `advise`, in which it only warns.
+    /// Regions are spread unevenly over the datanodes. Automatic balancing is in the mode `advise`, so it
+    /// plans moves but does not carry them out.
     FleetUneven = "fleet_uneven" Warning
         "regions are spread unevenly over the datanodes"
         "Switch balancing on to move the regions, or off to keep them in place and end this warning.";
-    /// Regions stay unevenly spread, because every possible move would concentrate a group of related regions
-    /// in fewer zones or on fewer hosts.
+    /// Regions are spread unevenly, but every move that would help would leave a group in fewer zones or on
+    /// fewer hosts. A group is the regions of one keyspace, or the regions created with the same `--group`.
     BalanceBlocked = "balance_blocked" Warning
         "zones or hosts prevent balancing"
         "Add datanodes to the zones or hosts whose datanodes hold the most regions.";
@@ -215,8 +217,8 @@ kinds! {
     FollowersMissing = "followers_missing" Warning
         "regions have fewer warm followers than wanted"
         "Start the datanodes that are down, or add a datanode that uses the regions' storage.";
-    /// Followers (read-only copies of regions) are configured, but a replica whose version ignores them could
-    /// become the leader.
+    /// Followers (read-only copies of regions) are configured, but a replica is too old to support followers.
+    /// That replica could become the leader.
     FollowersUnsupported = "followers_unsupported" Warning
         "replica is too old for followers"
         "Upgrade or stop the older replica. While that replica leads, datanodes close their followers.";

@@ -52,10 +52,10 @@ event_kinds! {
     RegionSplit = "region_split";
     /// A region took over the keys of its neighbour in a merge.
     RegionMerged = "region_merged";
-    /// A split or merge could not finish, so the region has its former key range again.
+    /// A split or merge was rolled back, so a region got its former key range back.
     TakeOverUndone = "take_over_undone";
-    /// After a restore from a snapshot, the leader either changed a region's key range to match the
-    /// datanodes' storage, or let the region accept writes again.
+    /// The leader recovered a region after a restore from a snapshot. The leader either corrected the
+    /// region's key range to match the datanodes' storage, or let the region accept writes again.
     RegionRecovered = "region_recovered";
     /// After a restore from a snapshot, the leader keeps a region from accepting writes until an operator
     /// intervenes. The condition `restore_held` describes the fix.
@@ -63,8 +63,8 @@ event_kinds! {
     /// One key causes over 90% of the load of a busy region. The event names the key, and repeats at most
     /// every 30 minutes.
     RegionHotKey = "region_hot_key";
-    /// A region was assigned to another datanode, because its previous datanode is considered dead, is
-    /// impaired (cannot write or be reached), or cannot serve the region.
+    /// A region failed over to another datanode. Its previous datanode was considered dead, could not serve
+    /// the region, or was impaired (see `node_impaired`).
     RegionFailedOver = "region_failed_over";
     /// All regions that failed over from one datanode accept writes again.
     RegionsWritable = "regions_writable";
@@ -82,7 +82,7 @@ event_kinds! {
     KeyspaceChanged = "keyspace_changed";
     /// A keyspace was dropped.
     KeyspaceDropped = "keyspace_dropped";
-    /// A migration started to move a region between two live datanodes.
+    /// A migration began. A migration moves a region between two live datanodes.
     MigrationBegun = "migration_begun";
     /// A migration assigned a region to the target datanode.
     RegionMigrated = "region_migrated";
@@ -90,7 +90,8 @@ event_kinds! {
     MigrationDone = "migration_done";
     /// A migration was rolled back, so the region stays on the source datanode.
     MigrationUndone = "migration_undone";
-    /// A drain started to move all regions off a datanode. An operator or the stopping datanode requested it.
+    /// A drain began, which moves all regions off a datanode. Either an operator requested the drain, or the
+    /// datanode did because it is shutting down.
     DrainBegun = "drain_begun";
     /// A drain finished, and the datanode has no regions left.
     DrainDone = "drain_done";
@@ -98,23 +99,24 @@ event_kinds! {
     DrainCancelled = "drain_cancelled";
     /// A datanode connected for the first time.
     NodeJoined = "node_joined";
-    /// A datanode exited or stopped sending heartbeats without an announced restart or shutdown, and the
-    /// leader considers it dead.
+    /// The leader considers a datanode dead, because the datanode exited or stopped sending heartbeats. No
+    /// restart or shutdown had been announced.
     NodeLost = "node_lost";
     /// A datanode that the leader considered dead connected again.
     NodeReturned = "node_returned";
     /// A datanode failed five test writes to its storage in a row, or the leader failed five times in a row
     /// to connect to the datanode's port. The datanode is now impaired, and gets no new regions.
     NodeImpaired = "node_impaired";
-    /// A datanode that was impaired (unable to write to its storage or to accept connections) has worked for
-    /// long enough, normally 60 s, and can get regions again.
+    /// A datanode is no longer impaired (see `node_impaired`), and can get regions again. The datanode must
+    /// first work without a fault, normally for 60 s.
     NodeRecovered = "node_recovered";
-    /// A datanode reported regions whose writes do not finish.
+    /// A datanode reported that a region has writes in flight, but that no write has finished for five
+    /// seconds.
     WritesStuck = "writes_stuck";
     /// The leader cannot connect to the advertised port of a datanode that sends heartbeats.
     PortUnreachable = "port_unreachable";
-    /// At least half of the datanodes on one storage fail their test writes to it, or cannot be reached at
-    /// their ports. Their regions are not moved, because the storage itself seems to be down.
+    /// A storage seems to be down, so the leader does not move its regions. At least half of the datanodes
+    /// that use the storage either fail their test writes or cannot be reached at their ports.
     StorageDown = "storage_down";
     /// A storage that was down works again: for 30 s, most of its datanodes have completed their test writes
     /// and accepted the leader's connections.
@@ -129,7 +131,8 @@ event_kinds! {
     NodeRefused = "node_refused";
     /// The leader refused a process, because another running process has the same node id.
     DuplicateNodeId = "duplicate_node_id";
-    /// The leader learned for certain that a datanode's process has exited.
+    /// The leader has proof that a datanode's process exited. For example, the datanode's supervisor reported
+    /// the exit, or a new process holds the lock on the data directory.
     ProcessEnded = "process_ended";
     /// A datanode was cordoned, so it gets no new regions.
     NodeCordoned = "node_cordoned";
@@ -175,8 +178,8 @@ event_kinds! {
     /// The metadata was restored from a snapshot. The event's `actor` is the `USER@HOST` that ran `metactl
     /// snapshot restore`.
     StoreRestored = "store_restored";
-    /// An operator ran `metactl snapshot confirm`. The command unblocks the keys that could not be served
-    /// after a restore from a snapshot, and clears the warnings about that restore.
+    /// An operator ran `metactl snapshot confirm`. The command clears the warnings about a restore from a
+    /// snapshot, and unblocks any keys that the leader had blocked since the restore.
     RestoreConfirmed = "restore_confirmed";
     /// A stored event is damaged and cannot be read. The history shows `unreadable` in place of the damaged
     /// event. No event is ever stored with this kind.

@@ -149,13 +149,13 @@ metrics! {
         heartbeat_duration: Histogram [] "metasrv_heartbeat_duration_seconds"
             "Time to handle one heartbeat.";
         heartbeat_interval: Gauge [] "metasrv_heartbeat_interval_seconds"
-            "Heartbeat interval that the leader tells nodes to use. The interval grows when there are more \
-             nodes than the setting full-rate-nodes.";
+            "Heartbeat interval that the leader tells nodes to use. The interval grows when the number of \
+             nodes exceeds the setting full-rate-nodes.";
         heartbeat_refused: IntCounterVec ["reason": HEARTBEAT_REFUSAL] "metasrv_heartbeat_refused_total"
             "Heartbeat streams that this replica refused or closed with an error.";
         region_lists_wanted: IntCounter [] "metasrv_region_lists_wanted_total"
-            "Times that the leader asked a datanode for its full list of regions, because the digest \
-             (checksum) of that list in a heartbeat was not the expected one.";
+            "Times that the leader asked a datanode for its full list of regions, because the list's \
+             checksum in a heartbeat differed from the one that the leader expected.";
         lane_nodes: IntGauge [] "metasrv_lane_nodes"
             "Number of datanodes that renew their leases by UDP.";
         lane_datagrams: IntCounterVec ["outcome": DATAGRAM_OUTCOME] "metasrv_lane_datagrams_total"
@@ -164,21 +164,22 @@ metrics! {
             "Times that the leader asked a datanode for an immediate heartbeat, because the datanode's lease \
              renewals over UDP had stopped.";
         lane_suspicions: IntCounter [] "metasrv_lane_suspicions_total"
-            "Times that a datanode's lease renewals over UDP had stopped, and the heartbeat that the leader \
-             then asked for did not arrive in time.";
+            "Times that a datanode did not answer a request for an immediate heartbeat in time. The leader \
+             sends this request when the datanode's lease renewals over UDP stop.";
     }
     "Leader election" {
         leader: IntGauge [] "metasrv_leader"
             "1 if this replica is the leader, else 0.";
         term: IntGauge [] "metasrv_term"
-            "Term (election number) in which this replica last was the leader, or 0 if it has never led.";
+            "Most recent term (election number) in which this replica was the leader, or 0 if it has never \
+             led.";
         elections: IntCounterVec ["outcome": ELECTION_OUTCOME] "metasrv_elections_total"
             "Election campaigns that this replica has finished.";
         step_downs: IntCounterVec ["reason": STEP_DOWN] "metasrv_step_downs_total"
             "Times that this replica stopped being the leader.";
         renewals_withheld: IntCounter [] "metasrv_renewals_withheld_total"
-            "Times that the leader did not renew the etcd lease that keeps it in office, because a heartbeat \
-             that it sent to its own port got no response.";
+            "Times that the leader skipped a renewal of its etcd lease because it failed its self-test. In \
+             that test, the leader sends a heartbeat to its own port and must get a response.";
         depositions: IntCounterVec ["evidence": DEPOSITION_EVIDENCE] "metasrv_depositions_total"
             "Times that this replica revoked a failed leader's etcd lease, so that a new leader could be \
              elected sooner.";
@@ -201,20 +202,20 @@ metrics! {
             "Number of open streams on which clients watch routes. A route names the datanode that holds a \
              region.";
         route_watches: IntCounterVec ["began": WATCH_START] "metasrv_route_watches_total"
-            "Requests of clients to watch routes, by how the watch started.";
+            "Route watches that clients requested. The label says how each watch started.";
         route_changes: IntCounter [] "metasrv_route_changes_total"
             "Route changes that this replica has received from the metadata store.";
         route_board_revision: IntGauge [] "metasrv_route_board_revision"
             "Metadata store revision of the routes that this replica serves. 0 until the routes are loaded.";
         route_board_restarts: IntCounterVec ["reason": RELOAD] "metasrv_route_board_restarts_total"
-            "Times that this replica had to restart the watch that updates the routes that it serves.";
+            "Times that this replica had to restart its watch on the routes in the metadata store.";
     }
     "Datanodes, regions and failover" {
         nodes: IntGaugeVec ["health": NODE_HEALTH] "metasrv_nodes"
             "Number of datanodes in each state of health.";
         nodes_unfit: IntGaugeVec ["state": UNFIT_STATE] "metasrv_nodes_unfit"
-            "Number of live datanodes that get no new regions, because their test writes to the storage \
-             failed, or the leader could not connect to their ports.";
+            "Number of live datanodes that are unfit to get new regions. A datanode becomes unfit if its \
+             test writes to the storage fail, or if the leader cannot connect to its port.";
         regions: IntGauge [] "metasrv_regions"
             "Number of regions that are assigned to a datanode.";
         region_grants: IntCounter [] "metasrv_region_grants_total"
@@ -225,10 +226,11 @@ metrics! {
         regions_waiting: IntGauge [] "metasrv_regions_waiting"
             "Number of regions that wait for a failover, because their datanode is lost or has stopped.";
         regions_past_lease: IntGauge [] "metasrv_regions_past_lease"
-            "Number of regions that wait for a failover while their silent datanode may still be writing \
-             without a lease, as fencing mode allows.";
+            "Number of regions that await a failover, but whose silent datanode may still be writing. This \
+             happens in fencing mode, where a datanode keeps writing after its leases expire.";
         regions_stuck: IntGauge [] "metasrv_regions_stuck"
-            "Number of regions that have writes in flight and have finished no write for five seconds.";
+            "Number of stuck regions. A region is stuck if it has writes in flight, but no write has \
+             finished for five seconds.";
         failovers_held: IntGaugeVec ["why": FAILOVER_HOLD] "metasrv_failovers_held"
             "1 if automatic failovers are on hold for the reason in the label, else 0.";
         failovers: IntCounter [] "metasrv_region_failovers_total"
@@ -248,15 +250,15 @@ metrics! {
         migrations: IntCounterVec ["outcome": MIGRATION_OUTCOME] "metasrv_migrations_total"
             "Migrations that ended while this replica was the leader.";
         migration_stopped: Histogram [] "metasrv_migration_stopped_seconds"
-            "Time for which a migration pauses a region's writes. It starts when the leader records its \
-             decision to stop writes on the source datanode, and ends when the leader commits the region's \
-             new route. Migrations in fencing mode are not counted.";
+            "Time for which a migration pauses a region's writes. The measurement starts when the leader \
+             records its decision to stop writes on the source datanode, and ends when the leader commits \
+             the region's new route. Migrations in fencing mode are not counted.";
         balance_moves: IntCounterVec ["rule": BALANCE_RULE, "outcome": MOVE_OUTCOME]
             "metasrv_balance_moves_total"
             "Moves of regions that automatic balancing attempted.";
         balance_pending_moves: IntGauge [] "metasrv_balance_pending_moves"
-            "Number of planned balancing moves that have not started, up to 100 per cluster. Moves to even \
-             out load are not counted.";
+            "Number of planned balancing moves that have not started. The gauge counts at most 100 moves per \
+             cluster, and omits the moves that even out load.";
         sharding_steps: IntCounterVec ["step": SHARDING_STEP, "outcome": SHARDING_OUTCOME]
             "metasrv_sharding_steps_total"
             "Splits, merges and moves that automatic sharding attempted or recommended.";
@@ -267,41 +269,42 @@ metrics! {
             "Load of the busiest datanode divided by its fair share of the total load, where shares are \
              proportional to the datanodes' weights. 1 means an even load, and 0 means no load.";
         fleet_spare_nodes: IntGauge [] "metasrv_fleet_spare_nodes"
-            "Number of datanodes that can fail while the others still have room for all regions, assuming \
-             that the largest fail first. -1 if there is already too little room.";
+            "Number of datanodes that the cluster can lose and still have room for all regions. The count \
+             assumes that the largest datanodes fail first. -1 if there is already too little room.";
     }
     "Followers" {
         followers: IntGaugeVec ["state": FOLLOWER_STATE] "metasrv_followers"
             "Number of followers (read-only copies of regions) in each state.";
         follower_lag: Gauge [] "metasrv_follower_lag_max_seconds"
-            "Longest time by which a follower (a read-only copy of a region) may lag behind the region's \
-             writer, as reported by the connected datanodes.";
+            "Highest lag that a connected datanode reports for a follower (a read-only copy of a region). \
+             The lag is an upper bound on how far the follower is behind the region's writer.";
         follower_failovers: IntCounterVec ["target": FAILOVER_TARGET] "metasrv_follower_failovers_total"
-            "Failovers of regions that have followers (read-only copies), by whether the region's new \
-             datanode had an up-to-date follower.";
+            "Failovers of regions that have followers (read-only copies). The label says whether the \
+             region's new datanode had an up-to-date follower.";
     }
     "Metadata store" {
         fenced_writes: IntCounterVec ["outcome": COMMIT_OUTCOME] "metasrv_fenced_writes_total"
             "Transactions that this replica tried to write to the metadata store as the leader.";
         write_behind_keys: IntGauge [] "metasrv_write_behind_keys"
-            "Number of keys in the write-behind queue, which holds the records that the leader writes to the \
-             metadata store asynchronously.";
+            "Number of keys in the write-behind queue. Through this queue, the leader writes each node's \
+             statistics and time of last activity to the metadata store asynchronously.";
         write_behind_bytes: IntGauge [] "metasrv_write_behind_bytes"
-            "Size of the keys and values that the leader has queued to write to the metadata store \
-             asynchronously.";
+            "Size of the keys and values in the leader's write-behind queue, which holds node statistics and \
+             activity times.";
         write_behind_transactions: IntCounterVec ["outcome": BATCH_OUTCOME]
             "metasrv_write_behind_transactions_total"
-            "Batches of queued records that the leader tried to write to the metadata store asynchronously.";
+            "Batches that the leader tried to write to the metadata store from its write-behind queue, which \
+             holds node statistics and activity times.";
         write_behind_lag_seconds: Histogram [] "metasrv_write_behind_lag_seconds"
-            "For each batch that the leader writes to the metadata store asynchronously, the time from \
-             queuing its oldest record until the commit.";
+            "Time that node statistics and activity times spend in the leader's write-behind queue until \
+             they are committed. Measured for the oldest record of each batch.";
         write_behind_refused: IntCounter [] "metasrv_write_behind_refused_total"
-            "Records that the leader could not queue for an asynchronous write to the metadata store, \
-             because the queue was full.";
+            "Updates of node statistics and activity times that the leader could not add to its write-behind \
+             queue, because the queue was full.";
         store_out_of_space: IntGauge [] "metasrv_store_out_of_space"
             "1 if the metadata store refused this replica's last write for lack of space, else 0.";
         etcd_size: IntGauge [] "metasrv_etcd_size_bytes"
-            "Database size of the etcd member with the largest database. 0 if no member reports its size.";
+            "Size of the largest database among the etcd members. 0 if no member reports its size.";
         etcd_quota: IntGauge [] "metasrv_etcd_quota_bytes"
             "Space quota of the etcd member with the largest database. 0 with etcd older than 3.6, which \
              does not report it.";

@@ -56,8 +56,8 @@ enum Command {
     SecondTerminal(second_terminal::Command),
     /// Run a cluster through five faults, and measure pauses and lost writes
     ///
-    /// The tour kills the leader, a datanode and etcd, adds a datanode, and splits a region. It takes about a
-    /// minute, and exits with code 1 if an acknowledged write is lost.
+    /// The tour kills the leader, a datanode and etcd. It also adds a datanode and splits a region. The tour
+    /// takes about a minute, and exits with code 1 if an acknowledged write is lost.
     #[command(after_help = "Example:\n  metasrv playground tour --fencing off")]
     #[command(mut_arg("limit", |limit| limit.help("Not accepted by the tour, which exits after its last step")))]
     Tour(RunArguments),
@@ -79,7 +79,7 @@ struct RunArguments {
     /// Number of regions
     #[arg(long, value_name = "N", default_value_t = 12, value_parser = clap::value_parser!(u32).range(1..=10_000))]
     regions: u32,
-    /// Run without etcd: one replica that keeps its metadata in a local file
+    /// Run a single replica that keeps its metadata in a local file instead of etcd
     #[arg(long, conflicts_with = "replicas")]
     embedded: bool,
     /// Start with fencing mode on or off. With off, failovers wait for leases to expire [default: on if --dir
@@ -105,7 +105,7 @@ struct RunArguments {
 /// The `--dir` option, shared by all playground commands.
 #[derive(Args)]
 struct RegistryArgs {
-    /// Directory in which running playgrounds are listed and keep their data [default: metasrv-playground-UID
+    /// Directory that holds the list of running playgrounds and their data [default: metasrv-playground-UID
     /// in the system's temporary directory]
     #[arg(long, value_name = "DIR", env = DIR_ENV_VAR, hide_env_values = true)]
     dir: Option<PathBuf>,

@@ -17,7 +17,7 @@ use super::{EXIT_FAILURE, report_config_errors};
 /// The subcommands of `metasrv config`.
 #[derive(Subcommand)]
 pub enum Command {
-    /// Validate the configuration: print ok, or all errors (exit code 64)
+    /// Validate the configuration. Prints ok, or lists all errors and exits with 64
     #[command(after_help = "Example:\n  metasrv config check --config /etc/metasrv/metasrv.toml")]
     Check(Flags),
     /// Print every setting's effective value and where it comes from

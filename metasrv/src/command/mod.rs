@@ -55,7 +55,7 @@ enum Command {
         #[command(subcommand)]
         command: configuration::Command,
     },
-    /// Probe the liveness or readiness of a local replica (exit code 0 or 1)
+    /// Check that a local replica is live or ready. Exits with 1 if it is not
     #[command(after_help = "Example:\n  metasrv health --ready")]
     Health(health::Arguments),
     /// Run a whole cluster on this machine, to explore it and inject faults
@@ -80,9 +80,9 @@ struct Serve {
     sharding_round: Option<Duration>,
     /// Start a new installation, even though running nodes or replicas belong to an earlier one
     ///
-    /// An installation is one deployment of metasrv, with its own id and metadata. The flag has an effect
-    /// only if etcd holds no installation, or one without regions. Datanodes of the earlier installation are
-    /// still rejected. Once the new installation exists, start the replica without this flag.
+    /// An installation is one deployment of metasrv, with its own id and metadata. The flag has no effect if
+    /// etcd holds an installation that has ever had a region. Datanodes of the earlier installation are still
+    /// rejected. Once the new installation exists, start the replica without this flag.
     #[arg(long, env = "METASRV_NEW_INSTALLATION", value_parser = FalseyValueParser::new(), hide_env_values = true)]
     new_installation: bool,
 }

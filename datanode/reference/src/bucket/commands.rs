@@ -18,7 +18,7 @@ pub enum StorageCommand {
     /// Check that a bucket can hold regions: test the credentials, conditional writes and clock skew
     #[command(after_help = "Example:\n  datanode storage check --storage s3://my-bucket/regions")]
     Check(BucketFlags),
-    /// Report the data of dropped and merged regions, and delete it with --yes
+    /// Report the data that dropped and merged regions left behind. With --yes, delete it
     #[command(
         after_help = "Example:\n  datanode storage sweep --storage s3://my-bucket/regions --keep 7d --yes"
     )]
@@ -28,8 +28,8 @@ pub enum StorageCommand {
 /// The flags of `datanode storage sweep`.
 #[derive(Args)]
 pub struct SweepOptions {
-    /// Keep the data of regions that were open within this time. Restoring an older metadata snapshot cannot
-    /// bring back data that this command has deleted
+    /// Keep a region's data if a datanode had the region open less than this long ago. Restoring an older
+    /// metadata snapshot cannot bring back data that this command has deleted
     #[arg(long, value_name = "DURATION", default_value = "7d", value_parser = value::duration)]
     keep: Duration,
     /// Delete the data. Without this flag, the command only reports

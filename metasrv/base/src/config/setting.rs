@@ -69,7 +69,8 @@ pub const SETTINGS: &[Setting] = &[
         "prefix",
         "/PREFIX",
         Some("/metasrv"),
-        "Prefix of every key in the metadata store: at most 128 bytes, and no part between slashes may be v1",
+        "Prefix of every key in the metadata store: at most 128 bytes. The prefix must not have a path \
+         segment named v1",
     ),
     setting(
         "etcd-lease-ttl",
@@ -87,8 +88,8 @@ pub const SETTINGS: &[Setting] = &[
         "full-rate-nodes",
         "COUNT",
         Some("10000"),
-        "If there are more datanodes than this number, the leader lengthens the heartbeat interval, up to \
-         two fifths of region-lease",
+        "Number of datanodes above which the leader lengthens the heartbeat interval. The interval grows to \
+         at most two fifths of region-lease",
     ),
     setting(
         "balance-delay",
@@ -114,8 +115,8 @@ pub const SETTINGS: &[Setting] = &[
         "region-lease",
         "DURATION",
         Some("5s"),
-        "How long a datanode may write to a region without renewal: from 1s to 1h, and at least twice \
-         heartbeat-interval",
+        "How long a datanode may write to a region without renewing its lease: from 1s to 1h, and at least \
+         twice heartbeat-interval",
     ),
     setting(
         "initial-fencing",
@@ -133,7 +134,7 @@ pub const SETTINGS: &[Setting] = &[
         "tls-certificate",
         "FILE",
         None,
-        "This replica's certificate, for its ports and for other replicas (PEM)",
+        "Certificate that this replica presents on its ports, and when it connects to other replicas (PEM)",
     ),
     setting("tls-key", "FILE", None, "The certificate's private key (PEM)"),
     setting(

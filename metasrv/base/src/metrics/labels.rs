@@ -20,10 +20,10 @@ pub(super) const VERDICT: Values = Listed(&[
     ("healthy", "Every region has a writer that responds and has a renewed lease."),
     (
         "settling",
-        "Some regions are opening, moving or not yet confirmed by a new leader, but none has lost its \
-         writer.",
+        "No region has lost its writer, but some regions are opening or moving, or a new leader has not \
+         heard from their datanode yet.",
     ),
-    ("planned", "The only regions without a writer are on datanodes whose restart was announced."),
+    ("planned", "Some regions have no writer, but only because their datanodes are in an announced restart."),
     ("unhealthy", "A region may have no writer, or this replica reports a condition with severity `bad`."),
 ]);
 
@@ -45,7 +45,7 @@ pub(super) const HEARTBEAT_REFUSAL: Values = Listed(&[
     ("invalid_argument", "The heartbeat was malformed."),
     ("resource_exhausted", "A limit was exceeded, such as the size of a message."),
     ("too_slow", "The node missed a deadline, for example because it stopped reading its responses."),
-    ("replaced", "Another stream or another process uses the same node id."),
+    ("replaced", "The node has opened another heartbeat stream, or another process uses the same node id."),
     ("identity", "The node's certificate does not permit this heartbeat."),
     ("other_installation", "The node belongs to another installation of metasrv."),
     ("internal", "Any other error occurred."),
@@ -76,7 +76,8 @@ pub(super) const STEP_DOWN: Values = Listed(&[
     ("task_died", "A background task that the leader needs has stopped."),
     (
         "unproved",
-        "The heartbeats that the leader sent to its own port kept failing, and another replica could lead.",
+        "The leader kept failing its self-test, a heartbeat to its own port, while another replica was \
+         available to lead.",
     ),
     ("handed_over", "The leader handed leadership to another replica."),
 ]);
@@ -95,18 +96,23 @@ pub(super) const RELOAD: Values = Listed(&[
     ("list", "Reading the keys from the metadata store failed."),
     ("watch", "The watch on the metadata store could not be opened, or ended."),
     ("compacted", "The metadata store had already compacted the changes that the watch needed."),
-    ("silent", "The watch sent nothing for too long, while the metadata store changed or was unreachable."),
+    (
+        "silent",
+        "The watch sent nothing for 3 s, and a direct read of the metadata store then failed or showed newer \
+         changes.",
+    ),
     ("behind", "The etcd member that served the watch lagged behind its cluster."),
     (
         "quiet",
-        "For 10 s, only keys outside the watch changed. This is normal if other applications use the same \
-         etcd.",
+        "The metadata store's revision advanced, but the watch delivered no change for 10 s. This is normal \
+         if other applications use the same etcd.",
     ),
     ("order", "The watch delivered a change out of order."),
     ("set_back", "The metadata store's revision went down, because it was restored from a backup."),
     (
         "taken",
-        "This replica became the leader, and used its in-memory copy of the metadata as its initial state.",
+        "This replica became the leader, and moved the data that the watch had collected into the leader's \
+         state.",
     ),
 ]);
 
@@ -123,7 +129,7 @@ pub(super) const WATCH_START: Values = Listed(&[
 pub(super) const NODE_HEALTH: Values = Listed(&[
     ("alive", "The datanode's heartbeats arrive on time."),
     ("suspect", "The datanode's heartbeats are overdue, but the leader does not consider it dead yet."),
-    ("lost", "The leader considers the datanode dead. It is counted only while it still has regions."),
+    ("lost", "The leader considers the datanode dead. A dead datanode is counted only while it has regions."),
 ]);
 
 pub(super) const UNFIT_STATE: Values = Listed(&[
@@ -132,7 +138,7 @@ pub(super) const UNFIT_STATE: Values = Listed(&[
         "Five test writes to the datanode's storage, or five attempts to connect to its port, failed in a \
          row.",
     ),
-    ("probation", "The datanode recovered from the state `impaired` less than 60 s ago."),
+    ("probation", "The datanode was `impaired`, and has been working again for less than 60 s."),
 ]);
 
 pub(super) const FAILOVER_HOLD: Values = Listed(&[
@@ -144,7 +150,8 @@ pub(super) const FAILOVER_HOLD: Values = Listed(&[
     ),
     (
         "calming_down",
-        "Many datanodes were silent at once. Enough have returned, and failovers continue after a 10 s wait.",
+        "Enough silent datanodes have returned to release the failover brake. Failovers resume after a 10 s \
+         wait.",
     ),
     (
         "stalled",
@@ -192,7 +199,10 @@ pub(super) const BATCH_OUTCOME: Values = Listed(&[
     ("done", "The batch was committed."),
     ("conflict", "One of the records had changed in the metadata store. The batch is retried."),
     ("refused", "The metadata store was unavailable or full. The batch is retried."),
-    ("dropped", "The metadata store will never accept the batch, so the leader discarded it."),
+    (
+        "dropped",
+        "The metadata store rejected the batch with a permanent error, so the leader discarded the batch.",
+    ),
     ("ended", "This replica stopped leading before the batch was known to be committed."),
 ]);
 
@@ -209,7 +219,7 @@ pub(super) const MIGRATION_OUTCOME: Values = Listed(&[
 pub(super) const BALANCE_RULE: Values = Listed(&[
     ("zones", "The region was in a zone that its keyspace does not allow."),
     ("capacity", "The source datanode had more regions than its limit, such as `--max-regions`."),
-    ("count", "The source datanode had more regions than the target, relative to their weights."),
+    ("count", "The source datanode had more regions per unit of weight than the target datanode."),
     ("load", "The source datanode was overloaded, or the target was underloaded."),
 ]);
 
@@ -217,10 +227,10 @@ pub(super) const MOVE_OUTCOME: Values =
     Listed(&[("done", "The region moved."), ("failed", "The move was refused or rolled back.")]);
 
 pub(super) const FOLLOWER_STATE: Values = Listed(&[
-    ("wanted", "The number of followers that all regions together should have."),
+    ("wanted", "The configured number of followers, summed over all regions."),
     ("warm", "Followers that are loaded and up to date."),
     ("loading", "Followers that are still loading, or that lag too far behind."),
-    ("failed", "Followers that failed to open or to update three times in a row."),
+    ("failed", "Followers that failed three times in a row while opening or updating."),
 ]);
 
 pub(super) const FAILOVER_TARGET: Values = Listed(&[
@@ -278,7 +288,7 @@ pub(super) const TLS_REFUSAL: Values = Listed(&[
         "The client aborted the handshake, usually because it rejected the replica's certificate.",
     ),
     ("handshake", "The TLS handshake failed for another reason."),
-    ("identity", "The certificate is valid, but its identity may not make this call."),
+    ("identity", "The certificate is valid, but the identity in it is not allowed to make this call."),
 ]);
 
 pub(super) const METHOD: Values = Described("The call's name in snake case, such as `get_status`.");

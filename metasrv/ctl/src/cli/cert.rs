@@ -15,7 +15,8 @@ pub enum CertCommand {
 /// The arguments of `metactl cert dev`.
 #[derive(Args)]
 pub struct DevCertArgs {
-    /// The output directory. An existing CA in it is reused, and all other files are recreated
+    /// The output directory. If it already holds a CA, the command reuses that CA and recreates all other
+    /// files
     #[arg(long, value_name = "DIR", value_parser = super::value::path_parser())]
     pub directory: PathBuf,
     /// Host names and addresses of replicas, etcd and datanodes

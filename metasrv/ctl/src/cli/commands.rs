@@ -106,7 +106,7 @@ pub enum MemberCommand {
 pub enum LeaderCommand {
     /// Show the leader and its term (election number)
     Show,
-    /// Transfer leadership, wait for the new leader, and show it
+    /// Transfer leadership to another replica, and show the new leader once it leads
     Transfer {
         /// Name of the replica to lead next [default: the next standby in the election queue]
         #[arg(long, value_name = "NAME", default_value = "", hide_default_value = true)]
@@ -122,7 +122,7 @@ pub enum LeaderCommand {
 pub enum NodeCommand {
     /// List every node, with its state and its number of regions
     List(WatchArg),
-    /// Show one datanode, its five busiest regions, and how soon a crash would be detected
+    /// Show one datanode, its five busiest regions, and how soon metasrv would notice if it crashed
     Show {
         /// The datanode to show.
         #[command(flatten)]
@@ -154,7 +154,7 @@ pub enum NodeCommand {
     /// The datanode is first cordoned, so that it gets no new regions. It stays cordoned until you run
     /// `metactl node uncordon`.
     Drain(DrainArgs),
-    /// Remove a cordoned, empty and stopped datanode permanently
+    /// Remove a datanode permanently. It must be cordoned, empty and stopped
     Decommission(DecommissionArgs),
     /// Announce a datanode's restart, to delay the failover of its regions
     Restarting(RestartArgs),
@@ -209,7 +209,7 @@ pub struct RestartArgs {
 /// The subcommands of `metactl region`.
 #[derive(Subcommand)]
 pub enum RegionCommand {
-    /// Create regions and list them
+    /// Create regions, and print the new regions
     ///
     /// The regions belong to no keyspace, so metasrv maps no keys to them. They are created on datanodes with
     /// cluster id 0.
@@ -245,10 +245,10 @@ pub enum RegionCommand {
     Unpin(UnpinArgs),
     /// Drop a region. Its data stays in the storage
     Drop(DropRegionArgs),
-    /// Reopen regions whose storage is lost, without the lost data. This cannot be undone
+    /// Reopen regions without their data, after their storage was lost. This cannot be undone
     ///
-    /// The command suspends failover for the regions. It then waits up to 60 s for their last leases to
-    /// expire, and for an interrupted split or merge to be rolled back.
+    /// The command suspends failover for the regions. It then waits up to 60 s until their last leases have
+    /// expired, and any interrupted split or merge has been rolled back.
     AcceptLoss(AcceptLossArgs),
 }
 
@@ -297,7 +297,7 @@ pub struct CreateRegionsArgs {
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=MAX_REGIONS))]
     pub count: u32,
     /// Create the regions on this datanode, and pin them there so that balancing by region count does not
-    /// move them [default: spread them by zone, host and load]
+    /// move them [default: spread the regions by zone, host and load]
     #[arg(long, value_name = "NODE", value_parser = value::parse_node_id)]
     pub on: Option<u64>,
     /// Group of the new regions, such as a table's name. metasrv spreads the regions of a group over zones
@@ -344,7 +344,8 @@ pub struct MigrateArgs {
     /// The region's id
     #[arg(value_name = "REGION", value_parser = region_id)]
     pub region: u64,
-    /// Move the region to this datanode, and pin it there [default: the best datanode, without a pin]
+    /// Move the region to this datanode, and pin it there so that balancing by region count does not move it.
+    /// Without this flag, the region is not pinned [default: chosen by metasrv]
     #[arg(long, value_name = "NODE", value_parser = value::parse_node_id)]
     pub to: Option<u64>,
     /// The reason to record in the event log.
@@ -418,7 +419,7 @@ pub enum FailoverCommand {
 /// The subcommands of `metactl fencing`.
 #[derive(Subcommand)]
 pub enum FencingCommand {
-    /// Show whether fencing mode is on, and the effect of turning it on
+    /// Show whether fencing mode is on and, if not, what turning it on would gain
     Show,
     /// Turn fencing mode on, so that writes continue while metasrv or etcd is down
     ///
@@ -452,7 +453,7 @@ pub enum BalanceCommand {
     },
     /// Move regions automatically until they are spread evenly over the datanodes
     On(ReasonArg),
-    /// Warn in `metactl status` if regions are spread unevenly, but move none
+    /// Warn in `metactl status` if regions are spread unevenly, but do not move them
     ///
     /// Regions of keyspaces with `--auto on` still move by load.
     Advise(ReasonArg),
@@ -462,7 +463,7 @@ pub enum BalanceCommand {
     Off(ReasonArg),
     /// Return to the default balancing mode
     ///
-    /// The default is `on`, or `advise` if an older version created the installation.
+    /// The default is `on`, or `advise` if version 0.1.0 of metasrv created the installation.
     Reset(ReasonArg),
 }
 

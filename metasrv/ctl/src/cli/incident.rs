@@ -96,7 +96,7 @@ pub struct EventsArgs {
     /// Only events caused by this user. For automatic decisions, use the name metasrv
     #[arg(long, value_name = "NAME")]
     pub actor: Option<String>,
-    /// Print each event on its own line, instead of combining an event with those that it caused
+    /// Print each event on its own line, instead of one line for an event and its consequences
     #[arg(long)]
     pub each: bool,
     /// Only events about this region

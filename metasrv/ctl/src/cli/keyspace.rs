@@ -36,7 +36,7 @@ pub enum KeyspaceCommand {
         #[command(flatten)]
         watch: WatchArg,
     },
-    /// Show the region and datanode of each key, and the state of its writer
+    /// Show each key's region and datanode, and the state of the region's writer
     Locate(LocateKeys),
     /// Split a region in two. Both parts stay on the same datanode
     Split(SplitRegion),
@@ -107,7 +107,8 @@ pub struct LocateKeys {
     /// Whether keys are literal text.
     #[command(flatten)]
     pub literal: TextArg,
-    /// Take the keys as hashes, such as the range boundaries that `keyspace show` prints for a hash keyspace
+    /// Treat each KEY as a hash instead of a key. Examples are the range boundaries that `keyspace show`
+    /// prints for a hash keyspace
     #[arg(long, conflicts_with = "text")]
     pub hash: bool,
 }
@@ -171,7 +172,8 @@ pub struct SplitRegion {
     /// The keyspace's name
     #[arg(value_name = "NAME")]
     pub name: String,
-    /// The first key of the new region. In a hash keyspace, give a key, or a hash as 0x and 16 digits
+    /// The first key of the new region. In a hash keyspace, give either a key or a hash. Write a hash as 0x
+    /// and 16 hexadecimal digits
     #[arg(long, value_name = "KEY", group = "where")]
     pub at: Option<String>,
     /// Whether the key is literal text.

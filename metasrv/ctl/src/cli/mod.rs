@@ -70,7 +70,8 @@ pub enum Command {
     Doctor,
     /// Serve the web console on this machine, with your permissions
     ///
-    /// Prints a link to the console. The console's action buttons and JSON API are available at that address.
+    /// Prints a link to the console. The console includes the buttons that change the cluster, and serves its
+    /// JSON API at the same address.
     Console,
     /// Inspect the replicas of metasrv
     Member {
@@ -114,13 +115,13 @@ pub enum Command {
         #[command(subcommand)]
         command: FailoverCommand,
     },
-    /// Switch fencing mode, in which writes continue without metasrv
+    /// Show or set fencing mode (writes continue without metasrv)
     Fencing {
         /// The `fencing` subcommand to run.
         #[command(subcommand)]
         command: FencingCommand,
     },
-    /// Switch maintenance mode, in which no region moves automatically
+    /// Turn maintenance mode (no automatic region moves) on or off
     ///
     /// Maintenance mode suspends failovers, sharding by load, balancing and `metactl rebalance`.
     /// `metactl region migrate` still works.
@@ -171,8 +172,8 @@ pub enum Command {
     },
     /// Check the stored metadata for consistency
     ///
-    /// By default, the check runs through a running replica. With --etcd-endpoints or --embedded, the command
-    /// reads the metadata store directly. Exits with 10 if records are inconsistent.
+    /// By default, the command asks a running replica to do the check. With --etcd-endpoints or --embedded,
+    /// the command reads the metadata store directly. Exits with 10 if records are inconsistent.
     Fsck(Box<StoreFlags>),
     /// Back up and restore the metadata store
     Snapshot {

@@ -33,7 +33,7 @@ pub enum SnapshotCommand {
     ///
     /// Stop all replicas first. If the restore is interrupted, run it again.
     Restore(Box<Restore>),
-    /// Serve the keys that are blocked after a restore, and clear the restore's warnings
+    /// Serve the keys that a restore left blocked, and clear its warnings
     ///
     /// After a restore, a key is held (not served) if a split moved it to a region that is missing from the
     /// storage. Once you confirm, the key is served with its value from before the split. Any writes to the
@@ -67,9 +67,9 @@ pub struct Restore {
     /// Restore the snapshot even if its records are inconsistent
     #[arg(long)]
     pub accept_findings: bool,
-    /// Wait at least this long for leases from before the restore to expire. Give the sum of the settings
-    /// etcd-lease-ttl and region-lease [default: the longest sum of these settings that earlier leaders
-    /// recorded]
+    /// Minimum time to wait for old leases to expire. If you raised the setting etcd-lease-ttl or
+    /// region-lease after the snapshot was saved, give the sum of their new values [default: the largest
+    /// recorded sum of etcd-lease-ttl and region-lease]
     #[arg(long, value_name = "DURATION", value_parser = value::parse_age, default_value = "0s", hide_default_value = true)]
     pub wait: Duration,
     /// Skip the confirmation prompt
