@@ -419,7 +419,7 @@ pub enum FailoverCommand {
 /// The subcommands of `metactl fencing`.
 #[derive(Subcommand)]
 pub enum FencingCommand {
-    /// Show whether fencing mode is on and, if not, what turning it on would gain
+    /// Show whether fencing mode is on and, if not, the benefit of turning it on
     Show,
     /// Turn fencing mode on, so that writes continue while metasrv or etcd is down
     ///
