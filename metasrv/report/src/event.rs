@@ -29,8 +29,7 @@ pub struct EventRow {
     at: Timestamp,
     /// The kind of event, such as `node_lost`. See docs/events.md.
     kind: String,
-    /// Cluster id of the datanodes that the other fields name. A cluster id is a namespace for datanode ids,
-    /// and usually 0.
+    /// The namespace of the datanode ids in the other fields, usually 0.
     cluster_id: u64,
     /// Id of the region that the event concerns, if any.
     region_id: Option<u64>,

@@ -17,7 +17,7 @@ const MAX_CELL_KEY_CHARS: usize = 40;
 pub struct HotRegionRow {
     /// Id of the region.
     region_id: u64,
-    /// Cluster id of the region's datanode. A cluster id is a namespace for datanode ids, and usually 0.
+    /// The namespace of `node_id`, usually 0. The two fields together identify the region's datanode.
     cluster_id: u64,
     /// Id of the datanode that holds the region.
     node_id: u64,
@@ -109,7 +109,7 @@ pub struct HotKey {
     pub keyspace: Option<String>,
     /// Id of the key's region.
     pub region_id: u64,
-    /// Cluster id of the region's datanode. A cluster id is a namespace for datanode ids, and usually 0.
+    /// The namespace of `node_id`, usually 0. The two fields together identify the region's datanode.
     pub cluster_id: u64,
     /// Id of the region's datanode.
     pub node_id: u64,

@@ -13,8 +13,7 @@ pub struct ProcedureRow {
     procedure_id: u64,
     /// Either `migration` or `drain`.
     kind: String,
-    /// Cluster id of the datanodes that the other fields name. A cluster id is a namespace for datanode ids,
-    /// and usually 0.
+    /// The namespace of the datanode ids in the other fields, usually 0.
     cluster_id: u64,
     /// Id of the region being migrated. Null for a drain.
     region_id: Option<u64>,

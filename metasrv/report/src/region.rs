@@ -17,7 +17,7 @@ use super::verdict::{self, CauseRow};
 pub struct RegionRow {
     /// Id of the region.
     region_id: u64,
-    /// Cluster id of the region's datanode. A cluster id is a namespace for datanode ids, and usually 0.
+    /// The namespace of `node_id`, usually 0. The two fields together identify the region's datanode.
     cluster_id: u64,
     /// Id of the datanode that holds the region.
     node_id: u64,
@@ -261,7 +261,7 @@ fn format_rate(per_second: Option<u64>) -> String {
 pub struct RegionExplanation {
     /// Id of the region.
     region_id: u64,
-    /// Cluster id of the region's datanode. A cluster id is a namespace for datanode ids, and usually 0.
+    /// The namespace of `node_id`, usually 0. The two fields together identify the region's datanode.
     cluster_id: u64,
     /// Id of the datanode that holds the region.
     node_id: u64,

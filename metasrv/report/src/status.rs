@@ -74,7 +74,7 @@ pub struct Overview {
     pub failovers_why: String,
     /// The state that each replica reports about itself.
     replicas: Vec<ReplicaRow>,
-    /// The recommended fix for the current fault, which `status` prints last. Null if there is no fault.
+    /// The recommended fix for the current fault. Null if there is no fault.
     pub cure: Option<Cure>,
     /// The state of fencing mode. Null if there is no leader, or if its version is too old to report this
     /// field.

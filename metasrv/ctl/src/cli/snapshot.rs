@@ -33,13 +33,13 @@ pub enum SnapshotCommand {
     ///
     /// Stop all replicas first. If the restore is interrupted, run it again.
     Restore(Box<Restore>),
-    /// Serve the keys that a restore left blocked, and clear its warnings
+    /// Confirm a restore: unblock the keys that it blocked, and clear the warnings about it
     ///
-    /// After a restore, a key is held (not served) if a split moved it to a region that is missing from the
+    /// After a restore, the leader blocks a key if a split moved the key to a region that is missing from the
     /// storage. Once you confirm, the key is served with its value from before the split. Any writes to the
     /// key since the split are lost.
     Confirm {
-        /// List the held keys and the warnings, and change nothing
+        /// List the blocked keys and the warnings, and change nothing
         #[arg(long = "dry-run")]
         list_only: bool,
         /// The reason to record in the event log.
