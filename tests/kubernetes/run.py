@@ -169,6 +169,8 @@ def embed() -> dict:
     """The chart, and datanodes that a user brings."""
     sh(manual("datanodes.enabled=false") + manual("examples/embed/kubernetes.yaml"))
     ask = "kubectl -n pairs exec pairs-1 -- embed ask pairs:7001"
+    # kube-proxy rejects connections to the Service until it has learned that the pods are ready.
+    eventually("the Service forwards requests", lambda: sh(f"{ask} get user-17") == "hello\n")
     for number in range(12):
         sh(f"{ask} put key-{number} {number}")
     sh("helm upgrade metasrv deploy/helm/metasrv -n metasrv --reuse-values --set settings.region-lease=6s")
