@@ -169,8 +169,8 @@ event_kinds! {
     FencingOn = "fencing_on";
     /// Fencing mode was switched off.
     FencingOff = "fencing_off";
-    /// The leader began to block all failovers, because so many datanodes are silent at once that a network
-    /// fault is likely. This safeguard is called the failover brake.
+    /// The leader engaged the failover brake, which suspends failovers. Too many datanodes stopped sending
+    /// heartbeats at the same time, which suggests a network fault.
     BrakeEngaged = "brake_engaged";
     /// The failover brake, which blocks failovers while many datanodes are silent at once, was released.
     /// Either enough of those datanodes returned, or an operator overrode the brake.

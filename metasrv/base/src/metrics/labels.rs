@@ -146,7 +146,8 @@ pub(super) const FAILOVER_HOLD: Values = Listed(&[
     ("maintenance", "Maintenance mode is on."),
     (
         "too_many_silent",
-        "The failover brake is engaged: so many datanodes are silent at once that a network fault is likely.",
+        "The failover brake has suspended failovers. Too many datanodes stopped sending heartbeats at the same \
+         time, which suggests a network fault.",
     ),
     (
         "calming_down",
