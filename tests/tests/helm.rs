@@ -8,7 +8,7 @@ use metasrv_tests::manifests::object::{name, of_kind, title};
 use metasrv_tests::manifests::tools::{output, overlay, parse, top, validate};
 use serde_json::{Value, json};
 
-const PRODUCTION: &str = "datanodes.enabled=false,separateMachines=true,image.repository=registry.example/metasrv,image.tag=0.1.1,\
+const PRODUCTION: &str = "datanodes.enabled=false,separateMachines=true,image.repository=registry.example/metasrv,image.tag=0.1.2,\
     resources.requests.memory=1Gi,resources.limits.memory=2Gi,\
     etcd.endpoints={http://etcd-0.example:2379,http://etcd-1.example:2379,http://etcd-2.example:2379} --set-string resources.requests.cpu=1";
 

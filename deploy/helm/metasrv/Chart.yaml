@@ -1,6 +1,6 @@
 apiVersion: v2
 name: metasrv
 description: A highly available metadata server for sharded storage
-version: 0.1.1
-appVersion: 0.1.1
+version: 0.1.2
+appVersion: 0.1.2
 kubeVersion: ">=1.31.0-0"
