@@ -36,6 +36,7 @@ pub mod replica;
 pub mod scale;
 pub mod secured;
 pub mod shard;
+pub mod skip;
 pub mod small_disk;
 pub mod space;
 pub mod upgrade;
