@@ -65,7 +65,7 @@ run: $(if $(findstring --embedded,$(ARGS)),,etcd)
 EVERYTHING := --workspace --all-targets
 
 # The same for release builds: all measurements and container tests share one build.
-RELEASE_PROGRAMS := -p metasrv -p datanode-reference -p metasrv-tests -p accounts --bins
+RELEASE_PROGRAMS := -p metasrv -p datanode-reference -p metasrv-tests -p metasrv-bench -p accounts --bins
 
 # Runs a command and prints its time.
 STAGE := sh tools/stage.sh

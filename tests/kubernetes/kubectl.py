@@ -96,7 +96,7 @@ def power_off(run: Path, machine: str) -> None:
 
 
 class Writer:
-    """tests/src/bin/pod-writer.rs, in another namespace than metasrv."""
+    """tests/bench/src/bin/pod-writer.rs, in another namespace than metasrv."""
 
     def __init__(self, tls: bool = False) -> None:
         self.gaps: dict[str, int] = {}

@@ -16,7 +16,7 @@ use metasrv_proto::admin::{GetRequest, PutRequest};
 use metasrv_tests::binaries::binary;
 use metasrv_tests::cluster::Cluster;
 use metasrv_tests::metactl::{self, Run};
-use metasrv_tests::object::bench::{Setup, orderly_stop};
+use metasrv_tests::object::setup::{Setup, orderly_stop};
 use metasrv_tests::object::client::{Keyspace, Writers};
 use metasrv_tests::object::proxy::Proxy;
 use metasrv_tests::object::s3::{self, Environment, S3Server};

@@ -6,7 +6,6 @@
 mod advertised;
 mod architecture;
 mod balance;
-mod bench;
 mod chaos;
 mod chaos_fleet;
 mod chaos_followers;
@@ -77,7 +76,6 @@ mod region_sets;
 mod regions;
 mod rolling;
 mod routes;
-mod scale;
 mod settings;
 mod shard;
 mod sharding;

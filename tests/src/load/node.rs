@@ -21,11 +21,12 @@ use metasrv_proto::meta::{
 use metasrv_proto::udp_renewal::{Datagram, Key};
 use prost::Message as _;
 
-use super::crowd::Caller;
-use super::echo::METHOD;
-use super::wire::GrpcStream;
+use super::wire::{Caller, GrpcStream};
 use crate::advertised::open_addr;
 use crate::wait::now;
+
+/// The method of heartbeats.
+pub const METHOD: &str = "/greptime.v1.meta.Heartbeat/Heartbeat";
 
 /// The epoch of every region here: nothing ever moves.
 pub const EPOCH: u64 = 1;

@@ -1,13 +1,10 @@
 //! metasrv for these nodes, on a real etcd: one replica, or several that elect one.
 
-use std::path::Path;
 use std::time::Duration;
 
 use metasrv_proto::admin::SetMaintenanceRequest;
 
-use super::routes;
 use crate::etcd::Etcd;
-use crate::process::Process;
 use crate::replica::Replica;
 use crate::wait::{eventually, now};
 
@@ -46,32 +43,5 @@ pub async fn hold_failovers(replica: &Replica) {
     let request = SetMaintenanceRequest { on: true, reason: "for make bench".to_owned() };
     if let Err(status) = replica.operations().set_maintenance(request).await {
         panic!("maintenance mode cannot be switched on: {status}");
-    }
-}
-
-/// A replica that is shown routes which stand in no store.
-pub struct Shown {
-    /// Its process.
-    pub process: Process,
-    /// How it is asked.
-    pub replica: Replica,
-}
-
-impl Shown {
-    /// Starts it.
-    pub fn start(etcd: &Etcd, prefix: &str, fleet: &routes::InMemory, directory: &Path) -> Shown {
-        let replica = replica(etcd, "in-memory", prefix);
-        let mut arguments = arguments(etcd, prefix);
-        let own = [
-            ("--name", replica.name.clone()),
-            ("--grpc-addr", replica.addr()),
-            ("--http-addr", replica.http_addr()),
-            ("--nodes", fleet.nodes.to_string()),
-            ("--regions-per-node", fleet.regions.to_string()),
-        ];
-        arguments.extend(own.into_iter().flat_map(|(flag, value)| [flag.to_owned(), value]));
-        let program = super::program("routes-in-memory");
-        let process = Process::start(&replica.name, &program, arguments, directory);
-        Shown { process, replica }
     }
 }

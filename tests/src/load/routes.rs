@@ -1,17 +1,12 @@
-//! The routes of a fleet: so many regions for each node, in a row. They are written to an etcd, or are shown to a replica as
-//! if they stood in its etcd: ten million of them would take it minutes, and are no part of what is measured with them.
+//! Writes the routes of a fleet straight to etcd. Each node gets a run of consecutive region ids.
 
 use std::ops::Range;
-use std::sync::Arc;
 use std::time::Duration;
 
-use async_trait::async_trait;
 use futures_util::{StreamExt as _, TryStreamExt as _};
 use metasrv::schema::keys::Keys;
 use metasrv::schema::record;
-use metasrv::server::StoreWrapper;
-use metasrv::store::reflector::{ReflectorSource, Watch};
-use metasrv::store::{Change, ListPosition, MAX_CHANGES, Outcome, Page, Record, Store, StoreError, Txn};
+use metasrv::store::{Change, MAX_CHANGES, Outcome, Store, StoreError, Txn};
 use metasrv_core::id::RegionId;
 use metasrv_core::keyspace::ranges;
 use metasrv_proto::admin::{CounterRecord, KeyRange, KeyspaceRecord, KeyspaceState, RouteRecord};
@@ -32,7 +27,8 @@ pub fn of_node(id: u64, regions: u64) -> Range<u64> {
     (id - 1) * regions + 1..id * regions + 1
 }
 
-fn route(node: u64) -> Vec<u8> {
+/// Returns the encoded route of a region on this node.
+pub fn route(node: u64) -> Vec<u8> {
     record::encode(&record_of(node))
 }
 
@@ -94,95 +90,5 @@ async fn put_all(etcd: &Etcd, changes: impl IntoIterator<Item = Change>) {
         within(WRITTEN, "the routes are written", written.try_collect()).await;
     if let Err(error) = written {
         panic!("the routes cannot be written: {error}");
-    }
-}
-
-/// Routes that stand in no store.
-#[derive(Clone)]
-pub struct InMemory {
-    /// Under which keys they seem to stand.
-    pub keys: Keys,
-    /// Of so many nodes.
-    pub nodes: u64,
-    /// With so many regions each.
-    pub regions: u64,
-}
-
-impl InMemory {
-    fn records(&self) -> impl Iterator<Item = Record> + '_ {
-        (1..=self.nodes).flat_map(move |node| {
-            let value = route(node);
-            of_node(node, self.regions).map(move |region| Record {
-                key: self.keys.region(RegionId(region)),
-                value: value.clone(),
-                create_revision: 1,
-                mod_revision: 1,
-            })
-        })
-    }
-
-    fn add_to(&self, page: Page) -> Page {
-        let revision = page.revision;
-        Page { records: page.records.into_iter().chain(self.records()).collect(), revision }
-    }
-}
-
-impl StoreWrapper for InMemory {
-    fn store(&self, store: Arc<dyn Store>) -> Arc<dyn Store> {
-        Arc::new(Seen { of: store, routes: self.clone() })
-    }
-
-    fn source(&self, source: Arc<dyn ReflectorSource>) -> Arc<dyn ReflectorSource> {
-        Arc::new(Seen { of: source, routes: self.clone() })
-    }
-}
-
-/// A store, or a range of one, in which the routes seem to stand as well.
-struct Seen<T> {
-    of: T,
-    routes: InMemory,
-}
-
-#[async_trait]
-impl Store for Seen<Arc<dyn Store>> {
-    async fn get(&self, key: &str) -> Result<Option<Record>, StoreError> {
-        self.of.get(key).await
-    }
-
-    async fn list(&self, prefix: &str) -> Result<Page, StoreError> {
-        let page = self.of.list(prefix).await?;
-        Ok(if prefix == self.routes.keys.regions() { self.routes.add_to(page) } else { page })
-    }
-
-    async fn list_part(
-        &self,
-        prefix: &str,
-        place: ListPosition<'_>,
-        most: usize,
-    ) -> Result<Vec<Record>, StoreError> {
-        self.of.list_part(prefix, place, most).await
-    }
-
-    async fn commit(&self, txn: Txn) -> Result<Outcome, StoreError> {
-        self.of.commit(txn).await
-    }
-}
-
-#[async_trait]
-impl ReflectorSource for Seen<Arc<dyn ReflectorSource>> {
-    async fn list(&self) -> Result<Page, StoreError> {
-        Ok(self.routes.add_to(self.of.list().await?))
-    }
-
-    async fn watch(&self, after: i64) -> Result<Box<dyn Watch>, StoreError> {
-        self.of.watch(after).await
-    }
-
-    async fn revision(&self) -> Result<i64, StoreError> {
-        self.of.revision().await
-    }
-
-    fn rotate_endpoint(&self) {
-        self.of.rotate_endpoint();
     }
 }

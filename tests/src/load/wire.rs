@@ -328,3 +328,15 @@ impl GrpcStream {
         }
     }
 }
+
+/// A client of a server.
+pub trait Caller: Send + 'static {
+    /// Says something and waits for the answer. An error ends the client.
+    fn call(&mut self) -> impl Future<Output = Result<(), String>> + Send;
+
+    /// Answers what the server asks for, for as long as the client has nothing to say. Dropping the future loses nothing.
+    fn rest(&mut self) -> impl Future<Output = Result<(), String>> + Send;
+
+    /// Bytes that it has sent and received.
+    fn bytes(&self) -> (u64, u64);
+}

@@ -1,6 +1,5 @@
 //! The shard layer on a real PostgreSQL server.
 
-pub mod bench;
 pub mod database;
 pub mod ledger;
 pub mod proxy;
