@@ -1,11 +1,12 @@
-//! Time in the models: it goes in ticks, and each clock has a rate of its own.
+//! Time in the models. Real time advances in ticks of one second, and each clock has its own rate.
 //!
-//! No instant is kept, only what is left until it or has passed since, in [`Units`] of the clock that it belongs to. So a
-//! state says nothing of how long the system has run, and there are finitely many of them without a horizon. For the core,
-//! which takes instants, `now` is always [`NOW`], and what is kept is laid before or after it.
+//! A state stores no instants, only the time until a deadline or since an event, in [`Units`] of the clock that
+//! measures it. A state therefore does not depend on how long the system has run, and the number of states is finite
+//! without a time limit. The core takes instants, so the models always pass [`NOW`] as the current time, and convert
+//! stored durations to instants before or after it.
 //!
-//! Clocks are wrong by up to a half instead of a hundredth: the core's formulas are the same with another ρ, and at this
-//! one each of their factors moves a deadline by a tick or more, so that leaving it out shows.
+//! The largest error in a clock's rate, ρ, is 50 % instead of production's 1 %. The core's formulas are the same, but
+//! at 50 % each correction for drift moves a deadline by at least one tick, so a search notices a missing correction.
 
 use std::time::Duration;
 
@@ -13,29 +14,29 @@ use metasrv_core_proof::guard;
 use metasrv_core_proof::time::BootTime;
 use metasrv_core_proof::timing::Timing;
 
-/// What is left until an instant, or has passed since, by one clock.
+/// A duration in half seconds, as measured by one clock.
 pub type Units = u8;
 
-/// One unit.
+/// The length of one unit.
 const UNIT: Duration = Duration::from_millis(500);
 
-/// By so much clocks may be wrong in the models, in percent.
+/// The largest error in a clock's rate (ρ) in the models, in percent.
 const DRIFT_PERCENT: u32 = 50;
 
-/// The present instant of every clock.
+/// The current time on every clock.
 pub const NOW: BootTime = BootTime::from_millis(1_000_000);
 
-/// A clock's rate: what it counts in one tick of true time.
+/// The rate of a clock relative to real time.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Rate {
-    /// As slow as ρ allows.
+    /// The slowest rate allowed: half of real time.
     Slow,
-    /// As fast as ρ allows.
+    /// The fastest rate allowed: 1.5 times real time.
     Fast,
 }
 
 impl Rate {
-    /// Units that it counts in one tick.
+    /// Returns the number of units by which the clock advances in one tick.
     pub fn tick(self) -> Units {
         match self {
             Rate::Slow => 1,
@@ -44,8 +45,8 @@ impl Rate {
     }
 }
 
-/// The durations of the models: as short as the ratios between them allow. With a shorter TTL a leader whose clock is fast
-/// would lead for less than a tick.
+/// Returns the timing settings of the models, which are as short as their required ratios allow. With a shorter
+/// election TTL, a leader with a fast clock would lead for less than one tick.
 pub fn timing() -> Timing {
     Timing {
         election_ttl: Duration::from_secs(5),
@@ -55,32 +56,32 @@ pub fn timing() -> Timing {
     }
 }
 
-/// To be called before any search: the core's formulas are taken with the models' ρ.
+/// Makes the core use the models' clock drift in its formulas. Call this before any search.
 pub fn set_drift() {
     guard::set_drift_percent(DRIFT_PERCENT);
 }
 
-/// So many units.
+/// Converts `count` units to a duration.
 pub fn units(count: Units) -> Duration {
     UNIT.saturating_mul(u32::from(count))
 }
 
-/// The instant that is reached when so many units have passed.
+/// Returns the instant `left` units after [`NOW`].
 pub fn after(left: Units) -> BootTime {
     NOW + units(left)
 }
 
-/// The instant since which so many units have passed.
+/// Returns the instant `passed` units before [`NOW`].
 pub fn ago(passed: Units) -> BootTime {
     NOW.before(units(passed))
 }
 
-/// What is left until an instant. Ticks come at whole units: nothing happens between them, so a part is a whole.
+/// Returns the units from [`NOW`] to `until`. Rounds up, because clocks advance only by whole units.
 pub fn left(until: BootTime) -> Units {
     Units::try_from(until.since(NOW).as_nanos().div_ceil(UNIT.as_nanos())).unwrap_or(Units::MAX)
 }
 
-/// What has passed since an instant.
+/// Returns the units from `since` to [`NOW`], rounded down.
 pub fn passed(since: BootTime) -> Units {
     Units::try_from(NOW.since(since).as_nanos() / UNIT.as_nanos()).unwrap_or(Units::MAX)
 }

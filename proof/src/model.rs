@@ -1,4 +1,4 @@
-//! The frame that all models share: bounds, an optional planted mistake, and the adapter to the model checker.
+//! The framework that all models share: bounds, an optional injected bug, and the adapter to `stateright`.
 
 use stateright::{Model, Property};
 
@@ -29,12 +29,12 @@ pub trait Specification: Sized {
 pub struct Bounded<B> {
     /// The limits of the search.
     pub bounds: B,
-    /// The planted mistake, if any.
+    /// The injected bug, if any.
     pub slip: Option<Slip>,
 }
 
 impl<B> Bounded<B> {
-    /// Returns whether `slip` is the planted mistake.
+    /// Returns whether `slip` is the injected bug.
     pub(crate) fn makes(&self, slip: Slip) -> bool {
         self.slip == Some(slip)
     }

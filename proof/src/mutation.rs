@@ -1,7 +1,7 @@
-//! The searches, and which of them must miss which rule.
+//! The scopes (searches with fixed limits), and the scope that must detect each mutation.
 //!
-//! Each rule that the core carries, and each mistake that a shell could make, is tried in the scope that is to find it, in
-//! one thread: the number of states and steps is the same each time.
+//! A mutation disables a safety rule of the core, or injects a bug into a model. Its search runs on one thread, so the
+//! numbers of states and steps are reproducible.
 
 use metasrv_core_proof::guard::Rule;
 
@@ -16,21 +16,21 @@ use crate::search::{Effort, Outcome, search};
 use crate::sets::{self, Sets};
 use crate::slip::Slip;
 
-/// A mutation is searched for in no more than so many states, counted as often as they are reached.
+/// Maximum number of states, including duplicates, that the search for a mutation generates.
 const BUDGET: usize = 20_000_000;
 
-/// A search: its name, and how far it goes.
+/// A named search of one model with fixed limits.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Scope {
-    /// Its name.
+    /// The name that `--scope` selects.
     pub name: &'static str,
-    /// How far it goes, in which model.
+    /// The model to search, and its bounds.
     pub within: Within,
-    /// So many states are looked at, counted as often as they are reached, where it is too large to be exhausted.
+    /// For a scope too large to search completely, the maximum number of states to generate, including duplicates.
     pub most: Option<usize>,
 }
 
-/// The bounds of a model.
+/// A choice of model, with the bounds of its search.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Within {
     /// Leases and moves of one region.
@@ -39,11 +39,11 @@ pub enum Within {
     Election(election::Bounds),
     /// Migrations of one region.
     Migration(migration::Bounds),
-    /// The lease of two regions at once.
+    /// Renewal of the leases on two regions at once.
     Sets(sets::Bounds),
-    /// Writers without leases, and what is read.
+    /// Fencing: writes and reads without leases.
     Fencing(fencing::Bounds),
-    /// Writes that land late, without leases too.
+    /// Fencing: writes that reach the storage late.
     Requests(requests::Bounds),
     /// Splits and merges.
     Ranges(ranges::Bounds),
@@ -71,37 +71,39 @@ const fn of_election(name: &'static str, leases: u8, happens: election::Happens)
     }
 }
 
-/// Leaders follow leaders, and one region moves.
+/// The leader changes up to twice, and the region moves once.
 pub const TERMS: Scope = of_region("terms", 3, 2, &[0, 1], NOTHING);
-/// The same with two terms and a way back.
+/// The leader changes once, and the region moves away and back.
 pub const MOVES: Scope = of_region("moves", 2, 3, &[0, 1], NOTHING);
 /// Leaders resign.
 pub const RESIGNS: Scope = of_region("resigns", 2, 2, &[0, 1], Happens { resigns: true, ..NOTHING });
-/// A process starts while the one before it may run on.
+/// A datanode restarts while its old process may still run.
 pub const RESTARTS: Scope = of_region("restarts", 2, 3, &[0, 0], NOTHING);
-/// Processes end, and that is certified late and again; the region may move too.
+/// Processes exit, and proof of an exit reaches the leader late or repeatedly. The region may also move.
 pub const DEATHS: Scope = of_region("deaths", 1, 3, &[0, 1, 0], Happens { deaths: true, ..NOTHING });
-/// Three processes of one node.
+/// The region passes between three processes of one datanode, which may exit.
 pub const HEIRS: Scope = of_region("heirs", 1, 3, &[0, 0, 0], Happens { deaths: true, ..NOTHING });
-/// The holder is asked to stop.
+/// The leader tells the region's writer to stop writing.
 pub const STOPS: Scope = of_region("stops", 1, 2, &[0, 1], Happens { stops: true, ..NOTHING });
-/// Heartbeats are late and come twice.
+/// Heartbeats arrive late or twice.
 pub const LATE: Scope = of_region("late", 1, 2, &[0, 1], Happens { late_requests: true, ..NOTHING });
-/// The holder is asked to stop, that is undone, and asked again. Too large to be exhausted here: for mutations only.
+/// The leader tells the writer to stop, withdraws the order, and gives it again. This scope is too large to search
+/// completely, so it runs only with a mutation.
 const UNDOES: Scope = of_region("undoes", 1, 3, &[0, 1], Happens { stops: true, ..NOTHING });
 
 const QUIET: election::Happens =
     election::Happens { deposed: false, leaves: false, overtaken: false, unproved: false };
 
-/// A candidate wins, is deposed, and comes back.
+/// A candidate wins, loses its election key, and campaigns again.
 pub const DEPOSED: Scope = of_election("deposed", 2, election::Happens { deposed: true, ..QUIET });
-/// Its calls are overtaken by later ones.
+/// The responses to a candidate's calls to etcd arrive out of order.
 pub const OVERTAKEN: Scope = of_election("overtaken", 2, election::Happens { overtaken: true, ..QUIET });
-/// It lets others lead.
+/// A leader hands over its leadership.
 pub const LEAVES: Scope = of_election("leaves", 2, election::Happens { leaves: true, ..QUIET });
-/// The proof of its own work is missing.
+/// A candidate's self-checks (heartbeats to its own port) fail for a while.
 pub const UNPROVED: Scope = of_election("unproved", 1, election::Happens { unproved: true, ..QUIET });
-/// Another one follows it. Too large to be exhausted: the nearest states are looked at.
+/// A second candidate succeeds a leader that loses its election key. This scope is too large to search completely, so
+/// the search covers the states nearest to the initial one.
 pub const RIVALS: Scope = Scope {
     name: "rivals",
     within: Within::Election(election::Bounds {
@@ -113,28 +115,28 @@ pub const RIVALS: Scope = Scope {
     most: Some(4_000_000),
 };
 
-/// A region is migrated, and that is undone or ended by whoever leads then.
+/// Within one term, a region's migration completes or is rolled back. Only leases stop the old writer.
 pub const MIGRATES: Scope = Scope {
     name: "migrates",
     most: None,
     within: Within::Migration(migration::Bounds { terms: 1, migrations: 1, fences: false }),
 };
 
-/// The same where the storage refuses older writers.
+/// As `migrates`, but in fencing mode: the storage rejects old writers.
 pub const HANDED: Scope = Scope {
     name: "handed",
     most: None,
     within: Within::Migration(migration::Bounds { terms: 1, migrations: 1, fences: true }),
 };
 
-/// Two regions of a node, one of which goes away, comes back, and changes.
+/// One of a datanode's two regions moves away, returns, or changes its epoch.
 pub const SETS: Scope = Scope {
     name: "sets",
     most: None,
     within: Within::Sets(sets::Bounds { epochs: 2, versions: 3, revisions: 4, lane: false }),
 };
 
-/// The renewal lane.
+/// As `sets`, with fewer revisions and with lease renewals over UDP. Too large to search completely.
 pub const LANE: Scope = Scope {
     name: "lane",
     most: Some(4_000_000),
@@ -149,15 +151,15 @@ const fn of_requests(name: &'static str, compares: bool) -> Scope {
     Scope { name, most: None, within: Within::Requests(requests::Bounds { epochs: 3, writes: 2, compares }) }
 }
 
-/// Epochs are given to processes at any moment, and the storage alone keeps them apart.
+/// Processes get new epochs at arbitrary moments, and only the storage's fencing stops old writers.
 pub const FENCING: Scope = of_fencing("fencing", 3, 2, Reads::Confirmed);
-/// Processes follow, and lead later.
+/// Processes serve reads as followers, and later become writers.
 pub const FOLLOWED: Scope = of_fencing("followed", 3, 2, Reads::Followed);
-/// Reads rely on leases.
+/// Strict reads rely on leases instead of checking the storage's epoch.
 pub const LEASED: Scope = of_fencing("leased", 3, 2, Reads::Leased);
-/// Writes time out and land late; their senders wait until that is settled.
+/// Writes time out and reach the storage late. A sender learns the outcome before it writes again.
 pub const SETTLED: Scope = of_requests("settled", false);
-/// They go on, and the storage compares versions.
+/// Writes time out and reach the storage late. Senders keep writing, and the storage compares versions.
 pub const COMPARED: Scope = of_requests("compared", true);
 
 const fn of_ranges(name: &'static str, bounds: ranges::Bounds) -> Scope {
@@ -169,13 +171,13 @@ const SPLIT: ranges::Bounds =
 const MERGED: ranges::Bounds =
     ranges::Bounds { fences: true, begins_with: 2, regions: 3, processes: 2, moves: 1, puts: [1, 2] };
 
-/// A region is split, and its parts become one again.
+/// A region is split, and the parts are merged again.
 pub const SPLITS: Scope = of_ranges("splits", SPLIT);
-/// Two regions become one, which is split, and its parts become one again.
+/// Two regions are merged, split and merged again.
 pub const MERGES: Scope = of_ranges("merges", MERGED);
-/// As `splits`, where the storage refuses nobody.
+/// As `splits`, but with two processes, and with leases instead of fencing.
 pub const PARTED: Scope = of_ranges("parted", ranges::Bounds { fences: false, processes: 2, ..SPLIT });
-/// As `merges`, where the storage refuses nobody.
+/// As `merges`, but with puts of the right key only, and with leases instead of fencing.
 pub const JOINED: Scope = of_ranges("joined", ranges::Bounds { fences: false, puts: [0, 2], ..MERGED });
 
 const fn of_followers(name: &'static str, changes: u8, puts: u8) -> Scope {
@@ -187,30 +189,30 @@ pub const TAILED: Scope = of_followers("tailed", 2, 1);
 /// As `tailed`, with three changes and two puts.
 pub const CHURNED: Scope = of_followers("churned", 3, 2);
 
-/// The searches that `make model` exhausts.
+/// The scopes that `make model` searches without a mutation.
 pub const SCOPES: [Scope; 28] = [
     TERMS, MOVES, RESIGNS, RESTARTS, DEATHS, HEIRS, STOPS, LATE, DEPOSED, OVERTAKEN, LEAVES, UNPROVED,
     RIVALS, MIGRATES, HANDED, SETS, LANE, FENCING, FOLLOWED, LEASED, SETTLED, COMPARED, SPLITS, MERGES,
     PARTED, JOINED, TAILED, CHURNED,
 ];
 
-/// What is wrong in a search.
+/// A deliberate bug that a search must detect.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Mutation {
-    /// A rule of the core is removed.
+    /// A safety rule of the core is disabled.
     Without(Rule),
-    /// The model's shell makes a mistake.
+    /// A bug is injected into the model's copy of the code around the core.
     With(Slip),
 }
 
 impl Mutation {
-    /// All of them.
+    /// Returns all mutations.
     pub fn all() -> impl Iterator<Item = Mutation> {
         let rules = Rule::MODEL.iter().copied().map(Mutation::Without);
         rules.chain(Slip::ALL.iter().copied().map(Mutation::With))
     }
 
-    /// Its name.
+    /// Returns the name of the rule or bug.
     pub fn name(self) -> &'static str {
         match self {
             Mutation::Without(rule) => rule.name(),
@@ -218,7 +220,7 @@ impl Mutation {
         }
     }
 
-    /// What the rule says, or what is done wrong.
+    /// Returns a description of the disabled rule or the injected bug.
     pub fn says(self) -> &'static str {
         match self {
             Mutation::Without(rule) => rule.says(),
@@ -226,7 +228,7 @@ impl Mutation {
         }
     }
 
-    /// The search that finds it.
+    /// Returns the scope that must detect this mutation.
     pub fn scope(self) -> Scope {
         match self {
             Mutation::Without(rule) => match rule {
@@ -256,7 +258,7 @@ impl Mutation {
                 | Rule::NewEpochResetsLag
                 | Rule::LagCountsFromStart
                 | Rule::FollowerReadChecksEpoch => TAILED,
-                // The others are not the model's.
+                // The remaining rules of `Rule::MODEL` concern region sets. Rules outside that list are not searched.
                 _ => SETS,
             },
             Mutation::With(slip) => match slip {
@@ -326,7 +328,7 @@ impl Mutation {
         }
     }
 
-    /// Searches for what comes of it.
+    /// Searches this mutation's scope with the mutation applied.
     pub fn search(self) -> Outcome {
         let (without, slip) = match self {
             Mutation::Without(rule) => (Some(rule), None),
@@ -347,7 +349,7 @@ impl Mutation {
     }
 }
 
-/// Exhausts a scope.
+/// Searches `scope` without a mutation: completely, or up to the scope's limit on states.
 pub fn exhaust(scope: Scope, threads: usize) -> Outcome {
     search_in(scope, None, None, Effort { threads, most: scope.most })
 }

@@ -1,57 +1,61 @@
-//! Requests: writes that reach a database late. One region in a storage that compares the epoch of each write as it applies it; two processes
-//! that lead the region in turn, and whose requests land at any moment, also when nobody waits for them any more.
+//! The model of writes that reach a database late. The storage holds one region, and checks each write's epoch as it
+//! applies the write. Two processes take turns as the writer. Their requests can arrive at any moment, even after they
+//! have timed out.
 //!
-//! A request that timed out may still land. One of two rules is enough, and both are searched: its sender writes nothing before the storage has
-//! settled what came of it, or the storage compares the version that each write replaces. An opening raises the epoch, and then reads.
+//! Either of two rules makes a late write harmless, and each has its own scope: the sender writes nothing more until it
+//! knows the outcome, or the storage compares the version that each write replaces. To open the region, a process first
+//! raises the storage's epoch, and then loads the data.
 //!
-//! The mistakes are those of a storage, of the datanode's shell, and of whoever says where a region may go. What reads have to do is in `fencing/`.
+//! The mutations are bugs in a storage, in the SDK, and in the placement of regions. `fencing/` covers reads.
 
 use stateright::Property;
 
 use crate::model::{Bounded, Specification};
 use crate::slip::Slip;
 
-/// Epochs that there are at most, and none; and processes: states have one size.
+/// Length of the arrays indexed by epoch or process. Both count from 1, and index 0 stands for none.
 const MOST: usize = 4;
-/// A process whose datanode has another storage. No region comes there from the first one.
+/// The process whose datanode uses a different storage. Only a mutation gives it the region.
 const ELSEWHERE: u8 = 3;
 
-/// How far a search goes.
+/// The limits of a search.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Bounds {
     /// The highest epoch.
     pub epochs: u8,
-    /// Writes under each epoch.
+    /// Maximum number of writes under each epoch.
     pub writes: u8,
-    /// The storage compares the version that a write replaces; else its sender waits until what timed out is settled.
+    /// Whether the storage compares the version that a write replaces. If not, a sender must learn the outcome of a
+    /// timed-out write before it writes again.
     pub compares: bool,
 }
 
 /// The model of late requests.
 pub type Requests = Bounded<Bounds>;
 
-/// A write: its epoch, and its number there. It replaces the one before it; (0, 0): nothing was written.
+/// Identifies a write by its epoch and its number within that epoch. Each write replaces the region's only value.
+/// `(0, 0)` means that nothing was written.
 type Write = (u8, u8);
 
-/// Two storages, and the processes.
+/// One state of the model: two storages and the processes.
 #[derive(Clone, PartialEq, Eq, Hash, Default, Debug)]
 pub struct World {
-    /// The last epoch that was given to a process.
+    /// The last epoch assigned to a process.
     given: u8,
     storage: Storage,
-    /// That of the process elsewhere.
+    /// The storage of the process `ELSEWHERE`.
     other: Storage,
     processes: [Process; MOST],
-    /// The last write of each epoch that was acknowledged.
+    /// The number of the last acknowledged write of each epoch.
     acknowledged: [u8; MOST],
-    /// A write was accepted after its client was told that it was refused.
+    /// Whether the storage accepted a write after its client was told that the write was rejected.
     returned: bool,
 }
 
-/// What a storage has of the region.
+/// The region's state in one storage.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Default, Debug)]
 struct Storage {
-    /// The newest epoch that opened it.
+    /// The highest epoch under which the region was opened.
     raised: u8,
     value: Write,
 }
@@ -59,59 +63,59 @@ struct Storage {
 /// A process of a datanode.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Default, Debug)]
 struct Process {
-    /// The epoch that it was given last; 0: none.
+    /// The last epoch assigned to this process, or 0.
     epoch: u8,
     at: At,
-    /// The last write that it knows.
+    /// The write that this process believes to be the storage's current value.
     known: Write,
-    /// How many writes it has sent under its epoch.
+    /// Number of writes sent under the current epoch.
     sent: u8,
-    /// It waits for the answer to this one.
+    /// The request whose response the process is waiting for.
     request: Option<Request>,
-    /// This one timed out, and has not landed.
+    /// A request that timed out, and may still reach the storage.
     late: Option<Request>,
-    /// What came of a write of its epoch is unknown.
+    /// Whether the outcome of a write under the current epoch is unknown.
     is_unsettled: bool,
 }
 
-/// What a process does.
+/// A process's progress in opening the region.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Default, Debug)]
 enum At {
-    /// Nothing, or it was refused.
+    /// The process has not been assigned the region, or the storage has rejected its epoch.
     #[default]
     Idle,
-    /// It was told to open the region.
+    /// The process was told to open the region.
     Told,
-    /// The storage has its epoch.
+    /// The process has raised the storage's epoch to its own.
     Raised,
-    /// It has read, and leads.
+    /// The process has loaded the data, and acts as the writer.
     Leads,
 }
 
-/// A write under way.
+/// A write in flight.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 struct Request {
-    /// The epoch under which it began.
+    /// The epoch under which the write began.
     epoch: u8,
     write: Write,
     replaces: Write,
-    /// Its client was told that it was refused.
+    /// Whether the client was already told that this write was rejected.
     is_refused: bool,
 }
 
-/// What a storage says to a write.
+/// A storage's response to a write.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Verdict {
     Accepted,
-    /// A newer epoch was raised.
+    /// The storage has a newer epoch.
     Refused,
-    /// It replaces another version than it names.
+    /// The stored version is not the one that the write expects to replace.
     Overtaken,
 }
 
-/// A step; the number is the process's.
+/// A step of the model. The number identifies a process.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-#[allow(missing_docs)] // They say what they do.
+#[allow(missing_docs)] // The method `take` defines their effects.
 pub enum Step {
     Gives { to: u8 },
     Raises(u8),
@@ -129,7 +133,7 @@ impl World {
         if process == ELSEWHERE { &mut self.other } else { &mut self.storage }
     }
 
-    /// The newest write of epochs before this one that was acknowledged.
+    /// Returns the newest acknowledged write of the epochs below `epoch`.
     fn acknowledged_before(&self, epoch: u8) -> Write {
         let writes = (0..epoch).zip(self.acknowledged);
         writes.filter(|(_, number)| *number > 0).max().unwrap_or_default()
@@ -157,7 +161,7 @@ impl Specification for Bounds {
                 Step::Settles(process),
             ]);
         }
-        // What a storage has made durable is there when it starts again: that is no step.
+        // A correct storage keeps its durable state across a restart, so only this mutation needs the step.
         if model.makes(Slip::RaiseIsForgotten) {
             steps.push(Step::StorageRestarts);
         }
@@ -197,7 +201,7 @@ impl Specification for Bounds {
 }
 
 impl Requests {
-    /// A datanode that writes by its lease only, and never tells the storage its epoch.
+    /// Returns whether a mutation makes `process` rely on its lease alone, and never tell the storage its epoch.
     fn is_unfenced(&self, process: u8) -> bool {
         self.makes(Slip::LeadsByLeaseOnly) && process == 2
     }
@@ -218,7 +222,7 @@ impl Requests {
         let mut process = *world.processes.get(usize::from(number))?;
         let epoch = process.epoch;
         match (step, process.at) {
-            // Also while a request is under way: it keeps the epoch under which it began.
+            // A process can get a new epoch while a request is in flight. The request keeps its original epoch.
             (Step::Gives { .. }, At::Idle | At::Leads) if world.given < self.bounds.epochs => {
                 world.given += 1;
                 (process.epoch, process.at) = (world.given, At::Told);
@@ -258,7 +262,7 @@ impl Requests {
                 let request = process.late.take()?;
                 self.apply(world, &process, number, request);
             }
-            // The storage says what came of it, and that nothing will come of it any more.
+            // The process learns the outcome of its timed-out write, and the storage guarantees not to apply it later.
             (Step::Settles(_), At::Leads) if process.is_unsettled => {
                 let storage = *world.storage(number);
                 process.late = process.late.filter(|late| late.epoch != epoch);
@@ -273,7 +277,7 @@ impl Requests {
         Some(())
     }
 
-    /// The request that is waited for reaches the storage, and its sender has the answer.
+    /// Delivers the awaited request to the storage, and the response to `process`.
     fn land(&self, world: &mut World, process: &mut Process, number: u8) -> Option<()> {
         let mut request = process.request.take()?;
         if request.is_refused && process.at == At::Leads {
@@ -301,7 +305,7 @@ impl Requests {
         Some(())
     }
 
-    /// The storage compares and writes in one transaction.
+    /// Checks and applies `request` in one transaction of the storage.
     fn apply(&self, world: &mut World, process: &Process, number: u8, request: Request) -> Verdict {
         let takes_later = self.makes(Slip::WriteTakesLaterEpoch) && process.at == At::Leads;
         let epoch = if takes_later { process.epoch } else { request.epoch };
@@ -320,7 +324,7 @@ impl Requests {
 }
 
 impl Process {
-    /// It forgets the region.
+    /// Drops the region after the storage has rejected this process's epoch.
     fn refuse(&mut self) {
         (self.at, self.known) = (At::Idle, Write::default());
     }

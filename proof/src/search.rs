@@ -1,4 +1,4 @@
-//! One search through a model: breadth first, until nothing new is found or something is broken.
+//! Breadth-first search of a model, until no new state remains, an invariant is violated, or a limit is reached.
 
 use std::fmt::Debug;
 use std::hash::Hash;
@@ -13,48 +13,49 @@ use crate::clock;
 /// What a search found.
 #[derive(Clone, Debug)]
 pub struct Outcome {
-    /// Different states.
+    /// Number of distinct states visited.
     pub states: usize,
-    /// The longest shortest way to one of them, in steps.
+    /// The greatest depth that the search reached.
     pub depth: usize,
-    /// How long it took.
+    /// The duration of the search.
     pub took: Duration,
-    /// What was broken, if something was; with the shortest way there.
+    /// The violated invariant, if any, with a shortest trace to the violation.
     pub broken: Option<Broken>,
-    /// What should have been seen to happen, and was not.
+    /// The required situations that the search never reached.
     pub unseen: Vec<&'static str>,
-    /// The rules that decided something.
+    /// The safety rules that affected at least one decision.
     pub exercised: Vec<Rule>,
-    /// Every state was reached.
+    /// Whether the search ended below its limit on states. If it also found no violation, it visited every state.
     pub exhausted: bool,
 }
 
 impl Outcome {
-    /// What never happens, where every state was reached and nothing is broken: a rule may also be there so that things go on.
+    /// Returns a required situation that a complete search without violations never reached. This detects the removal
+    /// of a rule that is needed for progress rather than for safety.
     pub fn never(&self) -> Option<&'static str> {
         self.unseen.first().copied().filter(|_| self.exhausted && self.broken.is_none())
     }
 }
 
-/// An invariant that does not hold.
+/// A violated invariant.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Broken {
-    /// Its name.
+    /// The name of the invariant.
     pub invariant: &'static str,
-    /// The steps that lead there, each as it is shown.
+    /// The steps that lead to the violation, in their `Debug` format.
     pub steps: Vec<String>,
 }
 
-/// How hard to search.
+/// The resources that a search may use.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Effort {
-    /// Threads. With one, what is found is found in the same number of states each time.
+    /// Number of threads. With one thread, the number of states visited is reproducible.
     pub threads: usize,
-    /// States, generated again or not, after which the search gives up.
+    /// Number of generated states, including duplicates, after which the search stops.
     pub most: Option<usize>,
 }
 
-/// Searches the model, without this rule.
+/// Searches `model`, with the core's rule `without` disabled if one is given.
 pub fn search<M>(model: M, without: Option<Rule>, effort: Effort) -> Outcome
 where
     M: Model + Clone + Send + Sync + 'static,
@@ -68,7 +69,7 @@ where
     let took = now().saturating_sub(began);
     let exercised = guard::exercised();
     let mut broken = nearest(&checker);
-    // A search ends some states after the first that is broken, and names the last: there may be a shorter way.
+    // The checker runs on briefly after the first violation and reports the last, so look for a shorter trace.
     while let Some(nearer) = broken.as_ref().and_then(|Broken { steps, .. }| {
         let fewer = steps.len().checked_sub(1)?;
         nearest(&spread(model.clone(), effort, Some(fewer)))
@@ -91,7 +92,7 @@ where
     }
 }
 
-/// Looks at every state, or at those that are at most so many steps away, until something is broken.
+/// Runs the checker until it finds a violation. If `steps` is given, visits only states within that many steps.
 fn spread<M>(model: M, effort: Effort, steps: Option<usize>) -> impl Checker<M>
 where
     M: Model + Send + Sync + 'static,
@@ -103,13 +104,13 @@ where
         builder = builder.target_state_count(most);
     }
     if let Some(steps) = steps {
-        // The first state has depth 1, and those at the target are left out.
+        // The initial state has depth 1, and the checker skips states at the target depth.
         builder = builder.target_max_depth(steps + 2);
     }
     builder.spawn_bfs().join()
 }
 
-/// What is broken after the fewest steps.
+/// Returns the violation with the shortest trace among those that `checker` found.
 fn nearest<M>(checker: &impl Checker<M>) -> Option<Broken>
 where
     M: Model,

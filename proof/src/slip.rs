@@ -6,24 +6,24 @@
 
 macro_rules! slips {
     ($($name:ident = $says:literal,)*) => {
-        /// A mistake.
+        /// A bug that can be injected into a model.
         #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
         pub enum Slip {
             $(#[doc = $says] $name,)*
         }
 
         impl Slip {
-            /// All of them.
+            /// All bugs that can be injected.
             pub const ALL: &'static [Slip] = &[$(Slip::$name),*];
 
-            /// Its name.
+            /// Returns the name of the variant.
             pub fn name(self) -> &'static str {
                 match self {
                     $(Slip::$name => stringify!($name),)*
                 }
             }
 
-            /// What is done wrong.
+            /// Returns a description of the bug.
             pub fn says(self) -> &'static str {
                 match self {
                     $(Slip::$name => $says,)*

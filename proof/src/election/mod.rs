@@ -1,11 +1,12 @@
-//! Elections: candidates that are the core's own state machine, an etcd whose leases expire and are revoked, and calls that are
-//! late, lost, and answered out of order.
+//! The model of elections. The candidates run the core's state machine against an etcd whose leases expire or are
+//! revoked. Calls to etcd can be late or lost, and their responses can be reordered.
 //!
-//! As in the other models nothing has to happen: a candidate that stands still is one whose steps are not taken, a process that
-//! stops and goes on the same. A lease of etcd may end once its clock has counted the TTL, and may go on for any time, as one does
-//! that a change of etcd's leader has extended. etcd's clock is as fast as ρ allows, the worst case, as leases only end by it.
+//! As in the other models, a paused candidate is one whose steps the search postpones. An etcd lease may expire at any
+//! time after etcd's clock has counted the TTL, which also covers leases extended by a change of etcd's own leader.
+//! etcd's clock runs as fast as allowed. That is the worst case, because it makes leases expire earliest.
 //!
-//! The shell is `metasrv/server/src/election/mod.rs`: an effect is a call, an answer an event.
+//! The model imitates `metasrv/server/src/election/mod.rs`, which turns each effect of the state machine into a call to
+//! etcd, and each response into an event.
 
 mod property;
 mod step;
@@ -19,29 +20,30 @@ pub use world::{Broken, World};
 use crate::clock::Rate;
 use crate::model::{Bounded, Specification};
 
-/// How far a search goes.
+/// The limits of a search.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Bounds {
-    /// Leases that etcd grants: as many attempts can stand in the queue, of all candidates together.
+    /// Maximum number of etcd leases. Each election attempt needs one, so this limits the attempts of all candidates
+    /// together.
     pub leases: u8,
-    /// Candidates; with one alone it is about its calls.
+    /// Number of candidates. A search with one candidate checks how it handles its calls to etcd.
     pub candidates: usize,
-    /// The first candidate leads already, as soon as it could.
+    /// Whether the search starts with the first candidate already elected.
     pub begun: bool,
-    /// What may happen beside what always may.
+    /// The optional events that the search includes.
     pub happens: Happens,
 }
 
-/// What may happen, where a search includes it.
+/// Optional events that a search can include.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct Happens {
-    /// Whoever leads is deposed: its lease is revoked by somebody else.
+    /// A third party may revoke the leader's etcd lease.
     pub deposed: bool,
-    /// Whoever leads is asked to let another one lead.
+    /// The leader may be asked to hand over its leadership.
     pub leaves: bool,
-    /// Calls are overtaken by later ones, and their answers come out of order.
+    /// Responses to keep-alives and to reads of the election key may arrive out of order.
     pub overtaken: bool,
-    /// The proof that a candidate's own work goes well is missing for a while.
+    /// A candidate's self-checks (heartbeats to its own port) may fail for a while.
     pub unproved: bool,
 }
 
@@ -53,7 +55,7 @@ impl Specification for Bounds {
     type Step = Step;
 
     fn initial_worlds(model: &Elections) -> Vec<World> {
-        // Whoever is slow acts as leader for longest, and either of them may win first.
+        // The candidate with the slow clock acts as leader for longest. Either candidate may win first.
         let mut world = World::new([Rate::Slow, Rate::Fast]);
         if model.bounds.begun {
             for step in step::WINS {

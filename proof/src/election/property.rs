@@ -1,4 +1,5 @@
-//! What must always be so, and what must be seen to happen. The numbers are those of proof/docs/leases.md.
+//! The invariants, and the situations that a search must reach. `proof/docs/leases.md` defines the invariants I1, I2
+//! and so on.
 
 use metasrv_core_proof::election::seen::Stands;
 use stateright::Property;
@@ -7,11 +8,11 @@ use super::Elections;
 use super::world::{Broken, Candidate, End, Lease, World};
 use crate::clock::NOW;
 
-/// Ticks that TTL/(1+ρ) of true time takes, rounded up: a successor with the fastest clock waits for so long, and the lease
-/// of its regions, before it moves anything. Whoever was deposed must not act as leader any longer.
+/// TTL/(1+ρ) in ticks, rounded up, where ρ is the largest clock drift. A new leader with the fastest clock waits this
+/// long, plus one region lease, before it moves a region. A deposed leader must have stopped acting by then.
 const SUCCESSOR_WAITS: u8 = 4;
 
-/// All that apply within the bounds of this model.
+/// Returns the properties that apply within the bounds of `model`.
 pub fn all(model: &Elections) -> Vec<Property<Elections>> {
     let happens = model.bounds.happens;
     let mut all = vec![
@@ -65,7 +66,7 @@ pub fn all(model: &Elections) -> Vec<Property<Elections>> {
     all
 }
 
-/// The leases of those who act as leaders.
+/// Returns the etcd leases of the candidates that act as leader now.
 fn leading(world: &World) -> impl Iterator<Item = Option<&Lease>> {
     let leaders = world.candidates.iter().filter(|candidate| candidate.acts());
     leaders.filter_map(|leader| match leader.seen.stands {

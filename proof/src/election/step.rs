@@ -1,4 +1,4 @@
-//! Everything that can happen, each a step. Nothing has to happen, but that steps are taken one after another.
+//! The steps of the model. Steps are atomic, and a search may postpone any step forever.
 
 use metasrv_core_proof::election::seen::Stands;
 use metasrv_core_proof::election::{Attempt, Effect, Event, KeySeen, LeaseId, LeaseSeen, Leave, Vitals};
@@ -9,15 +9,15 @@ use super::world::{Asked, Broken, Call, Candidate, End, Lease, World};
 use crate::clock::{NOW, Units, ago, timing};
 use crate::slip::Slip;
 
-/// What etcd gives every lease, in units of its clock.
+/// The TTL of every etcd lease, in units of etcd's clock.
 const TTL: Units = 10;
 
-/// A proof that is older than this, in units of its replica's clock, proves nothing.
+/// How long a successful self-check stays valid, in units of the replica's clock.
 const PROOF: Units = 2;
 
-/// A step. Numbers are those of candidates and leases.
+/// A step of the model. The numbers identify candidates and etcd leases, and `at` selects one of two calls in flight.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-#[allow(missing_docs)] // `take` says what they do.
+#[allow(missing_docs)] // `take` defines their effects.
 pub enum Step {
     Tick,
     Turns(u8),
@@ -41,7 +41,7 @@ pub enum Step {
     IsProved(u8),
 }
 
-/// The shortest way of the first candidate to leadership.
+/// The shortest sequence of steps that makes the first candidate the leader.
 pub const WINS: [Step; 7] = [
     Step::Turns(0),
     Step::HearsOfGrant(0),
@@ -52,7 +52,7 @@ pub const WINS: [Step; 7] = [
     Step::HearsOfTerm(0),
 ];
 
-/// The steps that may be taken. Some of them change nothing.
+/// Appends the steps to try in `world`. Some of them may be impossible or change nothing.
 pub fn possible(model: &Elections, world: &World, steps: &mut Vec<Step>) {
     let happens = model.bounds.happens;
     steps.push(Step::Tick);
@@ -93,30 +93,30 @@ pub fn possible(model: &Elections, world: &World, steps: &mut Vec<Step>) {
     }
 }
 
-/// Takes a step. `None`: it cannot be taken.
+/// Applies `step`. Returns `None` if the step is not possible.
 #[expect(clippy::too_many_lines, reason = "one arm for each step")]
 pub fn take(model: &Elections, world: &mut World, step: Step) -> Option<()> {
     match step {
-        // True time passes.
+        // Time advances by one tick.
         Step::Tick => {
             world.etcd.tick();
             world.candidates.iter_mut().for_each(Candidate::tick);
         }
-        // The loop of a candidate turns.
+        // A candidate's election loop runs once.
         Step::Turns(of) => happens(model, world, of, Event::Tick)?,
-        // etcd has granted a lease.
+        // A candidate learns that etcd has granted its lease.
         Step::HearsOfGrant(of) => {
             let asked = candidate_mut(world, of)?.grant.take_if(|asked| asked.answer > 0)?;
             let event =
                 Event::Granted(attempt(asked), LeaseId(i64::from(asked.answer)), timing().election_ttl);
             happens(model, world, of, event)?;
         }
-        // It is refused, or nobody knows whether there is one.
+        // The request for a lease fails, or its outcome is unknown.
         Step::NoGrant(of) => {
             let asked = candidate_mut(world, of)?.grant.take()?;
             happens(model, world, of, Event::GrantFailed(attempt(asked)))?;
         }
-        // The key is the oldest: etcd has that said to the candidate.
+        // The candidate's election key is the oldest, so etcd sends the response that it has won.
         Step::Wins(of) => {
             let first = world.etcd.first()?;
             let Lease::Lives { key, .. } = *world.etcd.lease(first)? else { return None };
@@ -128,7 +128,7 @@ pub fn take(model: &Elections, world: &mut World, step: Step) -> Option<()> {
             let fence = Fence { key: String::new(), create_revision: i64::from(asked.answer) };
             happens(model, world, of, Event::Campaigned(attempt(asked), fence))?;
         }
-        // It ends with an error; it may be won all the same.
+        // The campaign call returns an error, although the candidate may have won.
         Step::NoCampaign(of) => {
             let asked = candidate_mut(world, of)?.campaign.take()?;
             happens(model, world, of, Event::CampaignFailed(attempt(asked)))?;
@@ -147,7 +147,7 @@ pub fn take(model: &Elections, world: &mut World, step: Step) -> Option<()> {
             let sent_at = if late { NOW } else { ago(call.age) };
             happens(model, world, of, Event::Read(Attempt(call.attempt.into()), sent_at, seen))?;
         }
-        // The first transaction of a term, which compares the key.
+        // etcd applies the first transaction of a term, which requires the election key to exist.
         Step::BeginsTerm(of) => {
             let key = candidate_mut(world, of)?.raise.filter(|asked| asked.answer == 0)?.about;
             let is_there = world.etcd.has_key(key);
@@ -165,12 +165,12 @@ pub fn take(model: &Elections, world: &mut World, step: Step) -> Option<()> {
             let asked = candidate_mut(world, of)?.raise.take_if(|asked| asked.answer > 0)?;
             happens(model, world, of, Event::TermRaised(attempt(asked), Term(asked.answer.into())))?;
         }
-        // It was refused, or nobody knows.
+        // The first transaction of a term fails, or its outcome is unknown.
         Step::NoTerm(of) => {
             let asked = candidate_mut(world, of)?.raise.take()?;
             happens(model, world, of, Event::TermNotRaised(attempt(asked)))?;
         }
-        // A fenced write of a leader finds its key gone.
+        // etcd rejects a leader's write because the election key is gone.
         Step::IsRefused(of) => {
             let candidate = candidate_mut(world, of)?;
             let Stands::Serving { fence, .. } = candidate.seen.stands else { return None };
@@ -180,29 +180,29 @@ pub fn take(model: &Elections, world: &mut World, step: Step) -> Option<()> {
             }
             happens(model, world, of, Event::FenceLost(attempt))?;
         }
-        // Somebody wants another one to lead.
+        // The leader is asked to hand over its leadership.
         Step::Leaves(of) => happens(model, world, of, Event::Leave(Leave::Transfer))?,
-        // It has stopped granting, and its resignation deletes the key.
+        // The leader has stopped granting leases, and resigns by deleting its election key.
         Step::HandsOver(of) => {
             let candidate = candidate_mut(world, of)?;
             let Stands::Serving { lease, hands_over: true, .. } = candidate.seen.stands else { return None };
             candidate.leads = false;
             let attempt = Attempt(candidate.seen.attempt);
-            // Where it is gone already, the resignation is refused.
+            // If the key is already gone, etcd rejects the resignation, and this changes nothing.
             world.etcd.end(u8::try_from(lease).ok()?, End::Revoked);
             happens(model, world, of, Event::HandedOver(attempt))?;
         }
-        // etcd hears that a lease is to be revoked.
+        // etcd receives a candidate's request to revoke a lease.
         Step::Releases { of, lease } => {
             candidate_mut(world, of)?.releases &= !(1 << lease);
             world.etcd.end(lease, End::Revoked);
         }
-        // A lease that is over ends.
+        // etcd deletes a lease whose TTL has run out.
         Step::Expires(lease) => match world.etcd.lease(lease)? {
             Lease::Lives { left: 0, .. } => world.etcd.end(lease, End::Expired)?,
             _ => return None,
         },
-        // The others revoke the lease of the one that leads.
+        // A third party revokes the lease of the oldest election key, which is the leader's.
         Step::IsDeposed => {
             let first = world.etcd.first()?;
             world.etcd.end(first, End::Revoked)?;
@@ -219,7 +219,7 @@ pub fn take(model: &Elections, world: &mut World, step: Step) -> Option<()> {
     Some(())
 }
 
-/// What a repeated call is about.
+/// The kind of a repeated call: a keep-alive of the lease, or a read of the election key.
 #[derive(Clone, Copy)]
 enum What {
     Lease,
@@ -238,7 +238,7 @@ fn slot(candidate: &mut Candidate, what: What, at: u8) -> Option<&mut Option<Cal
     calls.get_mut(usize::from(at))
 }
 
-/// The answer is given, once.
+/// Removes and returns a call in flight, so that its response is delivered only once.
 fn answered(candidate: &mut Candidate, what: What, at: u8) -> Option<Call> {
     slot(candidate, what, at)?.take()
 }
@@ -247,7 +247,7 @@ fn attempt(asked: Asked) -> Attempt {
     Attempt(asked.attempt.into())
 }
 
-/// Something happens to a candidate, and what it causes is under way.
+/// Passes `event` to a candidate's state machine, and starts the resulting effects.
 fn happens(model: &Elections, world: &mut World, of: u8, event: Event) -> Option<()> {
     let candidate = candidate_mut(world, of)?;
     let before = candidate.seen;
@@ -271,8 +271,9 @@ fn happens(model: &Elections, world: &mut World, of: u8, event: Event) -> Option
     Some(())
 }
 
-/// etcd does at once what it is asked for, which is the worst case: a lease ends the sooner, and an answer may be as late as it
-/// likes. Only the transaction that begins a term may be late itself.
+/// Carries out one effect of a candidate's state machine. etcd handles a call at once, and only the response is
+/// delayed. That is the worst case, because the lease then expires earliest. The exceptions are a term's first
+/// transaction and the revocation of a lease, which reach etcd in steps of their own.
 fn cause(model: &Elections, world: &mut World, of: u8, effect: Effect, now: Then) -> Option<()> {
     let small = |number: i64| u8::try_from(number).ok();
     let numbered = |attempt: Attempt| u8::try_from(attempt.0).ok();
@@ -287,7 +288,7 @@ fn cause(model: &Elections, world: &mut World, of: u8, effect: Effect, now: Then
     match effect {
         Effect::Grant(attempt) => {
             let number = etcd.granted.saturating_add(1);
-            // Beyond the bounds nobody begins another attempt.
+            // Prune attempts beyond the search's bounds.
             (number <= model.bounds.leases).then_some(())?;
             etcd.granted = number;
             *etcd.lease_mut(number)? = Lease::Lives { left: TTL, key: 0 };
@@ -335,17 +336,17 @@ fn cause(model: &Elections, world: &mut World, of: u8, effect: Effect, now: Then
             candidate.releases |= 1 << small(lease.0)?;
             candidate.campaign.take_if(|asked| Attempt(asked.attempt.into()) == of_attempt);
         }
-        // What the queue shows is what the campaign is told.
+        // Reading the election queue needs no call: `Step::Wins` reports the queue's order through the campaign.
         Effect::SkipKeepAlive(_) | Effect::ReadQueue(..) | Effect::HandOver(_) | Effect::Stopped => {}
     }
     Some(())
 }
 
-/// What was so when something happened to a candidate.
+/// A candidate's state just before it handled an event.
 #[derive(Clone, Copy)]
 struct Then {
-    /// Its leadership held.
+    /// Whether its leadership deadline was still ahead.
     held: bool,
-    /// Units for which its work was not proved.
+    /// How long its self-checks had been failing.
     unproved: Units,
 }

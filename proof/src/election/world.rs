@@ -1,79 +1,79 @@
-//! A state of the model: etcd's leases and its queue of keys, the candidates, and their calls on the way.
+//! A state of the model: etcd's leases and election keys, the candidates, and their calls in flight.
 
 use metasrv_core_proof::election::seen::Seen;
 use metasrv_core_proof::election::{Election, Event, Vitals};
 
 use crate::clock::{NOW, Rate, Units, ago, timing, units};
 
-/// Leases that a search may have at most: states are copied often, and have one size.
+/// Maximum number of etcd leases. States are copied often, so their arrays have a fixed size.
 pub const MOST_LEASES: usize = 4;
 
-/// Older than this is as good as never: older than a TTL.
+/// Cap on the ages that a candidate stores. It exceeds the TTL, so greater ages make no difference.
 const OLDEST: Units = 12;
 
-/// The deadline of a call, by its caller's clock: half of a TTL.
+/// The timeout of a call by the caller's clock: half the TTL.
 const DEADLINE: Units = 5;
 
-/// Ticks since a lease ended, beyond which no difference is made.
+/// Cap on the number of ticks since a lease ended. Greater values make no difference.
 const LONG_AGO: u8 = 6;
 
-/// etcd's clock is as fast as it may be: leases only end by it.
+/// etcd's clock runs as fast as allowed. That is the worst case, because it makes leases expire earliest.
 const ETCD: Rate = Rate::Fast;
 
-/// A state.
+/// One state of the model.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct World {
-    /// etcd.
+    /// The contents of etcd.
     pub etcd: Etcd,
-    /// Of metasrv.
+    /// The metasrv replicas that campaign.
     pub candidates: [Candidate; 2],
-    /// What was done that must never be done.
+    /// The safety violation that a step has caused, if any.
     pub broken: Option<Broken>,
 }
 
-/// A step that must never be taken.
+/// A safety violation that is detected during a step, because the resulting state alone does not show it.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum Broken {
-    /// A term was begun though its candidate's key was gone.
+    /// A term began although the candidate's election key was gone.
     WithoutFence,
-    /// A candidate was told to lead though its leadership had ended.
+    /// A candidate was told to lead after its leadership deadline.
     LeadsTooLate,
-    /// A lease was renewed that was not earned.
+    /// A leader renewed its etcd lease although its self-checks were failing.
     NotEarned,
-    /// Leadership came back after its deadline.
+    /// A candidate led again in the same attempt after its leadership deadline had passed.
     Revived,
 }
 
-/// The store.
+/// The contents of etcd.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct Etcd {
-    /// By their numbers, which begin at 1.
+    /// The leases. Lease number `n` is at index `n - 1`.
     pub leases: [Lease; MOST_LEASES],
-    /// How many were granted.
+    /// Number of leases granted so far.
     pub granted: u8,
-    /// Of the last key that was created. A key's name is its lease.
+    /// The create revision of the newest election key. A key is named after its lease, so each lease has at most one.
     pub revision: u8,
-    /// Terms that were begun.
+    /// Number of terms begun so far.
     pub term: u8,
 }
 
-/// A lease of etcd, with the key that it holds.
+/// An etcd lease, and the election key attached to it.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum Lease {
-    /// It was never granted.
+    /// The lease has not been granted yet.
     Free,
-    /// It lives.
+    /// The lease exists.
     Lives {
-        /// What is left of it, by etcd's clock.
+        /// The remaining TTL, by etcd's clock.
         left: Units,
-        /// The create revision of its key; 0: it has none.
+        /// The create revision of the election key, or 0 if the lease has no key.
         key: u8,
     },
-    /// It is gone, and its key with it.
+    /// The lease has ended, and its key is deleted.
     Gone {
-        /// How.
+        /// How the lease ended.
         how: End,
-        /// Ticks since then.
+        /// Ticks since the lease ended.
         since: u8,
     },
 }
@@ -81,67 +81,68 @@ pub enum Lease {
 /// How a lease ended.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum End {
-    /// By its time.
+    /// The TTL ran out.
     Expired,
-    /// Somebody revoked it, or deleted its key.
+    /// The lease was revoked, or its key was deleted.
     Revoked,
 }
 
-/// A candidate, and its calls. An answer that is known is given at any time, or never.
+/// A candidate and its calls in flight. A response that etcd has sent may arrive at any time, or never.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct Candidate {
-    /// Its clock.
+    /// The rate of the candidate's clock.
     pub rate: Rate,
-    /// The core's state machine.
+    /// A snapshot of the core's election state machine.
     pub seen: Seen,
-    /// Its work is proved at each moment.
+    /// Whether the candidate's self-checks (heartbeats to its own port) currently succeed.
     pub proved: bool,
-    /// Units for which it was not, by its own clock.
+    /// How long the self-checks have been failing, by the candidate's clock.
     pub unproved: Units,
-    /// Its leadership of the present attempt was over once.
+    /// Whether the leadership deadline has ever passed during the current attempt.
     pub lapsed: bool,
-    /// It was told to lead.
+    /// Whether the state machine has told the candidate to lead, and the candidate has not stepped down since.
     pub leads: bool,
-    /// A lease is asked for.
+    /// The request for an etcd lease, while in flight.
     pub grant: Option<Asked>,
-    /// It stands in the queue, or is about to.
+    /// The campaign call, which creates the election key and waits until that key is the oldest.
     pub campaign: Option<Asked>,
-    /// Keep-alives, the latest first.
+    /// The keep-alives in flight, newest first.
     pub kept_alive: [Option<Call>; 2],
-    /// Reads of its key, the latest first.
+    /// The reads of the election key in flight, newest first.
     pub read: [Option<Call>; 2],
-    /// The first transaction of its term.
+    /// The first transaction of the candidate's term, while in flight.
     pub raise: Option<Asked>,
-    /// Leases that it has revoked, a bit each; that may happen at any time, or never.
+    /// The leases that the candidate has asked etcd to revoke, one bit each. A request may arrive at any time, or
+    /// never.
     pub releases: u8,
 }
 
-/// A call that is made once in an attempt.
+/// A call to etcd that is made once per election attempt.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct Asked {
-    /// The attempt.
+    /// The election attempt that made the call.
     pub attempt: u8,
-    /// The lease that it is about; the create revision of the key, where a term is begun.
+    /// The call's argument: the lease for a campaign, or the key's create revision for a term's first transaction.
     pub about: u8,
-    /// What came of it: the lease, the create revision, or the term. 0: nothing yet.
+    /// The call's result: the lease, the key's create revision or the term. It is 0 until etcd has responded.
     pub answer: u8,
 }
 
-/// A call that is repeated.
+/// A call to etcd that is repeated: a keep-alive, or a read of the election key.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct Call {
-    /// The attempt.
+    /// The election attempt that made the call.
     pub attempt: u8,
-    /// The lease, or the create revision of the key.
+    /// The lease to keep alive, or the create revision of the key to read.
     pub about: u8,
-    /// Units since it was sent.
+    /// Time since the call was sent.
     pub age: Units,
-    /// Whether the lease lived, or the key was there.
+    /// Whether the lease or key existed when etcd handled the call.
     pub answer: bool,
 }
 
 impl World {
-    /// Nobody has begun anything.
+    /// Creates the initial state, in which no candidate has begun to campaign.
     pub fn new(rates: [Rate; 2]) -> World {
         let leases = [Lease::Free; MOST_LEASES];
         let etcd = Etcd { leases, granted: 0, revision: 0, term: 0 };
@@ -150,7 +151,7 @@ impl World {
 }
 
 impl Etcd {
-    /// True time passes.
+    /// Advances time by one tick.
     pub fn tick(&mut self) {
         for lease in &mut self.leases {
             match lease {
@@ -161,24 +162,24 @@ impl Etcd {
         }
     }
 
-    /// A lease by its number.
+    /// Returns the lease with this number for a change.
     pub fn lease_mut(&mut self, number: u8) -> Option<&mut Lease> {
         self.leases.get_mut(usize::from(number).checked_sub(1)?)
     }
 
-    /// A lease by its number.
+    /// Returns the lease with this number.
     pub fn lease(&self, number: u8) -> Option<&Lease> {
         self.leases.get(usize::from(number).checked_sub(1)?)
     }
 
-    /// A lease that lives ends.
+    /// Ends a lease and deletes its key. Returns `None` if the lease does not exist.
     pub fn end(&mut self, number: u8, how: End) -> Option<()> {
         let lease = self.lease_mut(number).filter(|lease| matches!(lease, Lease::Lives { .. }))?;
         *lease = Lease::Gone { how, since: 0 };
         Some(())
     }
 
-    /// The lease of the oldest key.
+    /// Returns the number of the lease with the oldest election key.
     pub fn first(&self) -> Option<u8> {
         let key = |lease: &Lease| match lease {
             Lease::Lives { key, .. } if *key > 0 => Some(*key),
@@ -188,7 +189,7 @@ impl Etcd {
         keys.min().map(|(_, number)| number)
     }
 
-    /// Whether the key with this create revision is there.
+    /// Returns whether the election key with this create revision exists.
     pub fn has_key(&self, revision: u8) -> bool {
         self.leases.iter().any(|lease| matches!(lease, Lease::Lives { key, .. } if *key == revision))
     }
@@ -214,7 +215,7 @@ impl Candidate {
         }
     }
 
-    /// A tick of true time passes.
+    /// Advances time by one tick.
     pub fn tick(&mut self) {
         let passed = self.rate.tick();
         let led = self.seen.leads(NOW);
@@ -231,12 +232,12 @@ impl Candidate {
         }
     }
 
-    /// Whether it acts as leader now.
+    /// Returns whether the candidate acts as leader now.
     pub fn acts(&self) -> bool {
         self.leads && self.seen.leads(NOW)
     }
 
-    /// The candidate, at work.
+    /// Rebuilds the core's state machine from the snapshot.
     pub fn election(&self) -> Election {
         Election::as_seen(&self.seen, timing())
     }

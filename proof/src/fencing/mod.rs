@@ -1,14 +1,17 @@
-//! Fencing: what a storage and its datanodes have to do so that writers need no lease. One region, whose epochs are given to processes at any
-//! moment, while those before them write and read on and know nothing of it.
+//! The model of fencing: what a storage and its datanodes must do so that writers need no lease. One region gets a new
+//! epoch and writer at arbitrary moments, while earlier writers keep writing and reading unaware.
 //!
-//! The storage is the reference datanode's (`datanode/reference/src/region.rs`): a log for each epoch; an opening claims its epoch, reads the logs
-//! before it to their ends, and seals its own with what it found; a put is acknowledged if no newer epoch is claimed after it was durable.
-//! What requests do that come late at a database is in `requests.rs`.
+//! The storage is that of the reference datanode (`datanode/reference/src/region.rs`), with one log per epoch. To open
+//! the region, a process claims its epoch, reads the earlier logs to their ends, and seals its own log with the
+//! position that it reached. A put is acknowledged only if, once it is durable, no newer epoch has been claimed.
+//! `requests.rs` covers writes that reach a database late.
 //!
-//! A process that stands still is one whose steps are not taken. A wrong suspicion is an epoch that is given to another process, which happens at
-//! any moment here: the brake protects regions from moves, and no write from being lost.
+//! A paused process is one whose steps the search postpones. An unnecessary failover is just a new epoch for another
+//! process, which can happen at any moment here. So the model omits the failover brake, which prevents needless moves
+//! but is not needed to keep writes.
 //!
-//! Ages need no clock. A read says how old it may be by naming an instant; it must show all that was acknowledged before that.
+//! A strict read must never be stale. Any other read reports an age, an upper limit on its staleness. Ages need no
+//! clock here: an age names an earlier step, and the read must see every put acknowledged before that step.
 
 mod property;
 mod step;
@@ -21,27 +24,27 @@ pub use world::World;
 
 use crate::model::{Bounded, Specification};
 
-/// How far a search goes.
+/// The limits of a search.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Bounds {
     /// The highest epoch.
     pub epochs: u8,
-    /// Processes that may lead the region.
+    /// Number of processes that may become the region's writer.
     pub processes: u8,
-    /// Puts under each epoch.
+    /// Maximum number of puts under each epoch.
     pub puts: u8,
-    /// Who reads, and what a read relies on.
+    /// The kind of reads that the search includes.
     pub reads: Reads,
 }
 
-/// Who reads, and what a read relies on.
+/// Which processes serve reads, and how they ensure that the result is fresh.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Reads {
-    /// Leaders, on the storage's word that no epoch is newer.
+    /// Writers serve reads after they check that the storage has no newer epoch.
     Confirmed,
-    /// Followers too, which may lead later.
+    /// Followers serve reads, and may become writers later.
     Followed,
-    /// Leaders, on their lease. Each waits until all leases before its own are over.
+    /// Writers serve reads while their lease is valid. Each writer first waits until all earlier leases have expired.
     Leased,
 }
 

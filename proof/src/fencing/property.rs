@@ -1,11 +1,11 @@
-//! What must always be so, and what must be seen to happen.
+//! The invariants, and the situations that a search must reach.
 
 use stateright::Property;
 
 use super::world::{At, Broken, World};
 use super::{Fencing, Reads};
 
-/// All of them, where reads rely on this.
+/// Returns the properties of a search with this kind of reads.
 pub fn all(reads: Reads) -> Vec<Property<Fencing>> {
     let mut properties = vec![
         Property::always("what was acknowledged is found by every later leader", |_, world: &World| {

@@ -1,12 +1,12 @@
-//! Everything that can happen, each a step of a process or the end of a lease.
+//! The steps of the model: the actions of processes, and the expiry of leases.
 
 use super::world::{At, Broken, MOST, Process, Puts, Read, Word, World, has, most};
 use super::{Fencing, Reads};
 use crate::slip::Slip;
 
-/// A step; the number is the process's.
+/// A step of the model. The number identifies a process, except in `LeaseEnds`, where it is an epoch.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-#[allow(missing_docs)] // The argument at the top of the reference datanode's region.rs has most of these names.
+#[allow(missing_docs)] // The module comment of `datanode/reference/src/region.rs` explains most of them.
 pub enum Step {
     Gives { to: u8 },
     Claims(u8),
@@ -24,7 +24,7 @@ pub enum Step {
     LeaseEnds { of: u8 },
 }
 
-/// Every step that there is.
+/// Appends all steps, including those that `take` rejects.
 pub fn all(model: &Fencing, steps: &mut Vec<Step>) {
     for process in 1..=model.bounds.processes {
         steps.extend([
@@ -51,7 +51,7 @@ pub fn all(model: &Fencing, steps: &mut Vec<Step>) {
     }
 }
 
-/// Takes it, if it is possible.
+/// Applies `step`. Returns `None` if the step is not possible.
 pub fn take(model: &Fencing, world: &mut World, step: Step) -> Option<()> {
     let number = match step {
         Step::LeaseEnds { of } => {
@@ -74,7 +74,7 @@ pub fn take(model: &Fencing, world: &mut World, step: Step) -> Option<()> {
         | Step::ReadsByLease(number) => number,
     };
     let mut process = *world.processes.get(usize::from(number))?;
-    // Processes are alike: the first one begins, then the second.
+    // Processes are interchangeable, so they take their first steps in numerical order.
     let is_next = |before: &Process| number == 1 || *before != Process::default();
     if process == Process::default() && !world.processes.get(usize::from(number) - 1).is_some_and(is_next) {
         return None;
@@ -87,7 +87,7 @@ pub fn take(model: &Fencing, world: &mut World, step: Step) -> Option<()> {
         Step::Follows(_) | Step::ConfirmsFollowed(_) => follow(model, world, &mut process, step)?,
         _ => read(model, world, &mut process, step)?,
     }
-    // A read of a stated age may show what is in memory at any moment.
+    // A read that reports an age may return the contents of memory at any moment.
     world.shown = most(world.shown, process.memory);
     *world.processes.get_mut(usize::from(number))? = process;
     Some(())
@@ -97,7 +97,7 @@ fn open(model: &Fencing, world: &mut World, process: &mut Process, number: u8, s
     let (epoch, claims_late) = (process.epoch, model.makes(Slip::ReadsBeforeClaim));
     let reads_at = if claims_late { At::Told } else { At::Claimed };
     match (step, process.at) {
-        // Whoever writes has its region's log to itself until that is over.
+        // A process gets a new epoch only between puts, because a put has exclusive use of the region's log.
         (Step::Gives { .. }, At::Idle | At::Leads) if world.given < model.bounds.epochs => {
             if !(model.makes(Slip::SharesEpoch) && number == 2 && world.given > 0) {
                 world.given += 1;
@@ -131,7 +131,7 @@ fn open(model: &Fencing, world: &mut World, process: &mut Process, number: u8, s
     Some(())
 }
 
-/// A name that is there once: whoever comes second is refused.
+/// Claims `epoch` for `process`. Returns false if another process has claimed it, or a newer epoch is claimed.
 fn claim(model: &Fencing, world: &mut World, process: u8, epoch: u8) -> bool {
     let newest = world.newest();
     let Some(log) = world.log_mut(epoch).filter(|_| newest <= epoch) else { return false };
@@ -141,7 +141,7 @@ fn claim(model: &Fencing, world: &mut World, process: u8, epoch: u8) -> bool {
     log.claimed == process || model.makes(Slip::SharesEpoch)
 }
 
-/// It forgets what it has in memory.
+/// Drops the region and its data in memory, after the storage has rejected the process's epoch.
 fn refuse(process: &mut Process) {
     (process.at, process.memory, process.word) = (At::Idle, [0; MOST], None);
 }
@@ -172,7 +172,7 @@ fn put(model: &Fencing, world: &mut World, process: &mut Process, step: Step) ->
                 let log = world.log_mut(epoch)?;
                 log.acknowledged = log.written;
                 process.at = At::Leads;
-                // It confirms what is read as well.
+                // A put's epoch check also resets the age of reads, so memory must hold every acknowledged put.
                 let misses = !has(&process.memory, &world.acknowledged());
                 world.broken = misses.then_some(Broken::Aged);
             } else if model.makes(Slip::KeepsRefused) {
@@ -197,7 +197,8 @@ fn follow(model: &Fencing, world: &mut World, process: &mut Process, step: Step)
             process.at = At::Idle;
             if world.newest() == epoch || model.makes(Slip::FollowsUnconfirmed) {
                 let found = world.up_to(epoch, counted);
-                // It is as old as the reading: since then its leader may have acknowledged more.
+                // The age counts from when the data was loaded, because the writer may have acknowledged more puts
+                // since.
                 let misses = match model.makes(Slip::AgeFromConfirmation) {
                     true => !has(&found, &world.acknowledged()),
                     false => misses,
@@ -226,7 +227,7 @@ fn read(model: &Fencing, world: &mut World, process: &mut Process, step: Step) -
         }
         Step::IsAnswered(_) => {
             let word = process.word.take()?;
-            // Reads of a stated age say from now on that they are as old as the question.
+            // From now on, reads report their age as the time since this epoch check was sent.
             if word.is_newest {
                 let misses =
                     if model.makes(Slip::AgeFromAnswer) { misses(acknowledged) } else { word.misses };

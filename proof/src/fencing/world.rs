@@ -1,106 +1,107 @@
-//! A state: the storage's log of each epoch, and what each process does and shows.
+//! A state of the model: the storage's log for each epoch, the processes, and what reads have returned.
 
-/// Epochs and processes that there are at most, and none: states have one size.
+/// Length of the arrays indexed by epoch or process. Both count from 1, and index 0 stands for none.
 pub const MOST: usize = 4;
 
-/// How many puts of each epoch: one of them is in there with all before it.
+/// A set of puts, as a count per epoch. A count of `n` stands for the first `n` puts of that epoch.
 pub type Puts = [u8; MOST];
 
-/// The storage, and the processes.
+/// One state of the model: the storage and the processes.
 #[derive(Clone, PartialEq, Eq, Hash, Default, Debug)]
 pub struct World {
-    /// The last epoch that was given to a process.
+    /// The last epoch assigned to a process.
     pub given: u8,
-    /// What the storage has of each epoch.
+    /// The storage's log for each epoch.
     pub logs: [Log; MOST],
-    /// Those that may lead it.
+    /// The datanode processes.
     pub processes: [Process; MOST],
-    /// What any read has shown.
+    /// The puts that any read may have returned.
     pub shown: Puts,
-    /// What strict reads have shown.
+    /// The puts that strict reads have returned.
     pub shown_strictly: Puts,
-    /// A read that was answered all the same.
+    /// Set if a read returned a result that was too stale.
     pub broken: Option<Broken>,
 }
 
-/// What a read did not show.
+/// The way in which a read was too stale.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum Broken {
-    /// A strict read: what was acknowledged, or read strictly, before it began.
+    /// A strict read missed a put that was acknowledged, or returned by a strict read, before it began.
     Strict,
-    /// A read of a stated age: what had been acknowledged by then.
+    /// A read missed a put that was acknowledged longer ago than the age that the read reported.
     Aged,
 }
 
-/// What the storage has of an epoch.
+/// The storage's log of one epoch.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Default, Debug)]
 pub struct Log {
-    /// The process that has claimed it; 0: none.
+    /// The process that has claimed the epoch, or 0.
     pub claimed: u8,
-    /// Puts that are durable.
+    /// Number of durable puts.
     pub written: u8,
-    /// Those that were acknowledged.
+    /// Number of acknowledged puts.
     pub acknowledged: u8,
-    /// The epoch before it, and how many of that one's puts count.
+    /// Once the log is sealed: the epoch of the preceding log, and how many of that log's puts are part of the region.
     pub seal: Option<(u8, u8)>,
-    /// Where reads rely on leases: that of this epoch is over.
+    /// Whether this epoch's lease has expired. Used only if reads rely on leases.
     pub lease_is_over: bool,
 }
 
 /// A process of a datanode.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Default, Debug)]
 pub struct Process {
-    /// The epoch that it was given last; 0: none.
+    /// The last epoch assigned to this process, or 0.
     pub epoch: u8,
     pub at: At,
-    /// What it has in memory and shows.
+    /// The puts in memory, which reads return.
     pub memory: Puts,
-    /// A strict read that waits for the storage's word.
+    /// A strict read that is waiting for an epoch check.
     pub read: Option<Read>,
-    /// The storage's word that is under way.
+    /// The result of the epoch check in flight.
     pub word: Option<Word>,
 }
 
-/// A strict read that has looked into the memory.
+/// A strict read that has taken its result from memory, but has not returned it yet.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct Read {
-    /// The epoch under which it began.
+    /// The epoch under which the read began.
     pub epoch: u8,
-    /// Something was not there that it has to show.
+    /// Whether the result lacks a put that the read must see.
     pub misses: bool,
-    /// The storage was asked since.
+    /// Whether an epoch check was sent after the read began.
     pub is_asked_for: bool,
 }
 
-/// What the storage said of the process's epoch at the moment when it was asked. An answer that comes after the process has left that epoch
-/// does no more than one that came before.
+/// The result of an epoch check, as of the moment when the check was sent. The model drops it when the process leaves
+/// the epoch, because a later arrival would have no more effect than an earlier one.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct Word {
-    /// No newer one was claimed.
+    /// Whether no newer epoch had been claimed.
     pub is_newest: bool,
-    /// And yet the memory did not have all that was acknowledged.
+    /// Whether memory lacked an acknowledged put although no newer epoch had been claimed.
     pub misses: bool,
 }
 
-/// What a process does.
+/// A process's progress in following the region, opening it or writing to it.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Default, Debug)]
 pub enum At {
-    /// Nothing, or it was refused.
+    /// The process is neither opening nor writing the region, for example because the storage rejected its epoch.
     #[default]
     Idle,
-    /// It follows, and has read so many puts of this epoch, and what is before them. Something that was acknowledged was not there.
+    /// As a follower, the process has read the first `counted` puts of `epoch` and the logs before it. `misses` tells
+    /// whether that data lacked an acknowledged put.
     Followed { epoch: u8, counted: u8, misses: bool },
-    /// It was told to open the region.
+    /// The process was told to open the region.
     Told,
-    /// It has claimed its epoch.
+    /// The process has claimed its epoch.
     Claimed,
-    /// It knows what was written before, up to there.
+    /// The process has read the earlier logs. The fields are the last sealed log's epoch and its number of puts.
     Read(u8, u8),
-    /// It leads.
+    /// The process acts as the writer, and has no put in progress.
     Leads,
-    /// No newer epoch was claimed before a put.
+    /// A put has passed the first check that no newer epoch is claimed.
     Admitted,
-    /// The put is durable.
+    /// The put is durable, and awaits the second epoch check.
     Written,
 }
 
@@ -109,35 +110,35 @@ impl Process {
         matches!(self.at, At::Leads | At::Admitted | At::Written)
     }
 
-    /// What it finds in the storage comes to what it has.
+    /// Adds puts loaded from the storage to those in memory.
     pub fn learn(&mut self, puts: Puts) {
         self.memory = most(self.memory, puts);
     }
 }
 
 impl World {
-    /// What the storage has of this epoch.
+    /// Returns the log of `epoch`.
     pub fn log(&self, epoch: u8) -> Log {
         self.logs.get(usize::from(epoch)).copied().unwrap_or_default()
     }
 
-    /// The same, to be changed.
+    /// Returns the log of `epoch` for a change.
     pub fn log_mut(&mut self, epoch: u8) -> Option<&mut Log> {
         self.logs.get_mut(usize::from(epoch))
     }
 
-    /// The newest epoch that is claimed.
+    /// Returns the newest claimed epoch, or 0.
     pub fn newest(&self) -> u8 {
         (1..=self.given).rev().find(|epoch| self.log(*epoch).claimed > 0).unwrap_or(0)
     }
 
-    /// The newest log below this epoch that is sealed, and its end.
+    /// Returns the epoch and the number of puts of the newest sealed log below `epoch`.
     pub fn before(&self, epoch: u8) -> (u8, u8) {
         let newest = (1..epoch).rev().find(|earlier| self.log(*earlier).seal.is_some());
         newest.map_or((0, 0), |newest| (newest, self.log(newest).written))
     }
 
-    /// What the region is made of, if it ends with so many puts of this epoch.
+    /// Returns the region's contents up to the first `counted` puts of `epoch`, following the seals to earlier logs.
     pub fn up_to(&self, mut epoch: u8, mut counted: u8) -> Puts {
         let mut puts = Puts::default();
         while epoch > 0 {
@@ -149,12 +150,12 @@ impl World {
         puts
     }
 
-    /// All puts that were acknowledged.
+    /// Returns all acknowledged puts.
     pub fn acknowledged(&self) -> Puts {
         self.logs.map(|log| log.acknowledged)
     }
 
-    /// Whether every leader has found these puts, as far as they are of earlier epochs.
+    /// Returns whether every writer has loaded those of `puts` that belong to epochs before its own.
     pub fn is_found(&self, puts: Puts) -> bool {
         self.processes.iter().filter(|process| process.leads()).all(|process| {
             let (before, counted) = self.log(process.epoch).seal.unwrap_or_default();
@@ -163,18 +164,18 @@ impl World {
         })
     }
 
-    /// Whether every lease before this epoch's is over.
+    /// Returns whether the leases of all epochs below `epoch` have expired.
     pub fn is_alone(&self, epoch: u8) -> bool {
         (1..epoch).all(|earlier| self.log(earlier).lease_is_over)
     }
 }
 
-/// Whether all of these puts are among those.
+/// Returns whether the set of puts `those` includes all of `these`.
 pub fn has(those: &[u8], these: &[u8]) -> bool {
     those.iter().zip(these).all(|(those, these)| those >= these)
 }
 
-/// Both.
+/// Returns the union of two sets of puts.
 pub fn most(mut puts: Puts, others: Puts) -> Puts {
     for (count, other) in puts.iter_mut().zip(others) {
         *count = (*count).max(other);

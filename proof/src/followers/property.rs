@@ -52,7 +52,7 @@ fn situations() -> Vec<Property<Followers>> {
             served(world).is_some() && world.key_home != world.copy.region
         }),
         Property::sometimes("a promoted follower is demoted and serves a read", |_, world: &World| {
-            // Process 1 leads nothing at first.
+            // Process 1 starts as the writer of no region, so it must have been promoted.
             served(world).is_some() && world.copy.process == 1 && world.copy.led_under > 0
         }),
         Property::sometimes("a guard refuses a stale result", |_, world: &World| {

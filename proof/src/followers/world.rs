@@ -137,7 +137,7 @@ pub enum Read {
 
 impl World {
     /// Returns a world for each tracked copy and each layout: one region, or two of which the second has the key.
-    /// Process 0 leads all regions.
+    /// Process 0 is the writer of all regions.
     pub fn all_initial() -> Vec<World> {
         let route = |region, epoch, has_key| Route {
             region,

@@ -1,10 +1,12 @@
-//! Migrations: a region moves from one node to the other by the core's own procedure, which is stored step by step and goes on
-//! under whoever leads next.
+//! The model of migrations. The core's procedure moves a region from one datanode (the source) to the other (the
+//! target). The procedure stores its progress in etcd so that a later leader can continue it, but the current scopes
+//! have only one term.
 //!
-//! What is patience in the core is chance here: each time that a leader looks, its patience has just begun, or it is over; and
-//! a node counts as lost, or it does not. Neither may make anything unsafe. The shell is
-//! `metasrv/control/src/procedures/migration.rs` and `datanode/src/instructions/`.
-//! Processes do not restart here: that is the region model's.
+//! Timeouts and failure detection are nondeterministic. Each time the leader evaluates the migration, its timeouts have
+//! either just started or all expired, and either datanode may count as lost. No such choice may violate safety.
+//!
+//! The model imitates `metasrv/control/src/procedures/migration.rs` and `datanode/src/instructions/`. Processes do not
+//! restart here, because `region/` covers restarts.
 
 mod node;
 mod property;
@@ -20,14 +22,14 @@ pub use world::{Broken, World};
 use crate::clock::Rate;
 use crate::model::{Bounded, Specification};
 
-/// How far a search goes.
+/// The limits of a search.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Bounds {
-    /// Terms that may begin.
+    /// Maximum number of terms.
     pub terms: u8,
-    /// Migrations that may begin.
+    /// Maximum number of migrations.
     pub migrations: u8,
-    /// The storage refuses older writers, and nodes write until it does.
+    /// Whether fencing mode is on: datanodes write until the storage rejects their epoch.
     pub fences: bool,
 }
 
@@ -39,7 +41,8 @@ impl Specification for Bounds {
     type Step = Step;
 
     fn initial_worlds(_: &Migrations) -> Vec<World> {
-        // A leader that is deposed acts longest by a slow clock, and a successor waits shortest by a fast one.
+        // The worst case: a deposed leader acts longest with a slow clock, and its successor waits least with a fast
+        // one.
         vec![World::new([Rate::Slow, Rate::Fast])]
     }
 

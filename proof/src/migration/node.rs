@@ -1,4 +1,4 @@
-//! A node: how it holds the region, what it was told, and until when it may write. The deadline is the core's.
+//! A datanode: its role in the region, its lease and its messages in flight. The core computes the lease's length.
 
 use metasrv_core_proof::id::Epoch;
 use metasrv_core_proof::procedure::instruction::{Answer, Held, HeldAs, Instruction};
@@ -6,32 +6,32 @@ use metasrv_core_proof::timing::usable_lease;
 
 use crate::clock::{NOW, Rate, Units, left, timing};
 
-/// The clock of every node is as slow as can be: it only ever stops by it.
+/// A datanode's clock runs as slowly as allowed. That is the worst case, because it makes leases last longest.
 const RATE: Rate = Rate::Slow;
 
-/// A grant that is asked for so long ago gives nothing any more.
+/// Age of a heartbeat at which the lease granted in response to it has already expired.
 const STALE: Units = 3;
 
-/// A node.
+/// A datanode, with its only process.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct Node {
-    /// How it holds the region: to lead it or as a candidate, and under which epoch.
+    /// If the region is open: whether as the writer (true) or as a read-only candidate (false), and under which epoch.
     pub open: Option<(bool, u8)>,
-    /// What is left of its lease.
+    /// Time until the lease expires.
     until: Units,
-    /// The highest epoch under which it was told to stop writing.
+    /// The highest epoch under which the datanode was told to stop writing.
     stopped: u8,
-    /// What it was last told; it may do it at any time from then on, and again.
+    /// The last instruction sent to the datanode. It may be executed at any time, and repeatedly.
     pub told: Option<Told>,
-    /// A grant on its way: units since its request was sent, and its epoch.
+    /// A lease renewal in flight: the time since its heartbeat was sent, and its epoch.
     pub grant: Option<(Units, u8)>,
-    /// What it last replied; that may come at any time, and again.
+    /// The datanode's last reply. It may reach a leader at any time, and repeatedly.
     pub reply: Option<Said>,
 }
 
 /// An instruction, and the epoch that it names.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-#[allow(missing_docs)] // As the core has them.
+#[allow(missing_docs)] // The variants mirror the core's instructions.
 pub enum Told {
     OpenCandidate(u8),
     Flush(u8),
@@ -44,7 +44,7 @@ pub enum Told {
 
 /// A reply, and the epoch of the instruction that it answers.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-#[allow(missing_docs)] // As the core has them.
+#[allow(missing_docs)] // The variants mirror the core's answers.
 pub enum Said {
     Flushed(u8),
     Stopped(u8),
@@ -54,7 +54,7 @@ pub enum Said {
 }
 
 impl Told {
-    /// What the core tells.
+    /// Converts an instruction of the core to one of the model.
     pub fn by(instruction: Instruction) -> Told {
         let small = |epoch: Epoch| u8::try_from(epoch.0).unwrap_or(u8::MAX);
         match instruction {
@@ -70,7 +70,7 @@ impl Told {
 }
 
 impl Said {
-    /// As the core hears it.
+    /// Converts the reply to the core's form.
     pub fn answer(self) -> (Epoch, Answer) {
         let (epoch, answer) = match self {
             Said::Flushed(epoch) => (epoch, Answer::Flushed),
@@ -84,13 +84,14 @@ impl Said {
 }
 
 impl Node {
-    /// It holds the region under this epoch, or does not.
+    /// Creates a datanode without a lease. If `open` is an epoch, it has the region open as the writer under that
+    /// epoch.
     pub fn new(open: Option<u8>) -> Node {
         let open = open.map(|epoch| (true, epoch));
         Node { open, until: 0, stopped: 0, told: None, grant: None, reply: None }
     }
 
-    /// A tick of true time passes.
+    /// Advances time by one tick.
     pub fn tick(&mut self) {
         self.until = self.until.saturating_sub(RATE.tick());
         if let Some((age, _)) = &mut self.grant {
@@ -99,17 +100,18 @@ impl Node {
         self.grant.take_if(|(age, _)| *age >= STALE);
     }
 
-    /// The epoch that it may write under now.
+    /// Returns the epoch under which the datanode may write now, if it needs a lease to write.
     pub fn writes(&self) -> Option<u8> {
         self.writes_on().filter(|_| self.until > 0)
     }
 
-    /// The epoch that it writes under until the storage refuses it, if it never hears of a leader again.
+    /// Returns the epoch under which the datanode writes in fencing mode, even without a leader, until the storage
+    /// rejects it.
     pub fn writes_on(&self) -> Option<u8> {
         self.open.filter(|(leads, epoch)| *leads && *epoch > self.stopped).map(|(_, epoch)| epoch)
     }
 
-    /// How it says that it holds the region.
+    /// Returns the role and epoch that the datanode reports in a heartbeat.
     pub fn held(&self) -> Option<Held> {
         let (leads, epoch) = self.open?;
         let role = match leads {
@@ -120,7 +122,7 @@ impl Node {
         Some(Held { role, epoch: Epoch(epoch.into()) })
     }
 
-    /// Takes the grant that is on its way.
+    /// Applies the lease renewal in flight.
     pub fn receive(&mut self) -> Option<()> {
         let (age, epoch) = self.grant.take()?;
         if self.open == Some((true, epoch)) && epoch > self.stopped {
@@ -130,7 +132,7 @@ impl Node {
         Some(())
     }
 
-    /// Does what it was told, unless it holds the region under a higher epoch.
+    /// Executes the last instruction, unless the datanode holds the region under a higher epoch.
     pub fn obey(&mut self) -> Option<()> {
         let held = self.open.map_or(0, |(_, epoch)| epoch);
         let told = self.told?;
@@ -146,7 +148,7 @@ impl Node {
             Told::OpenCandidate(epoch) if self.open.is_none() => self.hold(false, epoch),
             Told::OpenCandidate(_) => return None,
             Told::Flush(epoch) => self.reply = Some(Said::Flushed(epoch)),
-            // The pause ends by itself, so it takes no right away.
+            // A pause expires by itself, so the datanode keeps its right to write.
             Told::Pause(epoch) => self.reply = Some(Said::Paused(epoch)),
             Told::Downgrade(epoch) => {
                 self.stopped = self.stopped.max(epoch);

@@ -1,4 +1,5 @@
-//! What must always be so, and what must be seen to happen. The numbers are those of proof/docs/leases.md.
+//! The invariants, and the situations that a search must reach. `proof/docs/leases.md` defines the invariants I1, I2
+//! and so on.
 
 use stateright::Property;
 
@@ -6,7 +7,7 @@ use super::Migrations;
 use super::stage::At;
 use super::world::{Broken, World};
 
-/// All that apply within the bounds of this model.
+/// Returns the properties that apply within the bounds of `model`.
 pub fn all(model: &Migrations) -> Vec<Property<Migrations>> {
     let mut all = vec![
         Property::always("I1 one writer", |model, world: &World| writers(model, world).count() <= 1),
@@ -66,7 +67,7 @@ pub fn all(model: &Migrations) -> Vec<Property<Migrations>> {
     all
 }
 
-/// The nodes that may write now, with their epochs.
+/// Returns the datanodes that may write now, with their epochs.
 fn writers(model: &Migrations, world: &World) -> impl Iterator<Item = (u8, u8)> {
     (0..).zip(&world.nodes).filter_map(|(node, of)| {
         let accepted = of.writes_on().filter(|epoch| *epoch >= world.raised);

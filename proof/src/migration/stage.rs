@@ -1,28 +1,28 @@
-//! Where a migration stands: a small value for states, and the core's own record for its decisions.
+//! A migration's progress in a compact form for model states, with conversions to and from the core's record.
 
 use metasrv_core_proof::id::{Epoch, Incarnation, NodeId, RegionId};
 use metasrv_core_proof::procedure::ProcedureId;
 use metasrv_core_proof::procedure::migrate::{Migration, State, Why};
 
-/// The region.
+/// The id of the model's only region.
 pub const REGION: RegionId = RegionId(1);
 
-/// A stored migration.
+/// The record of a migration.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct Stage {
-    /// The node that leads the region at the begin.
+    /// The source: the datanode that was the region's writer when the migration began.
     pub from: u8,
-    /// Under this epoch.
+    /// The source's epoch.
     pub epoch: u8,
-    /// The target has opened it, and is known by its process.
+    /// Whether the target has opened the region, so that the record names the target's process.
     candidate: bool,
-    /// See the table of the core's migration.
+    /// The migration's state.
     pub at: At,
 }
 
-/// The core's states, without what is for people.
+/// The states of the core's migration, without the details that do not affect safety.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-#[allow(missing_docs)] // The core's table says what they mean.
+#[allow(missing_docs)] // The tables in `metasrv/core/src/procedure/migrate.rs` describe them.
 pub enum At {
     Preparing,
     Flushing,
@@ -35,34 +35,34 @@ pub enum At {
     Undoing { owes_epoch: bool },
 }
 
-/// The only process of a node.
+/// Returns the core's id of the only process of `node`.
 pub fn process(node: u8) -> Incarnation {
     let epoch = u64::from(node).saturating_add(1);
     Incarnation { epoch, nonce: epoch }
 }
 
-/// The core's name of a node.
+/// Returns the core's id of `node`.
 pub fn node_id(node: u8) -> NodeId {
     NodeId(u64::from(node))
 }
 
 impl Stage {
-    /// The first one.
+    /// Returns the record of a migration that has just begun.
     pub fn first(from: u8, epoch: u8) -> Stage {
         Stage { from, epoch, candidate: false, at: At::Preparing }
     }
 
-    /// As its record has it.
+    /// Returns the stage as etcd stores it: `Pausing` is stored as `Upgrading`.
     pub fn recorded(self) -> Stage {
         if self.at == At::Pausing { Stage { at: At::Upgrading, ..self } } else { self }
     }
 
-    /// The other node.
+    /// Returns the target datanode.
     pub fn to(&self) -> u8 {
         1_u8.saturating_sub(self.from)
     }
 
-    /// As the core has it.
+    /// Converts the stage to the core's record.
     pub fn migration(&self) -> Migration {
         Migration {
             id: ProcedureId(1),
@@ -87,7 +87,7 @@ impl Stage {
         }
     }
 
-    /// Of the same migration, as the core leaves it.
+    /// Returns this stage, updated from the core's record `migration`.
     pub fn of(&self, migration: &Migration) -> Stage {
         let at = match migration.state {
             State::Preparing => At::Preparing,

@@ -1,4 +1,4 @@
-//! Everything that can happen, each a step. Nothing has to happen, but that steps are taken one after another.
+//! The steps of the model. Steps are atomic, and a search may postpone any step forever.
 
 use std::time::Duration;
 
@@ -14,9 +14,9 @@ use super::world::{Broken, Flight, Leader, Route, World};
 use crate::clock::{NOW, units};
 use crate::slip::Slip;
 
-/// A step. Numbers are those of replicas and nodes.
+/// A step of the model. The numbers identify replicas and datanodes.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-#[allow(missing_docs)] // `take` says what they do.
+#[allow(missing_docs)] // The comments in `take` describe them.
 pub enum Step {
     Tick,
     Wins(u8),
@@ -32,7 +32,7 @@ pub enum Step {
     Replies { node: u8, to: u8 },
 }
 
-/// The steps that may be taken. Some of them change nothing.
+/// Appends the steps to try in `world`. Some of them may be impossible or change nothing.
 pub fn possible(_: &Migrations, world: &World, steps: &mut Vec<Step>) {
     steps.extend([Step::Tick, Step::KeyGoes]);
     for (replica, of) in (0..).zip(&world.replicas) {
@@ -70,12 +70,12 @@ pub fn possible(_: &Migrations, world: &World, steps: &mut Vec<Step>) {
     }
 }
 
-/// Takes a step. `None`: it cannot be taken.
+/// Applies `step`. Returns `None` if the step is not possible.
 pub fn take(model: &Migrations, world: &mut World, step: Step) -> Option<()> {
     match step {
-        // True time passes.
+        // Time advances by one tick.
         Step::Tick => world.tick(),
-        // A replica finds no key, puts its own, and begins a term.
+        // A replica finds no election key in etcd, creates its own, and begins a term.
         Step::Wins(replica) => {
             if world.store.key.is_some() || world.store.term >= model.bounds.terms {
                 return None;
@@ -85,29 +85,29 @@ pub fn take(model: &Migrations, world: &mut World, step: Step) -> Option<()> {
             world.store.key = Some(replica);
             world.replicas.get_mut(usize::from(replica))?.leader = Some(leader);
         }
-        // A keep-alive is confirmed and the key read back.
+        // etcd confirms a keep-alive, and the leader reads its election key back.
         Step::IsConfirmed(replica) => {
             (world.store.key == Some(replica)).then(|| leader_mut(world, replica).map(Leader::renew))??;
         }
-        // The key is revoked, or expires; what its owner sent cannot be done any more.
+        // The election key is revoked or expires, so etcd rejects its owner's transactions in flight.
         Step::KeyGoes => {
             let owner = world.store.key.take()?;
             if let Some(flight) = leader_mut(world, owner).and_then(|leader| leader.flight.as_mut()) {
                 flight.fate.get_or_insert(false);
             }
         }
-        // Somebody wants the region to move.
+        // The leader starts a migration.
         Step::Begins(replica) => {
             let may = world.store.begun < model.bounds.migrations;
             let leader = leader_mut(world, replica)?;
             let first = Stage::first(leader.route.node, leader.route.epoch);
             (may && leader.leads()).then(|| send(leader, None, Some(first)))?;
         }
-        // The leader looks at the migration: the core says what is next.
+        // The leader asks the core for the migration's next action.
         Step::Looks { replica, impatient, lost } => look(model, world, replica, impatient, lost)?,
-        // A transaction reaches the store.
+        // etcd receives a transaction.
         Step::Lands(replica) => land(world, replica)?,
-        // Its answer reaches the leader, which reads what is there where it was refused.
+        // The leader receives etcd's response. After a conflict, it reloads the migration's record.
         Step::Learns(replica) => {
             let (store, has_key) = (world.store.clone(), world.store.key == Some(replica));
             let leader = leader_mut(world, replica)?;
@@ -126,11 +126,11 @@ pub fn take(model: &Migrations, world: &mut World, step: Step) -> Option<()> {
                 leader.stage.1 = store.record.1;
             }
         }
-        // A heartbeat of a node is answered.
+        // A leader receives a heartbeat and responds.
         Step::IsHeard { node, by } => hear(model, world, node, by)?,
-        // The answer arrives.
+        // A datanode receives a lease renewal.
         Step::Receives(node) => node_mut(world, node)?.receive()?,
-        // The node does what it was told.
+        // A datanode executes its last instruction.
         Step::Obeys(node) => {
             let node = node_mut(world, node)?;
             if let (Some(Slip::PauseIsForGood), Some(Told::Pause(epoch))) = (model.slip, node.told) {
@@ -141,7 +141,7 @@ pub fn take(model: &Migrations, world: &mut World, step: Step) -> Option<()> {
                 world.raised = world.raised.max(epoch);
             }
         }
-        // Its reply arrives.
+        // A leader receives a datanode's reply to an instruction.
         Step::Replies { node, to } => {
             let said = node_mut(world, node)?.reply?;
             *leader_mut(world, to)?.replies.get_mut(usize::from(node))? = Some(said);
@@ -190,7 +190,7 @@ fn look(model: &Migrations, world: &mut World, replica: u8, impatient: bool, los
         from: view(stage.from),
         to: view(stage.to()),
         replies: replies.collect(),
-        // Where leases are left out, the source may have one at any time.
+        // The model tracks no leases in fencing mode, so the source may have a valid one at any time.
         free_at: if model.bounds.fences && !impatient { NOW + units(1) } else { leader.free_at(stage.from) },
         has_room_for_gap: true,
         storage_refuses: model.bounds.fences,
@@ -234,7 +234,7 @@ fn look(model: &Migrations, world: &mut World, replica: u8, impatient: bool, los
 fn land(world: &mut World, replica: u8) -> Option<()> {
     let mut flight = leader_mut(world, replica)?.flight.filter(|flight| flight.fate.is_none())?;
     let before = world.store.route;
-    // Once its key is gone nothing of it is done: that is in its fate already.
+    // The election key needs no check here: `Step::KeyGoes` has already failed its owner's transaction.
     let done = world.store.apply(&flight);
     flight.fate = Some(done);
     if done && flight.route.is_some() {
@@ -257,7 +257,7 @@ fn hear(model: &Migrations, world: &mut World, node: u8, by: u8) -> Option<()> {
     let leader = leader_mut(world, by).filter(|leader| leader.leads())?;
     *leader.reports.get_mut(usize::from(node))? = Some((true, open));
     let stage = leader.stage.0.map(|stage| stage.migration());
-    // From the moment that the transaction is sent: the grant after it would be one that nobody waits for.
+    // Withhold the lease as soon as the transaction is sent, so that no renewal follows the decision to move.
     let sent = leader.flight.and_then(|flight| flight.stage).map(|stage| stage.migration());
     let route = Led { node: node_id(leader.route.node), epoch: Epoch(leader.route.epoch.into()) };
     let withholds =
@@ -273,8 +273,8 @@ fn hear(model: &Migrations, world: &mut World, node: u8, by: u8) -> Option<()> {
         }
     } else if !withholds(&stage) && !withholds(&sent) {
         let renews = held == Some(Held { role: HeldAs::Leader, epoch: Epoch(epoch.into()) });
-        // A region in a gap that has a new leader is told to it by the migration, or here.
-        // Leases decide nothing where the storage does: they are left out there.
+        // A new writer is told to open the region either by the migration or by this response. In fencing mode leases
+        // do not affect safety, so the model grants none.
         if renews && !model.bounds.fences {
             *leader.granted.get_mut(usize::from(node))? = Some(0);
             node_mut(world, node)?.grant = Some((0, epoch));

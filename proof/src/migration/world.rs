@@ -1,4 +1,4 @@
-//! A state of the model: the store, the replicas, the nodes, and what is on its way between them.
+//! A state of the model: etcd, the replicas, the datanodes, and the messages in flight.
 
 use metasrv_core_proof::id::Term;
 use metasrv_core_proof::lease::LeadershipLease;
@@ -9,119 +9,121 @@ use super::node::{Node, Said};
 use super::stage::{At, Stage};
 use crate::clock::{NOW, Rate, Units, after, ago, left, timing};
 
-/// Older than this is as good as never: as long as the wait for a grant.
+/// Cap on the age of a lease grant. It equals the wait for a lease to expire, so older grants no longer matter.
 const OLDEST: Units = 9;
 
-/// Epochs that a search may reach.
+/// The highest epoch that a state can record.
 const MOST_EPOCHS: usize = 6;
 
-/// A state.
+/// One state of the model.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct World {
-    /// etcd.
+    /// The contents of etcd.
     pub store: Store,
-    /// Of metasrv.
+    /// The metasrv replicas.
     pub replicas: [Replica; 2],
-    /// Each a process.
+    /// The datanodes, each with one process.
     pub nodes: [Node; 2],
-    /// The highest epoch that the region was opened under, where the storage refuses older writers.
+    /// In fencing mode, the highest epoch under which the region was opened. The storage rejects lower ones.
     pub raised: u8,
-    /// There, a leader has stopped waiting for a target that had the route: a failover follows, which is another model's.
+    /// In fencing mode, whether a leader gave up on the target after the new route was committed. A failover would
+    /// follow, which this model does not include.
     pub target_failed: bool,
-    /// What was done that must never be done.
+    /// The safety violation that a step has caused, if any.
     pub broken: Option<Broken>,
 }
 
-/// A step that must never be taken.
+/// A safety violation that is detected during a step, because the resulting state alone does not show it.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum Broken {
-    /// The region was given away while somebody else than its new writer could write to it.
+    /// A route change was committed while a process other than the new writer could still write to the region.
     TakenTooSoon,
-    /// A route was written whose epoch is not above the one before.
+    /// The route changed, but its epoch did not increase.
     EpochNotRaised,
 }
 
-/// The store.
+/// The committed contents of etcd.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct Store {
-    /// The replica whose election key is there.
+    /// The replica whose election key exists, if any.
     pub key: Option<u8>,
-    /// The last term.
+    /// The latest term, or 0 before the first election.
     pub term: u8,
-    /// The route.
+    /// The route of the region.
     pub route: Route,
-    /// The node that each epoch was given to.
+    /// The datanode to which each epoch was assigned, starting with epoch 1.
     pub given: [Option<u8>; MOST_EPOCHS],
-    /// The migration under way, and the revision of its record.
+    /// The migration in progress, and the revision of its record.
     pub record: (Option<Stage>, u8),
-    /// Migrations that were begun.
+    /// Number of migrations begun so far.
     pub begun: u8,
-    /// Whether the last one is done, or undone.
+    /// Whether the last finished migration completed (true) or was rolled back (false).
     pub ended: Option<bool>,
 }
 
-/// The route.
+/// The route of the region.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct Route {
-    /// The node that may be granted leases.
+    /// The datanode that may get leases on the region.
     pub node: u8,
-    /// Under this epoch.
+    /// The epoch under which that datanode holds the region.
     pub epoch: u8,
-    /// Counts the changes.
+    /// The route's revision in etcd, which increases with each change.
     pub revision: u8,
 }
 
-/// A replica.
+/// A replica of metasrv.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct Replica {
-    /// Its clock.
+    /// The rate of the replica's clock.
     pub rate: Rate,
-    /// What it leads, or believes that it does.
+    /// The replica's state as leader. It may outlast the replica's election key.
     pub leader: Option<Leader>,
 }
 
-/// Whether a node said it since the migration is where it is; and how it holds the region: to lead it or as a candidate, and under
-/// which epoch.
+/// A datanode's heartbeat report. The first field tells whether it arrived after the migration entered its current
+/// state. The second is set if the region is open: whether as the writer rather than a candidate, and under which
+/// epoch.
 pub type Report = (bool, Option<(bool, u8)>);
 
-/// What only a leader has.
+/// The state that a replica has only while it is the leader.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct Leader {
-    /// Its term.
+    /// The leader's term.
     pub term: u8,
-    /// What is left of its leadership.
+    /// Time until the leadership deadline.
     until: Units,
-    /// What is left until all that earlier terms granted is over.
+    /// Time until all leases granted in earlier terms have expired.
     settles_in: Units,
-    /// The route, as it knows it.
+    /// The leader's view of the route, which may be behind etcd.
     pub route: Route,
-    /// The migration as it works on it, and the revision of its record.
+    /// The migration in the leader's memory, and the revision of its record.
     pub stage: (Option<Stage>, u8),
-    /// Units since it last granted the region to each node, under whatever epoch.
+    /// Time since this leader last granted each datanode a lease, under any epoch.
     pub granted: [Option<Units>; 2],
-    /// What each node said last of the region, and whether that was since the migration is where it is.
+    /// Each datanode's last heartbeat report.
     pub reports: [Option<Report>; 2],
-    /// What each node replied.
+    /// Each datanode's last reply to an instruction.
     pub replies: [Option<Said>; 2],
-    /// A transaction on its way.
+    /// The leader's transaction in flight.
     pub flight: Option<Flight>,
 }
 
-/// A transaction.
+/// An etcd transaction whose response has not reached its sender.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct Flight {
-    /// The route that shall be, where it changes.
+    /// The new route, if the transaction changes it.
     pub route: Option<Route>,
-    /// The record that shall be.
+    /// The migration's new record. `None` deletes the record.
     pub stage: Option<Stage>,
-    /// Revisions that must be found.
+    /// The revisions that the route and the record must have. The route's is checked only if the route changes.
     pub before: (u8, u8),
-    /// What became of it: nothing yet, done, or refused.
+    /// Whether etcd applied (true) or rejected (false) the transaction. `None` while it may still be applied.
     pub fate: Option<bool>,
 }
 
 impl World {
-    /// The region is with the first node, opened and without a lease; nobody leads.
+    /// Creates the initial state. No replica leads, and datanode 0 has the region open, but has no lease.
     pub fn new(rates: [Rate; 2]) -> World {
         let route = Route { node: 0, epoch: 1, revision: 1 };
         let mut given = [None; MOST_EPOCHS];
@@ -140,7 +142,7 @@ impl World {
         }
     }
 
-    /// A tick of true time passes.
+    /// Advances time by one tick.
     pub fn tick(&mut self) {
         self.nodes.iter_mut().for_each(Node::tick);
         for replica in &mut self.replicas {
@@ -152,7 +154,7 @@ impl World {
                     *age = age.saturating_add(passed).min(OLDEST);
                 }
             }
-            // Whoever cannot act any more may as well have noticed.
+            // A leader past its deadline cannot act, so dropping it at once loses no behaviour.
             replica.leader.take_if(|leader| leader.until == 0);
         }
     }
@@ -170,7 +172,7 @@ impl Store {
         numbers.collect()
     }
 
-    /// Does what a transaction says, if what it compares is so. Says whether it did.
+    /// Applies the transaction if the revisions match. Returns whether it was applied.
     pub fn apply(&mut self, flight: &Flight) -> bool {
         let (route, record) = flight.before;
         if self.record.1 != record || (flight.route.is_some() && self.route.revision != route) {
@@ -194,7 +196,7 @@ impl Store {
 }
 
 impl Leader {
-    /// The leader of the next term, from what the store has.
+    /// Creates the leader of the next term from the contents of etcd.
     pub fn begin(store: &Store) -> Leader {
         let wait = takeover_wait(&store.records(), Term(store.term.into()), &timing());
         Leader {
@@ -210,22 +212,23 @@ impl Leader {
         }
     }
 
-    /// Whether it leads now.
+    /// Returns whether the leadership deadline is still ahead.
     pub fn leads(&self) -> bool {
         self.until > 0
     }
 
-    /// A keep-alive was confirmed, and its key read, at this moment.
+    /// Extends the leadership deadline, as after a keep-alive and a read of the election key that both succeed now.
     pub fn renew(&mut self) {
         self.until = left(LeadershipLease::new(NOW, timing().election_ttl).until());
     }
 
-    /// Leadership is over.
+    /// Ends the leadership at once.
     pub fn end(&mut self) {
         self.until = 0;
     }
 
-    /// Rule 4 for this node, without its word.
+    /// Returns when every lease of `node` has expired, including those of earlier terms. From then on, the region can
+    /// move without the datanode's confirmation (see the table in `metasrv/core/src/failover.rs`).
     pub fn free_at(&self, node: u8) -> BootTime {
         let granted = self.granted.get(usize::from(node)).copied().flatten();
         let own = granted.map_or(BootTime::ZERO, |age| ago(age) + timing().grant_wait());
@@ -234,7 +237,7 @@ impl Leader {
         own.max(old_leases_expired_at)
     }
 
-    /// The migration is somewhere else: what was said before says nothing of that.
+    /// Sets the migration's stage. If its state changes, marks the datanodes' earlier reports as outdated.
     pub fn enters(&mut self, stage: Option<Stage>) {
         if self.stage.0.map(|before| before.at) != stage.map(|after| after.at) {
             for report in self.reports.iter_mut().flatten() {

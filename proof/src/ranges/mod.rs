@@ -1,16 +1,17 @@
-//! Ranges: regions are split and merged under their writers. There are two keys, with a bound between them. The first region has the left one
-//! always; the right one changes hands.
+//! The model of splits and merges, which happen while the regions are being written. There are two keys with a bound
+//! between them. Region 0 always has the left key, and the right key moves between regions.
 //!
-//! After a split or a merge, a route says which region had the right key before. Whoever leads the region takes the key over, before it writes: it
-//! ends what may be written there under lower epochs, reads, and then writes what it has read, with a mark, in one step of the storage. Where the mark
-//! is there already, that step changes nothing.
+//! After a split or merge, the receiving region's route names the source: the region that had the right key before. The
+//! new writer must take the key over before it accepts writes. It fences the source against lower epochs, reads the key
+//! there, and writes the value and a marker in one atomic step. If the marker already exists, that step changes
+//! nothing.
 //!
-//! Storages are of two kinds. Some refuse older writers: then processes write until they are refused, and a move waits for nobody. Others accept
-//! whatever comes: then a process writes while its lease lasts. Leases end at any moment; what that allows is said by the core's `release`, and how long
-//! the wait for it is, is the matter of `region/`.
+//! With a storage that fences, a process writes until the storage rejects it, and a move needs no wait. With any other
+//! storage, a process writes while its lease is valid. Leases expire at arbitrary moments, and the core's `release`
+//! decides whether a region may move. `region/` checks the length of the wait.
 //!
-//! A process that stands still, or has ended, is one whose steps are not taken. One that restarts is another process, and the one before may run on.
-//! Clients send any key to any region at any time.
+//! A paused or dead process is one whose steps the search postpones forever or for a while. A restart creates another
+//! process, and the old one may keep running. Clients may send any key to any region at any time.
 
 mod property;
 mod routes;
@@ -25,20 +26,20 @@ pub use world::World;
 
 use crate::model::{Bounded, Specification};
 
-/// How far a search goes.
+/// The limits of a search.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Bounds {
-    /// The storage refuses older writers.
+    /// Whether the storage rejects writes with an outdated epoch.
     pub fences: bool,
-    /// Regions at first: one with both keys, or one with each.
+    /// Initial number of regions: one with both keys, or two with one key each.
     pub begins_with: u8,
-    /// Regions that there ever are. A merge ends one, and a split makes a new one.
+    /// Maximum number of regions ever created, including the initial ones. Each split creates a new one.
     pub regions: u8,
-    /// Processes that may lead regions.
+    /// Number of processes that may become writers.
     pub processes: u8,
-    /// How often a region moves.
+    /// Maximum number of moves, of all regions together.
     pub moves: u8,
-    /// Puts of the left key, and of the right one.
+    /// Maximum numbers of puts of the left key and of the right key.
     pub puts: [u8; 2],
 }
 

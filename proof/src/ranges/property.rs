@@ -1,4 +1,4 @@
-//! What must always be so, and what must be seen to happen.
+//! The invariants, and the situations that a search must reach.
 
 use metasrv_core_proof::keyspace::flaw;
 use stateright::Property;
@@ -7,7 +7,7 @@ use super::world::{At, Held, LEFT, Put, RIGHT, Route, SECOND, World, at, has};
 use super::{Bounds, Ranges};
 use crate::slip::Slip;
 
-/// All of them, within these bounds.
+/// Returns the properties that apply within `bounds`.
 pub fn all(bounds: Bounds) -> Vec<Property<Ranges>> {
     let mut properties = vec![
         Property::always("KeyHasOneWriter", |model, world: &World| {
@@ -52,7 +52,8 @@ pub fn all(bounds: Bounds) -> Vec<Property<Ranges>> {
     properties
 }
 
-/// How many processes may write this key to a region, or have a put of it under way that would be accepted.
+/// Counts the pairs of a process and a region that may write `key` now, or have a put of it in flight that would be
+/// accepted.
 fn writers(model: &Ranges, world: &World, key: u8) -> usize {
     let writes = |(process, region, held): &(u8, u8, Held)| {
         let may = |epoch| world.may_write(model, *process, *region, epoch);
@@ -63,7 +64,8 @@ fn writers(model: &Ranges, world: &World, key: u8) -> usize {
     world.holdings().filter(writes).count()
 }
 
-/// Whoever reads strictly now finds what was acknowledged before. So does whoever leads a region next: it reads strictly as well.
+/// Returns whether every strict read that could be served now sees all acknowledged puts. This also covers each later
+/// writer, because it serves strict reads too.
 fn is_kept(model: &Ranges, world: &World) -> bool {
     world.holdings().all(|(process, region, held)| {
         let reads_on = model.makes(Slip::ReadsOnByLease) && held.at == At::Stopped;
@@ -73,7 +75,7 @@ fn is_kept(model: &Ranges, world: &World) -> bool {
     })
 }
 
-/// The range of a route, as the core compares it. The bound is between the keys.
+/// Returns the key range of `route` in the core's form. An empty bound means that the range is open on that side.
 fn range(route: &Route) -> (&'static [u8], &'static [u8]) {
     const BOUND: &[u8] = b"m";
     let start = if route.keys & LEFT > 0 { b"" } else { BOUND };

@@ -1,7 +1,7 @@
-//! The leader: what it commits, what it knows of grants, and what it waits for.
+//! The leader's steps: changing routes, granting leases, and deciding when a region may move.
 //!
-//! A change is one transaction that compares the revisions of all routes in it, so that it is a step. What comes of transactions whose fence is gone, or
-//! whose answer is late, is in `region/`.
+//! Each change is one transaction that compares the revisions of all its routes, so it is one step here. `region/`
+//! covers transactions of a deposed leader, and late responses from etcd.
 
 use metasrv_core_proof::failover::{Evidence, Release, Tenure, release};
 use metasrv_core_proof::id::{Epoch, Incarnation, RegionId};
@@ -14,13 +14,13 @@ use crate::clock::{NOW, timing};
 use crate::slip::Slip;
 
 impl Route {
-    /// Perhaps it has not taken over what it should.
+    /// Returns whether the leader must assume that the take-over is incomplete.
     fn is_pending(&self) -> bool {
         self.part.is_some() && !self.is_granted
     }
 }
 
-/// The region that has both keys becomes two, of the same process.
+/// Splits the region that has both keys. Both parts stay with the same process.
 pub fn split(model: &Ranges, world: &mut World) -> Option<()> {
     let route = world.routes[0].filter(|route| route.keys == LEFT | RIGHT)?;
     let may = world.regions < model.bounds.regions && is_ready(model, &[route]);
@@ -37,7 +37,7 @@ pub fn split(model: &Ranges, world: &mut World) -> Option<()> {
     Some(())
 }
 
-/// What a merge goes by that compares the revision of one region only.
+/// Notes the epochs from which a later merge is computed. Only the mutation `MergeComparesOne` takes this step.
 pub fn see(model: &Ranges, world: &mut World) -> Option<()> {
     let (left, (_, right)) = (world.routes[0]?, right(world)?);
     let may = left.process == right.process && is_ready(model, &[left, right]);
@@ -45,7 +45,7 @@ pub fn see(model: &Ranges, world: &mut World) -> Option<()> {
     Some(())
 }
 
-/// Two regions of one process become one.
+/// Merges two regions that the same process holds.
 pub fn merge(model: &Ranges, world: &mut World) -> Option<()> {
     let (left, (from, mut right)) = (world.routes[0]?, right(world)?);
     if model.makes(Slip::MergeComparesOne) {
@@ -64,17 +64,18 @@ pub fn merge(model: &Ranges, world: &mut World) -> Option<()> {
     Some(())
 }
 
-/// The region that has the right key alone.
+/// Returns the region that has only the right key, and its route.
 fn right(world: &World) -> Option<(u8, Route)> {
     (0..).zip(world.routes).find_map(|(region, route)| Some((region, route.filter(|it| it.keys == RIGHT)?)))
 }
 
-/// What would be read of a region that has not taken over its keys yet is not all of them.
+/// Returns whether `routes` may be split or merged. A region with a pending take-over may not, because it lacks keys
+/// that the next take-over would copy.
 fn is_ready(model: &Ranges, routes: &[Route]) -> bool {
     !routes.iter().any(Route::is_pending) || model.makes(Slip::ChangesPending)
 }
 
-/// A region goes to another process, or to its own under a higher epoch.
+/// Assigns `region` to the process `to` under a higher epoch. That process may already be its writer.
 pub fn relocate(model: &Ranges, world: &mut World, region: u8, to: u8) -> Option<()> {
     let route = world.routes[at(region)]?;
     let may = world.moves < model.bounds.moves && to < world.known && is_free(model, world, region, route);
@@ -90,7 +91,7 @@ pub fn relocate(model: &Ranges, world: &mut World, region: u8, to: u8) -> Option
     Some(())
 }
 
-/// The leader hears that a region is led under its route, and renews its lease.
+/// Handles a heartbeat that reports `region` as writable under its current route, and renews the lease.
 pub fn grant(model: &Ranges, world: &mut World, region: u8) -> Option<()> {
     let route = world.routes[at(region)]?;
     let held = world.held(route.process, region);
@@ -102,17 +103,17 @@ pub fn grant(model: &Ranges, world: &mut World, region: u8) -> Option<()> {
     Some(())
 }
 
-/// Whether nobody writes to the region any more, or its storage refuses them as soon as the next one opens it.
+/// Returns whether `region` may move: its writer can no longer write, or the storage will fence that writer.
 fn is_free(model: &Ranges, world: &World, region: u8, route: Route) -> bool {
     let process = &world.processes[at(route.process)];
     let held = process.held[at(region)];
-    // Until it was granted under its route, whatever its process was granted may be a right to write its keys.
+    // Until the first lease under this route, a lease on any region of the process may still cover these keys.
     let counts_alone = route.is_granted || model.makes(Slip::ChildForgetsParent);
     let is_leased = held.lease > 0 || !counts_alone && process.held.iter().any(|held| held.lease > 0);
     let incarnation = Incarnation { epoch: u64::from(route.process) + 1, nonce: 0 };
     let (id, epoch) = (RegionId(region.into()), Epoch(route.epoch.into()));
     let has_stopped = held.at == At::Stopped && held.epoch == route.epoch;
-    // That word says nothing of the region that has the key still to be taken over.
+    // During a pending take-over, a report that this region stopped says nothing about writes to the source.
     let counts = !route.is_pending() || model.makes(Slip::WordOfChildCounts);
     let evidence = Evidence {
         last_grant: is_leased.then_some(NOW),

@@ -1,12 +1,12 @@
-//! Everything that can happen, each a step. Nothing has to happen.
+//! The steps of the model. Steps are atomic, and a search may postpone any step forever.
 
 use super::world::{Put, World, at, has};
 use super::{Ranges, routes, take_over};
 use crate::slip::Slip;
 
-/// A step.
+/// A step of the model.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-#[allow(missing_docs)] // `take` says what they do.
+#[allow(missing_docs)] // `take` and the functions that it calls describe them.
 pub enum Step {
     Splits,
     SeesBoth,
@@ -28,7 +28,7 @@ pub enum Step {
     Acknowledges { process: u8 },
 }
 
-/// Every step that there is.
+/// Appends all steps, including those that `take` rejects.
 pub fn all(model: &Ranges, steps: &mut Vec<Step>) {
     steps.extend([Step::Splits, Step::Merges]);
     if model.makes(Slip::MergeComparesOne) {
@@ -60,27 +60,27 @@ pub fn all(model: &Ranges, steps: &mut Vec<Step>) {
     }
 }
 
-/// Takes a step. `None`: it cannot be taken.
+/// Applies `step`. Returns `None` if the step is not possible.
 pub fn take(model: &Ranges, world: &mut World, step: Step) -> Option<()> {
     match step {
-        // Changes of routes.
+        // The leader changes routes.
         Step::Splits => routes::split(model, world),
         Step::SeesBoth => routes::see(model, world),
         Step::Merges => routes::merge(model, world),
         Step::Moves { region, to } => routes::relocate(model, world, region, to),
-        // A heartbeat is answered.
+        // The leader responds to a heartbeat.
         Step::IsGranted { region } => routes::grant(model, world, region),
-        // The next leader does not know what was granted under which route.
+        // A new leader does not know under which routes its predecessor granted leases.
         Step::LeaderChanges => {
             world.routes.iter_mut().flatten().for_each(|route| route.is_granted = false);
             Some(())
         }
-        // By the leader's clock. The process writes no more before that, which is to take no steps.
+        // The lease expires by the leader's clock. The process stops writing earlier, which needs no step of its own.
         Step::LeaseEnds { process, region } => {
             world.held(process, region).lease = 0;
             Some(())
         }
-        // What a process does before it writes.
+        // The steps by which a process opens a region and takes over its key.
         Step::Hears { process, region } => take_over::hear(model, world, process, region),
         Step::Opens { process, region } => take_over::open(model, world, process, region),
         Step::EndsOther { process, region } => take_over::end(model, world, process, region),
@@ -88,7 +88,7 @@ pub fn take(model: &Ranges, world: &mut World, step: Step) -> Option<()> {
         Step::TakesOver { process, region } => take_over::write(model, world, process, region),
         Step::TimesOut { process, region } => take_over::time_out(world, process, region),
         Step::LandsLate { process } => take_over::land(model, world, process),
-        // It is told to write to a region no more, and says that it does not.
+        // The process obeys an order to stop writing to the region, and confirms that it has stopped.
         Step::Stops { process, region } => {
             let route = world.routes[at(region)].filter(|route| route.process == process)?;
             let is_writing = world.processes[at(process)].writes(model, region, u8::MAX);
@@ -98,14 +98,14 @@ pub fn take(model: &Ranges, world: &mut World, step: Step) -> Option<()> {
             held.stop(model);
             Some(())
         }
-        // Puts.
+        // The steps of a put.
         Step::Admits { process, region, key } => admit(model, world, process, region, key),
         Step::Writes { process } => write(model, world, process),
         Step::Acknowledges { process } => acknowledge(model, world, process),
     }
 }
 
-/// A client's put comes. Its key is compared with the keys that the region has under the epoch of the right that is given.
+/// Admits a client's put, if the key is in the region's range under the epoch that the put will use.
 fn admit(model: &Ranges, world: &mut World, process: u8, region: u8, key: u8) -> Option<()> {
     let held = *world.held(process, region);
     let may = held.leads(model)
@@ -124,12 +124,12 @@ fn admit(model: &Ranges, world: &mut World, process: u8, region: u8, key: u8) ->
     Some(())
 }
 
-/// The put reaches the storage.
+/// Delivers the put in flight to the storage.
 fn write(model: &Ranges, world: &mut World, process: u8) -> Option<()> {
     let put = world.processes[at(process)].put.filter(|put| put.number == 0)?;
     let held = *world.held(process, put.region);
     if put.epoch == 0 {
-        // Its key was compared, and the right is given only now.
+        // Injected bug: the key was checked earlier, and the put gets its epoch only now.
         held.leads(model).then_some(())?;
         world.processes[at(process)].put = Some(Put { epoch: held.epoch, ..put });
         return Some(());
@@ -148,7 +148,8 @@ fn write(model: &Ranges, world: &mut World, process: u8) -> Option<()> {
     Some(())
 }
 
-/// Its client hears of it, late perhaps. Where the storage refuses nobody, the lease has to last until then: else the outcome is unknown.
+/// Acknowledges a stored put, possibly late. Without fencing, the lease must still be valid. Otherwise the client sees
+/// an unknown outcome.
 fn acknowledge(model: &Ranges, world: &mut World, process: u8) -> Option<()> {
     let Put { region, key, epoch, number } =
         world.processes[at(process)].put.take_if(|put| put.number > 0)?;

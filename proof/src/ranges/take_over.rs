@@ -1,18 +1,20 @@
-//! What a process does with a region before it may write to it: it opens it, and takes the right key over from another region, where its route says so.
+//! The steps before a process may write to a region. It opens the region and, if the route names a source region, takes
+//! over the right key from there.
 
 use super::Ranges;
 use super::world::{At, Held, LEFT, Late, Part, Process, SECOND, World, at};
 use crate::slip::Slip;
 
 impl Process {
-    /// A put of its own is under way to the region, under an epoch below this one. Where the storage refuses it, nobody has to wait for it.
+    /// Returns whether the process must wait for its own put in flight to `region` under an epoch less than `below`.
+    /// With fencing it never has to, because the storage rejects such a put.
     pub fn writes(&self, model: &Ranges, region: u8, below: u8) -> bool {
         !model.bounds.fences
             && self.put.is_some_and(|put| put.region == region && (1..below).contains(&put.epoch))
     }
 }
 
-/// It hears of its route. Nothing is written under an earlier one from now on, but what is under way.
+/// Delivers the region's route to its process, which then admits no more puts under earlier epochs.
 pub fn hear(model: &Ranges, world: &mut World, process: u8, region: u8) -> Option<()> {
     let route = world.routes[at(region)].filter(|route| route.process == process)?;
     let held = world.held(process, region);
@@ -21,11 +23,11 @@ pub fn hear(model: &Ranges, world: &mut World, process: u8, region: u8) -> Optio
     if model.bounds.fences {
         return Some(());
     }
-    // Such a storage does not know whether it was opened, so that this is no step of its own.
+    // A storage without fencing does not record that a region was opened, so opening needs no separate step.
     open(model, world, process, region)
 }
 
-/// It opens the region, which raises the epoch of one that refuses older writers.
+/// Opens the region. With fencing, this raises the region's epoch in the storage.
 pub fn open(model: &Ranges, world: &mut World, process: u8, region: u8) -> Option<()> {
     let Held { epoch, keys, part, at: At::Told, .. } = *world.held(process, region) else { return None };
     if world.processes[at(process)].writes(model, region, epoch) {
@@ -43,7 +45,8 @@ pub fn open(model: &Ranges, world: &mut World, process: u8, region: u8) -> Optio
     Some(())
 }
 
-/// Raises the epoch of a region, unless it is as high already. Returns whether it is this process's.
+/// Raises the region's epoch in the storage to `epoch`, unless it is already that high. Returns whether the storage now
+/// has this epoch for this process.
 fn raise(world: &mut World, process: u8, region: u8, epoch: u8) -> bool {
     let raised = &mut world.stored[at(region)].raised;
     if raised.0 < epoch {
@@ -52,7 +55,8 @@ fn raise(world: &mut World, process: u8, region: u8, epoch: u8) -> bool {
     *raised == (epoch, process)
 }
 
-/// Nobody writes to the other region under lower epochs from now on: not this process, nor another one if the storage can refuse it.
+/// Fences the take-over's source: ends this process's writes to it under lower epochs and, with fencing, those of all
+/// other processes.
 pub fn end(model: &Ranges, world: &mut World, process: u8, region: u8) -> Option<()> {
     let held = world.held(process, region);
     let Part { from, epoch } = held.part?;
@@ -69,13 +73,13 @@ pub fn end(model: &Ranges, world: &mut World, process: u8, region: u8) -> Option
         ended.stop(model);
     }
     if model.bounds.fences {
-        // Where another process has raised it as high, nothing is lacking.
+        // The result is ignored: if another process has raised the epoch as high, the source is already fenced.
         raise(world, process, from, epoch);
     }
     Some(())
 }
 
-/// Reads the right key in the other region.
+/// Reads the right key from the take-over's source.
 pub fn read(model: &Ranges, world: &mut World, process: u8, region: u8) -> Option<()> {
     let Held { at: is, part, .. } = *world.held(process, region);
     let Part { from, epoch } = part?;
@@ -90,7 +94,7 @@ pub fn read(model: &Ranges, world: &mut World, process: u8, region: u8) -> Optio
     Some(())
 }
 
-/// Writes what it has read, with a mark, unless there is one.
+/// Writes the value read from the source together with the marker, unless the marker already exists.
 pub fn write(model: &Ranges, world: &mut World, process: u8, region: u8) -> Option<()> {
     let Held { at: is, epoch, part, .. } = *world.held(process, region);
     let part = part?;
@@ -118,7 +122,7 @@ pub fn write(model: &Ranges, world: &mut World, process: u8, region: u8) -> Opti
     Some(())
 }
 
-/// That has no answer in time, and is begun anew.
+/// Times out the take-over's write, which stays in flight, and restarts the take-over.
 pub fn time_out(world: &mut World, process: u8, region: u8) -> Option<()> {
     let Held { at: At::Read(put), epoch, part: Some(part), .. } = *world.held(process, region) else {
         return None;
@@ -129,14 +133,14 @@ pub fn time_out(world: &mut World, process: u8, region: u8) -> Option<()> {
     Some(())
 }
 
-/// It reaches the storage all the same.
+/// Delivers a take-over's write to the storage after it has timed out.
 pub fn land(model: &Ranges, world: &mut World, process: u8) -> Option<()> {
     let late = world.processes[at(process)].late.take()?;
     apply(model, world, process, late);
     Some(())
 }
 
-/// One step of the storage. Returns whether it was not refused.
+/// Applies a take-over's write in one atomic step. Returns false if the storage rejects its epoch.
 fn apply(model: &Ranges, world: &mut World, process: u8, what: Late) -> bool {
     let Late { region, epoch, part, put } = what;
     if model.bounds.fences && !world.may_write(model, process, region, epoch) {

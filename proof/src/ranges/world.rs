@@ -1,170 +1,172 @@
-//! A state of the model: the routes, what the storage has of each region, and what each process holds and does.
+//! A state of the model: the routes, each region's data in the storage, and the processes.
 
 use super::{Bounds, Ranges};
 use crate::slip::Slip;
 
-/// Regions that there ever are at most, and processes: states have one size.
+/// Maximum number of regions ever created. States are copied often, so their arrays have a fixed size.
 pub const REGIONS: usize = 3;
 const PROCESSES: usize = 3;
 
-/// Keys, a bit each.
+/// A set of keys, one bit per key.
 pub type Keys = u8;
-/// The key on the left of the bound, as the first region has it always.
+/// The key below the bound, which always belongs to region 0.
 pub const LEFT: Keys = 1;
-/// The key on the right of it.
+/// The key above the bound, which splits and merges move between regions.
 pub const RIGHT: Keys = 2;
-/// The right key, as a place among both.
+/// The index of the right key in arrays.
 pub const SECOND: usize = 1;
 
-/// Both keys, in what is counted for each.
+/// A put number for each of the two keys. Puts count from 1.
 pub type Puts = [u8; 2];
 
-/// A state. Regions, processes and keys are places in arrays.
+/// One state of the model. Regions, processes and keys are identified by their array indices.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct World {
-    /// What is committed.
+    /// The committed route of each region that exists.
     pub routes: [Option<Route>; REGIONS],
-    /// Regions that there were so far.
+    /// Number of regions created so far.
     pub regions: u8,
-    /// How often a region has moved.
+    /// Number of moves so far.
     pub moves: u8,
-    /// Processes are alike: those that may be given a region next.
+    /// A region may move only to a process below this number. Processes are interchangeable, so they are used in order.
     pub known: u8,
-    /// A change of routes lowered the epoch of a key.
+    /// Whether a route change lowered the epoch under which a key is written.
     pub fell: bool,
-    /// The epochs that a merge goes by, where it does not compare both revisions.
+    /// The epochs from which a merge is computed, under the mutation `MergeComparesOne`.
     pub seen: Option<[u8; 2]>,
-    /// What the storage has of each region.
+    /// Each region's state in the storage.
     pub stored: [Stored; REGIONS],
-    /// The processes.
+    /// The datanode processes.
     pub processes: [Process; PROCESSES],
-    /// The last put of each key that a storage accepted, wherever.
+    /// The last put of each key that the storage accepted, in any region.
     pub written: Puts,
-    /// The last one that was acknowledged.
+    /// The last acknowledged put of each key.
     pub acknowledged: Puts,
 }
 
 /// The route of a region.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct Route {
-    /// The process that leads it, or shall.
+    /// The process assigned as the region's writer.
     pub process: u8,
-    /// Under this epoch.
+    /// The epoch under which that process holds the region.
     pub epoch: u8,
-    /// Its keys.
+    /// The keys in the region's range.
     pub keys: Keys,
-    /// What it has to take over before it is written to.
+    /// The take-over that the writer must complete before it accepts writes.
     pub part: Option<Part>,
-    /// It was granted under this route, as far as the leader knows.
+    /// Whether the current leader has granted a lease under this route.
     pub is_granted: bool,
 }
 
-/// The right key, as another region had it.
+/// A take-over of the right key from another region.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct Part {
-    /// That region.
+    /// The source: the region that had the key before.
     pub from: u8,
-    /// Nobody may write to it under lower epochs when it is read.
+    /// The epoch of the split or merge. Writes to the source under lower epochs must end before the key is read.
     pub epoch: u8,
 }
 
-/// What the storage has of a region.
+/// A region's state in the storage.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Default, Debug)]
 pub struct Stored {
-    /// The newest epoch that was raised here, and by which process. It stays as it is where older writers are not refused.
+    /// The region's highest epoch, and the process that raised it. Without fencing, this never changes.
     pub raised: (u8, u8),
-    /// The last put of each key.
+    /// The last put of each key in this region.
     pub puts: Puts,
-    /// The last take-over that was done, by the epoch of its part.
+    /// The marker: the epoch of the split or merge whose take-over completed last.
     pub mark: u8,
 }
 
-/// A process.
+/// A datanode process.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Default, Debug)]
 pub struct Process {
-    /// How it holds each region.
+    /// The process's state for each region.
     pub held: [Held; REGIONS],
-    /// A put under way.
+    /// The put in flight.
     pub put: Option<Put>,
-    /// The last step of a take-over, which timed out: it may still reach the storage.
+    /// A take-over's write that timed out, and may still reach the storage.
     pub late: Option<Late>,
 }
 
-/// How a process holds a region.
+/// A process's state for one region.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Default, Debug)]
 pub struct Held {
-    /// Under this epoch; 0: it was never told to.
+    /// The epoch under which the process holds the region, or 0 if it was never told to open it.
     pub epoch: u8,
     /// The keys that the region has under this epoch.
     pub keys: Keys,
-    /// As in its route.
+    /// The take-over named in the route of this epoch.
     pub part: Option<Part>,
-    /// How far it is.
+    /// The progress in opening the region.
     pub at: At,
-    /// The epoch that it was granted last, while that lasts; 0: nothing.
+    /// The epoch of the process's valid lease on the region, or 0 if it has none.
     pub lease: u8,
 }
 
-/// How far a process is with a region. Numbers are what it has read of the right key.
+/// A process's progress in opening a region. A variant's number is the put of the right key that was read from the
+/// take-over's source.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Default, Debug)]
 pub enum At {
-    /// It gives no right to write under its epoch, for good.
+    /// The process never admits another write under its current epoch.
     #[default]
     Stopped,
-    /// It was told to open it.
+    /// The process was told to open the region.
     Told,
-    /// It is open, and has to take over the right key.
+    /// The region is open, but has yet to take over the right key.
     Opened,
-    /// Nobody writes to the region that had it under lower epochs any more.
+    /// Writes to the source under lower epochs have ended.
     Ended,
-    /// It has read it there.
+    /// The process has read the right key from the fenced source.
     Read(u8),
-    /// It has, and nothing was ended before.
+    /// The process has read the right key before fencing the source. Only a mutation does this.
     ReadFirst(u8),
-    /// It has marked the take-over as done, and not written yet.
+    /// The process has written the marker, but not the key. Only a mutation does this.
     Marked(u8),
-    /// It leads.
+    /// The process acts as the region's writer.
     Leads,
 }
 
-/// A put under way.
+/// A put in flight.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct Put {
-    /// To this region.
+    /// The region to write to.
     pub region: u8,
-    /// Of this key.
+    /// The index of the key.
     pub key: u8,
-    /// Under this epoch; 0: only its key was compared.
+    /// The epoch of the put. Under a mutation, it is 0 between the check of the key and the choice of the epoch.
     pub epoch: u8,
-    /// Its number, once the storage has accepted it; 0: it has not.
+    /// The put's number once the storage has accepted it, and 0 before.
     pub number: u8,
 }
 
-/// The last step of a take-over, on its way.
+/// A take-over's write of the key and the marker, in flight to the storage.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct Late {
-    /// Into this region.
+    /// The receiving region.
     pub region: u8,
-    /// Under this epoch.
+    /// The epoch under which the write was sent.
     pub epoch: u8,
-    /// What is taken over.
+    /// The take-over that the write completes.
     pub part: Part,
-    /// What was read of it.
+    /// The put of the right key that was read from the source.
     pub put: u8,
 }
 
-/// A number as a place.
+/// Converts the number of a region, process or key to an array index.
 pub fn at(number: u8) -> usize {
     usize::from(number)
 }
 
-/// Whether a key is among these.
+/// Returns whether `keys` includes the key with the index `key`.
 pub fn has(keys: Keys, key: u8) -> bool {
     keys >> key & 1 == 1
 }
 
 impl World {
-    /// The first process leads what there is. The right region's epoch is the higher one: it has moved before.
+    /// Creates the initial state, in which process 0 is the writer of all regions. If there are two, the right one has
+    /// the higher epoch, as if it had moved before.
     pub fn begin(bounds: Bounds) -> World {
         let route = |epoch, keys| Route { process: 0, epoch, keys, part: None, is_granted: true };
         let routes = match bounds.begins_with {
@@ -194,19 +196,20 @@ impl World {
         }
     }
 
-    /// How a process holds a region.
+    /// Returns the state of `process` for `region`.
     pub fn held(&mut self, process: u8, region: u8) -> &mut Held {
         &mut self.processes[at(process)].held[at(region)]
     }
 
-    /// Whether this process may write to this region under this epoch now: its storage accepts that, or its lease lasts.
+    /// Returns whether `process` may write to `region` under `epoch` now. With fencing, the storage must accept the
+    /// epoch. Without it, the lease must be valid.
     pub fn may_write(&self, model: &Ranges, process: u8, region: u8, epoch: u8) -> bool {
         let is_raised = || self.stored[at(region)].raised == (epoch, process);
         let is_leased = || self.processes[at(process)].held[at(region)].lease == epoch;
         epoch > 0 && if model.bounds.fences { is_raised() } else { is_leased() }
     }
 
-    /// What each process holds: its number, that of the region, and how.
+    /// Returns every pair of a process and a region, with the process's state for that region.
     pub fn holdings(&self) -> impl Iterator<Item = (u8, u8, Held)> + '_ {
         (0..)
             .zip(&self.processes)
@@ -215,13 +218,13 @@ impl World {
 }
 
 impl Held {
-    /// It gives rights to write.
+    /// Returns whether the process admits writes to the region, subject to its lease or to fencing.
     pub fn leads(&self, model: &Ranges) -> bool {
         let opens = || matches!(self.at, At::Opened | At::Ended | At::Read(_));
         self.at == At::Leads || model.makes(Slip::WritesBeforeTakeOver) && opens()
     }
 
-    /// It gives none any more under its epoch.
+    /// Permanently stops admitting writes under the current epoch.
     pub fn stop(&mut self, model: &Ranges) {
         if !model.makes(Slip::ReadsOnByLease) {
             (self.keys, self.part) = (0, None);

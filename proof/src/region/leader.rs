@@ -1,7 +1,8 @@
-//! A leader: what it knows, and what the core makes it grant, admit, move and wait for.
+//! The leader's state, and its calls to the core to grant leases, register processes and move the region.
 //!
-//! As much of metasrv's shell as carries one decision of the core to the next: `registrar.rs` (which process is recorded) and
-//! `heartbeat.rs` (the reply to a heartbeat) in `metasrv/leader/src`, and `metasrv/control/src/failover.rs` (which regions move).
+//! This is a minimal copy of the production code that connects those decisions: `registrar.rs` (registration of
+//! processes) and `heartbeat.rs` (heartbeat responses) in `metasrv/leader/src`, and `metasrv/control/src/failover.rs`
+//! (failover).
 
 use std::collections::BTreeMap;
 
@@ -23,48 +24,48 @@ use super::world::{Change, Fate, Flight, Route, Store};
 use crate::clock::{NOW, Rate, Units, after, ago, left, timing, units};
 use crate::slip::Slip;
 
-/// Older than this is as good as never: as long as the wait for a grant.
+/// Cap on the age of a lease grant. It equals the wait for a lease to expire, so older grants no longer matter.
 const OLDEST: Units = 9;
 
-/// The region.
+/// The id of the model's only region.
 const REGION: RegionId = RegionId(1);
 
-/// What only a leader has.
+/// The state that a replica has only while it is the leader.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct Leader {
-    /// Its term.
+    /// The leader's term.
     pub term: u8,
-    /// What is left of its leadership.
+    /// Time until the leadership deadline.
     until: Units,
-    /// It grants nothing any more.
+    /// Whether the leader has stopped granting leases in order to resign.
     pub closing: bool,
-    /// What is left until all that earlier terms granted is over.
+    /// Time until all leases granted in earlier terms have expired.
     settles_in: Units,
-    /// The route, as it knows it.
+    /// The leader's view of the route, which may be behind etcd.
     pub route: Route,
-    /// Units since it last granted the region under this route.
+    /// Time since this leader last granted a lease under the current route.
     granted: Option<Units>,
-    /// Nothing is granted for the region, nor is it told to be opened.
+    /// Whether the leader has stopped renewing the region's lease and sending orders to open the region.
     pub withheld: bool,
-    /// What it knows of each node.
+    /// The leader's view of each datanode.
     pub nodes: [Node; 2],
 }
 
-/// A node, as a leader knows it.
+/// The leader's view of one datanode.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct Node {
-    /// Which of its processes may be granted leases.
+    /// The core's record of the registered process, the only one that may get leases.
     pub holder: Holder,
-    /// A process of it that has ended, as its supervisor says.
+    /// A process whose exit the datanode's supervisor has reported.
     pub certificate: Option<u8>,
-    /// A process that confirmed to have stopped, and the epoch that it named.
+    /// A process that confirmed that it stopped writing, and the epoch in its confirmation.
     pub stopped: Option<(u8, u8)>,
-    /// A process of it is being recorded: nothing is granted meanwhile.
+    /// Whether a process is being registered. Meanwhile, the datanode gets no leases.
     pub recording: bool,
 }
 
 impl Leader {
-    /// The leader of the next term, from what the store has.
+    /// Creates the leader of the next term from the contents of etcd.
     pub fn begin(store: &Store) -> Leader {
         let last = store.term;
         let wait = takeover_wait(&store.term_records(), Term(u64::from(last)), &timing());
@@ -80,7 +81,7 @@ impl Leader {
         }
     }
 
-    /// A tick of true time passes.
+    /// Advances time by one tick.
     pub fn tick(&mut self, rate: Rate) {
         let passed = rate.tick();
         self.until = self.until.saturating_sub(passed);
@@ -91,27 +92,27 @@ impl Leader {
         }
     }
 
-    /// Whether it leads now.
+    /// Returns whether the leader may act: its deadline has not passed, and it is not resigning.
     pub fn leads(&self) -> bool {
         self.lease().is_some_and(|lease| lease.holds(NOW)) && !self.closing
     }
 
-    /// Leadership is over.
+    /// Ends the leadership at once.
     pub fn end(&mut self) {
         self.until = 0;
     }
 
-    /// It can do nothing any more.
+    /// Returns whether the leadership has ended.
     pub fn has_ended(&self) -> bool {
         self.until == 0
     }
 
-    /// Nothing that earlier terms granted is valid any more.
+    /// Returns whether all leases granted in earlier terms have expired.
     pub fn is_settled(&self) -> bool {
         self.settles_in == 0
     }
 
-    /// A keep-alive was confirmed, and its key read, at this moment.
+    /// Extends the leadership deadline, as after a keep-alive and a read of the election key that both succeed now.
     pub fn renew(&mut self) {
         let Some(lease) = self.lease() else { return };
         self.until = match lease.renew(NOW, timing().election_ttl, NOW) {
@@ -120,7 +121,8 @@ impl Leader {
         };
     }
 
-    /// A heartbeat of this process came. The answer, and a process that is to be recorded.
+    /// Handles a heartbeat of `process`. Returns the response, and the change that starts to register the process, if
+    /// any.
     pub fn hear(
         &mut self,
         process: u8,
@@ -151,7 +153,8 @@ impl Leader {
         }
     }
 
-    /// What has to be written so that this process is the recorded one: first its regions' epochs are raised.
+    /// Returns the first change that registers `process`. If it replaces the region's writer, the epoch is raised
+    /// first.
     fn admit(&self, process: u8, node: u8, slip: Option<Slip>) -> Change {
         let has_predecessor = self.recorded(node).is_some();
         if has_predecessor && self.route.node == node && slip != Some(Slip::SuccessorKeepsEpoch) {
@@ -161,12 +164,12 @@ impl Leader {
         }
     }
 
-    /// Makes this process the recorded one of its node.
+    /// Returns the change that makes `process` the registered process of `node`.
     pub fn record(&self, process: u8, node: u8) -> Change {
         Change::Record { node, process, before: self.recorded(node) }
     }
 
-    /// What a heartbeat of the recorded process is answered: the core's decision, without what is withheld.
+    /// Returns the core's response to a heartbeat of the registered process, or `None` while the region is withheld.
     fn grant(&mut self, process: u8, node: u8, epoch: u8, slip: Option<Slip>) -> Option<Says> {
         let entry = self.nodes.get_mut(usize::from(node))?;
         let may = entry.holder.may_be_granted(incarnation(process)) && !entry.recording;
@@ -188,7 +191,8 @@ impl Leader {
         decision.open.first().map(|open| Says::Open(model_epoch(open.epoch)))
     }
 
-    /// The core's plan, where the node of the region counts as lost: the route that shall be.
+    /// Asks the core to plan a failover as if the region's datanode were lost. Returns the route change, if one is
+    /// allowed.
     pub fn plan_move(&self) -> Option<Change> {
         let from = self.route.node;
         let to = 1_u8.checked_sub(from)?;
@@ -228,23 +232,23 @@ impl Leader {
         Some(self.change_route(to, model_epoch(takeover.epoch), None))
     }
 
-    /// A change of the route as this leader knows it.
+    /// Returns a route change that is conditional on the revision that this leader knows.
     pub fn change_route(&self, node: u8, epoch: u8, then: Option<u8>) -> Change {
         let before = self.route.revision;
         Change::Route { to: Route { node, epoch, revision: before.saturating_add(1) }, before, then }
     }
 
-    /// The answer to a transaction came. What is to be sent next, where it was the first of two.
+    /// Handles etcd's response to a transaction. Returns the next change to send, if this was the first of two.
     pub fn learn(&mut self, flight: Flight, store: &Store, slip: Option<Slip>) -> Option<Change> {
         let next = match (flight.change, flight.fate) {
             (Change::Route { to, then, .. }, Fate::Done) => {
-                // A late answer speaks of a route that may have changed again.
+                // The route may have changed again before this response arrived.
                 if to.revision > self.route.revision || slip == Some(Slip::LateAnswerGoesBack) {
                     self.route = to;
                     self.granted = None;
                 }
                 match then {
-                    // The region may be about to move all the same: then this is in vain.
+                    // If the region is about to move anyway, raising its epoch here was in vain.
                     Some(process) => return Some(self.record(process, to.node)),
                     None => {
                         self.withheld = false;
@@ -269,20 +273,20 @@ impl Leader {
         if let Some(entry) = next.and_then(|node| self.nodes.get_mut(usize::from(node))) {
             entry.recording = false;
         }
-        // A conflict shows what is there.
+        // A rejected transaction returns the current route.
         if flight.fate == Fate::Refused && self.route.node == store.route.node {
             self.route = store.route;
         }
         None
     }
 
-    /// The recorded process of a node.
+    /// Returns the registered process of `node`.
     pub fn recorded(&self, node: u8) -> Option<u8> {
         let current = self.nodes.get(usize::from(node))?.holder.current()?;
         u8::try_from(current.epoch).ok()?.checked_sub(1)
     }
 
-    /// The deadline as the core has it; none where leadership has ended.
+    /// Returns the leadership deadline in the core's form, or `None` if the leadership has ended.
     fn lease(&self) -> Option<LeadershipLease> {
         let ttl = timing().election_ttl;
         (self.until > 0).then(|| LeadershipLease::new(after(self.until).before(leadership(ttl)), ttl))

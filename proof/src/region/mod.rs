@@ -1,10 +1,11 @@
-//! Leases and moves: two replicas of metasrv, two nodes of which one may restart, one region.
+//! The model of leases and failover: two replicas, one region, and two datanodes, one of which may restart.
 //!
-//! What the model assumes of nothing: that anything happens. A process that stops for a while is one whose steps are not
-//! taken; so is a message that is late, a call that hangs, a leader that does not notice its end.
+//! The model never assumes that a step happens. A paused process, a late message, a hanging call and a leader that has
+//! not noticed its replacement are all steps that the search postpones.
 //!
-//! The way to leadership is one step here (how an attempt gets there is not searched): whoever finds no key in the store wins,
-//! reads back and begins a term. A key may go at any time: revoked, resigned, or expired by a clock however fast.
+//! An election is a single step here, and `election/` checks its details. A replica that finds no election key in etcd
+//! wins, reads its key back and begins a term. The key can disappear at any time, which covers revocation, resignation
+//! and expiry by an arbitrarily fast clock.
 
 mod leader;
 mod process;
@@ -26,29 +27,29 @@ use leader::Node;
 use process::Process;
 use world::{Replica, Route, Store};
 
-/// How far a search goes.
+/// The limits of a search.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Bounds {
-    /// Terms that may begin.
+    /// Maximum number of terms.
     pub terms: u8,
-    /// The highest revision of the region's route; it begins at 1, and its epoch with it.
+    /// The highest revision of the region's route. The revision and the epoch both start at 1.
     pub routes: u8,
-    /// The node of each process, in the order in which they may start; the first of each node is there at the beginning.
+    /// The datanode of each process, in starting order. The first process of each datanode runs from the beginning.
     pub processes: &'static [u8],
-    /// What may happen beside what always may.
+    /// The optional events that the search includes.
     pub happens: Happens,
 }
 
-/// What may happen, where a search includes it.
+/// Optional events that a search can include.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct Happens {
-    /// Processes may end, and their end may be certified, any number of times and late.
+    /// Processes may exit. Proof of an exit may reach the leader late and repeatedly.
     pub deaths: bool,
-    /// Leaders may ask the holder to stop writing, and undo that.
+    /// A leader may tell the writer to stop writing, and may withdraw that order.
     pub stops: bool,
     /// Leaders may resign.
     pub resigns: bool,
-    /// A request may be late, and come twice, also to the other replica. Otherwise only its answer may be late.
+    /// A heartbeat may arrive late or repeatedly, at either replica. Otherwise only its response may be late.
     pub late_requests: bool,
 }
 
@@ -60,9 +61,9 @@ impl Specification for Bounds {
     type Step = Step;
 
     fn initial_worlds(model: &Region) -> Vec<World> {
-        // The replicas are alike but for their clocks: the fourth pair is the second one seen from the other side.
+        // The replicas differ only in their clocks, so `[Fast, Slow]` is symmetric to `[Slow, Fast]`.
         let pairs = [[Rate::Slow, Rate::Slow], [Rate::Slow, Rate::Fast], [Rate::Fast, Rate::Fast]];
-        // With one term only one of them ever leads.
+        // With one term only one replica ever leads, so the mixed pair covers both rates.
         let differ = |pair: &[Rate; 2]| model.bounds.terms > 1 || pair.first() != pair.last();
         pairs.into_iter().filter(differ).map(|pair| model.beginning(pair)).collect()
     }
@@ -81,7 +82,7 @@ impl Specification for Bounds {
 }
 
 impl Region {
-    /// The region is with the first process of the first node, opened and without a lease; nobody leads.
+    /// Returns an initial state. No replica leads, and process 0 has the region open, but has no lease.
     fn beginning(&self, rates: [Rate; 2]) -> World {
         let processes = self.bounds.processes;
         let is_first =
@@ -97,7 +98,7 @@ impl Region {
         }
     }
 
-    /// A node as a new leader finds it in the store.
+    /// Returns a new leader's view of a datanode whose registered process in etcd is `recorded`.
     fn inherited(recorded: Option<u8>) -> Node {
         Node {
             holder: recorded.map_or_else(Holder::default, |it| Holder::recorded(process::incarnation(it))),

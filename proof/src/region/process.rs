@@ -1,4 +1,5 @@
-//! A process of a node: what it holds, and until when it may write. The deadline is the core's ([`RegionLease`]).
+//! A datanode process: its epoch, its lease and its messages in flight. The core's [`RegionLease`] computes when the
+//! lease expires.
 
 use metasrv_core_proof::id::{Epoch, Incarnation};
 use metasrv_core_proof::lease::RegionLease;
@@ -7,104 +8,104 @@ use metasrv_core_proof::timing::usable_lease;
 use crate::clock::{Rate, Units, after, ago, left, timing};
 use crate::slip::Slip;
 
-/// The clock of every process is as slow as can be: it only ever stops by it.
+/// A datanode's clock runs as slowly as allowed. That is the worst case, because it makes leases last longest.
 const RATE: Rate = Rate::Slow;
 
-/// A grant that is asked for so long ago gives nothing any more.
+/// Age of a heartbeat at which the lease granted in response to it has already expired.
 const STALE: Units = 3;
 
-/// A process of a node.
+/// A process of a datanode.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct Process {
-    /// Whether it runs.
+    /// Whether the process has started or exited.
     pub life: Life,
-    /// The epoch that it holds the region under; 0: it does not hold it.
+    /// The epoch under which the process holds the region, or 0.
     pub epoch: u8,
-    /// What is left of its lease.
+    /// Time until the lease expires.
     until: Units,
-    /// It never writes again under this epoch or an older one.
+    /// The process never writes again under this epoch or an older one.
     pub stopped: u8,
-    /// The highest epoch that it was told to stop under, however late it hears of it.
+    /// The highest epoch for which a leader has sent an order to stop writing. The order may not have arrived yet.
     pub told: u8,
-    /// Its last heartbeat, which may come at any time from now on, any number of times.
+    /// The last heartbeat sent. It may arrive at any time, and repeatedly.
     pub request: Option<Request>,
-    /// The last answer to one, which may come at any time.
+    /// The last heartbeat response in flight. It may arrive at any time.
     pub answer: Option<Answer>,
 }
 
-/// Whether a process runs.
+/// The life cycle of a process.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum Life {
-    /// Not yet.
+    /// The process has not started yet.
     Unborn,
-    /// It does.
+    /// The process is running.
     Alive,
-    /// Not any more.
+    /// The process has exited.
     Dead,
 }
 
 /// A heartbeat.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct Request {
-    /// Units since it was sent.
+    /// Time since the heartbeat was sent.
     pub age: Units,
-    /// The epoch that the region is reported under; 0: it is not.
+    /// The epoch under which the heartbeat reports the region, or 0 if it reports no region.
     pub epoch: u8,
 }
 
-/// An answer to a heartbeat.
+/// A heartbeat response.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct Answer {
-    /// Units since the heartbeat was sent.
+    /// Time since the heartbeat was sent.
     pub age: Units,
-    /// What it says of the region.
+    /// The leader's decision about the region.
     pub says: Says,
 }
 
-/// What an answer says of the region.
+/// The leader's decision about the region in a heartbeat response.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum Says {
     /// The lease is renewed under this epoch.
     Renewed(u8),
-    /// It is to be opened under this epoch.
+    /// The process must open the region under this epoch.
     Open(u8),
 }
 
-/// The number of the process at this place.
+/// Converts an array index to a process number.
 pub fn number(at: usize) -> u8 {
     u8::try_from(at).unwrap_or(u8::MAX)
 }
 
-/// A process's name: later ones are newer.
+/// Returns the core's id of `process`. A higher process number is a newer incarnation.
 pub fn incarnation(process: u8) -> Incarnation {
     let epoch = u64::from(process).saturating_add(1);
     Incarnation { epoch, nonce: epoch }
 }
 
 impl Process {
-    /// A process that runs, or will; it holds the region under this epoch.
+    /// Creates a process that is running or has yet to start. It holds the region under `epoch`, unless that is 0.
     pub fn new(is_alive: bool, epoch: u8) -> Process {
         let life = if is_alive { Life::Alive } else { Life::Unborn };
         Process { life, epoch, until: 0, stopped: 0, told: 0, request: None, answer: None }
     }
 
-    /// Whether it runs.
+    /// Returns whether the process is running.
     pub fn is_alive(&self) -> bool {
         self.life == Life::Alive
     }
 
-    /// The epoch that it may write under now.
+    /// Returns the epoch under which the process may write now, if any.
     pub fn writes(&self) -> Option<u8> {
         let may = self.is_alive() && self.epoch > self.stopped && self.lease().is_valid(crate::clock::NOW);
         may.then_some(self.epoch)
     }
 
-    /// It ends. What is on its way from it, and its word, may still arrive.
+    /// Ends the process. Its last heartbeat and its confirmation that it stopped writing may still arrive.
     pub fn die(&mut self) {
         *self = Process { life: Life::Dead, epoch: self.epoch, until: 0, answer: None, ..self.clone() };
     }
 
-    /// A tick of true time passes.
+    /// Advances time by one tick.
     pub fn tick(&mut self) {
         let passed = RATE.tick();
         self.until = self.until.saturating_sub(passed);
@@ -119,12 +120,12 @@ impl Process {
         }
     }
 
-    /// Sends a heartbeat; the one before, and what is said to it, may be lost by now.
+    /// Sends a heartbeat. It replaces the previous one, which is lost unless it has already arrived.
     pub fn beat(&mut self) {
         self.request = Some(Request { age: 0, epoch: self.epoch });
     }
 
-    /// Takes the answer that is on its way. It is not taken twice: deadlines only ever move forward.
+    /// Applies the response in flight. A duplicate needs no modelling, because a lease's expiry only moves forward.
     pub fn receive(&mut self, slip: Option<Slip>) {
         let Some(Answer { age, says }) = self.answer.take() else { return };
         let mut lease = self.lease();
@@ -144,12 +145,12 @@ impl Process {
         self.until = left(lease.until());
     }
 
-    /// Hears that it is to stop writing under what it was told.
+    /// Receives the order to stop writing under the epoch `told`.
     pub fn stop(&mut self) {
         self.stopped = self.stopped.max(self.told);
     }
 
-    /// The same as the core has it.
+    /// Returns the epoch and the lease in the core's form.
     fn lease(&self) -> RegionLease {
         let mut lease = RegionLease::opened(Epoch(u64::from(self.epoch)));
         if self.until > 0 {

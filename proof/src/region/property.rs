@@ -1,13 +1,14 @@
-//! What must always be so, and what must be seen to happen: bounds in which nobody ever leads prove nothing.
+//! The invariants, and the situations that a search must reach. Without the latter, a search in which nothing happens
+//! would pass.
 //!
-//! The numbers are those of proof/docs/leases.md.
+//! `proof/docs/leases.md` defines the invariants I1, I2 and so on.
 
 use stateright::Property;
 
 use super::Region;
 use super::world::{Broken, World};
 
-/// All that apply within the bounds of this model.
+/// Returns the properties that apply within the bounds of `model`.
 pub fn all(model: &Region) -> Vec<Property<Region>> {
     let happens = model.bounds.happens;
     let mut all = vec![
@@ -90,17 +91,17 @@ pub fn all(model: &Region) -> Vec<Property<Region>> {
     all
 }
 
-/// The processes that may write now, with their epochs.
+/// Returns the processes that may write now, with their epochs.
 fn writers(world: &World) -> impl Iterator<Item = (usize, u8)> {
     world.processes.iter().enumerate().filter_map(|(at, process)| Some((at, process.writes()?)))
 }
 
-/// Whether a process of this node may write.
+/// Returns whether a process of `node` may write now.
 fn written_by(model: &Region, world: &World, node: u8) -> bool {
     writers(world).any(|(at, _)| model.bounds.processes.get(at) == Some(&node))
 }
 
-/// The terms of those who lead now.
+/// Returns the terms of the replicas that act as leader now.
 fn leading_terms(world: &World) -> impl Iterator<Item = u8> {
     let leaders = world.replicas.iter().filter_map(|replica| replica.leader.as_ref());
     leaders.filter(|leader| leader.leads()).map(|leader| leader.term)

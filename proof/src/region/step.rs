@@ -1,4 +1,4 @@
-//! Everything that can happen, each a step. Nothing has to happen, but that steps are taken one after another.
+//! The steps of the model. Steps are atomic, and a search may postpone any step forever.
 
 use super::Region;
 use super::leader::Leader;
@@ -6,9 +6,9 @@ use super::process::{Answer, Life, Process, Says};
 use super::world::{Broken, Change, Fate, Flight, World};
 use crate::slip::Slip;
 
-/// A step. Numbers are those of replicas and processes.
+/// A step of the model. The numbers identify replicas and processes.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-#[allow(missing_docs)] // `take` says what they do.
+#[allow(missing_docs)] // The comments in `take` describe them.
 pub enum Step {
     Tick,
     Wins(u8),
@@ -35,16 +35,16 @@ pub enum Step {
     OpensEarly(u8),
 }
 
-/// Which of a replica's two transactions.
+/// Selects one of the two transactions that a replica can have in flight.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum What {
-    /// The one that gives the region away.
+    /// The transaction that moves the region, or raises its epoch to withdraw an order to stop.
     Moving,
-    /// The one that records a process.
+    /// A transaction that is part of registering a process.
     Recording,
 }
 
-/// The steps that may be taken. Some of them change nothing.
+/// Appends the steps to try in `world`. Some of them may be impossible or change nothing.
 pub fn possible(model: &Region, world: &World, steps: &mut Vec<Step>) {
     let happens = model.bounds.happens;
     steps.extend([Step::Tick, Step::KeyGoes]);
@@ -100,24 +100,24 @@ pub fn possible(model: &Region, world: &World, steps: &mut Vec<Step>) {
     }
 }
 
-/// Takes a step. `None`: it cannot be taken.
+/// Applies `step`. Returns `None` if the step is not possible.
 #[expect(clippy::too_many_lines, reason = "one arm for each step")]
 pub fn take(model: &Region, world: &mut World, step: Step) -> Option<()> {
     let bounds = model.bounds;
     match step {
-        // True time passes.
+        // Time advances by one tick.
         Step::Tick => {
             world.processes.iter_mut().for_each(Process::tick);
             for replica in &mut world.replicas {
                 let rate = replica.rate;
                 replica.leader.iter_mut().for_each(|leader| leader.tick(rate));
                 if model.slip != Some(Slip::DeadlineOnce) {
-                    // Whoever cannot act any more may as well have noticed.
+                    // A leader past its deadline cannot act, so dropping it at once loses no behaviour.
                     replica.leader.take_if(|leader| leader.has_ended());
                 }
             }
         }
-        // A replica finds no key, puts its own, and begins a term.
+        // A replica finds no election key in etcd, creates its own, and begins a term.
         Step::Wins(replica) => {
             let of = world.replicas.get(usize::from(replica))?;
             if world.store.key.is_some() || of.leader.is_some() || world.store.term >= bounds.terms {
@@ -125,28 +125,28 @@ pub fn take(model: &Region, world: &mut World, step: Step) -> Option<()> {
             }
             let [one, other] = &world.replicas;
             if world.store.term == 0 && replica > 0 && one.rate == other.rate {
-                // Seen from the other side, this is the first replica.
+                // By symmetry, this equals a win of replica 0.
                 return None;
             }
             let of = world.replicas.get_mut(usize::from(replica))?;
             of.leader = Some(Leader::begin(&world.store));
-            // What was answered meanwhile was answered to another leader.
+            // Transactions of the replica's previous term do not concern the new leader.
             (of.moving, of.recording) = (None, None);
             world.store.term = world.store.term.saturating_add(1);
             world.store.key = Some(replica);
         }
-        // A keep-alive is confirmed and the key read back.
+        // etcd confirms a keep-alive, and the leader reads its election key back.
         Step::IsConfirmed(replica) => {
             if world.store.key != Some(replica) {
                 return None;
             }
             leader_mut(world, replica)?.renew();
         }
-        // The key is revoked, or expires; what its owner sent cannot be done any more.
+        // The election key is revoked or expires, so etcd rejects its owner's transactions in flight.
         Step::KeyGoes => drop_key(world, model.slip)?,
-        // The first half of a resignation.
+        // A resignation begins: the leader stops granting leases.
         Step::StopsGranting(replica) => leader_mut(world, replica)?.closing = true,
-        // The second: the key is deleted, and the record says that nothing was granted afterwards.
+        // A resignation completes: the election key is deleted, and the term's record says that the leader resigned.
         Step::Resigns(replica) => {
             let early = model.slip == Some(Slip::ResignsWhileGranting);
             if world.store.key != Some(replica) || !(leader(world, replica)?.closing || early) {
@@ -155,14 +155,14 @@ pub fn take(model: &Region, world: &mut World, step: Step) -> Option<()> {
             world.store.resign();
             drop_key(world, model.slip)?;
         }
-        // A replica has learned that it leads no more.
+        // A replica notices that it no longer leads.
         Step::IsDropped(replica) => {
             if leader(world, replica)?.leads() && world.store.key == Some(replica) {
                 return None;
             }
             world.replicas.get_mut(usize::from(replica))?.leader = None;
         }
-        // It is recorded that what earlier terms granted is over.
+        // The leader records in etcd that all leases of earlier terms have expired.
         Step::Settles(replica) => {
             let leader = leader(world, replica)?;
             let may = leader.leads() && leader.is_settled() && world.store.key == Some(replica);
@@ -173,9 +173,9 @@ pub fn take(model: &Region, world: &mut World, step: Step) -> Option<()> {
             let of = world.processes.get_mut(usize::from(process))?;
             of.is_alive().then(|| of.beat())?;
         }
-        // A heartbeat arrives, and is answered.
+        // A leader receives a heartbeat and responds.
         Step::IsHeard { process, by } => hear(model, world, process, by)?,
-        // An answer arrives.
+        // A process receives a heartbeat response.
         Step::Receives(process) => {
             let of = world.processes.get_mut(usize::from(process))?;
             let (before, answer) = (of.writes(), of.answer?);
@@ -188,7 +188,7 @@ pub fn take(model: &Region, world: &mut World, step: Step) -> Option<()> {
                 world.broken = Some(Broken::NotGranted);
             }
         }
-        // The region is to be given to the other node.
+        // The leader starts a failover to the other datanode.
         Step::Moves(replica) => {
             let leader = leader(world, replica)?;
             let is_free = world.replicas.get(usize::from(replica))?.moving.is_none();
@@ -199,9 +199,9 @@ pub fn take(model: &Region, world: &mut World, step: Step) -> Option<()> {
             leader_mut(world, replica)?.withheld = true;
             send(model, world, replica, What::Moving, change)?;
         }
-        // A transaction reaches the store, or the same again does.
+        // etcd receives a transaction, or a retry of it.
         Step::Lands { of, what } => land(model, world, of, what)?,
-        // Its answer reaches the leader.
+        // The leader receives etcd's response to a transaction.
         Step::Learns { replica, what } => {
             let flight = (*flight_mut(world, replica, what)?)?;
             if flight.fate == Fate::Sent {
@@ -217,12 +217,12 @@ pub fn take(model: &Region, world: &mut World, step: Step) -> Option<()> {
                 send(model, world, replica, What::Recording, next)?;
             }
         }
-        // A mistake: what had no answer is taken for undone.
+        // Injected bug: the leader treats an unanswered transaction as failed.
         Step::GivesUp(replica) => {
             (*flight_mut(world, replica, What::Moving)?)?;
             leader_mut(world, replica)?.withheld = false;
         }
-        // A mistake: the next node is told what is not committed yet.
+        // Injected bug: the new datanode is told to open the region before the route is committed.
         Step::OpensEarly(replica) => {
             let Change::Route { to, .. } = (*flight_mut(world, replica, What::Moving)?)?.change else {
                 return None;
@@ -231,7 +231,7 @@ pub fn take(model: &Region, world: &mut World, step: Step) -> Option<()> {
             let answer = Answer { age: 0, says: Says::Open(to.epoch) };
             world.processes.get_mut(usize::from(process))?.answer = Some(answer);
         }
-        // A process starts; the one before it may run on.
+        // A process starts. The datanode's previous process may still be running.
         Step::Starts(process) => {
             let at = usize::from(process);
             let before = world.processes.get(..at)?;
@@ -241,19 +241,19 @@ pub fn take(model: &Region, world: &mut World, step: Step) -> Option<()> {
             });
             is_next.then(|| world.processes.get_mut(at).map(|of| of.life = Life::Alive))??;
         }
-        // A process ends.
+        // A process exits.
         Step::Dies(process) => {
             let of = world.processes.get_mut(usize::from(process))?;
             (of.life == Life::Alive).then(|| of.die())?;
         }
-        // Its supervisor says so, perhaps late, perhaps again.
+        // A supervisor's report of an exit reaches a leader, possibly late or repeatedly.
         Step::IsCertified { process, to } => {
             let node = *bounds.processes.get(usize::from(process))?;
             let entry = leader_mut(world, to)?.nodes.get_mut(usize::from(node))?;
             entry.certificate = Some(process);
             entry.holder.certify_end(super::process::incarnation(process));
         }
-        // The recorded process of the region's node is to stop writing. Nothing is granted to it from now on.
+        // The leader orders the region's writer to stop writing, and stops renewing its lease.
         Step::IsToldToStop { by } => {
             let leader = leader_mut(world, by)?;
             let (route, process) = (leader.route, leader.recorded(leader.route.node)?);
@@ -264,12 +264,12 @@ pub fn take(model: &Region, world: &mut World, step: Step) -> Option<()> {
             let of = world.processes.get_mut(usize::from(process))?;
             of.told = of.told.max(route.epoch);
         }
-        // It hears of that.
+        // A process receives the order to stop writing.
         Step::Stops(process) => {
             let of = world.processes.get_mut(usize::from(process))?;
             of.is_alive().then(|| of.stop())?;
         }
-        // Its word arrives, perhaps late, perhaps again.
+        // A process's confirmation that it stopped reaches a leader, possibly late or repeatedly.
         Step::Confirms { process, to } => {
             let (node, stopped) = (
                 *bounds.processes.get(usize::from(process))?,
@@ -278,7 +278,7 @@ pub fn take(model: &Region, world: &mut World, step: Step) -> Option<()> {
             let entry = leader_mut(world, to)?.nodes.get_mut(usize::from(node))?;
             entry.stopped = Some((process, stopped));
         }
-        // The region stays with its node, under a raised epoch.
+        // The leader withdraws the order to stop: the region stays on its datanode under a higher epoch.
         Step::Undoes(replica) => {
             let leader = leader(world, replica)?;
             let is_free = world.replicas.get(usize::from(replica))?.moving.is_none();
@@ -309,8 +309,8 @@ fn flight_mut(world: &mut World, replica: u8, what: What) -> Option<&mut Option<
     })
 }
 
-/// Sends a transaction. It is sent again until its answer is certain, so that it may be done at any time, but not once
-/// the fence is gone.
+/// Sends a transaction. A leader retries until it knows the outcome, so etcd may apply the transaction at any time
+/// while the sender's election key exists.
 fn send(model: &Region, world: &mut World, replica: u8, what: What, change: Change) -> Option<()> {
     let is_fenced = model.slip != Some(Slip::Unfenced);
     let is_late = is_fenced && world.store.key != Some(replica);
@@ -363,7 +363,8 @@ fn land(model: &Region, world: &mut World, of: u8, what: What) -> Option<()> {
         } else if now != before && now.epoch <= before.epoch {
             world.broken = Some(Broken::EpochNotRaised);
         } else if now != before {
-            // Where the node keeps the region, its recorded process may go on under the older epoch until it hears.
+            // The new route's writer is exempt: if it already held the region, it may write under the old epoch until
+            // it learns the new one.
             let heir = match flight.change {
                 Change::Route { then: Some(process), .. } => Some(process),
                 _ => world.store.recorded.get(usize::from(now.node)).copied().flatten(),

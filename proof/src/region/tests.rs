@@ -1,4 +1,4 @@
-//! Traces that were once found, step by step: what they showed must stay mended.
+//! Regression tests that replay traces of violations that the search has found.
 
 use stateright::Model;
 
@@ -7,8 +7,8 @@ use super::{Bounds, Happens, Region};
 use crate::clock;
 use crate::slip::Slip;
 
-/// The epoch is raised for a restarted process; before the leader hears that this is done, it moves the region twice over,
-/// and the late answer comes last.
+/// The leader raises the epoch for a restarted process. Before etcd's response arrives, the leader tries twice to move
+/// the region, and the second attempt succeeds. The late response arrives after that.
 const LATE_ANSWER: [Step; 21] = [
     Step::Wins(0),
     Step::Moves(0),
@@ -33,7 +33,7 @@ const LATE_ANSWER: [Step; 21] = [
     Step::Receives(2),
 ];
 
-/// The most writers at any moment of a trace. Steps that cannot be taken are left out.
+/// Replays `LATE_ANSWER`, skipping impossible steps. Returns the highest number of simultaneous writers.
 fn most_writers(slip: Option<Slip>) -> usize {
     clock::set_drift();
     let bounds = Bounds {
@@ -52,8 +52,8 @@ fn most_writers(slip: Option<Slip>) -> usize {
     most
 }
 
-/// Goal: a late answer to the raising of an epoch never takes a leader's view of a route back. Method: the trace, with a
-/// shell that lets it, as metasrv's registrar once did where the region had come back meanwhile, and with one that does not.
+/// Goal: a late response to raising an epoch never reverts the leader's view of a route. Method: replay the trace with
+/// the bug injected, which gives two writers, and without it.
 #[test]
 fn a_late_answer_takes_no_route_back() {
     assert_eq!(most_writers(Some(Slip::LateAnswerGoesBack)), 2);

@@ -1,4 +1,4 @@
-//! A state of the model: the store, the replicas, the processes of nodes, and what is on its way between them.
+//! A state of the model: etcd, the replicas, the datanode processes, and the messages in flight.
 
 use metasrv_core_proof::id::Term;
 use metasrv_core_proof::older_leases::{TermEnd, TermNumbers};
@@ -7,127 +7,127 @@ use super::leader::Leader;
 use super::process::Process;
 use crate::clock::{Rate, timing};
 
-/// Processes of nodes, terms and routes that a search may have at most: states are copied often, and have one size.
+/// Maximum number of datanode processes. States are copied often, so their arrays have a fixed size.
 pub const MOST_PROCESSES: usize = 3;
 const MOST_TERMS: usize = 4;
 const MOST_EPOCHS: usize = 6;
 
-/// A state.
+/// One state of the model.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct World {
-    /// etcd.
+    /// The contents of etcd.
     pub store: Store,
-    /// Of metasrv.
+    /// The metasrv replicas.
     pub replicas: [Replica; 2],
-    /// Of nodes; those beyond the bounds never start.
+    /// The datanode processes. Those beyond the search's bounds never start.
     pub processes: [Process; MOST_PROCESSES],
-    /// What was done that must never be done.
+    /// The safety violation that a step has caused, if any.
     pub broken: Option<Broken>,
 }
 
-/// A step that must never be taken.
+/// A safety violation that is detected during a step, because the resulting state alone does not show it.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum Broken {
-    /// A write of a replica was done though its key was gone.
+    /// etcd applied a replica's transaction after the replica's election key was deleted.
     WithoutFence,
-    /// A route was written whose epoch is not above the one before, though its writer is another one.
+    /// The route changed, but its epoch did not increase.
     EpochNotRaised,
-    /// A region was given away in the store while somebody else than its new writer could write to it.
+    /// A route change was committed while a process other than the new writer could still write to the region.
     TakenTooSoon,
-    /// A process may write under an epoch that it was not granted.
+    /// A process became able to write without a lease renewal for its epoch.
     NotGranted,
-    /// A leader granted something after its deadline, or after it had stopped for good.
+    /// A leader renewed a lease or sent an order to open the region after its deadline, or after it began to resign.
     GrantedTooLate,
 }
 
-/// The store: what is in it is what was committed.
+/// The committed contents of etcd.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct Store {
-    /// The replica whose election key is there.
+    /// The replica whose election key exists, if any.
     pub key: Option<u8>,
-    /// The last term.
+    /// The latest term, or 0 before the first election.
     pub term: u8,
-    /// Which terms ended by a resignation, as far as their records say.
+    /// For each term, whether its record says that the leader resigned.
     resigned: [bool; MOST_TERMS],
-    /// The highest `settled_below` of all records.
+    /// All leases granted in terms below this one have expired, according to the term records.
     pub settled_below: u8,
     /// The route of the region.
     pub route: Route,
-    /// The node that each epoch was given to.
+    /// The datanode to which each epoch was assigned, starting with epoch 1.
     given: [Option<u8>; MOST_EPOCHS],
-    /// The recorded process of each node.
+    /// The registered process of each datanode.
     pub recorded: [Option<u8>; 2],
 }
 
 /// The route of the region.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct Route {
-    /// The node that may be granted leases.
+    /// The datanode that may get leases on the region.
     pub node: u8,
-    /// Under this epoch.
+    /// The epoch under which that datanode holds the region.
     pub epoch: u8,
-    /// Counts the changes.
+    /// The route's revision in etcd, which increases with each change.
     pub revision: u8,
 }
 
 /// A replica of metasrv.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct Replica {
-    /// Its clock.
+    /// The rate of the replica's clock.
     pub rate: Rate,
-    /// What it leads, or believes that it does.
+    /// The replica's state as leader. It may outlast the replica's election key.
     pub leader: Option<Leader>,
-    /// A change of the route on its way.
+    /// The transaction in flight that moves the region, or raises its epoch to withdraw an order to stop.
     pub moving: Option<Flight>,
-    /// A process that is being recorded.
+    /// The transaction in flight that is part of registering a process.
     pub recording: Option<Flight>,
 }
 
-/// A transaction on its way.
+/// An etcd transaction whose response has not reached its sender.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct Flight {
-    /// What it changes.
+    /// The change that the transaction makes.
     pub change: Change,
-    /// What became of it, unknown to its sender.
+    /// The transaction's outcome so far, which the sender does not know yet.
     pub fate: Fate,
 }
 
-/// What a transaction changes, and what it compares for that.
+/// The change that a transaction makes, and its precondition.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum Change {
-    /// The route; `before` is the revision that it must have.
+    /// Replaces the route.
     Route {
         /// The new route.
         to: Route,
-        /// The revision that it must have before.
+        /// The revision that the stored route must have.
         before: u8,
-        /// The process that is to be recorded afterwards, where it is done for one.
+        /// The process to register next, if this change raises the epoch for a restarted datanode.
         then: Option<u8>,
     },
-    /// The recorded process of its node.
+    /// Registers a process as its datanode's current one.
     Record {
-        /// The node.
+        /// The datanode.
         node: u8,
-        /// Its new process.
+        /// The process to register.
         process: u8,
-        /// The one that must be recorded before.
+        /// The process that must be registered when the transaction is applied.
         before: Option<u8>,
     },
 }
 
-/// What became of a transaction.
+/// The outcome of a transaction.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum Fate {
-    /// It may be done at any time.
+    /// etcd may still apply the transaction at any time.
     Sent,
-    /// It is done.
+    /// etcd has applied the transaction.
     Done,
-    /// It can never be done.
+    /// etcd will never apply the transaction.
     Refused,
 }
 
 impl Store {
-    /// Before the first term.
+    /// Creates the contents of etcd before the first term.
     pub fn new(route: Route, recorded: [Option<u8>; 2]) -> Store {
         Store {
             key: None,
@@ -140,7 +140,7 @@ impl Store {
         }
     }
 
-    /// The last term ends by a resignation.
+    /// Records that the leader of the latest term resigned.
     pub fn resign(&mut self) {
         let at = usize::from(self.term).checked_sub(1);
         if let Some(resigned) = at.and_then(|at| self.resigned.get_mut(at)) {
@@ -148,12 +148,12 @@ impl Store {
         }
     }
 
-    /// Whether a term ended by a resignation.
+    /// Returns whether the leader of `term` resigned.
     pub fn has_resigned(&self, term: u8) -> bool {
         usize::from(term).checked_sub(1).and_then(|at| self.resigned.get(at)) == Some(&true)
     }
 
-    /// The records of all terms, as a successor reads them.
+    /// Returns the records of all terms, as a new leader reads them.
     pub fn term_records(&self) -> Vec<TermNumbers> {
         let numbers = (1..=self.term).map(|term| TermNumbers {
             term: Term(u64::from(term)),
@@ -165,18 +165,18 @@ impl Store {
         numbers.collect()
     }
 
-    /// The node that an epoch was given to.
+    /// Returns the datanode to which `epoch` was assigned.
     pub fn given_to(&self, epoch: u8) -> Option<u8> {
         *self.given.get(usize::from(epoch).checked_sub(1)?)?
     }
 
-    /// Does what a transaction says, if what it compares is so.
+    /// Applies `change` if its precondition holds, and returns the outcome.
     pub fn apply(&mut self, change: Change, compares_revision: bool) -> Fate {
         match change {
             Change::Route { to, before, .. } if self.route.revision == before || !compares_revision => {
                 self.route = to;
                 if let Some(given) = self.given.get_mut(usize::from(to.epoch).saturating_sub(1)) {
-                    // What was given once is not given to anybody else: that would be seen.
+                    // Keep the epoch's first datanode, so that I2 detects a second assignment of the epoch.
                     *given = given.or(Some(to.node));
                 }
                 Fate::Done
@@ -195,7 +195,7 @@ impl Store {
 }
 
 impl Replica {
-    /// It leads nothing.
+    /// Creates a standby replica.
     pub fn new(rate: Rate) -> Replica {
         Replica { rate, leader: None, moving: None, recording: None }
     }

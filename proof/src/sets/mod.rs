@@ -1,9 +1,9 @@
-//! Sets: the lease of all regions of a node at once. One node with two regions, one leader that keeps the core's account of what
-//! the node holds, and heartbeats whose answers are late, lost, repeated, and out of order.
+//! The model of set renewals, in which one heartbeat response renews the leases on all regions of a datanode. It has
+//! one leader, and one datanode with two regions. Responses can be late, lost, duplicated or reordered.
 //!
-//! The leader is `metasrv_core::node_regions`, as `metasrv/leader/src/heartbeat.rs` uses it. The node is a copy of the
-//! datanode's shell (`common_lease.rs`, `region_lease.rs`, `open_regions.rs`); the mistakes that it could make are tried one by one,
-//! and the datanode's own tests miss the same rules there. A region that is given away is written to by others from then on.
+//! The leader runs `metasrv_core::node_regions` as `metasrv/leader/src/heartbeat.rs` does. The datanode is a simplified
+//! copy of the SDK's lease handling. Mutations inject bugs into that copy one at a time, and the SDK's own tests check
+//! the same rules in the real code. Once a region has moved away, the model assumes that another datanode writes to it.
 
 mod node;
 mod property;
@@ -17,20 +17,21 @@ pub use world::{Broken, World};
 
 use crate::model::{Bounded, Specification};
 
-/// How far a search goes.
+/// The limits of a search.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Bounds {
     /// The highest epoch of each region.
     pub epochs: u8,
-    /// How often the node changes how it holds regions.
+    /// The highest version of the datanode's region set. Opening, closing or stopping a region raises the version.
     pub versions: u8,
-    /// A region may be withheld, and released again, so that its account's revision rises so far.
+    /// The revision of the leader's record of the datanode at which the leader stops withholding regions. This bounds
+    /// the cycle of withholding a region and releasing it again.
     pub revisions: u8,
-    /// The node also renews by datagrams.
+    /// Whether the datanode also renews its leases over UDP (the renewal lane).
     pub lane: bool,
 }
 
-/// The model of the lease that covers all regions of a node.
+/// The model of set renewals.
 pub type Sets = Bounded<Bounds>;
 
 impl Specification for Bounds {

@@ -1,4 +1,4 @@
-//! The node: what it holds, and until when it may write to it. Lengths of leases are the core's.
+//! The datanode: its open regions and their leases. The core computes the length of a lease.
 
 use metasrv_core_proof::digest::Digest;
 use metasrv_core_proof::id::{Epoch, RegionId};
@@ -9,46 +9,46 @@ use super::world::{Answer, REGIONS, Request};
 use crate::clock::{NOW, Rate, Units, left, timing};
 use crate::slip::Slip;
 
-/// The clock of the node is as slow as can be: it only ever stops by it.
+/// A datanode's clock runs as slowly as allowed. That is the worst case, because it makes leases last longest.
 const RATE: Rate = Rate::Slow;
 
-/// What is asked for so long ago gives nothing any more.
+/// Age of a heartbeat at which the lease granted in response to it has already expired.
 pub const STALE: Units = 3;
 
-/// The node.
+/// The model's only datanode.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct Node {
-    /// Raised by each change of how a region is held.
+    /// The version of the region set. It increases whenever a region is opened, closed or stopped.
     pub version: u8,
-    /// What is open.
+    /// The state of each region that is open.
     pub open: [Option<Open>; REGIONS],
-    /// The lease of all regions: what is left of it, and the version that it is about.
+    /// The lease shared by the region set: the time until it expires, and the version of the set that it covers.
     all: (Units, u8),
-    /// The highest epoch of each region under which it was told to stop writing.
+    /// For each region, the highest epoch under which the datanode was told to stop writing.
     stopped: [u8; REGIONS],
-    /// Changed since the last heartbeat that said what has changed.
+    /// For each region, whether it has changed since the last heartbeat.
     unsaid: [bool; REGIONS],
-    /// The next heartbeat lists all regions.
+    /// Whether the next heartbeat lists all regions, instead of only the changed ones.
     pub lists: bool,
-    /// The revision of the latest answer.
+    /// The highest revision of the routes among the responses applied so far.
     latest: u8,
 }
 
-/// A region that it holds.
+/// A region that is open on the datanode.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct Open {
-    /// Under this epoch.
+    /// The epoch under which the region is open.
     pub epoch: u8,
-    /// Unchanged since this version.
+    /// The version of the region set in which the region was opened under this epoch.
     since: u8,
-    /// What is left of its own lease.
+    /// Time until the region's individual lease expires.
     own: Units,
-    /// It takes nothing from the lease of all.
+    /// Whether the region is excluded from the shared lease.
     apart: bool,
 }
 
 impl Node {
-    /// It holds both regions under epoch 1, without a lease, and has said nothing yet.
+    /// Creates a datanode that has both regions open under epoch 1, has no lease, and has sent no heartbeat.
     pub fn new() -> Node {
         let open = Open { epoch: 1, since: 1, own: 0, apart: false };
         Node {
@@ -62,7 +62,7 @@ impl Node {
         }
     }
 
-    /// A tick of true time passes.
+    /// Advances time by one tick.
     pub fn tick(&mut self) {
         self.all.0 = self.all.0.saturating_sub(RATE.tick());
         for open in self.open.iter_mut().flatten() {
@@ -70,7 +70,7 @@ impl Node {
         }
     }
 
-    /// The epoch that it may write to a region under now.
+    /// Returns the epoch under which the datanode may write to `region` now, if any.
     pub fn writes(&self, region: usize) -> Option<u8> {
         let open = self.open.get(region).copied().flatten()?;
         let may = !self.is_stopped(region, open.epoch) && self.left(&open, None) > 0;
@@ -87,7 +87,7 @@ impl Node {
         if !open.apart && covers { open.own.max(left) } else { open.own }
     }
 
-    /// How it holds a region.
+    /// Returns the role and epoch that the datanode reports for `region`.
     pub fn held(&self, region: usize) -> Option<Held> {
         let open = self.open.get(region).copied().flatten()?;
         let is_stopped = self.is_stopped(region, open.epoch);
@@ -95,7 +95,7 @@ impl Node {
         Some(Held { role, epoch: Epoch(open.epoch.into()) })
     }
 
-    /// A heartbeat of this moment.
+    /// Builds the next heartbeat, and marks all changes as reported.
     pub fn beat(&mut self) -> Request {
         let all: [Option<Held>; REGIONS] = std::array::from_fn(|region| self.held(region));
         let stated = (0..).zip(all).filter_map(|(region, held)| Some((RegionId(region), held?)));
@@ -111,7 +111,8 @@ impl Node {
         }
     }
 
-    /// Holds a region under this epoch, or does not hold it any more.
+    /// Opens `region` under `epoch`, or closes it if `epoch` is `None`. Returns `None` if it is already closed, or
+    /// already open under at least that epoch.
     pub fn hold(&mut self, region: usize, epoch: Option<u8>) -> Option<()> {
         let before = self.open.get(region).copied()?;
         if before.map(|open| open.epoch) >= epoch && epoch.is_some() {
@@ -124,7 +125,7 @@ impl Node {
         Some(())
     }
 
-    /// Writes no more under the epoch that it holds a region under.
+    /// Permanently stops writes to `region` under its current epoch.
     pub fn stop(&mut self, region: usize) -> Option<()> {
         let epoch = self.open.get(region).copied().flatten()?.epoch;
         if self.is_stopped(region, epoch) {
@@ -140,7 +141,7 @@ impl Node {
         Some(())
     }
 
-    /// Takes an answer.
+    /// Applies a heartbeat response.
     pub fn receive(&mut self, answer: &Answer, slip: Option<Slip>) {
         let Answer { age, version, revision, except, lists } = *answer;
         self.lists |= lists;

@@ -1,4 +1,5 @@
-//! What must always be so, and what must be seen to happen. The numbers are those of proof/docs/leases.md.
+//! The invariants, and the situations that a search must reach. `proof/docs/leases.md` defines the invariants I1, I2
+//! and so on.
 
 use stateright::Property;
 
@@ -6,7 +7,7 @@ use super::Sets;
 use super::world::{Broken, REGIONS, World};
 use crate::clock::NOW;
 
-/// All of them.
+/// Returns all properties.
 pub fn all() -> Vec<Property<Sets>> {
     vec![
         Property::always("I1 nobody writes to what is another one's", |_, world: &World| {

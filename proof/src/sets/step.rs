@@ -1,4 +1,4 @@
-//! Everything that can happen, each a step. Nothing has to happen, but that steps are taken one after another.
+//! The steps of the model. Steps are atomic, and a search may postpone any step forever.
 
 use std::collections::BTreeSet;
 
@@ -9,12 +9,12 @@ use super::Sets;
 use super::world::{Answer, Broken, Leader, Plain, REGIONS, Request, World, id};
 use crate::clock::NOW;
 
-/// The process of the node: another one would list its regions anew.
+/// The datanode's only process. A restart is not modelled, because a new process would list all its regions again.
 const PROCESS: Incarnation = Incarnation { epoch: 1, nonce: 1 };
 
-/// A step. Numbers are those of regions, and of answers.
+/// A step of the model. The number identifies a region, except in `Receives`, where it selects a response.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
-#[allow(missing_docs)] // `take` says what they do.
+#[allow(missing_docs)] // The comments in `take` describe them.
 pub enum Step {
     Tick,
     Beats,
@@ -34,7 +34,7 @@ pub enum Step {
     Stops(usize),
 }
 
-/// The steps that may be taken. Some of them change nothing.
+/// Appends the steps to try in `world`. Some of them may be impossible or change nothing.
 pub fn possible(model: &Sets, world: &World, steps: &mut Vec<Step>) {
     steps.extend([Step::Tick, Step::Beats]);
     if model.bounds.lane {
@@ -45,7 +45,7 @@ pub fn possible(model: &Sets, world: &World, steps: &mut Vec<Step>) {
     }
     let answers = (0..).zip(&world.answers).filter(|(_, answer)| answer.is_some());
     steps.extend(answers.map(|(at, _)| Step::Receives(at)));
-    // The first region is the neighbour of the second one, to which everything happens.
+    // Only the second region changes. The first one just shares the set's lease with it.
     let region = REGIONS - 1;
     steps.extend([
         Step::Withholds(region),
@@ -60,31 +60,31 @@ pub fn possible(model: &Sets, world: &World, steps: &mut Vec<Step>) {
     ]);
 }
 
-/// Takes a step. `None`: it cannot be taken.
+/// Applies `step`. Returns `None` if the step is not possible.
 pub fn take(model: &Sets, world: &mut World, step: Step) -> Option<()> {
     let (bounds, slip) = (model.bounds, model.slip);
     match step {
-        // True time passes.
+        // Time advances by one tick.
         Step::Tick => world.tick(),
-        // The node sends a heartbeat.
+        // The datanode sends a heartbeat.
         Step::Beats => {
             world.request.is_none().then(|| world.request = Some(world.node.beat()))?;
         }
-        // It is lost.
+        // The heartbeat is lost.
         Step::IsLost => drop(world.request.take()?),
-        // It is heard, and answered.
+        // The leader receives the heartbeat and responds.
         Step::IsHeard => {
             let request = world.request.take()?;
             let answer = hear(&mut world.leader, &request)?;
             let [latest, older] = &mut world.answers;
             (*older, *latest) = (*latest, Some(answer));
         }
-        // The node states its set in a datagram; the one before it is lost.
+        // The datanode sends the digest of its region set in a datagram, which replaces the one in flight.
         Step::SendsDatagram => {
             world.datagram =
                 Some(Request { complete: false, says: [None; REGIONS], ..world.node.clone().beat() })
         }
-        // It is answered, if it renews.
+        // The leader receives the datagram, and responds only if it renews the leases.
         Step::DatagramIsHeard => {
             let (Request { age, version, digest, .. }, leader) = (world.datagram?, &mut world.leader);
             leader.holdings.grant_steady(PROCESS, digest, NOW).then(|| leader.granted = Some(NOW))?;
@@ -92,12 +92,12 @@ pub fn take(model: &Sets, world: &mut World, step: Step) -> Option<()> {
             let answer = Answer { age, version, revision, except: [false; REGIONS], lists: false };
             world.answers = [Some(answer), world.answers[0]];
         }
-        // An answer comes; it may come again.
+        // The datanode receives a response. The response stays in flight, so it may arrive again.
         Step::Receives(at) => {
             let answer = world.answers.get(at).copied().flatten()?;
             world.node.receive(&answer, slip);
         }
-        // The region is to be taken away: nothing is granted for it any more.
+        // The leader stops renewing the region's lease, in order to take the region away.
         Step::Withholds(region) => {
             let leader = &mut world.leader;
             let is = leader.withheld.get(region).copied()?;
@@ -107,7 +107,7 @@ pub fn take(model: &Sets, world: &mut World, step: Step) -> Option<()> {
             *leader.withheld.get_mut(region)? = true;
             leader.holdings.withhold(id(region));
         }
-        // It stays after all: nothing was changed.
+        // The leader resumes renewing the lease, without having changed the route.
         Step::Releases(region) => {
             let leader = &mut world.leader;
             let may = *leader.withheld.get(region)? && !*leader.sent.get(region)? && leader.is_here(region);
@@ -115,13 +115,13 @@ pub fn take(model: &Sets, world: &mut World, step: Step) -> Option<()> {
             *leader.withheld.get_mut(region)? = false;
             leader.holdings.release(&id(region));
         }
-        // Nothing that was granted for it is valid any more: the transaction that changes its route is sent.
+        // The region's leases have expired or its writer has stopped, so the leader sends the route change to etcd.
         Step::Sends(region) => {
             let leader = &mut world.leader;
             let may = leader.is_here(region) && *leader.withheld.get(region)? && leader.is_free(region);
             may.then(|| leader.sent.get_mut(region).map(|sent| *sent = true))??;
         }
-        // It goes to another node, which may write to it at once.
+        // The route change moves the region to another datanode, which may write to it at once.
         Step::GivesAway(region) => {
             let epoch = changes_hands(model, world, region)?;
             world.leader.holdings.remove(&id(region));
@@ -129,7 +129,7 @@ pub fn take(model: &Sets, world: &mut World, step: Step) -> Option<()> {
             *world.leader.epochs.get_mut(region)? = epoch;
             *world.leader.told.get_mut(region)? = 0;
         }
-        // It stays, under a raised epoch.
+        // The route change keeps the region on this datanode, under a higher epoch.
         Step::Raises(region) => {
             let epoch = changes_hands(model, world, region)?;
             world.leader.holdings.change(id(region), |route| *route = Plain::new(epoch));
@@ -137,7 +137,7 @@ pub fn take(model: &Sets, world: &mut World, step: Step) -> Option<()> {
             *world.leader.withheld.get_mut(region)? = false;
             *world.leader.epochs.get_mut(region)? = epoch;
         }
-        // The other node has given it up.
+        // The region returns from the other datanode under a higher epoch.
         Step::ComesBack(region) => {
             let epoch = world.leader.epochs.get(region)?.saturating_add(1);
             if world.leader.is_here(region) || epoch > bounds.epochs {
@@ -146,18 +146,18 @@ pub fn take(model: &Sets, world: &mut World, step: Step) -> Option<()> {
             *world.leader.epochs.get_mut(region)? = epoch;
             world.leader.holdings.insert(id(region), Plain::new(epoch));
         }
-        // The node opens it as it was told, perhaps late.
+        // The datanode opens the region as it was told, possibly late.
         Step::Opens(region) => {
             let told = world.leader.told.get(region).copied().filter(|told| *told > 0)?;
             (world.node.version < bounds.versions).then_some(())?;
             world.node.hold(region, Some(told))?;
         }
-        // It closes it, for whatever reason.
+        // The datanode closes the region, for any reason.
         Step::Closes(region) => {
             (world.node.version < bounds.versions).then_some(())?;
             world.node.hold(region, None)?;
         }
-        // It is told to stop writing to it.
+        // The datanode obeys an order to stop writing to a withheld region.
         Step::Stops(region) => {
             let told = *world.leader.withheld.get(region)? && world.node.version < bounds.versions;
             told.then(|| world.node.stop(region))??;
@@ -166,7 +166,7 @@ pub fn take(model: &Sets, world: &mut World, step: Step) -> Option<()> {
     Some(())
 }
 
-/// Whoever may write to a region is to change now: the epoch that this needs.
+/// Commits the route change in flight, and returns the new epoch. Records a violation if the datanode can still write.
 fn changes_hands(model: &Sets, world: &mut World, region: usize) -> Option<u8> {
     let leader = &world.leader;
     let epoch = leader.epochs.get(region)?.saturating_add(1);
@@ -180,11 +180,11 @@ fn changes_hands(model: &Sets, world: &mut World, region: usize) -> Option<u8> {
     Some(epoch)
 }
 
-/// What the leader answers: the core's decision.
+/// Passes a heartbeat to the core, and returns the leader's response.
 fn hear(leader: &mut Leader, request: &Request) -> Option<Answer> {
     let says = (0..).zip(request.says).filter_map(|(region, says)| Some((region, says?)));
     for (region, held) in says.clone() {
-        // A process's word that it stopped counts for the epoch that it names.
+        // A report that the datanode stopped writing is valid only for the epoch in the report.
         if let Some(held) = held.filter(|held| held.role == HeldAs::Downgraded) {
             *leader.stopped.get_mut(region)? = u8::try_from(held.epoch.0).ok()?;
         }

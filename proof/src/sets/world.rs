@@ -1,4 +1,4 @@
-//! A state of the model: the leader's account of the node, the node, and what is on its way between them.
+//! A state of the model: the leader's record of the datanode, the datanode itself, and the messages in flight.
 
 use metasrv_core_proof::digest::Digest;
 use metasrv_core_proof::id::{Epoch, RegionId};
@@ -9,59 +9,60 @@ use metasrv_core_proof::time::BootTime;
 use super::node::{Node, STALE};
 use crate::clock::{NOW, Rate, Units, ago, timing, units};
 
-/// Regions.
+/// Number of regions.
 pub const REGIONS: usize = 2;
 
-/// The clock of the leader is as fast as can be: it only ever waits by it.
+/// The leader's clock runs as fast as allowed. That is the worst case, because it makes the leader's waits shortest.
 const RATE: Rate = Rate::Fast;
 
-/// Older than this is as good as never: as long as the wait for a grant.
+/// Cap on the age of a lease grant. It equals the wait for a lease to expire, so older grants no longer matter.
 const OLDEST: Units = 9;
 
-/// A state.
+/// One state of the model.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct World {
     /// The leader.
     pub leader: Leader,
-    /// The node.
+    /// The datanode.
     pub node: Node,
-    /// A heartbeat on its way.
+    /// The heartbeat in flight.
     pub request: Option<Request>,
-    /// A datagram on its way, which may come at any time, and again. Its number is left out: no safety rests on it.
+    /// The datagram in flight, which may arrive at any time and repeatedly. Its sequence number is omitted, because
+    /// safety does not depend on it.
     pub datagram: Option<Request>,
-    /// Answers on their way, which may come in any order, and again.
+    /// The responses in flight, which may arrive in any order and repeatedly.
     pub answers: [Option<Answer>; 2],
-    /// What was done that must never be done.
+    /// The safety violation that a step has caused, if any.
     pub broken: Option<Broken>,
 }
 
-/// A step that must never be taken.
+/// A safety violation that is detected during a step, because the resulting state alone does not show it.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum Broken {
-    /// A region was given away, or its epoch raised, while the node could write to it.
+    /// A region was moved, or its epoch was raised, while the datanode could still write to it.
     TakenTooSoon,
 }
 
-/// The leader, as far as it is about this node.
+/// The part of the leader's state that concerns the datanode.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct Leader {
-    /// The core's account.
+    /// The core's record of the datanode's regions and leases.
     pub holdings: NodeRegions<Plain>,
-    /// When the node was last granted anything.
+    /// When the leader last granted the datanode any lease.
     pub granted: Option<BootTime>,
-    /// The epoch of each region, wherever it is.
+    /// The current epoch of each region, even if another datanode holds it.
     pub epochs: [u8; REGIONS],
-    /// Regions that are being taken away.
+    /// For each region, whether the leader has stopped renewing its lease.
     pub withheld: [bool; REGIONS],
-    /// Regions whose change of hands is on its way to the store.
+    /// For each region, whether a route change is in flight to etcd.
     pub sent: [bool; REGIONS],
-    /// The epoch that the node was last told to open each region under; 0: it was not.
+    /// For each region, the epoch under which the datanode was last told to open it, or 0.
     pub told: [u8; REGIONS],
-    /// Regions that the node says it has stopped writing to, under this epoch.
+    /// For each region, the epoch under which the datanode last reported that it stopped writing, or 0.
     pub stopped: [u8; REGIONS],
 }
 
-/// A route.
+/// A minimal route: an epoch, and the time of the region's last individual lease renewal.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct Plain {
     epoch: Epoch,
@@ -83,7 +84,7 @@ impl Route for Plain {
 }
 
 impl Plain {
-    /// The node's, under this epoch.
+    /// Creates a route under `epoch`, with no lease granted yet.
     pub fn new(epoch: u8) -> Plain {
         Plain { epoch: Epoch(epoch.into()), granted: None }
     }
@@ -92,35 +93,35 @@ impl Plain {
 /// A heartbeat.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct Request {
-    /// Units since it was sent.
+    /// Time since the heartbeat was sent.
     pub age: Units,
-    /// Of what the node held then.
+    /// The version of the datanode's region set when the heartbeat was sent.
     pub version: u8,
-    /// The same.
+    /// The digest of that region set.
     pub digest: Digest,
-    /// It lists all regions.
+    /// Whether the heartbeat lists all regions, instead of only the changed ones.
     pub complete: bool,
-    /// What it says of each region: nothing, or how it is held.
+    /// The report on each region: `None` if it is not mentioned, and `Some(None)` if it is closed.
     pub says: [Option<Option<Held>>; REGIONS],
 }
 
-/// An answer.
+/// The response to a heartbeat or datagram.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct Answer {
-    /// Units since its request was sent.
+    /// Time since the request was sent.
     pub age: Units,
-    /// Of what the node held then.
+    /// The version of the datanode's region set when the request was sent.
     pub version: u8,
-    /// Of the routes that it was compared with.
+    /// The revision of the routes with which the leader compared the region set.
     pub revision: u8,
-    /// Regions that are not renewed.
+    /// For each region, whether the renewal excludes it.
     pub except: [bool; REGIONS],
-    /// The node is to list its regions; nothing is renewed.
+    /// Whether the leader asks for a full list of regions. Such a response renews nothing.
     pub lists: bool,
 }
 
 impl World {
-    /// The routes give both regions to the node.
+    /// Creates the initial state, in which both regions are routed to the datanode.
     pub fn begin() -> World {
         let mut holdings = NodeRegions::default();
         for region in 0..REGIONS {
@@ -138,7 +139,7 @@ impl World {
         World { leader, node: Node::new(), request: None, datagram: None, answers: [None; 2], broken: None }
     }
 
-    /// A tick of true time passes.
+    /// Advances time by one tick.
     pub fn tick(&mut self) {
         self.node.tick();
         let passed = units(RATE.tick());
@@ -147,7 +148,7 @@ impl World {
         let sent = self.request.iter_mut().chain(&mut self.datagram).map(|request| &mut request.age);
         let answered = self.answers.iter_mut().flatten().map(|answer| &mut answer.age);
         sent.chain(answered).for_each(|age| *age = age.saturating_add(Rate::Slow.tick()));
-        // Nothing can come of these any more, but a list that is asked for.
+        // Drop messages too old to give a valid lease, except responses that ask for a full list.
         for slot in &mut self.answers {
             slot.take_if(|answer| answer.age >= STALE && !answer.lists);
         }
@@ -162,25 +163,27 @@ impl World {
 }
 
 impl Leader {
-    /// The region's name.
+    /// Returns whether `region` is routed to the datanode.
     pub fn is_here(&self, region: usize) -> bool {
         self.holdings.contains_key(&id(region))
     }
 
-    /// When all that was granted for a region is over: what it was renewed with, or, where its epoch was raised since, the node.
+    /// Returns when all leases on `region` have expired. If it was not renewed under its current route, counts from the
+    /// datanode's last lease of any kind.
     pub fn free_at(&self, region: usize) -> BootTime {
         let last = self.holdings.granted_at(&id(region)).or(self.granted);
         last.map_or(BootTime::ZERO, |last| last + timing().grant_wait())
     }
 
-    /// Whether it may be taken from the node.
+    /// Returns whether `region` may be taken away: its leases have expired, or the datanode reported that it stopped
+    /// writing under the current epoch.
     pub fn is_free(&self, region: usize) -> bool {
         let stopped = self.stopped.get(region).zip(self.epochs.get(region));
         self.free_at(region) <= NOW || stopped.is_some_and(|(stopped, epoch)| stopped == epoch)
     }
 }
 
-/// The region's name.
+/// Returns the core's id of `region`.
 pub fn id(region: usize) -> RegionId {
     RegionId(u64::try_from(region).unwrap_or(u64::MAX))
 }

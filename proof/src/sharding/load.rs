@@ -1,40 +1,41 @@
-//! Loads: what each cell of the keys is asked for, and how that changes.
+//! Synthetic workloads: the load on each cell of the keyspace over time.
 
 use super::random::Random;
 
-/// Cells of keys: the smallest thing that a split can separate.
+/// Number of cells in the keyspace. A cell is the smallest range of keys that a split can separate.
 pub const CELLS: usize = 65_536;
 
-/// Units a second, over all keys.
+/// The total load on all keys, in requests per second.
 pub const TOTAL: f64 = 120_000.0;
 
-/// Keys of [`Load::Zipf`]: so many that the hottest has 13 % of the load.
+/// Number of keys in [`Load::Zipf`], chosen so that the hottest key has 13 % of the load.
 const KEYS: usize = 200_000;
 
-/// So many of them are others after half an hour.
+/// Number of hottest keys in [`Load::Zipf`] that move to new positions every half hour.
 const CHANGING: usize = 2_000;
 
-/// A way in which keys are asked for.
+/// A distribution of load over the keys.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Load {
-    /// All alike.
+    /// All keys have the same load.
     Even,
-    /// By their rank to the power of 1.1, at random places; the 2,000 hottest are others each half hour.
+    /// A Zipf distribution with exponent 1.1 over keys at random positions. The 2,000 hottest move every half hour.
     Zipf,
-    /// 60 % of the load is on 1 % of the range, elsewhere each hour.
+    /// 60 % of the load is on 1 % of the keyspace. The hot range moves every hour.
     HotRange,
-    /// 96 tenants, each awake while it is day in its zone, of which there are four.
+    /// 96 tenants in four time zones. Each tenant's load peaks during its daytime.
     TimeZones,
-    /// Only the newest key, and each is above the one before. They pass the whole range in six hours.
+    /// All load is on the newest keys, which ascend through the whole keyspace in six hours.
     Ascending,
-    /// 60 % of the load is on the first of so many equal parts of the range, from the begin on.
+    /// The keyspace has this many equal parts, and 60 % of the load is always on the first.
     HotPart(usize),
-    /// One key has all.
+    /// All load is on one key.
     OneKey,
 }
 
 impl Load {
-    /// What is asked of each cell from this time on, in units a second, if it differs from what it was `step` seconds before.
+    /// Returns each cell's load in requests per second from the time `seconds` on, or `None` if it is the same as
+    /// `step` seconds earlier.
     pub fn at(self, seconds: u64, step: u64, seed: u64) -> Option<Vec<f64>> {
         let begins = |period: u64| seconds.is_multiple_of(period);
         let cell = TOTAL / CELLS as f64;
@@ -82,7 +83,8 @@ fn zipf(period: u64, seed: u64) -> Vec<f64> {
     load
 }
 
-/// The day as a share. A tenant has up to 16 times the load of another, and by day nine times that of its night.
+/// Returns each cell's load at the time `day`, measured in days. Tenants differ in size by up to 16 times, and a
+/// tenant's daytime peak is nine times its low at night.
 fn tenants(day: f64, seed: u64) -> Vec<f64> {
     const TENANTS: usize = 96;
     let mut random = Random::new(seed);

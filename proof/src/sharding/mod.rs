@@ -1,8 +1,8 @@
-//! Sharding in virtual time: the core's own rules, over datanodes whose regions are asked for in known ways.
+//! A simulation of sharding by load in virtual time, which applies the core's rules to synthetic workloads.
 //!
-//! Keys are cells in a row, and regions are runs of them. In each step of ten seconds the load of each datanode is compared with the
-//! mean. The rules see what a leader sees: the loads of regions, wrong by 10 %. Splits, moves and merges take no time, and load does not
-//! react to overload.
+//! The keyspace is a row of cells, and each region is a contiguous run of cells. Every ten seconds, the simulation
+//! compares the hottest datanode's load with the mean. The rules see what a leader sees: the load of each region, with
+//! 10 % noise. Splits, moves and merges take no time, and the workload does not react to overload.
 
 pub mod load;
 mod random;
@@ -19,33 +19,33 @@ use metasrv_core_proof::time::BootTime;
 use load::{CELLS, Load};
 use random::Random;
 
-/// Seconds of a step.
+/// The length of a simulation step, in seconds.
 const STEP: u64 = 10;
 
-/// Keys that a datanode samples of each region.
+/// Number of keys sampled per region.
 const SAMPLED: usize = 64;
 
-/// A cluster and what it is to go through.
+/// The cluster and the workload of one run.
 #[derive(Clone, Copy, Debug)]
 pub struct Setup {
-    /// What is asked for.
+    /// The workload.
     pub load: Load,
-    /// Datanodes.
+    /// Number of datanodes.
     pub datanodes: u64,
-    /// Regions at the begin.
+    /// Initial number of regions.
     pub regions: usize,
-    /// Whether the rules are followed or only asked. `None`: they are off.
+    /// The keyspace's sharding mode. With `None`, the rules never run.
     pub rules: Option<Auto>,
-    /// Why the leader is to stand still.
+    /// A reason for the leader to suspend automatic sharding throughout the run, if any.
     pub still: Option<Still>,
-    /// For how long.
+    /// The length of the run, in seconds.
     pub seconds: u64,
-    /// For places and noise.
+    /// The seed for random placement, sampling and noise.
     pub seed: u64,
 }
 
 impl Setup {
-    /// Twelve datanodes with 16 regions each for six hours, under the rules.
+    /// Returns a six-hour run with automatic sharding, on twelve datanodes with 16 regions each.
     pub fn new(load: Load, seed: u64) -> Setup {
         Setup {
             load,
@@ -59,24 +59,24 @@ impl Setup {
     }
 }
 
-/// What happened at one instant.
+/// The measurements and decisions of one simulation step.
 #[derive(Clone, Debug)]
 pub struct Instant {
-    /// When.
+    /// The virtual time of the step.
     pub at: BootTime,
-    /// The load of the hottest datanode by the mean.
+    /// The load of the hottest datanode, divided by the mean load.
     pub hottest: f64,
-    /// Regions.
+    /// Number of regions.
     pub regions: usize,
-    /// What the rules said, if it was time for a round.
+    /// The output of the sharding rules, if a round was due.
     pub advice: Option<Advice>,
-    /// What a datanode answered for each split.
+    /// The result of the datanode's search for a bound, for each planned split.
     pub found: Vec<Found>,
 }
 
 struct World {
     random: Random,
-    /// The sums of the load below each cell, and of all.
+    /// Prefix sums of the load: entry `i` is the load of all cells below `i`, and the last entry is the total.
     below: Vec<f64>,
     /// The first cell of each region, in order.
     starts: Vec<usize>,
@@ -84,7 +84,7 @@ struct World {
     next: u64,
 }
 
-/// Runs it.
+/// Runs the simulation, and returns one record per step.
 pub fn run(setup: &Setup) -> Vec<Instant> {
     let mut world = World::new(setup);
     let mut sharding = Sharding::new(BootTime::ZERO);
@@ -114,7 +114,7 @@ pub fn run(setup: &Setup) -> Vec<Instant> {
 }
 
 impl World {
-    /// The regions are equal parts of the range, as many on each datanode, at random.
+    /// Divides the keyspace into equal regions, and spreads them evenly over the datanodes in random order.
     fn new(setup: &Setup) -> World {
         let mut random = Random::new(!setup.seed);
         let mut nodes: Vec<u64> = (0..setup.regions as u64).map(|region| region % setup.datanodes).collect();
@@ -187,7 +187,7 @@ impl World {
         place.expect("the rules name regions that exist")
     }
 
-    /// Does what a leader and its datanodes do.
+    /// Executes a planned split, move or merge. For a split, returns the result of the search for a bound.
     fn take(&mut self, step: Step, sharding: &mut Sharding, now: BootTime) -> Option<Found> {
         match step {
             Step::Split { region } => {
@@ -217,7 +217,7 @@ impl World {
         None
     }
 
-    /// What the region's datanode says: by the cells of keys that it sampled.
+    /// Chooses the cell at which to split the region at index `at`, from a sample of its keys, as a datanode does.
     fn find_bound(&mut self, at: usize) -> (Option<usize>, Found) {
         let (start, end) = (self.starts[at], self.end(at));
         let (low, high) = (self.below[start], self.below[end]);
@@ -233,7 +233,7 @@ impl World {
     }
 }
 
-/// How much later something is than the begin.
+/// Returns the whole minutes from the start of the run to `at`.
 pub fn minutes(at: BootTime) -> u64 {
     at.since(BootTime::ZERO).as_secs() / Duration::from_secs(60).as_secs()
 }

@@ -1,14 +1,14 @@
 //! Random numbers that are the same for the same seed, on every machine.
 
-/// 2^64 by the golden ratio: multiples of it are spread evenly.
+/// 2^64 divided by the golden ratio. Its multiples are spread evenly over the range of `u64`.
 const STEP: u64 = 0x9E37_79B9_7F4A_7C15;
 
-/// A generator: its numbers are those of a counter, mixed.
+/// A random number generator that hashes a counter.
 #[derive(Clone, Debug)]
 pub struct Random(u64);
 
 impl Random {
-    /// From a seed.
+    /// Creates a generator from `seed`.
     pub fn new(seed: u64) -> Random {
         Random(mix(seed.wrapping_add(1)))
     }
@@ -18,17 +18,18 @@ impl Random {
         mix(self.0)
     }
 
-    /// At least 0, below 1.
+    /// Returns a uniform random number that is at least 0 and below 1.
     pub fn share(&mut self) -> f64 {
         (self.next() >> 11) as f64 / (1_u64 << 53) as f64
     }
 
-    /// Below `end`.
+    /// Returns a uniform random integer below `end`.
     pub fn below(&mut self, end: usize) -> usize {
         (self.share() * end as f64) as usize
     }
 
-    /// Around 1, wrong by 10 %: what is left of a log-normal distribution without its far ends.
+    /// Returns a factor around 1 with about 10 % noise, from an approximately log-normal distribution with bounded
+    /// tails.
     pub fn noise(&mut self) -> f64 {
         let normal = (0..12).map(|_| self.share()).sum::<f64>() - 6.0;
         (0.1 * normal).exp()

@@ -1,34 +1,36 @@
-//! What came of a run, in a few figures.
+//! Summary statistics of a sharding run.
 
 use metasrv_core_proof::sharding::{Found, Step};
 use metasrv_core_proof::time::BootTime;
 
 use super::Instant;
 
-/// The first half hour is not counted: every run begins with regions at random places, and a new leader.
+/// The start of measurement. The first half hour is excluded, because every run begins with a new leader and randomly
+/// placed regions.
 const BEGIN: BootTime = BootTime::from_millis(30 * 60 * 1000);
 
-/// The figures of a run, or the mean of those of several. Loads are of the hottest datanode, by the mean.
+/// The statistics of one run, or their means over several runs. Each load is that of the hottest datanode, divided by
+/// the mean load of all datanodes.
 #[derive(Clone, Copy, PartialEq, Default, Debug)]
 pub struct Report {
-    /// Over time.
+    /// The hottest datanode's relative load, averaged over time.
     pub average: f64,
-    /// 95 % of the time it was no more.
+    /// The 95th percentile of the hottest datanode's relative load.
     pub p95: f64,
-    /// The worst.
+    /// The maximum of the hottest datanode's relative load.
     pub worst: f64,
-    /// Moves an hour.
+    /// Moves per hour.
     pub moves: f64,
-    /// Splits an hour.
+    /// Splits per hour.
     pub splits: f64,
-    /// Merges an hour.
+    /// Merges per hour.
     pub merges: f64,
-    /// Regions at the end.
+    /// Number of regions at the end of the run.
     pub regions: f64,
 }
 
 impl Report {
-    /// Of one run that is longer than half an hour.
+    /// Summarizes one run, which must be longer than half an hour.
     pub fn of(run: &[Instant]) -> Report {
         let counted: Vec<&Instant> = run.iter().filter(|instant| instant.at >= BEGIN).collect();
         let mut loads: Vec<f64> = counted.iter().map(|instant| instant.hottest).collect();
@@ -51,7 +53,7 @@ impl Report {
         }
     }
 
-    /// The mean of several.
+    /// Returns the mean of each statistic over `reports`.
     pub fn mean(reports: &[Report]) -> Report {
         let mean =
             |figure: fn(&Report) -> f64| reports.iter().map(figure).sum::<f64>() / reports.len() as f64;
