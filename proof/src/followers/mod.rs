@@ -1,15 +1,15 @@
-//! Followers and their reads, while regions are split, merged and failed over on a storage that fences.
+//! The model of followers and their reads, while regions are split, merged and failed over on a storage that fences.
 //!
 //! The model has one key, which splits and merges move between regions. The leader keeps every route that it has
-//! committed, and an instruction for any of them can arrive at any time. So instructions are late, repeated and
-//! lost, and placement is arbitrary.
+//! committed, and an instruction for any of them can arrive at any time. So instructions are late, repeated and lost,
+//! and placement is arbitrary.
 //!
-//! Copies do not affect each other. Each search therefore starts once for every pair of a process and a region, and
-//! tracks only that copy in detail: its memory, its `follow`, and one read. The copy can be a follower, a
+//! Copies of a region do not affect each other. Each search therefore starts once for every pair of a process and a
+//! region, and tracks only that copy in detail: its memory, its `follow`, and one read. The copy can be a follower, a
 //! migration's candidate and the writer, in any order.
 //!
 //! The core supplies `FollowerClock`, `may_announce`, the grant decision, and the epochs of splits and merges.
-//! `copy.rs` stands for the SDK and a storage's `Following`. `writer.rs` is a shorter form of `ranges/`.
+//! `copy.rs` imitates the SDK and a storage's `Following`. `writer.rs` is a shorter form of `ranges/`.
 
 mod copy;
 mod property;

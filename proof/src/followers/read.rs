@@ -1,4 +1,4 @@
-//! A follower read: its admission, its access to memory, and the guard's last check.
+//! The steps of a follower read: its admission, its access to memory, and the final check of the epoch.
 
 use std::time::Duration;
 
@@ -13,8 +13,8 @@ pub fn wait(model: &Followers, world: &mut World) -> Option<()> {
     (is_in_range && model.makes(Slip::RangeCheckedBeforeWait)).then(|| world.copy.read = Some(Read::Waiting))
 }
 
-/// Admits a read with the lowest `max_age` that the clock covers. Any other admitted read demands less. A read that
-/// arrived earlier and has waited equals one that arrives now with a higher `max_age`.
+/// Admits a read with the lowest `max_age` that the follower's lag allows, because any other admitted read is easier to
+/// satisfy. A read that arrived earlier and has waited is equivalent to one that arrives now with a higher `max_age`.
 pub fn admit(world: &mut World) -> Option<()> {
     let Role::Follower { clock, has_key } = world.copy.role else { return None };
     world.copy.read.map_or(has_key, |read| read == Read::Waiting).then_some(())?;
@@ -34,7 +34,7 @@ pub fn fetch(world: &mut World) -> Option<()> {
     Some(())
 }
 
-/// Returns the fetched read if its guard's check would pass now, so that the client would get the result.
+/// Returns the fetched read if its final epoch check would pass now, so that the client would get the result.
 pub fn served(world: &World) -> Option<Read> {
     let Role::Follower { clock, .. } = world.copy.role else { return None };
     world.copy.read.filter(|read| matches!(read, Read::Fetched { epoch, .. } if clock.confirms(*epoch)))

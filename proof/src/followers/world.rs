@@ -29,7 +29,7 @@ pub struct World {
     pub key_home: u8,
     /// The last acknowledged put.
     pub acknowledged: Value,
-    /// The tracked copy.
+    /// The one copy of a region that this search models in detail.
     pub copy: TrackedCopy,
 }
 
@@ -79,7 +79,7 @@ pub struct Stored {
     pub ended_below: u8,
 }
 
-/// One region in one process.
+/// The tracked copy: one process's copy of one region, and the only copy that a search models in detail.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct TrackedCopy {
     pub process: u8,
@@ -124,14 +124,14 @@ pub struct Follow {
     pub is_visible: bool,
 }
 
-/// A follower read.
+/// The progress of a client's read from the follower.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum Read {
     /// The range was checked, and the read waits for a `follow`. Only a mutation remembers this.
     Waiting,
-    /// The read has a guard. By its `max_age`, it must see the put `needs` or a later one.
+    /// The read is admitted. To satisfy its `max_age`, it must see the put `needs` or a later one.
     Admitted { epoch: Epoch, needs: Value },
-    /// The read has its result, and the guard's last check is still to come.
+    /// The read has its result, but the follower has yet to check that its epoch has not changed.
     Fetched { epoch: Epoch, is_stale: bool, is_dirty: bool },
 }
 

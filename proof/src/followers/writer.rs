@@ -134,8 +134,8 @@ pub fn delete_given_away(world: &mut World, route: Route) -> Option<()> {
     Some(())
 }
 
-/// Starts a put. An untracked writer also stores and acknowledges it, because the earliest acknowledgement demands
-/// the most of followers.
+/// Starts a put. An untracked writer also stores and acknowledges it at once, because the earliest acknowledgement is
+/// the worst case for followers.
 pub fn put(model: &Followers, world: &mut World, route: Route) -> Option<()> {
     (route.has_key && route.stage >= Stage::Leads && is_held(world, &route)).then_some(())?;
     if world.is_tracked(&route) {

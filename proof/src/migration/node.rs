@@ -70,7 +70,7 @@ impl Told {
 }
 
 impl Said {
-    /// Converts the reply to the core's form.
+    /// Converts the reply to the epoch and the `Answer` that the core's migration procedure takes.
     pub fn answer(self) -> (Epoch, Answer) {
         let (epoch, answer) = match self {
             Said::Flushed(epoch) => (epoch, Answer::Flushed),

@@ -257,7 +257,7 @@ fn hear(model: &Migrations, world: &mut World, node: u8, by: u8) -> Option<()> {
     let leader = leader_mut(world, by).filter(|leader| leader.leads())?;
     *leader.reports.get_mut(usize::from(node))? = Some((true, open));
     let stage = leader.stage.0.map(|stage| stage.migration());
-    // Withhold the lease as soon as the transaction is sent, so that no renewal follows the decision to move.
+    // Withhold the lease as soon as the transaction is sent, so that the migration need not wait for a later renewal.
     let sent = leader.flight.and_then(|flight| flight.stage).map(|stage| stage.migration());
     let route = Led { node: node_id(leader.route.node), epoch: Epoch(leader.route.epoch.into()) };
     let withholds =

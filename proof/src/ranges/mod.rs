@@ -10,8 +10,8 @@
 //! storage, a process writes while its lease is valid. Leases expire at arbitrary moments, and the core's `release`
 //! decides whether a region may move. `region/` checks the length of the wait.
 //!
-//! A paused or dead process is one whose steps the search postpones forever or for a while. A restart creates another
-//! process, and the old one may keep running. Clients may send any key to any region at any time.
+//! The search may postpone a process's steps for any time, which models both a pause and an exit. A restart creates
+//! another process, and the old one may keep running. Clients may send any key to any region at any time.
 
 mod property;
 mod routes;

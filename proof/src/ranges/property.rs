@@ -75,7 +75,7 @@ fn is_kept(model: &Ranges, world: &World) -> bool {
     })
 }
 
-/// Returns the key range of `route` in the core's form. An empty bound means that the range is open on that side.
+/// Returns the start and end of the key range of `route`. An empty bound means that the range is open on that side.
 fn range(route: &Route) -> (&'static [u8], &'static [u8]) {
     const BOUND: &[u8] = b"m";
     let start = if route.keys & LEFT > 0 { b"" } else { BOUND };

@@ -286,7 +286,7 @@ impl Leader {
         u8::try_from(current.epoch).ok()?.checked_sub(1)
     }
 
-    /// Returns the leadership deadline in the core's form, or `None` if the leadership has ended.
+    /// Rebuilds the core's `LeadershipLease` from the remaining time. Returns `None` if the leadership has ended.
     fn lease(&self) -> Option<LeadershipLease> {
         let ttl = timing().election_ttl;
         (self.until > 0).then(|| LeadershipLease::new(after(self.until).before(leadership(ttl)), ttl))

@@ -150,7 +150,7 @@ impl Process {
         self.stopped = self.stopped.max(self.told);
     }
 
-    /// Returns the epoch and the lease in the core's form.
+    /// Rebuilds the core's `RegionLease` from the process's epoch and remaining lease time.
     fn lease(&self) -> RegionLease {
         let mut lease = RegionLease::opened(Epoch(u64::from(self.epoch)));
         if self.until > 0 {

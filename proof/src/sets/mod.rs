@@ -2,8 +2,9 @@
 //! one leader, and one datanode with two regions. Responses can be late, lost, duplicated or reordered.
 //!
 //! The leader runs `metasrv_core::node_regions` as `metasrv/leader/src/heartbeat.rs` does. The datanode is a simplified
-//! copy of the SDK's lease handling. Mutations inject bugs into that copy one at a time, and the SDK's own tests check
-//! the same rules in the real code. Once a region has moved away, the model assumes that another datanode writes to it.
+//! copy of `common_lease.rs`, `region_lease.rs` and `open_regions.rs` in `datanode/src/lease`. Mutations inject bugs
+//! into that copy one at a time, and the SDK's own tests check the same rules in the real code. Once a region has moved
+//! away, the model assumes that another datanode writes to it.
 
 mod node;
 mod property;

@@ -36,7 +36,7 @@ pub struct Setup {
     pub regions: usize,
     /// The keyspace's sharding mode. With `None`, the rules never run.
     pub rules: Option<Auto>,
-    /// A reason for the leader to suspend automatic sharding throughout the run, if any.
+    /// The leader's reason to pause the planning of splits, moves and merges, if any. It applies to the whole run.
     pub still: Option<Still>,
     /// The length of the run, in seconds.
     pub seconds: u64,
