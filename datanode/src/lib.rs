@@ -16,15 +16,21 @@
 //! ```no_run
 //! use std::sync::Arc;
 //!
+//! use datanode::OpenRequest;
 //! use datanode::prelude::*;
 //!
 //! struct Queues;
 //!
 //! #[async_trait]
 //! impl RegionServer for Queues {
-//!     async fn open(&self, region: RegionId, options: OpenOptions) -> Result<(), RegionError> {
-//!         // Open the region's files. As its leader, reject writes with lower epochs from now on.
-//!         println!("open {region} as a {:?} under {}", options.kind, options.epoch);
+//!     async fn open_for_writing(&self, request: &OpenRequest) -> Result<(), RegionError> {
+//!         // Make the storage reject writes with lower epochs, and only then read the region's data.
+//!         println!("open {} for writing under {}", request.region, request.epoch);
+//!         Ok(())
+//!     }
+//!     async fn open(&self, region: RegionId, _: OpenOptions) -> Result<(), RegionError> {
+//!         // Load the region without changing the storage, because another datanode still writes to it.
+//!         println!("open {region} read-only");
 //!         Ok(())
 //!     }
 //!     async fn close(&self, region: RegionId) -> Result<(), RegionError> {

@@ -177,8 +177,9 @@ impl Storage {
 
 /// The storage engine of a datanode. The SDK calls it to open, close and hand over regions.
 ///
-/// Only [`open`](Self::open), [`close`](Self::close), [`set_role`](Self::set_role), [`flush`](Self::flush)
-/// and [`stats`](Self::stats) are required. They are enough for an engine whose regions open quickly.
+/// Implement [`open_for_writing`](Self::open_for_writing) and the required methods: [`open`](Self::open),
+/// [`close`](Self::close), [`set_role`](Self::set_role), [`flush`](Self::flush) and [`stats`](Self::stats).
+/// They are enough for an engine whose regions open quickly.
 ///
 /// Client reads and writes do not go through this trait. Take a guard from
 /// [`RegionAliveKeeper::write_guard`](crate::RegionAliveKeeper::write_guard) for each batch of writes.
@@ -194,23 +195,17 @@ impl Storage {
 /// Moving a region with epoch 5 from datanode A to datanode B makes these calls:
 ///
 /// ```text
-/// node A   open(5, leader)  ...writes...  flush  downgrade(5)                          close
-/// node B                    open(5, candidate)               catch_up  upgrade(6)  ...writes...
+/// node A   open_for_writing(5)  ...writes...  flush  end_writes(5)                                 close
+/// node B               open(5, candidate)                        read_up_to  open_for_writing(6)  ...writes...
 /// ```
 #[async_trait]
 pub trait RegionServer: Send + Sync + 'static {
-    /// Opens a region. Also called for a region that is already open, with a higher epoch and possibly
-    /// another [`OpenAs`].
+    /// Opens a region read-only, as a candidate. Do not modify the storage, because the current leader is
+    /// still writing. Also called for a region that is already open, with a higher epoch and possibly another
+    /// [`OpenAs`].
     ///
-    /// To open the region as its **leader**, take these steps in order:
-    ///
-    /// 1. Durably raise the region's epoch in the storage, so that it rejects writes under lower epochs.
-    /// 2. Read the region's data to the end, and only then return.
-    ///
-    /// With this order, the read finds every write that the previous leader acknowledged, and the storage
-    /// rejects its later writes.
-    ///
-    /// As a **candidate**, do not modify the storage, because the current leader is still writing.
+    /// The defaults of [`open_for_writing`](Self::open_for_writing), `upgrade` and `take_over` also call this
+    /// method, with [`OpenAs::Leader`]. It must then take steps 1 and 2 of `open_for_writing`.
     ///
     /// Fail if the region had a leader before and its data is missing. Opening it empty would hide the loss.
     ///
@@ -224,18 +219,24 @@ pub trait RegionServer: Send + Sync + 'static {
     /// The SDK makes a datanode the leader of a region only through this method, and admits no write under
     /// the request's epoch before it returns. Take these steps in order:
     ///
-    /// 1. Raise the storage's epoch and read to the end, as described for [`open`](RegionServer::open).
-    /// 2. If the request has a take-over, fence its source under [`OpenRequest::source_epoch`], and move the
+    /// 1. Durably raise the region's epoch in the storage, so that it rejects writes under lower epochs.
+    /// 2. Read the region's data to the end. After step 1, this read finds every write that the previous
+    ///    leader acknowledged, and the storage rejects that leader's later writes.
+    /// 3. If the request has a take-over, fence its source under [`OpenRequest::source_epoch`], and move the
     ///    data as described for [`take_over`](RegionServer::take_over).
-    /// 3. Adopt the request's key range. If you implement [`Recovery`](crate::Recovery), also record it.
+    /// 4. Adopt the request's key range. If you implement [`Recovery`](crate::Recovery), also record it.
+    ///
+    /// Fail if the region had a leader before and its data is missing, unless
+    /// [`OpenRequest::loss_accepted`] is set. Opening the region empty would hide the loss.
     ///
     /// The default implementation calls `accept_loss` if a loss was accepted, then `open` or `upgrade`,
     /// `take_over` and `set_range`. An override replaces those calls, and `open` is then called only for
     /// candidates.
     ///
     /// # Errors
-    /// After an error or a panic, the SDK calls [`close`](RegionServer::close), even if the region was open
-    /// before. metasrv then repeats the instruction.
+    /// Return [`RegionError::fenced`] if another process has opened the region under this epoch or a higher
+    /// one. After an error or a panic, the SDK calls [`close`](RegionServer::close), even if the region was
+    /// open before. metasrv then repeats the instruction.
     async fn open_for_writing(&self, request: &OpenRequest) -> Result<(), RegionError> {
         let (region, epoch) = (request.region, request.epoch);
         if request.loss_accepted {
@@ -408,8 +409,28 @@ pub trait RegionServer: Send + Sync + 'static {
         Err(RegionError::new("unsupported"))
     }
 
+    /// The older form of [`end_writes`](Self::end_writes), with 0 in place of `None`. The default
+    /// `end_writes` calls this method, so existing implementations keep working.
+    ///
+    /// # Errors
+    /// As for `end_writes`.
+    #[doc(hidden)]
+    async fn downgrade(&self, region: RegionId, _epoch: Epoch) -> Result<u64, RegionError> {
+        self.flush(region).await.map(|()| 0)
+    }
+
+    /// The older form of [`read_up_to`](Self::read_up_to), with 0 in place of `None`. The default
+    /// `read_up_to` calls this method, so existing implementations keep working.
+    ///
+    /// # Errors
+    /// As for `read_up_to`.
+    #[doc(hidden)]
+    async fn catch_up(&self, _region: RegionId, position: u64) -> Result<u64, RegionError> {
+        Ok(position)
+    }
+
     /// Finishes a region's writes under this epoch, on the source of a migration. Returns the position of the
-    /// last write, or 0 if the storage has no positions.
+    /// last write, or `None` if the storage has no positions.
     ///
     /// When this is called, the SDK already rejects new writes and no [`WriteGuard`](crate::WriteGuard)
     /// remains. When it returns, every acknowledged write must be durable where other datanodes can read it.
@@ -419,39 +440,15 @@ pub trait RegionServer: Send + Sync + 'static {
     /// # Errors
     /// Return an error if any write is not durable. The region stays read-only here, and metasrv retries or
     /// rolls the migration back.
-    async fn downgrade(&self, region: RegionId, _epoch: Epoch) -> Result<u64, RegionError> {
-        self.flush(region).await.map(|()| 0)
-    }
-
-    /// Reads a region that is open as a candidate up to `position`, or to the end if `position` is 0. Returns
-    /// the position reached.
-    ///
-    /// This is an optimization: [`upgrade`](Self::upgrade) must read the remainder while the region has no
-    /// writer. The default reads nothing, which is correct but lengthens that pause.
-    ///
-    /// # Errors
-    /// Return an error if the region cannot be read. metasrv rolls the migration back.
-    async fn catch_up(&self, _region: RegionId, position: u64) -> Result<u64, RegionError> {
-        Ok(position)
-    }
-
-    /// Finishes a region's writes under this epoch, with the contract of
-    /// [`downgrade`](RegionServer::downgrade). Returns the position of the last write, or `None` if the
-    /// storage has no positions.
-    ///
-    /// The SDK calls this method, and its default calls the older `downgrade`. Implement either one.
-    ///
-    /// # Errors
-    /// Return an error if any write is not durable. The region stays read-only here, and metasrv retries or
-    /// rolls the migration back.
     async fn end_writes(&self, region: RegionId, epoch: Epoch) -> Result<Option<Position>, RegionError> {
         self.downgrade(region, epoch).await.map(Position::new)
     }
 
-    /// Reads a region that is open as a candidate up to `position`, or to the end for `None`, with the
-    /// contract of [`catch_up`](RegionServer::catch_up). Returns the position reached.
+    /// Reads a region that is open as a candidate up to `position`, or to the end for `None`. Returns the
+    /// position reached.
     ///
-    /// The SDK calls this method, and its default calls the older `catch_up`. Implement either one.
+    /// This is an optimization: [`open_for_writing`](Self::open_for_writing) must read the remainder while
+    /// the region has no writer. The default reads nothing, which is correct but lengthens that pause.
     ///
     /// # Errors
     /// Return an error if the region cannot be read. metasrv rolls the migration back.
@@ -465,8 +462,8 @@ pub trait RegionServer: Send + Sync + 'static {
 
     /// Promotes a region that is open as a candidate, or read-only, to leader under a higher epoch.
     ///
-    /// Follow the same order as [`open`](Self::open): durably raise the storage's epoch, read to the end, and
-    /// then return. The default calls `open`.
+    /// Only the default [`open_for_writing`](Self::open_for_writing) calls this method. Durably raise the
+    /// storage's epoch, read to the end, and then return. The default calls [`open`](Self::open).
     ///
     /// # Errors
     /// After an error, the SDK closes the region and metasrv repeats the instruction.
