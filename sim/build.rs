@@ -1,4 +1,4 @@
-//! Generates the server half of what the model etcd speaks.
+//! Generates the gRPC server code of the model etcd from the files in `proto/`.
 
 use std::error::Error;
 

@@ -35,7 +35,7 @@ pub struct Copies {
 struct OpenCopy {
     pairs: BTreeMap<u8, u64>,
     has_followed: bool,
-    /// Number of `follow` calls that have succeeded without reading, by a planted mistake.
+    /// Number of `follow` calls that have succeeded without reading, because of the bug `WarmWhileLoading`.
     skipped: u32,
 }
 
@@ -114,7 +114,7 @@ impl Copies {
         self.open.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns whether a planted mistake makes this `follow` succeed without reading.
+    /// Returns whether a planted bug makes this `follow` succeed without reading.
     fn skips(&self, region: u64) -> bool {
         match (self.plant, self.copies().get_mut(&region)) {
             (Some(Plant::FollowReadsNothing), _) => rand::rng().random_bool(0.1),
@@ -146,8 +146,8 @@ impl Following for Copies {
             return Ok(FollowOutcome::Current);
         }
         let began = true_time();
-        // Processes run one after another within a tick. After two ticks, the call has begun before the reading by
-        // every process's clock.
+        // Processes run one after another within a tick, so their clocks can disagree on the order of two
+        // events. Waiting for over two ticks puts the start of the call before the read on every clock.
         sleep_between(10, 20).await;
         if self.storage.hangs(self.node) && rand::rng().random_bool(0.5) {
             return Ok(FollowOutcome::Unavailable("the storage does not answer".to_owned()));

@@ -1,4 +1,5 @@
-//! A datanode: the real SDK, regions on the shared storage, and a writer that writes whenever it may.
+//! A simulated datanode: the real SDK, regions on the simulated storage, and a task that keeps writing to
+//! every region for which the SDK issues a guard.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
@@ -31,53 +32,53 @@ use crate::plant::Plant;
 use crate::storage::Storage;
 use crate::trace::Trace;
 
-/// Where each datanode listens.
+/// The port on which each datanode listens.
 const PORT: u16 = 4000;
 
-/// Time between two writes to each region.
+/// Interval between two writes to each region.
 const WRITES: Duration = Duration::from_millis(50);
 
-/// An answer of a leader that grants something.
+/// A heartbeat response that grants or renews at least one lease. Renewals over UDP are not recorded.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Grant {
-    /// The process that was granted it.
+    /// Serial number of the process that received the grant.
     pub process: u64,
     /// The leader's term.
     pub term: u64,
-    /// When the request was sent, in nanoseconds of the process's clock.
+    /// The time at which the heartbeat was sent, in nanoseconds of the process's clock.
     pub sent_at: u64,
 }
 
-/// What all processes of datanodes have in common.
+/// The settings and handles that all datanode processes share.
 #[derive(Clone)]
 pub struct Common {
-    /// The replicas.
+    /// Addresses of the replicas.
     pub peers: Vec<String>,
-    /// Time between two heartbeats.
+    /// Interval between two heartbeats.
     pub interval: Duration,
-    /// Where regions live.
+    /// The storage that holds all regions.
     pub storage: Storage,
-    /// It is relied on to refuse older writers.
+    /// Whether the run uses fencing mode, in which the storage must reject older writers.
     pub fencing: bool,
     /// Whether the storage offers `Following`.
     pub follows: bool,
-    /// A mistake that it makes.
+    /// The bug that is planted in this run, if any.
     pub plant: Option<Plant>,
-    /// Where grants are noted.
+    /// Collects the grants that processes receive, for the invariants.
     pub grants: Arc<Mutex<Vec<Grant>>>,
-    /// Where its end is noted.
+    /// The run's trace, to which a process logs why it ended.
     pub trace: Trace,
 }
 
-/// A process of a datanode, as the simulation sees it.
+/// One process of a datanode, with the state that the invariants inspect.
 pub struct Process {
-    /// The node.
+    /// Id of the datanode. Several processes can have the same id.
     pub node: u64,
-    /// A number of its own.
+    /// A number that is unique to this process. A later process has a higher one.
     pub serial: u64,
-    /// Where it runs.
+    /// Name of the machine that runs the process.
     pub host: String,
-    /// Its machine's clock.
+    /// The clock of that machine.
     pub clock: Arc<HostClock>,
     keeper: OnceLock<Arc<RegionAliveKeeper>>,
     copies: OnceLock<Arc<Copies>>,
@@ -93,7 +94,7 @@ struct Answers {
 }
 
 impl Process {
-    /// A process that is about to be started.
+    /// Creates a process that has not started yet.
     pub fn new(node: u64, serial: u64, host: &str, clock: Arc<HostClock>) -> Arc<Process> {
         Arc::new(Process {
             node,
@@ -106,19 +107,21 @@ impl Process {
         })
     }
 
-    /// Whether it may write to this region at this instant, and under which epoch.
+    /// Returns the epoch under which the process may write to `region` at this instant, or `None` if it may
+    /// not write.
     pub fn writes(&self, region: u64) -> Option<u64> {
         let handle = self.keeper.get()?.region(RegionId(region))?;
         (handle.role() == RegionRole::Leader).then(|| handle.epoch().0)
     }
 
-    /// The same of a region of the keyspace, with the keys that it has.
+    /// Returns the epoch and key range with which the process may write to `region` at this instant. Returns
+    /// `None` if it may not write, or if the region is outside the keyspace.
     pub fn writes_keys(&self, region: u64) -> Option<(u64, KeyRange)> {
         let epoch = self.writes(region)?;
         Some((epoch, self.keeper.get()?.range(RegionId(region))?))
     }
 
-    /// Returns its followers, as the SDK has them.
+    /// Returns the followers in this process, as the SDK reports them.
     pub fn followers(&self) -> Vec<FollowerStatus> {
         self.keeper.get().map(|keeper| keeper.followers()).unwrap_or_default()
     }
@@ -134,7 +137,8 @@ impl Process {
         answers.filter(|answers| now < answers.until).map(|answers| answers.since)
     }
 
-    /// Its main function: heartbeats and writes until the SDK gives up.
+    /// The main function of the process. Sends heartbeats, serves clients and writes to the regions, until
+    /// the heartbeat task or the server ends.
     pub async fn run(self: Arc<Process>, network: NetworkOf, common: Common) {
         if let Err(why) = self.live(network, &common).await {
             common.trace.say(&self.host, &format!("the datanode ends: {why}"));
@@ -171,7 +175,7 @@ impl Process {
         let clock: Arc<dyn Clock> = Arc::clone(&self.clock) as Arc<dyn Clock>;
         let task = HeartbeatTask::with_clock(options, clock).map_err(|error| error.to_string())?;
         let keeper = Arc::clone(task.keeper());
-        // It is set once: a process has one main function.
+        // `set` cannot fail, because each process runs its main function once.
         let _ = self.keeper.set(Arc::clone(&keeper));
         task.start();
         let service =
@@ -186,7 +190,7 @@ impl Process {
     }
 }
 
-/// Records when leaders answer, and what they grant.
+/// A response handler that records the times of heartbeat responses, and the leases that they grant.
 struct Witness {
     process: u64,
     began: BootTime,
@@ -206,7 +210,7 @@ impl HeartbeatResponseHandler for Witness {
         *answers = Some(Answers { since, until: now + self.longest_gap });
         let granted = context.response.region_lease.as_ref().filter(|lease| renews(lease));
         if let Some(lease) = granted {
-            // As its request said: not what the keeper makes of it.
+            // Derive the time from the response itself, so that the check does not rely on the SDK's keeper.
             let sent_at = self.began + Duration::from_millis(lease.duration_since_epoch);
             let grant = Grant { process: self.process, term: context.term(), sent_at: sent_at.as_nanos() };
             self.grants.lock().unwrap_or_else(PoisonError::into_inner).push(grant);
@@ -215,7 +219,8 @@ impl HeartbeatResponseHandler for Witness {
     }
 }
 
-/// Whether it renews any region: by a list, or of a set all but some.
+/// Returns whether a lease renews any region, either in its list or as a member of a set that is not
+/// excepted.
 fn renews(lease: &RegionLease) -> bool {
     let but = |set: &RenewedSet| u64::try_from(set.except_region_ids.len()).unwrap_or(u64::MAX);
     !lease.regions.is_empty() || lease.renewed_set.as_ref().is_some_and(|set| set.count > but(set))
@@ -229,7 +234,7 @@ struct Regions {
     fencing: bool,
     plant: Option<Plant>,
     open: Mutex<BTreeSet<u64>>,
-    /// Regions that were taken over too late.
+    /// Regions for which this process has already simulated a delayed take-over.
     late: Mutex<BTreeSet<u64>>,
     /// `None` if the storage does not offer `Following`.
     copies: Option<Arc<Copies>>,
@@ -240,7 +245,8 @@ impl Regions {
         self.open.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Writes to each region. To those of the keyspace it writes any key, as clients do that know old routes.
+    /// Writes to each open region in an endless loop. A region of the keyspace gets a random key, which may
+    /// be outside its range, as from a client with an outdated route.
     async fn write(&self, keeper: &RegionAliveKeeper, service: &KeyValueService) {
         let mut puts = JoinSet::new();
         loop {
@@ -258,7 +264,8 @@ impl Regions {
             }
             let hangs = self.storage.hangs(self.node);
             self.storage.reach(self.node).await;
-            // A write that hung lands late. Only a storage that is relied on is offered one whose lease has expired.
+            // A write that hung reaches the storage late. If its lease has expired meanwhile, it is sent only
+            // in fencing mode.
             for guard in guards.into_iter().filter(|guard| !hangs || self.fencing || guard.check().is_ok()) {
                 self.storage.write(guard.region().0, guard.epoch().0, self.process, self.fencing);
             }
@@ -368,8 +375,9 @@ impl RegionServer for Regions {
         self.storage.raise(part, self.process);
         self.takes(20).await;
         let pairs = self.storage.pairs(|pairs| pairs.part(part.from.0, &part.range));
-        // Its answer comes too late now and then: it is done again, and what is under way arrives at any time. Once for a region: one that fails again
-        // and again goes elsewhere.
+        // One take-over in five times out. The leader then repeats it, and the first attempt's write arrives
+        // up to a second later. Each process does this only once per region, because the leader moves a
+        // region that keeps failing to open.
         let (is_late, way) = {
             let mut random = rand::rng();
             (random.random_bool(0.2), Duration::from_millis(random.random_range(0..1_000)))

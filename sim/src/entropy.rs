@@ -1,36 +1,37 @@
-//! Every number that nobody can foresee, made foreseeable: random bytes and clocks of the threads that simulate.
+//! Makes randomness and time deterministic on the threads that run a simulation.
 //!
-//! The seeds of hash maps, of tokio's scheduler and of thread-local random numbers come from `getrandom`, and the time
-//! of `Instant` and `SystemTime` from `clock_gettime`. Both are functions of the C library, and a program that defines
-//! them itself is called instead. On a thread that simulates they answer from the seed and from virtual time; on any other
-//! they ask the kernel, as before.
+//! Hash maps, tokio's scheduler and thread-local generators get their seeds from `getrandom`. `Instant` and
+//! `SystemTime` get the time from `clock_gettime`. This module defines both functions, which replaces the C
+//! library's versions in the whole program. On a simulation thread, they return bytes derived from the seed,
+//! and virtual time. On any other thread, they call the kernel.
 
-// Two functions of the C library are replaced; there is no safe way to define them.
+// Replacing a function of the C library needs unsafe code.
 #![allow(unsafe_code)]
 
 use std::cell::Cell;
 
 use rustix::time::{ClockId, clock_gettime as kernel_time};
 
-/// 2026-01-01: what simulated wall clocks begin at, in seconds since 1970.
+/// The wall-clock time at which every run starts: 2026-01-01, in seconds since 1970.
 const WALL_BEGIN: u64 = 1_767_225_600;
 
 const NANOS: u64 = 1_000_000_000;
 
 thread_local! {
-    /// The state of this thread's generator; none where it does not simulate.
+    /// The state of this thread's random generator, or `None` if the thread runs no simulation.
     static RANDOM: Cell<Option<u64>> = const { Cell::new(None) };
     /// Virtual time in nanoseconds: since the machine's start, and since [`WALL_BEGIN`].
     static TIME: Cell<(u64, u64)> = const { Cell::new((0, 0)) };
 }
 
-/// From now on this thread simulates, with random bytes of this seed.
+/// Makes this thread a simulation thread, whose random bytes derive from `seed`.
 pub fn begin(seed: u64) {
     RANDOM.set(Some(seed));
     TIME.set((NANOS, 0));
 }
 
-/// What this thread's clocks show: nanoseconds of the running host's own clock, and of true time.
+/// Sets this thread's clocks, in nanoseconds. `boot_nanos` is the running machine's own clock, and
+/// `wall_nanos` is true time.
 pub fn set_time(boot_nanos: u64, wall_nanos: u64) {
     TIME.set((boot_nanos, wall_nanos));
 }
@@ -44,10 +45,10 @@ fn next(state: &mut u64) -> u64 {
     mixed ^ (mixed >> 31)
 }
 
-/// The C library's `getrandom`.
+/// Replaces the C library's `getrandom`.
 ///
 /// # Safety
-/// As the C library has it: `buffer` points to `length` bytes that may be written.
+/// `buffer` must point to `length` writable bytes.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn getrandom(buffer: *mut u8, length: usize, flags: u32) -> isize {
     if length == 0 {
@@ -76,10 +77,10 @@ pub struct Timespec {
     nanos: i64,
 }
 
-/// The C library's `clock_gettime`.
+/// Replaces the C library's `clock_gettime`.
 ///
 /// # Safety
-/// As the C library has it: `time` points to a `timespec` that may be written.
+/// `time` must point to a writable `timespec`.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn clock_gettime(clock: i32, time: *mut Timespec) -> i32 {
     let wall = matches!(clock, 0 | 5);

@@ -1,4 +1,5 @@
-//! What goes wrong: the faults by name, and what each of them does to whom, when, and until when.
+//! The faults that a run injects, and the timed actions that begin and end each one. `sim/docs/faults.md`
+//! describes them.
 
 use std::time::Duration;
 
@@ -10,17 +11,17 @@ use crate::etcd::MEMBERS;
 
 macro_rules! faults {
     ($($name:ident = $says:literal,)*) => {
-        /// A fault.
+        /// A kind of fault.
         #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
         pub enum Fault {
             $(#[doc = $says] $name,)*
         }
 
         impl Fault {
-            /// All of them.
+            /// Every kind of fault.
             pub const ALL: &'static [Fault] = &[$(Fault::$name),*];
 
-            /// Its name.
+            /// Returns the fault's name in the simulation's output.
             pub fn name(self) -> &'static str {
                 match self {
                     $(Fault::$name => $says,)*
@@ -67,69 +68,69 @@ faults! {
     EtcdCompacted = "etcd-compacted",
 }
 
-/// One step of a fault, or of its end. Hosts by their names.
+/// One step that begins or ends a fault. Each `String` is the name of a host.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Action {
-    /// A process ends at once.
+    /// Kills the host's process.
     Kill(String),
-    /// A process is told to end.
+    /// Asks a replica to shut down in an orderly way.
     ShutDown(String),
-    /// A process is started where there is none.
+    /// Starts a process on the host, unless it has one or has no power.
     Start(String),
-    /// A process is stopped where it stands.
+    /// Pauses the host's process, as SIGSTOP does.
     Stop(String),
-    /// It goes on.
+    /// Resumes a paused process.
     GoOn(String),
-    /// A machine loses power and network at once.
+    /// Cuts a machine's power and network at once. Its peers are not notified.
     Darken(String),
-    /// It is back.
+    /// Restores a machine's power and network, and starts its process.
     Lighten(String),
-    /// Nothing arrives in this direction.
+    /// Blocks all traffic from the first host to the second.
     Cut(String, String),
-    /// It does again.
+    /// Ends a cut or delay of the traffic from the first host to the second.
     Mend(String, String),
-    /// Connections between these two are reset.
+    /// Resets all connections between two hosts.
     Reset(String, String),
-    /// What goes in this direction takes so much longer.
+    /// Adds a delay to the traffic from the first host to the second.
     Slow(String, String, Duration),
-    /// A host refuses new connections, or accepts them again.
+    /// Makes a host refuse new connections (`true`), or accept them again.
     ClosePorts(String, bool),
-    /// A host's requests to the storage hang, or complete.
+    /// Makes a host's storage requests hang (`true`), or complete again.
     HangStorage(String, bool),
-    /// A replica's election stands still for so long.
+    /// Blocks a replica's election task for the given time.
     BlockLoop(String, Duration),
-    /// A replica answers no heartbeat for so long.
+    /// Keeps a replica from answering heartbeats for the given time.
     HoldHeartbeats(String, Duration),
-    /// etcd's members elect another leader, which takes so long.
+    /// Makes etcd elect a new leader of its own, which takes the given time.
     ChangeEtcdLeader(Duration),
-    /// A member of etcd reaches the others, or does not.
+    /// Cuts the etcd member with this index off from the others (`true`), or reconnects it.
     Isolate(usize, bool),
-    /// Of a thousand writes so many lose their answers.
+    /// Sets how many etcd writes in a thousand get no response. As many again get an error. All are applied.
     LoseAnswers(u32),
-    /// Writes take up to so many milliseconds.
+    /// Sets the longest duration of an etcd write, in milliseconds.
     SlowWrites(u64),
-    /// etcd has no space, or has some again.
+    /// Makes etcd run out of space (`true`), or have space again.
     Full(bool),
-    /// etcd forgets its history.
+    /// Compacts etcd's history up to the current revision.
     Compact,
 }
 
-/// A fault as it is drawn.
+/// One occurrence of a fault, with its randomly chosen targets and duration.
 #[derive(Clone, Debug)]
 pub struct Plan {
-    /// Which.
+    /// The kind of fault.
     pub fault: Fault,
-    /// What happens, by the time since its beginning.
+    /// The actions, each with its delay from the start of the fault.
     pub steps: Vec<(Duration, Action)>,
-    /// Until when it lasts.
+    /// Duration of the fault.
     pub lasts: Duration,
-    /// The hosts that it is about.
+    /// The hosts that count as disturbed. I12 allows a failover from a datanode in this list.
     pub about: Vec<String>,
 }
 
-/// Who is there.
+/// The names of the hosts that a fault can affect.
 pub struct Cast<'a> {
-    /// Whoever leads, as far as etcd shows.
+    /// The replica that leads, according to etcd.
     pub leader: &'a str,
     /// All replicas.
     pub replicas: &'a [String],
@@ -195,7 +196,7 @@ impl Draft {
         self.end(Action::HangStorage(host.to_owned(), false));
     }
 
-    /// Between one host and others: both ways, or one of them.
+    /// Cuts the links between `host` and `others`: in both directions half of the time, and otherwise in one.
     fn part(&mut self, host: &str, others: &[String], random: &mut StdRng) {
         let way = random.random_range(0..4);
         for other in others.iter().filter(|other| *other != host) {
@@ -210,14 +211,15 @@ impl Draft {
     }
 }
 
-/// The addresses of etcd's members.
+/// Returns the host names of etcd's members.
 pub fn members() -> Vec<String> {
     (0..MEMBERS).map(|member| format!("e{member}")).collect()
 }
 
-/// Draws what a fault does to whom, and for how long.
+/// Chooses the targets and the duration of a fault at random, and returns its actions.
 pub fn draw(fault: Fault, cast: &Cast<'_>, random: &mut StdRng) -> Plan {
-    // Shorter than a keep-alive, about a lease, and longer than any wait.
+    // The upper bounds of the duration: shorter than a keep-alive interval, about one lease, and longer than
+    // any wait.
     let most = *[900, 6_000, 20_000].choose(random).unwrap_or(&6_000);
     // A datanode becomes impaired only after six seconds.
     let is_gray = matches!(fault, Fault::NodePortClosed | Fault::NodeStorageHangs | Fault::StorageHangs);

@@ -1,4 +1,5 @@
-//! A frontend: clients that write and read by key, through the real router. Now and then one goes by a route of some time ago.
+//! A simulated frontend, whose clients write and read keys through the real router. One call in ten uses a
+//! random earlier route instead of the current one.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -18,40 +19,41 @@ use crate::operator::Desk;
 use crate::pairs::{KEYS, MAX_AGE};
 use crate::storage::Storage;
 
-/// A client waits so long for a datanode before it tries another one, and so long altogether.
+/// Timeout of one request to a datanode. `LIMIT` is the timeout of a whole call, including its retries.
 const ANSWER: Duration = Duration::from_millis(1_500);
 const LIMIT: Duration = Duration::from_secs(5);
 
 /// The longest pause between two calls of a client, in milliseconds.
 const IDLE_MS: u64 = 300;
 
-/// The bounds of follower reads: strict, shorter than a long `follow`, about an interval, and several intervals.
+/// The values of `max_age` for follower reads: strict, shorter than a long `follow`, about one follow
+/// interval, and several intervals.
 const MAX_AGES: [Duration; 4] =
     [Duration::ZERO, Duration::from_millis(100), Duration::from_millis(600), MAX_AGE];
 
-/// Old routes that are remembered.
+/// Number of recent routes that are kept for calls with an outdated route.
 const OLD: usize = 16;
 
-/// See the module.
+/// The state that all clients of the keyspace share.
 pub struct Frontend {
     /// Finds the datanode of a key.
     pub router: Router,
     /// Opens connections.
     pub dialer: Dialer,
-    /// Where values come from.
+    /// The storage, which issues the value of each put and collects violations.
     pub storage: Storage,
-    /// Shared with the simulation.
+    /// The state that is shared with the simulator.
     pub desk: Arc<Desk>,
     /// Whether clients also read with a `max_age`.
     pub reads_followers: bool,
-    /// By address.
+    /// The open connections, by datanode address.
     pub channels: Mutex<BTreeMap<String, Channel>>,
-    /// Routes that calls went by.
+    /// The routes that recent calls have used.
     pub old: Mutex<Vec<Route>>,
 }
 
 impl Frontend {
-    /// One client, which goes from key to key for ever.
+    /// Runs one client, which cycles through the keys forever, starting at index `first`.
     pub async fn run(self: Arc<Frontend>, first: usize) {
         let session = self.router.tracking_writes();
         for turn in first.. {
@@ -61,7 +63,8 @@ impl Frontend {
             };
             tokio::time::sleep(Duration::from_millis(idle)).await;
             let key = KEYS[turn % KEYS.len()];
-            // What is refused, or not answered, is not acknowledged; and in the end every key has to be written to.
+            // A failed call is ignored, because it acknowledges nothing. I13 requires that every key is
+            // written again after the faults.
             if reads {
                 let _ = self.get(key).await;
                 self.read_any_copy(&self.router, key).await;
@@ -124,7 +127,8 @@ impl Frontend {
         self.heard(&route, answer).map(|answer| answer.value)
     }
 
-    /// The connection to take, and the route: this one, or an old one.
+    /// Returns the route to use, and a connection to its datanode. One time in ten, a random recent route
+    /// replaces `route`.
     fn way(&self, route: Route) -> Result<(Route, Channel), Status> {
         let mut random = rand::rng();
         let mut old = self.old.lock().unwrap_or_else(PoisonError::into_inner);
@@ -147,7 +151,8 @@ impl Frontend {
         Ok((used, channel))
     }
 
-    /// A connection that is silent, or has failed, is not used again.
+    /// Returns the result of a request. Discards the connection after a timeout or `UNAVAILABLE`, so that the
+    /// next request reconnects.
     fn heard<T>(
         &self,
         route: &Route,

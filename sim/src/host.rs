@@ -1,9 +1,12 @@
-//! A machine with its own clock, and the process that runs on it: a tokio runtime of its own, which is driven a tick at a time.
+//! A simulated machine with its own clock, and the process that runs on it.
 //!
-//! Time inside a runtime is virtual: it stands still while there is something to do, and then goes to the next timer, up
-//! to the end of the tick. It runs at the rate of the machine's clock. So a process that is killed is a runtime that is
-//! dropped, one that is stopped is a runtime that is not driven, and a slow clock is a runtime that is driven less far.
-//! Processes affect one another only through the network, which delivers at the beginning of a tick.
+//! Each process is a tokio runtime, which the simulator drives one tick at a time. Time inside a runtime is
+//! virtual, and runs at the rate of the machine's clock. It stands still while a task is ready, and then
+//! jumps to the next timer, up to the end of the tick.
+//!
+//! Killing a process drops its runtime. A paused process's runtime is not driven, and one with a slow clock
+//! is driven less far in each tick. Processes exchange messages only through the network, which delivers them
+//! at the start of a tick.
 
 use std::cell::RefCell;
 use std::future::Future;
@@ -22,51 +25,52 @@ const MILLI: u64 = 1_000_000;
 const MILLION: u64 = 1_000_000;
 
 thread_local! {
-    /// The process that is running, and where its clock began.
+    /// The process that this thread is running now, or `None` while the simulator's own code runs.
     static RUNNING: RefCell<Option<Running>> = const { RefCell::new(None) };
 }
 
 struct Running {
     name: String,
     clock: u64,
-    /// What the machine's clock showed when the runtime's began.
+    /// The reading of the machine's clock when the runtime started, in nanoseconds.
     began: u64,
     runtime_began: Instant,
     /// True time at the start of the tick, in nanoseconds.
     true_time: u64,
 }
 
-/// The name of the process that is running; of none, where the simulation itself is.
+/// Returns the host name of the running process, or `sim` while the simulator's own code runs.
 pub fn running() -> String {
     RUNNING.with_borrow(|running| running.as_ref().map_or_else(|| "sim".to_owned(), |host| host.name.clone()))
 }
 
-/// The true time at the start of the running process's tick.
+/// Returns the true time at the start of the running process's tick. True time is the simulator's exact
+/// clock.
 pub fn true_time() -> Duration {
     RUNNING.with_borrow(|running| Duration::from_nanos(running.as_ref().map_or(0, |host| host.true_time)))
 }
 
-/// A machine's clock for durations.
+/// A machine's monotonic clock, which can run faster or slower than true time.
 pub struct HostClock {
     id: u64,
-    /// Parts per million of true time.
+    /// The clock's rate, in parts per million of true time.
     rate_ppm: u64,
-    /// What it showed when true time began, in nanoseconds.
+    /// The clock's reading at true time 0, in nanoseconds.
     origin: u64,
     /// True time, in nanoseconds, as of the present tick.
     now: AtomicU64,
-    /// True time that it has not counted, where a mistake is planted.
+    /// Nanoseconds of true time that the clock has missed because of the planted bug `SuspendUncounted`.
     uncounted: AtomicU64,
 }
 
 impl HostClock {
-    /// A clock of this rate, in parts per million of true time.
+    /// Creates a clock that starts at `origin`, and runs at `rate_ppm` parts per million of true time.
     pub fn new(id: u64, rate_ppm: u64, origin: Duration) -> HostClock {
         let origin = u64::try_from(origin.as_nanos()).unwrap_or(0);
         HostClock { id, rate_ppm, origin, now: AtomicU64::new(0), uncounted: AtomicU64::new(0) }
     }
 
-    /// What it shows at this instant of true time, in nanoseconds.
+    /// Returns the clock's reading at the true time `now`. Both are in nanoseconds.
     pub fn at(&self, now: u64) -> u64 {
         let now = now.saturating_sub(self.uncounted.load(Ordering::Relaxed));
         self.origin + (now / MILLION) * self.rate_ppm + (now % MILLION) * self.rate_ppm / MILLION
@@ -84,7 +88,7 @@ impl Clock for HostClock {
     }
 }
 
-/// See the module.
+/// A simulated machine, which has a clock and runs at most one process.
 pub struct Host {
     name: String,
     clock: Arc<HostClock>,
@@ -92,47 +96,47 @@ pub struct Host {
 }
 
 struct Process {
-    /// What its main function is spawned on; everything else goes to the runtime.
+    /// Runs the main function, and the tasks from `Host::spawn`. Tasks from `tokio::spawn` run on `runtime`.
     local: LocalSet,
     runtime: Runtime,
     began: u64,
     runtime_began: Instant,
     main: JoinHandle<()>,
     stopped: bool,
-    /// It was stopped and goes on: its clock jumps.
+    /// Whether the process has just resumed, so that its runtime's clock must jump over the pause.
     jumps: bool,
 }
 
 impl Host {
-    /// A machine without a process.
+    /// Creates a machine without a process.
     pub fn new(name: &str, clock: HostClock) -> Host {
         Host { name: name.to_owned(), clock: Arc::new(clock), process: None }
     }
 
-    /// Its name.
+    /// Returns the machine's name.
     pub fn name(&self) -> &str {
         &self.name
     }
 
-    /// Its clock.
+    /// Returns the machine's clock.
     pub fn clock(&self) -> Arc<HostClock> {
         Arc::clone(&self.clock)
     }
 
-    /// Whether a process is there, running or stopped.
+    /// Returns whether the machine has a process, running or paused.
     pub fn is_up(&self) -> bool {
         self.process.is_some()
     }
 
-    /// Whether its process is stopped.
+    /// Returns whether the machine's process is paused.
     pub fn is_stopped(&self) -> bool {
         self.process.as_ref().is_some_and(|process| process.stopped)
     }
 
-    /// Starts a process, at this instant of true time.
+    /// Starts a process that runs `main`, at the true time `now`.
     ///
     /// # Errors
-    /// Where the system has no runtime to give.
+    /// Fails if the tokio runtime cannot be created.
     pub fn start(&mut self, now: u64, main: impl Future<Output = ()> + 'static) -> std::io::Result<()> {
         self.clock.now.store(now, Ordering::Relaxed);
         let began = self.clock.at(now);
@@ -156,7 +160,7 @@ impl Host {
         }
     }
 
-    /// The process ends at once, without a word.
+    /// Kills the process, as SIGKILL does.
     pub fn kill(&mut self) {
         let Some(process) = self.process.take() else { return };
         self.enter(&process);
@@ -164,21 +168,22 @@ impl Host {
         RUNNING.set(None);
     }
 
-    /// A tick passes that the clock of a process that stands still does not count.
+    /// Makes the clock miss `tick` nanoseconds if the process is paused. Used by the planted bug
+    /// `SuspendUncounted`.
     pub fn lose(&self, tick: u64) {
         if self.is_stopped() {
             self.clock.uncounted.fetch_add(tick, Ordering::Relaxed);
         }
     }
 
-    /// The process stands still, as by SIGSTOP.
+    /// Pauses the process, as SIGSTOP does.
     pub fn stop(&mut self) {
         if let Some(process) = &mut self.process {
             process.stopped = true;
         }
     }
 
-    /// It goes on.
+    /// Resumes the process if it is paused.
     pub fn go_on(&mut self) {
         if let Some(process) = &mut self.process {
             process.jumps |= process.stopped;
@@ -196,7 +201,7 @@ impl Host {
         }));
     }
 
-    /// Runs the process from `now` to `end`, both in true time. Says whether it has ended.
+    /// Runs the process from `now` to `end`, both in true time. Returns whether its main function ended.
     pub fn run(&mut self, now: u64, end: u64) -> bool {
         self.clock.now.store(now, Ordering::Relaxed);
         let Some(process) = self.process.as_mut().filter(|process| !process.stopped) else { return false };

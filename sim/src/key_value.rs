@@ -1,4 +1,4 @@
-//! What clients ask of a datanode: puts and reads by key, as the SDK's manual says that they are to be served.
+//! The key-value service of a simulated datanode. It guards each put and read as the SDK's manual prescribes.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,10 +18,10 @@ use crate::pairs::Writer;
 use crate::storage::Storage;
 use crate::world::TICK;
 
-/// A put waits so long while its region is split, merged, or given to this datanode.
+/// Longest time that a put waits while its region is being split, merged or moved to this datanode.
 const GAP: Duration = Duration::from_millis(500);
 
-/// See the module. Clones serve the same regions.
+/// Serves the puts and reads of one datanode process. Clones serve the same regions.
 #[derive(Clone)]
 pub struct KeyValueService {
     node: u64,
@@ -31,14 +31,14 @@ pub struct KeyValueService {
     copies: Option<Arc<Copies>>,
 }
 
-/// What goes to the storage, or comes from there, takes so long.
+/// Sleeps for the latency of one message to or from the storage, which is up to 10 ms.
 async fn way() {
     let micros = rand::rng().random_range(0..10_000);
     tokio::time::sleep(Duration::from_micros(micros)).await;
 }
 
 impl KeyValueService {
-    /// Of this process.
+    /// Creates the service of one process.
     pub fn new(
         node: u64,
         process: u64,
@@ -49,10 +49,11 @@ impl KeyValueService {
         KeyValueService { node, process, storage, keeper, copies }
     }
 
-    /// Writes a key, if it may; returns the epoch.
+    /// Writes a key, and returns the epoch of the write. Waits up to `wait` for the SDK to admit the write.
     ///
     /// # Errors
-    /// As clients get them.
+    /// Returns the status for the client. The write was not applied if the SDK or the storage rejected it.
+    /// `UNKNOWN` means that it was applied, but that its guard was no longer valid afterwards.
     pub async fn write(&self, region: RegionId, key: u8, value: u64, wait: Duration) -> Result<u64, Status> {
         let guard = self.keeper.admit(region, &[key], wait).await?;
         way().await;
@@ -71,7 +72,7 @@ impl KeyValueService {
         Ok(epoch)
     }
 
-    /// Reads a key strictly.
+    /// Reads a key without allowing any staleness, and records a result that misses an acknowledged put.
     async fn read(&self, region: RegionId, key: u8) -> Result<u64, Status> {
         let before = self.storage.pairs(|pairs| pairs.acknowledged(key));
         self.keeper.covers(region, &[key])?;
@@ -80,7 +81,7 @@ impl KeyValueService {
         let value = self.storage.pairs(|pairs| pairs.value(region.0, key));
         way().await;
         guard.confirm().await.map_err(|error| Status::failed_precondition(error.to_string()))?;
-        // It may have been another region's when it was read.
+        // A split may have moved the key to another region during the read.
         self.keeper.covers(region, &[key])?;
         self.storage.pairs(|pairs| pairs.show(region.0, key, value, before));
         Ok(value)

@@ -1,5 +1,7 @@
-//! The operator: creates the regions and a keyspace, then does what operators do, through the real client, and writes down what came of it.
-//! It also watches the routes, as a frontend does, and so do the clients of the keyspace that run beside it.
+//! The simulated operator. It creates the first regions and a keyspace, then sends random commands through
+//! the real client and records their outcomes.
+//!
+//! The operator's process also watches the routes, as a frontend does, and runs the clients of the keyspace.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -26,44 +28,44 @@ use crate::pairs::KEYS;
 use crate::storage::Storage;
 use crate::trace::Trace;
 
-/// Calls end after so long.
+/// Deadline of each operator command.
 const LIMIT: Duration = Duration::from_secs(8);
 
-/// The keyspace that there is.
+/// Name of the only keyspace in a run.
 pub const KEYSPACE: &str = "letters";
 
-/// Clients that write and read by key.
+/// Number of clients that write and read keys.
 const CLIENTS: usize = 2;
 
-/// What an operator does.
+/// A kind of operator command.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Operation {
-    /// A region more.
+    /// Creates a region.
     Create,
-    /// A region less.
+    /// Drops a region.
     Drop,
-    /// A region elsewhere.
+    /// Migrates a region.
     Migrate,
-    /// A node emptied.
+    /// Drains a datanode.
     Drain,
-    /// A node that gets no more regions, or gets them again.
+    /// Cordons or uncordons a datanode.
     Cordon,
-    /// Another leader.
+    /// Transfers the leadership to another replica.
     Transfer,
-    /// Loads evened out.
+    /// Requests a rebalance of the regions.
     Rebalance,
-    /// A node that will be restarted.
+    /// Announces the restart of a datanode.
     Announce,
-    /// A region of the keyspace split.
+    /// Splits a region of the keyspace.
     Split,
-    /// Two of them merged.
+    /// Merges two regions of the keyspace.
     Merge,
-    /// Another number of followers for the keyspace or a plain region.
+    /// Sets the number of followers of the keyspace, or of a region outside it.
     Followers,
 }
 
 impl Operation {
-    /// All of them.
+    /// Every kind of command.
     pub const ALL: [Operation; 11] = [
         Operation::Create,
         Operation::Drop,
@@ -78,7 +80,7 @@ impl Operation {
         Operation::Followers,
     ];
 
-    /// Its name.
+    /// Returns the command's name in the simulation's output.
     pub fn name(self) -> &'static str {
         match self {
             Operation::Create => "create",
@@ -96,53 +98,57 @@ impl Operation {
     }
 }
 
-/// An operation, and what is known of its outcome.
+/// A command whose call has returned, with its outcome.
 #[derive(Clone, Debug)]
 pub struct Done {
-    /// What was asked for.
+    /// The kind of command.
     pub operation: Operation,
-    /// A number of its own, which the reason of a new region carries.
+    /// The command's unique number. Its reason is `op-` followed by this number.
     pub number: u64,
-    /// The region that it is about.
+    /// The region that was chosen for the command. Only a drop, a migration and a change of followers use it.
     pub region: u64,
-    /// Whether it was acknowledged; otherwise nobody knows.
+    /// Whether the call succeeded. If it failed, the command may still have taken effect.
     pub acknowledged: bool,
-    /// When it was called, in nanoseconds of true time.
+    /// The start of the call, in nanoseconds of true time.
     pub called_at: u64,
-    /// When it was answered.
+    /// The end of the call, in nanoseconds of true time.
     pub answered_at: u64,
 }
 
-/// What the operator and the simulation tell each other.
+/// The state that the operator's process shares with the simulator.
 #[derive(Default)]
 pub struct Desk {
-    /// Nothing new is begun, and what was ordered is taken back.
+    /// Set by the simulator when the faults end. The operator then stops sending random commands, and
+    /// withdraws those that would block the recovery.
     pub calm: AtomicBool,
-    /// It may begin.
+    /// Set by the simulator when the operator may start sending random commands.
     pub begins: AtomicBool,
-    /// What was ordered is taken back.
+    /// Set by the operator once it has cancelled its drains, and withdrawn its cordons and restart
+    /// announcements.
     pub settled: AtomicBool,
-    /// The first regions are there.
+    /// Set by the operator once the first regions and the keyspace exist.
     pub ready: AtomicBool,
-    /// What is there in the end, asked through the client: none where it could not be asked yet.
+    /// The leader's latest report, which the operator polls after the faults. `None` before the first poll,
+    /// and after a failed one.
     pub check: Mutex<Option<Check>>,
-    /// Operations that have begun and are not answered.
+    /// The commands whose calls are in progress.
     pub open: Mutex<Vec<Operation>>,
-    /// True time, in nanoseconds, which nobody in the simulation has but whoever looks at it from outside.
+    /// True time in nanoseconds. It only timestamps records for the invariants, and the code under test never
+    /// sees it.
     pub now: AtomicU64,
-    /// When a client was told last that a key was written, in the same time.
+    /// The time at which a client last got a put of each key acknowledged, in nanoseconds of true time.
     pub written_at: Mutex<BTreeMap<u8, u64>>,
     history: Mutex<Vec<Done>>,
     broken: Mutex<Vec<String>>,
     routes: Mutex<Option<RouteCache>>,
 }
 
-/// What the real client is told of the cluster.
+/// The state of the cluster, as the leader reports it to the real client.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Check {
-    /// What does not fit together in the store.
+    /// The inconsistencies in the metadata store, as `metactl fsck` reports them.
     pub findings: Vec<String>,
-    /// Procedures under way.
+    /// Number of running procedures.
     pub procedures: usize,
     /// Regions that are not writable.
     pub not_writable: Vec<u64>,
@@ -153,49 +159,49 @@ fn locked<T>(of: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
 }
 
 impl Desk {
-    /// All operations that were answered so far.
+    /// Returns all commands whose calls have returned so far.
     pub fn history(&self) -> Vec<Done> {
         locked(&self.history).clone()
     }
 
-    /// What must not have happened, since this was asked last.
+    /// Returns the violations that the operator's process has recorded since the last call.
     pub fn take_broken(&self) -> Vec<String> {
         std::mem::take(&mut locked(&self.broken))
     }
 
-    /// The routes as a watcher has them: node and epoch by region.
+    /// Returns the routes in the watcher's cache, as the datanode and epoch of each region.
     pub fn routes(&self) -> BTreeMap<u64, (u64, u64)> {
         let all = locked(&self.routes).as_ref().map(RouteCache::all).unwrap_or_default();
         all.into_iter().map(|route| (route.region_id, (route.node_id, route.epoch))).collect()
     }
 }
 
-/// See the module.
+/// The settings and handles of the operator's process.
 pub struct Operator {
-    /// The replicas.
+    /// Addresses of the replicas.
     pub peers: Vec<String>,
-    /// Datanodes have the ids from 1 to this one.
+    /// Number of datanodes. Their ids start at 1.
     pub nodes: u64,
-    /// Regions at the beginning.
+    /// Number of regions to create outside the keyspace at the start.
     pub regions: u32,
-    /// Storages are relied on to refuse older writers.
+    /// Whether to turn fencing mode on.
     pub fencing: bool,
-    /// The keyspace is one of hashes.
+    /// Whether the keyspace is divided by hash instead of by key range.
     pub hashed: bool,
     /// The number of followers that regions begin with. With 0, the operator never sets any.
     pub followers: u32,
-    /// Where clients get their values from.
+    /// The storage, which issues the values that clients write.
     pub storage: Storage,
     /// The longest pause between two operations, in milliseconds.
     pub idle_ms: u64,
-    /// Shared with the simulation.
+    /// The state that is shared with the simulator.
     pub desk: Arc<Desk>,
-    /// Where it says what it does.
+    /// The run's trace, to which the operator logs its commands.
     pub trace: Trace,
 }
 
 impl Operator {
-    /// Its main function.
+    /// The main function of the operator's process.
     pub async fn run(self, network: NetworkOf) {
         let mut config = MetaClientConfig::new(self.peers.clone(), Role::Frontend, 0);
         let dialer = Dialer::over(Arc::new(network));
@@ -212,7 +218,7 @@ impl Operator {
         operator.prepare(&client).await;
         let router = match client.keyspace_on(KEYSPACE, &routes, LIMIT).await {
             Ok(router) => router,
-            // It was created, and nothing is wrong yet.
+            // The keyspace exists and no fault has begun yet, so an error here is a violation.
             Err(error) => return locked(&operator.desk.broken).push(format!("no router: {error}")),
         };
         let (storage, desk) = (operator.storage.clone(), Arc::clone(&operator.desk));
@@ -232,7 +238,7 @@ impl Operator {
             tokio::time::sleep(Duration::from_millis(idle)).await;
             number += 1;
             tasks.spawn_local(Arc::clone(&operator).operate(client.clone(), number));
-            // A handful at a time: whoever waits for an answer is in the way of nobody.
+            // Up to five commands run concurrently, so that one slow call does not hold up the others.
             while tasks.len() >= 5 {
                 tasks.join_next().await;
             }
@@ -242,7 +248,8 @@ impl Operator {
         watching.abort();
     }
 
-    /// The datanodes are there, and the first regions.
+    /// Waits for all datanodes, creates the first regions and the keyspace, and turns fencing mode on if the
+    /// run uses it.
     async fn prepare(&self, client: &MetaClient) {
         loop {
             let nodes = client.admin().list_nodes().await.map_or(0, |list| list.nodes.len());
@@ -267,7 +274,7 @@ impl Operator {
         }
     }
 
-    /// Two regions, so that there is something to merge.
+    /// Creates the keyspace with two regions, so that a merge is possible from the start.
     async fn create_keyspace(&self, client: &MetaClient) {
         let request = CreateKeyspaceRequest {
             name: KEYSPACE.to_owned(),
@@ -337,10 +344,11 @@ impl Operator {
         locked(&self.desk.history).push(done);
     }
 
-    /// Takes back what would keep the cluster from being as it should, and then asks again and again how it is.
+    /// Withdraws the commands that would keep the cluster from recovering, and then polls the cluster's state
+    /// forever.
     async fn settle(&self, client: &MetaClient) {
         let operations = client.operations().with_deadline(LIMIT);
-        // Where every node is being emptied, or gets nothing, no drain ever ends.
+        // A drain never ends if all other datanodes are draining or cordoned, so cancel every drain.
         loop {
             let under_way = operations.procedures().await.map(|list| list.procedures);
             let mut left = under_way.is_err();
@@ -388,7 +396,7 @@ async fn check(client: &MetaClient) -> Option<Check> {
     })
 }
 
-/// A watcher never sees a region go back.
+/// Watches the routes, and records a violation of I9 if a region's epoch decreases.
 async fn watch(routes: RouteCache, desk: Arc<Desk>) {
     let mut changes = routes.watch();
     let mut epochs: BTreeMap<u64, u64> = BTreeMap::new();
@@ -439,7 +447,7 @@ async fn perform(
             operations.drain_node(request).await.map(drop)
         }
         Operation::Cordon => {
-            // Drained nodes are cordoned, and most of all this takes that back.
+            // A drain leaves its datanode cordoned, so three of four of these commands uncordon.
             let cordoned = number.is_multiple_of(4);
             let request =
                 CordonNodeRequest { node_id: node, cordoned, reason, ..CordonNodeRequest::default() };
@@ -479,7 +487,8 @@ async fn set_followers(client: &MetaClient, region: u64, reason: String) -> Resu
     client.operations().with_deadline(LIMIT).set_followers(request).await.map(drop)
 }
 
-/// Splits a region of the keyspace, at a key or where its datanode says, or merges two.
+/// Merges two regions of the keyspace, or splits one. A split is at a random key, or at a key that the
+/// region's datanode chooses.
 async fn change_ranges(client: &MetaClient, operation: Operation, reason: String) -> Result<(), ClientError> {
     let (keyspaces, keyspace) = (client.keyspaces().with_deadline(LIMIT), KEYSPACE.to_owned());
     let routes = keyspaces.show(KEYSPACE).await?.routes;

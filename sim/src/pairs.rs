@@ -1,7 +1,9 @@
-//! What the storage has of the keyspace: pairs by key, of each region its own, as most storages have them.
+//! The key-value pairs of the keyspace in the simulated storage. Each region has its own pairs, as in most
+//! real storages.
 //!
-//! A value is a number that rises with each put of its key, and of two the higher one counts: a put that comes late covers none that came after it.
-//! So what was acknowledged can be told from what is there. This is a witness as well: it notes what must not happen to a key.
+//! A value is a number that increases with each put of its key. A region keeps the higher of two values, so a
+//! delayed put never overwrites a later one. A stored value below the highest acknowledged one therefore
+//! shows a lost put. This module also records the violations of I16 and I19 that puts and reads reveal.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -9,35 +11,36 @@ use std::time::Duration;
 use datanode::RegionPart;
 use metasrv_proto::admin::KeyRange;
 
-/// Keys that are written to, from `a` on.
+/// The keys that are written in a run. Each key is one byte.
 pub const KEYS: [u8; 12] = *b"abcdefghijkl";
 
 /// The highest `max_age` of any read. Acknowledgements are remembered for twice as long.
 pub const MAX_AGE: Duration = Duration::from_secs(2);
 
-/// Whoever writes to a key: under which epoch, to which region, and which process.
+/// Identifies the writer of a key.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct Writer {
-    /// The epoch.
+    /// The epoch of the write.
     pub epoch: u64,
-    /// The region.
+    /// Id of the region that is written to.
     pub region: u64,
-    /// The process.
+    /// Serial number of the writing process.
     pub process: u64,
 }
 
-/// See the module.
+/// The pairs of all regions of the keyspace, and the state of each key that the invariants need.
 #[derive(Default)]
 pub struct Pairs {
     regions: BTreeMap<u64, Content>,
     keys: BTreeMap<u8, Known>,
-    /// Keys that two have written to.
+    /// Violations of I16: puts under an outdated epoch, or from a second writer under the same epoch.
     pub shared: Vec<String>,
-    /// Puts that were acknowledged and are not there.
+    /// Violations of I19: acknowledged puts that a region or a read lacked.
     pub lost: Vec<String>,
 }
 
-/// What a region has. It forgets nothing: another region may take it over later.
+/// The data of one region. It is kept after a split or merge, because another region may still have to take
+/// it over.
 #[derive(Default)]
 struct Content {
     pairs: BTreeMap<u8, u64>,
@@ -45,7 +48,7 @@ struct Content {
     taken: BTreeMap<u64, u64>,
 }
 
-/// What is known of a key, whichever region has it.
+/// The last issued value, the highest acknowledged value and the last writer of a key, across all regions.
 #[derive(Default)]
 struct Known {
     drawn: u64,
@@ -60,14 +63,14 @@ impl Pairs {
         self.keys.entry(key).or_default()
     }
 
-    /// The value of the next put of a key.
+    /// Issues the value for the next put of a key.
     pub fn draw(&mut self, key: u8) -> u64 {
         let known = self.known(key);
         known.drawn += 1;
         known.drawn
     }
 
-    /// The last put of a key that was acknowledged.
+    /// Returns the highest acknowledged value of a key, or 0 if there is none.
     pub fn acknowledged(&self, key: u8) -> u64 {
         self.keys.get(&key).map_or(0, |known| known.acknowledged)
     }
@@ -93,12 +96,13 @@ impl Pairs {
         self.regions.get(&region).map(|content| content.pairs.clone()).unwrap_or_default()
     }
 
-    /// What a region has of a key.
+    /// Returns a key's value in a region, or 0 if the region lacks the key.
     pub fn value(&self, region: u64, key: u8) -> u64 {
         self.regions.get(&region).and_then(|content| content.pairs.get(&key)).copied().unwrap_or(0)
     }
 
-    /// What was read of a region is shown to a client. `before`: what was acknowledged before the read began.
+    /// Checks the result of a strict read. Records a loss if `value` is below `before`, the highest value
+    /// that was acknowledged before the read began.
     pub fn show(&mut self, region: u64, key: u8, value: u64, before: u64) {
         if value < before {
             self.lost.push(format!(
@@ -108,7 +112,7 @@ impl Pairs {
         }
     }
 
-    /// A put was accepted.
+    /// Applies a put that the storage has accepted, and records any violation of I16 or I19.
     pub fn put(&mut self, writer: Writer, key: u8, value: u64) {
         let (found, known) = (self.value(writer.region, key), self.known(key));
         let (before, acknowledged) = (std::mem::replace(&mut known.writer, writer), known.acknowledged);
@@ -125,12 +129,14 @@ impl Pairs {
         pairs.insert(key, found.max(value));
     }
 
-    /// What a region has in a range.
+    /// Returns a region's pairs within `range`.
     pub fn part(&self, region: u64, range: &KeyRange) -> BTreeMap<u8, u64> {
         self.all(region).into_iter().filter(|(key, _)| range.has_key(&[*key])).collect()
     }
 
-    /// A region has these pairs in a range from now on, and no others there, unless it has completed this take-over or a later one.
+    /// Replaces a region's pairs in the range of `part` with `pairs`. Does nothing if the region has already
+    /// completed this take-over, or a later one from the same source. `marks` is false only for a planted
+    /// bug, which skips that test.
     pub fn take(&mut self, region: u64, part: &RegionPart, pairs: BTreeMap<u8, u64>, marks: bool) {
         let content = self.regions.entry(region).or_default();
         let mark = content.taken.entry(part.from.0).or_default();

@@ -18,21 +18,21 @@ use crate::host::HostClock;
 use crate::net::NetworkOf;
 use crate::trace::Trace;
 
-/// Where each replica listens.
+/// The gRPC port of each replica.
 pub const PORT: u16 = 3002;
 
-/// Where etcd's members listen.
+/// The client port of each etcd member.
 pub const ETCD_PORT: u16 = 2379;
 
-/// Every key of the installation begins with it.
+/// The prefix of all the installation's keys in etcd.
 pub const PREFIX: &str = "/sim";
 
 thread_local! {
-    /// Of every replica that this thread's run has started.
+    /// The metrics of every replica process that the run on this thread has started.
     pub static METRICS: RefCell<Vec<Arc<Metrics>>> = const { RefCell::new(Vec::new()) };
 }
 
-/// The configuration of the replica that runs on this host.
+/// Returns the configuration of the replica on `host`.
 pub fn config(host: &str, timing: Timing) -> Config {
     let at = |port| SocketAddr::from((Ipv4Addr::UNSPECIFIED, port));
     Config {
@@ -59,7 +59,7 @@ pub fn config(host: &str, timing: Timing) -> Config {
     }
 }
 
-/// Its main function.
+/// The main function of a replica's process. Runs the production server until it ends.
 pub async fn run(
     network: NetworkOf,
     clock: Arc<HostClock>,

@@ -1,4 +1,5 @@
-//! What a seed draws before anything begins: how large the cluster is, how long its leases are, how its clocks run.
+//! The parameters that a seed chooses before a run starts, such as the cluster's size, the lease lengths and
+//! the clock rates.
 
 use std::time::Duration;
 
@@ -10,7 +11,8 @@ use rand::seq::IndexedRandom as _;
 use crate::net::Weather;
 use crate::plant::Plant;
 
-/// A TTL in seconds, L and the heartbeat interval in milliseconds: long and short ones, and each longer than the other.
+/// The timings to choose from: the election TTL in seconds, and the region lease and heartbeat interval in
+/// milliseconds. They include a TTL that is longer than the lease, and one that is shorter.
 const TIMINGS: [(u64, u64, u64); 6] = [
     (5, 5_000, 1_000),
     (5, 5_000, 500),
@@ -20,46 +22,47 @@ const TIMINGS: [(u64, u64, u64); 6] = [
     (3, 6_000, 1_000),
 ];
 
-/// Clocks run wrong by up to so much, in parts per million: ρ.
+/// The largest error of a clock's rate, in parts per million. This is the protocol's drift bound ρ.
 const DRIFT_PPM: u64 = 10_000;
 
-/// See the module.
+/// The parameters of one run.
 #[derive(Clone, Debug)]
 pub struct Settings {
-    /// How many replicas.
+    /// Number of replicas.
     pub replicas: usize,
-    /// How many datanodes.
+    /// Number of datanodes.
     pub nodes: u64,
-    /// How many regions there are at first.
+    /// Number of regions outside the keyspace at the start.
     pub regions: u32,
-    /// What every replica is configured with.
+    /// The timing settings of every replica.
     pub timing: Timing,
-    /// What links do.
+    /// The latency and loss of the network.
     pub weather: Weather,
-    /// For how long faults happen.
+    /// Duration of the phase of random faults.
     pub faults: Duration,
-    /// For how long everything is left alone afterwards, at most.
+    /// Time limit for the recovery after the faults have ended.
     pub calm: Duration,
     /// The longest pause between two faults, in milliseconds.
     pub pause_ms: u64,
     /// The longest pause between two operations, in milliseconds.
     pub idle_ms: u64,
-    /// Datanodes write until the storage refuses them, and not until their leases end.
+    /// Whether the run uses fencing mode, in which datanodes write until the storage rejects them, even after
+    /// their leases expire.
     pub fencing: bool,
-    /// The storage refuses older writers, relied on or not.
+    /// Whether the storage rejects writes under old epochs. Always true in fencing mode.
     pub refuses: bool,
-    /// The storage can list its regions, and some take-overs keep failing on it.
+    /// Whether the storage can list its regions. If it can, some take-overs keep failing on it.
     pub lists: bool,
-    /// The keyspace is one of hashes.
+    /// Whether the keyspace is divided by hash instead of by key range.
     pub hashed: bool,
     /// The number of followers that regions begin with. With 0, the datanodes do not support followers.
     pub followers: u32,
-    /// A mistake that has to be found.
+    /// The planted bug that the run should detect, if any.
     pub plant: Option<Plant>,
 }
 
 impl Settings {
-    /// As this seed draws them.
+    /// Chooses the settings at random. With `short`, the phase of faults lasts a quarter as long.
     pub fn draw(random: &mut StdRng, plant: Option<Plant>, short: bool) -> Settings {
         let (ttl, lease, interval) = *TIMINGS.choose(random).unwrap_or(&TIMINGS[0]);
         let timing = Timing {
@@ -75,7 +78,7 @@ impl Settings {
             lost_per_mille: if random.random_bool(0.2) { 5 } else { 0 },
             blocks_udp: false,
         };
-        // Rules that are removed and most mistakes that are planted concern what leases are for.
+        // Disabled rules and most planted bugs break the lease protocol, which fencing mode would mask.
         let fencing = match plant {
             Some(plant) => plant.needs_fencing(),
             None => random.random_bool(0.25) && !cfg!(feature = "mutations"),
@@ -99,14 +102,16 @@ impl Settings {
         };
         settings.weather.blocks_udp = random.random_bool(0.25);
         settings.lists = random.random_bool(0.5);
-        // If followers served reads, those would show this mistake before a removal could.
+        // Followers serve reads only on a storage that fences. A stale read would then reveal this bug before
+        // I23 could.
         settings.refuses &= plant != Some(Plant::WarmWhileLoading);
         settings
     }
 }
 
-/// Returns the number of followers that a seed's regions begin with: 1 or 2 in every third seed, and otherwise 0.
-/// `always` gives followers to every seed. Removed rules and most planted mistakes concern writers, and run without.
+/// Returns the number of followers that a seed's regions begin with: 1 or 2 in every third seed, and
+/// otherwise 0. `always` gives followers to every seed. Disabled rules and most planted bugs concern writers,
+/// so their runs have no followers.
 pub fn initial_followers(seed: u64, plant: Option<Plant>, always: bool) -> u32 {
     let by_seed = seed.is_multiple_of(3) && !cfg!(feature = "mutations");
     match (always || plant.map_or(by_seed, Plant::needs_followers), seed % 4) {
@@ -116,7 +121,8 @@ pub fn initial_followers(seed: u64, plant: Option<Plant>, always: bool) -> u32 {
     }
 }
 
-/// The rate of a machine's clock, in parts per million: as wrong as it may be, or anything between.
+/// Chooses the rate of a machine's clock, in parts per million of true time. Half of the clocks are at one of
+/// the two limits of the drift bound.
 pub fn draw_rate(random: &mut StdRng) -> u64 {
     match random.random_range(0..4) {
         0 => 1_000_000 - DRIFT_PPM,

@@ -1,9 +1,12 @@
-//! The storage that all datanodes share: it takes a region's writes from whoever has claimed the region's highest epoch.
+//! The simulated storage that all datanodes share.
 //!
-//! It is also a witness. What is offered to it with a valid right is noted before it is judged, because the protocol has to
-//! keep two writers apart in time, without the storage's help.
+//! A process *claims* an epoch by opening a region for writing. A storage that fences accepts a region's
+//! writes only from the process that has claimed its highest epoch. In some runs the storage accepts every
+//! write, so that leases alone must keep the writers apart.
 //!
-//! Some storages refuse nobody: there leases alone keep writers apart.
+//! The storage also collects evidence for the invariants. Without fencing mode, `Storage::write` checks a
+//! write against I2 before it applies the fence, because the protocol must keep writers apart without the
+//! storage's help.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -15,7 +18,7 @@ use crate::copies::FollowerLog;
 use crate::pairs::{Pairs, Writer};
 use crate::plant::Plant;
 
-/// See the module. Clones share it.
+/// A handle to the simulated storage. Clones share one state.
 #[derive(Clone, Default)]
 pub struct Storage {
     state: Arc<Mutex<State>>,
@@ -24,16 +27,16 @@ pub struct Storage {
 #[derive(Default)]
 struct State {
     shelves: BTreeMap<u64, Shelf>,
-    /// What must not happen and did.
+    /// Violations of I2 that have not been reported yet.
     broken: Vec<String>,
-    /// Regions and the epochs that were claimed for them, since this was asked last.
+    /// The regions and epochs that were claimed since the last call of `take_claims`.
     claims: Vec<(u64, u64)>,
     contested: Vec<Contest>,
     written: u64,
-    /// It refuses writers of lower epochs than the one that was claimed last.
+    /// Whether the storage fences, that is, rejects writes under epochs below the highest claimed one.
     refuses: bool,
     plant: Option<Plant>,
-    /// What regions of the keyspace have.
+    /// The data of the keyspace's regions.
     pairs: Pairs,
     catalog: Catalog,
     follower_log: FollowerLog,
@@ -41,13 +44,13 @@ struct State {
     hangs: BTreeMap<u64, u32>,
 }
 
-/// Two processes have opened a region under one epoch.
+/// Records that two processes have claimed the same epoch of a region.
 pub struct Contest {
-    /// The region.
+    /// Id of the region.
     pub region: u64,
-    /// The epoch.
+    /// The epoch that both processes claimed.
     pub epoch: u64,
-    /// The first process and the second.
+    /// Serial numbers of the first process and the second.
     pub processes: [u64; 2],
 }
 
@@ -55,14 +58,16 @@ pub struct Contest {
 struct Shelf {
     epoch: u64,
     process: u64,
-    /// This process has not opened the region: it took pairs of it over.
+    /// Whether `process` raised the epoch to fence the source of a take-over, without opening the region.
     is_raised: bool,
-    /// The highest epoch under which a write was offered with a valid right, and by whom. Where the storage is relied on: under which one was taken.
+    /// The epoch and process of the latest write that was attempted under a valid lease. In fencing mode,
+    /// those of the latest accepted write.
     offered: (u64, u64),
 }
 
 impl Storage {
-    /// An empty one. `refuses`: it refuses older writers, unless a mistake is planted. `lists`: it can list its regions.
+    /// Creates an empty storage. With `refuses`, it rejects writes under old epochs, unless a planted bug
+    /// disables that. With `lists`, it can list its regions.
     pub fn new(refuses: bool, lists: bool, plant: Option<Plant>) -> Storage {
         let storage = Storage::default();
         storage.with(|state| {
@@ -71,7 +76,7 @@ impl Storage {
         storage
     }
 
-    /// Whether it refuses older writers.
+    /// Returns whether the storage rejects writes under old epochs.
     pub fn refuses(&self) -> bool {
         self.with(|state| state.refuses)
     }
@@ -105,10 +110,12 @@ impl Storage {
         use_it(&mut self.state.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// From now on this process writes to the region, and none of a lower epoch.
+    /// Claims `epoch` of a region for `process`, which fences the writers of lower epochs. A process may
+    /// repeat its own claim.
     ///
     /// # Errors
-    /// The epoch that the region has, where it is not lower.
+    /// Returns the region's epoch if that is higher, or if another process has claimed it. A storage that
+    /// does not fence ignores such a claim, and returns `Ok`.
     pub fn claim(&self, region: u64, epoch: u64, process: u64) -> Result<(), u64> {
         self.with(|state| {
             let shelf = state.shelves.entry(region).or_default();
@@ -125,12 +132,13 @@ impl Storage {
         })
     }
 
-    /// The highest epoch under which a region was claimed, where the storage compares epochs.
+    /// Returns the region's highest epoch in the storage, or `None` if the storage does not fence.
     pub fn newest(&self, region: u64) -> Option<u64> {
         self.with(|state| state.refuses.then(|| state.shelves.get(&region).map_or(0, |shelf| shelf.epoch)))
     }
 
-    /// A put of a key by a process that has a valid right; says whether it is taken.
+    /// Applies a put that the SDK has admitted, unless its writer is fenced. Returns whether the put was
+    /// accepted.
     pub fn put(&self, writer: Writer, key: u8, value: u64) -> bool {
         self.with(|state| {
             let is_taken = state.takes(writer);
@@ -142,7 +150,8 @@ impl Storage {
         })
     }
 
-    /// The first step of a take-over: writers of the other region under lower epochs are refused, where the storage refuses any.
+    /// Raises the epoch of a take-over's source, as the first step of the take-over. A storage that fences
+    /// then rejects the source's older writers.
     pub fn raise(&self, part: &RegionPart, process: u64) {
         self.with(|state| {
             let shelf = state.shelves.entry(part.from.0).or_default();
@@ -152,7 +161,8 @@ impl Storage {
         });
     }
 
-    /// The last step: all that was read is written, with a mark, where there is none yet. Says whether it is taken.
+    /// Writes the copied pairs and a marker, as the last step of a take-over. Changes nothing if the marker
+    /// already exists. Returns whether the storage accepts this writer.
     pub fn take_over(&self, writer: Writer, part: &RegionPart, pairs: BTreeMap<u8, u64>) -> bool {
         self.with(|state| {
             let is_taken = state.takes(writer);
@@ -164,17 +174,17 @@ impl Storage {
         })
     }
 
-    /// Uses what regions of the keyspace have.
+    /// Calls `use_it` with the data of the keyspace's regions.
     pub fn pairs<T>(&self, use_it: impl FnOnce(&mut Pairs) -> T) -> T {
         self.with(|state| use_it(&mut state.pairs))
     }
 
-    /// Uses the recorded ranges and the failing take-overs.
+    /// Calls `use_it` with the recorded ranges and the failing take-overs.
     pub fn catalog<T>(&self, use_it: impl FnOnce(&mut Catalog) -> T) -> T {
         self.with(|state| use_it(&mut state.catalog))
     }
 
-    /// Uses the record of what followers have done.
+    /// Calls `use_it` with the record of what followers have done.
     pub fn follower_log<T>(&self, use_it: impl FnOnce(&mut FollowerLog) -> T) -> T {
         self.with(|state| use_it(&mut state.follower_log))
     }
@@ -199,8 +209,11 @@ impl Storage {
         })
     }
 
-    /// A write by a process that has a valid right; says whether it is taken. `alone`: the storage is relied on to keep writers apart, so that
-    /// others may be offered.
+    /// Checks a write to a region outside the keyspace against I2, and returns whether the storage accepts
+    /// it.
+    ///
+    /// `alone` is true in fencing mode, where the storage alone keeps writers apart. A replaced writer may
+    /// then attempt a write, so only accepted writes are checked.
     pub fn write(&self, region: u64, epoch: u64, process: u64, alone: bool) -> bool {
         self.with(|state| {
             let shelf = state.shelves.entry(region).or_default();
@@ -234,12 +247,12 @@ impl Storage {
         })
     }
 
-    /// What must not have happened, since this was asked last.
+    /// Returns the violations that writes have caused since the last call.
     pub fn take_broken(&self) -> Vec<String> {
         self.with(|state| std::mem::take(&mut state.broken))
     }
 
-    /// Regions and the epochs that were claimed for them, since this was asked last.
+    /// Returns the regions and epochs that were claimed since the last call.
     pub fn take_claims(&self) -> Vec<(u64, u64)> {
         self.with(|state| std::mem::take(&mut state.claims))
     }
@@ -249,14 +262,14 @@ impl Storage {
         self.with(|state| std::mem::take(&mut state.contested))
     }
 
-    /// How many writes were taken so far.
+    /// Returns the number of writes that the storage has accepted.
     pub fn written(&self) -> u64 {
         self.with(|state| state.written)
     }
 }
 
 impl State {
-    /// Whether this one may write to its region.
+    /// Returns whether the storage accepts this writer's writes to its region.
     fn takes(&self, Writer { epoch, region, process }: Writer) -> bool {
         let is_claimed = |shelf: &Shelf| shelf.epoch == epoch && shelf.process == process;
         !self.refuses

@@ -1,7 +1,8 @@
-//! What happened, twice: as a hash of everything, which two runs of one seed share, and as the last lines, for people.
+//! The record of a run: a hash that shows whether two runs were identical, and the last log lines for
+//! debugging.
 //!
-//! The hash takes in every chunk that arrives anywhere, with its time and its bytes, and every line that a process logs.
-//! The lines are those that the processes log themselves, and what the simulation does to them.
+//! The hash covers every log line, and every chunk that a connection delivers, with its time and its bytes.
+//! The lines are the processes' own logs, and the simulator's notes of what it does to them.
 
 use std::collections::VecDeque;
 use std::fmt::Write as _;
@@ -16,10 +17,10 @@ use crate::host;
 
 const MILLI: u64 = 1_000_000;
 
-/// Lines that one tick may have.
+/// Number of log lines in one tick above which a process is assumed to be in an endless loop.
 const MOST_AT_ONCE: u32 = 5_000;
 
-/// See the module. Clones share it.
+/// The hash and the last log lines of a run. Clones share one state.
 #[derive(Clone)]
 pub struct Trace {
     state: Arc<Mutex<State>>,
@@ -30,16 +31,16 @@ struct State {
     hash: DefaultHasher,
     chunks: u64,
     lines: VecDeque<String>,
-    /// Lines since time went on last.
+    /// Number of lines logged in the current tick.
     at_once: u32,
     most: usize,
     echo: bool,
 }
 
 impl Trace {
-    /// Keeps so many lines; with `echo` it also prints each.
+    /// Creates a trace that keeps the last `most` lines. With `echo`, it also prints each line.
     pub fn new(most: usize, echo: bool) -> Trace {
-        // Its keys are constants: two runs get the same hash.
+        // `DefaultHasher::new` uses fixed keys, so identical runs get the same hash.
         let state = State {
             now: 0,
             hash: DefaultHasher::new(),
@@ -56,7 +57,7 @@ impl Trace {
         use_it(&mut self.state.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// It is now, in nanoseconds of true time.
+    /// Starts a tick at `now`, in nanoseconds of true time.
     pub fn advance(&self, now: u64) {
         self.with(|state| {
             state.now = now;
@@ -64,7 +65,7 @@ impl Trace {
         });
     }
 
-    /// A chunk has arrived.
+    /// Adds a chunk that the network has delivered to the hash.
     pub fn chunk(&self, now: u64, pipe: u64, bytes: &[u8]) {
         self.with(|state| {
             state.chunks += 1;
@@ -72,7 +73,7 @@ impl Trace {
         });
     }
 
-    /// Something that is worth a line.
+    /// Logs the line `what`, with `who` as its source.
     pub fn say(&self, who: &str, what: &str) {
         self.with(|state| {
             state.at_once += 1;
@@ -89,35 +90,35 @@ impl Trace {
         });
     }
 
-    /// Whether so much is said in one tick that it will never end.
+    /// Returns whether the current tick has logged so many lines that a process must be in an endless loop.
     fn is_endless(&self) -> bool {
         self.with(|state| state.at_once > MOST_AT_ONCE)
     }
 
-    /// The hash of everything so far.
+    /// Returns the hash of all chunks and lines so far.
     pub fn hash(&self) -> u64 {
         self.with(|state| state.hash.finish())
     }
 
-    /// How many chunks have arrived.
+    /// Returns the number of chunks that have been delivered.
     pub fn chunks(&self) -> u64 {
         self.with(|state| state.chunks)
     }
 
-    /// The last lines.
+    /// Returns the last lines, oldest first.
     pub fn lines(&self) -> Vec<String> {
         self.with(|state| state.lines.iter().cloned().collect())
     }
 }
 
-/// Takes the lines that processes log into the trace. Spans say nothing here.
+/// A `tracing` subscriber that writes the log events of metasrv and the SDK to the trace. It ignores spans.
 pub struct Lines {
     trace: Trace,
     level: Level,
 }
 
 impl Lines {
-    /// Lines of this level and more important ones.
+    /// Creates a subscriber for events of `level` and of more severe levels.
     pub fn new(trace: Trace, level: Level) -> Lines {
         Lines { trace, level }
     }
@@ -144,7 +145,8 @@ impl Subscriber for Lines {
         let level = event.metadata().level();
         let text = format!("{level:>5} {}{}", line.text, line.fields);
         self.trace.say(&host::running(), &text);
-        // A loop that never waits never lets time go on; this ends it, and fails the run.
+        // A loop that never waits keeps virtual time from advancing. This panic ends the loop, and fails the
+        // run.
         assert!(!self.trace.is_endless(), "a loop without a pause says {text}");
     }
 

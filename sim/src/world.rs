@@ -1,4 +1,6 @@
-//! The cluster: its machines, what runs on them, and time, a tick after another.
+//! The simulated cluster: its machines, their processes, and the loop that advances them by one tick.
+//!
+//! *True time* is the simulator's exact clock. Each machine has its own clock, which drifts from true time.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -26,7 +28,8 @@ use crate::settings::{Settings, draw_rate};
 use crate::storage::Storage;
 use crate::trace::Trace;
 
-/// A tick, in nanoseconds. What is sent within one arrives in a later one, so that processes may run one after another.
+/// Length of a tick, in nanoseconds. A message never arrives in the tick in which it was sent, so the
+/// processes can run one after another within a tick.
 pub const TICK: u64 = 4_000_000;
 
 /// Interval between the planner's rounds. It is short, so that balancing runs during the faults: a datanode's
@@ -36,10 +39,11 @@ pub const ROUND: Duration = Duration::from_millis(500);
 /// Absence after which a datanode's followers are replaced. Some faults last longer, and most do not.
 const REPLACE_AFTER: Duration = Duration::from_secs(8);
 
-/// A process that has ended by itself is started again after so long.
+/// Delay before a process that has exited by itself is restarted.
 const RESTART: Duration = Duration::from_millis(700);
 
-/// The rate of a clock that is slower than anybody accounts for, in parts per million.
+/// The clock rate of the planted bugs `SlowNodes` and `SlowReplicas`, in parts per million. It is far outside
+/// the drift bound.
 const SLOW: u64 = 600_000;
 
 enum Runs {
@@ -52,49 +56,49 @@ enum Runs {
 struct Machine {
     host: Host,
     runs: Runs,
-    /// Faults and the order to end, of a replica's present process.
+    /// The fault switches of a replica's current process. `shutdown` asks that process to exit.
     faults: Faults,
     shutdown: Option<watch::Sender<bool>>,
     dark: bool,
-    /// Until when its present process answers no heartbeats.
+    /// The true time until which the current process answers no heartbeats.
     held_until: u64,
 }
 
-/// See the module.
+/// The whole simulated cluster of one run.
 pub struct World {
     /// True time since the beginning, in nanoseconds.
     pub now: u64,
-    /// What the seed has drawn.
+    /// The parameters that the seed has chosen.
     pub settings: Settings,
-    /// What happened.
+    /// The run's log and hash.
     pub trace: Trace,
-    /// etcd.
+    /// The model of etcd.
     pub etcd: ModelEtcd,
     /// The storage of all regions.
     pub storage: Storage,
-    /// What the operator says.
+    /// The state that is shared with the operator's process.
     pub desk: Arc<Desk>,
-    /// The processes of datanodes that there are, running or stopped.
+    /// The datanode processes that exist now, running or paused.
     pub processes: Vec<Arc<Process>>,
-    /// Until when something was wrong with a host, by its name.
+    /// The true time at which each host's last fault ended or will end, by host name.
     pub disturbed: BTreeMap<String, u64>,
-    /// When everything healed, in nanoseconds of true time.
+    /// The time at which `heal` ended the faults, in nanoseconds of true time.
     pub healed_at: u64,
     net: Net,
     random: StdRng,
     etcd_clock: HostClock,
     machines: Vec<Machine>,
     schedule: BTreeMap<(u64, u64), Action>,
-    pub(crate) lasting_until: u64, // Faults that end by themselves are over then: nobody takes them back.
+    pub(crate) lasting_until: u64, // The end of the faults inside replicas, which `heal` cannot stop.
     scheduled: u64,
-    /// Faults under way, with their ends.
+    /// The faults in progress, each with the true time at which it ends.
     active: Vec<(Fault, u64)>,
     grants: Arc<Mutex<Vec<Grant>>>,
     serial: u64,
 }
 
 impl World {
-    /// A cluster of this seed; nothing runs yet.
+    /// Creates the cluster of a seed. Its processes first run in the first tick.
     pub fn new(seed: u64, trace: Trace, plant: Option<Plant>, short: bool, followers: u32) -> World {
         let mut random = StdRng::seed_from_u64(seed);
         let settings = Settings { followers, ..Settings::draw(&mut random, plant, short) };
@@ -150,7 +154,7 @@ impl World {
             (Some(Plant::SlowNodes), Runs::Node(_)) | (Some(Plant::SlowReplicas), Runs::Replica) => SLOW,
             _ => drawn,
         };
-        // Machines were started at different times.
+        // Each clock has a different origin, as if the machines had booted at different times.
         let origin = Duration::from_millis(self.random.random_range(1_000..1_000_000));
         let id = u64::try_from(self.machines.len()).unwrap_or(0) + 1;
         let host = Host::new(name, HostClock::new(id, rate, origin));
@@ -158,12 +162,12 @@ impl World {
         self.machines.push(Machine { host, runs, faults, shutdown: None, dark: false, held_until: 0 });
     }
 
-    /// The names of the replicas.
+    /// Returns the host names of the replicas.
     pub fn replicas(&self) -> Vec<String> {
         (0..self.settings.replicas).map(|replica| format!("m{replica}")).collect()
     }
 
-    /// The names of the datanodes' machines.
+    /// Returns the host names of the datanodes, without the spare hosts for the fault `node-twin`.
     pub fn nodes(&self) -> Vec<String> {
         (1..=self.settings.nodes).map(|node| format!("d{node}")).collect()
     }
@@ -172,14 +176,15 @@ impl World {
         self.replicas().iter().map(|replica| format!("{replica}:{PORT}")).collect()
     }
 
-    /// The replica whose key is the first in the queue, and its term, which is 0 before it has begun one.
+    /// Returns the name and term of the replica with the oldest election key. The term is 0 until that
+    /// replica has begun one.
     pub fn leader(&self) -> Option<(String, u64)> {
         let value = self.etcd.oldest(&format!("{PREFIX}/v1/election/"))?;
         let record: CandidateRecord = decoded(Some(&value))?;
         Some((record.name, record.term))
     }
 
-    /// A replica that runs and answers no heartbeats.
+    /// Returns the name of a running replica that a fault keeps from answering heartbeats, if there is one.
     pub fn held(&self) -> Option<&str> {
         let silent = |machine: &&Machine| {
             self.now < machine.held_until && machine.host.is_up() && !machine.host.is_stopped()
@@ -187,7 +192,8 @@ impl World {
         self.machines.iter().find(silent).map(|machine| machine.host.name())
     }
 
-    /// One tick of everything.
+    /// Advances the cluster by one tick: delivers messages, performs the actions that are due, and runs each
+    /// process.
     pub fn tick(&mut self) {
         let (now, end) = (self.now, self.now + TICK);
         self.trace.advance(now);
@@ -214,13 +220,13 @@ impl World {
         self.now = end;
     }
 
-    /// What was committed in etcd, and what was granted, since this was asked last.
+    /// Returns etcd's commits and the lease grants since the last call.
     pub fn news(&self) -> (Vec<Commit>, Vec<Grant>) {
         let grants = std::mem::take(&mut *self.grants.lock().unwrap_or_else(PoisonError::into_inner));
         (self.etcd.commits(), grants)
     }
 
-    /// Begins a fault.
+    /// Starts a fault, by scheduling its actions and marking its hosts as disturbed.
     pub fn suffer(&mut self, plan: Plan) {
         let what = format!("fault {} for {:?} {:?}", plan.fault.name(), plan.lasts, plan.about);
         self.trace.say("sim", &what);
@@ -235,12 +241,13 @@ impl World {
         }
     }
 
-    /// The faults under way.
+    /// Returns the faults in progress.
     pub fn active(&self) -> Vec<Fault> {
         self.active.iter().map(|(fault, _)| *fault).collect()
     }
 
-    /// Ends all faults: every process runs, everything is reached.
+    /// Ends the faults: restores the network, etcd and the storage, kills the twins of datanodes, and starts
+    /// or resumes every other process. Faults inside a replica can continue until `lasting_until`.
     pub fn heal(&mut self) {
         self.trace.say("sim", "everything heals");
         self.healed_at = self.now;
@@ -249,7 +256,7 @@ impl World {
         self.etcd.heal();
         self.storage.catalog(Catalog::heal);
         self.storage.heal();
-        // One that was asked for while its process stood still has not begun.
+        // Cancel a block of the election task that has not begun yet, because its process was paused.
         self.machines.iter().for_each(|machine| machine.faults.block_loop(Duration::ZERO));
         self.desk.calm.store(true, std::sync::atomic::Ordering::Relaxed);
         let names: Vec<String> = self.machines.iter().map(|machine| machine.host.name().to_owned()).collect();
@@ -277,7 +284,7 @@ impl World {
         self.processes.retain(|process| process.host != name);
     }
 
-    /// Something is done to the cluster.
+    /// Performs an action on the cluster now.
     pub fn act(&mut self, action: &Action) {
         match action {
             Action::Start(host) => self.start(host),
@@ -417,7 +424,7 @@ pub(crate) fn nanos(duration: Duration) -> u64 {
     u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)
 }
 
-/// etcd's members, in one process: they are one state.
+/// Serves all members of the model etcd. They run in one process, because they share one state.
 pub(crate) async fn serve_etcd(etcd: ModelEtcd, net: Net) {
     let mut members = tokio::task::JoinSet::new();
     for member in 0..MEMBERS {

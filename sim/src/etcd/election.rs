@@ -1,4 +1,5 @@
-//! The Election service: a key per candidate under the election's name, and the oldest one leads.
+//! The Election service of the model etcd. Each candidate has a key under the election's name, and the
+//! candidate with the oldest key leads.
 
 use tonic::{Request, Response, Status};
 
@@ -21,7 +22,8 @@ impl Election for Member {
         let create_revision = self
             .write(|state| {
                 if !state.has_lease(lease) {
-                    // As etcd 3.4 has it: the text tells, and the code does not.
+                    // Like etcd 3.4, return the code `UNKNOWN`, so that only the message identifies the
+                    // error.
                     return Err(Status::unknown(no_lease().message()));
                 }
                 if state.is_full() {
@@ -46,7 +48,7 @@ impl Election for Member {
     }
 }
 
-/// A place in the queue. A campaign that is cancelled before it is won gives it up.
+/// A candidate's key in the election. Dropping this before the campaign is won deletes the key.
 struct Standing {
     etcd: ModelEtcd,
     key: Vec<u8>,
@@ -56,7 +58,7 @@ struct Standing {
 }
 
 impl Standing {
-    /// Comes back when no older key is left; whether the own one is, is another question.
+    /// Waits until no older key is left. Does not check that the candidate's own key still exists.
     async fn first(mut self, member: &Member, name: &[u8]) -> Result<(), Status> {
         let mut changes = self.etcd.shared.changed.subscribe();
         let (from, end) = ([name, b"/"].concat(), [name, b"0"].concat());
@@ -65,7 +67,7 @@ impl Standing {
                 let state = self.etcd.state();
                 state.range(&from, &end, 0).iter().any(|kv| kv.create_revision < self.create_revision)
             };
-            // A member that is cut off from the others does not learn of it.
+            // A member that is cut off from the others does not learn that the older keys are gone.
             if !older && member.serves() {
                 self.won = true;
                 return Ok(());

@@ -1,4 +1,5 @@
-//! The KV service: reads are linearizable, so a member that does not reach the others answers none.
+//! The KV service of the model etcd. Reads are linearizable, so a member that is cut off from the others
+//! answers none.
 
 use tonic::{Request, Response, Status};
 
@@ -11,7 +12,7 @@ use super::pb::etcdserverpb::{
 use super::txn::{self, header};
 use crate::net::PeerHost;
 
-/// The host at the other end, where the network is a simulated one.
+/// Returns the name of the host that sent a request, or `None` outside the simulated network.
 pub fn asker<T>(request: &Request<T>) -> Option<String> {
     request.extensions().get::<PeerHost>().map(|peer| peer.0.clone())
 }

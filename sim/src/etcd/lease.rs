@@ -1,4 +1,4 @@
-//! The Lease service.
+//! The Lease service of the model etcd.
 
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -13,7 +13,7 @@ use super::pb::etcdserverpb::{
 };
 use super::txn::header;
 
-/// Answers on one stream that nobody has read yet.
+/// Number of unread responses that one keep-alive stream buffers.
 const UNREAD: usize = 16;
 
 #[tonic::async_trait]

@@ -1,7 +1,8 @@
-//! A model of etcd: what metasrv relies on, on etcd's own wire, with its faults.
+//! A model of the parts of etcd that metasrv relies on. It serves etcd's own gRPC protocol, and can inject
+//! etcd's faults.
 //!
-//! One state stands for the whole cluster, since etcd is linearizable; its members differ only in whether they reach the
-//! others. The contract suite (`tests/tests/store_contract.rs`) holds the model to what a real etcd does.
+//! All members share one state, because etcd is linearizable. They differ only in whether they can reach the
+//! others. `tests/tests/store_contract.rs` runs the same checks against this model and a real etcd.
 
 mod election;
 mod kv;
@@ -38,16 +39,16 @@ pub(crate) mod pb {
     }
 }
 
-/// A request that finds no quorum is answered after so long.
+/// Time after which a request fails if its member has no quorum.
 const NO_QUORUM: Duration = Duration::from_secs(7);
 
-/// A cluster of so many members, one of which a client chooses by its endpoint.
+/// Number of members in the model cluster. Each has its own endpoint.
 pub const MEMBERS: usize = 3;
 
-/// Where candidates queue, in a simulated installation.
+/// The prefix of the election keys in a simulated installation.
 const QUEUE: &str = "/sim/v1/election/";
 
-/// See the module. Clones share it.
+/// A handle to the model etcd cluster. Clones share one state.
 #[derive(Clone)]
 pub struct ModelEtcd {
     shared: Arc<Shared>,
@@ -56,35 +57,37 @@ pub struct ModelEtcd {
 struct Shared {
     state: Mutex<State>,
     health: Mutex<Health>,
-    /// Raised with each change of the state or of what is served.
+    /// A counter that increases whenever the data or a member's availability changes, to wake waiting
+    /// requests.
     changed: value::Sender<u64>,
 }
 
-/// What befalls the members.
+/// The faults that currently affect the members.
 struct Health {
     random: StdRng,
-    /// Members that do not reach the others.
+    /// Whether each member is cut off from the others.
     alone: [bool; MEMBERS],
-    /// Nobody leads them until then.
+    /// The time until which etcd has no leader of its own, in nanoseconds of etcd's clock.
     leaderless_until: u64,
-    /// Of a thousand writes so many are done and not answered, and as many are answered with an error.
+    /// Number of writes in a thousand that are applied but get no response. As many again are applied but get
+    /// an error.
     lost_per_mille: u32,
     /// Longest time that a write takes, in milliseconds.
     write_ms: u64,
 }
 
-/// What becomes of the answer to a write.
+/// The fate of the response to a write.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Reply {
     Sent,
-    /// The write is done, and nobody says so.
+    /// The write is applied, and no response is sent.
     Swallowed,
-    /// The write is done, and an error says that it may not be.
+    /// The write is applied, and the client gets an error that leaves the outcome unknown.
     Denied,
 }
 
 impl ModelEtcd {
-    /// An empty cluster.
+    /// Creates an empty cluster.
     pub fn new(seed: u64) -> ModelEtcd {
         let health = Health {
             random: StdRng::seed_from_u64(seed),
@@ -101,7 +104,7 @@ impl ModelEtcd {
         ModelEtcd { shared: Arc::new(shared) }
     }
 
-    /// The services of one member, to be served at its address.
+    /// Returns the gRPC services of one member, for the caller to serve at that member's address.
     pub fn member(&self, index: usize) -> Router {
         let member = Member { etcd: self.clone(), index };
         tonic::transport::Server::builder()
@@ -111,12 +114,13 @@ impl ModelEtcd {
             .add_service(pb::v3electionpb::election_server::ElectionServer::new(member))
     }
 
-    /// Makes a mistake from now on.
+    /// Sets the planted bug. The model ignores bugs that concern other components.
     pub fn plant(&self, plant: Option<Plant>) {
         self.state().plant = plant;
     }
 
-    /// It is now, in nanoseconds of etcd's clock: leases that are over expire.
+    /// Advances etcd's clock to `now`, in nanoseconds. Expires the leases that are due, if etcd has a leader
+    /// and a quorum.
     pub fn advance(&self, now: u64) {
         let expired = {
             let serving = self.health().serves_anybody(now);
@@ -133,7 +137,7 @@ impl ModelEtcd {
             back
         };
         if back {
-            // Whoever leads them now gives every lease its whole TTL again.
+            // A new etcd leader restarts the TTL of every lease.
             self.state().extend_leases();
         }
         if expired || back {
@@ -141,7 +145,7 @@ impl ModelEtcd {
         }
     }
 
-    /// The members elect another leader, and serve nothing for so long.
+    /// Starts an election among the members. They serve no requests for the duration `takes`.
     pub fn change_leader(&self, takes: Duration) {
         let now = self.state().now();
         let nanos = u64::try_from(takes.as_nanos()).unwrap_or(0);
@@ -149,7 +153,8 @@ impl ModelEtcd {
         self.changed();
     }
 
-    /// A member reaches the others, or does not; without two that reach each other nothing is served.
+    /// Cuts a member off from the others, or reconnects it. Without two connected members, no request is
+    /// served.
     pub fn isolate(&self, member: usize, alone: bool) {
         let regained = {
             let mut health = self.health();
@@ -158,38 +163,38 @@ impl ModelEtcd {
             !before && health.has_quorum()
         };
         if regained {
-            // Without a quorum nobody led them.
+            // The members had no leader without a quorum, so they must elect one first.
             self.change_leader(Duration::from_millis(500));
         }
         self.changed();
     }
 
-    /// Of a thousand writes so many lose their answers from now on.
+    /// Sets how many writes in a thousand get no response. As many again get an error. All are applied.
     pub fn lose_answers(&self, per_mille: u32) {
         self.health().lost_per_mille = per_mille;
     }
 
-    /// Writes take up to so long.
+    /// Sets the longest duration of a write, in milliseconds.
     pub fn slow_writes(&self, millis: u64) {
         self.health().write_ms = millis;
     }
 
-    /// Puts and new leases are refused, or taken again.
+    /// Raises or clears the out-of-space alarm. While it is raised, puts and new leases are rejected.
     pub fn out_of_space(&self, full: bool) {
         self.state().set_alarm(full);
     }
 
-    /// Forgets the history up to the present revision.
+    /// Compacts the history up to the current revision.
     pub fn compact(&self) {
         let mut state = self.state();
         let present = state.revision();
-        // It can only be refused where it is compacted already.
+        // This fails only if the revision is already compacted.
         let _ = state.compact(present);
         drop(state);
         self.changed();
     }
 
-    /// Everything is healthy again.
+    /// Reconnects all members, and ends lost responses, slow writes and the out-of-space alarm.
     pub fn heal(&self) {
         for member in 0..MEMBERS {
             self.isolate(member, false);
@@ -199,33 +204,34 @@ impl ModelEtcd {
         self.out_of_space(false);
     }
 
-    /// What was committed since this was asked last.
+    /// Returns the commits since the last call.
     pub fn commits(&self) -> Vec<Commit> {
         self.state().take_commits()
     }
 
-    /// Every key below a prefix and its value, in order.
+    /// Returns every key with this prefix and its value, in key order.
     pub fn stored(&self, prefix: &str) -> Vec<(String, Vec<u8>)> {
         self.state().stored(prefix)
     }
 
-    /// The value of the oldest key below a prefix.
+    /// Returns the value of the earliest created key with this prefix.
     pub fn oldest(&self, prefix: &str) -> Option<Vec<u8>> {
         self.state().oldest(prefix).map(|kv| kv.value.clone())
     }
 
-    /// How many candidates stand in the queue of the simulated installation.
+    /// Returns the number of election candidates in the simulated installation, including the leader.
     pub fn candidates(&self) -> usize {
         self.state().below(QUEUE).count()
     }
 
-    /// When the lease of the first of them was last kept alive, in nanoseconds of etcd's clock.
+    /// Returns the time at which the oldest candidate's lease was last renewed, in nanoseconds of etcd's
+    /// clock.
     pub fn renewed_at(&self) -> Option<u64> {
         let state = self.state();
         state.renewed_at(state.oldest(QUEUE)?.lease)
     }
 
-    /// How many leases expired so far.
+    /// Returns the number of leases that have expired.
     pub fn expired(&self) -> u64 {
         self.state().expired
     }
@@ -253,7 +259,7 @@ impl Health {
     }
 }
 
-/// A member, as its services know it.
+/// One member of the model cluster. It implements the gRPC services.
 #[derive(Clone)]
 struct Member {
     etcd: ModelEtcd,
@@ -267,12 +273,12 @@ impl Member {
         health.serves_anybody(now) && !health.alone[self.index]
     }
 
-    /// Comes back when this member can serve.
+    /// Waits until this member can serve requests. Fails with `UNAVAILABLE` after `NO_QUORUM`.
     async fn ready(&self) -> Result<(), Status> {
         let mut changes = self.etcd.shared.changed.subscribe();
         let served = async {
             while !self.serves() {
-                // The sender is ours.
+                // `self` keeps the sender alive, so the channel stays open.
                 if changes.changed().await.is_err() {
                     return;
                 }
@@ -284,7 +290,8 @@ impl Member {
         }
     }
 
-    /// Does a write when its turn has come, and answers, or does not.
+    /// Applies a write after a random delay, once this member can serve. A fault may then withhold the
+    /// response, or replace it with an error.
     async fn write<T>(&self, write: impl FnOnce(&mut State) -> Result<T, Status>) -> Result<T, Status> {
         let (pause, reply) = {
             let mut health = self.etcd.health();

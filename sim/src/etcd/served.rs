@@ -1,4 +1,5 @@
-//! The model by itself, over TCP and in real time: how the contract is asked of it in the same words as of a real etcd.
+//! Serves the model etcd over TCP and in real time, so that the same contract tests can run against the model
+//! and a real etcd.
 
 use std::time::Duration;
 
@@ -10,22 +11,22 @@ use tonic::transport::server::TcpIncoming;
 
 use super::{MEMBERS, ModelEtcd};
 
-/// Time between two looks at leases.
+/// Interval at which the model's clock advances, so that leases expire.
 const TICK: Duration = Duration::from_millis(20);
 
-/// A model whose members listen on local ports until this is dropped.
+/// A model etcd whose members listen on loopback ports until this value is dropped.
 pub struct Served {
-    /// What befalls it is done here.
+    /// The model, through which a test injects faults.
     pub etcd: ModelEtcd,
     endpoints: Vec<String>,
     _tasks: JoinSet<()>,
 }
 
 impl Served {
-    /// An empty one.
+    /// Starts an empty model.
     ///
     /// # Errors
-    /// Where no port is to be had.
+    /// Fails if no loopback port can be bound.
     pub async fn start() -> std::io::Result<Served> {
         let etcd = ModelEtcd::new(1);
         let (mut endpoints, mut tasks) = (Vec::new(), JoinSet::new());
@@ -34,7 +35,7 @@ impl Served {
             endpoints.push(format!("http://{}", listener.local_addr()?));
             let server = etcd.member(member).serve_with_incoming(TcpIncoming::from(listener));
             tasks.spawn(async move {
-                // It ends with its task.
+                // The server runs until `Served` is dropped, which aborts this task.
                 let _ = server.await;
             });
         }
@@ -49,7 +50,7 @@ impl Served {
         Ok(Served { etcd, endpoints, _tasks: tasks })
     }
 
-    /// `http://host:port` of each member.
+    /// Returns `http://host:port` of each member.
     pub fn endpoints(&self) -> Vec<String> {
         self.endpoints.clone()
     }

@@ -1,4 +1,5 @@
-//! Keys with their history, and leases: what etcd keeps, and what it answers, without time and without a network.
+//! The data of the model etcd: keys with their history, and leases. This module does no I/O, and its caller
+//! supplies the time.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -10,44 +11,45 @@ use crate::plant::Plant;
 
 const SECOND: u64 = 1_000_000_000;
 
-/// etcd looks for leases that are over twice a second.
+/// Interval between two scans for expired leases, in nanoseconds. A real etcd also scans twice a second.
 const EXPIRY_LOOK: u64 = 500_000_000;
 
-/// Less is not granted, in seconds.
+/// The shortest TTL of a lease, in seconds. A shorter request is rounded up.
 const LEAST_TTL: i64 = 2;
 
-/// One change, as whoever checks the history sees it.
+/// The change of one key, as the invariants see it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Change {
     /// The key.
     pub key: String,
-    /// Its value afterwards; none where it was deleted.
+    /// The value after the change, or `None` if the key was deleted.
     pub value: Option<Vec<u8>>,
-    /// Its value before.
+    /// The value before the change, or `None` if the key was created.
     pub before: Option<Vec<u8>>,
 }
 
-/// What changed at one revision.
+/// All changes at one revision.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Commit {
     /// The revision.
     pub revision: i64,
-    /// The keys whose create revisions were compared, with these. Empty for what no transaction did.
+    /// The keys whose create revisions the transaction compared, each with the expected revision. Empty for a
+    /// change outside a transaction.
     pub guards: Vec<(String, i64)>,
-    /// The host that asked for it; none where a lease ended.
+    /// The host that sent the request. `None` if a lease expired, or outside the simulated network.
     pub by: Option<String>,
     /// The changes.
     pub changes: Vec<Change>,
 }
 
-/// A key's values by the revisions at which they were set; none where it was deleted.
+/// A key's values, each with the revision that set it. `None` marks a deletion.
 type Versions = Vec<(i64, Option<KeyValue>)>;
 
 pub struct Lease {
     pub ttl: i64,
     pub until: u64,
     pub keys: BTreeSet<Vec<u8>>,
-    /// When it was last kept alive.
+    /// The time of the last keep-alive, or of the grant if there was none.
     pub renewed_at: u64,
 }
 
@@ -63,7 +65,7 @@ pub struct State {
     full: bool,
     commits: Vec<Commit>,
     pub expired: u64,
-    /// A mistake that is made to see whether it is found.
+    /// The bug that is planted in this run, if any.
     pub plant: Option<Plant>,
 }
 
@@ -123,35 +125,35 @@ impl State {
             .collect()
     }
 
-    /// The keys below a prefix.
+    /// Returns the current keys with this prefix.
     pub fn below<'a>(&'a self, prefix: &str) -> impl Iterator<Item = &'a KeyValue> {
         let from = self.versions.range(prefix.as_bytes().to_vec()..);
         from.take_while(|(key, _)| key.starts_with(prefix.as_bytes()))
             .filter_map(|(_, versions)| versions.last()?.1.as_ref())
     }
 
-    /// The oldest of them.
+    /// Returns the earliest created key with this prefix.
     pub fn oldest(&self, prefix: &str) -> Option<&KeyValue> {
         self.below(prefix).min_by_key(|kv| kv.create_revision)
     }
 
-    /// When a lease was last kept alive.
+    /// Returns the time of a lease's last keep-alive, or `None` if the lease does not exist.
     pub fn renewed_at(&self, lease: i64) -> Option<u64> {
         self.leases.get(&lease).map(|lease| lease.renewed_at)
     }
 
-    /// A key as it is now.
+    /// Returns the current version of a key.
     pub fn get(&self, key: &[u8]) -> Option<&KeyValue> {
         self.versions.get(key)?.last()?.1.as_ref()
     }
 
-    /// A key as it was at this revision.
+    /// Returns the version of a key that was current at `revision`.
     fn get_at(versions: &[(i64, Option<KeyValue>)], revision: i64) -> Option<&KeyValue> {
         let until = versions.partition_point(|(at, _)| *at <= revision);
         versions.get(until.checked_sub(1)?)?.1.as_ref()
     }
 
-    /// The keys of a range in order, as they were at this revision (0: as they are).
+    /// Returns the keys of a range in order, as of `revision`. Revision 0 means the current one.
     pub fn range<'a>(&'a self, key: &[u8], end: &[u8], revision: i64) -> Vec<&'a KeyValue> {
         let at = if revision > 0 { revision } else { self.revision };
         let pick = |(_, versions): (&Vec<u8>, &'a Versions)| State::get_at(versions, at);
@@ -163,12 +165,12 @@ impl State {
         }
     }
 
-    /// Begins a change, which gets the next revision where it changes anything.
+    /// Begins a write, which gets the next revision if it changes any key.
     pub fn begin(&mut self, guards: Vec<(String, i64)>, by: Option<String>) -> Write<'_> {
         Write { commit: Commit { revision: self.revision + 1, guards, by, changes: Vec::new() }, state: self }
     }
 
-    /// Events of a range after this revision, with the next revision to go on from.
+    /// Returns the events in a key range, from revision `from` inclusive.
     pub fn events(&self, key: &[u8], end: &[u8], from: i64) -> Vec<Event> {
         let start = self.history.partition_point(|(revision, _)| *revision < from);
         let inside = |event: &&Event| {
@@ -212,7 +214,7 @@ impl State {
         Ok((id, ttl))
     }
 
-    /// The TTL, or 0 for a lease that there is not.
+    /// Renews a lease. Returns its TTL, or 0 if the lease does not exist.
     pub fn keep_alive(&mut self, id: i64) -> i64 {
         let now = self.now;
         self.leases.get_mut(&id).map_or(0, |lease| {
@@ -242,7 +244,7 @@ impl State {
         }
     }
 
-    /// Ends leases that are over; says whether there was one.
+    /// Revokes the expired leases, at most once per `EXPIRY_LOOK`. Returns whether any expired.
     pub fn expire(&mut self) -> bool {
         if self.now < self.looked_at + EXPIRY_LOOK {
             return false;
@@ -256,14 +258,15 @@ impl State {
         let over: Vec<i64> = self.leases.iter().filter_map(over).collect();
         for id in &over {
             self.expired += 1;
-            // It was there a moment ago.
+            // This cannot fail, because the lease was just listed.
             let _ = self.revoke(*id, None);
         }
         !over.is_empty()
     }
 }
 
-/// A change that is under way. Dropped before its end it has changed keys without a revision, which nobody does.
+/// A write in progress. The caller must call `end`, because dropping the write leaves its keys changed
+/// without advancing the revision.
 pub struct Write<'a> {
     state: &'a mut State,
     commit: Commit,
@@ -274,12 +277,12 @@ impl Write<'_> {
         self.state
     }
 
-    /// The revision as it is for whoever reads within the change.
+    /// Returns the revision that a read inside this write sees.
     pub fn present(&self) -> i64 {
         if self.commit.changes.is_empty() { self.state.revision } else { self.commit.revision }
     }
 
-    /// Sets a value; `lease` 0: on no lease.
+    /// Sets a key's value, and attaches the key to `lease`. Lease 0 means none.
     pub fn put(&mut self, key: &[u8], value: Vec<u8>, lease: i64) {
         let revision = self.commit.revision;
         let before = self.state.get(key).cloned();
@@ -303,7 +306,7 @@ impl Write<'_> {
         self.state.history.push_back((revision, Event { r#type: EventType::Put.into(), kv: Some(kv) }));
     }
 
-    /// Removes a key; says whether it was there.
+    /// Deletes a key. Returns whether it existed.
     pub fn delete(&mut self, key: &[u8]) -> bool {
         let Some(before) = self.state.get(key).cloned() else { return false };
         if let Some(lease) = self.state.leases.get_mut(&before.lease) {
@@ -326,7 +329,7 @@ impl Write<'_> {
         self.state.versions.entry(key.to_vec()).or_default().push((self.commit.revision, after));
     }
 
-    /// Ends the change; returns the revision afterwards.
+    /// Commits the write, and returns etcd's revision after it.
     pub fn end(self) -> i64 {
         if !self.commit.changes.is_empty() {
             self.state.revision = self.commit.revision;

@@ -1,4 +1,5 @@
-//! What a transaction compares, does and answers; a put, a delete and a read outside of one are the same without compares.
+//! Executes the transactions of the model etcd. A put, delete or read outside a transaction uses the same
+//! code, without comparisons.
 
 use tonic::Status;
 
@@ -13,13 +14,13 @@ use super::pb::etcdserverpb::{
 use super::state::{State, Write, compacted, future, no_lease, no_space};
 use crate::plant::Plant;
 
-/// Operations of one transaction.
+/// Maximum number of comparisons in a transaction, and of operations in each of its branches.
 const MOST_OPERATIONS: usize = 128;
 
-/// Where routes are.
+/// The prefix of the routes in a simulated installation.
 const ROUTES: &str = "/sim/v1/region/";
 
-/// Bytes of one request.
+/// Maximum size of a transaction request, in bytes.
 const MOST_BYTES: usize = 1_572_864;
 
 pub fn header(revision: i64) -> ResponseHeader {
@@ -96,7 +97,8 @@ pub fn delete(write: &mut Write<'_>, request: &DeleteRangeRequest) -> DeleteRang
     }
 }
 
-/// Planted: a new route is left out where another one has changed in the same transaction.
+/// Returns whether the planted bug `SplitsInPieces` drops this put. It drops a new route if the same
+/// transaction has already changed an existing one.
 fn is_left_out(state: &State, put: &PutRequest, changes_route: &mut bool) -> bool {
     if state.plant != Some(Plant::SplitsInPieces) || !put.key.starts_with(ROUTES.as_bytes()) {
         return false;
@@ -173,7 +175,7 @@ pub fn commit(state: &mut State, request: TxnRequest, by: Option<String>) -> Res
     });
     let guards: Vec<(String, i64)> = guards.collect();
     let operations = if succeeded { request.success } else { request.failure };
-    // Everything or nothing: what would be refused is found before anything is changed.
+    // A transaction is atomic, so validate all its puts before changing any key.
     for operation in &operations {
         if let Some(Request::RequestPut(put)) = &operation.request {
             check_put(state, put)?;

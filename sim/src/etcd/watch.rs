@@ -1,4 +1,4 @@
-//! The Watch service: one watch a stream, which is all that metasrv opens.
+//! The Watch service of the model etcd. It supports one watch per stream, because metasrv never opens more.
 
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -10,10 +10,11 @@ use super::pb::etcdserverpb::watch_server::Watch;
 use super::pb::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse};
 use super::txn::header;
 
-/// Messages on one stream that nobody has read yet; a slow reader is waited for.
+/// Number of unread responses that one watch stream buffers. When the buffer is full, the stream waits for
+/// its reader.
 const UNREAD: usize = 64;
 
-/// The watch of a stream, and where it stands.
+/// The watch of one stream, and the next revision to deliver.
 struct Watched {
     created: WatchCreateRequest,
     next: i64,
@@ -66,7 +67,7 @@ async fn serve(
 
 impl Member {
     async fn asked(&self, asked: RequestUnion, watched: &mut Option<Watched>) -> Vec<WatchResponse> {
-        // A member that is cut off answers nothing here.
+        // A member that is cut off ignores the request, and sends no error.
         if self.ready().await.is_err() {
             return Vec::new();
         }
@@ -88,14 +89,15 @@ impl Member {
                 let header = Some(header(revision));
                 vec![WatchResponse { header, canceled: true, ..WatchResponse::default() }]
             }
-            // As releases from 3.5.22 on do.
+            // Like etcd 3.5.22 and later, ignore a progress request while the watch starts at a future
+            // revision.
             RequestUnion::ProgressRequest(_)
                 if watched.as_ref().is_some_and(|watched| watched.created.start_revision > revision) =>
             {
                 Vec::new()
             }
             RequestUnion::ProgressRequest(_) => {
-                // What the watch has not delivered yet comes first.
+                // Deliver the pending events before the progress notification.
                 let mut messages = self.news(watched);
                 let header = Some(header(revision));
                 messages.push(WatchResponse { header, watch_id: -1, ..WatchResponse::default() });
@@ -104,7 +106,8 @@ impl Member {
         }
     }
 
-    /// What has happened in the watched range since it was looked at last, as far as this member knows.
+    /// Returns the responses for the events that the watch has not delivered yet, or a cancellation if those
+    /// were compacted. Returns nothing while this member cannot serve.
     fn news(&self, watched: &mut Option<Watched>) -> Vec<WatchResponse> {
         if !self.serves() {
             return Vec::new();
@@ -112,7 +115,7 @@ impl Member {
         let Some(watch) = watched else { return Vec::new() };
         let state = self.etcd.state();
         let revision = state.revision();
-        // What happened at the last compacted revision itself can still be told.
+        // The events of the compaction revision itself are still available.
         if watch.next < state.compacted() {
             let ended = WatchResponse {
                 header: Some(header(revision)),

@@ -14,7 +14,7 @@ const KEYS: [&str; 6] = ["ada", "bob", "joe", "pat", "uma", "zoe"];
 /// The keys that are written at every check. The others keep their first value, which every take-over must carry along.
 const REWRITTEN: [&str; 4] = ["bob", "joe", "pat", "uma"];
 
-/// Interval between the operator's checks for keys that a restore holds.
+/// Interval between the operator's checks for keys that have no writer until a restore is confirmed.
 const HELD_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 #[derive(Clone, Copy)]

@@ -59,7 +59,8 @@ struct State {
     panicked: bool,
 }
 
-/// The point through which a storage passes all its operations. Clones share one state.
+/// Counts and interrupts storage operations. A storage under test must pass every operation through it.
+/// Clones share one state.
 #[derive(Clone)]
 pub struct Gate {
     state: Arc<Mutex<State>>,
@@ -138,7 +139,7 @@ impl Gate {
         (state.armed, state.trigger) = (true, trigger);
     }
 
-    /// Whether the trigger is still ahead.
+    /// Returns whether the gate is counting operations, and has not reached its trigger yet.
     pub(super) fn is_armed(&self) -> bool {
         self.state().armed
     }

@@ -36,7 +36,7 @@ impl Storage for Object {
         options.runtime = Some(tokio::runtime::Handle::current());
         options.start_time =
             Some(SystemTime::UNIX_EPOCH + Duration::from_secs(1_800_000_000) + crate::host::true_time());
-        // A client of this test waits only 10 ms.
+        // Commit each write at once, because a client of this test waits only 10 ms.
         options.commit_interval = Duration::ZERO;
         // The shortest delay, so that compactions and collections run during a case.
         options.gc_delay = *Options::GC_DELAYS.start();
@@ -47,7 +47,8 @@ impl Storage for Object {
         store.set_hook(move |request| {
             let gate = gate.clone();
             async move {
-                // A storage check is no step of a change, and its timing would shift the numbers of the others.
+                // A storage check is not part of a change. Counting it would shift the numbers of the other
+                // operations.
                 if request.path.starts_with(datanode_object::CHECK_FOLDER) {
                     return Verdict::Pass;
                 }

@@ -173,7 +173,7 @@ impl Operator {
         findings.first().map_or(Ok(()), |finding| Err(format!("fsck: {}: {}", finding.key, finding.what)))
     }
 
-    /// Confirms the restore if, and only if, the leader holds keys for it.
+    /// Confirms the restore only if the leader keeps some keys without a writer until that confirmation.
     pub fn confirm_restore_if_held(&self, cluster: &mut Cluster) -> Step {
         let operations = self.client.operations();
         let confirmed = cluster.call(OPERATOR, async move {

@@ -37,7 +37,8 @@ const RIGHT_KEY: &str = "uma";
 /// A pause that is too short for a failover.
 const SHORT_PAUSE: Duration = Duration::from_millis(200);
 
-/// The loss of one datanode costs at most five leases. The leader's undo of a stuck take-over comes later, and would hide it.
+/// Time limit for the failover of one datanode: five leases. The leader undoes a stuck take-over only later,
+/// so that undo cannot hide the failure.
 const FAILOVER_LIMIT: Duration = TIMING.region_lease.saturating_mul(5);
 
 /// Runs a case. Returns the storage operations of the change, up to the interrupted one.
@@ -74,7 +75,8 @@ struct Scenario<'a> {
 }
 
 impl Scenario<'_> {
-    /// Datanode 1 starts first, so that it gets all regions.
+    /// Starts the datanodes, creates the keyspace and writes every key. Datanode 1 starts first, so that it
+    /// gets all regions.
     fn set_up(&mut self) -> Step {
         self.cluster.start_node(1)?;
         self.operator.await_nodes(self.cluster, 1)?;
@@ -90,7 +92,8 @@ impl Scenario<'_> {
         fill(self.cluster, &self.operator)
     }
 
-    /// Each change leaves two regions, which `split_onto` relies on.
+    /// Returns the bounds with which the keyspace is created. The change then leaves exactly two regions,
+    /// which `split_onto` relies on.
     fn initial_bounds(&self) -> &'static [&'static str] {
         match self.case.change {
             Change::Split => &[],
@@ -192,7 +195,8 @@ impl Scenario<'_> {
         }
     }
 
-    /// Clients reach the datanode as soon as it resumes, and again after it has finished the interrupted work.
+    /// Resumes the datanode, and probes all keys twice: at once, and after it has had time to finish the
+    /// interrupted work.
     fn resume(&mut self, victim: u64) -> Step {
         self.cluster.resume(victim)?;
         probe(self.cluster)?;
@@ -220,7 +224,8 @@ impl Scenario<'_> {
         fill(self.cluster, &self.operator)
     }
 
-    /// A restore or an undo may have reverted the change. The same regions then split or merge a second time.
+    /// Repeats the change if a restore or an undo has reverted it. The same regions then split or merge a
+    /// second time.
     fn repeat_change(&mut self) -> Step {
         self.operator.await_procedures(self.cluster)?;
         let command = self.command()?;
@@ -252,7 +257,7 @@ impl Scenario<'_> {
         self.cluster.wait("no writer: regions do not leave a dead datanode", |cluster| {
             cluster.routes.values().all(|route| route.node_id != holder)
         })?;
-        // The parent's new leader goes first.
+        // Pause the victim briefly, so that the parent's new writer opens its region first.
         self.cluster.pause(victim)?;
         self.cluster.sleep(SHORT_PAUSE / 4)?;
         self.cluster.resume(victim)?;

@@ -1,16 +1,20 @@
-//! I1: at no instant may two processes write to one region.
+//! I1: at any instant, at most one process may write to a region.
 //!
-//! Each process is asked by its own clock at the same instant of true time, also where it stands still: it may go on at
-//! that very instant.
+//! After every tick, the check asks the SDK in each datanode process whether it holds a valid lease, for
+//! every region that has ever had a route. All processes are asked at the same instant of true time, and each
+//! answers by its own clock. Paused processes count too, because they could resume at that instant.
+//!
+//! The check is skipped in fencing mode, where a replaced writer may keep trying until the storage rejects
+//! it. I2 and I16 check the writes that the storage accepts in that mode.
 
 use std::collections::BTreeMap;
 
 use super::{Invariant, Moment, routes};
 
-/// See the module.
+/// Checks I1: a region has at most one writer.
 #[derive(Default)]
 pub struct OneWriter {
-    /// Regions that were ever routed.
+    /// Every region that has had a route during the run.
     regions: BTreeMap<u64, ()>,
     looked: bool,
 }
@@ -25,7 +29,7 @@ impl Invariant for OneWriter {
             self.looked = true;
             self.regions.extend(routes(moment.world).into_iter().map(|(region, _)| (region, ())));
         }
-        // Where the storage is relied on, it alone says who writes.
+        // In fencing mode, the storage keeps writers apart, and leases do not.
         if moment.world.settings.fencing {
             return Ok(());
         }

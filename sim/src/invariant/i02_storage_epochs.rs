@@ -1,8 +1,19 @@
-//! I2: what is offered to the storage with a valid right has epochs that never decrease, and each epoch is one process's. None
-//! is claimed before it is committed. A drop commits the epoch after the last one, which is claimed to shut the last writer out.
-//! Nobody writes under that epoch, so a second process may claim it if the reply of the first one is lost.
+//! I2: the storage sees the epochs of a region in order, and each epoch belongs to one process.
 //!
-//! The storage would refuse an old epoch. That it never has to is the work of the leases.
+//! A process *claims* an epoch by opening the region for writing in the storage. The storage records claims
+//! and writes (`storage.rs`). After every tick, the check requires that:
+//!
+//! - No claimed epoch is higher than the highest one that etcd has committed for the region.
+//! - No two processes have claimed the same epoch.
+//! - The epochs of a region's writes never decrease, and all writes under one epoch come from one process.
+//!
+//! Without fencing mode, the last rule covers every write that is attempted under a valid lease, even one
+//! that the storage would reject. Leases alone must keep the writers apart. In fencing mode, only the epochs
+//! of accepted writes are compared. Writes to the regions of the keyspace are left to I16.
+//!
+//! Deleting a route counts as committing the epoch after its last one. After a drop, a datanode claims that
+//! epoch to fence the last writer. No process writes under it, so a second process may claim it too, which
+//! happens if the first one's reply is lost. This exception does not apply to a region that a merge removed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,12 +21,12 @@ use super::{Invariant, Moment, events, route_changes};
 use crate::etcd::Commit;
 use crate::storage::Contest;
 
-/// See the module; the rest the storage remembers.
+/// Checks I2: the storage sees each region's epochs in order, each from one process.
 #[derive(Default)]
 pub struct StorageEpochs {
-    /// The highest epoch of each region that was committed.
+    /// The highest committed epoch of each region.
     committed: BTreeMap<u64, u64>,
-    /// Each dropped region with the epoch that only fences it.
+    /// Each dropped region, with the epoch that is claimed only to fence its last writer.
     fences: BTreeSet<(u64, u64)>,
 }
 

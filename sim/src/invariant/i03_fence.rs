@@ -1,13 +1,18 @@
-//! I3: whatever a leader writes is guarded by its election key, and no older fence writes after a newer one.
+//! I3: each write of a leader to etcd is conditional on its election key, and a leader never writes after a
+//! newer leader has written.
+//!
+//! The check examines every commit that changes a key in one of the directories in `LEADERS`. The transaction
+//! must compare the create revision of an election key. That revision is the commit's *fence*, and a later
+//! leader has a higher one. The fence must never decrease from one such commit to the next.
 
 use super::{Invariant, Moment};
 use crate::etcd::Commit;
 use crate::replica::PREFIX;
 
-/// What only a leader writes.
+/// The directories in etcd that only a leader may write to.
 const LEADERS: [&str; 6] = ["region/", "node/", "lease/", "procedure/", "order/", "timeline/"];
 
-/// See the module.
+/// Checks I3: a leader's writes to etcd are fenced by its election key.
 #[derive(Default)]
 pub struct FenceOnly {
     newest: i64,

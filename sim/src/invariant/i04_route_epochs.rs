@@ -1,5 +1,9 @@
-//! I4: each change of who leads a region raises its epoch, and no epoch of a region is used twice. No id is given to a second region:
-//! a route that was deleted returns only when its merge is undone, with the same first key and under a higher epoch.
+//! I4: a region's epoch never decreases, and increases whenever its route moves to another datanode.
+//!
+//! The check compares each committed route with the one that it replaces. It also requires that no region id
+//! is reused. A deleted route may reappear only when its merge is undone, which a `take_over_undone` event in
+//! the same tick must show. The region's range must then start at the same key as before, and its epoch must
+//! be higher than all its earlier epochs.
 
 use std::collections::BTreeMap;
 
@@ -7,10 +11,10 @@ use metasrv_proto::admin::RouteRecord;
 
 use super::{Invariant, Moment, events, route_changes};
 
-/// See the module.
+/// Checks I4: the epoch in a region's route never decreases, and increases with each move.
 #[derive(Default)]
 pub struct RouteEpochs {
-    /// The highest epoch that each region ever had.
+    /// The highest epoch that each region has had.
     highest: BTreeMap<u64, u64>,
     /// The first key of each keyspace region whose route was deleted.
     ended: BTreeMap<u64, Vec<u8>>,

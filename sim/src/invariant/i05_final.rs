@@ -1,8 +1,14 @@
-//! I5: stepping down is final. A leader that has resigned grants nothing more; a term that has ended stays so, and whoever
-//! has taken a grant of a higher one takes none of it.
+//! I5: a leader that has resigned grants no more leases, and a datanode never returns to an earlier term.
 //!
-//! A resignation is seen in the store. An answer may be on its way then, so what counts is when its request was sent: after the
-//! resignation none is answered with a grant. (A leader that was deposed does not know it at once; I6 is about that.)
+//! The check examines each lease grant that a datanode process receives in a heartbeat response:
+//!
+//! - The grant's term must not be lower than that of any earlier grant to the same process.
+//! - If the term's record in etcd is marked as resigned, the heartbeat must have been sent no later than the
+//!   tick of that commit. The time of sending counts, because a response can be in flight during the
+//!   resignation.
+//!
+//! Renewals over UDP are not examined. A leader that is deposed does not learn of it at once, and I6 covers
+//! that case.
 
 use std::collections::BTreeMap;
 
@@ -10,12 +16,12 @@ use metasrv_proto::admin::TermRecord;
 
 use super::{Invariant, Moment, decoded, number};
 
-/// See the module.
+/// Checks I5: a leader's resignation is final.
 #[derive(Default)]
 pub struct Final {
-    /// When each term was resigned, in nanoseconds of true time.
+    /// The time at which each term's resignation was committed, in nanoseconds of true time.
     resigned: BTreeMap<u64, u64>,
-    /// The highest term that each process has taken a grant of.
+    /// The highest term from which each process has accepted a grant.
     highest: BTreeMap<u64, u64>,
 }
 

@@ -1,5 +1,14 @@
-//! I6: nobody acts past its own deadline. A leader whose key is gone because it was deposed may not know it; it grants for at
-//! most its TTL longer. One whose lease has expired has stopped before that.
+//! I6: a leader grants no lease to a heartbeat that was sent after the leader's deadline.
+//!
+//! The check sets a term's deadline when etcd deletes its election key:
+//!
+//! - If the key's etcd lease expired, the deadline is the tick of the deletion. The leader must have stopped
+//!   by then, by its own clock.
+//! - If a request deleted the key, the deadline is one election TTL later. A deposed leader may not know that
+//!   its key is gone.
+//!
+//! Each grant that a datanode receives in a heartbeat response is compared with the deadline of its term. The
+//! deadline is first converted to that datanode's clock. Renewals over UDP are not examined.
 
 use std::collections::BTreeMap;
 
@@ -11,14 +20,14 @@ use crate::replica::PREFIX;
 
 const NANOS_PER_MILLI: u64 = 1_000_000;
 
-/// See the module.
+/// Checks I6: no leader grants a lease after its deadline.
 #[derive(Default)]
 pub struct Deadline {
-    /// The latest that each term may grant, in nanoseconds of true time.
+    /// The deadline of each term whose election key is gone, in nanoseconds of true time.
     until: BTreeMap<u64, u64>,
 }
 
-/// The changes of a commit, each with it.
+/// Returns each change of a commit, paired with that commit.
 fn each(commit: &Commit) -> impl Iterator<Item = (&Commit, &Change)> {
     commit.changes.iter().map(move |change| (commit, change))
 }
@@ -46,7 +55,7 @@ impl Invariant for Deadline {
             }
             let record: Option<CandidateRecord> = decoded(change.before.as_ref());
             if let Some(record) = record.filter(|record| record.term > 0) {
-                // Nobody asks for what ends by its time.
+                // `by` is `None` if the key's lease expired. The leader then gets no extra time.
                 let longer = commit.by.as_ref().map_or(0, |_| record.election_ttl_ms * NANOS_PER_MILLI);
                 let until = moment.world.now + longer;
                 self.until.entry(record.term).or_insert(until);

@@ -1,13 +1,20 @@
-//! I7: when the store gives a region away, every right that was granted under a lower epoch has ended: nobody believes in
-//! one that its grantor does not account for.
+//! I7: when etcd commits a new epoch for a region, no other process still holds a lease under a lower epoch.
+//! In other words, the leader has waited for every lease that it or an earlier leader granted.
 //!
-//! Where a region stays with its process under a raised epoch (a migration was undone, the region was split or merged), that process goes on under
-//! the lower one until it is told: it is one writer all the same.
+//! At the end of each tick in which a route's epoch changed, the check asks every datanode process whether it
+//! may still write to the region. Each process answers by its own clock, as for I1.
+//!
+//! An epoch can also increase while the region stays on its datanode, after a split, a merge or an undone
+//! migration. The writer then continues under the lower epoch until it learns of the new one, and is still
+//! the only writer. The check therefore exempts that datanode's newest process, or all its processes if the
+//! region's range changed.
+//!
+//! The check is skipped in fencing mode.
 
 use super::{Invariant, Moment, route_changes};
 use crate::datanode::Process;
 
-/// See the module.
+/// Checks I7: all leases under older epochs have ended before a region gets a new writer.
 pub struct Accounted;
 
 impl Invariant for Accounted {
@@ -16,7 +23,7 @@ impl Invariant for Accounted {
     }
 
     fn look(&mut self, moment: &Moment<'_>) -> Result<(), String> {
-        // Where the storage is relied on, rights do not end by themselves.
+        // In fencing mode, a writer does not stop when its lease expires.
         if moment.world.settings.fencing {
             return Ok(());
         }
@@ -25,7 +32,8 @@ impl Invariant for Accounted {
             if after.epoch == before.epoch {
                 continue;
             }
-            // Whichever process of the node leads it: a newer one may be there that is not recorded yet.
+            // After a split or merge, any process of the datanode may be the writer. A newer process may have
+            // started that is not recorded yet.
             let has_other_keys = before.range != after.range;
             let stays = |process: &Process| {
                 let newest = moment.world.processes.iter().filter(|other| other.node == process.node);

@@ -1,8 +1,16 @@
-//! I8: what was acknowledged has happened between its call and its answer, and what was asked for once happens at most once.
+//! I8: an acknowledged operator command takes effect exactly once, between its call and its response. Any
+//! other command takes effect at most once, at any time after its call.
 //!
-//! Each call carries a reason of its own, which is stored with what it begins. The store has one order of all changes; so where
-//! each acknowledged change has its place there between its call and its answer, their history is linearizable, and no search for an
-//! order is needed. One of unknown outcome may stand anywhere after its call.
+//! This covers creating, migrating, splitting and merging regions, and draining datanodes. A migration or
+//! drain takes effect when its procedure is stored. Each command carries a unique reason, `op-N`, which the
+//! leader stores with the change. The check records the time of each such commit, and compares those times
+//! with the operator's history at the end of the run.
+//!
+//! etcd puts all changes in one order. If each change lies between its call and its response, that order
+//! shows that the history is linearizable, so no search for an order is needed.
+//!
+//! If a drop was acknowledged, the region's route must have been deleted before the response, and must be
+//! absent at the end.
 
 use std::collections::BTreeMap;
 
@@ -13,12 +21,13 @@ use super::{Invariant, Moment, decoded, events, number, route_changes, routes};
 use crate::operator::{Done, Operation};
 use crate::world::World;
 
-/// See the module.
+/// Checks I8: operator commands take effect once, between their call and their response.
 #[derive(Default)]
 pub struct Acknowledged {
-    /// By what was begun and its reason: when, in nanoseconds of true time. A rebalancing begins many migrations.
+    /// The commit times of the changes, by operation and reason, in nanoseconds of true time. One reason can
+    /// have several times, because a rebalance starts many migrations.
     begun: BTreeMap<(Operation, String), Vec<u64>>,
-    /// When each region was dropped.
+    /// The time at which each region's route was deleted, in nanoseconds of true time.
     dropped: BTreeMap<u64, u64>,
 }
 
@@ -69,7 +78,7 @@ impl Invariant for Acknowledged {
             }
             let record: ProcedureRecord = decoded(change.value.as_ref()).unwrap_or_default();
             match record.kind {
-                // A drain's migrations carry its reason, too.
+                // The migrations of a drain carry the drain's reason, and are not separate commands.
                 Some(Kind::Migration(migration)) if migration.drain_id == 0 => {
                     self.begins(Operation::Migrate, migration.reason, now);
                 }
@@ -85,7 +94,7 @@ impl Invariant for Acknowledged {
                 "take_over_undone" => &[Operation::Split, Operation::Merge],
                 _ => continue,
             };
-            // The operator's reason comes last.
+            // The operator's reason is the last part of the event's explanation.
             let reason = event.why.rsplit(": ").next().unwrap_or_default();
             operations.iter().for_each(|operation| self.begins(*operation, reason.to_owned(), now));
         }

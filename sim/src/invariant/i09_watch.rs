@@ -1,11 +1,16 @@
-//! I9: who watches the routes sees no region go back, and in the end what is stored.
+//! I9: a client that watches the routes never sees a region's epoch decrease, and ends with the routes that
+//! are in etcd.
+//!
+//! The watcher in `operator.rs` compares each route that it receives with the region's previous one. This
+//! check reports the watcher's findings after every tick. At the end of the run, it compares the datanode and
+//! epoch of every cached route with etcd.
 
 use std::collections::BTreeMap;
 
 use super::{Invariant, Moment, routes};
 use crate::world::World;
 
-/// See the module; the watcher itself (`operator.rs`) remembers.
+/// Checks I9: the route watch never goes back to an older epoch, and converges to the stored routes.
 pub struct Watched;
 
 impl Invariant for Watched {

@@ -1,4 +1,8 @@
-//! I10: a procedure begins once and ends once, whoever leads; in the end none is left.
+//! I10: a procedure (a migration or drain) that has ended never resumes, even under another leader, and every
+//! procedure ends.
+//!
+//! A procedure ends when its record is deleted from etcd. The check fails if a later commit writes that
+//! record again, or if any procedure record remains at the end of the run.
 
 use std::collections::BTreeSet;
 
@@ -6,7 +10,7 @@ use super::{Invariant, Moment, number};
 use crate::replica::PREFIX;
 use crate::world::World;
 
-/// See the module.
+/// Checks I10: every procedure ends exactly once.
 #[derive(Default)]
 pub struct Procedures {
     ended: BTreeSet<u64>,

@@ -1,14 +1,21 @@
-//! I11, I12: nobody is declared dead without a reason. A region fails over from a node only where something was wrong with
-//! that node itself lately; trouble of a leader, of its links or of etcd is none.
+//! I11 and I12: a region fails over only if its own datanode has had a fault. A fault of the leader, of the
+//! leader's network links, of etcd, or of the storage of all datanodes must cause no failover.
 //!
-//! Links between a leader and all nodes are a leader's trouble: what I11 demands of one that is isolated is part of this.
+//! For each committed `region_failed_over` event, the check requires one of two reasons:
+//!
+//! - A fault affected the region's old datanode within the last 40 s.
+//! - A failing take-over kept the region from opening under the epoch of its old route.
+//!
+//! I11 is the special case of a leader that is cut off from all datanodes. That fault counts as the leader's,
+//! so the same check covers it.
 
 use super::{Invariant, Moment, events, route_changes};
 
-/// What was wrong with a node may show so much later: its lease, its successor's waits, and another leader's.
+/// Time after the end of a datanode's fault in which a failover is still justified, in nanoseconds. It allows
+/// for the datanode's lease, the waits before its successor may write, and the waits of a new leader.
 const LATELY: u64 = 40_000_000_000;
 
-/// See the module.
+/// Checks I11 and I12: no region fails over from a healthy datanode.
 pub struct NoReason;
 
 impl Invariant for NoReason {

@@ -1,20 +1,25 @@
-//! I13: a leader that answers no heartbeats makes room for one that does (`RenewalIsEarned`): where others stand in the queue it
-//! does not go on renewing its lease.
+//! I13, first part: a leader that answers no heartbeats stops renewing its election lease if another replica
+//! is waiting to lead (the rule `RenewalIsEarned`). `i13_converges.rs` has the second part.
 //!
-//! The fault that holds heartbeats holds the leader's own probes too, and leaves its election alone. What is looked at is the
-//! renewal itself, since whether the key is gone by then depends on etcd.
+//! The fault `leader-holds-heartbeats` also blocks the leader's probes of itself, but leaves its election
+//! task running. The check fails if etcd sees a renewal after that fault has lasted for one election TTL plus
+//! `PATIENCE`, with another candidate waiting throughout. It watches renewals and not the election key,
+//! because the time at which the key disappears depends on etcd.
 
 use super::{Invariant, Moment};
 
-/// For so long, and a TTL, it may go on: a proof lasts for a fifth, and what is known of the queue is not always new.
+/// Time in addition to one election TTL for which a silent leader may keep renewing, in nanoseconds. A
+/// successful self-probe stays valid for a fifth of the TTL, and the leader's view of the other candidates
+/// can lag.
 const PATIENCE: u64 = 1_500_000_000;
 
-/// See the module.
+/// Checks the part of I13 that makes a leader give way if it answers no heartbeats.
 #[derive(Default)]
 pub struct Answers {
-    /// Since when this leader of this term has answered nothing, though others stand in the queue.
+    /// The name and term of a leader that answers no heartbeats while another candidate waits, and the true
+    /// time at which this began.
     silent: Option<(String, u64, u64)>,
-    /// When its lease was renewed last, by etcd's clock.
+    /// The time of the last renewal of the leader's election lease, by etcd's clock.
     renewed_at: Option<u64>,
 }
 

@@ -1,4 +1,14 @@
-//! I13: once everything is healed, everything is as it should be, within a bound.
+//! I13, second part: the cluster recovers within a time limit after all faults have ended.
+//!
+//! `run.rs` polls [`missing`] until all of these hold, for at most `Settings::calm`:
+//!
+//! - A leader has begun its term.
+//! - The operator has cancelled its drains, and withdrawn its cordons and restart announcements.
+//! - Every region is writable on the datanode and under the epoch in its route.
+//! - A client has written every key since the faults ended.
+//! - The leader reports no inconsistency in the store, no running procedure and no unwritable region.
+//!
+//! The conditions must still hold at the end of the run.
 
 use std::sync::PoisonError;
 use std::sync::atomic::Ordering;
@@ -7,7 +17,7 @@ use super::routes;
 use crate::pairs::KEYS;
 use crate::world::World;
 
-/// What is still not as it should be; none where all is.
+/// Returns a description of the first unmet condition, or `None` if the cluster has recovered.
 pub fn missing(world: &World) -> Option<String> {
     let Some((leader, term)) = world.leader() else { return Some("nobody stands in the queue".to_owned()) };
     if term == 0 {

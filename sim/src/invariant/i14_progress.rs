@@ -1,13 +1,17 @@
-//! I14: a run in which nothing happens proves nothing. What happened is counted, and demanded.
+//! I14: a run must do enough to test the other invariants, which an idle cluster would meet trivially.
+//!
+//! [`Counts`] counts the events of a run. By the end, there must have been at least two terms, one failover,
+//! one accepted write and one lease grant. Every stored route must also be decodable, because the other
+//! checks skip a route that they cannot decode.
 
 use super::{Moment, events, number, routes};
 use crate::replica::PREFIX;
 use crate::world::World;
 
-/// What happened in a run.
+/// The number of events of each kind in one run, or in a batch of runs.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 pub struct Counts {
-    /// Terms that were begun.
+    /// Leader terms that began.
     pub terms: u64,
     /// Regions that failed over.
     pub failovers: u64,
@@ -19,19 +23,19 @@ pub struct Counts {
     pub evacuated: u64,
     /// Regions that were split.
     pub splits: u64,
-    /// Regions that went to their neighbours.
+    /// Merges of two regions.
     pub merges: u64,
     /// Splits and merges that were undone.
     pub undone: u64,
-    /// Regions that stayed with a restarted process of their node.
+    /// Regions that stayed on their datanode under a higher epoch, after its restart or an undone migration.
     pub restarts: u64,
-    /// Leases of candidates that expired.
+    /// Election leases that expired in etcd.
     pub expiries: u64,
-    /// Writes that the storage took.
+    /// Writes that the storage accepted.
     pub writes: u64,
-    /// Grants that arrived.
+    /// Lease grants that datanodes received in heartbeat responses.
     pub grants: u64,
-    /// Transactions.
+    /// Transactions that etcd committed.
     pub commits: u64,
     /// Reads that followers served.
     pub follower_reads: u64,
@@ -42,7 +46,7 @@ pub struct Counts {
 }
 
 impl Counts {
-    /// Takes note of one tick.
+    /// Counts the events of one tick.
     pub fn look(&mut self, moment: &Moment<'_>) {
         self.grants += moment.grants.len() as u64;
         self.commits += moment.commits.len() as u64;
@@ -66,10 +70,10 @@ impl Counts {
         }
     }
 
-    /// Takes note of the end.
+    /// Collects the final counts from etcd and the storage, and checks I14.
     ///
     /// # Errors
-    /// What did not happen.
+    /// Names a required event that never occurred, or reports that a stored route cannot be decoded.
     pub fn end(&mut self, world: &World) -> Result<(), String> {
         self.expiries = world.etcd.expired();
         self.writes = world.storage.written();
@@ -92,7 +96,7 @@ impl Counts {
         }
     }
 
-    /// Adds those of another run.
+    /// Adds the counts of another run.
     pub fn add(&mut self, other: &Counts) {
         self.terms += other.terms;
         self.failovers += other.failovers;

@@ -1,9 +1,12 @@
-//! I15: the transaction that changes who leads a region also tells it on the timeline, so that the timeline, replayed, gives
-//! the routes.
+//! I15: a transaction that changes a region's writer also adds an event for that region to the event history,
+//! so that the history explains every route.
+//!
+//! The check examines each commit that creates or deletes a route, or changes its datanode or epoch. The same
+//! commit must store an event with that region's id. The event's other fields are not checked.
 
 use super::{Invariant, Moment, events, route_changes};
 
-/// See the module.
+/// Checks I15: each change of a region's writer is committed together with an event.
 pub struct Explained;
 
 impl Invariant for Explained {

@@ -1,8 +1,12 @@
-//! I16: a key of the keyspace has one writer, whichever region has it: a region that was split, or merged with another one, is not written to any
-//! more as it was before.
+//! I16: each key of the keyspace has at most one writer, even while splits and merges move the key between
+//! regions.
 //!
-//! Where leases keep writers apart, each process is asked by its own clock at one instant, as for I1. What the storage accepts has one writer under
-//! each epoch, and epochs that never decrease, in any case; the storage remembers that (`pairs.rs`).
+//! The check has two parts, which run after every tick:
+//!
+//! - No two writable regions have overlapping ranges, in one process or in two. Each process answers by its
+//!   own clock, as for I1. This part is skipped in fencing mode.
+//! - The epochs of a key's accepted puts never decrease, and all its puts under one epoch come from one
+//!   process and one region. The storage checks this on each put, in both modes (`pairs.rs`).
 
 use std::collections::BTreeSet;
 
@@ -11,14 +15,14 @@ use datanode::KeyRange;
 use super::{Invariant, Moment, route_changes};
 use crate::pairs::Writer;
 
-/// See the module.
+/// Checks I16: a key has at most one writer.
 #[derive(Default)]
 pub struct KeyWriters {
-    /// Regions that ever belonged to the keyspace.
+    /// Every region that has belonged to the keyspace during the run.
     regions: BTreeSet<u64>,
 }
 
-/// Whether there is a key that both have.
+/// Returns whether two ranges have a key in common. An empty `end` means that the range has no upper bound.
 fn overlap(one: &KeyRange, other: &KeyRange) -> bool {
     let begins_below = |start: &KeyRange, end: &KeyRange| end.end.is_empty() || start.start < end.end;
     begins_below(one, other) && begins_below(other, one)

@@ -1,4 +1,7 @@
-//! I17: at each revision, each key of the keyspace is in one region: its ranges have neither gaps nor overlaps, from when it was created.
+//! I17: at every revision of etcd, each key of the keyspace belongs to exactly one region.
+//!
+//! The check replays the commits one by one. Once the keyspace's record is in the state `Ready`, each commit
+//! that changes a route must leave the ranges without a gap and without an overlap.
 
 use metasrv_core::keyspace::find_gap_or_overlap;
 use metasrv_proto::admin::{KeyspaceRecord, KeyspaceState};
@@ -6,7 +9,7 @@ use metasrv_proto::admin::{KeyspaceRecord, KeyspaceState};
 use super::{Invariant, Moment, Ranges, decoded};
 use crate::replica::PREFIX;
 
-/// See the module.
+/// Checks I17: the ranges of the keyspace have no gap and no overlap.
 #[derive(Default)]
 pub struct RangesTile {
     ranges: Ranges,

@@ -1,15 +1,19 @@
-//! I18: whatever becomes of its region, a key's epoch never falls, so that its writers are in order; and it rises with each change of its region.
+//! I18: a key's epoch never decreases, and increases when the key moves to another region. Epochs therefore
+//! order all writers of a key, across splits and merges.
+//!
+//! A key's epoch is the epoch of the region that contains the key. After each commit that changes a route,
+//! the check compares the region and epoch of every key in `KEYS` with their previous values.
 
 use std::collections::BTreeMap;
 
 use super::{Invariant, Moment, Ranges};
 use crate::pairs::KEYS;
 
-/// See the module.
+/// Checks I18: a key's epoch never decreases, and increases when the key changes regions.
 #[derive(Default)]
 pub struct KeyEpochs {
     ranges: Ranges,
-    /// The region that has each key, and its epoch.
+    /// The region that contains each key, and that region's epoch.
     known: BTreeMap<u8, (u64, u64)>,
 }
 

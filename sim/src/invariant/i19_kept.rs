@@ -1,13 +1,20 @@
-//! I19: whoever has a key has each acknowledged put of it, whichever region had it then. So does each strict read show it.
+//! I19: no acknowledged put is lost, even if splits and merges move its key to other regions.
 //!
-//! The storage compares them with each put that it accepts, and datanodes with each read that they confirm (`pairs.rs`). In the end each region is
-//! looked at.
+//! The values of a key increase with each put (`pairs.rs`), so a value below the highest acknowledged one
+//! shows a loss. The values are compared at three points:
+//!
+//! - When the storage accepts a put, the region must already hold the key's highest acknowledged value, or a
+//!   higher one.
+//! - A strict read, which allows no staleness, must return at least the highest value that was acknowledged
+//!   before the read began.
+//! - At the end of the run, each region must hold at least the highest acknowledged value of every key in its
+//!   range.
 
 use super::{Invariant, Moment, routes};
 use crate::pairs::KEYS;
 use crate::world::World;
 
-/// See the module.
+/// Checks I19: no acknowledged put is lost.
 pub struct Kept;
 
 impl Invariant for Kept {

@@ -1,4 +1,8 @@
-//! I20: once everything is healed, the fleet becomes even without a command, and then stays at rest.
+//! I20: after all faults have ended, the leader spreads the regions evenly without an operator's command, and
+//! then stops moving them.
+//!
+//! `run.rs` polls [`missing`] until the fleet is even and no migration has completed for two rounds of the
+//! planner. That must happen within `BALANCE_TIMEOUT`. No migration may complete in the 2 s that follow.
 
 use std::collections::BTreeMap;
 

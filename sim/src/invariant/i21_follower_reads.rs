@@ -1,11 +1,14 @@
-//! I21: no read at a follower is staler than its bound, and a client that tracks its writes reads them.
+//! I21: a read at a follower sees every put that was acknowledged more than `max_age` before the read. A
+//! client that uses `Router::tracking_writes` always reads its own writes.
 //!
-//! The datanode compares each result with the puts that were acknowledged, in true time (`key_value.rs`), and the
-//! client with its own last put (`frontend.rs`).
+//! The datanode compares each result with the acknowledged puts, in true time (`key_value.rs`). It allows for
+//! a clock that is 1 % slow, and for two ticks. The client compares each read of a key that it has just
+//! written with that put (`frontend.rs`). This check reports their findings after every tick. It also reports
+//! a successful `follow` of a region that has no open copy (`copies.rs`).
 
 use super::{Invariant, Moment};
 
-/// Reports what datanodes and clients have recorded.
+/// Checks I21, by reporting the violations that datanodes and clients have recorded.
 pub struct FollowerReads;
 
 impl Invariant for FollowerReads {

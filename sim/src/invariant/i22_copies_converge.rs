@@ -1,5 +1,9 @@
-//! I22: once everything is healed, each region has its wanted number of warm followers, and the copies on the
-//! datanodes are exactly those in the placement records.
+//! I22: after all faults have ended, each region has its configured number of warm followers, as far as there
+//! are enough datanodes. The copies on the datanodes are exactly those in the placement records.
+//!
+//! Each follower must also know its region's current epoch, and no placement record may outlive its route.
+//! `run.rs` polls [`missing`] for at most `COPIES_TIMEOUT` after the cluster has recovered, and calls it
+//! again at the end of the run.
 
 use std::collections::{BTreeMap, BTreeSet};
 

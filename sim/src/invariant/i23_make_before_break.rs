@@ -1,10 +1,15 @@
-//! I23: the leader never removes a region's last warm follower while followers are wanted and that follower's
-//! datanode is usable. A removal is a commit that takes the datanode off the placement record, or the close of a
-//! copy that is still listed.
+//! I23: the leader never removes a region's last warm follower while the region should have followers and
+//! that follower's datanode is usable. A removal is a commit that takes the datanode off the placement
+//! record, or the close of a copy that is still listed.
 //!
-//! The leader decides by reports, which lag, and its commits can land late. So each doubt counts in its favour. A
-//! removal is judged only if the leader must have known that the follower was warm, and another follower counts as
-//! warm if the leader may have thought so.
+//! The check derives which copies are warm from their calls of `follow` (`copies.rs`). The leader knows less,
+//! because reports lag and its commits can be delayed. The check therefore resolves each doubt in the
+//! leader's favour:
+//!
+//! - A removal is judged only if the leader must have known that the follower was warm. For the last 3 s
+//!   (`SETTLED`), the follower must have been warm, and the route, the keyspace's settings and the term
+//!   unchanged. No fault may have affected that datanode, the replicas or etcd in that time.
+//! - Another listed follower counts as warm if the leader may still have believed that it was.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -29,10 +34,10 @@ const WARM_LAG: u64 = FOLLOW_INTERVAL.as_nanos() as u64 * WARM_INTERVALS as u64;
 /// Time for which the leader may believe the last report of a datanode that has a fault.
 const LATELY: u64 = 40_000_000_000;
 
-/// The history by which removals are judged.
+/// Checks I23: the leader keeps a region's last warm follower.
 #[derive(Default)]
 pub struct MakeBeforeBreak {
-    /// By region and datanode.
+    /// The state of each copy, by region and datanode.
     warmth: BTreeMap<(u64, u64), Warmth>,
     /// When each region's route last changed.
     changed_at: BTreeMap<u64, u64>,
@@ -125,7 +130,8 @@ impl MakeBeforeBreak {
         self.warmth.entry((region, node)).and_modify(|warmth| warmth.since = None);
     }
 
-    /// Fails if the follower of `region` on `node` was known to be warm, is wanted, and leaves no warm one behind.
+    /// Fails if the leader must have known that the removed follower of `region` on `node` was warm, the
+    /// region should have followers, and no other listed follower may be warm.
     fn judge(&self, world: &World, region: u64, node: u64, action: &str) -> Result<(), String> {
         let Some((_, route)) = routes(world).into_iter().find(|(id, _)| *id == region) else { return Ok(()) };
         let placement = placements(world).remove(&region);

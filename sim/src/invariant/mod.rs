@@ -1,4 +1,11 @@
-//! The invariants of a run, one a file. They look at the whole cluster from outside, after every tick.
+//! The invariants that every run must meet, one per file. `sim/docs/invariants.md` lists them.
+//!
+//! The checks run outside the simulated processes, so they see every process, the storage and etcd at the
+//! same instant. Those in [`all`] implement [`Invariant`], and run after every tick. `run.rs` calls the
+//! others itself: it polls I13 (convergence), I20 and I22 after the faults have ended, and checks I14 at the
+//! end.
+//!
+//! Times are in *true time*, the simulator's exact clock, unless a comment names another clock.
 
 mod i01_one_writer;
 mod i02_storage_epochs;
@@ -36,37 +43,37 @@ use crate::operator::KEYSPACE;
 use crate::replica::PREFIX;
 use crate::world::World;
 
-/// What happened in a tick.
+/// The input of a check: the events of one tick, and the state of the cluster after it.
 pub struct Moment<'a> {
-    /// The cluster as it is afterwards.
+    /// The cluster at the end of the tick.
     pub world: &'a World,
-    /// What was committed.
+    /// The transactions that etcd committed during the tick, in order.
     pub commits: &'a [Commit],
-    /// What was granted.
+    /// The lease grants that datanodes received in heartbeat responses during the tick.
     pub grants: &'a [Grant],
 }
 
-/// An invariant, and what it has to remember.
+/// The check of one invariant, with the state that it keeps between ticks.
 pub trait Invariant {
-    /// Its name.
+    /// Returns the invariant's name in reports, which starts with its number.
     fn name(&self) -> &'static str;
 
-    /// Looks at one tick.
+    /// Checks the invariant after one tick.
     ///
     /// # Errors
-    /// What is broken.
+    /// Returns a description of the violation.
     fn look(&mut self, moment: &Moment<'_>) -> Result<(), String>;
 
-    /// Looks at the end, when everything is healed and has come to rest.
+    /// Checks the invariant once at the end of the run, after the cluster has recovered from all faults.
     ///
     /// # Errors
-    /// What is broken.
+    /// Returns a description of the violation.
     fn end(&mut self, _world: &World) -> Result<(), String> {
         Ok(())
     }
 }
 
-/// All of those that look at every tick.
+/// Creates the checks that run after every tick.
 pub fn all() -> Vec<Box<dyn Invariant>> {
     vec![
         Box::new(i01_one_writer::OneWriter::default()),
@@ -93,26 +100,27 @@ pub fn all() -> Vec<Box<dyn Invariant>> {
 
 /// A change of a region's route.
 pub struct RouteChange {
-    /// The region.
+    /// Id of the region.
     pub region: u64,
-    /// The route before; none where it is new.
+    /// The route before the change, or `None` if the change created it.
     pub before: Option<RouteRecord>,
-    /// The route afterwards; none where it was dropped.
+    /// The route after the change, or `None` if the change deleted it.
     pub after: Option<RouteRecord>,
 }
 
-/// The number at the end of a key below this directory of the store.
+/// Returns the id at the end of an etcd key, or `None` if the key is not in `directory`.
 fn number(key: &str, directory: &str) -> Option<u64> {
     key.strip_prefix(PREFIX)?.strip_prefix("/v1/")?.strip_prefix(directory)?.parse().ok()
 }
 
-/// A stored record: a byte of format, then protobuf. Routes of a keyspace have a format of their own.
+/// Decodes a stored record, which is a format byte followed by a protobuf message. Accepts format 1, and
+/// format 2, which the routes of a keyspace use. Returns `None` if the value is missing or invalid.
 pub fn decoded<T: prost::Message + Default>(value: Option<&Vec<u8>>) -> Option<T> {
     let (format, message) = value?.split_first()?;
     matches!(*format, 1 | 2).then(|| T::decode(message).ok()).flatten()
 }
 
-/// The routes that a commit changes.
+/// Returns the route changes in a commit.
 pub fn route_changes(commit: &Commit) -> Vec<RouteChange> {
     let change = |change: &Change| {
         let region = number(&change.key, "region/")?;
@@ -125,7 +133,7 @@ pub fn route_changes(commit: &Commit) -> Vec<RouteChange> {
     commit.changes.iter().filter_map(change).collect()
 }
 
-/// The events that a commit records.
+/// Returns the events that a commit adds to the event history.
 fn events(commit: &Commit) -> Vec<StoredEvent> {
     let records = commit.changes.iter().filter(|change| number(&change.key, "timeline/").is_some());
     records
@@ -134,12 +142,12 @@ fn events(commit: &Commit) -> Vec<StoredEvent> {
         .collect()
 }
 
-/// The ranges of a keyspace's regions and their epochs, as commits change them.
+/// The key range and epoch of each region of the keyspace, by region id. Built by replaying commits.
 #[derive(Default)]
 struct Ranges(BTreeMap<u64, (KeyRange, u64)>);
 
 impl Ranges {
-    /// Takes note of a commit. Says whether it changed any.
+    /// Applies a commit. Returns whether it changed any route, including those outside the keyspace.
     fn follow(&mut self, commit: &Commit) -> bool {
         let changes = route_changes(commit);
         for RouteChange { region, after, .. } in &changes {
@@ -153,7 +161,7 @@ impl Ranges {
     }
 }
 
-/// The routes that are stored.
+/// Returns the routes that are now in etcd, each with its region id.
 pub fn routes(world: &World) -> Vec<(u64, RouteRecord)> {
     let stored = world.etcd.stored(&format!("{PREFIX}/v1/region/"));
     let routes =

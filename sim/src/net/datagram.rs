@@ -1,11 +1,12 @@
-//! UDP. Cuts and slow links hold for it too, and each datagram is up to 20 ms late. Beside that, of a hundred:
+//! Simulated UDP. Cuts and slow links affect datagrams too, and each datagram is delayed by up to 20 ms more.
+//! In addition, datagrams suffer these faults:
 //!
-//! | so many | are |
+//! | share | fault |
 //! | --- | --- |
-//! | 1 | lost |
-//! | 5 | overtaken by the next one |
-//! | 1 | repeated, up to ten seconds later |
-//! | 1 | preceded by a forged copy, in which one word is larger |
+//! | 1 % | lost |
+//! | 5 % | delayed by 130 ms, so that the next one overtakes it |
+//! | 1 % | duplicated, up to ten seconds later |
+//! | 1 % | preceded by a forged copy, in which one bit is flipped |
 
 use std::io;
 
@@ -17,10 +18,11 @@ use tokio::sync::mpsc;
 
 use super::{Event, MILLI, Net, NetworkOf, State};
 
-/// Datagrams that wait for a stopped process; further ones are lost.
+/// Number of unread datagrams that a socket buffers, for example while its process is paused. Further ones
+/// are lost.
 const QUEUE: usize = 256;
 
-/// A socket, as others reach it.
+/// The destination of a datagram: a socket's host and its receive queue.
 #[derive(Clone)]
 pub(super) struct Address {
     host: String,
@@ -32,7 +34,7 @@ pub(super) struct Packet {
     bytes: Vec<u8>,
 }
 
-/// A node's socket.
+/// A datanode's UDP socket, which sends to one peer.
 pub(super) struct Connected {
     net: Net,
     own: Address,
@@ -41,7 +43,7 @@ pub(super) struct Connected {
 }
 
 impl NetworkOf {
-    /// A replica's renewal lane at this host's port.
+    /// Binds a UDP port on this host, and returns the socket for a replica's renewal lane.
     pub fn lane(&self, port: u16) -> RenewalSocket {
         let Connected { net, own, mut received, .. } = self.udp_to("");
         net.locked().udp_ports.insert(format!("{}:{port}", self.host), own.clone());
@@ -109,7 +111,7 @@ impl State {
 
     pub(super) fn deliver(&mut self, to: &Address, packet: Packet) {
         if !self.is_cut(&packet.from.host, &to.host) {
-            // A socket that is full or closed loses it.
+            // The datagram is lost if the socket is full or closed.
             let _ = to.queue.try_send(packet);
         }
     }

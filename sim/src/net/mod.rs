@@ -1,8 +1,12 @@
-//! The network: connections are pairs of pipes, and what is written into one arrives later, or not.
+//! The simulated network. A connection is a pair of pipes, each of which delivers its bytes in order after a
+//! delay.
 //!
-//! What the simulated processes speak is real HTTP/2, so faults are those of connections: bytes are late, a direction is
-//! cut and what was sent comes after it heals (TCP sends it again), a connection is reset, an address refuses or is silent.
-//! Bytes arrive at the beginning of a tick, so a process sees nothing of another one that runs in the same tick.
+//! The processes speak real HTTP/2, so the faults are those of TCP. Bytes are delayed, a connection is reset,
+//! or an address refuses or ignores new connections. One direction can also be cut. Its bytes then arrive
+//! after the cut ends, as TCP would retransmit them.
+//!
+//! Bytes are delivered at the start of a tick, so a process never receives what another one sent in the same
+//! tick.
 
 mod datagram;
 mod pipe;
@@ -22,23 +26,23 @@ pub use socket::{Incoming, NetworkOf, PeerHost, Socket};
 
 const MILLI: u64 = 1_000_000;
 
-/// Nobody's SYN is sent again sooner.
+/// Interval at which an unanswered SYN is retransmitted, in nanoseconds.
 const SYN_RETRY: u64 = 1_000 * MILLI;
 
-/// How the links of one run behave.
+/// The latency and loss of all links in one run.
 #[derive(Clone, Copy, Debug)]
 pub struct Weather {
-    /// The least time on the way, in microseconds.
+    /// The lowest one-way latency, in microseconds.
     pub least_us: u64,
-    /// The most, in microseconds.
+    /// The highest one-way latency, in microseconds.
     pub most_us: u64,
-    /// Of a thousand chunks so many are lost and sent again.
+    /// Number of chunks in a thousand that are lost and retransmitted, which delays them by 200 ms.
     pub lost_per_mille: u32,
-    /// No datagram gets through.
+    /// Whether the network drops all datagrams.
     pub blocks_udp: bool,
 }
 
-/// See the module.
+/// A handle to the simulated network. Clones share one state.
 #[derive(Clone)]
 pub struct Net {
     state: Arc<Mutex<State>>,
@@ -53,11 +57,11 @@ struct State {
     /// Hosts that refuse new connections, although a process listens.
     closed: BTreeSet<String>,
     udp_ports: BTreeMap<String, datagram::Address>,
-    /// Machines without power or network card: they answer nothing, and refuse nothing.
+    /// Machines without power or network. They neither answer nor refuse a connection.
     dark: BTreeSet<String>,
-    /// Directions in which nothing arrives.
+    /// The blocked directions, as pairs of sender and receiver.
     cut: BTreeSet<(String, String)>,
-    /// Added to the time on the way, in nanoseconds.
+    /// The extra latency from a sender to a receiver, in nanoseconds.
     slow: BTreeMap<(String, String), u64>,
     pipes: BTreeMap<u64, Pipe>,
     next_pipe: u64,
@@ -73,9 +77,9 @@ struct Listener {
 enum Event {
     /// The next chunk of this pipe arrives.
     Arrival(u64),
-    /// A connection is asked for.
+    /// A connection request arrives.
     Syn(Arc<Mutex<Asked>>),
-    /// A datagram arrives there.
+    /// A datagram arrives at this address.
     Datagram(datagram::Address, datagram::Packet),
 }
 
@@ -89,7 +93,7 @@ struct Asked {
 }
 
 impl Net {
-    /// A network without hosts.
+    /// Creates a network without hosts.
     pub fn new(seed: u64, weather: Weather, trace: Trace) -> Net {
         let state = State {
             now: 0,
@@ -114,7 +118,7 @@ impl Net {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// It is now; whatever should have arrived does.
+    /// Advances to `now`, in nanoseconds of true time, and delivers everything that is due.
     pub fn advance(&self, now: u64) {
         let mut state = self.locked();
         state.now = now;
@@ -130,12 +134,12 @@ impl Net {
         wakers.into_iter().for_each(Waker::wake);
     }
 
-    /// Nothing arrives any more from `from` at `to`, until it is healed.
+    /// Blocks all traffic from `from` to `to`, until `mend` or `heal` is called.
     pub fn cut(&self, from: &str, to: &str) {
         self.locked().cut.insert((from.to_owned(), to.to_owned()));
     }
 
-    /// What goes from `from` to `to` takes so much longer.
+    /// Adds `nanos` to the latency from `from` to `to`.
     pub fn slow(&self, from: &str, to: &str, nanos: u64) {
         self.locked().slow.insert((from.to_owned(), to.to_owned()), nanos);
     }
@@ -150,7 +154,8 @@ impl Net {
         };
     }
 
-    /// Everything arrives again; what was held up comes within a few hundred milliseconds.
+    /// Ends all cuts and delays, and reopens all closed ports. Bytes that a cut has blocked arrive within
+    /// 300 ms.
     pub fn heal(&self) {
         let mut state = self.locked();
         state.cut.clear();
@@ -159,7 +164,7 @@ impl Net {
         state.release();
     }
 
-    /// The way from `from` to `to` is as good as ever.
+    /// Ends the cut or delay from `from` to `to`.
     pub fn mend(&self, from: &str, to: &str) {
         let mut state = self.locked();
         let way = (from.to_owned(), to.to_owned());
@@ -168,29 +173,29 @@ impl Net {
         state.release();
     }
 
-    /// Every connection between the two is reset.
+    /// Resets every connection between two hosts.
     pub fn reset(&self, a: &str, b: &str) {
         self.end(|pipe| (pipe.from == a && pipe.to == b) || (pipe.from == b && pipe.to == a), End::Reset);
     }
 
-    /// A machine answers nothing from now on, and nobody is told.
+    /// Disconnects a machine without notifying its peers, as a power loss does.
     pub fn darken(&self, host: &str) {
         self.locked().dark.insert(host.to_owned());
     }
 
-    /// A machine is back; what is left of its old connections is reset.
+    /// Reconnects a machine after `darken`, and resets its old connections.
     pub fn lighten(&self, host: &str) {
         self.locked().dark.remove(host);
         self.end(|pipe| pipe.from == host || pipe.to == host, End::Reset);
     }
 
-    /// Whether nothing is due to arrive within the next few milliseconds.
+    /// Returns whether nothing is due to arrive within the next 10 ms.
     pub fn is_idle(&self) -> bool {
         let state = self.locked();
         state.events.first_key_value().is_none_or(|((at, _), _)| *at > state.now + 10 * MILLI)
     }
 
-    /// Bytes of all that was sent, for figures.
+    /// Returns the number of pipes that exist. An open connection has two.
     pub fn open_pipes(&self) -> usize {
         self.locked().pipes.len()
     }
@@ -205,7 +210,8 @@ impl Net {
         wakers.into_iter().for_each(Waker::wake);
     }
 
-    /// A SYN has arrived, or it has not.
+    /// Accepts or refuses a connection request. If either direction is cut, schedules a retransmission
+    /// instead.
     fn answer(&self, state: &mut State, asked: &Arc<Mutex<Asked>>, wakers: &mut Vec<Waker>) {
         let mut open = asked.lock().unwrap_or_else(PoisonError::into_inner);
         if open.given_up || open.answer.is_some() {
@@ -236,7 +242,7 @@ impl Net {
 }
 
 impl State {
-    /// What was held up and may arrive again is sent again.
+    /// Schedules the retransmission of blocked bytes, for each pipe whose direction is no longer cut.
     fn release(&mut self) {
         let held = self.pipes.values().filter(|pipe| pipe.is_held() && !self.is_cut(&pipe.from, &pipe.to));
         let held: Vec<u64> = held.map(|pipe| pipe.id).collect();
@@ -259,7 +265,8 @@ impl State {
         away || (!self.cut.is_empty() && self.cut.contains(&(from.to_owned(), to.to_owned())))
     }
 
-    /// Time on the way from now on. A host reaches itself at once.
+    /// Returns a random latency for a message that is sent now, in nanoseconds. A host's messages to itself
+    /// take 1 ns.
     fn way(&mut self, from: &str, to: &str) -> u64 {
         if from == to {
             return 1;
@@ -296,7 +303,7 @@ impl State {
         for chunk in pipe.arrive(self.now, wakers) {
             self.trace.chunk(self.now, id, &chunk);
         }
-        // What comes later has an event of its own.
+        // Chunks that are due later have their own arrival events.
         if pipe.is_over() {
             self.pipes.remove(&id);
         }

@@ -1,17 +1,19 @@
-//! One direction of one connection: what was sent and has not arrived, what has arrived and was not read, and how it ends.
+//! One direction of a connection: the bytes in flight, the bytes that have arrived but are unread, and
+//! whether it has ended.
 
 use std::collections::VecDeque;
 use std::task::Waker;
 
-/// What may be under way or unread in one direction, like a socket's buffers.
+/// Maximum number of bytes that are in flight or unread in one direction, like the size of a socket's
+/// buffers.
 const WINDOW: usize = 256 << 10;
 
 /// How a direction ends.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum End {
-    /// The sender has closed it; what was sent before arrives.
+    /// The sender has closed the pipe. Bytes that it sent earlier still arrive.
     Closed,
-    /// It is broken: nothing more arrives, and nothing can be sent.
+    /// The connection was reset. Further reads and writes fail.
     Reset,
 }
 
@@ -19,13 +21,13 @@ pub struct Pipe {
     pub id: u64,
     pub from: String,
     pub to: String,
-    /// By their times of arrival, which never decrease.
+    /// The chunks in flight, each with its arrival time. The times never decrease.
     under_way: VecDeque<(u64, Vec<u8>)>,
     arrived: VecDeque<u8>,
     unread: usize,
     closed_at: Option<u64>,
     end: Option<End>,
-    /// Nothing arrives until the way is healed.
+    /// Whether a cut blocks the delivery.
     held: bool,
     reader: Option<Waker>,
     writer: Option<Waker>,
@@ -50,7 +52,8 @@ impl Pipe {
         }
     }
 
-    /// Room for so many bytes; where there is none, the writer is woken when there is.
+    /// Returns the number of bytes that can be sent now. If the window is full, returns `None`, and wakes
+    /// `waker` once there is room.
     pub fn room(&mut self, waker: &Waker) -> Option<usize> {
         let room = WINDOW.saturating_sub(self.unread);
         if room == 0 {
@@ -59,12 +62,12 @@ impl Pipe {
         (room > 0).then_some(room)
     }
 
-    /// Whether a writer learns that nobody listens any more.
+    /// Returns whether writes fail, because the pipe was reset or its reader is gone.
     pub fn is_broken(&self) -> bool {
         self.end == Some(End::Reset) || self.reader_gone
     }
 
-    /// Takes bytes that arrive at this time, or after what was sent before; says when.
+    /// Queues bytes to arrive at `at`, but not before those that were sent earlier. Returns the arrival time.
     pub fn send(&mut self, at: u64, bytes: &[u8]) -> u64 {
         let at = self.under_way.back().map_or(at, |(last, _)| at.max(*last));
         self.unread += bytes.len();
@@ -72,14 +75,14 @@ impl Pipe {
         at
     }
 
-    /// The writer is done; says when the reader learns it.
+    /// Closes the sending side. Returns the time at which the reader sees the end of the stream.
     pub fn close(&mut self, at: u64) -> u64 {
         let at = self.under_way.back().map_or(at, |(last, _)| at.max(*last));
         self.closed_at.get_or_insert(at);
         at
     }
 
-    /// The reader is gone. What it has not read makes its machine answer with a reset.
+    /// Marks the reader as gone, and discards its unread bytes. Later writes fail, as after a reset.
     pub fn abandon(&mut self) {
         self.reader_gone = true;
         self.arrived.clear();
@@ -106,7 +109,7 @@ impl Pipe {
         self.held = false;
     }
 
-    /// Hands over what has arrived by now.
+    /// Makes the chunks that are due at `now` readable, and returns them for the trace.
     pub fn arrive(&mut self, now: u64, wakers: &mut Vec<Waker>) -> Vec<Vec<u8>> {
         let mut chunks = Vec::new();
         while self.under_way.front().is_some_and(|(at, _)| *at <= now) {
@@ -127,12 +130,13 @@ impl Pipe {
         chunks
     }
 
-    /// Whether neither end needs it any more.
+    /// Returns whether the pipe can be removed, because both ends are closed and nothing is in flight.
     pub fn is_over(&self) -> bool {
         self.reader_gone && self.closed_at.is_some() && self.under_way.is_empty()
     }
 
-    /// Moves up to `most` bytes out of what has arrived; none means that the reader has to wait. An empty answer is the end.
+    /// Reads up to `most` bytes. Returns `None` if the reader must wait, and an empty vector at the end of
+    /// the stream.
     pub fn read(&mut self, most: usize, waker: &Waker) -> Option<Result<Vec<u8>, End>> {
         if self.end == Some(End::Reset) {
             return Some(Err(End::Reset));

@@ -1,4 +1,4 @@
-//! An end of a connection, the incoming ones of a listener, and the network as one host sees it.
+//! The socket API of the simulated network: connections, listeners, and each host's handle to the network.
 
 use std::future::poll_fn;
 use std::io;
@@ -14,15 +14,15 @@ use tonic::transport::server::Connected;
 
 use super::{Asked, End, Event, Listener, Net};
 
-/// The host at the other end of a connection, as requests carry it.
+/// The name of the host at the other end of a connection. tonic attaches it to each request.
 #[derive(Clone, Debug)]
 pub struct PeerHost(pub String);
 
-/// An end of a connection.
+/// One end of a simulated TCP connection.
 pub struct Socket {
     net: Net,
     peer: String,
-    /// What is read, and what is written.
+    /// Id of the pipe that this socket reads. `outward` is the pipe that it writes.
     inward: u64,
     outward: u64,
 }
@@ -46,7 +46,8 @@ impl Socket {
 }
 
 impl Drop for Socket {
-    /// As a kernel does for a process that ends: what was sent arrives, then the end of it.
+    /// Closes the socket as a kernel does when a process exits. The peer receives the bytes that were sent,
+    /// and then the end of the stream.
     fn drop(&mut self) {
         self.close();
         let mut state = self.net.locked();
@@ -115,7 +116,7 @@ impl Connected for Socket {
     }
 }
 
-/// The connections that come in at one address; nobody can connect any more once it is dropped.
+/// The stream of incoming connections at one address. After it is dropped, new connections are refused.
 pub struct Incoming {
     net: Net,
     addr: String,
@@ -140,12 +141,12 @@ impl Stream for Incoming {
 impl Drop for Incoming {
     fn drop(&mut self) {
         let listener = self.net.locked().listeners.remove(&self.addr);
-        // Their ends are closed outside the lock, which they take themselves.
+        // Drop the pending sockets outside the lock, because closing a socket takes that lock.
         drop(listener);
     }
 }
 
-/// The network as one host sees it.
+/// One host's handle to the network, through which it listens and connects.
 #[derive(Clone)]
 pub struct NetworkOf {
     pub(super) net: Net,
@@ -153,14 +154,14 @@ pub struct NetworkOf {
 }
 
 impl Net {
-    /// The network as this host sees it.
+    /// Returns the handle through which `host` uses the network.
     pub fn of(&self, host: &str) -> NetworkOf {
         NetworkOf { net: self.clone(), host: host.to_owned() }
     }
 }
 
 impl NetworkOf {
-    /// Listens at this host's port.
+    /// Listens on a port of this host.
     pub fn listen(&self, port: u16) -> Incoming {
         let addr = format!("{}:{port}", self.host);
         let listener = Listener { accepted: Default::default(), waker: None };
@@ -168,10 +169,10 @@ impl NetworkOf {
         Incoming { net: self.net.clone(), addr }
     }
 
-    /// Opens a connection; fails as TCP does, and may take for ever.
+    /// Opens a connection to `addr`. Waits without a time limit while the link is cut.
     ///
     /// # Errors
-    /// Where nobody listens.
+    /// Returns `ConnectionRefused` if no process listens at `addr`, or if its host's ports are closed.
     pub async fn open(&self, addr: &str) -> io::Result<Socket> {
         let to = match addr.strip_prefix("127.0.0.1") {
             Some(port) => format!("{}{port}", self.host),
@@ -203,7 +204,7 @@ impl NetworkOf {
     }
 }
 
-/// Whoever asked does not wait any more.
+/// Cancels a connection request when the caller stops waiting for it.
 struct GivenUp(Arc<Mutex<Asked>>);
 
 impl Drop for GivenUp {
@@ -213,7 +214,7 @@ impl Drop for GivenUp {
             asked.given_up = true;
             asked.answer.take()
         };
-        // Its end is closed outside the lock.
+        // Drop the unused socket outside the lock.
         drop(unused);
     }
 }
