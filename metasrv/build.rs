@@ -2,7 +2,8 @@
 //! `datanode/reference/build.rs` is a link to this file.
 //!
 //! The sources, in order: the variable `GIT_COMMIT`, for builds without a repository such as an image; the
-//! file that `cargo package` adds to a crate; the repository.
+//! file that `cargo package` adds to a crate; the repository. Only release builds ask the repository. They must
+//! then be rebuilt after each commit, which in a debug build would recompile every test that imports this crate.
 
 use std::path::Path;
 use std::process::Command;
@@ -24,6 +25,9 @@ fn packaged_commit() -> Option<String> {
 }
 
 fn checked_out_commit() -> Option<String> {
+    if std::env::var("PROFILE").ok()? != "release" {
+        return None;
+    }
     // Sources that were unpacked inside an unrelated repository must not report that repository's commit.
     git(&["ls-files", "--error-unmatch", "Cargo.toml"])?;
     let branch = git(&["symbolic-ref", "--quiet", "HEAD"]);

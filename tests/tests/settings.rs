@@ -96,16 +96,35 @@ fn false_is_accepted_wherever_off_is() {
     assert_eq!(code, Some(0), "{why}");
 }
 
-/// Goal: two builds of one version can be told apart. Method: `--version` of each program, against the commit
-/// that the build was given or the repository's.
+/// Goal: two builds of one version can be told apart. Method: `--version` of each program, against the commit that the build was
+/// given, as in CI. A debug build that was given none shows none.
 #[test]
 fn every_program_shows_its_commit() {
-    let head = Command::new("git").args(["rev-parse", "HEAD"]).output().ok().map(|output| output.stdout);
-    let commit = std::env::var("GIT_COMMIT").ok().or_else(|| String::from_utf8(head?).ok());
-    // Sources without a repository have no commit.
-    let suffix = commit.and_then(|commit| Some(format!(" ({})", commit.get(..7)?))).unwrap_or_default();
+    let suffix = option_env!("GIT_COMMIT").and_then(|commit| Some(format!(" ({})", commit.get(..7)?)));
     for program in ["metasrv", "metactl", "datanode"] {
         let (_, version, _) = run(program, &["--version"], &[]);
-        assert_eq!(version, format!("{program} {}{suffix}\n", env!("CARGO_PKG_VERSION")));
+        assert_eq!(
+            version,
+            format!("{program} {}{}\n", env!("CARGO_PKG_VERSION"), suffix.as_deref().unwrap_or(""))
+        );
+    }
+}
+
+/// Goal: only a release build takes its commit from the repository, and is rebuilt after a commit. Method: runs the build script.
+#[test]
+fn only_a_release_build_asks_the_repository() {
+    let (directory, package) =
+        (tempfile::tempdir().unwrap(), Path::new(env!("CARGO_MANIFEST_DIR")).join("../metasrv"));
+    let stdout = |command: &mut Command| {
+        String::from_utf8(command.current_dir(&package).output().unwrap().stdout).unwrap()
+    };
+    let script = directory.path().join("build");
+    stdout(Command::new("rustc").args(["--edition=2024", "build.rs", "-o"]).arg(&script));
+    // Sources without a repository have no commit.
+    let head = stdout(Command::new("git").args(["rev-parse", "HEAD"]));
+    for (profile, commit) in [("release", head.get(..7).unwrap_or("")), ("debug", "")] {
+        let printed = stdout(Command::new(&script).env("PROFILE", profile).env_remove("GIT_COMMIT"));
+        assert!(printed.ends_with(&format!("BUILD_COMMIT={commit}\n")), "{profile}: {printed}");
+        assert_eq!(printed.contains("HEAD\n"), !commit.is_empty(), "{profile}: {printed}");
     }
 }
