@@ -1,4 +1,4 @@
-//! Tests of `call_many` while regions split and merge, with virtual time and in-memory datanodes.
+//! Tests of `call_many` and `call_many_idempotent`, with virtual time and in-memory datanodes.
 
 use std::collections::BTreeMap;
 
@@ -81,4 +81,38 @@ async fn each_part_fails_alone() {
         matches!(&four.result, Err(CallError::Failed(status)) if status.code() == Code::DeadlineExceeded)
     );
     assert!(router.call_many(&[] as &[&str], LIMIT, async |_, _| Ok(())).await.is_empty());
+}
+
+/// Writes one key to each of four regions, and replaces the first response of regions 2 to 4 with an error.
+/// Checks that `call_many` returns every error. `call_many_idempotent` must instead repeat the requests that
+/// failed with `UNAVAILABLE` or `UNKNOWN`, and no others.
+#[tokio::test(start_paused = true)]
+async fn only_idempotent_calls_are_repeated_after_a_lost_response() {
+    let keys = [1, 30_000, 60_000, 90_000].map(key);
+    let first_responses = [Code::Ok, Code::Unavailable, Code::Unknown, Code::Internal];
+    for (is_idempotent, expected_codes, expected_puts) in [
+        (false, first_responses, [1, 1, 1, 1]),
+        (true, [Code::Ok, Code::Ok, Code::Ok, Code::Internal], [1, 2, 2, 1]),
+    ] {
+        let (regions, router) = Regions::new(false, &bounds(false));
+        let puts = |key: &Vec<u8>| regions.state().puts[key].1;
+        let put = async |route: Route, sent: Vec<Vec<u8>>| {
+            let code = first_responses[keys.iter().position(|key| *key == sent[0]).unwrap()];
+            let epoch = regions.put(route, sent.clone()).await?;
+            let fails = code != Code::Ok && puts(&sent[0]) == 1;
+            if fails { Err(Status::new(code, "failed after the write")) } else { Ok(epoch) }
+        };
+        let parts = if is_idempotent {
+            router.call_many_idempotent(&keys, LIMIT, put).await
+        } else {
+            router.call_many(&keys, LIMIT, put).await
+        };
+        let codes = parts.iter().map(|part| match &part.result {
+            Ok(_) => Code::Ok,
+            Err(CallError::Failed(status)) => status.code(),
+            Err(other) => panic!("{other}"),
+        });
+        assert_eq!(codes.collect::<Vec<_>>(), expected_codes, "idempotent: {is_idempotent}");
+        assert_eq!(keys.each_ref().map(puts), expected_puts, "idempotent: {is_idempotent}");
+    }
 }
