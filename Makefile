@@ -1,15 +1,42 @@
-# Two commands do all the set-up: make run, make test. `make help` lists the rest.
+# `make run` and `make test` need no set-up and no root. `make help` lists the rest.
 
 .DEFAULT_GOAL := help
-.PHONY: help run test check test-current-etcd test-export test-compose test-upgrade lint fmt build bench scale chaos sim model sharding mutations mutations-of-model \
-	mutations-of-sim mutations-of-tests mutants coverage etcd zookeeper deploy-tools promtool dashboard-picture \
-	python-example package test-package crates test-kubernetes helm chromium nginx page-tools lint-page fmt-page lint-tools lint-python s3 interruptions postgres \
-	test-manual test-machines reference curl
+# The recipes share Cargo's lock, and tests with leases must not compete with a compiler.
+.NOTPARALLEL:
+MAKEFLAGS += --no-print-directory
 
 CARGO ?= cargo
 TARGET := $(abspath $(or $(CARGO_TARGET_DIR),target))
-# A machine without nextest has cargo's own runner: slower, and just as good.
-HAS_NEXTEST := $(shell $(CARGO) nextest --version >/dev/null 2>&1 && echo yes)
+# An etcd on the PATH comes before the one that `make etcd` unpacks.
+export PATH := $(PATH):$(TARGET)/etcd/usr/bin
+export CARGO MAKE
+
+# Cargo compiles the dependencies again for each set of features. All debug builds of the test tiers therefore select the workspace
+# with its dev-dependencies. tests/features keeps the features of the packages that `make test` leaves out.
+EVERYTHING := --workspace --all-targets
+QUICK = $(shell sh tools/run-tests.sh --targets)
+
+# All release builds for measurements select the same packages, and each names the programs that it needs.
+# They do not select metasrv-tests, so its modules for system tests are not compiled.
+RELEASE := $(CARGO) build --release $(addprefix -p ,metasrv datanode-reference accounts metasrv-bench metasrv-chaos) \
+	--bin metasrv --bin metactl --bin datanode
+
+# Runs a command, and records its time and result.
+STAGE := sh tools/stage.sh
+# Runs other targets to the end, even if one fails, and prints the count of results as its last line.
+PARTS := sh tools/run-parts.sh
+# Runs a tier's tests. The programs under test must be built already.
+TESTS := METASRV_BIN_DIR=$(TARGET)/debug sh tools/run-tests.sh
+# Records that a step lacks a tool, or fails in CI.
+SKIP := sh tools/skip.sh
+
+-include tools/proof.mk tools/upgrade.mk
+
+.PHONY: help build run check reference package crates dashboard-picture bench scale chaos mutants coverage \
+	test test-all test-deep test-rest quick-tests other-tests doc-tests deep-tools tools-tests \
+	test-manual test-machines test-current-etcd test-export test-compose debug-compose test-kubernetes test-package \
+	lint lint-format lint-clippy lint-small-datanode lint-python lint-page fmt fmt-page \
+	etcd postgres chromium nginx curl lint-tools page-tools zookeeper deploy-tools helm s3 python-example promtool
 
 help:
 	@echo 'Run and build'
@@ -17,10 +44,13 @@ help:
 	@echo '  make build              build metasrv, metactl and datanode into target/debug'
 	@echo '  make package            build a Debian package and a tar archive into target/dist'
 	@echo '  make crates             run cargo package for every public crate'
-	@echo 'Test'
-	@echo '  make test               run the linters and all tests that need no containers'
+	@echo 'Test (tests/README.md)'
+	@echo '  make test               run the unit tests, six simulations and the core tests on a real etcd; needs no root'
+	@echo '  make test-all           run make test, the linters, all other tests, the manual and Compose (root, Docker)'
+	@echo '  make test-deep          run the deep suites (root, Docker, git history); SUITE=proof, upgrade or tools runs one'
 	@echo '  make check P=control    run clippy and the tests of one crate; ARGS=failover selects tests by name;'
 	@echo '                          P=datanode-postgres needs make postgres'
+	@echo 'Parts of these, and other tests'
 	@echo '  make test-manual        run the commands of the README and the tutorials'
 	@echo '  make test-machines      follow the install, scale and backup pages in containers (root, Docker)'
 	@echo '  make test-compose       run deploy/compose and examples/accounts in containers (Docker); ARGS="--tool docker-compose"'
@@ -54,56 +84,67 @@ help:
 build:
 	$(CARGO) build -p metasrv -p datanode-reference --bins
 
-# Without etcd there is the embedded store: no reason to install anything.
-# The playground keeps its regions in a directory, so this build leaves out the object storage and its hundred crates.
-run: $(if $(findstring --embedded,$(ARGS)),,etcd)
-	$(CARGO) build -p metasrv -p datanode-reference --bins --no-default-features
+# These mostly build from nothing, which incremental compilation slows down. With CARGO_INCREMENTAL=1, builds after an edit are faster.
+run test test-all test-deep: export CARGO_INCREMENTAL ?= 0
+
+# If no etcd can be had, the playground uses the embedded store and says so.
+# The programs are those of `make test`, which therefore compiles only the tests afterwards.
+run:
+	@$(if $(filter --embedded --etcd --etcd=%,$(ARGS)),,sh tools/install-etcd.sh $(TARGET)/etcd || true)
+	$(CARGO) programs
 	$(TARGET)/debug/metasrv playground $(ARGS)
 
-# Dependencies are compiled anew for each choice of packages, as it asks for other features of them: so one choice for all that
-# `.ci/run` does.
-EVERYTHING := --workspace --all-targets
+# The three tiers. .config/nextest.toml assigns the tests to them.
+test:
+	@$(PARTS) quick-tests
 
-# The same for release builds: all measurements and container tests share one build.
-RELEASE_PROGRAMS := -p metasrv -p datanode-reference -p metasrv-tests -p metasrv-bench -p accounts --bins
+test-all:
+	@$(PARTS) test test-rest
 
-# Runs a command and prints its time.
-STAGE := sh tools/stage.sh
+SUITES := proof upgrade tools
+test-deep:
+	$(if $(filter-out $(SUITES),$(SUITE)),$(error SUITE is one of: $(SUITES)))
+	@$(PARTS) $(addprefix deep-,$(or $(SUITE),$(SUITES)))
 
-# Unit tests run before cluster tests: by priorities under nextest (.config/nextest.toml), otherwise in a run of their own.
-# `--lib` ignores `test = false`, so it would run the core's tests again in the proof's copy of the core.
-UNIT_TESTS := --workspace --exclude metasrv-core-proof --lib --bins
+quick-tests: etcd
+	@$(STAGE) build sh -c '$(CARGO) test --no-run $(QUICK) && $(CARGO) programs'
+	@$(STAGE) tests env $(TESTS) quick $(QUICK)
+
+# What `make test-all` adds to `make test`.
+test-rest:
+	@$(PARTS) lint-format lint-clippy lint-python lint-page other-tests doc-tests test-manual test-current-etcd debug-compose
+
+# Downloads leave the processors idle, so they run beside the build.
+other-tests: etcd
+	@$(STAGE) 'install tools' $(MAKE) postgres python-example deploy-tools promtool chromium nginx curl s3 & \
+		$(STAGE) build $(CARGO) build $(EVERYTHING); built=$$?; wait $$! && exit $$built
+	@$(STAGE) tests env $(TESTS) rest --workspace
+
+doc-tests:
+	@$(TESTS) plain --workspace --doc
+
+deep-tools:
+	@$(PARTS) tools-tests test-machines test-export lint-small-datanode
+
+tools-tests: etcd postgres chromium s3
+	@$(STAGE) build $(CARGO) build $(EVERYTHING)
+	@$(STAGE) tests env $(TESTS) tools --workspace
 
 # Checks the manual's Rust blocks, and runs the commands of the README and the tutorials.
-TEST_MANUAL := python3 tests/manual/snippets.py && python3 tests/manual/tutorials.py
-
-# Tests that start programs find them here, built once, before any of them runs.
-test: export METASRV_BIN_DIR := $(TARGET)/debug
-test: lint lint-page etcd postgres python-example deploy-tools promtool chromium nginx curl s3
-	$(STAGE) 'make test: build' $(CARGO) build $(EVERYTHING)
-	$(STAGE) 'make test: doc tests' $(CARGO) test --workspace --doc --quiet
-ifeq ($(HAS_NEXTEST),yes)
-	$(STAGE) 'make test: tests' $(CARGO) nextest run --workspace
-else
-	status=0; \
-	$(STAGE) 'make test: unit tests' $(CARGO) test $(UNIT_TESTS) --no-fail-fast -- --test-threads=2 || status=$$?; \
-	$(STAGE) 'make test: integration and cluster tests' $(CARGO) test --workspace --test '*' --no-fail-fast -- --test-threads=2 || status=$$?; \
-	exit $$status
-endif
-	$(STAGE) 'make test: manual' sh -c '$(TEST_MANUAL)'
-	@[ -x $(TARGET)/s3/bin/minio ] || echo 'note: no S3 server is installed, so these were skipped: the tests on a real bucket in' \
-		'object_storage::, chaos_mixed:: and bench::. The stores in memory and in a directory were tested.'
-
 test-manual: export METASRV_BIN_DIR := $(TARGET)/debug
 test-manual: etcd postgres curl
 	$(CARGO) build $(EVERYTHING)
-	$(TEST_MANUAL)
+	python3 tests/manual/snippets.py
+	python3 tests/manual/tutorials.py
 
-# Follows docs/install-on-machines.md and the other how-to pages in containers. Needs root and Docker.
+HAS_DOCKER := docker info >/dev/null 2>&1
+HAS_S3 := [ -x $(TARGET)/s3/bin/minio ]
+
+# Follows docs/install-on-machines.md and the other how-to pages in containers.
 test-machines: export METASRV_BIN_DIR := $(TARGET)/debug
 test-machines: etcd s3
-	$(CARGO) build $(EVERYTHING)
-	python3 tests/manual/machines.py $(ARGS)
+	@if [ "$$(id -u)" = 0 ] && $(HAS_DOCKER) && $(HAS_S3); then $(CARGO) programs && python3 tests/manual/machines.py $(ARGS); \
+	else $(SKIP) $@ 'it needs root, a Docker engine and an S3 server (make s3)'; fi
 
 # Rewrites the generated sections of the reference pages.
 reference: export METASRV_BIN_DIR := $(TARGET)/debug
@@ -113,30 +154,31 @@ reference:
 
 # The first run for a crate compiles its dependencies again, with that crate's features.
 check:
-	@CARGO=$(CARGO) sh tools/check-crate.sh '$(P)' $(ARGS)
+	@sh tools/check-crate.sh '$(P)' $(ARGS)
 
-# Releases of etcd differ in what is relied on, and a system's release has but one. The other one is unpacked into target/. Where none is to be had,
-# the run says so and goes on. The last line is the one to read: which versions were tested.
+# Releases of etcd differ in the behaviour that metasrv relies on, and distributions ship an old one.
 CURRENT_ETCD := $(TARGET)/current-etcd
-ON_CURRENT_ETCD ?= election failover etcd_contract etcd_model etcd_quiet etcd_auth
-test-current-etcd: export METASRV_BIN_DIR := $(TARGET)/debug
 test-current-etcd: export METASRV_TEST_ETCD := $(CURRENT_ETCD)/usr/bin/etcd
-test-current-etcd: etcd
-	@if sh tools/install-current-etcd.sh $(CURRENT_ETCD); then \
-		set -ex; $(CARGO) build $(EVERYTHING); \
-		$(CARGO) $(if $(HAS_NEXTEST),nextest run,test) --workspace --test system \
-			$(if $(HAS_NEXTEST),,-- --test-threads=2) $(ON_CURRENT_ETCD:%=%::); \
-	fi
-	@version() { "$$1" --version 2>/dev/null | sed -n 's/^etcd Version: *//p'; }; \
-		current=$$(version "$$METASRV_TEST_ETCD"); \
-		echo "etcd versions: $$(version etcd) (the system's, for make test)," \
-			"$${current:-MISSING: no current one is to be had, so nothing was tested on it} (make test-current-etcd)"
+test-current-etcd:
+	@if sh tools/install-etcd.sh --current $(CURRENT_ETCD); then \
+		"$$METASRV_TEST_ETCD" --version | head -n1 && $(CARGO) programs && $(TESTS) current-etcd --workspace --test system; \
+	else $(SKIP) $@ 'no current etcd can be downloaded'; fi
 
-lint: lint-python
-	@if $(CARGO) fmt --version >/dev/null 2>&1; then set -x; $(CARGO) fmt --all --check; \
-	else echo 'note: rustfmt is not installed (rustup component add rustfmt): formatting is not checked'; fi
-	@if $(CARGO) clippy --version >/dev/null 2>&1; then set -x; $(CARGO) clippy --workspace --all-targets -- -D warnings; \
-	else echo 'note: clippy is not installed (rustup component add clippy): lints are not checked'; fi
+lint: lint-python lint-format lint-clippy
+
+# $(call component,SUBCOMMAND,COMPONENT,ARGUMENTS) runs a subcommand of Cargo that an optional component of the toolchain provides.
+component = if $(CARGO) $(1) --version >/dev/null 2>&1; then set -x; $(CARGO) $(1) $(3); \
+	else $(SKIP) $@ '$(2) is not installed: rustup component add $(2)'; fi
+
+lint-format:
+	@$(call component,fmt,rustfmt,--all --check)
+
+lint-clippy:
+	@$(call component,clippy,clippy,$(EVERYTHING) -- -D warnings)
+
+# The datanode without object storage.
+lint-small-datanode:
+	@$(call component,clippy,clippy,-p datanode-reference --no-default-features -- -D warnings)
 
 LINT_PYTHON := $(TARGET)/lint-tools/bin/python tools/lint-python.py
 lint-python: lint-tools
@@ -157,36 +199,41 @@ fmt-page: page-tools
 	$(PAGE_FMT)
 
 bench: etcd postgres zookeeper chromium s3
-	$(CARGO) build --release $(RELEASE_PROGRAMS)
+	$(RELEASE) --bin bench --bin echo --bin routes-in-memory
 	METASRV_BIN_DIR=$(TARGET)/release $(TARGET)/release/bench $(ARGS)
 
 scale: etcd
-	$(CARGO) build --release $(RELEASE_PROGRAMS)
+	$(RELEASE) --bin scale
 	METASRV_BIN_DIR=$(TARGET)/release $(TARGET)/release/scale $(ARGS)
 
-# Network namespaces need root. The fleet and follower faults use none, but need storages and the example service. No FAULT includes them.
+# Network namespaces need root. The fleet faults use both storages, and the follower faults PostgreSQL. Without FAULT, all faults run.
 FLEET_FAULTS := $(filter fleet-%,$(or $(FAULT),fleet-))
-ACCOUNTS_FAULTS := $(FLEET_FAULTS) $(filter follower-%,$(FAULT))
-chaos: etcd $(if $(findstring s3,$(ARGS))$(FLEET_FAULTS),s3) $(if $(strip $(ACCOUNTS_FAULTS)),postgres)
-	$(CARGO) build --release $(RELEASE_PROGRAMS)
+chaos: etcd $(if $(FLEET_FAULTS)$(findstring s3,$(ARGS)),s3) \
+		$(if $(FLEET_FAULTS)$(filter follower-%,$(FAULT))$(findstring postgres,$(ARGS)),postgres)
+	$(RELEASE) --bin chaos --bin kv-shard
 	METASRV_BIN_DIR=$(TARGET)/release $(TARGET)/release/chaos \
 		$(if $(FAULT),--fault $(FAULT)) $(if $(ROUNDS),--rounds $(ROUNDS)) $(ARGS)
 
-# Spans on their way to a collector: by a feature that nothing else builds.
+# The export of spans is behind a feature that no other build enables.
 test-export:
-	$(CARGO) test -p metasrv-trace --features collector --test export
+	@$(TESTS) plain -p metasrv-trace --features collector --test export
 
-# In debug where time is short: the programs are there already, and figures are those of debug builds.
+# PROFILE=debug uses the programs of the other tests, which saves the release build. Its figures are then those of debug builds.
 PROFILE ?= release
-test-compose: s3 postgres
-	$(CARGO) build $(if $(filter debug,$(PROFILE)),$(EVERYTHING),--profile $(PROFILE) $(RELEASE_PROGRAMS))
-	METASRV_BIN_DIR=$(TARGET)/$(PROFILE) $(TARGET)/$(PROFILE)/compose $(ARGS)
-	tools/test-accounts-compose.sh $(TARGET)/$(PROFILE)
+test-compose: s3 postgres curl
+	@if $(HAS_DOCKER) && { docker compose version || docker-compose version; } >/dev/null 2>&1; then set -ex; \
+		$(if $(filter debug,$(PROFILE)),$(CARGO) programs,$(RELEASE)) --bin accounts --bin compose; \
+		METASRV_BIN_DIR=$(TARGET)/$(PROFILE) $(TARGET)/$(PROFILE)/compose $(ARGS); \
+		tools/test-accounts-compose.sh $(TARGET)/$(PROFILE); \
+	else $(SKIP) $@ 'it needs a Docker engine, and docker compose or docker-compose'; fi
+
+debug-compose:
+	@$(MAKE) test-compose PROFILE=debug
 
 # Needs root, Docker, and micromamba or conda. Programs and images stay in target/kubernetes.
 test-kubernetes: etcd helm s3
 	@sh tools/install-conda.sh $(TARGET)/kubernetes/programs $(foreach part,server node client,kubernetes-$(part)=1.34.3) coredns=1.8.4 cni-plugins=1.3.0
-	$(CARGO) build --release $(RELEASE_PROGRAMS)
+	$(RELEASE) --bin pod-writer
 	$(CARGO) build -p embed
 	tests/kubernetes/images.sh $(TARGET)
 	PATH="$(TARGET)/release:$(TARGET)/helm/bin:$(TARGET)/s3/bin:$$PATH" tests/kubernetes/run.py $(TARGET) $(ARGS)
@@ -203,55 +250,6 @@ crates:
 	$(CARGO) package --locked $(addprefix -p metasrv-,proto core client tls trace settings base store leader control report console server playground ctl) \
 		-p datanode -p datanode-object -p datanode-postgres -p datanode-reference -p metasrv $(ARGS)
 
-# For each released commit: a rolling upgrade, then cluster tests in which every second process is of that commit, in both orders.
-# Its programs and figures are in target/upgrade/COMMIT. The first failure ends the run.
-BASE ?= 4e1560b 2e0ff25
-UPGRADE := $(TARGET)/upgrade
-MIXED ?= election failover handover standby deposition regions datanode region_sets terms
-test-upgrade: etcd
-	@set -e; for base in $(BASE); do CARGO=$(CARGO) sh tools/build-base.sh "$$base" "$(UPGRADE)/$$base" "$(UPGRADE)/build"; done
-	$(CARGO) build $(EVERYTHING)
-	@set -ex; for base in $(BASE); do \
-		$(TARGET)/debug/upgrade --old "$(UPGRADE)/$$base/debug" --new $(TARGET)/debug; \
-		cp $(TARGET)/figures/upgrade.json "$(UPGRADE)/$$base/figures.json"; \
-		METASRV_BIN_DIR=$(TARGET)/debug CARGO=$(CARGO) sh tools/test-mixed.sh "$(UPGRADE)/$$base" $(MIXED); \
-	done
-
-SEEDS ?= 200
-sim:
-	$(CARGO) build --release -p metasrv-sim --bin sim
-	$(TARGET)/release/sim $(if $(SEED),--seed $(SEED),--seeds $(SEEDS)) $(ARGS)
-
-# `make test` runs all cases on the directory, and a sample on the bucket.
-interruptions:
-	$(CARGO) build --release -p metasrv-sim --bin interruptions --bin object-interruptions
-	$(TARGET)/release/interruptions $(ARGS)
-	$(TARGET)/release/object-interruptions $(ARGS)
-
-model:
-	$(CARGO) build --release -p metasrv-proof --bin model
-	$(TARGET)/release/model $(ARGS)
-
-sharding:
-	$(CARGO) build --release -p metasrv-proof --bin sharding
-	$(TARGET)/release/sharding $(ARGS)
-
-# Every rule is removed once, one at a time: in the model, in the simulation (each must be found within so many seeds), and under
-# the tests of what neither sees.
-BUDGET ?= 250
-mutations: mutations-of-model mutations-of-sim mutations-of-tests
-
-mutations-of-model:
-	$(CARGO) build --release -p metasrv-proof --bin model
-	$(TARGET)/release/model --mutations $(ARGS)
-
-mutations-of-sim:
-	$(CARGO) build --release -p metasrv-sim --bin sim --features mutations
-	$(TARGET)/release/sim --mutations --seeds $(BUDGET)
-
-mutations-of-tests:
-	CARGO=$(CARGO) sh tools/mutations-of-tests.sh
-
 # Ends with the number of mutants that no test noticed: target/mutants.out/missed.txt lists them.
 mutants:
 	@$(CARGO) mutants --version >/dev/null 2>&1 || { echo 'cargo-mutants is not installed: cargo install cargo-mutants --locked'; exit 1; }
@@ -262,16 +260,17 @@ mutants:
 
 # Beside the mutants: a line that runs is not yet one that a test depends on.
 coverage:
-	@CARGO=$(CARGO) sh tools/coverage.sh $(TARGET)
+	@sh tools/coverage.sh $(TARGET)
 
 # Python with matplotlib comes from PyPI. The picture is looked at by people; no test does.
 dashboard-picture: etcd promtool
 	@sh tools/install-picture-tools.sh $(TARGET)/picture-tools
-	$(CARGO) build -p metasrv -p datanode-reference -p metasrv-tests --bins
-	METASRV_BIN_DIR=$(TARGET)/debug $(TARGET)/debug/dashboard --python $(TARGET)/picture-tools/bin/python3
+	$(CARGO) programs --example dashboard
+	METASRV_BIN_DIR=$(TARGET)/debug $(TARGET)/debug/examples/dashboard --python $(TARGET)/picture-tools/bin/python3
 
 etcd:
-	@sh tools/install-etcd.sh
+	@sh tools/install-etcd.sh $(TARGET)/etcd || { echo 'error: etcd is missing. Install it, for example with:' \
+		'apt-get install etcd-server (as root), or from https://etcd.io/docs/latest/install/' >&2; exit 1; }
 
 postgres:
 	@sh tools/install-postgres.sh
@@ -297,14 +296,13 @@ zookeeper:
 deploy-tools: helm
 	@sh tools/install-python.sh $(TARGET)/deploy-tools tools/deploy-tools.txt
 
-# A machine without conda-forge tests all but the chart.
+# Without Helm or an S3 server, the tests that need them skip themselves and are counted. In CI, the installation must succeed.
 helm:
-	@sh tools/install-conda.sh $(TARGET)/helm kubernetes-helm=4.2.0 || echo 'note: Helm is missing: the chart is not tested'
+	@sh tools/install-conda.sh $(TARGET)/helm kubernetes-helm=4.2.0 || [ -z "$$CI" ]
 
-# MinIO, and Garage as a server that must be refused. Without conda-forge their tests are skipped, unless REQUIRE_S3 is set.
+# MinIO, and Garage as a server that must be refused.
 s3:
-	@sh tools/install-conda.sh $(TARGET)/s3 minio-server=2025.01.20.14.49.07 garage=2.2.0 || \
-		{ [ -z "$$REQUIRE_S3" ] && echo 'note: no S3 server can be installed: the tests on a real bucket are skipped'; }
+	@sh tools/install-conda.sh $(TARGET)/s3 minio-server=2025.01.20.14.49.07 garage=2.2.0 || [ -z "$$CI" ]
 
 # gRPC for examples/python.
 python-example:

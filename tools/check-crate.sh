@@ -14,14 +14,14 @@ packages=$(printf '%s\n' "$metadata" | grep -o '"name":"[^"]*","version"' | cut 
 
 fail() {
     echo "error: $1" >&2
-    echo "P is one of: $(echo "$packages" | sed '/^metasrv-tests$/d; s/^metasrv-//' | sort | xargs)" | fold -s -w 100 >&2
+    echo "P is one of: $(echo "$packages" | sed -E '/^metasrv-(tests|bench|chaos)$/d; s/^metasrv-//' | sort | xargs)" | fold -s -w 100 >&2
     exit 2
 }
 
 [ -n "$crate" ] || fail 'no crate is named. Example: make check P=control'
 shift
 package=$(echo "$packages" | grep -Fx -e "$crate" -e "metasrv-$crate") || fail "there is no crate '$crate' in this workspace"
-[ "$package" != metasrv-tests ] || fail 'the tests of metasrv-tests need etcd, Python and a browser: use make test'
+case $package in metasrv-tests | metasrv-bench | metasrv-chaos) fail "the tests of $package start clusters: see tests/README.md" ;; esac
 
 set -x
 "$cargo" clippy -p "$package" --all-targets -- -D warnings

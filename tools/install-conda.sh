@@ -1,5 +1,5 @@
 #!/bin/sh
-# Makes sure that programs of conda-forge are in DIRECTORY/bin: those of Kubernetes and the S3 servers, which Debian lacks.
+# Installs programs of conda-forge into DIRECTORY/bin. Needs no root, and leaves nothing outside DIRECTORY.
 #
 #   tools/install-conda.sh DIRECTORY NAME=VERSION…
 set -eu
@@ -12,5 +12,11 @@ installer=$(command -v micromamba || command -v mamba || command -v conda) || {
     exit 1
 }
 rm -rf "$directory"
-"$installer" create --quiet --yes --prefix "$directory" --override-channels --channel conda-forge "$@" >&2
+# The installers keep caches and a list of environments in the home directory, so they get a temporary one, with the user's settings.
+mkdir -p "$directory.home"
+home=$(cd "$directory.home" && pwd)
+trap 'rm -rf "$home"' EXIT
+for settings in .condarc .mambarc; do [ ! -f "${HOME:-}/$settings" ] || ln -sf "$HOME/$settings" "$home"; done
+HOME=$home XDG_CACHE_HOME=$home/cache MAMBA_ROOT_PREFIX=$home/root CONDA_PKGS_DIRS=$home/packages \
+    "$installer" create --quiet --yes --prefix "$directory" --override-channels --channel conda-forge "$@" >&2
 echo "$*" >"$directory/installed"

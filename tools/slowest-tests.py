@@ -1,8 +1,9 @@
 #!/usr/bin/env python3
-"""Prints the slowest tests of a JUnit report that nextest wrote. `.ci/run` calls it."""
+"""Prints the slowest tests and modules of JUnit reports that nextest wrote. `tools/run-parts.sh` calls it in CI."""
 
 import argparse
 import sys
+from collections import defaultdict
 from pathlib import Path
 from xml.etree import ElementTree
 
@@ -20,19 +21,33 @@ def read_tests(report: Path) -> list[tuple[float, str]]:
     return tests
 
 
+def print_modules(tests: list[tuple[float, str]]) -> None:
+    """Prints the top-level modules whose tests took longest in sum."""
+    modules: defaultdict[str, list[float]] = defaultdict(list)
+    for seconds, label in tests:
+        program, name = label.split()[:2]
+        modules[f"{program} {name.partition('::')[0]}::" if "::" in name else program].append(seconds)
+    slowest = sorted(modules.items(), key=lambda item: sum(item[1]), reverse=True)[:COUNT]
+    print(f"\nThe {len(slowest)} slowest of {len(modules)} modules:")
+    for module, times in slowest:
+        print(f"{sum(times):7.1f}s  {len(times):4} tests  {module}")
+
+
 def main() -> int:
-    parser = argparse.ArgumentParser(description=f"Prints the {COUNT} slowest tests of a JUnit report.")
-    parser.add_argument("report", type=Path, help="the report, such as target/nextest/ci/junit.xml")
-    report = parser.parse_args().report
-    try:
-        tests = read_tests(report)
-    except (OSError, ValueError, ElementTree.ParseError) as error:
-        print(f"error: cannot read {report}: {error}", file=sys.stderr)
-        return 1
+    parser = argparse.ArgumentParser(description=f"Prints the {COUNT} slowest tests and modules of JUnit reports.")
+    parser.add_argument("reports", nargs="+", type=Path, help="a report, such as target/nextest/quick/junit.xml")
+    tests = []
+    for report in parser.parse_args().reports:
+        try:
+            tests += read_tests(report)
+        except (OSError, ValueError, ElementTree.ParseError) as error:
+            print(f"error: cannot read {report}: {error}", file=sys.stderr)
+            return 1
     slowest = sorted(tests, reverse=True)[:COUNT]
     print(f"The {len(slowest)} slowest of {len(tests)} tests:")
     for seconds, label in slowest:
         print(f"{seconds:7.1f}s  {label}")
+    print_modules(tests)
     return 0
 
 

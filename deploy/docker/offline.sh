@@ -86,8 +86,8 @@ if ! docker image inspect "$etcd" >/dev/null 2>&1; then
     unpack "$work/etcd-packages" etcd-server etcd-client
     mkdir "$work/etcd"
     # The Kubernetes probes use HTTP paths that older etcd servers lack. An older etcdctl is sufficient.
-    newer=$top/tools/install-current-etcd.sh
-    if [ -e "$newer" ] && sh "$newer" "$work/current-etcd"; then
+    newer=$top/tools/install-etcd.sh
+    if [ -e "$newer" ] && sh "$newer" --current "$work/current-etcd"; then
         mv "$work/current-etcd/usr/bin/etcd" "$work/etcd-packages/usr/bin/etcd"
     else
         echo "note: $etcd has the etcd of this machine's release: for compose, and not for Kubernetes" >&2

@@ -1,4 +1,4 @@
-# Each alert, fired, and not fired. `promtool test rules` runs it as part of `make test`, which also wants every alert to be
+# Each alert, fired, and not fired. `promtool test rules` runs it as part of `make test-all`, which also wants every alert to be
 # here. A value stands for 15 s. What fires is counted over all rules: where one alert is expected, no other may fire.
 rule_files: [metasrv.rules.yaml]
 evaluation_interval: 15s

@@ -32,7 +32,7 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 
-from machines_hosts import Failure, Machine, Network, install, make_image, retry, run
+from machines_hosts import Failure, Machine, Network, make_image, retry, run
 from pages import ROOT, Block, Step, first_missing_line, read_blocks
 
 TARGET = Path(os.environ.get("CARGO_TARGET_DIR", ROOT / "target")).resolve()
@@ -90,13 +90,13 @@ def build_packages(files: Path) -> None:
 
 
 def fetch_etcd(files: Path) -> None:
-    """Provides an etcd of the version that the pages ask for, or else the system's."""
+    """Provides an etcd of the version that the pages ask for, or else the one that the other tests use."""
     etcd = TARGET / "current-etcd/usr/bin/etcd"
     try:
-        run("sh", ROOT / "tools/install-current-etcd.sh", TARGET / "current-etcd")
+        run("sh", ROOT / "tools/install-etcd.sh", "--current", TARGET / "current-etcd")
     except Failure as failure:
-        print(f"note: using the system's etcd, because {failure}")
-        etcd = Path(install("etcd", "etcd-server"))
+        print(f"note: using the etcd of `make etcd`, because {failure}")
+        etcd = Path(shutil.which("etcd") or TARGET / "etcd/usr/bin/etcd")
     shutil.copy(etcd, files)
 
 

@@ -178,6 +178,7 @@ fn allowed_dependencies() -> BTreeMap<&'static str, &'static [&'static str]> {
             ],
         ),
         ("metasrv-fakes", &["metasrv-proto"]),
+        ("metasrv-features", &["metasrv-bench", "metasrv-chaos"]),
         (
             "metasrv-tests",
             &[
@@ -224,6 +225,18 @@ fn allowed_dependencies() -> BTreeMap<&'static str, &'static [&'static str]> {
                 "datanode-postgres",
             ],
         ),
+        (
+            "metasrv-chaos",
+            &[
+                "metasrv-tests",
+                "metasrv-proto",
+                "metasrv-core",
+                "metasrv-client",
+                "metasrv",
+                "datanode",
+                "datanode-postgres",
+            ],
+        ),
         ("accounts", &["datanode", "datanode-postgres"]),
         ("embed", &["datanode"]),
         ("queue", &["datanode", "embed"]),
@@ -266,6 +279,27 @@ fn crates_depend_in_one_direction() {
         "a dependency against the direction proto <- client <- datanode, core <- metasrv and datanode. Server and \
          datanode know each other by the protocol alone, or a datanode in another language is second class; proto \
          and core do not know each other, or the wire dictates how we think:",
+    );
+}
+
+/// Goal: `make test` builds every test that its filter admits, and dependencies that `make test-all` can reuse.
+#[test]
+fn the_quick_tier_builds_a_part_of_the_whole() {
+    let lines = |script: &str| -> BTreeSet<String> {
+        let output = Command::new("sh").args(["-c", script]).current_dir(top()).output().expect("sh runs");
+        assert!(!output.stdout.is_empty(), "{script}: {}", String::from_utf8_lossy(&output.stderr));
+        String::from_utf8_lossy(&output.stdout).lines().map(|line| line.replace(" (*)", "")).collect()
+    };
+    assert_eq!(
+        lines(r"sed -n 's/^mod \(.*\);/\1/p' tests/tests/system_quick.rs"),
+        lines(r"grep -m1 'binary(/^system/)' .config/nextest.toml | sed 's/.*(//; s/).*//' | tr '|' '\n'"),
+    );
+    let tree =
+        |packages: &str| lines(&format!("$CARGO tree --offline --prefix none -f '{{p}} {{f}}' {packages}"));
+    let quick = tree("$(sh tools/run-tests.sh --targets | sed 's/ --lib.*//')");
+    report(
+        quick.difference(&tree("--workspace")).cloned().collect(),
+        "these have fewer features in `make test`, so they are compiled twice. Enable the rest in tests/features/Cargo.toml:",
     );
 }
 

@@ -1,6 +1,6 @@
 //! The tools that read deploy/: kubectl with kustomize in it, the published schemas of Kubernetes, PyYAML.
 //!
-//! They are what tools/install-python.sh installs into the target directory, from PyPI, pinned. `make test` has run
+//! They are what tools/install-python.sh installs into the target directory, from PyPI, pinned. `make test-all` has run
 //! it; where a test is run by itself, it does.
 
 use std::io::Write as _;
