@@ -9,9 +9,9 @@
 pub mod advertised;
 pub mod binaries;
 pub mod browser;
-pub mod chaos;
 pub mod cluster;
 pub mod console;
+pub mod copies;
 pub mod datanode;
 pub mod etcd;
 pub mod figures;
@@ -34,8 +34,7 @@ pub mod oversized;
 pub mod place;
 pub mod ports;
 pub mod process;
-#[cfg(feature = "system")]
-pub mod relay;
+pub mod proxy;
 pub mod replica;
 #[cfg(feature = "system")]
 pub mod secured;
@@ -49,3 +48,4 @@ pub mod upgrade;
 #[cfg(feature = "system")]
 pub mod users;
 pub mod wait;
+pub mod workload;

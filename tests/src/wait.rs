@@ -19,20 +19,9 @@ pub fn now() -> BootTime {
 pub async fn eventually<T, E: Display>(
     limit: Duration,
     what: &str,
-    mut condition: impl AsyncFnMut() -> Result<T, E>,
+    condition: impl AsyncFnMut() -> Result<T, E>,
 ) -> T {
-    let started = now();
-    loop {
-        let looked = tokio::time::timeout(limit, condition()).await;
-        let why = match looked {
-            Ok(Ok(value)) => return value,
-            Ok(Err(why)) => why.to_string(),
-            Err(_) => "looking at the condition took too long".to_owned(),
-        };
-        let waited = now().since(started);
-        assert!(waited < limit, "waited {waited:.1?} for this: {what}; still: {why}");
-        tokio::time::sleep(POLL).await;
-    }
+    poll(limit, what, condition).await.unwrap_or_else(|why| panic!("{why}"))
 }
 
 /// Looks at something for a while and panics as soon as it does not hold: for what must not happen.
@@ -55,5 +44,36 @@ pub async fn within<T>(limit: Duration, what: &str, future: impl Future<Output =
     match tokio::time::timeout(limit, future).await {
         Ok(value) => value,
         Err(_) => panic!("waited {limit:?} for this: {what}"),
+    }
+}
+
+/// Time limit of [`reach`].
+pub const PATIENCE: Duration = Duration::from_secs(90);
+
+/// Like [`eventually`] with the limit [`PATIENCE`], but returns an error instead of panicking.
+///
+/// # Errors
+/// The condition did not hold in time. The message has `what`, and the condition's last error.
+pub async fn reach<T>(what: &str, condition: impl AsyncFnMut() -> Result<T, String>) -> Result<T, String> {
+    poll(PATIENCE, what, condition).await
+}
+
+async fn poll<T, E: Display>(
+    limit: Duration,
+    what: &str,
+    mut condition: impl AsyncFnMut() -> Result<T, E>,
+) -> Result<T, String> {
+    let started = now();
+    loop {
+        let why = match tokio::time::timeout(limit, condition()).await {
+            Ok(Ok(value)) => return Ok(value),
+            Ok(Err(why)) => why.to_string(),
+            Err(_) => "looking at the condition took too long".to_owned(),
+        };
+        let waited = now().since(started);
+        if waited >= limit {
+            return Err(format!("waited {waited:.1?} for this: {what}; still: {why}"));
+        }
+        tokio::time::sleep(POLL).await;
     }
 }

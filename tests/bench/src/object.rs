@@ -13,13 +13,12 @@ use tokio::time::sleep;
 
 use crate::rate::median;
 use crate::{Wanted, count, judge, millis};
-use metasrv_tests::chaos::servers::reach;
 use metasrv_tests::figures::Figures;
 use metasrv_tests::object::client::{Keyspace, Writers};
-use metasrv_tests::object::proxy::Proxy;
 use metasrv_tests::object::s3::{self, S3Server};
 use metasrv_tests::object::setup::{LATENCY, Setup, key, orderly_stop};
-use metasrv_tests::wait::{eventually, now};
+use metasrv_tests::proxy::Proxy;
+use metasrv_tests::wait::{eventually, now, reach};
 
 const MIB: u64 = 1 << 20;
 
@@ -181,7 +180,7 @@ async fn puts(server: &S3Server, size: Size, figures: &mut Figures) -> Result<()
     );
     let setup = Setup::start(server, "puts", &[]).await;
     let (keyspace, db) =
-        (setup.keyspace("puts", []).await?, bare_engine(setup.proxy.endpoint(), "bare").await?);
+        (setup.keyspace("puts", []).await?, bare_engine(&setup.proxy.endpoint(), "bare").await?);
     setup.proxy.set_delay(LATENCY);
     let (value, mut rounds) = ([b'v'; 100], Vec::new());
     for _ in 0..size.rounds {
@@ -442,8 +441,8 @@ impl IdleRegions {
             .buffer_unordered(16)
             .try_collect::<()>()
             .await?;
-        let proxy = Proxy::start(server.addr(), Duration::ZERO).await;
-        let db = bare_engine(proxy.endpoint(), "bare-idle").await?;
+        let proxy = Proxy::start(server.addr()).await;
+        let db = bare_engine(&proxy.endpoint(), "bare-idle").await?;
         sleep(Duration::from_secs(1)).await;
         Ok(IdleRegions { setup, bare: (proxy, db) })
     }

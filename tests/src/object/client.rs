@@ -14,9 +14,8 @@ use tokio::task::JoinSet;
 use tonic::Status;
 use tonic::transport::Channel;
 
-use crate::chaos::servers::reach;
 use crate::replica::channel;
-use crate::wait::now;
+use crate::wait::{now, reach};
 
 /// The time limit of a call, including its retries.
 const CALL_TIMEOUT: Duration = Duration::from_secs(60);

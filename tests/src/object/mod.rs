@@ -1,6 +1,5 @@
 //! The harness for regions on a bucket.
 
 pub mod client;
-pub mod proxy;
 pub mod s3;
 pub mod setup;

@@ -10,7 +10,6 @@ use datanode_object::object_store::client::{HttpConnector as _, HttpRequestBody,
 use futures_util::TryStreamExt as _;
 
 use crate::binaries::target_directory;
-use crate::place::Place;
 use crate::ports::free_port;
 use crate::process::Process;
 use crate::wait::eventually;
@@ -34,14 +33,18 @@ fn program(name: &str) -> PathBuf {
     target_directory().join("s3/bin").join(name)
 }
 
-/// Returns whether a test that needs an S3 server must be skipped, and prints a note if so. Panics instead if `REQUIRE_S3` is set.
+/// Checks that the S3 servers are installed.
+///
+/// # Errors
+/// A server is missing. The message names the command that installs it.
+pub fn check_installed() -> Result<(), String> {
+    let is_installed = program("minio").exists() && program("garage").exists();
+    is_installed.then_some(()).ok_or_else(|| "no S3 server is installed; run `make s3`".to_owned())
+}
+
+/// Returns whether a test that needs an S3 server must be skipped. See [`crate::skip`].
 pub fn is_missing() -> bool {
-    let is_missing = !program("minio").exists() || !program("garage").exists();
-    assert!(!is_missing || std::env::var_os("REQUIRE_S3").is_none(), "no S3 server is installed: make s3");
-    if is_missing {
-        eprintln!("note: skipped, because no S3 server is installed (make s3, which needs conda-forge)");
-    }
-    is_missing
+    crate::skip::unless(check_installed())
 }
 
 fn owned<const N: usize>(variables: [(&str, &str); N]) -> Environment {
@@ -67,7 +70,6 @@ pub fn location(endpoint: &str, prefix: &str) -> Location {
 
 /// A MinIO server with an empty bucket. It is killed on drop.
 pub struct S3Server {
-    place: Place,
     port: u16,
     directory: PathBuf,
     process: Option<Process>,
@@ -76,13 +78,7 @@ pub struct S3Server {
 impl S3Server {
     /// Starts a server on the loopback address, with its files below `directory`.
     pub async fn start(directory: &Path) -> S3Server {
-        S3Server::start_at(Place::here(), directory).await
-    }
-
-    /// Starts a server at `place`.
-    pub async fn start_at(place: Place, directory: &Path) -> S3Server {
-        let mut server =
-            S3Server { place, port: free_port(), directory: directory.to_owned(), process: None };
+        let mut server = S3Server { port: free_port(), directory: directory.to_owned(), process: None };
         server.restart().await;
         server
     }
@@ -107,9 +103,8 @@ impl S3Server {
             &self.addr(),
             "minio-data",
         ];
-        let namespace = self.place.namespace.as_deref();
         self.process = Some(Process::start_with(
-            namespace,
+            None,
             &environment,
             "minio",
             &program("minio"),
@@ -151,7 +146,7 @@ impl S3Server {
 
     /// `host:port`.
     pub fn addr(&self) -> String {
-        format!("{}:{}", self.place.host, self.port)
+        format!("127.0.0.1:{}", self.port)
     }
 
     /// The URL.

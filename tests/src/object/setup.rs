@@ -10,11 +10,10 @@ use metasrv_client::MetaClient;
 use metasrv_proto::admin::{CreateKeyspaceRequest, FencingRequest};
 
 use super::client::Keyspace;
-use super::proxy::Proxy;
 use super::s3::{self, S3Server};
-use crate::chaos::servers::reach;
 use crate::cluster::Cluster;
-use crate::wait::now;
+use crate::proxy::Proxy;
+use crate::wait::{now, reach};
 
 /// The time that is added to each request, as the distance to a cloud's bucket.
 pub const LATENCY: Duration = Duration::from_millis(30);
@@ -34,9 +33,9 @@ pub struct Setup {
 impl Setup {
     /// Starts datanode 1, with `flags` and no delay.
     pub async fn start(server: &S3Server, prefix: &str, flags: &[(&str, &str)]) -> Setup {
-        let proxy = Proxy::start(server.addr(), Duration::ZERO).await;
+        let proxy = Proxy::start(server.addr()).await;
         let builder =
-            Cluster::builder().datanodes(1).bucket(s3::datanode_environment(proxy.endpoint(), prefix));
+            Cluster::builder().datanodes(1).bucket(s3::datanode_environment(&proxy.endpoint(), prefix));
         let cluster = flags
             .iter()
             .fold(builder, |builder, (flag, value)| builder.datanode_argument(flag, value))
@@ -129,6 +128,6 @@ pub async fn orderly_stop(
     };
     stream::iter(&keys).map(check).buffer_unordered(16).try_collect::<()>().await?;
     let mut events = Vec::new();
-    crate::chaos::mixed::world::read_events(&setup.client, &mut events).await?;
+    crate::copies::read_events(&setup.client, &mut events).await?;
     Ok((events.iter().filter(|event| event.kind == "region_migrated").count(), took))
 }

@@ -6,9 +6,9 @@ use std::time::Duration;
 use super::engine::docker;
 use super::project::Project;
 use crate::{count, millis};
-use metasrv_tests::chaos::servers::reach;
 use metasrv_tests::figures::Figures;
 use metasrv_tests::object::client::{Keyspace, Writers};
+use metasrv_tests::wait::reach;
 
 /// The time limit of one command in a container.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);

@@ -10,8 +10,8 @@ use tempfile::TempDir;
 use tokio::process::Command;
 
 use super::engine::{docker, labelled, output};
-use metasrv_tests::chaos::servers::reach;
 use metasrv_tests::ports::free_port;
+use metasrv_tests::wait::reach;
 
 /// What users get, and what they put over it for certificates.
 const FILE: &str = "compose/compose.yaml";

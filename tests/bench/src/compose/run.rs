@@ -10,10 +10,9 @@ use super::engine::{docker, ended_at, output};
 use super::project::{ADDED_DATANODE, MEMBERS, Project, top};
 use super::world::World;
 use metasrv_tests::binaries::binary;
-use metasrv_tests::chaos::region::world::RegionWorld;
-use metasrv_tests::chaos::servers::reach;
 use metasrv_tests::figures::Figures;
-use metasrv_tests::wait::now;
+use metasrv_tests::wait::{now, reach};
+use metasrv_tests::workload::busiest;
 
 /// Images are made of packages and binaries.
 const IMAGES: Duration = Duration::from_secs(120);
@@ -176,7 +175,7 @@ async fn disconnect_a_datanode(
     figures: &mut Figures,
 ) -> Result<(), String> {
     world.settle().await?;
-    let (node, epochs) = RegionWorld::busiest(&world.routes().await?);
+    let (node, epochs) = busiest(&world.routes().await?);
     let regions: Vec<u64> = epochs.keys().copied().collect();
     let service = format!("datanode-{node}");
     let (id, network) = (project.container(&service).await?, project.network());

@@ -12,11 +12,12 @@ use metasrv_proto::admin::{
 use tonic::transport::Channel;
 
 use super::project::{MEMBERS, Project};
-use metasrv_tests::chaos::region::book::Book;
-use metasrv_tests::chaos::region::writer::Writers;
-use metasrv_tests::chaos::servers::{Routes, reach};
 use metasrv_tests::cluster::Leadership;
 use metasrv_tests::replica::channel;
+use metasrv_tests::wait::reach;
+use metasrv_tests::workload::Routes;
+use metasrv_tests::workload::book::Book;
+use metasrv_tests::workload::writer::Writers;
 
 /// Deadline of one call.
 const CALL: Duration = Duration::from_secs(5);

@@ -6,9 +6,9 @@ use metasrv_proto::admin::WatchRoutesRequest;
 use metasrv_proto::admin::routes_client::RoutesClient;
 
 use super::world::{PATIENCE, World};
-use metasrv_tests::chaos::servers::Routes;
 use metasrv_tests::replica::{Replica, channel};
 use metasrv_tests::wait::{eventually, within};
+use metasrv_tests::workload::Routes;
 
 /// Panics unless each region is led by the one node that every replica names, which may write to it now, and by no other.
 pub async fn sound(world: &World, when: &str) {

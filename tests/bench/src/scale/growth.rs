@@ -22,8 +22,6 @@ use prost::Message as _;
 use super::world::PATIENCE;
 use crate::replicas::replica;
 use crate::wire::GrpcStream;
-use metasrv_tests::chaos::ledger::Ledger;
-use metasrv_tests::chaos::nodes::Nodes;
 use metasrv_tests::cluster::Cluster;
 use metasrv_tests::etcd::Etcd;
 use metasrv_tests::figures::Figures;
@@ -32,6 +30,8 @@ use metasrv_tests::place::Place;
 use metasrv_tests::replica::Replica;
 use metasrv_tests::space::store;
 use metasrv_tests::wait::{now, within};
+use metasrv_tests::workload::ledger::Ledger;
+use metasrv_tests::workload::nodes::Nodes;
 
 /// How much.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

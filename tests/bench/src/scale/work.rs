@@ -7,11 +7,11 @@ use metasrv_core::time::BootTime;
 use metasrv_proto::admin::{CreateRegionsRequest, DrainNodeRequest, ListEventsRequest};
 
 use super::world::{PATIENCE, World};
-use metasrv_tests::chaos::nodes::look;
-use metasrv_tests::chaos::servers::Routes;
 use metasrv_tests::figures::Figures;
 use metasrv_tests::metactl;
 use metasrv_tests::wait::{eventually, now};
+use metasrv_tests::workload::Routes;
+use metasrv_tests::workload::nodes::look;
 
 /// Time between two looks at a drain.
 const LOOK: Duration = Duration::from_millis(250);

@@ -10,12 +10,12 @@ use metasrv_core::timing::Timing;
 use metasrv_proto::meta::Role;
 
 use super::Size;
-use metasrv_tests::chaos::ledger::Ledger;
-use metasrv_tests::chaos::nodes::{Nodes, SharedLedger, look};
-use metasrv_tests::chaos::servers::Routes;
 use metasrv_tests::cluster::Cluster;
 use metasrv_tests::place::Place;
 use metasrv_tests::wait::eventually;
+use metasrv_tests::workload::Routes;
+use metasrv_tests::workload::ledger::Ledger;
+use metasrv_tests::workload::nodes::{Nodes, SharedLedger, look};
 
 /// Whatever takes longer than this does not come any more.
 pub const PATIENCE: Duration = Duration::from_secs(120);

@@ -1,0 +1,29 @@
+//! The fault harness behind `make chaos`. A run combines four independent parts on one [`world::World`] of real processes:
+//!
+//! - a [`storage`], on which the datanodes serve one key-value protocol,
+//! - a [`workload`], whose clients record each request,
+//! - faults, which are made of the outages in [`world::outage`],
+//! - the [`check`] of the recorded requests.
+//!
+//! The modules [`mixed`], [`leader`], [`region`], [`keyspace`], [`fleet`] and [`follower`] are the runs. tests/CHAOS.md describes them.
+
+pub mod check;
+pub mod fleet;
+pub mod follower;
+pub mod keyspace;
+pub mod leader;
+pub mod mixed;
+pub mod order;
+pub mod region;
+pub mod report;
+pub mod storage;
+pub mod workload;
+pub mod world;
+
+/// The reason given with each operator command.
+const REASON: &str = "chaos";
+
+/// Converts an error to its message.
+fn text(error: impl ToString) -> String {
+    error.to_string()
+}

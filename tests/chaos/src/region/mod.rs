@@ -1,0 +1,116 @@
+//! `make chaos FAULT=region-…`: datanodes fail or regions move, under one writer for each region.
+
+mod late;
+mod load;
+mod outage;
+pub mod page;
+mod period;
+mod planned;
+mod priority;
+pub mod round;
+pub mod run;
+mod stalls;
+pub mod summary;
+mod trial;
+mod unplanned;
+
+use std::time::Duration;
+
+use crate::order::{Kind as _, Scale, faults};
+use crate::storage::StorageKind;
+
+/// Longer than a region's lease and the leader's TTL together.
+const HOLD: Duration = Duration::from_secs(30);
+
+/// Length of a fault that no client may notice.
+const LONG: Duration = Duration::from_secs(60);
+
+faults! {
+    /// A fault of datanodes or regions. A fault whose figure is a p99 has at least twenty rounds. All of them take about two hours.
+    RegionFault {
+        /// The worker of a supervised datanode gets SIGKILL. Its supervisor starts the next one.
+        WorkerKill("region-worker-kill", 20),
+        /// One region is migrated.
+        Migrate("region-migrate", 100),
+        /// A datanode is drained.
+        Drain("region-drain", 20),
+        /// The leader gets SIGKILL during a migration or a failover.
+        ProcedureLeaderKill("region-procedure-leader-kill", 50),
+        /// A datanode gets SIGTERM, in fencing mode.
+        Stop("region-stop", 20),
+        /// Each datanode in turn gets SIGTERM, in fencing mode.
+        RollingRestart("region-rolling-restart", 20),
+        /// A datanode gets SIGKILL, and restarts once its regions have failed over.
+        NodeKill("region-node-kill", 20),
+        /// All packets of a datanode are dropped.
+        NodeBlackhole("region-node-blackhole", 20),
+        /// A datanode and the leader get SIGKILL together.
+        NodeAndLeaderKill("region-node-and-leader-kill", 20),
+        /// All packets of half of the datanodes are dropped.
+        HalfBlackhole("region-half-blackhole", 10),
+        /// Like `NodeKill`, in fencing mode.
+        FencedKill("region-fenced-kill", 20),
+        /// Like `NodeAndLeaderKill`, in fencing mode.
+        FencedKillWithLeader("region-fenced-kill-with-leader", 20),
+        /// A datanode gets SIGSTOP until after its regions have failed over, in fencing mode.
+        FencedHang("region-fenced-hang", 20),
+        /// Like `NodeBlackhole`, in fencing mode.
+        FencedCut("region-fenced-cut", 20),
+        /// The processors are busy and etcd is slow, in fencing mode. No process stops.
+        FencedLoad("region-fenced-load", 5),
+        /// All etcd members are killed or paused, and later all replicas are killed, in fencing mode.
+        Outage("region-outage", 4),
+    }
+    const FULL: Scale = Scale { nodes: 6, regions: 50 };
+    const QUICK: Scale = Scale { nodes: 6, regions: 4 };
+    const IS_VERIFIED: bool = false;
+
+    /// The checks of this run read the files of the shared directory.
+    fn supports(self, storage: StorageKind) -> bool {
+        storage == StorageKind::Directory
+    }
+}
+
+impl RegionFault {
+    /// Returns whether the fault runs in fencing mode.
+    pub fn is_fenced(self) -> bool {
+        self.name().contains("-fenced-")
+            || matches!(self, RegionFault::Stop | RegionFault::RollingRestart | RegionFault::Outage)
+    }
+
+    /// Whether the datanodes of its world run under a supervisor that certifies their end.
+    pub fn is_supervised(self) -> bool {
+        matches!(
+            self,
+            RegionFault::WorkerKill
+                | RegionFault::Migrate
+                | RegionFault::Drain
+                | RegionFault::ProcedureLeaderKill
+        )
+    }
+
+    /// Whether all regions of a datanode move while they are written to every 20 ms, and no gap may be above 50.
+    pub fn empties_a_node(self) -> bool {
+        matches!(self, RegionFault::Drain | RegionFault::Stop | RegionFault::RollingRestart)
+    }
+
+    /// Whether the leader ends together with a datanode.
+    pub fn takes_the_leader(self) -> bool {
+        matches!(self, RegionFault::NodeAndLeaderKill | RegionFault::FencedKillWithLeader)
+    }
+
+    /// Whether a datanode is replaced that lives on, and believes that its regions are its own.
+    pub fn replaces_the_living(self) -> bool {
+        matches!(self, RegionFault::FencedHang | RegionFault::FencedCut)
+    }
+
+    /// How long it lasts before it is healed. In a quick run just longer than a lease, where that is enough.
+    pub fn hold(self, quick: bool) -> Duration {
+        match (self, quick) {
+            (RegionFault::Outage, true) => Duration::from_secs(6),
+            (RegionFault::FencedLoad | RegionFault::FencedCut, true) => Duration::from_secs(10),
+            (RegionFault::Outage | RegionFault::FencedLoad, false) => LONG,
+            _ => HOLD,
+        }
+    }
+}

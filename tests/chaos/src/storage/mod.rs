@@ -1,0 +1,123 @@
+//! The storages that datanodes can share. On each of them, the datanodes serve the `KeyValue` gRPC service.
+//!
+//! To add a storage, implement [`Storage`], and add a variant to [`StorageKind`] that starts it.
+
+mod bucket;
+pub mod directory;
+mod postgres;
+
+use std::ops::Range;
+use std::path::Path;
+
+use metasrv_tests::binaries::binary;
+use metasrv_tests::object::s3;
+use metasrv_tests::process::Process;
+
+use crate::world::Setup;
+
+/// An empty storage for one world. Dropping the value stops its server.
+#[async_trait::async_trait(?Send)]
+pub trait Storage {
+    /// Starts a datanode on this storage.
+    fn start_datanode(&self, launch: &Launch<'_>) -> Process;
+
+    /// Returns the `host:port` of the storage's server on loopback, if it has a server.
+    fn server(&self) -> Option<String> {
+        None
+    }
+
+    /// Stops the server abruptly. Its files stay.
+    fn kill(&mut self) {}
+
+    /// Starts the server on its files.
+    async fn restart(&mut self) -> Result<(), String> {
+        Err("this storage has no server".to_owned())
+    }
+
+    /// Adds one pair for each of `numbers` to a region of the range keyspace, which must have no open copy. Every key begins with
+    /// `prefix`. Puts through a datanode would take minutes for each million pairs.
+    async fn fill(&self, _region: u64, _prefix: &str, _numbers: Range<u64>) -> Result<(), String> {
+        Err("this storage cannot be filled in bulk".to_owned())
+    }
+
+    /// Returns whether the datanodes serve scans.
+    fn can_scan(&self) -> bool {
+        true
+    }
+
+    /// Returns the number of compactions that the datanodes have finished, if the storage compacts.
+    fn compactions(&self) -> Option<usize> {
+        None
+    }
+}
+
+/// The values of `--storage`.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug, clap::ValueEnum)]
+pub enum StorageKind {
+    /// The reference datanode on a shared directory
+    #[default]
+    Directory,
+    /// The reference datanode on a bucket of MinIO
+    S3,
+    /// The shard layer on PostgreSQL
+    Postgres,
+}
+
+impl StorageKind {
+    /// Checks that the storage's server is installed. PostgreSQL reports that when it starts.
+    pub fn check_tools(self) -> Result<(), String> {
+        if self == StorageKind::S3 { s3::check_installed() } else { Ok(()) }
+    }
+
+    /// Starts an empty storage, with its files below `directory` if possible.
+    pub async fn start(self, directory: &Path) -> Result<Box<dyn Storage>, String> {
+        Ok(match self {
+            StorageKind::Directory => Box::new(directory::Directory::create(directory)?),
+            StorageKind::S3 => Box::new(bucket::Bucket::start(directory).await),
+            StorageKind::Postgres => Box::new(postgres::Postgres::start().await?),
+        })
+    }
+}
+
+impl std::fmt::Display for StorageKind {
+    /// Writes the value as `--storage` takes it.
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        clap::ValueEnum::to_possible_value(self).map_or(Ok(()), |value| f.write_str(value.get_name()))
+    }
+}
+
+/// The settings of a datanode that do not depend on the storage.
+pub struct Launch<'a> {
+    /// The datanode's id.
+    pub id: u64,
+    /// The `host:port` to listen at.
+    pub addr: &'a str,
+    /// The addresses of metasrv, separated by commas.
+    pub metasrv: String,
+    /// The `host:port` at which this datanode reaches the storage's server.
+    pub server: String,
+    /// The network namespace to run in.
+    pub namespace: Option<&'a str>,
+    /// The working directory, which also gets the log.
+    pub directory: &'a Path,
+    /// The settings of the world.
+    pub setup: &'a Setup,
+}
+
+impl Launch<'_> {
+    fn start(&self, program: &str, arguments: Vec<String>, environment: &[(String, String)]) -> Process {
+        let name = format!("datanode-{}", self.id);
+        Process::start_with(self.namespace, environment, &name, &binary(program), arguments, self.directory)
+    }
+
+    /// Starts `datanode run`, with the flags and variables that select its storage.
+    fn start_reference(&self, storage: Vec<String>, environment: &[(String, String)]) -> Process {
+        let Launch { id, addr, metasrv, .. } = self;
+        let line =
+            format!("run --node-id={id} --metasrv={metasrv} --grpc-addr={addr} --data=datanode-{id}.data");
+        let mut arguments: Vec<String> = line.split(' ').map(str::to_owned).chain(storage).collect();
+        arguments.extend(self.namespace.map(|_| format!("--host=host-{id}")));
+        arguments.extend(self.setup.is_supervised.then(|| "--supervised".to_owned()));
+        self.start("datanode", arguments, environment)
+    }
+}

@@ -1,0 +1,71 @@
+//! The shard layer on PostgreSQL. The datanode is `kv-shard`.
+
+use std::ops::Range;
+
+use datanode_postgres::testing::TestServer;
+use metasrv_tests::ports::free_port;
+use metasrv_tests::process::Process;
+use metasrv_tests::shard::database::Database;
+use tokio::task::{block_in_place, spawn_blocking};
+
+use super::{Launch, Storage};
+use crate::text;
+use crate::workload::KEYSPACES;
+
+/// Seven nodes use up to 16 connections each. A released proxy also delivers the connections that its node has abandoned.
+const SETTINGS: &str = "max_connections = 400";
+
+pub(super) struct Postgres(Database);
+
+impl Postgres {
+    pub async fn start() -> Result<Postgres, String> {
+        let port = free_port();
+        // The start blocks for seconds, and other worlds may be starting on this task.
+        let server =
+            spawn_blocking(move || TestServer::start_with(Some(port), SETTINGS)).await.map_err(text)?;
+        let server = server.map_err(|error| format!("PostgreSQL does not start: {error}"))?;
+        Ok(Postgres(Database { server, port }))
+    }
+}
+
+#[async_trait::async_trait(?Send)]
+impl Storage for Postgres {
+    fn start_datanode(&self, launch: &Launch<'_>) -> Process {
+        // A node of the shard layer serves one keyspace.
+        let (keyspace, _) =
+            KEYSPACES[usize::from(launch.setup.has_two_keyspaces && launch.id.is_multiple_of(2))];
+        let url = format!("postgres://postgres@{}/postgres", launch.server);
+        let arguments = [keyspace, &launch.id.to_string(), launch.addr, &launch.metasrv, &url];
+        launch.start("kv-shard", arguments.map(str::to_owned).into(), &[])
+    }
+
+    fn server(&self) -> Option<String> {
+        Some(format!("127.0.0.1:{}", self.0.port))
+    }
+
+    fn kill(&mut self) {
+        self.0.server.crash();
+    }
+
+    async fn restart(&mut self) -> Result<(), String> {
+        block_in_place(|| self.0.server.restart()).map_err(text)
+    }
+
+    async fn fill(&self, _: u64, prefix: &str, numbers: Range<u64>) -> Result<(), String> {
+        let (first, last) = (numbers.start, numbers.end - 1);
+        let insert = format!(
+            "INSERT INTO ranged SELECT key, key, '1' FROM (SELECT convert_to('{prefix}' || lpad(number::text, 16, '0'), 'UTF8') AS key \
+             FROM generate_series({first}, {last}) number) keys"
+        );
+        // The server would otherwise vacuum and write the new rows during a measurement.
+        for sql in [insert.as_str(), "VACUUM ANALYZE ranged", "CHECKPOINT"] {
+            self.0.client().await.batch_execute(sql).await.map_err(|error| format!("{sql}: {error:?}"))?;
+        }
+        Ok(())
+    }
+
+    /// A read of the shard layer may use only the data of one key.
+    fn can_scan(&self) -> bool {
+        false
+    }
+}
