@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use metasrv_proto::admin::admin_client::AdminClient;
 use metasrv_proto::admin::operations_client::OperationsClient;
-use metasrv_proto::admin::{CreateRegionsRequest, ListNodesRequest, ListRegionsRequest, Node, Region};
+use metasrv_proto::admin::{
+    CreateRegionsRequest, ListMembersRequest, ListNodesRequest, ListRegionsRequest, Node, Region,
+};
 use tempfile::TempDir;
 use tonic::transport::Channel;
 
@@ -13,12 +15,17 @@ use crate::binaries::Programs;
 use crate::datanode::Datanode;
 use crate::etcd::Etcd;
 use crate::fleet::Fleet;
+use crate::machine;
 use crate::place::Place;
+use crate::process::Process;
 use crate::replica::Replica;
 use crate::wait::{eventually, throughout};
 
-/// A first election, a takeover after the default TTL, and room for a loaded machine.
-pub const ELECTED: Duration = Duration::from_secs(20);
+/// Time limit for an election, which may have to wait for a lease of 10 s to expire.
+pub const ELECTED: Duration = Duration::from_secs(30);
+
+/// Time limit for a replica to respond to a status request.
+const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// What to start.
 pub struct Builder {
@@ -113,9 +120,9 @@ impl Builder {
         self
     }
 
-    /// Starts it all and waits until a leader serves.
+    /// Starts all processes, and waits until a leader serves and every replica is in the election queue.
     pub async fn start(self) -> Cluster {
-        let directory = tempfile::Builder::new().prefix("metasrv-test-").tempdir().expect("a directory");
+        let directory = machine::disks().expect("a directory");
         let etcd = match self.etcd_members {
             0 => None,
             members => {
@@ -129,7 +136,7 @@ impl Builder {
 
     /// The same on the etcd of another cluster.
     pub async fn start_beside(self, other: &Cluster) -> Cluster {
-        let directory = tempfile::Builder::new().prefix("metasrv-test-").tempdir().expect("a directory");
+        let directory = machine::disks().expect("a directory");
         let endpoints = other.etcd.as_ref().map(Etcd::endpoints).unwrap_or_default();
         self.start_on(endpoints, None, directory).await
     }
@@ -146,6 +153,7 @@ impl Builder {
                 arguments.extend(self.arguments.iter().cloned());
                 let mut replica = Replica::new(&format!("metasrv-{index}"), arguments);
                 replica.programs = self.programs[index % self.programs.len()].clone();
+                replica.call_timeout = CALL_TIMEOUT;
                 replica
             })
             .collect();
@@ -159,7 +167,10 @@ impl Builder {
             bucket: self.bucket,
             programs: self.programs,
         };
-        for index in 0..cluster.replicas.len() {
+        // A replica that wins before its first self-probe steps down as soon as a rival appears. So the first one starts alone.
+        cluster.start_replica(0);
+        cluster.leader().await;
+        for index in 1..cluster.replicas.len() {
             cluster.start_replica(index);
         }
         for replica in &cluster.replicas {
@@ -168,7 +179,7 @@ impl Builder {
         for id in 1..=self.datanodes {
             cluster.start_datanode(u64::try_from(id).unwrap_or(u64::MAX));
         }
-        cluster.leader().await;
+        cluster.queue(cluster.leader().await).await;
         cluster
     }
 }
@@ -212,6 +223,12 @@ impl Cluster {
             bucket: Vec::new(),
             programs: Programs::in_turn(),
         }
+    }
+
+    /// Like [`Cluster::builder`], with a leader lease of 10 s, so that a busy host causes no election. Use it unless the test
+    /// waits for that lease to expire, or sets [`Builder::timing`].
+    pub fn steady() -> Builder {
+        Cluster::builder().argument("--etcd-lease-ttl", "10s")
     }
 
     /// Where its logs and its data are.
@@ -264,14 +281,14 @@ impl Cluster {
         self.leader_after(0).await
     }
 
-    /// Waits for a leader of a term higher than this.
+    /// Waits for a leader of a term higher than this. Ignores replicas that are killed or paused.
     pub async fn leader_after(&self, term: u64) -> Leadership {
         let what = format!("a replica leads under a term higher than {term}");
         eventually(ELECTED, &what, async || {
             let mut found: Option<Leadership> = None;
             let mut seen = Vec::new();
             for (index, replica) in self.replicas.iter().enumerate() {
-                if replica.process.is_none() {
+                if replica.process.as_ref().is_none_or(Process::is_stopped) {
                     continue;
                 }
                 match replica.status().await {
@@ -288,6 +305,25 @@ impl Cluster {
                 }
             }
             found.ok_or_else(|| seen.join("; "))
+        })
+        .await
+    }
+
+    /// Waits until every started replica knows `leader`, and lists all of them in the election queue. Returns their names in
+    /// the order of the queue.
+    pub async fn queue(&self, leader: Leadership) -> Vec<String> {
+        let started = || self.replicas.iter().filter(|replica| replica.process.is_some());
+        eventually(ELECTED, "every replica is in the election queue", async || {
+            let mut names = Vec::new();
+            for replica in started() {
+                let listed = replica.admin().list_members(ListMembersRequest {}).await;
+                let members = listed.map_err(|status| status.to_string())?.into_inner().members;
+                if members.len() != started().count() || members[0].term < leader.term {
+                    return Err(format!("{} lists {members:?}", replica.name));
+                }
+                names = members.into_iter().map(|member| member.name).collect();
+            }
+            Ok(names)
         })
         .await
     }

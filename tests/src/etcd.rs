@@ -19,6 +19,9 @@ pub fn program() -> PathBuf {
     std::env::var_os(PROGRAM).filter(|path| !path.is_empty()).map_or_else(|| "etcd".into(), PathBuf::from)
 }
 
+/// Flags that halve etcd's election timeout, so that even a split vote ends within a leader lease of 5 s.
+pub const QUICK_ELECTIONS: [&str; 2] = ["--heartbeat-interval=50", "--election-timeout=500"];
+
 /// An election among members takes up to three seconds; a loaded machine takes longer to start them.
 const READY: Duration = Duration::from_secs(30);
 

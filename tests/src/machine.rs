@@ -54,15 +54,15 @@ pub fn stay_awake() -> Option<File> {
     Some(latency)
 }
 
-/// A directory for what several machines would have on disks of their own: in memory, where there is room. On the one disk here
-/// they would wait for each other, and for whoever else uses it: a sync that takes 0.2 ms takes 50 at times.
+/// Creates a temporary directory for the data of etcd and of datanodes, in memory if there is room. On a disk that they share
+/// with each other and with a compiler, a sync can take long enough to cost a lease.
 ///
 /// # Errors
-/// What the system refused.
+/// The directory cannot be created.
 pub fn disks() -> Result<TempDir, String> {
     let has_room = rustix::fs::statvfs(MEMORY).is_ok_and(|there| there.f_bavail * there.f_frsize >= ROOM);
     let directory = if has_room { MEMORY.into() } else { std::env::temp_dir() };
-    let made = tempfile::Builder::new().prefix("metasrv-chaos-").tempdir_in(&directory);
+    let made = tempfile::Builder::new().prefix("metasrv-test-").tempdir_in(&directory);
     made.map_err(|error| format!("no directory in {}: {error}", directory.display()))
 }
 

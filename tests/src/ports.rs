@@ -1,41 +1,32 @@
-//! Ports that are free and stay free until the process they are meant for binds them.
+//! Ports that stay free until the process that they are meant for binds them.
 //!
-//! Asking the kernel for a free port and closing it again is not enough: until a child binds it, another test may
-//! get the same one, or a connection that goes out may use it. So ports come from below the range that the kernel
-//! gives to outgoing connections, and each one is held by a lock on a file that ends with this test's process.
+//! Binding a free port and closing it again is not enough: another test or an outgoing connection could take it
+//! first. So ports come from below the kernel's ephemeral range, and each is reserved by binding a Unix socket with
+//! an abstract name. That name needs no file, works across users, and is released when the test's process exits.
 
-use std::fs::{File, OpenOptions};
 use std::net::{Ipv4Addr, TcpListener};
+use std::os::linux::net::SocketAddrExt as _;
+use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::sync::Mutex;
 
 use rand::Rng as _;
-use rustix::fs::{FlockOperation, flock};
 
 /// Linux gives ports from 32768 to outgoing connections.
 const RANGE: std::ops::Range<u16> = 12_000..32_000;
 
-static HELD: Mutex<Vec<File>> = Mutex::new(Vec::new());
+static RESERVATIONS: Mutex<Vec<UnixDatagram>> = Mutex::new(Vec::new());
 
-/// A port on 127.0.0.1 that is this process's until it ends.
+/// Reserves a port on 127.0.0.1 until this process exits.
 pub fn free_port() -> u16 {
-    let directory = std::env::temp_dir().join("metasrv-tests-ports");
-    std::fs::create_dir_all(&directory).expect("the temporary directory is writable");
     for _ in 0..10_000 {
         let port = rand::rng().random_range(RANGE);
-        let file = OpenOptions::new()
-            .create(true)
-            .truncate(false)
-            .write(true)
-            .open(directory.join(port.to_string()))
-            .expect("the temporary directory is writable");
-        if flock(&file, FlockOperation::NonBlockingLockExclusive).is_err() {
-            continue;
+        let name = SocketAddr::from_abstract_name(format!("metasrv-test-port-{port}")).expect("a short name");
+        if let Ok(reservation) = UnixDatagram::bind_addr(&name)
+            && TcpListener::bind((Ipv4Addr::LOCALHOST, port)).is_ok()
+        {
+            RESERVATIONS.lock().expect("no holder panics").push(reservation);
+            return port;
         }
-        if TcpListener::bind((Ipv4Addr::LOCALHOST, port)).is_err() {
-            continue;
-        }
-        HELD.lock().expect("no holder panics").push(file);
-        return port;
     }
     panic!("no free port found in {RANGE:?}");
 }

@@ -14,6 +14,9 @@ use crate::wait::eventually;
 /// A process that is told to stop does so within this time, also on a loaded machine.
 const STOPPED: Duration = Duration::from_secs(10);
 
+/// Time limit for a line to appear in a log.
+const LOG_TIMEOUT: Duration = Duration::from_secs(30);
+
 /// Lines of a log that are shown when its test fails.
 const LOG_TAIL: usize = 60;
 
@@ -80,9 +83,22 @@ impl Process {
         self.child.id()
     }
 
-    /// What it has written so far.
+    /// Returns the output so far. To check that a running process logs something, use [`Process::wait_for_log`].
     pub fn log(&self) -> String {
         std::fs::read_to_string(&self.log).unwrap_or_default()
+    }
+
+    /// Waits until the output contains `text`, and returns the output.
+    pub async fn wait_for_log(&self, text: &str) -> String {
+        self.wait_until_log(text, |log| log.contains(text)).await
+    }
+
+    /// Waits until the output satisfies `holds`, and returns the output. `what` names the expected lines.
+    pub async fn wait_until_log(&self, what: &str, holds: impl Fn(&str) -> bool) -> String {
+        eventually(LOG_TIMEOUT, &format!("{} logs {what:?}", self.name), async || {
+            Some(self.log()).filter(|log| holds(log)).ok_or("it has not")
+        })
+        .await
     }
 
     /// Sends it a signal. A process that is told to stop has stopped when this returns, with all of its threads: those
@@ -99,7 +115,7 @@ impl Process {
     }
 
     /// Whether each of its threads is stopped, or has ended.
-    fn is_stopped(&self) -> bool {
+    pub fn is_stopped(&self) -> bool {
         let threads = std::fs::read_dir(format!("/proc/{}/task", self.id())).into_iter().flatten().flatten();
         let mut states = threads.filter_map(|thread| {
             let stat = std::fs::read_to_string(thread.path().join("stat")).ok()?;

@@ -32,6 +32,8 @@ pub struct Replica {
     pub process: Option<Process>,
     /// What it is started from the next time.
     pub programs: Programs,
+    /// Time limit of [`Replica::status`] and [`Replica::ask_leader`].
+    pub call_timeout: Duration,
     /// What comes after `metasrv serve --name … --grpc-addr … --http-addr …`.
     arguments: Vec<String>,
     place: Place,
@@ -53,6 +55,7 @@ impl Replica {
             http_port: free_port(),
             process: None,
             programs: Programs::default(),
+            call_timeout: Duration::from_secs(2),
             arguments,
             channel: channel(&format!("{}:{grpc_port}", place.host)),
             place,
@@ -114,7 +117,7 @@ impl Replica {
     /// What it says of itself.
     pub async fn status(&self) -> Result<GetStatusResponse, tonic::Status> {
         let mut request = tonic::Request::new(GetStatusRequest::default());
-        request.set_timeout(Duration::from_secs(2));
+        request.set_timeout(self.call_timeout);
         self.admin().get_status(request).await.map(tonic::Response::into_inner)
     }
 
@@ -123,7 +126,7 @@ impl Replica {
         let header = RequestHeader { protocol_version: 1, member_id: 1, ..RequestHeader::default() };
         let mut request =
             tonic::Request::new(AskLeaderRequest { header: Some(header), ..Default::default() });
-        request.set_timeout(Duration::from_secs(2));
+        request.set_timeout(self.call_timeout);
         self.heartbeat().ask_leader(request).await.map(tonic::Response::into_inner)
     }
 

@@ -52,7 +52,7 @@ impl Secured {
 
     /// The same with one replica for each of these lines of further flags.
     pub async fn start_with(further: &[&str], datanodes: u64) -> Secured {
-        let directory = tempfile::Builder::new().prefix("metasrv-tls-").tempdir().expect("a directory");
+        let directory = crate::machine::disks().expect("a directory");
         let path = directory.path();
         certificates(path, "certificates").await;
         let port = free_port();
@@ -65,6 +65,7 @@ impl Secured {
                 format!("--grpc-addr={HOST}:{grpc}"),
                 format!("--http-addr={HOST}:{http}"),
                 format!("--etcd-endpoints=https://{HOST}:{port}"),
+                "--etcd-lease-ttl=10s".to_owned(),
             ];
             arguments.extend(further[index].split_whitespace().map(str::to_owned));
             arguments.extend(flags(path, "", "replica"));
@@ -225,7 +226,7 @@ pub fn channel(port: u16, tls: Option<ClientTls>) -> Channel {
 /// Why it says nothing, with the cause.
 pub async fn status(channel: Channel) -> Result<(String, u64), String> {
     let mut request = tonic::Request::new(GetStatusRequest::default());
-    request.set_timeout(Duration::from_secs(2));
+    request.set_timeout(Duration::from_secs(10));
     match AdminClient::new(channel).get_status(request).await {
         Ok(status) => Ok((status.get_ref().role.clone(), status.get_ref().term)),
         Err(status) => Err(in_full(&status)),

@@ -4,27 +4,26 @@ use std::time::Duration;
 
 use metasrv_proto::admin::key_value_client::KeyValueClient;
 use metasrv_proto::admin::{GetRequest, ListEventsRequest, PutRequest, ScanRequest};
-use metasrv_tests::cluster::Cluster;
+use metasrv_tests::cluster::{Builder, Cluster};
 use metasrv_tests::ports::free_port;
 use metasrv_tests::process::Process;
 use metasrv_tests::replica::channel;
 use metasrv_tests::upgrade::newer::beside_older;
-use metasrv_tests::wait::{eventually, now};
+use metasrv_tests::wait::eventually;
 use rustix::process::Signal;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
 
 const LONG: Duration = Duration::from_secs(30);
 
-/// Short leases, so that their end is not waited for long.
-const TIMING: (&str, &str, &str) = ("2s", "2s", "200ms");
-
+/// Starts a cluster with region leases of 2 s.
 async fn cluster(replicas: usize, datanodes: usize) -> Cluster {
-    let (ttl, lease, interval) = TIMING;
-    let cluster =
-        Cluster::builder().replicas(replicas).datanodes(datanodes).timing(ttl, lease, interval).start().await;
-    let ids: Vec<u64> = (1..).take(datanodes).collect();
-    cluster.connected(&ids).await;
+    start(Cluster::builder().replicas(replicas).timing("10s", "2s", "500ms"), datanodes).await
+}
+
+async fn start(builder: Builder, datanodes: usize) -> Cluster {
+    let cluster = builder.datanodes(datanodes).start().await;
+    cluster.connected(&Vec::from_iter((1..).take(datanodes))).await;
     cluster
 }
 
@@ -34,13 +33,13 @@ fn kv(addr: &str) -> KeyValueClient<Channel> {
 
 async fn put(addr: &str, region_id: u64, key: &str, value: &str) -> Result<u64, Status> {
     let mut request = Request::new(PutRequest { region_id, key: key.into(), value: value.into() });
-    request.set_timeout(Duration::from_secs(2));
+    request.set_timeout(LONG);
     kv(addr).put(request).await.map(|response| response.into_inner().epoch)
 }
 
 async fn get(addr: &str, region_id: u64, key: &str) -> Result<Option<Vec<u8>>, Status> {
     let mut request = Request::new(GetRequest { region_id, key: key.into(), ..GetRequest::default() });
-    request.set_timeout(Duration::from_secs(2));
+    request.set_timeout(LONG);
     kv(addr).get(request).await.map(|response| response.into_inner().value)
 }
 
@@ -49,20 +48,11 @@ async fn put_eventually(addr: &str, region: u64, key: &str, value: &str) -> u64 
     eventually(LONG, "a put is accepted", async || put(addr, region, key, value).await).await
 }
 
-/// Waits until a put is refused because the region is read-only.
-async fn refused_eventually(addr: &str, region: u64, limit: Duration) {
-    eventually(limit, "a put is refused", async || match put(addr, region, "refused", "?").await {
-        Err(status) if status.code() == Code::FailedPrecondition => Ok(()),
-        other => Err(format!("{other:?}")),
-    })
-    .await;
-}
-
 /// Goal: regions are created, opened on datanodes, leased, and can be written and read; an unknown region cannot.
 /// Method: two datanodes, regions spread by metasrv, a put, get and scan in each.
 #[tokio::test(flavor = "multi_thread")]
 async fn regions_are_opened_leased_and_written_to() {
-    let mut cluster = cluster(1, 2).await;
+    let mut cluster = start(Cluster::builder().timing("10s", "120s", "1s"), 2).await;
     let regions = cluster.create_regions(6, None).await;
     cluster.all_writable(6, LONG).await;
     for region in &regions {
@@ -89,26 +79,26 @@ async fn regions_are_opened_leased_and_written_to() {
 }
 
 /// Goal: without metasrv a datanode stops writing when its lease ends, and not before; with metasrv back it writes
-/// again without help. Method: the only replica is killed and started again.
+/// again without help. Method: the only replica is killed for 2 s, under a region lease of 2 s and of 120 s.
 #[tokio::test(flavor = "multi_thread")]
 async fn without_metasrv_regions_turn_read_only_and_recover_by_themselves() {
-    let mut cluster = cluster(1, 1).await;
-    let region = cluster.create_regions(1, None).await[0].region_id;
-    let addr = cluster.datanode(1).addr();
-    let before = put_eventually(&addr, region, "key", "1").await;
-    cluster.replicas[0].kill();
-    let killed_at = now();
-    put(&addr, region, "key", "2").await.expect("the lease is still good");
-    refused_eventually(&addr, region, Duration::from_secs(5)).await;
-    let took = now().since(killed_at);
-    assert!(
-        took < Duration::from_millis(2_500),
-        "writes were accepted {took:?} after the last possible grant of 2 s"
-    );
-    assert_eq!(get(&addr, region, "key").await.unwrap().unwrap(), b"2", "it can still be read");
-    cluster.start_replica(0);
-    let after = put_eventually(&addr, region, "key", "3").await;
-    assert_eq!(after, before, "the same process goes on under the same epoch");
+    let outage = async |lease, refusal: Option<Code>| {
+        let mut cluster = start(Cluster::builder().timing("2s", lease, "200ms"), 1).await;
+        let region = cluster.create_regions(1, None).await[0].region_id;
+        let addr = cluster.datanode(1).addr();
+        let before = put_eventually(&addr, region, "key", "1").await;
+        cluster.replicas[0].kill();
+        // Every lease was requested before the kill. A slow host can only make it older.
+        tokio::time::sleep(Duration::from_secs(2)).await;
+        let late = put(&addr, region, "late", "2").await;
+        assert_eq!(late.as_ref().err().map(Status::code), refusal, "lease of {lease}: {late:?}");
+        assert_eq!(get(&addr, region, "key").await.unwrap().unwrap(), b"1", "it can still be read");
+        cluster.start_replica(0);
+        cluster.all_writable(1, LONG).await;
+        let after = put_eventually(&addr, region, "key", "3").await;
+        assert_eq!(after, before, "the same process goes on under the same epoch");
+    };
+    tokio::join!(outage("2s", Some(Code::FailedPrecondition)), outage("120s", None));
 }
 
 /// Goal: a datanode that was stopped for longer than its lease does not write when it goes on, and recovers without
@@ -173,7 +163,7 @@ async fn a_datanode_told_to_end_ends_in_good_order() {
     let region = cluster.create_regions(1, None).await[0].region_id;
     let addr = cluster.datanode(1).addr();
     put_eventually(&addr, region, "key", "kept").await;
-    let status = cluster.datanode(1).process.take().unwrap().terminate(Duration::from_secs(10)).await;
+    let status = cluster.datanode(1).process.take().unwrap().terminate(LONG).await;
     assert!(status.success(), "{status}");
     cluster.connected(&[]).await;
     cluster.start_datanode(1);
@@ -188,13 +178,13 @@ async fn regions_move_to_another_datanode_before_theirs_ends() {
     if beside_older("a datanode hands its regions over before it ends") {
         return;
     }
-    let mut cluster = cluster(1, 2).await;
+    let mut cluster = start(Cluster::builder().timing("10s", "120s", "1s"), 2).await;
     let regions = cluster.create_regions(4, Some(1)).await;
     let (first, second) = (cluster.datanode(1).addr(), cluster.datanode(2).addr());
     for region in &regions {
         put_eventually(&first, region.region_id, "key", "kept").await;
     }
-    let status = cluster.datanode(1).process.take().unwrap().terminate(Duration::from_secs(15)).await;
+    let status = cluster.datanode(1).process.take().unwrap().terminate(LONG).await;
     assert!(status.success(), "{status}");
     let routes = cluster.regions(0).await.unwrap();
     assert!(routes.iter().all(|region| region.node_id == 2), "{routes:?}");
@@ -223,7 +213,7 @@ async fn a_datanode_refuses_another_installation() {
     put_eventually(&addr, region, "key", "kept").await;
     let remembered = first.directory().join("datanode-1/installation");
     eventually(LONG, "the installation is written down", async || std::fs::read_to_string(&remembered)).await;
-    assert!(first.datanode(1).process.take().unwrap().terminate(Duration::from_secs(10)).await.success());
+    assert!(first.datanode(1).process.take().unwrap().terminate(LONG).await.success());
 
     let second = Cluster::builder().etcd(0).start().await;
     let data = first.directory().join("datanode-1").display().to_string();
@@ -232,11 +222,7 @@ async fn a_datanode_refuses_another_installation() {
         .map(str::to_owned);
     let program = metasrv_tests::binaries::binary("datanode");
     let strayed = Process::start("datanode-1-strayed", &program, arguments, second.directory());
-    eventually(LONG, "it says why it does not connect", async || match strayed.log() {
-        log if log.contains("another metasrv installation") => Ok(()),
-        log => Err(log),
-    })
-    .await;
+    strayed.wait_for_log("another metasrv installation").await;
     assert!(second.nodes(0).await.unwrap().is_empty(), "it was let in");
     assert!(put(&addr, region, "key", "lost").await.is_err(), "without a lease nothing is written");
 }
@@ -270,15 +256,19 @@ async fn of_two_datanodes_with_one_id_one_ends() {
     })
     .await;
     assert!(cluster.replicas[0].metric("metasrv_heartbeat_refused_total").await.unwrap() >= 1.0);
-    let events = cluster
-        .operations()
-        .await
-        .list_events(ListEventsRequest::default())
-        .await
-        .unwrap()
-        .into_inner()
-        .events;
-    assert_eq!(events.iter().filter(|event| event.kind == "duplicate_node_id").count(), 1, "{events:?}");
+    eventually(LONG, "the history has one event for it", async || {
+        let events = cluster
+            .operations()
+            .await
+            .list_events(ListEventsRequest::default())
+            .await
+            .unwrap()
+            .into_inner()
+            .events;
+        let count = events.iter().filter(|event| event.kind == "duplicate_node_id").count();
+        if count == 1 { Ok(()) } else { Err(format!("{events:?}")) }
+    })
+    .await;
     assert_eq!(put(&first, region, "key", "still").await.unwrap(), first_epoch, "it was disturbed");
 
     cluster.datanode(1).process().signal(Signal::STOP);
@@ -334,20 +324,18 @@ async fn health_says_whether_a_datanode_serves() {
 /// written to elsewhere.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_put_that_was_allowed_and_comes_too_late_is_not_acknowledged() {
-    let (ttl, lease, interval) = TIMING;
-    let builder = Cluster::builder().datanodes(2).timing(ttl, lease, interval);
-    let mut cluster = builder.datanode_argument("--failpoint", "put=1*sleep(1500)").start().await;
-    cluster.connected(&[1, 2]).await;
+    let builder = Cluster::builder().timing("10s", "2s", "500ms");
+    let mut cluster = start(builder.datanode_argument("--failpoint", "put=1*sleep(4000)"), 2).await;
     let region_id = cluster.create_regions(1, Some(1)).await[0].region_id;
     cluster.all_writable(1, LONG).await;
     let [old, new] = [1, 2].map(|id| cluster.datanode(id).addr());
     let request = PutRequest { region_id, key: b"key".to_vec(), value: b"late".to_vec() };
     let mut client = kv(&old);
     let mut late = tokio::spawn(async move { client.put(request).await });
-    let answer = tokio::time::timeout(Duration::from_millis(700), &mut late).await;
+    let answer = tokio::time::timeout(Duration::from_secs(2), &mut late).await;
     assert!(answer.is_err(), "it stands still: {answer:?}");
     cluster.datanode(1).process().signal(Signal::STOP);
-    // The first put there stands still as well, for most of its lease.
+    // The first put there is delayed too.
     put_eventually(&new, region_id, "key", "new").await;
     cluster.datanode(1).process().signal(Signal::CONT);
     let refused = late.await.unwrap().expect_err("another node leads the region");

@@ -3,9 +3,7 @@
 
 use std::time::Duration;
 
-use metasrv_proto::admin::{
-    CordonNodeRequest, CreateRegionsRequest, ListMembersRequest, TransferLeadershipRequest,
-};
+use metasrv_proto::admin::{CordonNodeRequest, CreateRegionsRequest, TransferLeadershipRequest};
 use metasrv_tests::cluster::{Cluster, Leadership};
 use metasrv_tests::fleet::Fleet;
 use metasrv_tests::wait::{eventually, throughout};
@@ -17,26 +15,14 @@ const INTERVAL: Duration = Duration::from_millis(200);
 
 /// Three replicas, three nodes with two regions each, all leased.
 async fn started() -> (Cluster, Fleet, Leadership) {
-    let builder = Cluster::builder().replicas(3).timing("60s", "3s", "200ms").fault_injection();
+    let builder = Cluster::builder().replicas(3).timing("60s", "10s", "200ms").fault_injection();
     let cluster = builder.start().await;
     let fleet = Fleet::start(1..=3, &cluster.addrs(), INTERVAL);
     cluster.connected(&[1, 2, 3]).await;
     cluster.create_regions(6, None).await;
     let leader = cluster.leader().await;
     fleet.wait_leased(2, leader.term).await;
-    queued(&cluster, leader, 3).await;
     (cluster, fleet, leader)
-}
-
-/// Waits until so many replicas stand in the queue; returns their names in its order.
-async fn queued(cluster: &Cluster, leader: Leadership, count: usize) -> Vec<String> {
-    eventually(LONG, "every replica stands in the queue", async || {
-        let mut admin = cluster.replicas[leader.replica].admin();
-        let members = admin.list_members(ListMembersRequest {}).await.map_err(|status| status.to_string())?;
-        let names: Vec<String> = members.into_inner().members.into_iter().map(|member| member.name).collect();
-        if names.len() == count { Ok(names) } else { Err(format!("{names:?} do")) }
-    })
-    .await
 }
 
 /// What all replicas but this one have deposed for want of an answer.
@@ -52,15 +38,7 @@ async fn depositions(cluster: &Cluster, but: usize) -> usize {
 /// A deposed leader that is awake again: nothing it does is done, it says so, and it follows.
 async fn changes_nothing(cluster: &Cluster, old: Leadership, next: Leadership) {
     let replica = &cluster.replicas[old.replica];
-    eventually(LONG, "the old leader says that its write was refused", async || {
-        let log = replica.process().log();
-        if log.contains("fenced write refused") {
-            Ok(())
-        } else {
-            Err(log.lines().last().unwrap_or("").to_owned())
-        }
-    })
-    .await;
+    replica.process().wait_for_log("fenced write refused").await;
     eventually(LONG, "the old leader follows", async || match replica.status().await {
         Ok(status) if status.role == "follower" && status.term == next.term => Ok(()),
         other => Err(format!("{other:?}")),
@@ -117,13 +95,8 @@ async fn a_write_that_was_allowed_and_comes_too_late_changes_nothing() {
     let request = CordonNodeRequest { node_id: 1, cordoned: true, cluster_id: 0, reason };
     let mut operations = old.operations();
     let cordon = tokio::spawn(async move { operations.cordon_node(request).await });
-    eventually(LONG, "the write is delayed", async || {
-        let log = old.process().log();
-        let stands =
-            log.lines().any(|line| line.contains("fault injected: a write") && line.contains("/order/node/"));
-        if stands { Ok(()) } else { Err(log.lines().last().unwrap_or("").to_owned()) }
-    })
-    .await;
+    let is_delayed = |line: &str| line.contains("fault injected: a write") && line.contains("/order/node/");
+    old.process().wait_until_log("the delayed write", |log| log.lines().any(is_delayed)).await;
     old.suffer("block-loop", Duration::from_secs(20)).await;
     let next = cluster.leader_after(leader.term).await;
     changes_nothing(&cluster, leader, next).await;
@@ -139,7 +112,7 @@ async fn a_leader_that_serves_no_heartbeat_makes_room() {
     let builder = Cluster::builder().replicas(2).timing("5s", "3s", "200ms").fault_injection();
     let cluster = builder.start().await;
     let leader = cluster.leader().await;
-    queued(&cluster, leader, 2).await;
+
     cluster.replicas[leader.replica].suffer("hold-heartbeats", Duration::from_secs(20)).await;
     let next = cluster.leader_after(leader.term).await;
     assert_ne!(next.replica, leader.replica);
@@ -170,7 +143,7 @@ async fn a_leader_without_rivals_goes_on_whatever_its_probes_say() {
 #[tokio::test(flavor = "multi_thread")]
 async fn leadership_is_transferred_to_the_replica_that_is_named() {
     let (cluster, fleet, leader) = started().await;
-    let names = queued(&cluster, leader, 3).await;
+    let names = cluster.queue(leader).await;
     let transfer = |to: &str| {
         let mut admin = cluster.replicas[leader.replica].admin();
         let request = TransferLeadershipRequest { to: to.to_owned(), ..TransferLeadershipRequest::default() };

@@ -22,9 +22,10 @@ const LONG: Duration = Duration::from_secs(30);
 /// Leases are over after so long.
 const LEASE: Duration = Duration::from_secs(2);
 
-async fn cluster(datanodes: u64) -> Cluster {
+async fn cluster(datanodes: u64, leader_lease: &str) -> Cluster {
     let nodes = usize::try_from(datanodes).unwrap();
-    let cluster = Cluster::builder().replicas(1).datanodes(nodes).timing("2s", "2s", "200ms").start().await;
+    let cluster =
+        Cluster::builder().replicas(1).datanodes(nodes).timing(leader_lease, "2s", "200ms").start().await;
     cluster.connected(&Vec::from_iter(1..=datanodes)).await;
     cluster
 }
@@ -44,23 +45,19 @@ async fn switch(cluster: &Cluster, on: bool) {
 /// Waits until every datanode writes past its leases.
 async fn all_have_heard(cluster: &Cluster) {
     for datanode in &cluster.datanodes {
-        eventually(LONG, "the datanode hears of it", async || match datanode.process().log() {
-            log if log.contains("until_refused=true") => Ok(()),
-            log => Err(log),
-        })
-        .await;
+        datanode.process().wait_for_log("until_refused=true").await;
     }
 }
 
 async fn put(addr: &str, region_id: u64, value: &str) -> Result<(), Status> {
     let mut request = Request::new(PutRequest { region_id, key: "key".into(), value: value.into() });
-    request.set_timeout(Duration::from_secs(2));
+    request.set_timeout(LONG);
     KeyValueClient::new(channel(addr)).put(request).await.map(drop)
 }
 
 async fn get(addr: &str, region_id: u64) -> Result<Option<Vec<u8>>, Status> {
     let mut request = Request::new(GetRequest { region_id, key: "key".into(), ..GetRequest::default() });
-    request.set_timeout(Duration::from_secs(2));
+    request.set_timeout(LONG);
     KeyValueClient::new(channel(addr)).get(request).await.map(|response| response.into_inner().value)
 }
 
@@ -72,7 +69,7 @@ async fn put_eventually(addr: &str, region: u64, value: &str) {
 /// is killed for longer than any lease, with fencing on and off.
 #[tokio::test(flavor = "multi_thread")]
 async fn writes_go_on_without_metasrv() {
-    let mut cluster = cluster(1).await;
+    let mut cluster = cluster(1, "2s").await;
     let region = cluster.create_regions(1, None).await[0].region_id;
     let addr = cluster.datanode(1).addr();
     put_eventually(&addr, region, "before").await;
@@ -105,7 +102,7 @@ async fn writes_go_on_without_metasrv() {
 /// another one leads; it goes on, with the belief that it may write.
 #[tokio::test(flavor = "multi_thread")]
 async fn who_was_replaced_is_refused_by_the_storage() {
-    let mut cluster = cluster(2).await;
+    let mut cluster = cluster(2, "10s").await;
     let region = cluster.create_regions(1, Some(1)).await[0].region_id;
     let (first, second) = (cluster.datanode(1).addr(), cluster.datanode(2).addr());
     put_eventually(&first, region, "old").await;
@@ -127,7 +124,7 @@ async fn who_was_replaced_is_refused_by_the_storage() {
 /// when the source refuses its first put, the store has the new route already.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_source_writes_until_the_new_route_is_stored() {
-    let mut cluster = Cluster::builder().datanodes(2).fault_injection().start().await;
+    let mut cluster = Cluster::steady().datanodes(2).fault_injection().start().await;
     cluster.connected(&[1, 2]).await;
     let region = cluster.create_regions(1, Some(1)).await[0].region_id;
     let (source, target) = (cluster.datanode(1).addr(), cluster.datanode(2).addr());
@@ -158,7 +155,7 @@ async fn a_source_writes_until_the_new_route_is_stored() {
 /// when it goes on.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_storage_refuses_the_writer_of_a_dropped_region() {
-    let mut cluster = Cluster::builder().datanodes(2).timing("2s", "120s", "200ms").start().await;
+    let mut cluster = Cluster::builder().datanodes(2).timing("10s", "120s", "200ms").start().await;
     cluster.connected(&[1, 2]).await;
     let region = cluster.create_regions(1, Some(1)).await[0].region_id;
     let addr = cluster.datanode(1).addr();
@@ -188,7 +185,8 @@ async fn port_is_known(cluster: &Cluster) {
 /// killed once its port is known to answer.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_closed_port_ends_the_waiting() {
-    let mut cluster = Cluster::builder().replicas(1).datanodes(2).timing("2s", "120s", "200ms").start().await;
+    let mut cluster =
+        Cluster::builder().replicas(1).datanodes(2).timing("10s", "120s", "200ms").start().await;
     cluster.connected(&[1, 2]).await;
     let region = cluster.create_regions(1, Some(1)).await[0].region_id;
     put_eventually(&cluster.datanode(1).addr(), region, "old").await;
@@ -196,14 +194,14 @@ async fn a_closed_port_ends_the_waiting() {
     port_is_known(&cluster).await;
     cluster.datanode(1).process().signal(Signal::KILL);
     put_eventually(&cluster.datanode(2).addr(), region, "new").await;
-    let log = cluster.replicas[0].process().log();
-    assert!(log.contains("its port refuses connections"), "{log}");
+    cluster.replicas[0].process().wait_for_log("its port refuses connections").await;
 }
 
 /// Goal: the same where the leader ends together with the datanode. Method: the next leader knows from the store alone that the port had answered.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_closed_port_ends_the_waiting_also_for_the_next_leader() {
-    let mut cluster = Cluster::builder().replicas(2).datanodes(2).timing("2s", "120s", "200ms").start().await;
+    let mut cluster =
+        Cluster::builder().replicas(2).datanodes(2).timing("10s", "120s", "200ms").start().await;
     cluster.connected(&[1, 2]).await;
     let region = cluster.create_regions(1, Some(1)).await[0].region_id;
     put_eventually(&cluster.datanode(1).addr(), region, "old").await;
@@ -218,7 +216,7 @@ async fn a_closed_port_ends_the_waiting_also_for_the_next_leader() {
 /// Goal: it is not switched on where a datanode could not be refused, and no such datanode is admitted afterwards. Method: peers that name no storage.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_datanode_without_such_a_storage_keeps_it_off_or_stays_out() {
-    let cluster = cluster(1).await;
+    let cluster = cluster(1, "10s").await;
     let fleet = Fleet::start(7..=7, &cluster.addrs(), Duration::from_millis(200));
     cluster.connected(&[1, 7]).await;
     let on = FencingRequest { on: Some(true), reason: String::new() };
@@ -236,7 +234,7 @@ async fn a_datanode_without_such_a_storage_keeps_it_off_or_stays_out() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_dry_run_predicts_the_switch_and_show_names_the_gain() {
-    let cluster = cluster(1).await;
+    let cluster = cluster(1, "10s").await;
     let fleet = Fleet::start(7..=7, &cluster.addrs(), Duration::from_millis(200));
     cluster.connected(&[1, 7]).await;
     metactl::on(&cluster, "fencing on --dry-run").await.fails(5, &["would be refused", "datanode 7"]);
@@ -260,14 +258,17 @@ async fn a_dry_run_predicts_the_switch_and_show_names_the_gain() {
 /// Each command returns once the datanode has applied it, so the replica may die at once.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_switch_is_in_force_when_metactl_reports_it() {
-    let mut cluster = Cluster::builder().replicas(1).datanodes(1).timing("2s", "3s", "1s").start().await;
+    let mut cluster = Cluster::builder().replicas(1).datanodes(1).timing("10s", "3s", "1s").start().await;
     cluster.connected(&[1]).await;
     let region = cluster.create_regions(1, None).await[0].region_id;
     let addr = cluster.datanode(1).addr();
     put_eventually(&addr, region, "before").await;
     let on = metactl::on(&cluster, "fencing on -o json").await.json();
     assert_eq!(on["waits_for"], serde_json::json!([]));
-    assert!(cluster.datanode(1).process().log().contains("until_refused=true"));
+    // While the replica is paused, the datanode can learn nothing new.
+    cluster.replicas[0].process().signal(Signal::STOP);
+    all_have_heard(&cluster).await;
+    cluster.replicas[0].process().signal(Signal::CONT);
     assert_eq!(metactl::on(&cluster, "fencing off -o json").await.json()["state"], "off");
     cluster.replicas[0].kill();
     eventually(LONG, "a put is refused", async || match put(&addr, region, "late").await {

@@ -12,10 +12,11 @@ use metasrv::schema::record;
 use metasrv::store::{Change, Outcome, Record, Store as _, StoreError, Txn};
 use metasrv_core::handover::NoSuccessorReason;
 use metasrv_core::id::{Fence, Term};
-use metasrv_proto::admin::{CandidateRecord, ListMembersRequest, TermRecord, TransferLeadershipRequest};
+use metasrv_proto::admin::{CandidateRecord, TermRecord, TransferLeadershipRequest};
 use metasrv_tests::cluster::{Cluster, Leadership};
 use metasrv_tests::etcd::Etcd;
 use metasrv_tests::fleet::Fleet;
+use metasrv_tests::machine;
 use metasrv_tests::space;
 use metasrv_tests::wait::eventually;
 use rustix::process::Signal;
@@ -44,15 +45,9 @@ async fn term(store: &EtcdStore, term: u64) -> (TermRecord, i64) {
     (record::decode(&stored).unwrap(), stored.mod_revision)
 }
 
-/// Waits until so many stand in the queue, and returns the place of the next one among the replicas.
-async fn next(cluster: &Cluster, leader: Leadership, members: usize) -> usize {
-    let names = eventually(LONG, "all stand in the queue", async || {
-        let answer = cluster.replicas[leader.replica].admin().list_members(ListMembersRequest {}).await;
-        let listed = answer.map_err(|status| status.to_string())?.into_inner().members;
-        let names: Vec<String> = listed.into_iter().map(|member| member.name).collect();
-        if names.len() == members { Ok(names) } else { Err(format!("{names:?}")) }
-    })
-    .await;
+/// Waits until all replicas are in the queue, and returns the index of the leader's successor.
+async fn next(cluster: &Cluster, leader: Leadership) -> usize {
+    let names = cluster.queue(leader).await;
     cluster.replicas.iter().position(|replica| replica.name == names[1]).unwrap()
 }
 
@@ -65,7 +60,7 @@ async fn transfer(cluster: &Cluster, leader: Leadership) {
 /// lease is lost. Method: three replicas under a streaming fleet; the revisions of what was written, compared with each other.
 #[tokio::test(flavor = "multi_thread")]
 async fn one_transaction_ends_a_term_and_begins_the_next() {
-    let mut cluster = Cluster::builder().replicas(3).start().await;
+    let mut cluster = Cluster::steady().replicas(3).start().await;
     let fleet = Fleet::start(1..=3, &cluster.addrs(), Duration::from_millis(500));
     cluster.connected(&[1, 2, 3]).await;
     cluster.create_regions(6, None).await;
@@ -73,8 +68,8 @@ async fn one_transaction_ends_a_term_and_begins_the_next() {
     fleet.wait_leased(2, leader.term).await;
     fleet.reset();
     let store = space::store(cluster.etcd.as_ref().unwrap());
-    for (told_to_end, members) in [(false, 3), (true, 3)] {
-        let expected = next(&cluster, leader, members).await;
+    for told_to_end in [false, true] {
+        let expected = next(&cluster, leader).await;
         if told_to_end {
             assert!(cluster.replicas[leader.replica].terminate(LONG).await.success());
         } else {
@@ -88,8 +83,7 @@ async fn one_transaction_ends_a_term_and_begins_the_next() {
         assert_eq!(published.term, second.term);
         assert_eq!(published.name, cluster.replicas[second.replica].name);
         assert_eq!(first_in_queue.mod_revision, ended_at, "not in one transaction");
-        let log = cluster.replicas[second.replica].process().log();
-        assert!(was_handed_term(&log), "{log}");
+        cluster.replicas[second.replica].process().wait_until_log("the handover", was_handed_term).await;
         fleet.wait_leased(2, second.term).await;
         leader = second;
     }
@@ -100,18 +94,17 @@ async fn one_transaction_ends_a_term_and_begins_the_next() {
 /// Method: three replicas; the leader is killed; what was written.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_deposition_begins_the_next_term_too() {
-    let mut cluster = Cluster::builder().replicas(3).start().await;
+    let mut cluster = Cluster::steady().replicas(3).start().await;
     let leader = cluster.leader().await;
     let store = space::store(cluster.etcd.as_ref().unwrap());
-    let expected = next(&cluster, leader, 3).await;
+    let expected = next(&cluster, leader).await;
     cluster.replicas[leader.replica].kill();
     let second = cluster.leader_after(leader.term).await;
     assert_eq!(second, Leadership { replica: expected, term: leader.term + 1 });
     assert!(!term(&store, leader.term).await.0.resigned);
     let (begun, published) = (term(&store, second.term).await.0, queue(&store).await.swap_remove(0).1);
     assert_eq!((begun.name.as_str(), published.term), (published.name.as_str(), second.term));
-    let log = cluster.replicas[second.replica].process().log();
-    assert!(was_handed_term(&log), "{log}");
+    cluster.replicas[second.replica].process().wait_until_log("the handover", was_handed_term).await;
 }
 
 /// Goal: a successor that hangs at the moment at which its term begins costs that term, and no operator; when it wakes up it
@@ -122,7 +115,7 @@ async fn a_successor_that_hangs_by_then_is_passed_over() {
     let cluster = Cluster::builder().replicas(3).start().await;
     let leader = cluster.leader().await;
     let store = space::store(cluster.etcd.as_ref().unwrap());
-    let hung = next(&cluster, leader, 3).await;
+    let hung = next(&cluster, leader).await;
     let process = cluster.replicas[hung].process();
     process.signal(Signal::STOP);
     transfer(&cluster, leader).await;
@@ -136,7 +129,7 @@ async fn a_successor_that_hangs_by_then_is_passed_over() {
     })
     .await;
     process.signal(Signal::CONT);
-    next(&cluster, third, 3).await;
+    next(&cluster, third).await;
     assert!(!was_handed_term(&process.log()), "it led a term that was over");
     assert_eq!(cluster.leader().await, third);
 }
@@ -192,7 +185,7 @@ async fn leads(store: &EtcdStore, candidate: &Candidate) -> (TermRecord, i64) {
 /// one that is given a term keeps its key, its lease and its place. Method: candidates that are nothing but their keys.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_older_successor_wins_by_the_queue_alone() {
-    let directory = tempfile::tempdir().unwrap();
+    let directory = machine::disks().unwrap();
     let etcd = Etcd::start(1, directory.path()).await;
     let store = space::store(&etcd);
     let election = Arc::new(EtcdElection::new(&etcd.endpoints()).unwrap());
@@ -229,7 +222,7 @@ async fn an_older_successor_wins_by_the_queue_alone() {
 /// the leader's lease is revoked. Method: etcd is stopped while the transaction is under way.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_hand_over_of_unknown_outcome_is_whole_or_nothing() {
-    let directory = tempfile::tempdir().unwrap();
+    let directory = machine::disks().unwrap();
     let etcd = Etcd::start(1, directory.path()).await;
     let store = space::store(&etcd);
     let election = Arc::new(EtcdElection::new(&etcd.endpoints()).unwrap());

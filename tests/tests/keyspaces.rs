@@ -1,7 +1,7 @@
 //! Keyspaces: a key finds its region, whoever is asked, and whatever becomes of its datanode.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use metasrv::schema::keys::Keys;
@@ -22,7 +22,7 @@ const LONG: Duration = Duration::from_secs(30);
 
 async fn cluster(replicas: usize, datanodes: usize) -> (Cluster, MetaClient) {
     let builder = Cluster::builder().replicas(replicas).datanodes(datanodes);
-    let cluster = builder.timing("2s", "2s", "200ms").start().await;
+    let cluster = builder.timing("10s", "2s", "500ms").start().await;
     cluster.connected(&Vec::from_iter(1..=u64::try_from(datanodes).unwrap())).await;
     let client = MetaClient::try_new(MetaClientConfig::new(cluster.addrs(), Role::Frontend, 0)).unwrap();
     (cluster, client)
@@ -199,7 +199,7 @@ async fn regions_are_split_and_merged_under_their_writers() {
     assert_eq!(run("keyspace create names --range --wait").await.code, 0);
     let router = client.keyspace("names", LIMIT).await.unwrap();
     let key = |writer: usize, number: usize| format!("{}-{number}", ["c", "k", "s"][(writer + number) % 3]);
-    let over = AtomicBool::new(false);
+    let (over, puts) = (AtomicBool::new(false), AtomicUsize::new(0));
     let write = async |writer: usize| {
         let mut acknowledged = BTreeMap::new();
         for number in 0.. {
@@ -210,10 +210,13 @@ async fn regions_are_split_and_merged_under_their_writers() {
                 (format!("{}-{writer}", key(writer, number % 300)), format!("{writer}/{number}"));
             put(&router, &key, &value).await.unwrap();
             acknowledged.insert(key, value);
+            puts.fetch_add(1, Ordering::Relaxed);
         }
         acknowledged
     };
     let change = async || {
+        let has_keys = async || (puts.load(Ordering::Relaxed) > 100).then_some(()).ok_or("too few");
+        eventually(LONG, "the region has enough keys for a split by load", has_keys).await;
         let split = run("keyspace split names --at k --wait -o json").await.json();
         assert_eq!((split["at"].as_str(), split["epoch"].as_u64()), (Some("k"), Some(2)));
         let by_load = format!("keyspace split names --region {} --wait -o json", split["new_region_id"]);
@@ -271,8 +274,8 @@ async fn regions_are_split_and_merged_under_their_writers() {
 /// Method: it stands still after the last look at its right; its datanode is stopped before it hears of the split, and goes on without metasrv.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_put_from_before_a_split_is_read_by_nobody() {
-    for fencing in ["off", "on"] {
-        let builder = Cluster::builder().datanodes(2).datanode_argument("--failpoint", "put=1*sleep(2000)");
+    let run = async |fencing: &str| {
+        let builder = Cluster::steady().datanodes(2).datanode_argument("--failpoint", "put=1*sleep(4000)");
         let mut cluster = builder.start().await;
         cluster.connected(&[1, 2]).await;
         for line in [&format!("fencing {fencing}"), "keyspace create names --range --wait"] {
@@ -284,10 +287,7 @@ async fn a_put_from_before_a_split_is_read_by_nobody() {
         let request = PutRequest { region_id: old.region_id, key: b"x".to_vec(), value: b"late".to_vec() };
         let mut datanode = KeyValueClient::new(channel(&old.node_addr));
         let mut late = tokio::spawn(async move { datanode.put(request).await });
-        assert!(
-            tokio::time::timeout(Duration::from_millis(700), &mut late).await.is_err(),
-            "it stands still"
-        );
+        assert!(tokio::time::timeout(Duration::from_secs(2), &mut late).await.is_err(), "it stands still");
         cluster.datanode(old.node_id).process().signal(Signal::STOP);
         let split =
             SplitRequest { keyspace: "names".to_owned(), at: b"m".to_vec(), ..SplitRequest::default() };
@@ -302,7 +302,8 @@ async fn a_put_from_before_a_split_is_read_by_nobody() {
         cluster.datanode(old.node_id).process().signal(Signal::CONT);
         assert!(late.await.unwrap().is_err(), "fencing {fencing}");
         assert_eq!((get(&router, "x").await, get(&router, "y").await), (None, Some(b"new".to_vec())));
-    }
+    };
+    tokio::join!(run("off"), run("on"));
 }
 
 /// Goal: the history says why a hot region is not split. Method: all puts go to one key, and its datanode is asked for a bound.

@@ -24,12 +24,14 @@ async fn node_with(cluster: &Cluster, id: u64, regions: u32) -> FakeNode {
     node.connect(&cluster.replicas[0].addr()).await.unwrap();
     cluster.create_regions(regions, Some(id)).await;
     let wanted = usize::try_from(regions).unwrap();
-    for _ in 0..100 {
-        if node.beat().await.unwrap().granted().len() == wanted {
-            return node;
+    eventually(LONG, "the node is leased its regions", async || {
+        match node.beat().await.unwrap().granted().len() {
+            granted if granted == wanted => Ok(()),
+            granted => Err(granted),
         }
-    }
-    panic!("node {id} was not leased its {regions} regions");
+    })
+    .await;
+    node
 }
 
 /// All that a node holds.

@@ -14,13 +14,13 @@ use metasrv_proto::admin::{
     CheckStoreRequest, CordonNodeRequest, DrainNodeRequest, Event, GetFailoverRequest, GetRequest,
     ListEventsRequest, ListProceduresRequest, MigrateRegionRequest, PutRequest, Region, SetFailoverRequest,
 };
-use metasrv_tests::chaos::region::book::Book;
-use metasrv_tests::chaos::region::intervals::Intervals;
-use metasrv_tests::chaos::region::storage::{inspect, missing};
-use metasrv_tests::chaos::region::writer::Writers;
 use metasrv_tests::cluster::{Builder, Cluster};
 use metasrv_tests::replica::channel;
 use metasrv_tests::wait::{eventually, throughout};
+use metasrv_tests::workload::book::Book;
+use metasrv_tests::workload::intervals::Intervals;
+use metasrv_tests::workload::storage::{inspect, missing};
+use metasrv_tests::workload::writer::Writers;
 use rustix::process::Signal;
 use tonic::Code;
 
@@ -136,12 +136,12 @@ fn kinds(events: &[Event]) -> Vec<&str> {
 }
 
 fn short_leases() -> Builder {
-    Cluster::builder().timing("2s", "2s", "200ms")
+    Cluster::builder().timing("10s", "2s", "500ms")
 }
 
 /// Leases that no test would wait for.
 fn long_leases() -> Builder {
-    Cluster::builder().timing("2s", "120s", "200ms")
+    Cluster::builder().timing("10s", "120s", "1s")
 }
 
 /// Goal: the regions of a datanode that is gone are written to elsewhere once its lease is over, all others stay where they
@@ -177,10 +177,17 @@ async fn regions_of_a_reaped_worker_need_not_wait_for_its_lease() {
     let lost = written.on(1).await;
     written.cluster.datanode(1).process().kill_child().unwrap();
     written.writers.written(&lost).await.unwrap();
-    let request = ListEventsRequest { node_id: 1, ..ListEventsRequest::default() };
-    let of_node = written.cluster.operations().await.list_events(request).await.unwrap().into_inner().events;
-    let ended = of_node.iter().find(|event| event.kind == "process_ended");
-    let ended = ended.unwrap_or_else(|| panic!("{of_node:?}")).id;
+    let ended = eventually(LONG, "the certificate is in the history", async || {
+        let request = ListEventsRequest { node_id: 1, ..ListEventsRequest::default() };
+        let events =
+            written.cluster.operations().await.list_events(request).await.unwrap().into_inner().events;
+        events
+            .iter()
+            .find(|event| event.kind == "process_ended")
+            .map(|event| event.id)
+            .ok_or(format!("{events:?}"))
+    })
+    .await;
     for region in lost.keys() {
         let history = written.history(*region).await;
         let after = history.iter().find(|event| event.id >= ended && event.kind.starts_with("region_"));
@@ -214,7 +221,7 @@ async fn a_restarted_datanode_has_its_regions_back_at_once() {
 /// constant writes, then the same once more.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_live_region_moves_to_the_node_that_was_named() {
-    let written = Written::start(short_leases(), 3).await;
+    let written = Written::start(long_leases(), 3).await;
     let its = written.on(1).await;
     let (region, epoch) = its.first_key_value().map(|(region, epoch)| (*region, *epoch)).unwrap();
     written.migrate(region, 2).await.unwrap();
@@ -240,7 +247,7 @@ async fn a_live_region_moves_to_the_node_that_was_named() {
 /// new regions, an uncordon.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_drained_node_is_empty_and_stays_so() {
-    let written = Written::start(short_leases(), 3).await;
+    let written = Written::start(long_leases(), 3).await;
     let before = written.routes().await;
     let its = written.on(1).await;
     let order =
@@ -269,7 +276,7 @@ async fn a_drained_node_is_empty_and_stays_so() {
 /// Goal: a cordoned node gets no region and keeps those that it has. Method: regions created before and after.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_cordoned_node_gets_no_more_regions_and_keeps_its_own() {
-    let written = Written::start(short_leases(), 2).await;
+    let written = Written::start(long_leases(), 2).await;
     let before = written.on(1).await;
     written.cordon(1, true).await;
     written.cordon(1, true).await;
@@ -343,7 +350,7 @@ async fn nothing_is_failed_over_during_a_pause() {
 /// each round; in the end no procedure is left, the store is sound, and every region is written to.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_migration_survives_its_leader() {
-    let mut written = Written::start(Cluster::builder().replicas(3).timing("2s", "2s", "200ms"), 3).await;
+    let mut written = Written::start(Cluster::builder().replicas(3).timing("3s", "2s", "200ms"), 3).await;
     for delay in [0, 10, 25] {
         let moves: Vec<(u64, u64)> =
             written.routes().await.iter().map(|(region, (node, _))| (*region, node % 3 + 1)).collect();
@@ -357,12 +364,12 @@ async fn a_migration_survives_its_leader() {
         }
         tokio::time::sleep(Duration::from_millis(delay)).await;
         written.cluster.replicas[leader.replica].kill();
-        written.cluster.leader_after(leader.term).await;
+        let next = written.cluster.leader_after(leader.term).await;
         written.no_procedure().await;
         let all = written.writers.regions().into_iter().map(|region| (region, 0)).collect();
         written.writers.written(&all).await.unwrap();
         written.cluster.start_replica(leader.replica);
-        written.cluster.replicas[leader.replica].answers().await;
+        written.cluster.queue(next).await;
     }
     written.finish().await;
 }

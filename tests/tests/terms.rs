@@ -41,16 +41,17 @@ async fn a_leader_that_hears_of_a_higher_term_leads_above_it() {
         node.connect(&cluster.replicas[first.replica].addr()).await.unwrap();
         cluster.create_regions(2, None).await;
 
+        let began = tokio::time::Instant::now();
         node.term = 500;
         // Whatever becomes of this answer: the node would refuse it, because its term is too low.
         let _ = node.beat().await;
         let second = cluster.leader_after(500).await;
         assert_eq!(second.term, 501);
-        let log = cluster.replicas[first.replica].process().log();
         // The second wording is that of the released versions, beside which this test also runs.
-        assert!(log.contains("the store was rolled back") || log.contains("the store was set back"), "{log}");
+        let is_reported =
+            |log: &str| log.contains("the store was rolled back") || log.contains("the store was set back");
+        cluster.replicas[first.replica].process().wait_until_log("the rollback", is_reported).await;
 
-        let began = tokio::time::Instant::now();
         let replica = &cluster.replicas[second.replica];
         let answer = replica.heartbeat().ask_leader(question(&node, 700)).await.unwrap().into_inner();
         assert_eq!(answer.header.unwrap().term, 700, "it would not come for a lower one");
@@ -82,7 +83,7 @@ async fn a_leader_that_hears_of_a_higher_term_leads_above_it() {
 /// later leader than the present one, which there is not, with three patiences at once.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_question_for_a_later_leader_waits_as_long_as_it_says_within_a_bound() {
-    let cluster = Cluster::builder().replicas(2).start().await;
+    let cluster = Cluster::steady().replicas(2).start().await;
     let leader = cluster.leader().await;
     let addr = cluster.replicas[leader.replica].addr();
     let follower = &cluster.replicas[1 - leader.replica];
@@ -108,7 +109,7 @@ async fn a_question_for_a_later_leader_waits_as_long_as_it_says_within_a_bound()
 /// Method: the largest number, and a node of another installation.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_term_that_cannot_be_is_refused_and_anothers_is_not_heard() {
-    let cluster = Cluster::builder().start().await;
+    let cluster = Cluster::steady().start().await;
     let first = cluster.leader().await;
     let replica = &cluster.replicas[first.replica];
     let mut node = FakeNode::new(Identity::datanode(1));
