@@ -9,6 +9,7 @@ use tempfile::TempDir;
 
 use crate::binaries::{Programs, binary};
 use crate::process::Process;
+use crate::skip;
 use crate::wait::eventually;
 
 /// See the module.
@@ -19,7 +20,7 @@ pub struct SmallDisk {
 }
 
 impl SmallDisk {
-    /// Mounts one. Nothing, and a line that says so, where this machine does not let a test mount.
+    /// Mounts a disk. Returns `None` if the test must be skipped, because this user may not mount.
     pub async fn mount(kib: usize) -> Option<SmallDisk> {
         let directory = tempfile::Builder::new().prefix("metasrv-disk-").tempdir().expect("a directory");
         let disk = directory.path().join("disk");
@@ -30,19 +31,17 @@ impl SmallDisk {
         );
         let mut holder =
             Process::start("disk", Path::new("unshare"), ["-m", "sh", "-c", &mount], directory.path());
-        let is_there = eventually(Duration::from_secs(20), "the disk is mounted", async || {
-            match (holder.log().contains("mounted"), holder.is_running()) {
-                (true, _) => Ok(true),
-                (false, false) => Ok(false),
-                (false, true) => Err(holder.log()),
+        let mounted = eventually(Duration::from_secs(20), "the disk is mounted", async || {
+            match (holder.is_running(), holder.log()) {
+                (true, log) if log.contains("mounted") => Ok(Ok(())),
+                (true, log) => Err(log),
+                (false, log) => Ok(Err(format!(
+                    "cannot mount a tmpfs; run the test as root (`sudo -E make test-all`): {log}"
+                ))),
             }
         })
         .await;
-        if !is_there {
-            eprintln!("skipped: this machine lets no test mount a disk: {}", holder.log());
-            return None;
-        }
-        Some(SmallDisk { holder, directory })
+        (!skip::unless(mounted)).then_some(SmallDisk { holder, directory })
     }
 
     /// Where it is, for processes that see it.

@@ -6,6 +6,7 @@ use std::process::Command;
 
 use metasrv_tests::manifests::services::{findings, over};
 use metasrv_tests::manifests::tools::{etcd_settings, output, parse, tool, top};
+use metasrv_tests::skip;
 use serde_json::{Value, json};
 
 fn read(path: &str) -> String {
@@ -135,10 +136,8 @@ fn etcd_keeps_as_much_history_as_the_page_says() {
 #[test]
 fn the_file_is_read_by_compose() {
     let compose = tool("docker-compose");
-    if !compose.exists() {
-        eprintln!(
-            "note: there is no build of Compose for this machine on PyPI: compose.yaml is not read by it"
-        );
+    let why = "Compose is not installed, since PyPI has no build of it for this machine; run `make deploy-tools` on x86-64";
+    if skip::unless(compose.exists().then_some(()).ok_or_else(|| why.to_owned())) {
         return;
     }
     let services = |words: &[&str]| -> BTreeMap<String, Value> {

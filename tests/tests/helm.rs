@@ -6,19 +6,19 @@ use std::process::Command;
 use metasrv_tests::binaries::target_directory;
 use metasrv_tests::manifests::object::{name, of_kind, title};
 use metasrv_tests::manifests::tools::{output, overlay, parse, top, validate};
+use metasrv_tests::skip;
 use serde_json::{Value, json};
 
 const PRODUCTION: &str = "datanodes.enabled=false,separateMachines=true,image.repository=registry.example/metasrv,image.tag=0.1.2,\
     resources.requests.memory=1Gi,resources.limits.memory=2Gi,\
     etcd.endpoints={http://etcd-0.example:2379,http://etcd-1.example:2379,http://etcd-2.example:2379} --set-string resources.requests.cpu=1";
 
-/// `make helm` installs it, wherever conda-forge is to be had.
+/// Returns whether the test must be skipped.
 fn helm_is_missing() -> bool {
-    let is_missing = !target_directory().join("helm/bin/helm").exists();
-    if is_missing {
-        eprintln!("note: Helm is not installed (make helm): the chart is not tested");
-    }
-    is_missing
+    let is_installed = target_directory().join("helm/bin/helm").exists();
+    skip::unless(
+        is_installed.then_some(()).ok_or_else(|| "Helm is not installed; run `make helm`".to_owned()),
+    )
 }
 
 fn chart(set: &str) -> Result<Vec<Value>, String> {

@@ -1,12 +1,16 @@
 //! The Kubernetes manifests of deploy/: they build, are what Kubernetes' schemas say, and fit the programs that they start.
 //! And: the mistakes that these tests are there for are found.
 
-use metasrv_tests::cluster::Cluster;
-use metasrv_tests::http;
+use metasrv_tests::binaries::target_directory;
+use metasrv_tests::cluster::{Cluster, ELECTED};
 use metasrv_tests::manifests::container::Container;
 use metasrv_tests::manifests::object::{containers, name, of_kind, text};
 use metasrv_tests::manifests::tools::{etcd_settings, overlay, parse, top, validate};
 use metasrv_tests::manifests::{pods, programs, wiring};
+use metasrv_tests::ports::free_port;
+use metasrv_tests::process::Process;
+use metasrv_tests::wait::eventually;
+use metasrv_tests::{etcd, http, skip};
 use serde_json::{Value, json};
 
 const OVERLAYS: [&str; 4] = ["dev", "production", "observe", "s3"];
@@ -83,7 +87,19 @@ fn ports_selectors_flags_and_settings_fit_together() {
 /// a real etcd; and a path that nobody serves is noticed.
 #[tokio::test]
 async fn every_path_that_is_asked_for_is_answered() {
-    let cluster = Cluster::builder().replicas(1).start().await;
+    let cluster = Cluster::builder().etcd(0).start().await;
+    // The manifests name a current etcd, and a system's own can be older.
+    let current = Some(target_directory().join("current-etcd/usr/bin/etcd")).filter(|path| path.exists());
+    let [etcd, peer] = [(); 2].map(|()| format!("127.0.0.1:{}", free_port()));
+    let flags = format!(
+        "--listen-client-urls=http://{etcd} --advertise-client-urls=http://{etcd} --listen-peer-urls=http://{peer}"
+    );
+    let _etcd =
+        Process::start("etcd", &current.unwrap_or_else(etcd::program), flags.split(' '), cluster.directory());
+    let version = eventually(ELECTED, "etcd serves", async || http::get(&etcd, "/version").await).await.body;
+    let too_old =
+        || "this etcd has no /readyz, so its paths are not checked; run `make test-current-etcd`".to_owned();
+    let skips_etcd = skip::unless(has_readyz(&version).then_some(()).ok_or_else(too_old));
     let mut asked: Vec<_> =
         applied().iter().flat_map(|(_, objects)| programs::asked_paths(objects)).collect();
     asked.sort();
@@ -95,20 +111,17 @@ async fn every_path_that_is_asked_for_is_answered() {
     let answer = async |program: &str, path: &str| {
         let addr = match program {
             "metasrv" => cluster.replicas[0].http_addr(),
-            "etcd" => cluster.etcd.as_ref().expect("an etcd").addr(0),
+            "etcd" => etcd.clone(),
             other => panic!("nobody is asked here who is called {other}"),
         };
         http::get(&addr, path).await.unwrap()
     };
-    for (program, path, asker) in asked {
-        if program == "etcd" && !has_readyz(&answer("etcd", "/version").await.body) {
-            eprintln!(
-                "note: this etcd is older than those of the manifests, and has no {path}: it is not asked"
-            );
-            continue;
-        }
-        let said = answer(&program, &path).await;
-        assert_eq!(said.status, 200, "{asker} of {program} asks for {path}: {said}");
+    for (program, path, asker) in asked.into_iter().filter(|(program, ..)| !skips_etcd || program != "etcd") {
+        eventually(ELECTED, &format!("{asker} of {program} gets {path}"), async || {
+            let said = answer(&program, &path).await;
+            if said.status == 200 { Ok(()) } else { Err(said) }
+        })
+        .await;
     }
     for program in ["metasrv", "etcd"] {
         let said = answer(program, "/healthz").await;

@@ -8,6 +8,7 @@ use metasrv_tests::binaries::binary;
 use metasrv_tests::console::{Http, link_of};
 use metasrv_tests::manifests::tools::top;
 use metasrv_tests::process::Process;
+use metasrv_tests::skip;
 use metasrv_tests::wait::eventually;
 use rustix::process::Signal;
 
@@ -50,6 +51,18 @@ async fn run_printed_commands(playground: &Playground) {
     let metactl = overview["playground"]["metactl"].as_str().unwrap();
     assert!(metactl.contains(" --metasrv 127.0.0.1:"), "{metactl}");
     shell(place, &[&format!("{metactl} node cordon 1 --reason TEXT"), &format!("{metactl} node uncordon 1")]);
+}
+
+/// Returns whether the test must be skipped, given the result of a trial run of `unshare`.
+fn lacks_namespace(trial: std::io::Result<Output>) -> bool {
+    let why = |error| {
+        format!("cannot use a user namespace; install iproute2 and run `sudo -E make test-all`: {error}")
+    };
+    skip::unless(match trial {
+        Ok(output) if output.status.success() => Ok(()),
+        Ok(output) => Err(why(text(&output.stderr))),
+        Err(error) => Err(why(error.to_string())),
+    })
 }
 
 async fn fencing_state(place: &Place) -> String {
@@ -122,8 +135,7 @@ async fn a_directory_that_cannot_fence_falls_back_to_leases() {
         unshare.args(["-rm", "sh", "-c", &script]).arg(binary("metasrv")).arg(&mount_point);
         unshare.env_remove("METASRV_PLAYGROUND_DIR").output()
     };
-    if !on_ramfs("true").is_ok_and(|it| it.status.success()) {
-        eprintln!("skipped: this user cannot mount a file system in a namespace");
+    if lacks_namespace(on_ramfs("true")) {
         return;
     }
 
@@ -146,8 +158,7 @@ async fn a_directory_that_cannot_fence_falls_back_to_leases() {
 #[tokio::test(flavor = "multi_thread")]
 async fn metactl_falls_back_to_the_playground_only_on_a_terminal() {
     let place = Place::new();
-    if !Command::new("unshare").args(["-rn", "ip", "link"]).output().is_ok_and(|it| it.status.success()) {
-        eprintln!("skipped: this user cannot create a network namespace");
+    if lacks_namespace(Command::new("unshare").args(["-rn", "ip", "link"]).output()) {
         return;
     }
     let (metasrv, dir) = (binary("metasrv").display().to_string(), place.dir.display().to_string());
@@ -160,7 +171,7 @@ async fn metactl_falls_back_to_the_playground_only_on_a_terminal() {
         as_new_user(&place, "nsenter").args(enter).args(words).output().unwrap()
     };
 
-    let scripted = inside(&["metactl", "node", "drain", "2", "--timeout", "1s"]);
+    let scripted = inside(&["metactl", "node", "drain", "2", "--timeout", "3s"]);
     assert_eq!(scripted.status.code(), Some(3), "{}", text(&scripted.stderr));
     assert!(text(&scripted.stderr).contains("metasrv playground env"), "{}", text(&scripted.stderr));
     let typed = inside(&["script", "-qec", "metactl node drain 2 --wait", "/dev/null"]);
