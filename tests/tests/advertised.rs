@@ -60,7 +60,7 @@ async fn a_replica_whose_address_leads_elsewhere_does_not_lead_beside_others() {
     })
     .await;
     cluster.start_replica(0);
-    eventually(Duration::from_secs(15), "the one that nodes find leads", async || {
+    eventually(LONG, "the one that nodes find leads", async || {
         let leader = cluster.leader().await;
         if leader.replica == 0 { Ok(()) } else { Err(format!("{leader:?}")) }
     })
@@ -71,7 +71,7 @@ async fn a_replica_whose_address_leads_elsewhere_does_not_lead_beside_others() {
 /// Goal: replicas that cannot be told apart are told of, and nothing is guessed. Method: two of one name, and two of one address.
 #[tokio::test(flavor = "multi_thread")]
 async fn two_replicas_of_one_name_are_told_of_and_none_of_them_is_chosen() {
-    let mut cluster = Cluster::builder().timing("2s", "2s", "200ms").start().await;
+    let mut cluster = Cluster::builder().timing("10s", "2s", "200ms").start().await;
     join(&mut cluster, "metasrv-0", &[]).await;
     let second = cluster.replicas[1].addr();
     status_says(&cluster, &["duplicate_replica_name", "two replicas have this name", &second]).await;

@@ -18,7 +18,10 @@ const TEN_ROUNDS: Duration = Duration::from_millis(2_500);
 
 /// Returns a builder for a cluster whose planner runs four times a second.
 pub fn with_short_rounds(datanodes: usize) -> Builder {
-    Cluster::builder().datanodes(datanodes).timing("2s", "2s", "200ms").argument("--sharding-round", "250ms")
+    Cluster::builder()
+        .datanodes(datanodes)
+        .timing("10s", "10s", "500ms")
+        .argument("--sharding-round", "250ms")
 }
 
 /// Starts another datanode with extra flags, and waits until it is connected.

@@ -71,7 +71,7 @@ struct Pair {
 
 impl Pair {
     async fn start(mode: Opening) -> Pair {
-        let cluster = Cluster::builder().replicas(1).timing("5s", "5s", "200ms").start().await;
+        let cluster = Cluster::builder().replicas(1).timing("10s", "5s", "200ms").start().await;
         let target = watch::channel(mode).0;
         let modes = [(1, watch::channel(Opening::Works).1), (2, target.subscribe())];
         let tasks = modes.map(|(id, mode)| start_datanode(&cluster, id, Arc::new(Server(mode))));
@@ -148,7 +148,7 @@ async fn a_drain_passes_over_a_target_that_fails() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_decommission_survives_the_leaders_death() {
-    let mut cluster = Cluster::builder().replicas(2).datanodes(1).timing("2s", "2s", "200ms").start().await;
+    let mut cluster = Cluster::builder().replicas(2).datanodes(1).timing("10s", "2s", "200ms").start().await;
     cluster.connected(&[1]).await;
     assert_eq!(metactl::on(&cluster, "node cordon 1").await.code, 0);
     cluster.datanode(1).process().signal(Signal::KILL);

@@ -9,6 +9,7 @@ use metasrv_tests::console::{Http, LONG, metactl_console};
 use metasrv_tests::etcd::Etcd;
 use metasrv_tests::fleet::Fleet;
 use metasrv_tests::load::{replicas, routes};
+use metasrv_tests::machine;
 use metasrv_tests::metactl::on;
 use metasrv_tests::secured::Secured;
 use metasrv_tests::wait::eventually;
@@ -23,7 +24,7 @@ pub async fn done(cluster: &Cluster, line: &str) {
 
 /// Three datanodes with four regions each, and a replica that follows, if there is one.
 pub async fn start(replicas: usize) -> (Cluster, usize) {
-    let cluster = Cluster::builder().replicas(replicas).datanodes(3).start().await;
+    let cluster = Cluster::steady().replicas(replicas).datanodes(3).start().await;
     cluster.connected(&[1, 2, 3]).await;
     done(&cluster, "keyspace create orders --hash --regions 12 --reason launch --wait").await;
     let follower = (cluster.leader().await.replica + 1) % replicas;
@@ -135,14 +136,17 @@ async fn the_api_says_what_metactl_and_grpc_say() {
     let nodes = fields!(cluster.nodes(1 - follower); node_id cluster_id role addr node_epoch connected regions regions_writable version hostname zone host weight health duty storage);
     api.until("/nodes", |it| covers(&it["items"], &nodes)).await;
 
-    let (groups, lines) = (paged(&api, "/events?grouped=true&").await, on(&cluster, "events").await.data);
-    assert_eq!(groups.len(), lines.lines().count(), "{groups:?}\n{lines}");
-    for (group, line) in groups.iter().rev().zip(lines.lines()) {
-        assert!(
-            ["what", "actor", "why"].iter().all(|it| line.contains(group[it].as_str().unwrap())),
-            "{group}: {line}"
-        );
-    }
+    // The leader writes some events in the background, possibly between the two reads.
+    eventually(LONG, "the grouped events are those of metactl", async || {
+        let (groups, lines) = (paged(&api, "/events?grouped=true&").await, on(&cluster, "events").await.data);
+        let has_group = |(group, line): (&Value, &str)| {
+            ["what", "actor", "why"].iter().all(|it| line.contains(group[it].as_str().unwrap()))
+        };
+        let agree =
+            groups.len() == lines.lines().count() && groups.iter().rev().zip(lines.lines()).all(has_group);
+        if agree { Ok(()) } else { Err(format!("{groups:?}\n{lines}")) }
+    })
+    .await;
     let created = &paged(&api, "/regions/7/history?").await[0];
     let then = paged(&api, &format!("/regions/7/history?at={}&", created["from"].as_str().unwrap())).await;
     assert_eq!(then, std::slice::from_ref(created));
@@ -364,7 +368,7 @@ async fn a_stream_resumes_and_loads_reach_the_api() {
 /// Method: routes name 2,001 datanodes. One follower is first asked under a leader, and the other one when leader and etcd are gone.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_large_fleet_is_listed_only_for_a_reader() {
-    let directory = tempfile::tempdir().unwrap();
+    let directory = machine::disks().unwrap();
     let etcd = Etcd::start(1, directory.path()).await;
     routes::write(&etcd, "/large", 2_001, 1).await;
     let [mut leader, mut early, mut late] =

@@ -8,6 +8,7 @@ use metasrv_tests::browser::{Browser, ENTER, ESCAPE, RIGHT, TAB};
 use metasrv_tests::cluster::Cluster;
 use metasrv_tests::console::{Http, LONG, link_of, metactl_console};
 use metasrv_tests::fleet::Fleet;
+use metasrv_tests::machine;
 use metasrv_tests::metactl::on;
 use metasrv_tests::node::{FakeNode, Identity};
 use metasrv_tests::ports::free_port;
@@ -321,7 +322,7 @@ async fn foreign_text_stays_text_and_an_upgrade_reloads_once() {
 #[tokio::test(flavor = "multi_thread")]
 async fn more_readers_than_streams_stay_current_and_disturb_nobody() {
     let browser = Browser::start().await;
-    let cluster = Cluster::builder().start().await;
+    let cluster = Cluster::steady().start().await;
     let fleet = Fleet::start(1..=60, &cluster.addrs(), Duration::from_secs(1));
     cluster.connected(&Vec::from_iter(1..=60)).await;
     let api = Http::at(&cluster.replicas[0].http_addr());
@@ -411,7 +412,7 @@ async fn followers_are_shown_with_their_state_and_lag() {
 #[tokio::test(flavor = "multi_thread")]
 async fn killing_the_leader_of_the_playground_loses_no_write() {
     let browser = Browser::start().await;
-    let directory = tempfile::Builder::new().prefix("pg-").tempdir().unwrap();
+    let directory = machine::disks().unwrap();
     let dir = format!("--dir={}/p", directory.path().display());
     let playground = Process::start("playground", &binary("metasrv"), ["playground", &dir], directory.path());
     let link = link_of(&playground).await;

@@ -5,7 +5,9 @@ use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use metasrv_tests::binaries::binary;
+use metasrv_tests::machine;
 use metasrv_tests::metactl::{Run, bare, run};
 use metasrv_tests::ports::free_port;
 use metasrv_tests::process::Process;
@@ -64,7 +66,7 @@ impl Replica {
 
 /// Returns a temporary directory with the certificates of `metactl cert dev`.
 async fn directory_with_certificates() -> TempDir {
-    let directory = tempfile::tempdir().unwrap();
+    let directory = machine::disks().unwrap();
     let created = bare(&format!("cert dev --directory {}", directory.path().display())).await;
     assert_eq!(created.code, 0, "{created:?}");
     directory
@@ -93,15 +95,6 @@ fn command(line: &str) -> Command {
 
 async fn datanode(line: &str) -> Run {
     run(command(line)).await
-}
-
-/// Waits until the process has logged `text` at least `times` times, and returns the log.
-async fn wait_for_log(process: &Process, text: &str, times: usize) -> String {
-    eventually(TIMEOUT, &format!("the log contains {text:?}"), async || {
-        let log = process.log();
-        if log.matches(text).count() >= times { Ok(log) } else { Err(log) }
-    })
-    .await
 }
 
 /// Goal: each misconfigured connection is reported with its cause and its cure, and is logged only once.
@@ -135,19 +128,20 @@ async fn a_misconfigured_connection_is_reported_with_its_cause_and_cure() {
         (&closed_port, "", "connection refused (start metasrv there, or correct the address)"),
         (&unknown_host, "", "the host name does not resolve (correct the address, or check DNS)"),
     ];
-    for (addr, flags, expected) in mistakes {
+    join_all(mistakes.map(async |(addr, flags, expected)| {
         let process = start_datanode(path, &format!("--metasrv {addr} {flags} --log-level datanode=debug"));
-        let get = datanode(&format!("get --keyspace users ada --timeout 1s --metasrv {addr} {flags}")).await;
+        let get = datanode(&format!("get --keyspace users ada --timeout 5s --metasrv {addr} {flags}")).await;
         get.fails(1, &[addr, expected]);
         assert_eq!(get.said.lines().count(), 1, "{get:?}");
         // Retries repeat the cause at the debug level.
-        let log = wait_for_log(&process, expected, 3).await;
+        let log = process.wait_until_log(expected, |log| log.matches(expected).count() >= 3).await;
         let warnings = log.lines().filter(|line| line.contains("WARN") && line.contains(expected));
         assert_eq!(warnings.count(), 1, "{log}");
         for raw in RAW_ERRORS {
             assert!(!get.said.contains(raw) && !log.contains(raw), "{raw}: {get:?}\n{log}");
         }
-    }
+    }))
+    .await;
 }
 
 /// Goal: a datanode that starts before its replica also logs the second cause. Method: a closed port, on which
@@ -156,9 +150,9 @@ async fn a_misconfigured_connection_is_reported_with_its_cause_and_cure() {
 async fn a_new_cause_is_logged_again() {
     let (directory, port) = (directory_with_certificates().await, free_port());
     let process = start_datanode(directory.path(), &format!("--metasrv 127.0.0.1:{port}"));
-    wait_for_log(&process, "connection refused", 1).await;
+    process.wait_for_log("connection refused").await;
     let _replica = Replica::start(directory.path(), port, true).await;
-    wait_for_log(&process, "the server requires TLS", 1).await;
+    process.wait_for_log("the server requires TLS").await;
 }
 
 /// Goal: the variables of `metactl` also serve `datanode`, unless a flag names another address. Method: a TLS
@@ -190,7 +184,7 @@ async fn the_variables_of_metactl_are_the_fallback() {
 /// unknown keyspace, and then a region whose only datanode was killed.
 #[tokio::test]
 async fn keys_round_trip_and_errors_name_the_cure() {
-    let directory = tempfile::tempdir().unwrap();
+    let directory = machine::disks().unwrap();
     let replica = Replica::start(directory.path(), free_port(), false).await;
     let metasrv = format!("--metasrv {}", replica.grpc);
     let process = start_datanode(directory.path(), &metasrv);
@@ -220,9 +214,9 @@ async fn keys_round_trip_and_errors_name_the_cure() {
         .fails(4, &["The only keyspace is users.", &create]);
 
     process.kill();
-    on_key("scan --timeout 1s", "--limit=1", None).await.fails(1, &["datanode 1 at", "connection refused"]);
+    on_key("scan --timeout 5s", "--limit=1", None).await.fails(1, &["datanode 1 at", "connection refused"]);
     eventually(TIMEOUT, "the error has metasrv's explanation", async || {
-        let put = on_key("put --timeout 1s", "ada", Some("1815")).await;
+        let put = on_key("put --timeout 5s", "ada", Some("1815")).await;
         let is_explained = put.code == 1 && put.said.contains("\nregion 1 has no writer: ");
         if is_explained { Ok(()) } else { Err(put.said) }
     })
@@ -233,13 +227,13 @@ async fn keys_round_trip_and_errors_name_the_cure() {
 /// Method: a supervised datanode, so that both of its processes log.
 #[tokio::test]
 async fn the_commit_is_logged_as_json_and_reported() {
-    let directory = tempfile::tempdir().unwrap();
+    let directory = machine::disks().unwrap();
     let replica = Replica::start(directory.path(), free_port(), false).await;
     let process = start_datanode(
         directory.path(),
         &format!("--metasrv {} --supervised --log-format json", replica.grpc),
     );
-    let log = wait_for_log(&process, "found the metasrv leader", 1).await;
+    let log = process.wait_for_log("found the metasrv leader").await;
     let whole_lines = log.rsplit_once('\n').unwrap().0.lines();
     let lines: Vec<Value> = whole_lines.map(|line| serde_json::from_str(line).expect(line)).collect();
     let start = lines.iter().find(|line| line["message"] == "starting the datanode").unwrap();

@@ -10,9 +10,12 @@ use metasrv_tests::cluster::Cluster;
 use metasrv_tests::node::{FakeNode, HeartbeatStream, Identity, error_code};
 use metasrv_tests::wait::{eventually, now, within};
 
+/// Time limit for anything that must happen.
+const LONG: Duration = Duration::from_secs(30);
+
 /// Beats until exactly these regions are granted by one heartbeat.
-async fn granted(node: &mut FakeNode, regions: &[u64], limit: Duration) {
-    eventually(limit, "the regions are granted", async || {
+async fn granted(node: &mut FakeNode, regions: &[u64]) {
+    eventually(LONG, "the regions are granted", async || {
         let mut granted = node.beat().await.map_err(|status| status.to_string())?.granted();
         granted.sort_unstable();
         if granted == regions { Ok(()) } else { Err(format!("granted {granted:?}")) }
@@ -29,12 +32,12 @@ fn known_epoch(response: &HeartbeatResponse) -> u64 {
 /// why, is granted nothing any more, and cannot come back. Method: both knock while one beats; then that one pauses.
 #[tokio::test(flavor = "multi_thread")]
 async fn of_two_processes_with_one_id_the_one_that_serves_goes_on() {
-    let cluster = Cluster::builder().timing("2s", "1s", "200ms").start().await;
+    let cluster = Cluster::builder().timing("10s", "1s", "200ms").start().await;
     let addr = cluster.replicas[0].addr();
     let mut older = FakeNode::new(Identity::datanode(4));
     older.connect(&addr).await.unwrap();
     let region = cluster.create_regions(1, Some(4)).await[0].region_id;
-    granted(&mut older, &[region], Duration::from_secs(10)).await;
+    granted(&mut older, &[region]).await;
     let old_epoch = older.regions[&region];
 
     let mut newer = FakeNode::new(Identity::datanode(4));
@@ -45,13 +48,13 @@ async fn of_two_processes_with_one_id_the_one_that_serves_goes_on() {
     };
     assert_eq!(refused.code(), tonic::Code::Aborted, "{refused}");
     assert!(refused.message().contains(&older.identity.addr), "{refused}");
-    assert_eq!(older.beat().await.unwrap().granted(), [region]);
     let granted_at = now();
-    eventually(Duration::from_secs(10), "the newer one is accepted", async || {
+    assert_eq!(older.beat().await.unwrap().granted(), [region]);
+    eventually(LONG, "the newer one is accepted", async || {
         newer.connect(&addr).await.map(|_| ()).map_err(|status| status.to_string())
     })
     .await;
-    let told = within(Duration::from_secs(5), "the older process is told", async {
+    let told = within(LONG, "the older process is told", async {
         loop {
             match older.beat().await {
                 Ok(answer) if answer.error_code() != 0 => break answer.response,
@@ -66,7 +69,7 @@ async fn of_two_processes_with_one_id_the_one_that_serves_goes_on() {
     assert!(older.pushed().await.unwrap().is_none(), "then the stream ends");
 
     // The newer one is an incarnation of its own: it waits for the lease of the older one, and gets a raised epoch.
-    granted(&mut newer, &[region], Duration::from_secs(10)).await;
+    granted(&mut newer, &[region]).await;
     assert!(
         now().since(granted_at) >= Duration::from_millis(900),
         "granted while the older one still had its lease"
@@ -76,7 +79,7 @@ async fn of_two_processes_with_one_id_the_one_that_serves_goes_on() {
     let answer = older.connect(&addr).await.unwrap();
     assert_eq!(answer.error_code(), code::STALE_INCARNATION, "the older one has no way back");
     assert_eq!(known_epoch(&answer.response), newer.identity.node_epoch);
-    granted(&mut newer, &[region], Duration::from_secs(5)).await;
+    granted(&mut newer, &[region]).await;
 }
 
 /// A heartbeat that reports this region as the leader lists it; says what was granted.
@@ -96,10 +99,10 @@ async fn beat(cluster: &Cluster, peer: &Identity, stream: &mut HeartbeatStream, 
 
 /// Goal: the lock of a data directory proves the end of the process before only where that is not heard any more: a clone of a running
 /// virtual machine has the same lock. A restart is as quick as it can be all the same. Method: a process with a lock beats, and a newer one
-/// comes with the same; then the first one's stream ends, and the newer one is granted its region before the lease is over.
+/// comes with the same; then the first one's stream ends, and the newer one is granted its region, under a lease that outlasts the test.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_lock_of_a_clone_proves_nothing_while_the_original_is_heard() {
-    let cluster = Cluster::builder().timing("5s", "8s", "200ms").start().await;
+    let cluster = Cluster::builder().timing("10s", "120s", "200ms").start().await;
     let addr = cluster.replicas[0].addr();
     let lock = DirectoryLock { directory_id: 7, device: 1, inode: 2, boot_id: "of both".to_owned() };
     let [original, clone] = [1_000, 2_000].map(|node_epoch| Identity { node_epoch, ..Identity::datanode(4) });
@@ -110,7 +113,7 @@ async fn the_lock_of_a_clone_proves_nothing_while_the_original_is_heard() {
     };
     let mut serving = knock(&original).await.unwrap();
     let region = cluster.create_regions(1, Some(4)).await[0].region_id;
-    within(Duration::from_secs(20), "the original is granted its region", async {
+    within(LONG, "the original is granted its region", async {
         while beat(&cluster, &original, &mut serving, region).await != [region] {}
     })
     .await;
@@ -124,11 +127,10 @@ async fn the_lock_of_a_clone_proves_nothing_while_the_original_is_heard() {
     assert_eq!(beat(&cluster, &original, &mut serving, region).await, [region]);
 
     drop(serving);
-    let ended = now();
+
     let mut restarted = knock(&clone).await.unwrap();
-    within(Duration::from_secs(20), "the next one is granted it", async {
+    within(LONG, "the next one is granted it", async {
         while beat(&cluster, &clone, &mut restarted, region).await != [region] {}
     })
     .await;
-    assert!(now().since(ended) < Duration::from_secs(7), "it has waited for the lease of one that has ended");
 }

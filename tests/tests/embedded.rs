@@ -11,7 +11,7 @@ use metasrv_tests::replica::Replica;
 use metasrv_tests::small_disk::SmallDisk;
 use metasrv_tests::wait::eventually;
 
-const LONG: Duration = Duration::from_secs(20);
+const LONG: Duration = Duration::from_secs(30);
 
 async fn embedded(datanodes: usize) -> Cluster {
     Cluster::builder().etcd(0).datanodes(datanodes).timing("2s", "2s", "200ms").start().await

@@ -15,6 +15,8 @@ use metasrv::store::{Change, Outcome, Store as _, StoreError, Txn};
 use metasrv_tests::cluster::Cluster;
 use metasrv_tests::etcd::Etcd;
 use metasrv_tests::fleet::Fleet;
+use metasrv_tests::http;
+use metasrv_tests::machine;
 use metasrv_tests::metactl;
 use metasrv_tests::place::Place;
 use metasrv_tests::users::{self, METASRV, PASSWORD, ROOT};
@@ -22,14 +24,14 @@ use metasrv_tests::wait::{eventually, within};
 
 const LONG: Duration = Duration::from_secs(30);
 
-/// Tokens that nobody shows for so long are forgotten.
-const TOKEN_TTL: [&str; 2] = ["--auth-token-ttl", "1"];
+/// etcd forgets a token that is unused for a second. The cheapest password hash keeps logins quick on a busy host.
+const AUTH_FLAGS: [&str; 2] = ["--auth-token-ttl=1", "--bcrypt-cost=4"];
 
-/// Longer than that, with the second in which etcd looks.
+/// Time after which an unused token has expired, including etcd's interval between two checks.
 const EXPIRED: Duration = Duration::from_millis(3_500);
 
 async fn etcd_with_users(directory: &Path) -> Etcd {
-    let arguments = TOKEN_TTL.iter().map(|argument| (*argument).to_owned()).collect();
+    let arguments = AUTH_FLAGS.iter().map(|argument| (*argument).to_owned()).collect();
     let etcd = Etcd::start_at(vec![Place::here()], arguments, directory).await;
     users::enable(&etcd).await;
     etcd
@@ -56,7 +58,7 @@ fn put(value: u8) -> Txn {
 /// candidate waits in the queue all the while, and wins at the end.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_token_that_ends_costs_nothing() {
-    let directory = tempfile::tempdir().unwrap();
+    let directory = machine::disks().unwrap();
     let mut etcd = etcd_with_users(directory.path()).await;
     for user in [ROOT, METASRV] {
         let file = password_file(directory.path(), PASSWORD);
@@ -126,11 +128,22 @@ async fn a_token_that_ends_costs_nothing() {
     eventually(LONG, "a write is done", async || store.commit(put(9)).await).await;
 }
 
-/// Goal: who may not is told so at once, in etcd's words; nothing is tried again, and nothing is unknown. Method: nobody, a wrong password, and a key beyond the
-/// role; reads and writes.
+/// Returns the number of reads, writes and logins that etcd has received.
+async fn requests(etcd: &Etcd) -> f64 {
+    let page = http::get(&etcd.addr(0), "/metrics").await.unwrap().body;
+    let started = page.lines().filter(|line| line.starts_with("grpc_server_started_total"));
+    let counted =
+        started.filter(|line| line.contains("etcdserverpb.KV") || line.contains("etcdserverpb.Auth"));
+    let sum: f64 = counted.map(|line| line.rsplit(' ').next().unwrap().parse::<f64>().unwrap()).sum();
+    assert!(sum > 0.0, "etcd counts no requests");
+    sum
+}
+
+/// Goal: a request that etcd denies fails with etcd's reason, and is neither retried nor reported as unknown.
+/// Method: reads and a write without a user, with a wrong password, and on a key outside the role. etcd counts the requests.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_refusal_is_certain_and_comes_at_once() {
-    let directory = tempfile::tempdir().unwrap();
+    let directory = machine::disks().unwrap();
     let etcd = etcd_with_users(directory.path()).await;
     let wrong = directory.path().join("wrong");
     std::fs::write(&wrong, "tr0ub4dor").unwrap();
@@ -143,20 +156,22 @@ async fn a_refusal_is_certain_and_comes_at_once() {
     ] {
         let store = EtcdStore::new(&members).unwrap();
         let change = Change::Put { key: key.to_owned(), value: vec![] };
-        let began = tokio::time::Instant::now();
+        let before = requests(&etcd).await;
         let errors = [
             store.get(key).await.err(),
             store.list(key).await.err(),
             store.commit(Txn { compares: vec![], changes: vec![change] }).await.err(),
         ];
-        let took = began.elapsed();
+
         for error in errors {
             assert!(
                 matches!(&error, Some(StoreError::Refused { why, .. }) if why.contains(words)),
                 "{words}: {error:?}"
             );
         }
-        assert!(took < Duration::from_secs(1), "{words}: {took:?}");
+        // Each call may log in, and repeat its request once with the new token. Retries until the deadline would make dozens.
+        let sent = requests(&etcd).await - before;
+        assert!(sent <= 3.0 * 4.0, "{words}: {sent} requests");
     }
 }
 
@@ -164,9 +179,9 @@ async fn a_refusal_is_certain_and_comes_at_once() {
 /// replicas; tokens that expire; a new leader; a backup, a check of the store and a restore by metactl, which without the user names what is missing.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_role_for_the_prefix_is_enough() {
-    let directory = tempfile::tempdir().unwrap();
+    let directory = machine::disks().unwrap();
     let file = password_file(directory.path(), PASSWORD).display().to_string();
-    let cluster = Cluster::builder().replicas(3).etcd_arguments(&TOKEN_TTL);
+    let cluster = Cluster::steady().replicas(3).etcd_arguments(&AUTH_FLAGS);
     let cluster = cluster.argument("--etcd-user", METASRV).argument("--etcd-password-file", &file);
     let mut cluster = cluster.start().await;
     users::enable(cluster.etcd.as_ref().unwrap()).await;
@@ -181,7 +196,7 @@ async fn a_role_for_the_prefix_is_enough() {
         let next = cluster.leader_after(leader.term).await;
         fleet.wait_leased(2, next.term).await;
         cluster.start_replica(leader.replica);
-        cluster.replicas[leader.replica].answers().await;
+        cluster.queue(next).await;
     }
     cluster.create_regions(2, None).await;
     let status = metactl::on(&cluster, "status -o json").await.document();

@@ -7,6 +7,7 @@ use metasrv::etcd::store::EtcdStore;
 use metasrv::store::{Change, Store as _, StoreError, Txn};
 use metasrv_tests::cluster::Cluster;
 use metasrv_tests::etcd::Etcd;
+use metasrv_tests::machine;
 use metasrv_tests::metactl;
 use metasrv_tests::replica::Replica;
 use metasrv_tests::upgrade::newer::beside_older;
@@ -64,7 +65,7 @@ async fn only_the_cluster_with_the_installation_is_used() {
     if beside_older("older replicas do not compare cluster ids") {
         return;
     }
-    let mut cluster = Cluster::builder().start().await;
+    let mut cluster = Cluster::steady().start().await;
     let directory = cluster.directory().to_owned();
     let other = separate_etcd(&directory, "other").await;
     let own = cluster.etcd.as_ref().unwrap();
@@ -99,7 +100,7 @@ async fn neither_of_two_empty_clusters_is_used() {
     if beside_older("older replicas do not compare cluster ids") {
         return;
     }
-    let place = tempfile::tempdir().unwrap();
+    let place = machine::disks().unwrap();
     let (one, other) = tokio::join!(separate_etcd(place.path(), "one"), separate_etcd(place.path(), "other"));
     let replicas = [
         replica("a", listed([&one, &other]), place.path()),
@@ -137,7 +138,7 @@ async fn proxy(target: watch::Receiver<String>) -> String {
 /// address in use moves to another cluster, and then the second address does too.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_address_that_moves_is_followed_only_if_the_old_cluster_is_gone() {
-    let place = tempfile::tempdir().unwrap();
+    let place = machine::disks().unwrap();
     let (old, new) = tokio::join!(separate_etcd(place.path(), "old"), separate_etcd(place.path(), "new"));
     let targets = [watch::channel(old.addr(0)).0, watch::channel(old.addr(0)).0];
     let endpoints = vec![proxy(targets[0].subscribe()).await, proxy(targets[1].subscribe()).await];

@@ -14,7 +14,7 @@ const INTERVAL: Duration = Duration::from_millis(500);
 /// streaming fleet; then a new leader, and a region created under it.
 #[tokio::test(flavor = "multi_thread")]
 async fn compaction_and_defragmentation_are_noticed_by_nobody() {
-    let mut cluster = Cluster::builder().replicas(3).start().await;
+    let mut cluster = Cluster::steady().replicas(3).start().await;
     let fleet = Fleet::start(1..=3, &cluster.addrs(), INTERVAL);
     cluster.connected(&[1, 2, 3]).await;
     cluster.create_regions(6, None).await;

@@ -17,6 +17,7 @@ use metasrv::store::{Change, Compare, Outcome, Store as _, StoreError, Txn};
 use metasrv_core::time::Clock as _;
 use metasrv_sim::etcd::served::Served;
 use metasrv_tests::etcd::Etcd;
+use metasrv_tests::machine;
 use metasrv_tests::place::Place;
 use metasrv_tests::space;
 use metasrv_tests::wait::eventually;
@@ -37,7 +38,7 @@ enum Subject {
 impl Subject {
     /// A real etcd that can be filled, and a model.
     async fn both() -> [Subject; 2] {
-        let directory = tempfile::tempdir().unwrap();
+        let directory = machine::disks().unwrap();
         let arguments = space::QUOTA.iter().map(|argument| (*argument).to_owned()).collect();
         let etcd = Etcd::start_at(vec![Place::here()], arguments, directory.path()).await;
         [Subject::Real { etcd, _directory: directory }, Subject::Model(Served::start().await.unwrap())]

@@ -8,6 +8,7 @@ use metasrv::store::{Change, Store as _, Txn};
 use metasrv_proto::admin::{CreateRegionsRequest, ListMembersRequest};
 use metasrv_proto::code;
 use metasrv_tests::cluster::Cluster;
+use metasrv_tests::etcd::QUICK_ELECTIONS;
 use metasrv_tests::fleet::Fleet;
 use metasrv_tests::node::{FakeNode, Identity, error_code};
 use metasrv_tests::wait::{eventually, throughout};
@@ -33,7 +34,7 @@ async fn members(cluster: &Cluster, replica: usize) -> Result<Vec<String>, Strin
 /// stopped for half of the TTL, under a streaming fleet, several times.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_short_silence_of_etcd_is_noticed_by_nobody() {
-    let cluster = Cluster::builder().replicas(2).start().await;
+    let cluster = Cluster::steady().replicas(2).start().await;
     let fleet = Fleet::start(1..=3, &cluster.addrs(), Duration::from_millis(500));
     cluster.connected(&[1, 2, 3]).await;
     cluster.create_regions(6, None).await;
@@ -43,11 +44,11 @@ async fn a_short_silence_of_etcd_is_noticed_by_nobody() {
     let etcd = cluster.etcd.as_ref().unwrap();
     for _ in 0..3 {
         etcd.pause_member(0);
-        cluster.undisturbed(leader, &fleet, 2, Duration::from_millis(2_500)).await;
+        cluster.undisturbed(leader, &fleet, 2, Duration::from_secs(5)).await;
         etcd.resume_member(0);
         etcd.ready().await;
         // Keep-alives and reads get through again before the next silence.
-        throughout::<String>(Duration::from_millis(1_500), "etcd answers", async || Ok(())).await;
+        cluster.undisturbed(leader, &fleet, 2, Duration::from_millis(2_500)).await;
     }
     assert_eq!(cluster.leader().await, leader);
     assert_eq!((fleet.missed_leases(), fleet.streams()), (0, 3), "a lease or a stream was lost");
@@ -60,7 +61,7 @@ async fn a_short_silence_of_etcd_is_noticed_by_nobody() {
 /// 15247).
 #[tokio::test(flavor = "multi_thread")]
 async fn a_silent_etcd_member_of_three_changes_nothing() {
-    let cluster = Cluster::builder().etcd(3).replicas(2).start().await;
+    let cluster = Cluster::builder().etcd(3).etcd_arguments(&QUICK_ELECTIONS).replicas(2).start().await;
     let fleet = Fleet::start(1..=3, &cluster.addrs(), Duration::from_millis(500));
     cluster.connected(&[1, 2, 3]).await;
     let created = cluster.create_regions(6, None).await;
@@ -98,7 +99,7 @@ async fn an_etcd_that_falls_silent_during_campaigns_leaves_no_orphan_key() {
     let etcd = cluster.etcd.as_ref().unwrap();
     for _ in 0..2 {
         etcd.pause_member(0);
-        throughout::<String>(Duration::from_secs(5), "etcd is silent", async || Ok(())).await;
+        tokio::time::sleep(Duration::from_secs(5)).await;
         etcd.resume_member(0);
         let next = cluster.leader_after(term).await;
         eventually(LONG, "each replica is in the queue once", async || match members(&cluster, 0).await {

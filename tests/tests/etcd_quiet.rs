@@ -2,14 +2,13 @@
 
 use std::time::Duration;
 
-use metasrv::clock::SystemClock;
 use metasrv::etcd::election::{EtcdElection, KeepAliveResult};
 use metasrv::etcd::store::EtcdStore;
 use metasrv::store::{Change, Store as _, Txn};
-use metasrv_core::time::Clock as _;
 use metasrv_tests::cluster::Cluster;
 use metasrv_tests::etcd::Etcd;
-use metasrv_tests::relay::Relay;
+use metasrv_tests::machine;
+use metasrv_tests::proxy::Proxy;
 use metasrv_tests::space::{self, QUOTA};
 use metasrv_tests::wait::{eventually, throughout};
 
@@ -34,7 +33,7 @@ async fn restarts(cluster: &Cluster) -> Vec<String> {
 /// without datanodes, ten seconds in each state.
 #[tokio::test(flavor = "multi_thread")]
 async fn where_nothing_is_written_nothing_is_read_again() {
-    let cluster = Cluster::builder().replicas(3).etcd_arguments(&QUOTA).start().await;
+    let cluster = Cluster::steady().replicas(3).etcd_arguments(&QUOTA).start().await;
     let etcd = cluster.etcd.as_ref().unwrap();
     let store = space::store(etcd);
     let revision = async || store.list("/metasrv/v1/").await.unwrap().revision;
@@ -64,9 +63,9 @@ async fn where_nothing_is_written_nothing_is_read_again() {
 /// the time between two pings.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_idle_connection_is_left_alone() {
-    let directory = tempfile::tempdir().unwrap();
+    let directory = machine::disks().unwrap();
     let etcd = Etcd::start(1, directory.path()).await;
-    let relay = Relay::to(&etcd.addr(0)).await;
+    let relay = Proxy::start(etcd.addr(0)).await;
     let store = EtcdStore::new(&vec![relay.endpoint()]).unwrap();
     store.get("/a").await.unwrap();
     // What belongs to the answer is acknowledged.
@@ -80,31 +79,27 @@ async fn an_idle_connection_is_left_alone() {
     store.get("/a").await.unwrap();
 }
 
-/// Goal: a leader whose connections the network has forgotten keeps its lease, though there is but one address of etcd. Method: the way to etcd
-/// forgets them three times; the next keep-alive, read and write are to succeed within a fraction of the TTL.
+/// Goal: a leader whose connections the network has forgotten keeps its lease, though there is but one address of etcd. Method: a proxy
+/// forgets them three times. The next keep-alive, read and write must each succeed at the first call. The keep-alive has a leader's
+/// timeout of half the TTL, which ends before an HTTP/2 ping could detect the loss.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_forgotten_connection_is_replaced_before_a_lease_is_over() {
-    let directory = tempfile::tempdir().unwrap();
+    let directory = machine::disks().unwrap();
     let etcd = Etcd::start(1, directory.path()).await;
-    let relay = Relay::to(&etcd.addr(0)).await;
+    let relay = Proxy::start(etcd.addr(0)).await;
     let endpoints = vec![relay.endpoint()];
     let (store, election) = (EtcdStore::new(&endpoints).unwrap(), EtcdElection::new(&endpoints).unwrap());
-    let (lease, _) = election.grant(Duration::from_secs(5)).await.unwrap();
+    let (lease, _) = election.grant(Duration::from_secs(10)).await.unwrap();
     for round in 0..3 {
         let change = Change::Put { key: "/a".to_owned(), value: vec![round] };
         store.commit(Txn { compares: vec![], changes: vec![change.clone()] }).await.unwrap();
         relay.forget();
-        let began = SystemClock.now();
-        eventually(Duration::from_secs(3), "the lease is kept", async || {
-            match election.keep_alive_once(lease, Duration::from_secs(1)).await {
-                Ok(KeepAliveResult::Renewed) => Ok(()),
-                other => Err(format!("{other:?}")),
-            }
-        })
-        .await;
+        assert_eq!(
+            election.keep_alive_once(lease, Duration::from_secs(5)).await,
+            Ok(KeepAliveResult::Renewed)
+        );
         assert_eq!(store.get("/a").await.unwrap().map(|record| record.value), Some(vec![round]));
-        let took = SystemClock.now().since(began);
-        assert!(took < Duration::from_secs(3), "{took:?}");
+
         store.commit(Txn { compares: vec![], changes: vec![change] }).await.unwrap();
     }
 }

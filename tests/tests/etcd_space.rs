@@ -62,7 +62,7 @@ async fn first_in_queue(store: &EtcdStore) -> CandidateRecord {
 /// space again all is as before. Method: three replicas on an etcd of 4 MiB that is filled; kill -9, then SIGTERM.
 #[tokio::test(flavor = "multi_thread")]
 async fn out_of_space_leases_go_on_and_a_new_leader_takes_over() {
-    let mut cluster = Cluster::builder().replicas(3).etcd_arguments(&QUOTA).start().await;
+    let mut cluster = Cluster::steady().replicas(3).etcd_arguments(&QUOTA).start().await;
     let fleet = Fleet::start(1..=4, &cluster.addrs(), INTERVAL);
     cluster.connected(&[1, 2, 3, 4]).await;
     cluster.create_regions(8, None).await;
@@ -107,8 +107,7 @@ async fn out_of_space_leases_go_on_and_a_new_leader_takes_over() {
         fleet.wait_leased(2, next.term).await;
         named_by_all(&cluster, next).await;
         assert_eq!(places(&cluster, next.replica).await, before, "a region moved");
-        let log = cluster.replicas[next.replica].process().log();
-        assert!(log.contains("leading in a reserved term"), "{log}");
+        cluster.replicas[next.replica].process().wait_for_log("leading in a reserved term").await;
         assert_eq!(first_in_queue(&store).await.term, 0, "it was put somehow, and this shows nothing");
         leader = next;
     }
@@ -153,15 +152,8 @@ async fn without_a_standby_there_is_a_leader_again_when_there_is_space() {
     space::fill(cluster.etcd.as_ref().unwrap()).await;
     cluster.replicas[0].kill();
     cluster.start_replica(0);
-    eventually(LONG, "it says why it does not lead", async || {
-        let log = cluster.replicas[0].process().log();
-        if log.contains("the store is out of space. For etcd, run `metactl etcd reclaim-space`") {
-            Ok(())
-        } else {
-            Err("it does not")
-        }
-    })
-    .await;
+    let why = "the store is out of space. For etcd, run `metactl etcd reclaim-space`";
+    cluster.replicas[0].process().wait_for_log(why).await;
     space::make_room(cluster.etcd.as_ref().unwrap()).await;
     assert_eq!(cluster.leader_after(first.term).await.term, first.term + 1);
 }

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use metasrv_tests::binaries::{binary, target_directory};
 use metasrv_tests::cluster::Cluster;
+use metasrv_tests::machine;
 use metasrv_tests::metactl;
 use metasrv_tests::ports::free_port;
 use metasrv_tests::process::Process;
@@ -28,8 +29,8 @@ async fn ask(addr: &str, line: &str) -> Result<String, String> {
 /// killed; everything that was acknowledged is read through the others.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_example_is_a_sharded_service() {
-    let cluster = Cluster::builder().replicas(1).timing("2s", "2s", "200ms").start().await;
-    let place = tempfile::tempdir().unwrap();
+    let cluster = Cluster::builder().replicas(1).timing("10s", "2s", "200ms").start().await;
+    let place = machine::disks().unwrap();
     let shared = place.path().join("pairs").display().to_string();
     let addrs: Vec<String> = (0..3).map(|_| format!("127.0.0.1:{}", free_port())).collect();
     let processes: Vec<Process> = (1..)
@@ -73,7 +74,7 @@ async fn the_example_is_a_sharded_service() {
 /// Goal: Kubernetes, which probes the port, calls no process ready that metasrv cannot give regions to. Method: nobody answers as metasrv.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_example_opens_no_port_before_metasrv_answers() {
-    let place = tempfile::tempdir().unwrap();
+    let place = machine::disks().unwrap();
     let [own, metasrv] = [(); 2].map(|()| format!("127.0.0.1:{}", free_port()));
     let mut process = Process::start("embed", &binary("embed"), ["1", &own, &metasrv, "pairs"], place.path());
     throughout(Duration::from_secs(2), "its port is closed", async || {
@@ -95,8 +96,8 @@ async fn output(program: &Path, arguments: &[&str]) -> String {
 /// migration, a worker that is killed, and a node that is told to end.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_queue_keeps_its_order() {
-    let cluster = Cluster::builder().replicas(1).timing("5s", "60s", "200ms").start().await;
-    let (place, metasrv, queue) = (tempfile::tempdir().unwrap(), cluster.addrs().join(","), binary("queue"));
+    let cluster = Cluster::builder().replicas(1).timing("10s", "60s", "200ms").start().await;
+    let (place, metasrv, queue) = (machine::disks().unwrap(), cluster.addrs().join(","), binary("queue"));
     let [first, second] = ["1", "2"].map(|id| {
         let [shared, data] = ["shared", id].map(|name| place.path().join(name).display().to_string());
         let arguments = ["node", &metasrv, id, &format!("127.0.0.1:{}", free_port()), &shared, &data];
@@ -138,9 +139,9 @@ async fn install_python(place: &Path) -> PathBuf {
 /// Goal: the protobuf files suffice for a datanode and a frontend. Method: the Python example under a migration, a change of leader and a kill.
 #[tokio::test(flavor = "multi_thread")]
 async fn python_needs_only_the_protobuf_files() {
-    let place = tempfile::tempdir().unwrap();
+    let place = machine::disks().unwrap();
     let (python, here) = (install_python(place.path()).await, place.path().to_str().unwrap());
-    let cluster = Cluster::builder().replicas(2).timing("2s", "2s", "200ms").start().await;
+    let cluster = Cluster::builder().replicas(2).timing("10s", "2s", "200ms").start().await;
     let metasrv = cluster.addrs().join(",");
     let [_first, second] = ["1", "2"].map(|id| {
         let addr = format!("127.0.0.1:{}", free_port());

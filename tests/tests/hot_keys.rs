@@ -19,7 +19,7 @@ const LIMIT: Duration = Duration::from_secs(30);
 
 async fn start(datanodes: usize) -> Cluster {
     let cluster =
-        Cluster::builder().replicas(1).datanodes(datanodes).timing("2s", "2s", "200ms").start().await;
+        Cluster::builder().replicas(1).datanodes(datanodes).timing("10s", "2s", "200ms").start().await;
     cluster.connected(&(1..).take(datanodes).collect::<Vec<u64>>()).await;
     cluster
 }

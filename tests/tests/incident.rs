@@ -10,8 +10,9 @@ use serde_json::Value;
 
 const LONG: Duration = Duration::from_secs(30);
 
-async fn start() -> Cluster {
-    let cluster = Cluster::builder().replicas(2).datanodes(2).timing("2s", "2s", "200ms").start().await;
+async fn start(leader_lease: &str) -> Cluster {
+    let cluster =
+        Cluster::builder().replicas(2).datanodes(2).timing(leader_lease, "2s", "200ms").start().await;
     cluster.connected(&[1, 2]).await;
     cluster.create_regions(4, None).await;
     cluster.all_writable(4, LONG).await;
@@ -28,7 +29,7 @@ fn verdict<'a>(judgements: &'a [Value], check: &str) -> &'a str {
 /// every one but a follower is killed.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_doctor_finds_nothing_and_then_what_was_broken() {
-    let mut cluster = start().await;
+    let mut cluster = start("2s").await;
     let leader = cluster.leader().await.replica;
     // The queue and the mirrors are there when both replicas stand in it.
     let judgements = eventually(LONG, "all is well", async || {
@@ -71,7 +72,7 @@ async fn the_doctor_finds_nothing_and_then_what_was_broken() {
 /// Goal: rates of what happens now. Method: two datanodes that beat five times a second, without a terminal.
 #[tokio::test(flavor = "multi_thread")]
 async fn top_shows_who_beats_and_how_etcd_answers() {
-    let cluster = start().await;
+    let cluster = start("10s").await;
     let view = metactl::on(&cluster, "top -o json").await.json();
     let nodes = view["datanodes"].as_array().unwrap();
     assert_eq!(nodes.len(), 2);
@@ -88,9 +89,9 @@ async fn top_shows_who_beats_and_how_etcd_answers() {
 /// Goal: more is logged for a while on every replica, and goes by itself. Method: a line that only debug has; the end is waited for.
 #[tokio::test(flavor = "multi_thread")]
 async fn more_is_logged_for_a_while_and_goes_by_itself() {
-    let cluster = start().await;
+    let cluster = start("10s").await;
     let rows =
-        metactl::on(&cluster, "log-level metasrv=debug,info --for 20s --reason looking -o json").await.rows();
+        metactl::on(&cluster, "log-level metasrv=debug,info --for 10m --reason looking -o json").await.rows();
     assert_eq!(rows.len(), 2);
     for row in &rows {
         assert_eq!(fields(row), sorted("name addr filter configured until error"));
@@ -101,7 +102,7 @@ async fn more_is_logged_for_a_while_and_goes_by_itself() {
         assert_time(&row["until"]);
     }
     for replica in &cluster.replicas {
-        assert!(replica.process().log().contains("looking"), "who and why is in its own log");
+        replica.process().wait_for_log("looking").await;
     }
     let one = metactl::on(&cluster, "log-level warn --for 1s --member metasrv-1 -o json").await.rows();
     assert_eq!((one.len(), &one[0]["name"]), (1, &Value::from("metasrv-1")));
@@ -135,11 +136,7 @@ async fn a_hang_up_reads_the_log_level_again() {
     let after = async |text: &str, part: &str| {
         std::fs::write(&file, text).unwrap();
         cluster.replicas[0].process().signal(Signal::HUP);
-        eventually(LONG, part, async || {
-            let log = cluster.replicas[0].process().log();
-            if log.contains(part) { Ok(()) } else { Err("it is not in the log") }
-        })
-        .await;
+        cluster.replicas[0].process().wait_for_log(part).await;
         let rows = metactl::on(&cluster, "log-level -o json").await.rows();
         rows[0]["filter"].as_str().unwrap().to_owned()
     };
@@ -155,7 +152,7 @@ async fn a_hang_up_reads_the_log_level_again() {
 /// Goal: a bundle has what each replica says, and says what could not be had. Method: one of two replicas is dead.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_bundle_has_what_could_be_had_and_says_what_not() {
-    let mut cluster = start().await;
+    let mut cluster = start("10s").await;
     let leader = cluster.leader().await.replica;
     let bundle = cluster.directory().join("bundle");
     cluster.replicas[1 - leader].kill();

@@ -1,16 +1,11 @@
 //! The setting `initial-fencing`: a new installation starts with fencing mode on, and no other one changes.
 
-use std::time::Duration;
-
 use metasrv_tests::cluster::{Builder, Cluster};
 use metasrv_tests::metactl::{self, Run};
 use metasrv_tests::node::{HeartbeatStream, Identity};
 use metasrv_tests::replica::Replica;
-use metasrv_tests::wait::eventually;
 use serde_json::Value;
 use tonic::Code;
-
-const LONG: Duration = Duration::from_secs(30);
 
 fn embedded() -> Builder {
     Cluster::builder().etcd(0).replicas(1).datanodes(0).timing("2s", "1s", "200ms")
@@ -40,14 +35,10 @@ async fn restart(cluster: &mut Cluster) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_new_installation_on_etcd_fences_from_the_start_and_under_the_next_leader() {
-    let builder = Cluster::builder().replicas(2).datanodes(1).timing("2s", "2s", "200ms");
+    let builder = Cluster::builder().replicas(2).datanodes(1).timing("10s", "2s", "200ms");
     let mut cluster = builder.argument("--initial-fencing", "on").start().await;
     assert_eq!(state(&cluster).await, "on");
-    eventually(LONG, "the datanode writes past its leases", async || {
-        let log = cluster.datanodes[0].process().log();
-        if log.contains("until_refused=true") { Ok(()) } else { Err(log) }
-    })
-    .await;
+    cluster.datanodes[0].process().wait_for_log("until_refused=true").await;
 
     let first = cluster.leader().await;
     cluster.replicas[first.replica].kill();

@@ -40,7 +40,7 @@ async fn unhealthy(cluster: &Cluster, parts: &[&str], unready: &[usize]) {
         })
         .await;
     }
-    metactl::on(cluster, "wait --for healthy --timeout 1s").await.fails(6, &["not healthy"]);
+    metactl::on(cluster, "wait --for healthy --timeout 3s").await.fails(6, &["not healthy"]);
     let doctor = metactl::on(cluster, "doctor").await;
     assert!(doctor.code == 10 && doctor.data.contains("installation_missing"), "{doctor:?}");
 }

@@ -19,7 +19,7 @@ const LIMIT: Duration = Duration::from_secs(30);
 /// a right one from the same socket, whose answer has to be the next.
 #[tokio::test(flavor = "multi_thread")]
 async fn wrong_and_repeated_datagrams_renew_nothing() {
-    let cluster = Cluster::builder().replicas(1).timing("5s", "60s", "1s").start().await;
+    let cluster = Cluster::builder().replicas(1).timing("10s", "60s", "1s").start().await;
     let addr = cluster.addrs().remove(0);
     let node = NodeClient::connect(&addr, Datanode::new(1, 0, &Arc::default())).await.unwrap();
     let (first, key) = node.lane().unwrap();
@@ -102,7 +102,7 @@ async fn status_says_who_uses_the_lane() {
     for (replica, datanode, wanted) in
         [("auto", "auto", Some(1)), ("auto", "off", Some(0)), ("off", "auto", None)]
     {
-        let builder = Cluster::builder().replicas(1).datanodes(1).argument("--renewal-lane", replica);
+        let builder = Cluster::steady().replicas(1).datanodes(1).argument("--renewal-lane", replica);
         let cluster = builder.datanode_argument("--renewal-lane", datanode).start().await;
         cluster.connected(&[1]).await;
         let is_shown =

@@ -11,18 +11,21 @@ use metasrv_tests::wait::eventually;
 use prost::Message as _;
 use tonic::Code;
 
+/// Time limit for anything that must happen.
+const LONG: Duration = Duration::from_secs(30);
+
 /// Goal: a heartbeat of more than 4 MiB, the default limit of gRPC libraries, works and is answered in full.
 /// Method: a node with 70,000 regions, of which the routes give it 200.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_heartbeat_of_more_than_four_mebibytes_works() {
-    let cluster = Cluster::builder().start().await;
+    let cluster = Cluster::steady().start().await;
     let addr = cluster.replicas[0].addr();
     let mut node = FakeNode::new(Identity::datanode(1));
     node.connect(&addr).await.unwrap();
     let created: Vec<u64> =
         cluster.create_regions(200, Some(1)).await.iter().map(|region| region.region_id).collect();
     let what = "the regions are granted";
-    eventually(Duration::from_secs(10), what, async || {
+    eventually(LONG, what, async || {
         let granted = node.beat().await.map_err(|status| status.to_string())?.granted().len();
         if granted == 200 { Ok(()) } else { Err(format!("{granted} are")) }
     })
@@ -112,7 +115,7 @@ const TOO_LARGE: [TooLarge; 10] = [
 /// Method: a table of requests, each too large in one way, and one message beyond the limit in bytes.
 #[tokio::test(flavor = "multi_thread")]
 async fn what_is_too_large_is_refused_by_field() {
-    let cluster = Cluster::builder().start().await;
+    let cluster = Cluster::steady().start().await;
     let addr = cluster.replicas[0].addr();
     for (name, enlarge, field) in TOO_LARGE {
         let mut request = Identity::datanode(1).heartbeat(&BTreeMap::from([(1, 1)]));
@@ -147,7 +150,7 @@ async fn refusal(addr: &str, request: HeartbeatRequest) -> tonic::Status {
 /// then as many regions as are allowed in one call, which take many transactions.
 #[tokio::test(flavor = "multi_thread")]
 async fn creating_regions_has_limits_and_ten_thousand_are_within_them() {
-    let cluster = Cluster::builder().start().await;
+    let cluster = Cluster::steady().start().await;
     let mut admin = cluster.admin().await;
     let mut refused = async |request: CreateRegionsRequest| {
         admin.create_regions(request).await.expect_err("it was not refused")
@@ -184,11 +187,11 @@ async fn creating_regions_has_limits_and_ten_thousand_are_within_them() {
 /// service is sent to a follower.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_follower_refuses_admin_calls_and_names_the_leader() {
-    let cluster = Cluster::builder().replicas(2).start().await;
+    let cluster = Cluster::steady().replicas(2).start().await;
     let leader = cluster.leader().await;
     let leader_addr = cluster.replicas[leader.replica].addr();
     let follower = &cluster.replicas[1 - leader.replica];
-    eventually(Duration::from_secs(10), "the follower knows the leader", async || {
+    eventually(LONG, "the follower knows the leader", async || {
         let status = follower.status().await.map_err(|status| status.to_string())?;
         if status.leader_addr == leader_addr { Ok(()) } else { Err(format!("{status:?}")) }
     })

@@ -3,6 +3,7 @@
 use std::process::Stdio;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use metasrv_proto::admin::GetStatusRequest;
 use metasrv_tests::binaries::binary;
 use metasrv_tests::cluster::Cluster;
@@ -38,10 +39,11 @@ async fn mistakes_are_2_and_nobody_there_is_3() {
     assert!(help.data.contains("METACTL_METASRV") && help.data.contains("10 unhealthy"), "{help:?}");
 
     let nobody = format!("127.0.0.1:{}", free_port());
-    for line in
-        ["status", "member list", "leader show", "leader transfer", "node list", "region create --count 1"]
+    let lines =
+        ["status", "member list", "leader show", "leader transfer", "node list", "region create --count 1"];
+    for tried in
+        join_all(lines.map(async |line| bare(&format!("{line} --metasrv {nobody} --timeout 5s")).await)).await
     {
-        let tried = bare(&format!("{line} --metasrv {nobody} --timeout 2s")).await;
         tried.fails(3, &[&nobody, "--metasrv"]);
     }
 }
@@ -50,7 +52,7 @@ async fn mistakes_are_2_and_nobody_there_is_3() {
 /// exist is exit code 4. Method: a replica with two nodes; every list in every format.
 #[tokio::test(flavor = "multi_thread")]
 async fn lists_have_the_names_that_are_documented() {
-    let cluster = Cluster::builder().start().await;
+    let cluster = Cluster::steady().start().await;
     let fleet = Fleet::start(1..=2, &cluster.addrs(), INTERVAL);
     cluster.connected(&[1, 2]).await;
 
@@ -142,7 +144,7 @@ async fn a_closed_pipe_is_no_error() {
 /// Method: three replicas, three nodes with regions; one address is enough to see all replicas.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_transfer_names_the_next_leader_which_knows_every_lease() {
-    let cluster = Cluster::builder().replicas(3).start().await;
+    let cluster = Cluster::steady().replicas(3).start().await;
     let fleet = Fleet::start(1..=3, &cluster.addrs(), INTERVAL);
     cluster.connected(&[1, 2, 3]).await;
     on(&cluster, "region create --count 6 --wait -o json").await.json();
@@ -268,10 +270,10 @@ async fn a_wait_ends_at_its_deadline_or_with_ctrl_c() {
             node.stream().unwrap().send(request).await.unwrap();
         }
     });
-    let waited = on(&cluster, "region create --count 2 --wait --timeout 2s -o json").await;
+    let waited = on(&cluster, "region create --count 2 --wait --timeout 5s -o json").await;
     assert_eq!(waited.code, 6, "{waited:?}");
     assert_eq!(waited.document().as_array().map(Vec::len), Some(2), "{waited:?}");
-    for part in ["waiting: 0 of 2 regions writable", "within 2s", "still opening", "metactl region list"] {
+    for part in ["waiting: 0 of 2 regions writable", "within 5s", "still opening", "metactl region list"] {
         assert!(waited.said.contains(part), "{part:?} is not said: {waited:?}");
     }
     eventually(LONG, "regions that do not open have no writer", async || {
@@ -287,11 +289,7 @@ async fn a_wait_ends_at_its_deadline_or_with_ctrl_c() {
     let addr = cluster.replicas[0].addr();
     let arguments = ["region", "create", "--count", "3", "--wait", "-o", "jsonl", "--metasrv", &addr];
     let mut waiting = Process::start("waiting", &binary("metactl"), arguments, cluster.directory());
-    eventually(LONG, "it waits", async || {
-        let log = waiting.log();
-        if log.contains("waiting: 0 of 3") { Ok(()) } else { Err(log) }
-    })
-    .await;
+    waiting.wait_for_log("waiting: 0 of 3").await;
     waiting.signal(Signal::INT);
     let status = waiting.ended(LONG).await;
     let log = waiting.log();

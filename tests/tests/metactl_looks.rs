@@ -109,18 +109,12 @@ async fn a_watched_list_is_shown_again_when_it_changes() {
     })
     .await;
     let directory = tempfile::tempdir().unwrap();
-    let words = ["procedure", "list", "--watch", "-o", "jsonl", "--timeout", "1s"];
+    let words = ["procedure", "list", "--watch", "-o", "jsonl", "--timeout", "4s"];
     let mut watching = leader.begin(&words, directory.path());
-    let shows = async |what: &str| {
-        eventually(LONG, what, async || {
-            let log = watching.log();
-            if log.contains(what) { Ok(()) } else { Err(log) }
-        })
-        .await;
-    };
-    shows("a bad moment").await;
+
+    watching.wait_for_log("a bad moment").await;
     leader.operations.set_plan(move |_| list(9));
-    shows("\"procedure_id\":9").await;
+    watching.wait_for_log("\"procedure_id\":9").await;
     leader.operations.set_plan(|_| ScriptedReply::Error(Code::InvalidArgument, "cannot be meant".to_owned()));
     let status = watching.ended(LONG).await;
     let log = watching.log();

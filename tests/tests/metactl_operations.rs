@@ -6,7 +6,6 @@ use std::time::Duration;
 use crate::metactl_leader::{Leader, RecordedCall, ScriptedReply, event};
 use metasrv_proto::admin::*;
 use metasrv_tests::metactl::{assert_time, fields, sorted};
-use metasrv_tests::wait::eventually;
 use rustix::process::Signal;
 use tonic::Code;
 
@@ -168,8 +167,8 @@ async fn refusals_have_their_exit_codes() {
     let lost = leader.run("region migrate 7").await;
     lost.fails(1, &["may or may not have been applied", "metactl region show 7", "Before you retry"]);
     leader.operations.set_plan(|_| ScriptedReply::Hang);
-    leader.run("region drop 7 --yes --timeout 1s").await.fails(1, &["may or may not have been applied"]);
-    leader.run("procedure list --timeout 1s").await.fails(6, &["--timeout"]);
+    leader.run("region drop 7 --yes --timeout 4s").await.fails(1, &["may or may not have been applied"]);
+    leader.run("procedure list --timeout 4s").await.fails(6, &["--timeout"]);
     leader.operations.set_plan(|_| ScriptedReply::Empty);
     leader.run("procedure show 9").await.fails(4, &["there is no running procedure 9", "metactl events"]);
 }
@@ -230,10 +229,10 @@ async fn a_drain_is_waited_for_to_its_end_whatever_it_is() {
     assert!(cancelled.said.contains("was cancelled or failed: the disks have not come"), "{cancelled:?}");
 
     leader.operations.set_plan(drain(usize::MAX, "drain_done"));
-    let late = leader.run("node drain 3 --wait --timeout 1s").await;
+    let late = leader.run("node drain 3 --wait --timeout 4s").await;
     assert_eq!(late.code, 6, "{late:?}");
     for part in [
-        "is still running after 1s: 12 of 50",
+        "is still running after 4s: 12 of 50",
         "metactl procedure show 9 --watch",
         "metactl procedure cancel 9",
     ] {
@@ -248,11 +247,7 @@ async fn ctrl_c_says_that_the_drain_goes_on() {
     let directory = tempfile::tempdir().unwrap();
     let leader = Leader::start(drain(usize::MAX, "drain_done")).await;
     let mut waiting = leader.begin(&["node", "drain", "3", "--wait"], directory.path());
-    eventually(LONG, "it waits", async || {
-        let log = waiting.log();
-        if log.contains("waiting: 12 of 50") { Ok(()) } else { Err(log) }
-    })
-    .await;
+    waiting.wait_for_log("waiting: 12 of 50").await;
     waiting.signal(Signal::INT);
     let status = waiting.ended(LONG).await;
     let log = waiting.log();

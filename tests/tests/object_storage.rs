@@ -15,14 +15,15 @@ use futures_util::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
 use metasrv_proto::admin::{GetRequest, PutRequest};
 use metasrv_tests::binaries::binary;
 use metasrv_tests::cluster::Cluster;
+use metasrv_tests::machine;
 use metasrv_tests::metactl::{self, Run};
-use metasrv_tests::object::setup::{Setup, orderly_stop};
 use metasrv_tests::object::client::{Keyspace, Writers};
-use metasrv_tests::object::proxy::Proxy;
 use metasrv_tests::object::s3::{self, Environment, S3Server};
+use metasrv_tests::object::setup::{Setup, orderly_stop};
 use metasrv_tests::ports::free_port;
 use metasrv_tests::process::set_environment;
-use metasrv_tests::wait::{eventually, now};
+use metasrv_tests::proxy::Proxy;
+use metasrv_tests::wait::{eventually, within};
 use rustix::process::Signal;
 use tempfile::TempDir;
 use tokio::io::AsyncReadExt as _;
@@ -34,7 +35,7 @@ async fn server() -> Option<(S3Server, TempDir)> {
     if s3::is_missing() {
         return None;
     }
-    let directory = tempfile::tempdir().unwrap();
+    let directory = machine::disks().unwrap();
     Some((S3Server::start(directory.path()).await, directory))
 }
 
@@ -169,7 +170,7 @@ async fn each_mistake_at_the_start_names_its_cause_and_no_secret() {
 /// The commands behave the same on both storages, in both kinds of keyspace, and over several pages and regions.
 #[tokio::test(flavor = "multi_thread")]
 async fn people_put_get_delete_and_scan() {
-    let files = tempfile::tempdir().unwrap();
+    let files = machine::disks().unwrap();
     let on_files = vec![("DATANODE_STORAGE".to_owned(), format!("file://{}", files.path().display()))];
     for storage in [Vec::new(), on_files] {
         let mut cluster = Cluster::builder().etcd(0).datanodes(1).bucket(storage).start().await;
@@ -299,10 +300,10 @@ async fn nothing_is_lost_through_a_kill_a_pause_splits_merges_and_a_sweep() {
 #[tokio::test(flavor = "multi_thread")]
 async fn storage_checks_notice_a_hang_and_its_end() {
     let Some((server, _directory)) = server().await else { return };
-    let proxy = Proxy::start(server.addr(), Duration::ZERO).await;
+    let proxy = Proxy::start(server.addr()).await;
     let mut options = Options::default();
     options.node_id = Some(7);
-    let regions = ObjectRegions::connect(&s3::location(proxy.endpoint(), "checks"), options).await.unwrap();
+    let regions = ObjectRegions::connect(&s3::location(&proxy.endpoint(), "checks"), options).await.unwrap();
     // Checks do not depend on metasrv.
     let client = MetaClient::datanode([format!("127.0.0.1:{}", free_port())], 7).unwrap();
     let task =
@@ -328,9 +329,17 @@ async fn storage_checks_notice_a_hang_and_its_end() {
     assert_eq!(checked.code, 0, "{checked:?}");
 }
 
-/// The server first hangs, and is then gone. The bucket is away for a minute in all.
+/// The last calls fail 5 s after they are sent, so the bucket is away for 15 s. `soak` has the same test with a minute.
 #[tokio::test(flavor = "multi_thread")]
-async fn an_outage_of_a_minute_fails_calls_in_time_and_ends_by_itself() {
+async fn an_outage_fails_calls_bounds_memory_and_ends_by_itself() {
+    survives_an_outage(Duration::from_secs(10)).await;
+}
+
+/// Offers 480 MiB, evenly over `period`, to a datanode whose S3 server first hangs and then is gone. Every call must fail while the
+/// server is still away. `an_outage_fails_calls_in_time_bounds_memory_and_ends_by_itself` checks the calls' deadline in virtual time.
+pub async fn survives_an_outage(period: Duration) {
+    const PUTS: u32 = 480;
+    const CONCURRENT_PUTS: usize = 40;
     let Some((mut server, _directory)) = server().await else { return };
     let mut setup = Setup::start(&server, "outage", &[("--write-buffer", "32MiB")]).await;
     let keyspace = setup.keyspace("users", ["m".to_owned()]).await.unwrap();
@@ -340,25 +349,21 @@ async fn an_outage_of_a_minute_fails_calls_in_time_and_ends_by_itself() {
     let health = format!("health --grpc-addr {}", node.addr());
     let memory = node.process().memory_bytes();
     server.process().signal(Signal::STOP);
-    let (began, mut is_killed) = (now(), false);
-    while now().since(began) < Duration::from_secs(60) {
-        if now().since(began) > Duration::from_secs(30) && !std::mem::replace(&mut is_killed, true) {
-            server.kill();
-        }
-        let (round, region_id) = (now(), route.region_id);
-        let put = async |_| {
-            keyspace
-                .datanode(&route)
-                .put(PutRequest { region_id, key: b"a".into(), value: vec![0; 1 << 20] })
-                .await
-        };
-        let mut reader = keyspace.datanode(&route);
-        let get = reader.get(GetRequest { region_id, key: b"a".into(), max_age_ms: None });
-        let (puts, get) = tokio::join!(futures_util::future::join_all((0..40).map(put)), get);
-        assert!(puts.iter().all(Result::is_err) && get.is_err());
-        assert!(now().since(round) < Duration::from_secs(8), "calls took {:?}", now().since(round));
-    }
-    // Over 400 MiB were offered.
+    let (began, region_id) = (tokio::time::Instant::now(), route.region_id);
+    let offer = async |number: u32| {
+        tokio::time::sleep_until(began + period * number / PUTS).await;
+        let (mut writer, mut reader) = (keyspace.datanode(&route), keyspace.datanode(&route));
+        let put = writer.put(PutRequest { region_id, key: b"a".into(), value: vec![0; 1 << 20] });
+        let get = GetRequest { region_id, key: b"a".into(), max_age_ms: None };
+        let get = async { number % 40 == 39 && reader.get(get).await.is_ok() };
+        let (put, was_read) = within(LIMIT, "the calls fail", async { tokio::join!(put, get) }).await;
+        assert!(put.is_err() && !was_read, "call {number}");
+    };
+    let kill = async {
+        tokio::time::sleep(period / 2).await;
+        server.kill();
+    };
+    tokio::join!(stream::iter(0..PUTS).for_each_concurrent(CONCURRENT_PUTS, offer), kill);
     let growth = node.process().peak_bytes().saturating_sub(memory) >> 20;
     assert!(growth < 200, "memory grew by {growth} MiB");
     datanode(&[], &health).await.fails(1, &["requests to the bucket have failed for"]);

@@ -233,7 +233,7 @@ fn every_alert_has_its_section_in_the_runbook() {
 /// each query of the dashboard, and has to give a series; and what replicas expose is what `promtool check metrics` wants.
 #[tokio::test]
 async fn every_query_names_metrics_that_exist_and_every_panel_has_an_answer() {
-    let cluster = Cluster::builder().replicas(3).datanodes(2).start().await;
+    let cluster = Cluster::steady().replicas(3).datanodes(2).start().await;
     cluster.connected(&[1, 2]).await;
     cluster.create_regions(6, None).await;
     cluster.all_writable(6, Duration::from_secs(30)).await;

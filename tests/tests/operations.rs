@@ -19,7 +19,7 @@ use tonic_reflection::pb::v1::server_reflection_client::ServerReflectionClient;
 use tonic_reflection::pb::v1::server_reflection_request::MessageRequest;
 use tonic_reflection::pb::v1::server_reflection_response::MessageResponse;
 
-const LONG: Duration = Duration::from_secs(20);
+const LONG: Duration = Duration::from_secs(30);
 
 fn run(program: &str, arguments: &[&str]) -> Output {
     Command::new(binary(program)).args(arguments).output().unwrap()
@@ -65,7 +65,7 @@ async fn live_does_not_depend_on_etcd_and_ready_does() {
 /// Goal: the metrics tell what happens. Method: a node beats; its stream, its heartbeats and the term are counted.
 #[tokio::test(flavor = "multi_thread")]
 async fn metrics_count_what_happens() {
-    let cluster = Cluster::builder().start().await;
+    let cluster = Cluster::steady().start().await;
     let replica = &cluster.replicas[0];
     let mut node = FakeNode::new(Identity::datanode(1));
     node.connect(&replica.addr()).await.unwrap();
@@ -165,7 +165,7 @@ async fn a_replica_ends_when_told_to_and_at_once_when_told_twice() {
     process.signal(Signal::TERM);
     process.signal(Signal::INT);
     // Two signals of one kind may be merged by the kernel until the first was taken.
-    eventually(Duration::from_secs(5), "it ends", async || {
+    eventually(LONG, "it ends", async || {
         if !process.is_running() {
             return Ok(());
         }
@@ -173,6 +173,7 @@ async fn a_replica_ends_when_told_to_and_at_once_when_told_twice() {
         Err("it runs")
     })
     .await;
+    assert!(!process.log().contains("shutdown complete"), "it waited for etcd:\n{}", process.log());
     cluster.etcd.as_ref().unwrap().resume_member(0);
 }
 
@@ -185,7 +186,8 @@ async fn a_leader_told_to_end_without_etcd_ends_in_time() {
     node.connect(&cluster.replicas[0].addr()).await.unwrap();
     cluster.etcd.as_ref().unwrap().pause_member(0);
     node.beat().await.unwrap();
-    let status = cluster.replicas[0].terminate(Duration::from_secs(12)).await;
+    // A replica that exceeds its own time limit for a shutdown exits with an error.
+    let status = cluster.replicas[0].terminate(LONG).await;
     assert!(status.success(), "{status}");
     cluster.etcd.as_ref().unwrap().resume_member(0);
     cluster.start_replica(0);
@@ -227,7 +229,7 @@ async fn a_port_in_use_is_a_clear_error() {
 /// Method: the standard health service of both is asked for each of its services, and for one that is not there.
 #[tokio::test(flavor = "multi_thread")]
 async fn grpc_health_tells_the_leader_from_a_follower() {
-    let cluster = Cluster::builder().replicas(2).start().await;
+    let cluster = Cluster::steady().replicas(2).start().await;
     let leader = cluster.leader().await;
     for (index, replica) in cluster.replicas.iter().enumerate() {
         let leads = if index == leader.replica { ServingStatus::Serving } else { ServingStatus::NotServing };

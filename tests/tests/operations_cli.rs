@@ -12,7 +12,7 @@ use serde_json::Value;
 const LONG: Duration = Duration::from_secs(30);
 
 async fn cluster(datanodes: usize) -> Cluster {
-    let cluster = Cluster::builder().datanodes(datanodes).timing("2s", "2s", "200ms").start().await;
+    let cluster = Cluster::builder().datanodes(datanodes).timing("10s", "10s", "500ms").start().await;
     let ids: Vec<u64> = (1..=datanodes).map(|id| u64::try_from(id).unwrap()).collect();
     cluster.connected(&ids).await;
     cluster
@@ -210,9 +210,9 @@ async fn wait_ends_when_all_is_well_or_at_the_deadline() {
     let mut node = FakeNode::new(Identity::datanode(1));
     node.connect(&cluster.replicas[0].addr()).await.unwrap();
     on(&cluster, "region create --count 2").await;
-    let late = on(&cluster, "wait --for healthy --timeout 1s").await;
+    let late = on(&cluster, "wait --for healthy --timeout 3s").await;
     late.fails(
         6,
-        &["waiting: 2 of 2 regions are being opened or moved", "not healthy after 1s", "metactl status"],
+        &["waiting: 2 of 2 regions are being opened or moved", "not healthy after 3s", "metactl status"],
     );
 }

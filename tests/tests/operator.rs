@@ -3,6 +3,7 @@
 use std::process::Command;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use metasrv_proto::admin::PutRequest;
 use metasrv_proto::admin::key_value_client::KeyValueClient;
 use metasrv_tests::binaries::binary;
@@ -76,7 +77,6 @@ async fn measured(cluster: &Cluster, verdict: &str) {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_death_of_a_leader_is_no_outage() {
     let mut cluster = start(3).await;
-    until(&cluster, "member list", |members| members[2].is_object()).await;
     let leader = cluster.leader().await;
     let regions = cluster.regions(leader.replica).await.unwrap();
     for (poll, region) in regions.iter().cycle().take(200).enumerate() {
@@ -101,8 +101,10 @@ async fn a_dead_datanode_is_named_until_its_regions_are_written_to_elsewhere() {
     let mut cluster = start(1).await;
     measured(&cluster, "healthy").await;
     kill(&mut cluster, 2);
-    tokio::time::sleep(Duration::from_secs(1)).await;
-    let status = on(&cluster, "status").await;
+    let status = eventually(LONG, "status reports the silent datanode", async || {
+        Some(on(&cluster, "status").await).filter(|status| status.code != 0).ok_or("it is healthy")
+    })
+    .await;
     assert_eq!(status.code, 10, "{status:?}");
     has(
         &status.data,
@@ -111,10 +113,14 @@ async fn a_dead_datanode_is_named_until_its_regions_are_written_to_elsewhere() {
     healthy(&cluster).await;
     let regions = cluster.regions(0).await.unwrap();
     assert!(regions.iter().all(|region| region.writable && region.node_id != 2), "{regions:?}");
-    has(
-        &done(&cluster, "logs --since 10m").await.data,
-        &["WARN datanode 2 is lost", "of datanode 2 moved to"],
-    );
+    for line in ["WARN datanode 2 is lost", "of datanode 2 moved to"] {
+        eventually(LONG, line, async || {
+            Some(done(&cluster, "logs --since 10m").await)
+                .filter(|logs| logs.data.contains(line))
+                .ok_or("it is not logged")
+        })
+        .await;
+    }
 
     by(&cluster, "ops1", "failover pause --for 10m --reason switch").await;
     kill(&mut cluster, 3);
@@ -149,7 +155,7 @@ async fn an_announced_restart_is_planned_until_the_node_returns_or_its_time_is_o
     );
     has(&done(&cluster, "status").await.data, &["PLANNED", "datanode 1 is restarting (ops1@", "\"kernel\""]);
     done(&cluster, "doctor").await;
-    on(&cluster, "wait --for healthy --timeout 1s").await.fails(6, &[]);
+    on(&cluster, "wait --for healthy --timeout 3s").await.fails(6, &[]);
     cluster.start_datanode(1);
     healthy(&cluster).await;
     until(&cluster, "node show 1", |node| node["restarting_ms"].is_null() && node["regions"] == 4).await;
@@ -225,7 +231,7 @@ async fn without_etcd_every_tool_names_it_first() {
     let (code, status) = until(&cluster, "status", |status| status["regions_without_writer"] == 12).await;
     assert_eq!((code, codes(&status)), (10, vec!["etcd_silent"]));
     measured(&cluster, "unhealthy").await;
-    for line in [
+    let lines = [
         "status -o json",
         "why region 1",
         "failover show",
@@ -235,10 +241,12 @@ async fn without_etcd_every_tool_names_it_first() {
         "leader show",
         "top",
         "wait --for healthy",
-    ] {
-        let said = on(&cluster, &format!("{line} --timeout 2s")).await.said;
+    ];
+    join_all(lines.map(async |line| {
+        let said = on(&cluster, &format!("{line} --timeout 6s")).await.said;
         assert!(said.lines().next().unwrap_or_default().contains("etcd does not answer"), "{line}: {said}");
-    }
+    }))
+    .await;
     let doctor = on(&cluster, "doctor").await.data;
     assert!(
         doctor.starts_with("BAD   etcd does not answer") && doctor.matches("BAD").count() == 1,
@@ -252,8 +260,8 @@ async fn without_etcd_every_tool_names_it_first() {
         events.to_string().contains("etcd did not answer for")
     })
     .await;
-    let log = cluster.replicas[0].process().log();
-    assert!((1..=2).contains(&log.matches("WARN etcd does not answer").count()), "{log}");
+    let log = cluster.replicas[0].process().wait_for_log("WARN etcd does not answer").await;
+    assert!(log.matches("WARN etcd does not answer").count() <= 2, "{log}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -276,8 +284,8 @@ async fn ten_seconds_of_debug_can_be_read_and_are_in_the_bundle() {
         &read("MANIFEST.txt"),
         &["before/replicas/metasrv-1/metrics.txt: ok", "datanode 3 on", "confidential"],
     );
-    done(&cluster, "log-level debug,h2=debug --for 2s").await;
-    has(&lines(), &[" module=h2"]);
+    done(&cluster, "log-level debug,h2=debug --for 1m").await;
+    cluster.replicas[0].process().wait_for_log(" module=h2").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -15,7 +15,7 @@ use metasrv_tests::wait::eventually;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-const LONG: Duration = Duration::from_secs(20);
+const LONG: Duration = Duration::from_secs(30);
 
 async fn operations(cluster: &Cluster) -> OperationsClient<Channel> {
     OperationsClient::new(channel(&cluster.replicas[cluster.leader().await.replica].addr()))
@@ -34,7 +34,7 @@ fn cordon(node_id: u64, cordoned: bool) -> CordonNodeRequest {
 /// and names nobody, so that no tool goes looking for another leader. Method: the same calls to both.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_follower_takes_no_orders_and_a_refusal_of_the_leader_names_no_other_one() {
-    let cluster = Cluster::builder().replicas(2).datanodes(1).start().await;
+    let cluster = Cluster::steady().replicas(2).datanodes(1).start().await;
     cluster.connected(&[1]).await;
     let leader = cluster.leader().await;
     let leader_addr = cluster.replicas[leader.replica].addr();
@@ -77,7 +77,7 @@ async fn a_follower_takes_no_orders_and_a_refusal_of_the_leader_names_no_other_o
 /// cordoned and its restart announced, then the leader is killed.
 #[tokio::test(flavor = "multi_thread")]
 async fn orders_are_listed_obeyed_and_outlive_the_leader() {
-    let mut cluster = Cluster::builder().replicas(2).datanodes(3).timing("2s", "2s", "200ms").start().await;
+    let mut cluster = Cluster::builder().replicas(2).datanodes(3).timing("10s", "2s", "500ms").start().await;
     cluster.connected(&[1, 2, 3]).await;
     let mut operations_of = operations(&cluster).await;
     operations_of.cordon_node(cordon(2, true)).await.unwrap();
@@ -109,7 +109,7 @@ async fn orders_are_listed_obeyed_and_outlive_the_leader() {
 /// datanode, explained while it is leased, then dropped.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_region_is_explained_and_a_dropped_one_is_closed_by_its_node() {
-    let cluster = Cluster::builder().datanodes(2).timing("2s", "2s", "200ms").start().await;
+    let cluster = Cluster::builder().datanodes(2).timing("10s", "2s", "500ms").start().await;
     cluster.connected(&[1, 2]).await;
     cluster.create_regions(2, Some(1)).await;
     cluster.all_writable(2, LONG).await;
@@ -142,7 +142,7 @@ async fn a_region_is_explained_and_a_dropped_one_is_closed_by_its_node() {
 /// decommissioned and started again with its data, then uncordoned; regions are created each time.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_decommissioned_datanode_that_starts_again_gets_no_regions_until_it_is_uncordoned() {
-    let mut cluster = Cluster::builder().datanodes(2).timing("2s", "2s", "200ms").start().await;
+    let mut cluster = Cluster::builder().datanodes(2).timing("10s", "2s", "500ms").start().await;
     cluster.connected(&[1, 2]).await;
     let mut operations_of = operations(&cluster).await;
     operations_of.cordon_node(cordon(1, true)).await.unwrap();

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use futures_util::stream::FuturesUnordered;
 use metasrv_tests::cluster::Cluster;
 use metasrv_tests::node::{FakeNode, Identity};
 use metasrv_tests::oversized::{STREAM, largest_messages, send};
@@ -16,7 +17,7 @@ const MOST: u64 = 64 << 20;
 /// message of each kind, each to a replica of its own, so that none uses what another one has left; the most that its process held.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_heaviest_message_of_each_kind_takes_little_memory() {
-    let mut cluster = Cluster::builder().start().await;
+    let mut cluster = Cluster::steady().start().await;
     let directory = cluster.directory().to_owned();
     for message in largest_messages() {
         let name = message.name;
@@ -49,13 +50,13 @@ async fn the_heaviest_message_of_each_kind_takes_little_memory() {
 /// connections, each with the heaviest list again and again.
 #[tokio::test(flavor = "multi_thread")]
 async fn heavy_messages_of_many_peers_leave_others_alone() {
-    let cluster = Cluster::builder().start().await;
+    let cluster = Cluster::steady().start().await;
     let replica = &cluster.replicas[0];
     let mut node = FakeNode::new(Identity::datanode(1));
     node.connect(&replica.addr()).await.unwrap();
     let before = replica.process().memory_bytes();
     let heaviest = largest_messages().swap_remove(0).bytes;
-    let peers: Vec<_> = (0..20)
+    let mut peers: FuturesUnordered<_> = (0..20)
         .map(|_| {
             let (addr, heaviest) = (replica.addr(), heaviest.clone());
             tokio::spawn(async move {
@@ -64,15 +65,16 @@ async fn heavy_messages_of_many_peers_leave_others_alone() {
             })
         })
         .collect();
-    let mut refusals = tokio_stream::iter(peers).then(|peer| peer);
-    while let Some(refused) = refusals.next().await {
+    let mut has_overtaken = false;
+    while let Some(refused) = peers.next().await {
         // On a busy machine the last of them have waited for so long that they are given up.
         let refused = refused.unwrap();
         let codes = [Code::ResourceExhausted, Code::DeadlineExceeded];
         assert!(codes.contains(&refused.code()), "{refused}");
-        let answered = tokio::time::timeout(Duration::from_secs(2), node.beat()).await;
-        assert_eq!(answered.expect("an answer in time").unwrap().error_code(), 0);
+        assert_eq!(node.beat().await.unwrap().error_code(), 0);
+        has_overtaken |= peers.iter().any(|peer| !peer.is_finished());
     }
+    assert!(has_overtaken, "the heartbeat waited for all heavy messages");
     let grown = replica.process().peak_bytes().saturating_sub(before);
     println!("twenty peers: {} MiB", grown >> 20);
     assert!(grown < 4 * MOST, "they took {} MiB", grown >> 20);

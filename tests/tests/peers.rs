@@ -36,8 +36,10 @@ async fn silent_connections_end_and_probes_are_answered_meanwhile() {
         if is_said { Ok(()) } else { Err(format!("{:?}", status.conditions)) }
     })
     .await;
-    let ready = within(Duration::from_secs(5), "a probe is answered", replica.http("/readyz")).await.unwrap();
+    let ready = replica.http("/readyz").await.unwrap();
     assert_eq!(ready.status, 200, "{ready}");
+    // The probe was answered while silent connections were still open.
+    assert!(replica.metric("metasrv_connections_ended_total").await.unwrap_or_default() < 180.0);
     assert_eq!(node.beat().await.unwrap().error_code(), 0);
     within(LONG * 2, "they are sent away", async {
         for mut connection in silent {
@@ -47,17 +49,26 @@ async fn silent_connections_end_and_probes_are_answered_meanwhile() {
     })
     .await;
     FakeNode::new(Identity::datanode(2)).connect(&replica.addr()).await.unwrap();
-    let ended = replica.metric("metasrv_connections_ended_total").await.unwrap();
-    assert!(ended >= 180.0, "{ended} were counted");
-    let lines = replica.process().log().lines().filter(|line| line.contains("descriptor")).count();
-    assert!((1..=20).contains(&lines), "{lines} lines name the cause");
+    eventually(LONG, "each ended connection is counted", async || {
+        let ended = replica.metric("metasrv_connections_ended_total").await?;
+        if ended >= 180.0 { Ok(()) } else { Err(format!("{ended} are")) }
+    })
+    .await;
+    let lines = replica
+        .process()
+        .wait_for_log("descriptor")
+        .await
+        .lines()
+        .filter(|line| line.contains("descriptor"))
+        .count();
+    assert!(lines <= 20, "{lines} lines name the cause");
 }
 
 /// Goal: GreptimeDB's first node, which has the id 0, is a node as any other. Method: a public peer with that id is given a region; one
 /// of ours is told what to do.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_public_datanode_may_have_the_id_0() {
-    let cluster = Cluster::builder().start().await;
+    let cluster = Cluster::steady().start().await;
     let addr = cluster.replicas[0].addr();
     let refused = FakeNode::new(Identity::datanode(0)).connect(&addr).await.expect_err("0 is no id");
     assert!(refused.message().contains("--node-id"), "{refused}");
@@ -79,7 +90,7 @@ async fn a_public_datanode_may_have_the_id_0() {
 /// the real datanode.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_highest_epoch_is_followed_by_the_real_datanode() {
-    let mut cluster = Cluster::builder().start().await;
+    let mut cluster = Cluster::steady().start().await;
     let addr = cluster.replicas[0].addr();
     let beyond = Identity { node_epoch: (1 << 48) + 1, ..Identity::datanode(9) };
     let refused = FakeNode::new(beyond).connect(&addr).await.expect_err("no clock shows it");
@@ -102,7 +113,7 @@ async fn the_highest_epoch_is_followed_by_the_real_datanode() {
 /// that nobody reads; the next one is refused, and is not when they are gone.
 #[tokio::test(flavor = "multi_thread")]
 async fn lists_from_a_follower_are_bounded() {
-    let cluster = Cluster::builder().replicas(2).start().await;
+    let cluster = Cluster::steady().replicas(2).start().await;
     let leader = cluster.leader().await;
     let mut node = FakeNode::new(Identity::datanode(1));
     node.connect(&cluster.replicas[leader.replica].addr()).await.unwrap();

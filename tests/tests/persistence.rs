@@ -8,16 +8,16 @@ use metasrv_tests::cluster::Cluster;
 use metasrv_tests::fleet::Fleet;
 use metasrv_tests::http;
 use metasrv_tests::node::{FakeNode, Identity};
-use metasrv_tests::wait::{eventually, throughout};
+use metasrv_tests::wait::eventually;
 use tokio::task::JoinHandle;
 
 const LONG: Duration = Duration::from_secs(30);
 
 /// Goal: heartbeats are not writes: their number does not depend on how often nodes beat.
-/// Method: 20 nodes beat every 50 ms for 5 s; etcd counts its puts.
+/// Method: 20 nodes beat every 50 ms, 2,000 times in all; etcd counts its puts.
 #[tokio::test(flavor = "multi_thread")]
 async fn heartbeats_are_never_one_write_each() {
-    let cluster = Cluster::builder().start().await;
+    let cluster = Cluster::steady().start().await;
     let fleet = Fleet::start(1..=20, &cluster.addrs(), Duration::from_millis(50));
     cluster.connected(&Vec::from_iter(1..=20)).await;
     cluster.create_regions(40, None).await;
@@ -30,14 +30,18 @@ async fn heartbeats_are_never_one_write_each() {
         let endpoint = cluster.etcd.as_ref().unwrap().endpoints().remove(0);
         let addr = endpoint.strip_prefix("http://").unwrap();
         let page = http::get(addr, "/metrics").await.unwrap().body;
-        let line = page.lines().find_map(|line| line.strip_prefix("etcd_debugging_mvcc_put_total "));
+        let line = page.lines().find_map(|line| line.strip_prefix("etcd_mvcc_put_total "));
         line.expect("etcd counts its puts").parse::<f64>().unwrap()
     };
     let (puts_before, beats_before) = (puts().await, fleet.heartbeats());
-    throughout::<String>(Duration::from_secs(5), "nodes beat", async || Ok(())).await;
+    eventually(LONG, "2,000 heartbeats are accepted", async || match fleet.heartbeats() - beats_before {
+        2_000.. => Ok(()),
+        beats => Err(beats),
+    })
+    .await;
     let written = puts().await - puts_before;
     let beats = fleet.heartbeats() - beats_before;
-    assert!(beats > 500, "only {beats} heartbeats: this proves nothing");
+
     assert!(written * 5.0 < beats as f64, "{written} puts for {beats} heartbeats");
 }
 
@@ -45,7 +49,7 @@ async fn heartbeats_are_never_one_write_each() {
 /// before the resignation. Method: a node connects, the leader is told to end at once.
 #[tokio::test(flavor = "multi_thread")]
 async fn what_is_queued_is_written_before_a_resignation() {
-    let mut cluster = Cluster::builder().replicas(2).start().await;
+    let mut cluster = Cluster::steady().replicas(2).start().await;
     let first = cluster.leader().await;
     let mut node = FakeNode::new(Identity::datanode(11));
     node.connect(&cluster.replicas[first.replica].addr()).await.unwrap();
@@ -162,7 +166,7 @@ async fn a_caller_that_goes_away_leaves_nothing_half_known() {
 /// other. Method: two clusters with prefixes of which one begins like the other.
 #[tokio::test(flavor = "multi_thread")]
 async fn several_clusters_share_one_etcd_by_prefix() {
-    let first = Cluster::builder().prefix("/metasrv").start().await;
+    let first = Cluster::steady().prefix("/metasrv").start().await;
     let second = Cluster::builder().etcd(0).prefix("/metasrv2").start_beside(&first).await;
     for cluster in [&first, &second] {
         assert_eq!(cluster.leader().await.term, 1, "each has elections of its own");

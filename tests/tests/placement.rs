@@ -13,7 +13,7 @@ const LONG: Duration = Duration::from_secs(60);
 
 /// Starts one replica, and a datanode with a storage of its own for each list of flags.
 async fn cluster(datanodes: &[&str]) -> Cluster {
-    let mut cluster = Cluster::builder().replicas(1).start().await;
+    let mut cluster = Cluster::steady().replicas(1).start().await;
     let ids: Vec<u64> = (1..).take(datanodes.len()).collect();
     for (id, flags) in ids.iter().zip(datanodes) {
         let mut datanode = Datanode { is_apart: true, ..Datanode::new(*id, cluster.programs[0].clone()) };

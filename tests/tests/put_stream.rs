@@ -18,7 +18,7 @@ const LONG: Duration = Duration::from_secs(30);
 
 /// One datanode, its address, and a region that it writes to.
 async fn datanode() -> (Cluster, String, u64) {
-    let mut cluster = Cluster::builder().replicas(1).datanodes(1).start().await;
+    let mut cluster = Cluster::steady().replicas(1).datanodes(1).start().await;
     cluster.connected(&[1]).await;
     let region = cluster.create_regions(1, None).await[0].region_id;
     let addr = cluster.datanode(1).addr();

@@ -23,7 +23,7 @@ const LONG: Duration = Duration::from_secs(40);
 #[tokio::test(flavor = "multi_thread")]
 async fn a_hot_region_is_split_once_that_is_wanted() {
     let builder = Cluster::builder().replicas(1).datanodes(2).argument("--sharding-round", "500ms");
-    let cluster = builder.timing("2s", "2s", "200ms").start().await;
+    let cluster = builder.timing("10s", "2s", "200ms").start().await;
     cluster.connected(&[1, 2]).await;
     let run = async |line: &str| metactl::on(&cluster, line).await;
     // A put counts ten, so that a slow machine has enough to do as well.
@@ -95,7 +95,7 @@ async fn a_hot_region_is_split_once_that_is_wanted() {
 /// Starts one datanode, and a leader that plans twice a second. Creates the keyspace `data` with these flags, and writes the pairs.
 async fn filled(flags: &str, pairs: impl Iterator<Item = (String, usize)>) -> Cluster {
     let cluster =
-        Cluster::builder().replicas(1).datanodes(1).argument("--sharding-round", "500ms").start().await;
+        Cluster::steady().replicas(1).datanodes(1).argument("--sharding-round", "500ms").start().await;
     cluster.connected(&[1]).await;
     metactl::on(&cluster, &format!("keyspace create data {flags} --wait -o json")).await.json();
     let client = MetaClient::try_new(MetaClientConfig::new(cluster.addrs(), Role::Frontend, 0)).unwrap();

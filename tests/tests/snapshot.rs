@@ -8,14 +8,14 @@ use std::path::Path;
 use std::time::Duration;
 
 use metasrv_proto::admin::Region;
-use metasrv_tests::chaos::region::book::Book;
-use metasrv_tests::chaos::region::intervals::Intervals;
-use metasrv_tests::chaos::region::storage::{inspect, missing};
-use metasrv_tests::chaos::region::writer::Writers;
 use metasrv_tests::cluster::Cluster;
 use metasrv_tests::metactl::{self, Run, fields, sorted};
 use metasrv_tests::upgrade::newer::beside_older;
 use metasrv_tests::wait::eventually;
+use metasrv_tests::workload::book::Book;
+use metasrv_tests::workload::intervals::Intervals;
+use metasrv_tests::workload::storage::{inspect, missing};
+use metasrv_tests::workload::writer::Writers;
 
 const LONG: Duration = Duration::from_secs(30);
 
@@ -197,7 +197,7 @@ async fn nobody_leads_a_store_that_is_half_restored() {
     cluster.create_regions(2, None).await;
     on_store(&cluster, "snapshot save a.snapshot -o json").await.json();
     stop_replicas(&mut cluster).await;
-    let broken = on_store(&cluster, "snapshot restore a.snapshot --replace --yes --timeout 2s").await;
+    let broken = on_store(&cluster, "snapshot restore a.snapshot --replace --yes --timeout 6s").await;
     broken.fails(6, &["--timeout", "Run the same command again"]);
     let found = on_store(&cluster, "fsck -o json").await;
     assert_eq!(found.code, 10);
@@ -205,11 +205,7 @@ async fn nobody_leads_a_store_that_is_half_restored() {
     on_store(&cluster, "snapshot save b.snapshot").await.fails(5, &["not finished"]);
 
     cluster.start_replica(0);
-    eventually(LONG, "the replica says why it does not lead", async || {
-        let log = cluster.replicas[0].process().log();
-        if log.contains("a snapshot restore has not finished") { Ok(()) } else { Err("it has not said so") }
-    })
-    .await;
+    cluster.replicas[0].process().wait_for_log("a snapshot restore has not finished").await;
     stop_replicas(&mut cluster).await;
     let done = on_store(&cluster, "snapshot restore a.snapshot -o json").await;
     assert_eq!(done.json()["resumed"], true, "{done:?}");

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use metasrv_proto::admin::ListMembersRequest;
 use metasrv_tests::cluster::Cluster;
 use metasrv_tests::metactl::{Run, bare, on};
@@ -11,20 +12,9 @@ use metasrv_tests::wait::eventually;
 
 const LONG: Duration = Duration::from_secs(40);
 
-/// Starts replicas with short leases, and waits until each sees all of them in the election.
+/// Starts replicas with short leases.
 async fn start(replicas: usize, datanodes: usize) -> Cluster {
-    let cluster =
-        Cluster::builder().replicas(replicas).datanodes(datanodes).timing("2s", "2s", "200ms").start().await;
-    cluster.leader().await;
-    for replica in &cluster.replicas {
-        eventually(LONG, "all replicas are in the election", async || {
-            let list =
-                replica.admin().list_members(ListMembersRequest {}).await.map_err(|it| it.to_string())?;
-            if list.get_ref().members.len() == replicas { Ok(()) } else { Err(format!("{list:?}")) }
-        })
-        .await;
-    }
-    cluster
+    Cluster::builder().replicas(replicas).datanodes(datanodes).timing("2s", "2s", "200ms").start().await
 }
 
 /// Runs a command against one address until it exits with `code` and prints all `parts`. Line breaks are ignored.
@@ -167,7 +157,8 @@ async fn fencing_mode_and_the_commit_are_reported() {
     let version = metasrv_settings::build::format_version(member["version"].as_str().unwrap(), commit);
     assert!(bare("--version").await.data.trim_end().ends_with(&version), "{member}");
     prints(addr, "member list", 0, &["COMMIT", commit]).await;
-    assert!(replica.process().log().lines().any(|line| line.contains("serving") && line.contains(commit)));
+    let has_commit = |line: &str| line.contains("serving") && line.contains(commit);
+    replica.process().wait_until_log("its commit", |log| log.lines().any(has_commit)).await;
 }
 
 /// Goal: a wrong address gets its cause and a cure. Method: the other ports of a cluster, and a dead replica's port.
@@ -178,16 +169,18 @@ async fn a_wrong_address_is_explained() {
     }
     let mut cluster = start(2, 0).await;
     cluster.replicas[1].kill();
-    for (addr, cause, cure) in [
+    let mistakes = [
         (cluster.replicas[0].http_addr(), "serves HTTP, not gRPC", "gRPC port"),
         (cluster.etcd.as_ref().unwrap().addr(0), "another gRPC service", "gRPC port"),
         (cluster.replicas[1].addr(), "nothing listens", "Start a replica"),
-    ] {
+    ];
+    join_all(mistakes.map(async |(addr, cause, cure)| {
         for line in ["status", "node drain 2"] {
-            let run = bare(&format!("{line} --metasrv {addr} --timeout 1s")).await;
+            let run = bare(&format!("{line} --metasrv {addr} --timeout 4s")).await;
             run.fails(3, &[&addr, cause, cure]);
             assert_eq!(run.said.lines().count(), 2, "{run:?}");
         }
         bare(&format!("status -o wide --metasrv {addr}")).await.fails(3, &[cause, "Details: "]);
-    }
+    }))
+    .await;
 }

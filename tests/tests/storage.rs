@@ -16,7 +16,7 @@ const LONG: Duration = Duration::from_secs(30);
 
 /// Two datanodes, each with its regions in its own directory, and a region on the first one.
 async fn apart() -> (Cluster, u64) {
-    let mut cluster = Cluster::builder().timing("2s", "2s", "200ms").start().await;
+    let mut cluster = Cluster::builder().timing("10s", "2s", "200ms").start().await;
     for id in [1, 2] {
         let programs = cluster.programs[0].clone();
         cluster.datanodes.push(Datanode { is_apart: true, ..Datanode::new(id, programs) });
@@ -102,7 +102,7 @@ async fn what_was_on_a_wiped_disk_is_given_up_by_command_only() {
 /// Goal: somebody removes the files of one region. It is not opened empty, and begins anew when that is accepted.
 #[tokio::test]
 async fn a_region_whose_files_are_gone_is_not_opened_empty() {
-    let mut cluster = Cluster::builder().datanodes(2).timing("2s", "2s", "200ms").start().await;
+    let mut cluster = Cluster::builder().datanodes(2).timing("10s", "2s", "200ms").start().await;
     cluster.connected(&[1, 2]).await;
     let region = cluster.create_regions(1, Some(1)).await.remove(0).region_id;
     cluster.all_writable(1, LONG).await;

@@ -18,6 +18,7 @@ use metasrv::store::{Change, Compare, Outcome, Page, Record, Store, StoreError, 
 use metasrv_sim::etcd::served::Served;
 use metasrv_tests::etcd::Etcd;
 use metasrv_tests::http;
+use metasrv_tests::machine;
 use metasrv_tests::wait::eventually;
 use tempfile::TempDir;
 
@@ -57,7 +58,7 @@ async fn holds(store: Arc<dyn Store>) {
 
 /// An etcd of its own, and a store on it.
 async fn etcd() -> (TempDir, Etcd, Arc<dyn Store>) {
-    let directory = tempfile::tempdir().unwrap();
+    let directory = machine::disks().unwrap();
     let etcd = Etcd::start(1, directory.path()).await;
     let store = Arc::new(EtcdStore::new(&etcd.endpoints()).unwrap());
     (directory, etcd, store)
@@ -112,7 +113,7 @@ async fn the_memory_store_keeps_the_contract() {
 /// Goal: embedded mode can rely on what replicas rely on. Method: every clause, on a file.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_embedded_store_keeps_the_contract() {
-    let directory = tempfile::tempdir().unwrap();
+    let directory = machine::disks().unwrap();
     holds(Arc::new(EmbeddedStore::open(directory.path()).unwrap())).await;
 }
 
@@ -134,7 +135,7 @@ async fn the_model_etcd_keeps_the_contract() {
 /// processes never have one store. Method: open, write, close, open again; and open twice.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_embedded_store_keeps_what_it_acknowledged() {
-    let directory = tempfile::tempdir().unwrap();
+    let directory = machine::disks().unwrap();
     let store = EmbeddedStore::open(directory.path()).unwrap();
     done(&store, vec![], vec![put("/a", "1"), put("/b", "1")]).await;
     let last = done(&store, vec![], vec![put("/b", "2"), delete("/a")]).await;
@@ -150,7 +151,7 @@ async fn the_embedded_store_keeps_what_it_acknowledged() {
 /// Goal: a file that is no store is an error, not a panic. Method: noise, and a store that was cut off.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_damaged_embedded_store_is_an_error() {
-    let directory = tempfile::tempdir().unwrap();
+    let directory = machine::disks().unwrap();
     let file = directory.path().join("metadata.redb");
     std::fs::write(&file, [7_u8; 5_000]).unwrap();
     let opened = EmbeddedStore::open(directory.path()).err();

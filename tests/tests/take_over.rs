@@ -15,7 +15,7 @@ use crate::recovery::{LONG, get, healthy, put, run};
 async fn on_a_small_disk(bounds: &str) -> Option<(Cluster, SmallDisk, String)> {
     let disk = SmallDisk::mount(1_024).await?;
     let builder = Cluster::builder().datanode_argument("--shared", &disk.path().display().to_string());
-    let mut cluster = builder.timing("2s", "2s", "200ms").start().await;
+    let mut cluster = builder.timing("10s", "2s", "200ms").start().await;
     cluster.datanodes.push(Datanode { is_apart: true, ..Datanode::new(1, disk.programs()) });
     cluster.start_datanode(1);
     cluster.connected(&[1]).await;
@@ -84,7 +84,7 @@ async fn a_merge_that_cannot_finish_is_undone() {
 /// Goal: one call of `accept-loss` revives a merged region whose files are gone, although two datanodes pass the region back and forth.
 #[tokio::test(flavor = "multi_thread")]
 async fn one_accept_loss_revives_a_merged_region() {
-    let mut cluster = Cluster::builder().datanodes(2).timing("2s", "2s", "200ms").start().await;
+    let mut cluster = Cluster::builder().datanodes(2).timing("10s", "2s", "200ms").start().await;
     cluster.connected(&[1, 2]).await;
     run(&cluster, "keyspace create names --range --at m --yes").await;
     put(&cluster, "tom", "old").await;

@@ -51,7 +51,12 @@ async fn with_certificates_everything_works() {
     assert_eq!(created.code, 0, "{created:?}");
     let healthy = secured.metactl("admin", "wait --for healthy --timeout 30s").await;
     assert_eq!(healthy.code, 0, "{healthy:?}");
-    let members = secured.metactl("admin", "member list -o json").await.rows();
+    let members = eventually(SOON, "every replica is in the election queue", async || {
+        Some(secured.metactl("admin", "member list -o json").await.rows())
+            .filter(|rows| rows.len() == 3)
+            .ok_or("not yet")
+    })
+    .await;
     let last = members.last().unwrap()["name"].as_str().unwrap().to_owned();
     let moved = secured.metactl("admin", &format!("leader transfer --to {last} --reason test")).await;
     assert_eq!(moved.code, 0, "{moved:?}");
@@ -62,7 +67,7 @@ async fn with_certificates_everything_works() {
 
     let well = secured.metactl("admin", "doctor -o json --timeout 30s").await;
     assert!(well.data.contains("valid for more than a week"), "{well:?}");
-    let logged = secured.metactl("admin", "log-level debug --for 1s -o json").await.rows();
+    let logged = secured.metactl("admin", "log-level debug --for 5s -o json").await.rows();
     assert!(logged.iter().all(|row| row["filter"] == "debug"), "{logged:?}");
     let file = secured.directory().join("a.snapshot");
     let save = format!("snapshot save {} -o json {}", file.display(), secured.store_flags());
@@ -115,8 +120,9 @@ async fn whoever_has_no_right_certificate_is_refused_and_the_log_says_why() {
         })
         .await;
     }
-    let log = secured.replicas[0].process.log();
-    assert!(log.contains("refused by its certificate") && log.contains("not_tls"), "{log}");
+    for text in ["refused by its certificate", "not_tls"] {
+        secured.replicas[0].process.wait_for_log(text).await;
+    }
     let stranger = client(TlsFiles { ca: strangers.ca, own: ours.own.clone() });
     let why = status(channel(port, stranger)).await.unwrap_err();
     assert!(why.contains("UnknownIssuer"), "{why}");
@@ -180,12 +186,8 @@ async fn a_certificate_is_for_what_it_names_and_nothing_else() {
         let listed = secured.metactl(certificate, "keyspace list").await;
         assert_eq!(listed.code, 0, "whoever watches routes: {certificate}: {listed:?}");
     }
-    let impostor = secured.datanode(3, "datanode-1");
-    eventually(SOON, "the impostor is refused", async || {
-        let log = secured.replicas[0].process.log();
-        if log.contains("datanode/0/3") { Ok(()) } else { Err(impostor.log()) }
-    })
-    .await;
+    let _impostor = secured.datanode(3, "datanode-1");
+    secured.replicas[0].process.wait_for_log("datanode/0/3").await;
     let nodes = secured.metactl("admin", "node list -o json").await.rows();
     assert!(!nodes.iter().any(|node| node["node_id"] == 3), "{nodes:?}");
 }
@@ -261,7 +263,7 @@ async fn new_certificates_are_used_without_a_restart_or_a_lost_lease() {
     assert_eq!(healthy.code, 0, "{healthy:?}");
     undisturbed().await;
     for replica in &secured.replicas {
-        assert!(replica.process.log().contains("new certificates are in use"), "{}", replica.process.log());
+        replica.process.wait_for_log("new certificates are in use").await;
     }
 }
 

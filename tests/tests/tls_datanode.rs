@@ -6,6 +6,7 @@ use metasrv::peer::PeerConnector;
 use metasrv_proto::admin::key_value_client::KeyValueClient;
 use metasrv_proto::admin::{DatanodeStatusRequest, PutRequest};
 use metasrv_tests::binaries::binary;
+use metasrv_tests::machine;
 use metasrv_tests::metactl::bare;
 use metasrv_tests::ports::free_port;
 use metasrv_tests::process::Process;
@@ -19,7 +20,7 @@ const SOON: Duration = Duration::from_secs(30);
 async fn put(port: u16, tls: Option<&TlsFiles>, region_id: u64) -> Result<(), String> {
     let tls = tls.map(|files| ClientTls::new(files.clone()).unwrap());
     let mut request = tonic::Request::new(PutRequest { region_id, key: b"k".into(), value: b"v".into() });
-    request.set_timeout(Duration::from_secs(2));
+    request.set_timeout(SOON);
     let put = KeyValueClient::new(channel(port, tls)).put(request).await;
     put.map(drop).map_err(|status| format!("{:?}: {}", status.code(), status.message()))
 }
@@ -80,7 +81,7 @@ async fn regions_are_written_to_by_whoever_has_a_certificate() {
 /// name that nothing resolves; then the same address with another name, and with none.
 #[tokio::test]
 async fn an_address_is_dialed_and_its_name_is_checked() {
-    let directory = tempfile::tempdir().unwrap();
+    let directory = machine::disks().unwrap();
     let (path, [replica, http, port]) = (directory.path().display(), [(); 3].map(|()| free_port()));
     assert_eq!(bare(&format!("cert dev --directory {path} --hosts pod.invalid")).await.code, 0);
     let tls = |name| {

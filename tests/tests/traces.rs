@@ -20,9 +20,9 @@ fn lines<'a>(log: &'a str, trace: &str) -> Vec<&'a str> {
 /// one, metactl with TRACEPARENT, and the same client without; a heartbeat of each; the replica's log.
 #[tokio::test(flavor = "multi_thread")]
 async fn what_is_done_for_a_trace_is_found_under_its_name() {
-    let cluster = Cluster::builder().datanodes(1).start().await;
+    let cluster = Cluster::steady().datanodes(1).start().await;
     cluster.connected(&[1]).await;
-    let log = || cluster.replicas[0].process().log();
+
     let client = |trace: Option<TraceContext>| {
         let mut config = MetaClientConfig::new(cluster.addrs(), Role::Frontend, 0);
         config.trace = TraceSource::from_fn(move || trace);
@@ -40,22 +40,24 @@ async fn what_is_done_for_a_trace_is_found_under_its_name() {
     listed.env("METACTL_METASRV", cluster.addrs().join(",")).env("TRACEPARENT", operator);
     assert_eq!(metasrv_tests::metactl::run(listed).await.code, 0);
 
-    let log = log();
-    let ours = lines(&log, &name);
+    let replica = cluster.replicas[0].process();
+    let has_span =
+        |log: &str, trace: &str, part: &str| lines(log, trace).iter().any(|line| line.contains(part));
+    replica.wait_until_log("list_regions", |log| has_span(log, &operator[3..35], "list_regions")).await;
     for part in ["create_regions", "heartbeat{"] {
-        assert!(ours.iter().any(|line| line.contains(part)), "{part} is not under {name}:\n{log}");
-        let all = lines(&log, part);
-        assert!(all.iter().all(|line| line.contains(&name)), "what names no trace is a span:\n{log}");
+        let log = replica.wait_until_log(part, |log| has_span(log, &name, part)).await;
+        assert!(
+            lines(&log, part).iter().all(|line| line.contains(&name)),
+            "a call without a trace has a span:\n{log}"
+        );
     }
-    let operators = lines(&log, "0123456789abcdef0123456789abcdef");
-    assert!(operators.iter().any(|line| line.contains("list_regions")), "{log}");
 }
 
 /// Goal: a procedure is one trace on all processes that work on it, by a name that its id tells. Method: a migration; the logs of the
 /// leader and of both datanodes.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_procedure_is_one_trace_on_leader_and_datanodes() {
-    let builder = Cluster::builder().datanodes(2).argument("--log-level", "info,metasrv::control=debug");
+    let builder = Cluster::steady().datanodes(2).argument("--log-level", "info,metasrv::control=debug");
     let mut cluster = builder.datanode_argument("--log-level", "info,datanode=debug").start().await;
     cluster.connected(&[1, 2]).await;
     let region = cluster.create_regions(1, Some(1)).await.remove(0).region_id;

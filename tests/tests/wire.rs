@@ -13,16 +13,19 @@ use proptest::strategy::ValueTree as _;
 use proptest::test_runner::TestRunner;
 use tonic::Code;
 
+/// Time limit for anything that must happen.
+const LONG: Duration = Duration::from_secs(30);
+
 /// Goal: a client generated from the public schema works unchanged: leader, stream, full lists, leases, closeable
 /// regions. Method: a peer that fills only public fields goes through all of it.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_public_client_finds_the_leader_and_is_leased() {
-    let cluster = Cluster::builder().replicas(2).start().await;
+    let cluster = Cluster::steady().replicas(2).start().await;
     let leader = cluster.leader().await;
     let leader_addr = cluster.replicas[leader.replica].addr();
     for replica in &cluster.replicas {
         let what = format!("{} names the leader", replica.name);
-        eventually(Duration::from_secs(10), &what, async || {
+        eventually(LONG, &what, async || {
             let answer = replica.ask_leader().await.map_err(|status| status.to_string())?;
             match answer.leader {
                 Some(peer) if peer.addr == leader_addr => Ok(()),
@@ -65,7 +68,7 @@ async fn a_public_client_finds_the_leader_and_is_leased() {
 /// Goal: the lease counts from the sender's own clock. Method: the number sent comes back, request by request.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_duration_of_each_request_comes_back_in_its_lease() {
-    let cluster = Cluster::builder().start().await;
+    let cluster = Cluster::steady().start().await;
     let identity = Identity::public_datanode(1);
     let with_duration =
         |duration_since_epoch| HeartbeatRequest { duration_since_epoch, ..identity.request() };
@@ -165,7 +168,7 @@ const SPOILED: [Spoiled; 14] = [
 /// Method: a table of requests, each spoiled in one way; afterwards the leader knows of no node.
 #[tokio::test(flavor = "multi_thread")]
 async fn malformed_first_requests_are_refused_by_field_and_change_nothing() {
-    let cluster = Cluster::builder().start().await;
+    let cluster = Cluster::steady().start().await;
     let addr = cluster.replicas[0].addr();
     for (name, spoil, field, code) in SPOILED {
         let mut request = Identity::datanode(5).heartbeat(&BTreeMap::from([(1, 1)]));
@@ -189,7 +192,7 @@ async fn malformed_first_requests_are_refused_by_field_and_change_nothing() {
 /// Method: each spoiled request follows a good one; the node connects again and is granted the same region again.
 #[tokio::test(flavor = "multi_thread")]
 async fn malformed_later_requests_end_the_stream_and_nothing_else() {
-    let cluster = Cluster::builder().start().await;
+    let cluster = Cluster::steady().start().await;
     let addr = cluster.replicas[0].addr();
     let mut node = FakeNode::new(Identity::datanode(5));
     node.connect(&addr).await.unwrap();
@@ -208,7 +211,7 @@ async fn malformed_later_requests_end_the_stream_and_nothing_else() {
     for (name, spoil, field, code) in spoiled {
         node.connect(&addr).await.unwrap();
         let what = format!("the region is granted before the request: {name}");
-        eventually(Duration::from_secs(5), &what, async || {
+        eventually(LONG, &what, async || {
             let granted = node.beat().await.map_err(|status| status.to_string())?.granted();
             if granted == [region] { Ok(()) } else { Err(format!("granted: {granted:?}")) }
         })
@@ -233,7 +236,7 @@ async fn malformed_later_requests_end_the_stream_and_nothing_else() {
 /// Method: the role changes with the second request.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_stream_keeps_its_role() {
-    let cluster = Cluster::builder().start().await;
+    let cluster = Cluster::steady().start().await;
     let mut node = FakeNode::new(Identity::datanode(5));
     node.connect(&cluster.replicas[0].addr()).await.unwrap();
     for role in [Role::Frontend, Role::Flownode] {
@@ -280,14 +283,12 @@ async fn a_stream_without_a_first_request_is_closed() {
     let (_silent, requests) = tokio::sync::mpsc::channel::<HeartbeatRequest>(1);
     let requests = tokio_stream::wrappers::ReceiverStream::new(requests);
     let mut responses = replica.heartbeat().heartbeat(requests).await.unwrap().into_inner();
-    let ended = within(Duration::from_secs(10), "the silent stream is closed", responses.message()).await;
+    let ended = within(LONG, "the silent stream is closed", responses.message()).await;
     assert_eq!(ended.expect_err("a reason").code(), Code::DeadlineExceeded);
     node.beat().await.unwrap();
-    eventually(Duration::from_secs(5), "one stream is left", async || {
-        match replica.metric("metasrv_streams").await {
-            Ok(1.0) => Ok(()),
-            other => Err(format!("{other:?}")),
-        }
+    eventually(LONG, "one stream is left", async || match replica.metric("metasrv_streams").await {
+        Ok(1.0) => Ok(()),
+        other => Err(format!("{other:?}")),
     })
     .await;
 }
@@ -341,12 +342,12 @@ fn any_request() -> impl Strategy<Value = HeartbeatRequest> {
 /// well-behaved node must be granted its region by every heartbeat.
 #[tokio::test(flavor = "multi_thread")]
 async fn random_requests_hurt_nobody_else() {
-    let cluster = Cluster::builder().start().await;
+    let cluster = Cluster::steady().start().await;
     let addr = cluster.replicas[0].addr();
     let mut node = FakeNode::new(Identity::datanode(1_000_001));
     node.connect(&addr).await.unwrap();
     let region = cluster.create_regions(1, Some(1_000_001)).await[0].region_id;
-    eventually(Duration::from_secs(10), "the region is granted", async || {
+    eventually(LONG, "the region is granted", async || {
         let granted = node.beat().await.map_err(|status| status.to_string())?.granted();
         if granted == [region] { Ok(()) } else { Err(format!("granted: {granted:?}")) }
     })
@@ -377,7 +378,7 @@ async fn random_requests_hurt_nobody_else() {
 /// Goal: the public error for a replica that does not lead. Method: a public peer opens a stream to a follower.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_public_client_is_told_by_a_follower_that_it_does_not_lead() {
-    let cluster = Cluster::builder().replicas(2).start().await;
+    let cluster = Cluster::steady().replicas(2).start().await;
     let leader = cluster.leader().await;
     let follower = &cluster.replicas[1 - leader.replica];
     let mut node = FakeNode::new(Identity::public_datanode(3));

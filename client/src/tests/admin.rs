@@ -128,7 +128,8 @@ fn admin<'a>(peers: impl IntoIterator<Item = &'a str>, deadline: Duration) -> Ad
 }
 
 const LONG: Duration = Duration::from_secs(15);
-const SHORT: Duration = Duration::from_millis(300);
+/// Deadline of a call that is expected to time out. A busy host must still reach the replica before it.
+const SHORT: Duration = Duration::from_secs(3);
 
 fn three() -> CreateRegionsRequest {
     CreateRegionsRequest { count: 3, ..Default::default() }

@@ -40,7 +40,7 @@ async fn the_leader_is_asked_for_once_and_remembered() {
     assert_eq!(client.leader(), None);
     assert_eq!(client.ask_leader().await.expect("a leader"), leader(&fake.addr, 1));
     assert_eq!(client.leader(), Some(leader(&fake.addr, 1)));
-    assert_eq!(client.find_leader(Duration::from_secs(1)).await.expect("a leader"), leader(&fake.addr, 1));
+    assert_eq!(client.find_leader(Duration::from_secs(20)).await.expect("a leader"), leader(&fake.addr, 1));
     assert_eq!((fake.leader_queries(), client.highest_term()), (1, 1));
 }
 

@@ -111,7 +111,7 @@ async fn what_no_attempt_would_change_is_not_repeated() {
         assert_eq!(calls.load(Ordering::SeqCst), 1, "{code:?}");
     }
     let (past, calls) = replica(0, Code::Ok, None, 0).await;
-    let limit = Duration::from_millis(300);
+    let limit = Duration::from_secs(3);
     let late = within("it gives up", client([&past.addr[..]]).certify_end(&certificate(), limit)).await;
     assert!(matches!(late, Err(ClientError::TimedOut { .. })), "{late:?}");
     assert!(calls.load(Ordering::SeqCst) > 1);

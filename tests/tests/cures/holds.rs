@@ -29,7 +29,7 @@ pub async fn paused_failovers_are_resumed(code: CauseCode) {
     let listed = shell(&cluster, "metactl region list --no-writer -o json").await.rows();
     assert_eq!(Vec::from_iter(listed.iter().map(|row| &row["region_id"])), [&route["region_id"]]);
     let why = format!("why region {}", route["region_id"]);
-    for line in [why.as_str(), "failover show", "wait --for healthy --timeout 1s", "status 2>&1 | cat"] {
+    for line in [why.as_str(), "failover show", "wait --for healthy --timeout 3s", "status 2>&1 | cat"] {
         let other = Screen::after(&cluster, &format!("metactl {line}")).await;
         assert!(other.shows(&["has been silent", "failovers are paused"]), "{line}: {other}");
         assert_eq!(other.command(), screen.command(), "{line}: {other}");

@@ -14,7 +14,7 @@ pub async fn etcd_is_started_again(code: CauseCode) {
     let phrases =
         ["no replica leads", "etcd does not answer at", &endpoint, "Start the etcd members that are down"];
     diagnose(&cluster, code, &phrases).await.offers_no_command();
-    let failed = Screen::after(&cluster, "metactl failover show --timeout 1s").await;
+    let failed = Screen::after(&cluster, "metactl failover show --timeout 4s").await;
     assert!(
         failed.shows(&["error: etcd does not answer", "Start the etcd members that are down"]),
         "{failed}"

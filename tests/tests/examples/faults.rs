@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use futures_util::future::join_all;
 use metasrv_proto::admin::key_value_client::KeyValueClient;
 use metasrv_proto::admin::{GetRequest, PutRequest};
+use metasrv_tests::machine;
 use metasrv_tests::replica::channel;
 
 use super::*;
@@ -37,13 +38,13 @@ struct Node {
 
 impl Setup {
     async fn start(example: Example) -> Setup {
-        let place = tempfile::tempdir().unwrap();
+        let place = machine::disks().unwrap();
         let program = match example {
             Example::Embed => binary("embed"),
             Example::Queue => binary("queue"),
             Example::Python => install_python(place.path()).await,
         };
-        let cluster = Cluster::builder().replicas(1).timing("5s", "2s", "200ms").start().await;
+        let cluster = Cluster::builder().replicas(1).timing("10s", "2s", "200ms").start().await;
         Setup { example, cluster, place, program }
     }
 

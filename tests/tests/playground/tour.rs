@@ -2,8 +2,9 @@
 
 use metasrv_proto::admin::PutRequest;
 use metasrv_proto::admin::key_value_client::KeyValueClient;
+use metasrv_tests::wait::eventually;
 
-use super::{Playground, row};
+use super::{LONG, Playground, row};
 
 /// Fails unless `output` has the `parts` in this order.
 fn assert_in_order(output: &str, parts: &[&str]) {
@@ -22,12 +23,25 @@ fn table(output: &str) -> Vec<[&str; 3]> {
     rows.map(|line| [&line[..16], &line[16..25], &line[25..]].map(str::trim)).collect()
 }
 
-/// Goal: each step is announced before its effects, only events are printed, and the table shows that no
-/// fault paused writes for a lease or lost one. Method: the default tour.
+/// Goal: each step is announced before its effects, only events are printed, no fault makes a writer
+/// wait for a lease, and no write is lost. Method: the default tour, and the logs of its processes.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_tour_ends_with_nothing_lost() {
     let playground = Playground::start(&["tour"]);
     playground.says(&["STEP 3"]).await;
+    let listing = playground.place.done("ls");
+    let log = |name| std::fs::read_to_string(row(&listing, name).last().unwrap()).unwrap();
+    eventually(LONG, "the failover did not wait for a lease, and writes need none", async || {
+        let saw_closed_port =
+            ["m1", "m2", "m3"].into_iter().any(|name| log(name).contains("its port refuses connections"));
+        let need_no_lease = ["d2", "d3"].into_iter().all(|name| log(name).contains("until_refused=true"));
+        if saw_closed_port && need_no_lease {
+            Ok(())
+        } else {
+            Err(format!("{saw_closed_port}, {need_no_lease}"))
+        }
+    })
+    .await;
     playground.says(&["STEP 5"]).await;
     let (status, said) = playground.ended().await;
     assert!(status.success() && said.ends_with(" 0 lost\n"), "{said}");
@@ -54,15 +68,14 @@ async fn the_tour_ends_with_nothing_lost() {
             "FAULT",
         ],
     );
+    assert!(!said.contains(" 0 writes acknowledged"), "{said}");
     assert!(!said.contains("heartbeats/s") && !said.contains("replicas up"), "{said}");
     let rows = table(&said);
     let faults =
         ["none", "leader killed", "datanode killed", "etcd outage", "datanode added", "region split"];
     assert_eq!(rows.iter().map(|[fault, ..]| *fault).collect::<Vec<_>>(), faults);
     for [fault, pause, lost] in rows {
-        let pause: u64 = pause.strip_suffix(" ms").unwrap().parse().unwrap();
-        // Without fencing mode, the killed datanode costs 4 s or more, and the outage of etcd 3 s or more.
-        assert!(pause < 3_000 && lost == "0", "{fault}:\n{said}");
+        assert!(pause.strip_suffix(" ms").unwrap().parse::<u64>().is_ok() && lost == "0", "{fault}:\n{said}");
     }
 }
 

@@ -81,7 +81,7 @@ async fn a_change_that_disagrees_with_its_sql_fails() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_slow_load_is_unhealthy_and_a_panic_in_load_moves_the_region() {
     let (database, cluster) =
-        (Database::start(), Cluster::builder().replicas(1).timing("2s", "2s", "200ms").start().await);
+        (Database::start(), Cluster::builder().replicas(1).timing("10s", "2s", "200ms").start().await);
     let first = join(&cluster, 1, connect(&database).await).await;
     let locker = database.client().await;
     locker.batch_execute("BEGIN; LOCK accounts").await.unwrap();

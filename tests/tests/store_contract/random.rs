@@ -3,6 +3,7 @@
 //! The stores number their revisions from different beginnings. Everything is compared as the distance from the
 //! revision at which a run began; 0 stays 0, because it stands for what is absent.
 
+use metasrv_tests::machine;
 use std::cell::Cell;
 use std::sync::Arc;
 
@@ -194,7 +195,7 @@ fn runner(cases: u32) -> TestRunner {
 #[test]
 fn the_embedded_store_agrees_with_the_model() {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    let directory = tempfile::tempdir().unwrap();
+    let directory = machine::disks().unwrap();
     let store: Arc<dyn Store> = Arc::new(EmbeddedStore::open(directory.path()).unwrap());
     let run = Cell::new(0);
     runner(60)

@@ -364,7 +364,7 @@ async fn real_output_has_exactly_the_documented_fields() {
         keyspace advise; route list; balance show; balance off; rebalance --dry-run; failover show; \
         failover pause --for 1m; failover resume; maintenance off; fencing show; log-level; fsck; \
         region drop 2 --yes; keyspace drop names --yes";
-    let cluster = Cluster::builder().replicas(1).datanodes(2).start().await;
+    let cluster = Cluster::steady().replicas(1).datanodes(2).start().await;
     cluster.connected(&[1, 2]).await;
     cluster.create_regions(1, None).await;
     cluster.all_writable(1, Duration::from_secs(30)).await;
