@@ -30,7 +30,7 @@ TESTS := METASRV_BIN_DIR=$(TARGET)/debug sh tools/run-tests.sh
 # Records that a step lacks a tool, or fails in CI.
 SKIP := sh tools/skip.sh
 
--include tools/proof.mk tools/upgrade.mk
+include tools/proof.mk tools/upgrade.mk
 
 .PHONY: help build run check reference package crates dashboard-picture bench scale chaos mutants coverage \
 	test test-all test-deep test-rest quick-tests other-tests doc-tests deep-tools tools-tests \
