@@ -196,7 +196,7 @@ async fn a_role_for_the_prefix_is_enough() {
         let next = cluster.leader_after(leader.term).await;
         fleet.wait_leased(2, next.term).await;
         cluster.start_replica(leader.replica);
-        cluster.queue(next).await;
+        cluster.replicas[leader.replica].answers().await;
     }
     cluster.create_regions(2, None).await;
     let status = metactl::on(&cluster, "status -o json").await.document();
