@@ -6,7 +6,9 @@ use std::time::Duration;
 use metasrv_proto::admin::{CreateRegionsRequest, DirectoryLock};
 use metasrv_proto::meta::{HeartbeatRequest, MailboxMessage, NodeInfo, mailbox_message};
 use metasrv_tests::cluster::Cluster;
-use metasrv_tests::node::{FakeNode, HeartbeatStream, Identity};
+use metasrv_tests::node::{FakeNode, Identity};
+use metasrv_tests::oversized::{STREAM, send};
+use metasrv_tests::replica::channel;
 use metasrv_tests::wait::eventually;
 use prost::Message as _;
 use tonic::Code;
@@ -140,10 +142,9 @@ async fn what_is_too_large_is_refused_by_field() {
 
 /// Opens a stream with a request that must be refused; returns the refusal.
 async fn refusal(addr: &str, request: HeartbeatRequest) -> tonic::Status {
-    match HeartbeatStream::open(addr, request).await {
-        Ok(mut stream) => stream.next().await.expect_err("it was not refused"),
-        Err(status) => status,
-    }
+    // The replica waits only 5 s for the first request, so the slow encoding comes before the stream opens.
+    let encoded = tokio_stream::once(request.encode_to_vec());
+    send(channel(addr), STREAM, encoded).await.expect_err("it was not refused")
 }
 
 /// Goal: creating regions is bounded, and what is refused creates nothing. Method: each wrong request there is, and
